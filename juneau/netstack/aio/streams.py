@@ -102,6 +102,8 @@ class StreamReader(asyncio.StreamReader):
             self._gathered.clear()
         if self._paused:
             self._maybe_resume_transport()
+            if read_ahead := getattr(self._transport, "read_ahead", None):
+                read_ahead()
         return data
 
     def _take(self, n: int) -> bytes:

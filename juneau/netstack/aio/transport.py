@@ -31,7 +31,9 @@ BytesLike: TypeAlias = bytes | bytearray | memoryview
 _BYTES_LIKE: Final = (bytes, bytearray, memoryview)
 
 READ_CHUNK: Final = 256 * 1024
-"""Most bytes passed to one protocol per turn of the loop, as in asyncio's transports."""
+"""Most bytes passed to one protocol at once, as in asyncio's transports."""
+QUICK_US: Final = 500
+"""For this time after it got READ_CHUNK bytes, a StreamReader can ask for more in the same turn."""
 SMALL_PIECE: Final = 4096
 """`writelines` joins its pieces if their average is smaller: a piece takes as long as copying 4 KiB."""
 MANY_PIECES: Final = 8
@@ -73,6 +75,7 @@ class TcpTransport(transports._FlowControlMixin):
         "_info",
         "_paused",
         "_protocol",
+        "_quick_until",
         "_read_scheduled",
         "_server",
         "_snd_limit",
@@ -110,6 +113,7 @@ class TcpTransport(transports._FlowControlMixin):
         self._started = False  # connection_made has run
         self._paused = False
         self._read_scheduled = False
+        self._quick_until = 0
         self._eof_received = False
         self._eof_written = False
         self._closing = False
@@ -208,12 +212,23 @@ class TcpTransport(transports._FlowControlMixin):
         if self.is_reading():
             self._read_ready()
 
+    def read_ahead(self) -> None:
+        """Deliver waiting data now, unless this connection has had its share of the turn.
+
+        A scheduled delivery takes two turns. A fast peer sends more in that time, and fills the window.
+        """
+        if self._read_scheduled and self.is_reading() and self._driver.clock() < self._quick_until:
+            until = self._quick_until
+            self._read_ready()
+            self._quick_until = until
+
     def _read_ready(self) -> None:
         """Deliver up to READ_CHUNK bytes, and EOF if it is next."""
         conn = self._conn
         rcv = conn.rcv
         waiting = rcv.chunks
-        if waiting.size:
+        if size := waiting.size:
+            self._quick_until = self._driver.clock() + QUICK_US if size > READ_CHUNK else 0
             self._deliver(conn)
             if conn.queued:
                 self._driver.wake()  # the window has opened, and the peer must learn of it

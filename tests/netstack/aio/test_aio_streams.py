@@ -5,13 +5,16 @@ from __future__ import annotations
 import asyncio
 import gc
 import hashlib
+import random
 import weakref
 from collections.abc import Awaitable
 from contextlib import suppress
 from typing import Any
 
 import pytest
-from aio_world import Pair, World, addr_of, is_reset
+from aio_world import Pair, World, addr_of, is_reset, until
+
+from juneau.netstack.aio.transport import QUICK_US, READ_CHUNK
 
 Reader, Writer = asyncio.StreamReader, asyncio.StreamWriter
 TOTAL = 4 * 1024 * 1024
@@ -427,3 +430,26 @@ async def test_many_at_once(world: World) -> None:
 
     await within(asyncio.gather(*(client(i) for i in range(100))))
     server.close()
+
+
+@pytest.mark.parametrize(("us_per_read", "in_one_turn"), [(0, 3 * READ_CHUNK), (QUICK_US, READ_CHUNK)])
+async def test_only_a_quick_reader_gets_all_waiting_data_in_one_turn(
+    us_per_read: int, in_one_turn: int
+) -> None:
+    now, sent = 0, random.randbytes(3 * READ_CHUNK)
+    pair = Pair(offload=True, clock=lambda: now)
+    await pair.server.start_server(lambda _, writer: (writer.write(sent), writer.close()), port=80)
+    reader, writer = await pair.client.open_connection("10.0.0.1", 80)
+    writer.transport.pause_reading()
+    (conn,) = pair.client.stack.tcp.connections()
+    await until(lambda: conn.recv_queue_bytes == len(sent))
+    writer.transport.resume_reading()
+    got = bytearray(await reader.read(1))
+    at_next_turn: list[int] = []
+    pair.loop.call_soon(lambda: at_next_turn.append(len(got)))
+    while data := await reader.read(65_536):
+        got += data
+        now += us_per_read
+    await asyncio.sleep(0)
+    assert (got == sent, at_next_turn) == (True, [in_one_turn])
+    pair.close()
