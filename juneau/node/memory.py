@@ -29,10 +29,13 @@ MAX_IN_USE: Final = 4 / 5
 FIRST_CHECK_S: Final = 1.0
 LAST_CHECK_S: Final = 32.0
 """After memory was returned, the time to the next check doubles up to this: some connections close late."""
+TRIM_EVERY_S: Final = 30.0
 _ANSWER_SENT_S: Final = 0.1
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
-_KEPT_BYTES: Final = 1 << 20
-"""Free memory at the end of the heap: as much as the receive buffer of a connection."""
+_KEPT_BYTES: Final = 4 << 20
+"""glibc keeps this much free memory until the heap is trimmed, so that an upload can reuse its buffers."""
+_MAPPED_BYTES: Final = 512 << 10
+"""A larger block gets pages of its own."""
 
 
 @contextmanager
@@ -54,7 +57,7 @@ def _keep_buffers() -> None:
     """By default, glibc returns the buffers of an upload to the kernel after each batch."""
     if _mallopt is not None:
         _mallopt(_M_TRIM_THRESHOLD, _KEPT_BYTES)
-        _mallopt(_M_MMAP_THRESHOLD, _KEPT_BYTES // 2)
+        _mallopt(_M_MMAP_THRESHOLD, _MAPPED_BYTES)
 
 
 def return_memory() -> None:
@@ -65,6 +68,17 @@ def return_memory() -> None:
     BPF was loaded.
     """
     gc.collect()
+    _trim_heap()
+
+
+async def trim_regularly() -> None:
+    """Return the free part of glibc's heap. Otherwise the buffers of the largest burst so far stay there."""
+    while True:
+        await asyncio.sleep(TRIM_EVERY_S)
+        _trim_heap()
+
+
+def _trim_heap() -> None:
     if _malloc_trim is not None:
         _malloc_trim(0)
 

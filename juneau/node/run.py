@@ -67,7 +67,7 @@ async def _main(connection: Connection, settings: DaemonSettings, make: Callable
         try:
             await daemon.start()
             with memory.rare_collections():
-                await _first(ended.wait(), follow())
+                await _first(ended.wait(), follow(), memory.trim_regularly())
                 ended.clear()  # a second signal ends the process at once
                 await _first(ended.wait(), drain(daemon.node, settings.drain_s))
         finally:

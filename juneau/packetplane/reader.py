@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 from collections import Counter
 from collections.abc import Callable
 from typing import Final
@@ -126,3 +127,10 @@ class TapReader:
         self._retry_s = _FIRST_RETRY_S
         self._counters["rx.reopened"] += 1
         self._add_readers(loop)
+
+
+class WorkerTapReader(TapReader):
+    def _on_broken(self, err: OSError) -> None:
+        """End this worker. Only the node daemon can open the TAP again: it starts a new process."""
+        _log.error("read the TAP: %s", err)
+        os._exit(1)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import subprocess
+import sys
 import weakref
 from typing import Any
 
@@ -152,3 +154,24 @@ async def test_cycles_that_a_comparison_leaves_do_not_pile_up(maps, monkeypatch)
         with rare_collections():
             await node.sync(view_of(1), [])
             assert [message() for message in left] == [None]
+
+
+TRIMMED = """
+import asyncio
+from juneau.node import memory
+def resident():
+    return int(open("/proc/self/statm").read().split()[1])
+async def main():
+    memory.TRIM_EVERY_S = 0.01
+    began = resident()
+    buffers = [b"x" * 65_000 for _ in range(500)]
+    del buffers[:-1]  # the last one keeps the heap from shrinking
+    before = resident()
+    await asyncio.wait([asyncio.create_task(memory.trim_regularly())], timeout=0.2)
+    print((resident() - began) / (before - began))
+asyncio.run(main())
+"""
+
+
+def test_the_buffers_of_a_burst_are_returned_although_no_connection_closed():
+    assert float(subprocess.check_output([sys.executable, "-c", TRIMMED])) < 0.1

@@ -32,7 +32,7 @@ from juneau.node.workers.messages import Orders
 from juneau.node.workers.printed import Printed
 from juneau.packetplane import Nic, ReturnPath
 from juneau.packetplane.dispatcher import Dispatcher
-from juneau.packetplane.reader import TapReader
+from juneau.packetplane.reader import WorkerTapReader
 from juneau.packetplane.sender import TapSender
 from juneau.packetplane.tap import ReceivedTap
 from juneau.services.framework import VirtualService
@@ -76,13 +76,6 @@ class _RemoteMaps:
             self._tell(what, **address)
 
 
-class _Reader(TapReader):
-    def _on_broken(self, err: OSError) -> None:
-        """Only the node daemon can open the TAP again: it starts a new process."""
-        log.error("read the TAP: %s", err)
-        os._exit(_FAILED)
-
-
 class Process:
     """Services of one package, with their stacks."""
 
@@ -114,7 +107,7 @@ class Process:
             turn_us=settings.turn_us,
         )
         dispatcher.paths, dispatcher.new_path = self._paths, self._new_path
-        self._reader = _Reader(tap, dispatcher, settings, self._counters, lambda tap: None)  # type: ignore[arg-type]
+        self._reader = WorkerTapReader(tap, dispatcher, settings, self._counters, lambda tap: None)  # type: ignore[arg-type]
         self._tell("services", names=[service.name for service in services])
 
     def _followed(self, count: int) -> None:
@@ -304,9 +297,10 @@ async def _main(orders: Orders, services: list[VirtualService], channel: socket.
 
     changed = _changes_of(orders) if orders.reload else lambda: False
     with memory.rare_collections():
-        tasks = [asyncio.create_task(each) for each in (follow(), process.follower.run(), beat.run(changed))]
+        jobs = follow(), process.follower.run(), memory.trim_regularly(), beat.run(changed)
+        tasks = [asyncio.create_task(each) for each in jobs]
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        for task in tasks[:2]:
+        for task in tasks[:-1]:
             task.cancel()
         for task in done:
             task.result()  # raises what ended it
