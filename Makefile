@@ -2,6 +2,7 @@
 SHELL := /bin/bash
 PY := .venv/bin/python
 JUNEAU := .venv/bin/juneau
+USUAL := not soak and not api and not cluster
 
 .PHONY: help setup setup-test setup-e2e demo test fuzz foreign wheels image release test-compiled test-wheel check format bench scale e2e e2e-kind e2e-api soak clean
 
@@ -25,7 +26,8 @@ demo: setup
 
 ## test    all tests; as root with real packets, else what can run (and it says what it left out)
 test: setup-test
-	@$(PY) -m pytest -n 4 --dist loadfile --no-loadscope-reorder
+	@$(PY) -m pytest -m "alone and $(USUAL)"; alone=$$?; \
+	  $(PY) -m pytest -m "not alone and $(USUAL)" -n 5 --dist loadfile --no-loadscope-reorder && exit $$alone
 
 ## fuzz    Hypothesis for longer: every property test with many times the examples
 fuzz: setup-test

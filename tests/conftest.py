@@ -1,4 +1,4 @@
-"""Hypothesis profiles, tests that run alone, and a check of what tests with real packets need.
+"""Hypothesis profiles, and a check of what tests with real packets need.
 
 If something is missing, these tests are skipped with the reason, or fail if JUNEAU_REQUIRE_ALL=1 (in CI).
 """
@@ -8,8 +8,7 @@ from __future__ import annotations
 import importlib.util
 import os
 import shutil
-from collections.abc import Callable, Generator
-from fcntl import LOCK_EX, LOCK_SH, LOCK_UN, flock
+from collections.abc import Callable
 from functools import cache
 from pathlib import Path
 
@@ -42,9 +41,6 @@ TOOLS = (
 )
 MOUNTED_BEFORE = Path("/run/netns").is_mount()
 FIGURE = "figure"
-RUNNING, TURN = os.open(__file__, os.O_RDONLY), os.open(pytest.__file__, os.O_RDONLY)
-"""Files that are there anyway, to be locked."""
-HAS_LOCK = pytest.StashKey[bool]()
 
 
 @cache
@@ -77,28 +73,6 @@ def require(problem: str) -> None:
 def pytest_sessionstart() -> None:
     if (build() == "compiled") != COMPILED:
         pytest.exit(f"JUNEAU_COMPILED={int(COMPILED)}, but juneau is {build()}", returncode=2)
-
-
-@pytest.hookimpl(wrapper=True, tryfirst=True)  # before pytest-timeout, which must not count the waiting
-def pytest_runtest_protocol(
-    item: pytest.Item, nextitem: pytest.Item | None
-) -> Generator[None, object, object]:
-    """Run no other test of `make test`, which has several processes, beside one that is marked `alone`.
-
-    Such tests in a row keep the lock: otherwise each would wait for the slowest test of the others.
-    """
-    is_alone = item.get_closest_marker("alone") is not None
-    if not item.stash.get(HAS_LOCK, False):
-        flock(TURN, LOCK_EX)  # one that waits to run alone keeps others from starting
-        flock(RUNNING, LOCK_EX if is_alone else LOCK_SH)
-        flock(TURN, LOCK_UN)
-    try:
-        return (yield)
-    finally:
-        if is_alone and nextitem and nextitem.get_closest_marker("alone"):
-            nextitem.stash[HAS_LOCK] = True
-        else:
-            flock(RUNNING, LOCK_UN)
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:

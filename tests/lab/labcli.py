@@ -152,8 +152,8 @@ def resident(*pids: int) -> int:
     return pages * os.sysconf("SC_PAGE_SIZE")
 
 
-def wait_until(condition: Callable[[], object], timeout_s: float = 20.0) -> None:
+def wait_until(condition: Callable[[], object], timeout_s: float = 20.0, every_s: float = 0.02) -> None:
     deadline = time.monotonic() + timeout_s
     while not condition():
         assert time.monotonic() < deadline, "timed out"
-        time.sleep(0.02)
+        time.sleep(every_s)

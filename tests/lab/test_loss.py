@@ -253,7 +253,7 @@ def wait_for_empty_table(shared: LabCli) -> None:
     deadline = time.monotonic() + 70
     while left := table(shared):
         assert time.monotonic() < deadline, f"{len(left)} left: {left[:5]}"
-        time.sleep(0.5)
+        time.sleep(2)
 
 
 def table(shared: LabCli) -> list[str]:

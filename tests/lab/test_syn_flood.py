@@ -189,6 +189,6 @@ def test_no_cookies_are_needed_after_a_flood(warm_lab: LabCli):
     start_flood(warm_lab, 2 * Limits().half_open, PACED).communicate(timeout=60)
     sent = counted(warm_lab)["tcp.syn_cookies_sent"]
     assert half_open(warm_lab) == Limits().half_open
-    wait_until(lambda: half_open(warm_lab) == 0, SYN_RECEIVED_S + 10)
+    wait_until(lambda: half_open(warm_lab) == 0, SYN_RECEIVED_S + 10, every_s=2)
     assert finish(start_clients(warm_lab, "blue", 1, 0))[0].answer == "2/3"
     assert counted(warm_lab)["tcp.syn_cookies_sent"] == sent
