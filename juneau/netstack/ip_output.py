@@ -21,6 +21,7 @@ MAX_BUNDLE: Final = 64
 UDP_MAX_SEGMENTS of the oldest kernels that support this.
 """
 DATAGRAM_HEADERS: Final = ipv4.HEADER_BYTES + udp.HEADER_BYTES
+_NEW: Final = tuple.__new__
 
 Flow: TypeAlias = tuple[Path, int, int, int, int]
 """Path, source address, destination address, source port, destination port; all are already validated."""
@@ -96,7 +97,7 @@ class IpOutput:
             self._datagrams >= self._max_packets
             or self.queued_bytes + DATAGRAM_HEADERS + size > self._max_bytes
         ):
-            self._drop([self._seal(_Bundle(flow, [payload], 0))])
+            self._drop([self._seal(_Bundle(flow, [payload], 0), size)])
             return
         self._datagrams += 1
         bundle = self._open.get(flow)
@@ -122,16 +123,43 @@ class IpOutput:
         else:
             self._open.pop(flow, None)
 
-    def _seal(self, bundle: _Bundle) -> TxPacket:
+    def send_train(self, flow: Flow, payloads: list[bytes], longest: int) -> bool:
+        """Queue unordered datagrams in one bundle. Each must have 1..`longest` bytes.
+
+        False: they cannot share a bundle, or the queue has no room; none was queued.
+        """
+        count, size = len(payloads), sum(map(len, payloads))
+        room, charge = self._link.max_superframe - DATAGRAM_HEADERS - size, size + DATAGRAM_HEADERS * count
+        if (
+            not (self._link.uso and self.observer is None and 0 < count <= MAX_BUNDLE and all(payloads))
+            or (size > longest and max(map(len, payloads)) > longest)
+            or room < 0
+            or self._datagrams + count > self._max_packets
+            or self.queued_bytes + charge > self._max_bytes
+        ):
+            return False
+        bundle = self._open.pop(flow, None)
+        if bundle and bundle.mixed and size <= bundle.room and len(bundle.payloads) + count <= MAX_BUNDLE:
+            bundle.payloads += payloads
+            bundle.room -= size
+        else:
+            bundle = _Bundle(flow, payloads[:], room, True)
+            self.queue.append(bundle)
+        if len(bundle.payloads) < MAX_BUNDLE:
+            self._open[flow] = bundle
+        self._datagrams += count
+        self.queued_bytes += charge
+        return True
+
+    def _seal(self, bundle: _Bundle, size: int) -> TxPacket:
+        """`size`: of all payloads together."""
         path, src, dst, src_port, dst_port = bundle.flow
         payloads = bundle.payloads
-        size = bundle.gso_size if len(payloads) == 1 else sum(map(len, payloads))
         ident = self._take_idents(len(payloads))
         header = udp.build_offloaded(src, dst, src_port, dst_port, size, ident)
         gso_size = bundle.gso_size if len(payloads) > 1 else 0
-        return TxPacket(
-            path, header, tuple(payloads) if size else (), gso_size, ipv4.HEADER_BYTES, udp.CHECKSUM_OFFSET
-        )
+        pieces = tuple(payloads) if size else ()
+        return _NEW(TxPacket, (path, header, pieces, gso_size, ipv4.HEADER_BYTES, udp.CHECKSUM_OFFSET))
 
     def _cut(self, mixed: _Bundle) -> list[_Bundle]:
         """Split a mixed bundle into at most as many bundles as there are different lengths.
@@ -209,13 +237,17 @@ class IpOutput:
             entry = queue.popleft()
             if not isinstance(entry, _Bundle):
                 packets.append(entry)
+                self._datagrams -= 1
+                self.queued_bytes -= packet_bytes(entry)
             elif entry.mixed and len(entry.payloads) > 1:
                 queue.extendleft(reversed(self._cut(entry)))
             else:
-                packets.append(self._seal(entry))
+                payloads = entry.payloads
+                size = entry.gso_size * (len(payloads) - 1) + len(payloads[-1])
+                packets.append(self._seal(entry, size))
+                self._datagrams -= len(payloads)
+                self.queued_bytes -= DATAGRAM_HEADERS + size
         self._open.clear()
-        self.queued_bytes -= sum(map(packet_bytes, packets))
-        self._datagrams -= sum(len(packet.payload) or 1 for packet in packets)
         return packets
 
 

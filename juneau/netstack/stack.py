@@ -19,6 +19,7 @@ from juneau.netstack.tcp import TcpConnection, TcpLayer, TcpListener, TcpSetting
 from juneau.netstack.types import Buffer, Endpoint, Link, Malformed, Micros, Misuse, Path, Rng, TxPacket
 from juneau.netstack.udp import UdpLayer, UdpSocket
 from juneau.netstack.wire import icmp, ipv4
+from juneau.netstack.wire.checksum import ones_sum
 from juneau.netstack.wire.ipv4 import FRAGMENT_MASK, HEADER_BYTES, PROTO_ICMP, PROTO_TCP, PROTO_UDP
 
 MIN_MTU: Final = 68
@@ -161,6 +162,26 @@ class Stack:
                 self._deliver(*ipv4.parse(whole), whole, path, now, csum_ok=False)
         else:
             self._deliver(header, payload, packet, path, now, csum_ok=csum_ok)
+
+    def receive_train(self, frames: list[bytes], ip_at: int, path: Path, now: Micros) -> bool:
+        """Queue several UDP datagrams of one flow at once. Their IPv4 headers begin at `ip_at`.
+
+        The link guarantees that each frame ends with one whole datagram without IP options, that UDP
+        checksums need no check, and that all headers are valid if the first is.
+        False: nothing has happened; pass each packet to `receive`.
+        """
+        header = frames[0][ip_at : ip_at + HEADER_BYTES]
+        src, dst = _unpack_header(header)[-2:]
+        is_queued: bool = (
+            self._observer is None
+            and ones_sum(header) == 0xFFFF
+            and dst in self.addresses
+            and self._source_ok(src)
+            and self._udp.receive_train(src, dst, frames, ip_at + HEADER_BYTES, path, now)
+        )
+        if is_queued:
+            self.counters.values["ip.received"] += len(frames)
+        return is_queued
 
     def _source_ok(self, src: int) -> bool:
         """Return whether `src` is a unicast address (RFC 1122 3.2.1.3), and not ours unless `loopback`."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from typing import Final, NamedTuple, NoReturn, TypeAlias
+from typing import Any, Final, NamedTuple, NoReturn, TypeAlias
 
 from juneau.netstack.counters import Counters
 from juneau.netstack.events import DatagramError, DatagramReady, Event
@@ -32,7 +32,7 @@ UDP_OVERHEAD: Final = 256
 EPHEMERAL_PORTS: Final = range(32_768, 61_000)
 """Linux's ip_local_port_range."""
 
-_unpack: Final[Callable[[memoryview], tuple[int, int, int, int]]] = wire.HEADER.unpack_from
+_unpack: Final[Callable[[Buffer], tuple[int, int, int, int]]] = wire.HEADER.unpack_from
 
 
 class Datagram(NamedTuple):
@@ -43,8 +43,9 @@ class Datagram(NamedTuple):
     received_at: Micros
 
 
-Received: TypeAlias = tuple[Buffer, tuple[int, int], int, Path, Micros]
-"""The fields of a Datagram, with the local IP address only. A plain tuple, because that is faster."""
+Received: TypeAlias = tuple[list[Any], tuple[int, int], int, Path, Micros]
+"""The fields of a Datagram, with the local IP address only, and with the payloads of all datagrams that came
+together: a view of a single one, or bytes for each of a train. A plain tuple, because that is faster."""
 
 
 class UdpSocket:
@@ -62,6 +63,7 @@ class UdpSocket:
         self.icmp_errors = 0
         """ICMP errors received for datagrams that this socket sent."""
         self.queued_bytes = 0
+        self.queued_datagrams = 0
         self._layer = layer
         self._queue: deque[Received] = deque()
 
@@ -69,11 +71,11 @@ class UdpSocket:
         """Return the oldest datagram. After None, a DatagramReady event announces the next one."""
         if not self._queue:
             return None
-        ((payload, remote, local_ip, path, now),) = self._layer.take(self, 1)
+        (((payload,), remote, local_ip, path, now),) = self._layer.take(self, 1)
         return Datagram(payload, Endpoint(*remote), Endpoint(local_ip, self.local.port), path, now)
 
     def receive_burst(self, limit: int) -> list[Received]:
-        """Return up to `limit` datagrams, oldest first. After fewer, a DatagramReady event announces more."""
+        """Return up to `limit` datagrams, oldest first. Once none is left, DatagramReady announces more."""
         return self._layer.take(self, limit)
 
     def send(self, payload: Buffer, remote: Endpoint, path: Path, *, local_ip: int = 0) -> None:
@@ -105,6 +107,19 @@ class UdpSocket:
             layer._output.send_datagram(flow, payload, self.unordered)
         else:
             layer._send_summed(flow, payload)
+
+    def send_train(self, flow: Flow, payloads: list[bytes]) -> bool:
+        """Send several datagrams at once. False: none was sent; pass each to `send_on`."""
+        layer = self._layer
+        is_sent = (
+            self.unordered
+            and not self.closed
+            and flow[1] in layer._addresses
+            and layer._output.send_train(flow, payloads, layer._offload_room)
+        )
+        if is_sent:
+            layer._counters.values["udp.sent"] += len(payloads)
+        return is_sent
 
     def close(self) -> None:
         """Close the socket and drop its unread datagrams. Closing twice is harmless."""
@@ -182,18 +197,37 @@ class UdpLayer:
         if length != size:
             payload = memoryview(bytes(payload))  # a view would keep the whole buffer, without counting it
         charge = length - wire.HEADER_BYTES + UDP_OVERHEAD
+        if not self._enqueue(socket, ([payload], (src, src_port), dst, path, now), charge):
+            self._drop_full(socket, charge)
+        return True
+
+    def receive_train(
+        self, src: int, dst: int, frames: list[bytes], at: int, path: Path, now: Micros
+    ) -> bool:
+        """Queue all datagrams or none, see `Stack.receive_train`. Their UDP headers begin at `at`."""
+        payload_at = at + wire.HEADER_BYTES
+        src_port, dst_port, _, _ = _unpack(frames[0][at:payload_at])
+        socket = self._sockets.get(dst << 16 | dst_port) or self._sockets.get(dst_port)
+        if socket is None:
+            return False
+        payloads = [frame[payload_at:] for frame in frames]
+        return self._enqueue(socket, (payloads, (src, src_port), dst, path, now), _charge(payloads))
+
+    def _enqueue(self, socket: UdpSocket, received: Received, charge: int) -> bool:
+        """Return False if there is no room."""
         if (
             socket.queued_bytes + charge > self._max_socket_bytes
             or self.queued_bytes + charge > self._max_bytes
         ):
-            self._drop_full(socket, charge)
-            return True
+            return False
         if not socket._queue:
             self._events.append(DatagramReady(socket))
-        socket._queue.append((payload, (src, src_port), dst, path, now))
+        count = len(received[0])
+        socket._queue.append(received)
+        socket.queued_datagrams += count
         socket.queued_bytes += charge
         self.queued_bytes += charge
-        self._counters.values["udp.received"] += 1
+        self._counters.values["udp.received"] += count
         return True
 
     def _count_malformed(self, data: memoryview) -> None:
@@ -211,12 +245,21 @@ class UdpLayer:
 
     def take(self, socket: UdpSocket, limit: int) -> list[Received]:
         queue = socket._queue
-        if len(queue) <= limit:
+        if socket.queued_datagrams <= limit:
             taken, charge = list(queue), socket.queued_bytes
             queue.clear()
+            socket.queued_datagrams = 0
         else:
-            taken = [queue.popleft() for _ in range(limit)]
-            charge = sum(len(received[0]) + UDP_OVERHEAD for received in taken)
+            taken, charge = [], 0
+            socket.queued_datagrams -= limit
+            while limit:
+                payloads, remote, local_ip, path, now = queue[0]
+                first = payloads[:limit]
+                del payloads[:limit]
+                if not payloads:
+                    queue.popleft()
+                taken.append((first, remote, local_ip, path, now))
+                limit, charge = limit - len(first), charge + _charge(first)
         socket.queued_bytes -= charge
         self.queued_bytes -= charge
         return taken
@@ -256,9 +299,13 @@ class UdpLayer:
         socket.closed = True
         del self._sockets[socket.local.ip << 16 | socket.local.port]
         self.queued_bytes -= socket.queued_bytes
-        socket.queued_bytes = 0
+        socket.queued_bytes = socket.queued_datagrams = 0
         socket._queue.clear()
 
     def remove_address(self, ip: int) -> None:
         for socket in [socket for socket in self._sockets.values() if socket.local.ip == ip]:
             self.close(socket)
+
+
+def _charge(payloads: list[bytes]) -> int:
+    return sum(map(len, payloads)) + UDP_OVERHEAD * len(payloads)

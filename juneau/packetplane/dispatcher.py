@@ -12,6 +12,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Callable, Mapping
+from itertools import chain, islice
 from math import inf
 from struct import Struct
 from typing import Final
@@ -20,7 +21,8 @@ from juneau.netstack.aio.driver import monotonic_us
 from juneau.netstack.observer import Observer
 from juneau.netstack.types import Micros
 from juneau.netstack.wire import vnet
-from juneau.packetplane import uso
+from juneau.netstack.wire.ipv4 import PROTO_UDP
+from juneau.packetplane import gro, uso
 from juneau.packetplane.bpf.abi import STAMP_TAG
 from juneau.packetplane.types import ReturnPath, StackInput
 
@@ -39,7 +41,6 @@ _GSO_UDP: Final = frozenset({vnet.GSO_UDP_L4, vnet.GSO_UDP_L4 | vnet.GSO_ECN})
 _GSO_KINDS: Final = _GSO_UDP | {
     kind | ecn for kind in (vnet.GSO_NONE, vnet.GSO_TCPV4) for ecn in (0, vnet.GSO_ECN)
 }
-_CSUM_OK: Final = vnet.F_NEEDS_CSUM | vnet.F_DATA_VALID
 
 Receiver = Callable[[int], "StackInput | None"]
 
@@ -69,6 +70,8 @@ class Dispatcher:
         """Size of the last frame."""
         self._counters = counters
         self._vnet_header = vnet_header
+        self._train_protocol = PROTO_UDP if vnet_header else -1
+        """The protocol that travels in trains. Without a vnet header, each checksum must be verified."""
         self._quick_us = quick_us
         self._turn_us = turn_us
         self._ip_at = (vnet.HEADER_BYTES if vnet_header else 0) + _ETHERNET.size
@@ -85,26 +88,56 @@ class Dispatcher:
         """
         now = monotonic_us()
         touched: dict[int, StackInput] = {}
-        left, taken, prolonged = budget, 0, 1
+        trains: gro.Trains = {}
+        left, taken, prolonged, clock_at = budget, 0, 1, _CLOCK_EVERY
         path: ReturnPath | None = None
         headers, ip_at = b"", self._ip_at
         try:
             while left > 0 and (frame := read()) is not None:
-                taken += 1
-                size = len(frame)
-                # A queue mostly has frames of one Pod, whose headers are equal.
-                if path is None or size < ip_at + _MIN_IPV4 or frame[:ip_at] != headers:
-                    path, headers = self._path_of(frame), frame[:ip_at]
-                packets = 1 if path is None else self._deliver(frame, path, now, touched)
-                self.last_bytes = size
-                left -= packets if size < _BULK_BYTES or packets > 4 else 4
+                self.last_bytes = size = len(frame)
+                # Most batches have one frame, so gathering starts with the second.
+                if taken and size > gro.PROTOCOL_AT and frame[gro.PROTOCOL_AT] == self._train_protocol:
+                    count, frame = gro.gather(trains, chain((frame,), islice(iter(read, None), left - 1)))
+                    taken, left = taken + count, left - count
+                    if frame is not None:
+                        self.last_bytes = size = len(frame)
+                    elif left:
+                        break  # the queue is empty
+                if trains and (frame is not None or len(trains) > _CLOCK_EVERY):
+                    self._deliver_trains(trains, now, touched)  # many take time, which the clock must see
+                if frame is not None:
+                    taken += 1
+                    # A queue mostly has frames of one Pod, whose headers are equal.
+                    if path is None or size < ip_at + _MIN_IPV4 or frame[:ip_at] != headers:
+                        path, headers = self._path_of(frame), frame[:ip_at]
+                    packets = 1 if path is None else self._deliver(frame, path, now, touched)
+                    left -= packets if size < _BULK_BYTES or packets > 4 else 4
                 if left <= 0 and prolonged < PROLONGED and monotonic_us() - now < self._quick_us:
                     left, prolonged = budget, prolonged + 1
-                elif not taken % _CLOCK_EVERY and monotonic_us() - now >= self._turn_us:
-                    break
+                elif taken >= clock_at:
+                    clock_at = taken + _CLOCK_EVERY
+                    if monotonic_us() - now >= self._turn_us:
+                        break
         finally:
+            if trains:
+                self._deliver_trains(trains, now, touched)
             self._settle(touched)
         return taken
+
+    def _deliver_trains(self, trains: gro.Trains, now: Micros, touched: dict[int, StackInput]) -> None:
+        """Deliver and forget them. If a stack does not take a whole train, it gets the frames one by one."""
+        path: ReturnPath | None = None
+        front = b""
+        for train in trains.values():
+            frames = train.frames
+            for index, frame in enumerate(frames):
+                if path is None or train.front != front:
+                    path, front = self._path_of(frame), train.front
+                if path is not None:
+                    whole = frames if not index and len(frames) > 1 else None
+                    if self._deliver(frame, path, now, touched, whole) > 1:
+                        break  # the stack took the whole train
+        trains.clear()
 
     def _path_of(self, frame: bytes) -> ReturnPath | None:
         """Return the path to the Pod that sent `frame`, from its stamp; None if the frame was dropped."""
@@ -136,8 +169,18 @@ class Dispatcher:
             self._drop(frame, "rx.unknown_nic" if path is None else "rx.wrong_subnet")
         return None
 
-    def _deliver(self, frame: bytes, path: ReturnPath, now: Micros, touched: dict[int, StackInput]) -> int:
-        """Pass a frame to its stack; return the number of packets in it, 1 for a TCP superframe."""
+    def _deliver(
+        self,
+        frame: bytes,
+        path: ReturnPath,
+        now: Micros,
+        touched: dict[int, StackInput],
+        train: list[bytes] | None = None,
+    ) -> int:
+        """Pass a frame to its stack, if possible with the train that it begins.
+
+        Return the number of packets, 1 for a TCP superframe.
+        """
         vpc_id = path.vpc_id
         try:
             stack = touched.get(vpc_id)
@@ -147,12 +190,14 @@ class Dispatcher:
                     self._drop(frame, "rx.no_stack")
                     return 1
                 touched[vpc_id] = stack
+            if train is not None and stack.receive_train(train, self._ip_at, path, now):
+                return len(train)
             packet = memoryview(frame)[self._ip_at :]
             if not self._vnet_header:
                 stack.receive(packet, path, now, False)
             elif frame[1] not in _GSO_UDP:
                 # A superframe has only partial checksums: there is nothing to verify.
-                stack.receive(packet, path, now, bool(frame[0] & _CSUM_OK or frame[1]))
+                stack.receive(packet, path, now, bool(frame[0] & vnet.F_CSUM_OK or frame[1]))
             elif count := _receive_datagrams(stack, packet, vnet.HEADER.unpack_from(frame)[3], path, now):
                 return count
             else:

@@ -15,9 +15,10 @@ from collections import Counter
 from collections.abc import Callable
 from functools import lru_cache, partial
 from struct import Struct
-from typing import Any, Final
+from typing import Final, cast
 
 from juneau.netstack.aio.driver import monotonic_us
+from juneau.netstack.native import mypyc_attr
 from juneau.netstack.observer import Observer, complete_pieces
 from juneau.netstack.types import Path, TxPacket
 from juneau.netstack.wire import tcp, udp, vnet
@@ -46,6 +47,7 @@ MacOf = Callable[[ReturnPath, bytes], bytes]
 """Returns the Ethernet source address for a path and an IPv4 source address (4 bytes)."""
 
 
+@mypyc_attr(allow_interpreted_subclasses=True)
 class Sender:
     """Counts dropped packets as `tx.would_block` (`send_buffer_bytes` are queued already), `tx.no_buffers`,
     `tx.too_big`, `tx.link_down`, `tx.no_device`, `tx.no_path` or `tx.error`."""
@@ -108,11 +110,11 @@ class Sender:
         path.ether[source] = ether
         return ether
 
-    def _open_alive(self, path: Path) -> socket.socket | None:
+    def _open_alive(self, path: Path) -> FrameSocket | None:
         """Open the socket of a path. None: the path is not ours, or its interface is gone. Raises OSError."""
         return self._open(path) if isinstance(path, ReturnPath) and path.alive else None
 
-    def _open(self, path: ReturnPath) -> socket.socket:
+    def _open(self, path: ReturnPath) -> FrameSocket:
         link = socket.socket(socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, 0)
         try:
             link.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, self._settings.send_buffer_bytes)
@@ -144,17 +146,16 @@ class TapSender(Sender):
 
     def __init__(self, settings: PlaneSettings, counters: Counter[str], fd: int) -> None:
         super().__init__(settings, counters, lambda path, source: b"")
-        self._link: Any = _TapLink(fd)
+        self._link: FrameSocket = cast("FrameSocket", _TapLink(fd))
 
     def _ether(self, path: ReturnPath, source: bytes) -> bytes:
         stamp = abi.Stamp(abi.STAMP_TAG, path.subnet_id, abi.STAMP_TAG, path.ifindex)
         path.ether[source] = ether = stamp.pack() + _ETHERTYPE_IPV4
         return ether
 
-    def _open(self, path: ReturnPath) -> socket.socket:
-        link: socket.socket = self._link
-        self._sockets[path] = link
-        return link
+    def _open(self, path: ReturnPath) -> FrameSocket:
+        self._sockets[path] = self._link
+        return self._link
 
 
 class _TapLink:

@@ -56,6 +56,10 @@ Answer: TypeAlias = bytes | bytearray | memoryview | None
 PacketHandler: TypeAlias = Callable[[PacketRequest, Responder], Awaitable[Answer] | Answer]
 """Called for each datagram. It may be an `async` function, and may return the answer."""
 
+TrainHandler: TypeAlias = Callable[[list[bytes], TenantId, Counter[str]], tuple[list[bytes], list[bytes]]]
+"""Gets payloads that one client has sent together, its tenant, and the service's counters for that tenant.
+Returns the answers that it knows at once, and the payloads that are left for the PacketHandler."""
+
 
 class DatagramBinding(asyncio.DatagramProtocol):
     """Calls a handler for every datagram that arrives at one port of a service.
@@ -72,9 +76,10 @@ class DatagramBinding(asyncio.DatagramProtocol):
         limits: UdpLimits,
         events: Counter[str],
         reporter: Reporter,
+        handle_train: TrainHandler | None = None,
     ) -> None:
         self._tenant, self._service_id, self._addr = spec.tenant, spec.service_id, spec.addr
-        self._handle = handle
+        self._handle, self._handle_train = handle, handle_train
         self.events, self._reporter = events, reporter
         self._queue = WorkerQueue(workers=limits.workers, depth=limits.queue, timeout_s=limits.timeout_s)
         self._transport: Any = None
@@ -98,6 +103,19 @@ class DatagramBinding(asyncio.DatagramProtocol):
                 self._reply(answer, addr)
         except BaseException as error:  # noqa: BLE001 - a failing handler must not affect others
             self._failed(error, addr)
+
+    def train_received(self, payloads: list[bytes], addr: tuple[str, int]) -> list[bytes]:
+        if self._handle_train is None:
+            return payloads
+        left = payloads
+        try:
+            answers, left = self._handle_train(payloads, self._tenant, self.events)
+            self.events["udp.requests"] += len(payloads) - len(left)
+            self.events["udp.responses"] += len(answers)
+            self._transport.send_train(answers, addr)
+        except BaseException as error:  # noqa: BLE001 - a failing handler must not affect others
+            self._failed(error, addr)
+        return left
 
     def send(self, payload: bytes | bytearray | memoryview, client: tuple[str, int]) -> None:
         if self._transport is None:

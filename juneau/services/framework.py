@@ -27,7 +27,7 @@ from juneau.model import addressing
 from juneau.model.addressing import InstalledService, PodFile
 from juneau.model.cluster import DEFAULT_VPC, ClusterView, Subnet, Vpc
 from juneau.model.ids import Mac, Protocol, TenantId
-from juneau.services.datagrams import Answer, PacketHandler, PacketRequest, Responder
+from juneau.services.datagrams import Answer, PacketHandler, PacketRequest, Responder, TrainHandler
 from juneau.services.limits import TcpLimits, UdpLimits
 from juneau.services.metrics import Metrics
 from juneau.services.streams import StreamHandler
@@ -52,6 +52,8 @@ class Listener:
     """TCP only: TLS from the first byte."""
     options: Mapping[str, Any] = field(default_factory=dict)
     """With a protocol factory: further arguments of `loop.create_server`, such as `backlog`."""
+    handle_train: TrainHandler | None = None
+    """UDP only: answers several datagrams of a client in one call, for example from a cache."""
 
 
 @dataclass(frozen=True, slots=True)

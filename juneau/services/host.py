@@ -485,6 +485,7 @@ class ServiceHost:
                 handle,
                 limits=service.udp_limits,
                 unordered=service.udp_unordered,
+                handle_train=listener.handle_train,
                 name=name,
                 extra=extra,
             )

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple, Protocol, Self, TypeVar
 
 from juneau.model.ids import MAX_VNI, Bound, ServiceId, ServiceSpec, Vip
 from juneau.model.ids import Protocol as IpProtocol
-from juneau.services.datagrams import DatagramBinding, PacketHandler
+from juneau.services.datagrams import DatagramBinding, PacketHandler, TrainHandler
 from juneau.services.limits import TcpLimits, UdpLimits
 from juneau.services.log import Reporter
 from juneau.services.metrics import Labels, Metrics
@@ -303,6 +303,7 @@ class Registry:
         *,
         limits: UdpLimits = UdpLimits(),  # noqa: B008 - frozen
         unordered: bool = False,
+        handle_train: TrainHandler | None = None,
         name: str = "",
         extra: Mapping[str, object] | None = None,
     ) -> Binding:
@@ -314,7 +315,12 @@ class Registry:
         _check(spec, IpProtocol.UDP, handle)
         async with self._reserved(Binding(self, spec, _name(spec, name)), extra) as (binding, stack, info):
             endpoint = DatagramBinding(
-                spec, handle, limits=limits, events=self._events(binding), reporter=_reporter(binding)
+                spec,
+                handle,
+                limits=limits,
+                events=self._events(binding),
+                reporter=_reporter(binding),
+                handle_train=handle_train,
             )
             await stack.create_datagram_endpoint(
                 lambda: endpoint, _local(spec), unordered=unordered, extra=info

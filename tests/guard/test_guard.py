@@ -34,10 +34,10 @@ MEASURED: Final = {name: Counts(*row, kept=KEPT) for name, row in {
     "superframe down, Protocol"      : (     2,     1,     1,     1,  0.05, 66.37, 57.44,183.45,     0),
     "1-byte round trip"              : (     2,     1,     1,     2,   0.1, 62.65,  47.7,135.86,     0),
     "connect-request-close"          : (     9,     4,     3,     7,   0.4, 301.4,   186,584.31,     0),
-    "datagram echo"                  : (     2,     1,     1,     1,     0,    45,    58,  93.4,     0),
-    "datagram echo, batch of 16"     : (  1.06,  0.06,  0.06,  0.06,     0, 12.25, 26.19, 39.59,     0),
-    "DNS cached answer"              : (     2,     1,     1,     1,     0,    47,    62,  97.4,     0),
-    "DNS cached answer, batch of 16" : (  1.06,  0.06,  0.06,  0.06,     0, 14.38, 29.94, 48.15,     0),
+    "datagram echo"                  : (     2,     1,     1,     1,     0,    43,    56,  87.4,     0),
+    "datagram echo, batch of 16"     : (  1.06,  0.06,  0.06,  0.06,     0, 10.19,    18, 22.21,     0),
+    "DNS cached answer"              : (     2,     1,     1,     1,     0,    45,    60,  92.4,     0),
+    "DNS cached answer, batch of 16" : (  1.06,  0.06,  0.06,  0.06,     0,  4.31, 12.25,  22.9,     0),
 }.items()}
 # fmt: on
 

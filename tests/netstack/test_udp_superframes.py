@@ -205,3 +205,27 @@ def test_a_capture_sees_datagrams(unordered: bool) -> None:
         socket.send(payload, PODS[0], "pod-a")
     sim.stack.take_packets(sim.now)
     assert seen == [b"aa", b"bb"]
+
+
+@given(
+    st.lists(st.lists(st.sampled_from([0, 1, 7, 8, 8, 1422, 1423]), max_size=4), max_size=5),
+    st.sampled_from([1, 16, 33]),
+    st.sampled_from([Limits(), Limits(output_packets=20), Limits(output_bytes=5_000)]),
+)
+def test_a_train_sends_what_single_calls_send(trains: list[list[int]], times: int, limits: Limits) -> None:
+    def sent(*, together: bool) -> tuple[list[bytes], dict[str, int]]:
+        sim = Sim(link=OFFLOAD, limits=limits)
+        socket = sim.stack.udp_bind(DNS)
+        socket.unordered = True
+        flow = socket.flow(PODS[0], "pod-a")
+        for sizes in trains:
+            payloads = [bytes([number]) * size for number, size in enumerate(sizes * times)]
+            if not (together and socket.send_train(flow, payloads)):
+                for payload in payloads:
+                    socket.send_on(flow, payload)
+        counted, packets = sim.stack.counters.snapshot(), sim.stack.take_packets(sim.now, 10_000)
+        assert (sim.stack._output.queued_bytes, sim.stack._output._datagrams) == (0, 0)
+        assert all(len(packet.payload) <= MAX_BUNDLE for packet in packets)
+        return sorted(piece[28:] for packet in packets for piece in cut(packet)), counted
+
+    assert sent(together=True) == sent(together=False)

@@ -76,6 +76,9 @@ class MiniTcp:
         if ack == peer.snd_nxt:
             self._send_next(peer)
 
+    def receive_train(self, *_: object) -> bool:
+        return False
+
     def settle(self) -> None:
         self.settled += 1
         due, self._due = self._due, []

@@ -7,7 +7,7 @@ import errno
 import logging
 import socket
 from collections import OrderedDict
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from juneau.netstack.aio.errors import os_error
@@ -28,7 +28,7 @@ PEERS: Final = 4096
 READ_BURST: Final = 256
 """Most datagrams for one protocol per turn of the loop: about a millisecond for a DNS server."""
 
-
+_BYTES_ONLY: Final = frozenset({bytes})
 _HARD_ERRORS: Final = {
     IcmpErrorKind.PORT: errno.ECONNREFUSED,
     IcmpErrorKind.PROTOCOL: errno.ENOPROTOOPT,
@@ -53,6 +53,9 @@ class UdpTransport(asyncio.DatagramTransport):
 
     The transport has no buffer, so it never calls `pause_writing`. If the stack's output queue is full,
     datagrams are dropped and counted, as in a kernel's device queue.
+
+    A protocol may have a method `train_received(payloads, addr)` for datagrams of one peer that arrived
+    together. It returns those that are left for `datagram_received`.
     """
 
     __slots__ = (
@@ -150,13 +153,13 @@ class UdpTransport(asyncio.DatagramTransport):
             self._deliver(burst)
         finally:
             self._reading = self._woken = False
-        if len(burst) == READ_BURST and not self._closing:
+        if self._socket.queued_datagrams and not self._closing:
             self._read_scheduled = True
             self._driver.loop.call_soon(self._read_again)
 
     def _deliver(self, burst: list[Received]) -> None:
         peers = self._peers
-        for payload, remote, local_ip, path, _at in burst:
+        for payloads, remote, local_ip, path, _at in burst:
             if self._closing:
                 return
             peer = peers.get(remote)
@@ -164,9 +167,17 @@ class UdpTransport(asyncio.DatagramTransport):
                 peers.move_to_end(remote)
             else:
                 peer = self._remember(Endpoint(*remote), local_ip, path)
-            if self._connected is None or self._connected.remote == remote:
+            if self._connected is not None and self._connected.remote != remote:
+                continue
+            if len(payloads) > 1 and (take := getattr(self._protocol, "train_received", None)):
+                try:
+                    payloads = [*take(payloads, peer.addr)]
+                except Exception as exc:  # noqa: BLE001 (whatever the application raises)
+                    self._report_failure(exc)
+            for payload in payloads:
                 protocol = self._protocol
-                assert protocol is not None
+                if protocol is None or self._conn_lost:
+                    return
                 try:
                     protocol.datagram_received(bytes(payload), peer.addr)
                 except (SystemExit, KeyboardInterrupt):
@@ -220,6 +231,20 @@ class UdpTransport(asyncio.DatagramTransport):
         if not self._woken:
             self._woken = self._reading
             self._driver.wake()
+
+    def send_train(self, payloads: Sequence[Any], addr: Address) -> None:
+        """As `sendto` for each payload, but faster on an unordered socket."""
+        peer = self._by_addr.get(addr)
+        flow = peer.flow if peer is not None else None
+        if (
+            flow
+            and _BYTES_ONLY.issuperset(map(type, payloads))
+            and self._socket.send_train(flow, [*payloads])
+        ):
+            self._driver.wake()
+        else:
+            for payload in payloads:
+                self.sendto(payload, addr)
 
     def _find(self, addr: Any) -> _Peer:
         """Return the peer for an address from which no datagram has arrived."""

@@ -23,6 +23,7 @@ from juneau.netstack.events import (
     Readable,
     Writable,
 )
+from juneau.netstack.native import mypyc_attr
 from juneau.netstack.tcp.timers import NEVER
 from juneau.netstack.types import MILLISECOND, Buffer, Micros, Path, TxPacket
 
@@ -59,6 +60,7 @@ class Endable(Protocol):
     def abort(self) -> None: ...
 
 
+@mypyc_attr(allow_interpreted_subclasses=True)
 class Driver:
     """Handles packets, events and timers of one stack. `AsyncStack` adds the methods for applications."""
 
@@ -104,6 +106,10 @@ class Driver:
         """Set `Stack.observer`."""
         self.stack.observer = observer
         self.receive = _discard if self._closed else self.stack.receive
+
+    def receive_train(self, frames: list[bytes], ip_at: int, path: Path, now: Micros) -> bool:
+        """As `Stack.receive_train`. The caller must call `settle` afterwards."""
+        return not self._closed and self.stack.receive_train(frames, ip_at, path, now)
 
     def settle(self) -> None:
         """Deliver events, send packets, arm the timer.

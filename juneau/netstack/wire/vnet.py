@@ -16,6 +16,8 @@ F_NEEDS_CSUM: Final = 1
 """The L4 checksum field holds the pseudo-header sum; the device that sends the frame must complete it."""
 F_DATA_VALID: Final = 2
 """The L4 checksum has been verified."""
+F_CSUM_OK: Final = F_NEEDS_CSUM | F_DATA_VALID
+"""With one of these, the receiver need not verify the checksum."""
 
 GSO_NONE: Final = 0
 GSO_TCPV4: Final = 1

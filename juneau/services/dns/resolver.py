@@ -10,7 +10,7 @@ from __future__ import annotations
 import random
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple, TypeAlias
@@ -122,19 +122,33 @@ class Resolver:
 
         `client` is the Pod's address.
         """
+        answers, _ = self.known_answers((message,), tenant, events, tcp)
+        if answers:
+            return answers[0]
+        return self._resolve(message, tenant, client, partial(_add, events), tcp=tcp)
+
+    def known_answers(
+        self, messages: Iterable[bytes], tenant: TenantId, events: Counter[str], tcp: bool = False
+    ) -> tuple[list[bytes], list[bytes]]:
+        """Return the answers to those queries that were answered before, and the other queries."""
         view = self._view()
         if view is not self._zone.view:  # for changes within the same view see `forget`
             self._use(view)
             self._hot.clear()
-        key = (message[2:],) if tcp else message[2:]
-        hot = self._hot.tenants.get(tenant, _NO_ANSWERS).get(key) or self._hot.older(tenant, key)
-        if hot is not None and (hot.until is NEVER or self._clock() < hot.until):
+        known, shapes = self._hot.tenants.get(tenant, _NO_ANSWERS), self._statistics.shapes
+        answers, left = [], []
+        for message in messages:
+            key = (message[2:],) if tcp else message[2:]
+            hot = known.get(key) or self._hot.older(tenant, key)
+            if hot is None or (hot.until is not NEVER and self._clock() >= hot.until):
+                left.append(message)
+                continue
             if hot.until is not NEVER:
                 events["dns.cache.hits"] += 1
             events[hot.event] += 1
-            self._statistics.shapes[hot.shape] += 1
-            return message[:2] + hot.wire
-        return self._resolve(message, tenant, client, partial(_add, events), tcp=tcp)
+            shapes[hot.shape] += 1
+            answers.append(message[:2] + hot.wire)
+        return answers, left
 
     def forget(self, vpcs: Collection[Vpc]) -> None:
         """Drop answers and data that were derived from the view for these VPCs. Upstream replies stay."""

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Mapping
+from dataclasses import replace
 from ipaddress import IPv4Address
 from itertools import islice
 from typing import Any
 
 from juneau.model import addressing
 from juneau.model.cluster import Subnet, Vpc
-from juneau.model.ids import ServiceId, TenantId
+from juneau.model.ids import Protocol, ServiceId, TenantId
 from juneau.services.datagrams import PacketRequest, Responder
 from juneau.services.dns import names
 from juneau.services.dns.inspector import Inspector
@@ -18,7 +20,7 @@ from juneau.services.dns.message import HEADER, U16, Type, build_query
 from juneau.services.dns.reply import records_of
 from juneau.services.dns.resolver import MAX_CHAIN, Outcome, Pending, Resolver
 from juneau.services.dns.settings import DnsSettings, ResolverSettings
-from juneau.services.framework import VirtualService
+from juneau.services.framework import Listener, VirtualService
 from juneau.services.limits import UdpLimits
 
 
@@ -60,6 +62,22 @@ class DnsService(VirtualService):
 
     def address(self, subnet: Subnet) -> IPv4Address | None:
         return subnet.dns
+
+    def listeners(self) -> tuple[Listener, ...]:
+        """A subclass that overrides `handle_udp` gets every query there."""
+        train = self._handle_train if type(self).handle_udp is DnsService.handle_udp else None
+        return tuple(
+            replace(each, handle_train=train) if each.proto == Protocol.UDP else each
+            for each in super().listeners()
+        )
+
+    def _handle_train(
+        self, queries: list[bytes], tenant: TenantId, events: Counter[str]
+    ) -> tuple[list[bytes], list[bytes]]:
+        assert self._resolver is not None, "bound before start"
+        answers, left = self._resolver.known_answers(queries, tenant, events)
+        events["dns.queries_udp"] += len(answers)
+        return answers, left
 
     def handle_udp(self, request: PacketRequest, responder: Responder) -> Awaitable[None] | bytes | None:
         """Answer from local data at once. Only a query to an upstream server needs a task."""

@@ -154,3 +154,17 @@ def test_the_cache_is_bounded() -> None:
     )
     cached = world.resolver._hot.tenants[ALPHA]
     assert max(map(len, cached)) < HOT_MAX_QUERY
+
+
+@given(st.lists(queries(), min_size=1, max_size=4))
+def test_a_train_gets_the_answers_that_its_queries_get_alone(asked: list[bytes]) -> None:
+    world, asked = World(), [query(), *asked]
+    alone = {wire: ask(world, wire, ALPHA, False) for wire in asked}
+    events: Counter[str] = Counter()
+    assert world.resolver.known_answers(asked, BETA, events) == ([], asked), "another VPC gets none of them"
+    answers, left = world.resolver.known_answers([*asked, b"new"], ALPHA, events)
+    known = [alone[wire] for wire in asked if wire not in left]
+    assert known
+    assert left[-1] == b"new"
+    assert answers == [answer for answer, _ in known]
+    assert events == sum((counted for _, counted in known), Counter())

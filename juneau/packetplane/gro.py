@@ -1,0 +1,77 @@
+"""Sorts UDP datagrams that wait in a queue by flow, as GRO does in a kernel.
+
+A *train* is several datagrams of one flow whose headers are equal, except for lengths, identification and
+checksums. What is true of the first one's headers is true of all, so each layer looks at them only once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from struct import Struct
+from typing import Final, TypeAlias
+
+from juneau.netstack.wire import ipv4, vnet
+
+_IP_AT: Final = vnet.HEADER_BYTES + 14
+PROTOCOL_AT: Final = _IP_AT + 9
+_HEADERS: Final = Struct(f"!{_IP_AT + 2}sHH4sH12sH2x")
+"""All up to the type of service; total length; identification; flags to protocol; header checksum; addresses
+and ports; UDP length."""
+_unpack: Final[Callable[[bytes], tuple[bytes, int, int, bytes, int, bytes, int]]] = _HEADERS.unpack_from
+_PAYLOAD_AT: Final = _HEADERS.size
+_UDP_AT: Final = _IP_AT + ipv4.HEADER_BYTES
+_MAX_BYTES: Final = 2_048
+"""With larger frames, copying costs more than the headers do."""
+
+
+class Train:
+    __slots__ = ("frames", "front", "middle", "sum")
+
+    def __init__(self, frame: bytes, front: bytes, middle: bytes, varying_sum: int) -> None:
+        self.frames = [frame]
+        self.front, self.middle = front, middle
+        """The bytes before the total length, and those from the flags to the protocol."""
+        self.sum = varying_sum
+        """Total length + identification + checksum. With equal sums, all checksums are right or all wrong."""
+
+
+Trains: TypeAlias = dict[bytes, Train]
+"""By addresses and ports."""
+
+
+def gather(trains: Trains, frames: Iterable[bytes]) -> tuple[int, bytes | None]:
+    """Add frames to `trains` until one does not fit. Return how many were added, and that frame.
+
+    The caller delivers the trains before that frame, so each flow keeps its order.
+    """
+    count = 0
+    for frame in frames:
+        size = len(frame)
+        if not _PAYLOAD_AT <= size <= _MAX_BYTES:
+            return count, frame
+        front, total_length, ident, middle, checksum, flow, udp_length = _unpack(frame)
+        if total_length + _IP_AT != size or udp_length + _UDP_AT != size:
+            return count, frame
+        varying_sum = (total_length + ident + checksum) % 0xFFFF
+        train = trains.get(flow)
+        if train is None:
+            if not _is_plain(frame):
+                return count, frame
+            trains[flow] = Train(frame, front, middle, varying_sum)
+        elif varying_sum == train.sum and front == train.front and middle == train.middle:
+            train.frames.append(frame)
+        else:
+            return count, frame
+        count += 1
+    return count, None
+
+
+def _is_plain(frame: bytes) -> bool:
+    """Return whether it is one whole UDP datagram without IP options, whose checksum needs no check."""
+    return (
+        frame[PROTOCOL_AT] == ipv4.PROTO_UDP
+        and frame[_IP_AT] == 0x45
+        and not (frame[_IP_AT + 6] << 8 | frame[_IP_AT + 7]) & ipv4.FRAGMENT_MASK
+        and frame[0] & vnet.F_CSUM_OK != 0
+        and frame[1] == vnet.GSO_NONE
+    )

@@ -1,0 +1,180 @@
+"""Datagrams that are read together travel in trains. The result is the same as if each had come alone."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from collections import Counter, defaultdict
+from struct import pack
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from test_plane_dispatcher import ONE, OTHER, Rig, feed, frame
+
+from juneau.netstack.aio import AsyncStack
+from juneau.netstack.limits import Limits
+from juneau.netstack.stack import Stack
+from juneau.netstack.types import Endpoint, Link, parse_ip
+from juneau.netstack.wire import ipv4, vnet
+from juneau.netstack.wire.checksum import checksum
+from juneau.services.datagrams import DatagramBinding
+from juneau.services.limits import UdpLimits
+
+POD, SERVICE = parse_ip("10.80.0.10"), parse_ip("10.80.0.2")
+IP_AT, PAYLOAD_AT = 24, 52
+ROOMY = Limits()
+
+
+class Receiver:
+    def __init__(self, limits: Limits) -> None:
+        self.stack = Stack(limits=limits, rng=random.Random(0), secret=bytes(16))
+        self.stack.add_address(SERVICE)
+        self.socket = self.stack.udp_bind(Endpoint(0, 53))
+        self.receive, self.receive_train = self.stack.receive, self.stack.receive_train
+
+    def settle(self) -> None:
+        pass
+
+    def result(self) -> object:
+        flows = defaultdict(list)
+        while datagram := self.socket.receive():
+            flows[datagram.path.ifindex, datagram.remote, datagram.local].append(bytes(datagram.payload))
+        assert (self.socket.queued_bytes, self.socket.queued_datagrams) == (0, 0)
+        return flows, self.stack.counters.snapshot()
+
+
+def new_rig(limits: Limits = ROOMY) -> Any:
+    rig = Rig()
+    rig.stacks.update({1: Receiver(limits), 2: Receiver(limits)})
+    return rig
+
+
+def datagram(payload: bytes, port: int = 40_000, ident: int = 0, other_vpc: bool = False) -> bytes:
+    udp = pack("!HHHH", port, 53, 8 + len(payload), 1) + payload
+    packet = ipv4.build_header(POD, SERVICE, ipv4.PROTO_UDP, len(udp), ident=ident) + udp
+    head = bytes([vnet.F_NEEDS_CSUM]) + bytes(9)
+    return frame(*((OTHER, 6) if other_vpc else (ONE, 5)), head=head, packet=packet)
+
+
+def damaged(whole: bytes, at: int, bit: int, mend_checksum: bool) -> bytes:
+    changed = bytearray(whole)
+    changed[at] ^= 1 << bit
+    if mend_checksum:
+        changed[IP_AT + 10 : IP_AT + 12] = bytes(2)
+        changed[IP_AT + 10 : IP_AT + 12] = pack("!H", checksum(bytes(changed[IP_AT : IP_AT + 20])))
+    return bytes(changed)
+
+
+def assert_as_alone(frames: list[bytes], limits: Limits = ROOMY) -> None:
+    together, alone = new_rig(limits), new_rig(limits)
+    assert feed(together.dispatcher, *frames) == len(frames)
+    for each in frames:
+        feed(alone.dispatcher, each)
+    assert together.counters == alone.counters
+    assert [s.result() for s in together.stacks.values()] == [s.result() for s in alone.stacks.values()]
+
+
+DATAGRAMS = st.builds(
+    datagram, st.binary(max_size=9), st.integers(1, 3), st.integers(0, 0xFFFF), st.booleans()
+)
+CUT_OR_PADDED = st.builds(lambda whole, size: (whole + bytes(9))[:size], DATAGRAMS, st.integers(0, 70))
+
+
+@given(st.lists(DATAGRAMS | CUT_OR_PADDED, max_size=30))
+def test_flows_keep_their_order_and_their_vpc(frames: list[bytes]) -> None:
+    assert_as_alone(frames)
+
+
+@pytest.mark.parametrize("mend_checksum", [False, True])
+def test_every_bit_of_the_headers_counts_in_every_datagram(mend_checksum: bool) -> None:
+    good = datagram(b"query")
+    for at in range(PAYLOAD_AT):
+        for bit in range(8):
+            bad = damaged(good, at, bit, mend_checksum)
+            assert_as_alone([good, good, bad, bad, bad, good])
+
+
+def test_a_full_socket_takes_what_fits() -> None:
+    assert_as_alone([datagram(bytes([n]) * 100) for n in range(20)], Limits(udp_socket_bytes=2_000))
+
+
+def test_flows_are_sorted_into_trains_within_the_budget() -> None:
+    rig = new_rig()
+    assert feed(rig.dispatcher, *(datagram(bytes(n), 1 + n % 2, n) for n in range(30)), budget=21) == 21
+    socket = rig.stacks[1].socket
+    assert [len(payloads) for payloads, *_ in socket.receive_burst(15)] == [1, 10, 4]
+    assert [len(payloads) for payloads, *_ in socket.receive_burst(15)] == [6]
+
+
+def test_a_capture_sees_every_datagram() -> None:
+    rig, seen = new_rig(), []
+    receiver = rig.stacks[1]
+    receiver.stack.observer = lambda *packet: seen.append(packet)
+    receiver.receive = receiver.stack.receive
+    feed(rig.dispatcher, *[datagram(b"query")] * 5)
+    assert len(seen) == 5
+
+
+def test_trains_are_delivered_if_reading_fails() -> None:
+    rig, frames = new_rig(), [datagram(b"query")] * 5
+
+    def read() -> bytes:
+        if not frames:
+            raise OSError("the device is gone")
+        return frames.pop()
+
+    with pytest.raises(OSError):
+        rig.dispatcher.read_batch(read, 64)
+    assert rig.stacks[1].socket.queued_datagrams == 5
+
+
+def test_many_slow_flows_get_no_second_budget() -> None:
+    rig = Rig(quick_us=20_000)
+    rig.stacks[1].receive = lambda *_: time.sleep(0.001)
+    assert feed(rig.dispatcher, *(datagram(b"query", port) for port in range(200))) == 64
+
+
+async def answers_of(protocol: asyncio.DatagramProtocol) -> bytes:
+    """Send `a`, and a train of `b` to `e`. Return the sorted answers."""
+    rig, sent = Rig(), []
+    stack = Stack(link=Link(checksum_offload=True, uso=True), rng=random.Random(0), secret=bytes(16))
+    stack.add_address(SERVICE)
+    driver = rig.stacks[1] = AsyncStack(stack, sent.extend)
+    await driver.create_datagram_endpoint(lambda: protocol, ("10.80.0.2", 53), unordered=True)
+    feed(rig.dispatcher, *(datagram(bytes([letter])) for letter in b"abcde"))
+    await asyncio.sleep(0)
+    driver.close()
+    assert not rig.counters
+    return b"".join(sorted(payload for packet in sent for payload in packet.payload))
+
+
+def echo_with(handle_train: Any) -> DatagramBinding:
+    options = {"limits": UdpLimits(), "events": Counter(), "reporter": Mock(), "handle_train": handle_train}
+    return DatagramBinding(Mock(), lambda request, _: request.payload, **options)
+
+
+@pytest.mark.parametrize(
+    ("result", "answers", "errors"),
+    [
+        (([b"B", b"C"], [b"d", b"e"]), b"BCade", 0),
+        (((bytearray(b"B"), memoryview(b"C")), [b"d", b"e"]), b"BCade", 0),
+        (([b"B", "text"], [b"d", b"e"]), b"Bade", 1),
+        (None, b"abcde", 1),
+    ],
+)
+async def test_each_request_is_handled_once(result: Any, answers: bytes, errors: int) -> None:
+    binding = echo_with(lambda *_: result)
+    assert await answers_of(binding) == answers
+    assert (binding.events["udp.requests"], binding.events["udp.handler_errors"]) == (5, errors)
+
+
+async def test_a_protocol_that_fails_with_a_train_gets_its_datagrams() -> None:
+    protocol, reported = echo_with(None), Mock()
+    protocol.train_received = lambda *_: None
+    asyncio.get_running_loop().set_exception_handler(reported)
+    assert await answers_of(protocol) == b"abcde"
+    assert reported.call_count == 1
