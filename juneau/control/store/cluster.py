@@ -9,6 +9,7 @@ import os
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Self
+from urllib.request import getproxies
 
 from aiohttp import ClientResponse, ClientSSLError, ClientTimeout
 from kubernetes.aio import config
@@ -27,6 +28,8 @@ class ClusterConnection(Connection):
         configuration = type.__call__(Configuration)  # the class itself would return a copy of a global one
         await self._load(configuration)
         configuration.disable_strict_ssl_verification = True  # like kubectl: old clusters need it
+        # Otherwise aiohttp looks for a proxy and for ~/.netrc before each request, in another thread.
+        configuration.client_session_kwargs = {"trust_env": bool(getproxies())}
         self.where = configuration.host
         self._client = ApiClient(configuration)
         self._client.user_agent = "juneau"
