@@ -24,6 +24,8 @@ from juneau.control.webhooks.certificates import Authority, Certificate
 
 SERVICE_CIDR: Final = "10.96.0.0/12"
 _PATIENCE_S: Final = 120.0
+_RARE_GC: Final = {"GOGC": "300"}
+"""For programs in Go: twice the memory, and a third of the garbage collections."""
 _CONTROLLERS: Final = (
     "garbage-collector-controller",
     "namespace-controller",
@@ -213,6 +215,7 @@ class ControlPlane:
                 stdout=log,
                 stderr=log,
                 cwd=self.folder,
+                env=os.environ | _RARE_GC,
             )
 
     def _files(self, **options: str) -> list[str]:
@@ -234,7 +237,7 @@ def kubectl(
         stderr=subprocess.STDOUT,
         text=True,
         timeout=_PATIENCE_S,
-        env={"HOME": str(kubeconfig.parent), "PATH": os.environ["PATH"]},
+        env={"HOME": str(kubeconfig.parent), "PATH": os.environ["PATH"]} | _RARE_GC,
         check=False,
     )
     if check and done.returncode:
