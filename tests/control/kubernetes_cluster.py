@@ -81,6 +81,7 @@ class KubernetesCluster(Cluster):
     async def __aexit__(self, *_: object) -> None:
         await self._clean()
         await self._open.aclose()
+        await asyncio.sleep(0.1)  # aiohttp does not wait until TLS connections have closed
 
     async def write(self, *given: str | Resource) -> None:
         for each in given:
