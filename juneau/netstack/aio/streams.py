@@ -100,7 +100,7 @@ class StreamReader(asyncio.StreamReader):
         else:
             data = bytes(self._gathered)
             self._gathered.clear()
-        if self._paused:
+        if self._paused and self._pieces_bytes + len(self._gathered) <= self._limit:
             self._maybe_resume_transport()
             if read_ahead := getattr(self._transport, "read_ahead", None):
                 read_ahead()
