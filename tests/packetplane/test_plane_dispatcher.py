@@ -179,6 +179,7 @@ def test_frames_read_before_an_error_are_delivered(rig: Rig) -> None:
 
 
 @pytest.mark.parametrize(("us_a_frame", "taken"), [(0, 12), (34, 6), (67, 3)])
+@pytest.mark.interpreted
 def test_a_quick_batch_continues_with_a_new_budget(
     monkeypatch: pytest.MonkeyPatch, us_a_frame: int, taken: int
 ) -> None:
@@ -208,6 +209,7 @@ def test_a_udp_superframe_counts_as_its_datagrams(rig: Rig) -> None:
     assert len(rig.stacks[1].got) == 200
 
 
+@pytest.mark.interpreted
 def test_a_batch_ends_after_its_time(monkeypatch: pytest.MonkeyPatch) -> None:
     rig, now = Rig(turn_us=1_000), 0
 

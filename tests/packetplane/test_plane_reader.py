@@ -65,18 +65,21 @@ def rig(monkeypatch: pytest.MonkeyPatch) -> Rig:
     return Rig(monkeypatch, BUSY_POLL_US)
 
 
+@pytest.mark.interpreted
 def test_the_loop_sleeps_after_infrequent_frames(rig: Rig) -> None:
     for _ in range(5):
         rig.frame(after_us=1_000)
         assert not rig.soon
 
 
+@pytest.mark.interpreted
 def test_the_loop_polls_after_frames_in_quick_succession(rig: Rig) -> None:
     rig.frame(after_us=1_000)
     rig.frame(after_us=60)
     assert rig.turns_until_asleep(us_each=2) == BUSY_POLL_US // 2
 
 
+@pytest.mark.interpreted
 def test_each_frame_extends_the_polling(rig: Rig) -> None:
     rig.frame(after_us=1_000)
     for _ in range(20):
@@ -85,6 +88,7 @@ def test_each_frame_extends_the_polling(rig: Rig) -> None:
     assert rig.turns_until_asleep(us_each=10) == 5
 
 
+@pytest.mark.interpreted
 def test_the_loop_sleeps_after_superframes(rig: Rig) -> None:
     rig.last_bytes = 65_000
     for _ in range(5):
@@ -92,6 +96,7 @@ def test_the_loop_sleeps_after_superframes(rig: Rig) -> None:
         assert not rig.soon
 
 
+@pytest.mark.interpreted
 def test_a_stopped_reader_ends_the_polling(rig: Rig) -> None:
     rig.frame(after_us=1_000)
     rig.frame(after_us=10)
@@ -99,6 +104,7 @@ def test_a_stopped_reader_ends_the_polling(rig: Rig) -> None:
     assert rig.turns_until_asleep(us_each=1) == 1
 
 
+@pytest.mark.interpreted
 def test_busy_poll_us_0_turns_polling_off(monkeypatch: pytest.MonkeyPatch) -> None:
     rig = Rig(monkeypatch, busy_poll_us=0)
     for _ in range(5):

@@ -75,6 +75,7 @@ def timeouts(stack: FakeStack) -> list[Micros]:
     return [entry[1] for entry in stack.log if entry[0] == "timeout"]
 
 
+@pytest.mark.interpreted
 def test_several_calls_of_one_turn_settle_once() -> None:
     async def check(loop: VirtualLoop, stack: FakeStack, driver: Driver) -> None:
         for _ in range(5):
@@ -89,6 +90,7 @@ def test_several_calls_of_one_turn_settle_once() -> None:
 
 
 @pytest.mark.parametrize(("tso", "burst"), [(False, 256), (True, 32)])
+@pytest.mark.interpreted
 def test_other_callbacks_run_between_bursts(tso: bool, burst: int) -> None:
     async def check(loop: VirtualLoop, stack: FakeStack, driver: Driver) -> None:
         stack.waiting = 2 * burst + 1
@@ -124,6 +126,7 @@ class FakeApplication:
         (True, [("packets", 1), "readable", "answer", ("packets", 1)]),
     ],
 )
+@pytest.mark.interpreted
 def test_an_answer_carries_the_ack_unless_the_peer_waits_for_it(urgent: bool, order: list[Any]) -> None:
     async def check(loop: VirtualLoop, stack: FakeStack, driver: Driver) -> None:
         conn: Any = SimpleNamespace(user=FakeApplication(loop, stack))
@@ -137,6 +140,7 @@ def test_an_answer_carries_the_ack_unless_the_peer_waits_for_it(urgent: bool, or
     drive(check)
 
 
+@pytest.mark.interpreted
 def test_the_timer_fires_once_at_the_deadline() -> None:
     async def check(loop: VirtualLoop, stack: FakeStack, driver: Driver) -> None:
         deadline = stack.deadline = loop.micros() + 3 * SECOND
@@ -147,6 +151,7 @@ def test_the_timer_fires_once_at_the_deadline() -> None:
     drive(check)
 
 
+@pytest.mark.interpreted
 def test_a_timer_that_fires_slightly_early_handles_its_deadline() -> None:
     async def check(loop: VirtualLoop, stack: FakeStack, driver: Driver) -> None:
         deadline = stack.deadline = loop.micros() + 3 * SECOND
@@ -157,6 +162,7 @@ def test_a_timer_that_fires_slightly_early_handles_its_deadline() -> None:
     drive(check, early=0.001)
 
 
+@pytest.mark.interpreted
 def test_only_an_earlier_deadline_moves_the_timer() -> None:
     async def check(loop: VirtualLoop, stack: FakeStack, driver: Driver) -> None:
         start = loop.micros()
@@ -175,6 +181,7 @@ def receives_and_timeouts(loop: VirtualLoop, stack: FakeStack) -> list[Any]:
     return [entry for entry in stack.log if entry == "receive" or entry[0] == "timeout"]
 
 
+@pytest.mark.interpreted
 def test_after_a_late_timer_the_link_is_read_first() -> None:
     async def check(loop: VirtualLoop, stack: FakeStack, driver: Driver) -> None:
         stack.deadline = loop.micros() + 1_000
@@ -187,6 +194,7 @@ def test_after_a_late_timer_the_link_is_read_first() -> None:
     drive(check)
 
 
+@pytest.mark.interpreted
 def test_after_a_missed_deadline_the_link_is_read_first() -> None:
     async def check(loop: VirtualLoop, stack: FakeStack, driver: Driver) -> None:
         stack.deadline = loop.micros() - 1
@@ -199,6 +207,7 @@ def test_after_a_missed_deadline_the_link_is_read_first() -> None:
     drive(check)
 
 
+@pytest.mark.interpreted
 def test_a_deferred_timeout_does_not_use_a_later_deadline() -> None:
     async def check(loop: VirtualLoop, stack: FakeStack, driver: Driver) -> None:
         start = loop.micros()
@@ -212,6 +221,7 @@ def test_a_deferred_timeout_does_not_use_a_later_deadline() -> None:
     drive(check)
 
 
+@pytest.mark.interpreted
 def test_a_link_that_answers_inside_send() -> None:
     async def main(loop: VirtualLoop) -> None:
         stack: Any = FakeStack()
@@ -234,6 +244,7 @@ def test_a_link_that_answers_inside_send() -> None:
     run(main)
 
 
+@pytest.mark.interpreted
 def test_events_without_a_user_are_ignored() -> None:
     async def check(loop: VirtualLoop, stack: FakeStack, driver: Driver) -> None:
         class Gone:
