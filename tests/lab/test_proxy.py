@@ -168,6 +168,7 @@ def test_a_large_file_arrives_unchanged_in_both_directions(
     figure(f"{mb} MB, {how}: down {down} s, up {up} s; node daemon {resident(node) >> 20} MiB")
 
 
+@pytest.mark.alone
 def test_a_flood_does_not_delay_another_vpc(shared: LabCli, figure: Callable[[str], None]):
     script = shared.clock() + NEIGHBOUR
     with running(*JUNEAU, "lab", "exec", "green", "--", *PEERS, "flood", WEB, env=shared.env):
