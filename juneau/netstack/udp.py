@@ -44,8 +44,9 @@ class Datagram(NamedTuple):
 
 
 Received: TypeAlias = tuple[list[Any], tuple[int, int], int, Path, Micros]
-"""The fields of a Datagram, with the local IP address only, and with the payloads of all datagrams that came
-together: a view of a single one, or bytes for each of a train. A plain tuple, because that is faster."""
+"""Payloads, remote endpoint, local IP address, path and time of arrival. A plain tuple, for speed.
+
+The payload of a single datagram is a memoryview; those of a train are bytes."""
 
 
 class UdpSocket:

@@ -104,7 +104,7 @@ class Dispatcher:
                     elif left:
                         break  # the queue is empty
                 if trains and (frame is not None or len(trains) > _CLOCK_EVERY):
-                    self._deliver_trains(trains, now, touched)  # many take time, which the clock must see
+                    self._deliver_trains(trains, now, touched)  # before the time limits are checked
                 if frame is not None:
                     taken += 1
                     # A queue mostly has frames of one Pod, whose headers are equal.
@@ -125,7 +125,7 @@ class Dispatcher:
         return taken
 
     def _deliver_trains(self, trains: gro.Trains, now: Micros, touched: dict[int, StackInput]) -> None:
-        """Deliver and forget them. If a stack does not take a whole train, it gets the frames one by one."""
+        """Deliver all trains and empty `trains`. A stack that refuses a train gets its frames one by one."""
         path: ReturnPath | None = None
         front = b""
         for train in trains.values():

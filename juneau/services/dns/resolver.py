@@ -130,7 +130,7 @@ class Resolver:
     def known_answers(
         self, messages: Iterable[bytes], tenant: TenantId, events: Counter[str], tcp: bool = False
     ) -> tuple[list[bytes], list[bytes]]:
-        """Return the answers to those queries that were answered before, and the other queries."""
+        """Return two lists: the cached answers, and the queries that have no cached answer."""
         view = self._view()
         if view is not self._zone.view:  # for changes within the same view see `forget`
             self._use(view)
