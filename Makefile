@@ -4,7 +4,7 @@ PY := .venv/bin/python
 JUNEAU := .venv/bin/juneau
 USUAL := not soak and not api and not cluster
 
-.PHONY: help setup setup-test setup-e2e demo test fuzz foreign wheels image release test-compiled test-wheel check format bench scale e2e e2e-kind e2e-api soak clean
+.PHONY: help setup setup-test setup-e2e demo test test-alone test-parallel fuzz foreign wheels image release test-compiled test-wheel check format bench scale e2e e2e-kind e2e-api soak clean
 
 help:
 	@sed -n 's/^## //p' $(MAKEFILE_LIST)
@@ -25,9 +25,14 @@ demo: setup
 	@$(JUNEAU) lab run -f examples/demo --service examples/hello.py:Hello -- examples/demo/check.sh
 
 ## test    all tests; as root with real packets, else what can run (and it says what it left out)
-test: setup-test
-	@$(PY) -m pytest -m "alone and $(USUAL)"; alone=$$?; \
-	  $(PY) -m pytest -m "not alone and $(USUAL)" -n 5 --dist loadfile --no-loadscope-reorder && exit $$alone
+test:
+	@$(MAKE) --no-print-directory --keep-going -j1 test-alone test-parallel
+
+test-alone: setup-test
+	@$(PY) -m pytest -m "alone and $(USUAL)"
+
+test-parallel: setup-test
+	@$(PY) -m pytest -m "not alone and $(USUAL)" -n 5 --dist loadfile --no-loadscope-reorder
 
 ## fuzz    Hypothesis for longer: every property test with many times the examples
 fuzz: setup-test
