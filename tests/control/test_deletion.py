@@ -4,12 +4,14 @@ store and controllers."""
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from dataclasses import replace
 from typing import NamedTuple
 
 import pytest
 from cluster import Cluster
 from manifest_text import OURS, endpoint, ours, pod, service, subnet, vpc
+from test_conditions import GUEST, with_ip
 
 from juneau.control import manifests
 from juneau.control.api.protection import FINALIZER, staying
@@ -22,6 +24,7 @@ from juneau.control.api.resources import (
     Namespace,
     NetworkInterface,
     Pod,
+    Resource,
     RouteTable,
     Subnet,
     TransitGatewayRouteTable,
@@ -387,6 +390,44 @@ async def test_what_an_earlier_pod_of_the_same_name_left_is_replaced(
     await cluster.store.delete(Pod, "p", "default")
     await cluster.apply(pod("p", "a"))
     assert cluster.get(NetworkInterface, "p.eth0").is_owned_by(cluster.get(Pod, "p"))
+
+
+async def test_what_an_earlier_subnet_of_the_same_name_left_is_replaced(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+):
+    """The new Subnet waits for the old pool, and that for a claim which the new Subnet does not need."""
+    overlook(monkeypatch, "Subnet")
+    await cluster.apply(BLUE, A)
+    await asyncio.sleep(1)  # the times of objects are whole seconds
+    await cluster.delete(Subnet, "a")
+    await cluster.stop()
+    kept = tuple(each for each in cluster.installation.services if each.offset)
+    cluster.installation = replace(cluster.installation, services=kept)
+    await cluster.start()
+    await cluster.apply(A)
+    assert cluster.state(Subnet, "a").status == "True"
+
+
+async def test_what_an_earlier_vpc_and_its_endpoint_left_is_replaced(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+):
+    overlook(monkeypatch, "Vpc", "VpcEndpoint")
+    await cluster.apply(GUEST, with_ip("web"), endpoint("e", "guest"))
+    await asyncio.sleep(1)
+    await cluster.delete(VpcEndpoint, "e")
+    await cluster.delete(Vpc, "guest")
+    await cluster.apply(GUEST, endpoint("other", "guest"))
+    assert cluster.state(VpcEndpoint, "other", "AddressAllocated").status == "True"
+
+
+def overlook(monkeypatch: pytest.MonkeyPatch, *kinds: str) -> None:
+    """Let garbage collection overlook what objects of these kinds own."""
+    collect = EmbeddedStore._collect
+
+    def collect_others(store: EmbeddedStore, resources: Iterable[Resource]) -> None:
+        collect(store, [each for each in resources if all(owner.kind not in kinds for owner in each.owners)])
+
+    monkeypatch.setattr(EmbeddedStore, "_collect", collect_others)
 
 
 async def test_a_deleted_main_route_table_is_made_again(cluster: Cluster):

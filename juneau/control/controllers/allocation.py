@@ -13,6 +13,7 @@ from typing import Any
 from juneau.control.api import naming
 from juneau.control.api.pools import Values
 from juneau.control.api.resources import (
+    BY_KIND,
     AllocationClaim,
     AllocationLease,
     AllocationLeaseSpec,
@@ -20,7 +21,6 @@ from juneau.control.api.resources import (
     AllocationValue,
     ClaimReference,
     Key,
-    NetworkInterface,
     ObjectMeta,
     PoolReference,
     Resource,
@@ -65,8 +65,9 @@ class ClaimController(Controller[AllocationClaim]):
             case AllocationLease() if self.objects.at(changed.key) is None:  # its value is free now
                 self._restart(changed)
                 yield from self._pending.pop(changed.spec.pool_ref.name, ())
-            case NetworkInterface() if self.objects.at(changed.key) is None:
-                yield from self.objects.owned(changed.metadata.uid)
+            case _ if self._is_gone(changed.key, changed.metadata.uid):
+                owned = self.objects.owned(changed.metadata.uid)
+                yield from (each for each in owned if isinstance(each, AllocationClaim))
 
     def _stranded(self, pool: AllocationPool) -> Iterator[Key]:
         """Yield the claims whose value the pool has lost, if its ranges may have changed."""
@@ -98,15 +99,21 @@ class ClaimController(Controller[AllocationClaim]):
             await self.report(claim, ready(True, "Allocated"), phase="Allocated", value=kept.spec.value)
 
     def _is_abandoned(self, claim: AllocationClaim) -> bool:
-        """Return whether its object, which has a namespace, is gone.
+        """Return whether the object that owns it is gone.
 
-        Kubernetes does not delete the claim then, because claims have no namespace.
+        Kubernetes does not delete the claim if that object has a namespace, because claims have none. It also
+        overlooks an object that is deleted and created again while its garbage collector is disconnected.
         """
         used_by = claim.spec.resource_ref
-        if not used_by.namespace:
-            return False
-        user = self.objects.at(Key(used_by.kind, used_by.name, used_by.namespace))
-        return user is None or not claim.is_owned_by(user)
+        key = Key(used_by.kind, used_by.name, used_by.namespace)
+        if used_by.namespace:
+            return self._is_gone(key, used_by.uid)
+        is_owned = used_by.kind in BY_KIND and any(owner.uid == used_by.uid for owner in claim.owners)
+        return is_owned and self._is_gone(key, used_by.uid)
+
+    def _is_gone(self, key: Key, uid: str) -> bool:
+        found = self.objects.at(key)
+        return found is None or found.metadata.uid != uid
 
     def _is_valid(self, lease: AllocationLease) -> bool:
         """Return False if the pool has lost the range of this value."""
