@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import json
+import os
 import secrets
 import subprocess
 from collections.abc import AsyncIterator, Sequence
@@ -129,7 +131,10 @@ class CniWorld:
 @asynccontextmanager
 async def cni_world(node: FakeNode, patience_s: float = 10) -> AsyncIterator[CniWorld]:
     world = CniWorld(node, patience_s)
+    lock = os.open(__file__, os.O_RDONLY)
     try:
+        # One at a time: a daemon removes the interfaces of Pods that it does not know.
+        await asyncio.to_thread(fcntl.flock, lock, fcntl.LOCK_EX)
         await in_worker(partial(node_network.make, world.name, world.installation.pod_cidr))
         await bootstrap(world.store, world.installation)
         world.start_controllers()
@@ -140,4 +145,7 @@ async def cni_world(node: FakeNode, patience_s: float = 10) -> AsyncIterator[Cni
             await until(lambda: daemon.progress()["idle"])
             yield world
     finally:
-        await world.close()
+        try:
+            await world.close()
+        finally:
+            os.close(lock)
