@@ -16,6 +16,8 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 GROUP = "juneau"
 """mypyc puts all modules into one library, `juneau__mypyc`, and a stub for each beside its source."""
+DIRECT_CALLS = ("-fvisibility=hidden", "-fno-plt")
+"""Otherwise all functions are exported, and gcc calls them through a table and inlines none."""
 
 
 class CompileHook(BuildHookInterface):
@@ -64,6 +66,8 @@ def _compiled(root: Path, modules: list[str], folder: Path) -> dict[str, str]:
             target_dir=str(folder / "c"),
             group_name=GROUP,
         )
+        for extension in extensions:
+            extension.extra_compile_args = [*extension.extra_compile_args, *DIRECT_CALLS]
         command = Distribution({"name": "juneau", "ext_modules": extensions}).get_command_obj("build_ext")
         command.build_lib, command.build_temp = str(folder / "lib"), str(folder / "o")
         command.ensure_finalized()
