@@ -12,7 +12,7 @@ from typing import Final, TypeAlias
 from juneau.netstack.counters import Counters
 from juneau.netstack.limits import Limits
 from juneau.netstack.observer import Observer, complete_pieces
-from juneau.netstack.types import Buffer, Link, Micros, Path, Rng, TxPacket
+from juneau.netstack.types import Buffer, Link, Micros, Path, Rng, TxPacket, new_tuple
 from juneau.netstack.wire import ipv4, udp
 
 MAX_BUNDLE: Final = 64
@@ -21,7 +21,6 @@ MAX_BUNDLE: Final = 64
 UDP_MAX_SEGMENTS of the oldest kernels that support this.
 """
 DATAGRAM_HEADERS: Final = ipv4.HEADER_BYTES + udp.HEADER_BYTES
-_NEW: Final = tuple.__new__
 
 Flow: TypeAlias = tuple[Path, int, int, int, int]
 """Path, source address, destination address, source port, destination port; all are already validated."""
@@ -159,7 +158,7 @@ class IpOutput:
         header = udp.build_offloaded(src, dst, src_port, dst_port, size, ident)
         gso_size = bundle.gso_size if len(payloads) > 1 else 0
         pieces = tuple(payloads) if size else ()
-        return _NEW(TxPacket, (path, header, pieces, gso_size, ipv4.HEADER_BYTES, udp.CHECKSUM_OFFSET))
+        return new_tuple(TxPacket, (path, header, pieces, gso_size, ipv4.HEADER_BYTES, udp.CHECKSUM_OFFSET))
 
     def _cut(self, mixed: _Bundle) -> list[_Bundle]:
         """Split a mixed bundle into at most as many bundles as there are different lengths.

@@ -6,6 +6,7 @@ how to call it.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final, Protocol
 
 from juneau.netstack.counters import Counters
@@ -16,10 +17,22 @@ from juneau.netstack.limits import Limits
 from juneau.netstack.observer import Observer, complete_pieces
 from juneau.netstack.reassembly import Reassembler
 from juneau.netstack.tcp import TcpConnection, TcpLayer, TcpListener, TcpSettings
-from juneau.netstack.types import Buffer, Endpoint, Link, Malformed, Micros, Misuse, Path, Rng, TxPacket
+from juneau.netstack.types import (
+    COPY_BYTES,
+    Buffer,
+    Endpoint,
+    Link,
+    Malformed,
+    Micros,
+    Misuse,
+    Path,
+    Rng,
+    TxPacket,
+)
 from juneau.netstack.udp import UdpLayer, UdpSocket
 from juneau.netstack.wire import icmp, ipv4
 from juneau.netstack.wire.checksum import ones_sum
+from juneau.netstack.wire.fields import IS_COMPILED, ipv4_header
 from juneau.netstack.wire.ipv4 import FRAGMENT_MASK, HEADER_BYTES, PROTO_ICMP, PROTO_TCP, PROTO_UDP
 
 MIN_MTU: Final = 68
@@ -29,7 +42,9 @@ MAX_PADDING: Final = 64
 """Ethernet adds up to 46 bytes of padding. If more bytes follow the packet, the packet is copied, so that
 queued views do not keep them in memory."""
 
-_unpack_header: Final = ipv4.HEADER.unpack_from
+_unpack_header: Final[Callable[[Buffer], tuple[int, int, int, int, int, int, int, int, int, int]]] = (
+    ipv4.HEADER.unpack_from
+)
 _make_header = ipv4.Ipv4Header._make
 
 
@@ -114,9 +129,10 @@ class Stack:
         self.counters.values["ip.received"] += 1
         size = len(packet)
         if size >= HEADER_BYTES:
-            fields = _unpack_header(packet)
-            typed: tuple[int, int, int, int, int, int, int, int, int, int] = fields  # faster when compiled
-            version_ihl, tos, total_length, ident, flags_offset, ttl, proto, checksum, src, dst = typed
+            fields = (
+                ipv4_header(packet) if IS_COMPILED and isinstance(packet, bytes) else _unpack_header(packet)
+            )
+            version_ihl, tos, total_length, ident, flags_offset, ttl, proto, checksum, src, dst = fields
             words = 256 * (version_ihl + ttl) + tos + proto + total_length + ident + flags_offset + checksum
             if (
                 version_ihl == 0x45
@@ -130,6 +146,9 @@ class Stack:
             ):
                 if size - total_length > MAX_PADDING:
                     packet = bytes(packet[:total_length])
+                if proto == PROTO_TCP and size <= COPY_BYTES and type(packet) is bytes:
+                    self.tcp.receive(src, dst, tos, packet[HEADER_BYTES:total_length], path, now, csum_ok)
+                    return
                 view = packet if type(packet) is memoryview else memoryview(packet)
                 payload = view[HEADER_BYTES:total_length]
                 if proto == PROTO_TCP:
@@ -273,7 +292,7 @@ class Stack:
     # For applications
     #
     # `user` is the object that gets the events of the new listener, connection or socket. The stack only
-    # stores it; the driver calls its methods, such as `on_readable()` (see `aio.driver.deliver`).
+    # stores it; the driver calls its methods, such as `on_readable()` (see `aio.scheduler.deliver`).
 
     def tcp_listen(self, local: Endpoint, *, backlog: int = 128, user: object = None) -> TcpListener:
         """Listen on `local`; ip 0 means every address of the stack. Raises Misuse if it is in use."""

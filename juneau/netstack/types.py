@@ -15,9 +15,14 @@ MILLISECOND: Final[Micros] = 1_000
 SECOND: Final[Micros] = 1_000_000
 
 Buffer: TypeAlias = bytes | memoryview
+COPY_BYTES: Final = 512
+"""Up to this size, a copy of a part of a packet is cheaper than a view."""
 Path: TypeAlias = Hashable
 """Identifies where a packet came from, such as a Pod's interface, so that the answer can be sent there.
 The stack only stores and compares paths."""
+
+new_tuple: Final = tuple.__new__
+"""`new_tuple(Endpoint, (ip, port))` takes half the time of `Endpoint(ip, port)`, which is Python code."""
 
 
 class Rng(Protocol):

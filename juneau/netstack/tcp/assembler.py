@@ -10,6 +10,7 @@ from __future__ import annotations
 from bisect import bisect_right
 
 from juneau.netstack.tcp.chunks import Chunks
+from juneau.netstack.types import Buffer
 
 _FEW = 64
 """Ranges that are always allowed."""
@@ -32,7 +33,7 @@ class Assembler:
     def __bool__(self) -> bool:
         return self.size > 0
 
-    def insert(self, start: int, data: memoryview, nxt: int) -> tuple[int, int] | None:
+    def insert(self, start: int, data: Buffer, nxt: int) -> tuple[int, int] | None:
         """Add the new bytes of `data`; return the first range that was already present, for DSACK.
 
         Data that starts at `nxt` is kept even beyond `max_ranges`: it makes the other ranges readable.
@@ -54,7 +55,7 @@ class Assembler:
         self._note(start)
         return duplicate
 
-    def _fill(self, index: int, start: int, data: memoryview, nxt: int) -> int:
+    def _fill(self, index: int, start: int, data: Buffer, nxt: int) -> int:
         """Insert the bytes of a gap before range `index`; return the index of the range that holds them."""
         end = start + len(data)
         left = index > 0 and self._ends[index - 1] == start

@@ -29,7 +29,7 @@ from juneau.netstack.tcp.states import (
     State,
 )
 from juneau.netstack.tcp.timers import NEVER
-from juneau.netstack.types import CloseReason, Endpoint, FourTuple, Micros, Path, TxPacket
+from juneau.netstack.types import CloseReason, Endpoint, FourTuple, Micros, Path, TxPacket, new_tuple
 from juneau.netstack.wire.tcp import ACK, ECE, FIN, RST
 
 _PREDICTED: Final = frozenset(state for state in State if SYNCHRONIZED <= state < TIME_WAIT)
@@ -91,7 +91,7 @@ class Block(Counted):
         self.snd = Sender(hs.iss, settings)
         self.rcv = Receiver(env.rules)
         self.ts = hs.ts
-        self.emitter = emitter or Emitter(*flow, env.link, settings.ttl, hs.ts)
+        self.emitter = emitter or env.new_emitter(flow, hs.ts)
         self.hs: Handshake | None = hs
         """None once both SYNs are acknowledged."""
         self.ecn_ok = False
@@ -117,11 +117,11 @@ class Block(Counted):
 
     @property
     def local(self) -> Endpoint:
-        return Endpoint(self.flow[0], self.flow[1])
+        return new_tuple(Endpoint, self.flow[:2])
 
     @property
     def remote(self) -> Endpoint:
-        return Endpoint(self.flow[2], self.flow[3])
+        return new_tuple(Endpoint, self.flow[2:])
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.local} {self.remote} {self.state.name}>"
@@ -235,7 +235,7 @@ class Block(Counted):
     def notify_readable(self, *, eof: bool = False) -> None:
         if not self.detached and (eof or not self._readable_notified):
             self._readable_notified = True
-            self.env.events.append(Readable(self))
+            self.env.events.append(new_tuple(Readable, (self,)))
 
     def notify_connected(self) -> None:
         if not self.detached:
@@ -244,7 +244,7 @@ class Block(Counted):
     def notify_writable(self) -> None:
         if self.want_writable and not self.detached:
             self.want_writable = False
-            self.env.events.append(Writable(self))
+            self.env.events.append(new_tuple(Writable, (self,)))
 
     # --- segments without data ---
 

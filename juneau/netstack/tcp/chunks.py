@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from juneau.netstack.types import Buffer
 
-CHUNK_BYTES = 65_536
+CHUNK_BYTES: Final = 65_536
 """Size from which a chunk of copied payloads takes no more."""
-_SMALL = 1_024
+_SMALL: Final = 1_024
 """A view of a payload below this size would take much more memory than the payload."""
-_NONE: list[Buffer | bytearray] = []
+_NONE: Final[list[Buffer | bytearray]] = []
 """Shared by all empty queues; never modified."""
 
 
@@ -26,11 +28,11 @@ class Chunks:
         self._gathered = False  # whether some chunks are bytearrays
         self.size = 0
 
-    def append(self, data: memoryview) -> None:
+    def append(self, data: Buffer) -> None:
         size = len(data)
         self.size += size
         queue = self._queue
-        if size >= _SMALL and 2 * size >= len(data.obj):  # type: ignore[arg-type]  # all buffers used here have a length
+        if size >= _SMALL and type(data) is memoryview and 2 * size >= len(data.obj):  # type: ignore[arg-type]  # all buffers used here have a length
             if queue:
                 queue.append(data)
             else:

@@ -11,23 +11,23 @@ from typing import Final
 
 from juneau.netstack.seq import MASK
 from juneau.netstack.tcp.timestamps import Timestamps
-from juneau.netstack.types import Buffer, Link, Micros, Path, TxPacket
+from juneau.netstack.types import Buffer, Link, Micros, Path, TxPacket, new_tuple
 from juneau.netstack.wire import ipv4
 from juneau.netstack.wire.checksum import ones_sum, ones_sum_of
 from juneau.netstack.wire.tcp import SYN, TIMESTAMP_LAYOUT, build_timestamps
 
-_PLAIN: Final = struct.Struct("!IIIQIIIII")
-_WITH_TIMESTAMP: Final = struct.Struct("!IIIQIIIIIIII")
+_pack_flow: Final = struct.Struct("!IIHH").pack
+_pack_plain: Final = struct.Struct("!III12sIIII").pack
+_pack_timestamped: Final = struct.Struct("!III12sIIIIIII").pack
 """Headers with a timestamp as the only option, as in nearly every segment."""
 _TTL_PROTO: Final = [ttl << 24 | ipv4.PROTO_TCP << 16 for ttl in range(256)]
 """TTL and protocol as in the IPv4 header. Shared, so that connections do not each keep an int object."""
-_NEW: Final = tuple.__new__
 
 
 class Emitter:
     """Header fields of one connection. DF is always set, so the IPv4 identification may be 0 (RFC 6864)."""
 
-    __slots__ = ("_addresses", "_ip_sum", "_partial", "_ports", "_pseudo", "_ts", "_ttl_proto")
+    __slots__ = ("_flow", "_ip_sum", "_partial", "_ports", "_pseudo", "_ts", "_ttl_proto")
 
     def __init__(
         self,
@@ -40,7 +40,7 @@ class Emitter:
         ts: Timestamps,
     ) -> None:
         addresses = local_ip + remote_ip
-        self._addresses = local_ip << 32 | remote_ip
+        self._flow = _pack_flow(local_ip, remote_ip, local_port, remote_port)
         self._ports = local_port << 16 | remote_port
         self._ttl_proto = _TTL_PROTO[ttl]
         self._ip_sum = 0x4500 + ipv4.FLAG_DF + (ttl << 8 | ipv4.PROTO_TCP) + addresses
@@ -56,12 +56,11 @@ class Emitter:
         flags: int,
         window: int,
         now: Micros,
-        *,
-        options: bytes = b"",
         payload: tuple[Buffer, ...] = (),
         size: int = 0,
-        gso_size: int = 0,
         tos: int = 0,
+        gso_size: int = 0,
+        options: bytes = b"",
     ) -> TxPacket:
         """Build a packet. `seq` and `ack` may be extended; `size` is the payload's length in bytes.
 
@@ -94,12 +93,12 @@ class Emitter:
         w0 = 0x4500_0000 | tos << 16 | total
         w2 = self._ttl_proto | -(self._ip_sum + tos + total) % 0xFFFF
         if ts_ecr >= 0:
-            header = _WITH_TIMESTAMP.pack(
-                w0, 0x4000, w2, self._addresses, self._ports, seq, ack, words, check << 16,
+            header = _pack_timestamped(
+                w0, 0x4000, w2, self._flow, seq, ack, words, check << 16,
                 TIMESTAMP_LAYOUT, ts_val, ts_ecr,
             )  # fmt: skip
         else:
-            header = _PLAIN.pack(w0, 0x4000, w2, self._addresses, self._ports, seq, ack, words, check << 16)
+            header = _pack_plain(w0, 0x4000, w2, self._flow, seq, ack, words, check << 16)
             if options:
                 header += options
-        return _NEW(TxPacket, (path, header, payload, gso_size, start, offset))
+        return new_tuple(TxPacket, (path, header, payload, gso_size, start, offset))

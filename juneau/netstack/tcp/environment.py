@@ -21,7 +21,7 @@ from juneau.netstack.tcp.segment import Segment
 from juneau.netstack.tcp.sender import Sender
 from juneau.netstack.tcp.settings import Keepalive, TcpSettings
 from juneau.netstack.tcp.timers import Timed, TimerHeap
-from juneau.netstack.tcp.timestamps import NO_TIMESTAMPS
+from juneau.netstack.tcp.timestamps import NO_TIMESTAMPS, Timestamps
 from juneau.netstack.types import SECOND, FourTuple, Link, Micros, Misuse, Path, TxPacket
 from juneau.netstack.wire.tcp import ACK, RST
 
@@ -152,6 +152,9 @@ class Environment:
         window = min(self.rules.buf, self.settings.initial_window or 65_535, 65_535)
         return Handshake(self.settings, iss, ts_offset, self.rules.mss, self._wscale, window)
 
+    def new_emitter(self, flow: FourTuple, ts: Timestamps) -> Emitter:
+        return Emitter(flow[0], flow[1], flow[2], flow[3], self.link, self.settings.ttl, ts)
+
     # --- accounts ---
 
     @property
@@ -201,7 +204,7 @@ class Environment:
         """Enforce `Limits.send_queue_bytes` after `conn` queued more data: end the client's longest
         queues."""
         client = conn.client
-        if conn.snd.unacked > LONG:
+        if conn not in client.long and conn.snd.unacked > LONG:
             if not client.long:
                 client.long = {}
             client.long[conn] = None
@@ -282,7 +285,7 @@ class Environment:
             self.counters.add("tcp.resets_limited")
             return
         self.counters.add("tcp.resets_sent")
-        emitter = Emitter(*flow, self.link, self.settings.ttl, NO_TIMESTAMPS)
+        emitter = self.new_emitter(flow, NO_TIMESTAMPS)
         if seg.flags & ACK:
             self.reply(emitter.packet(seg.path, seg.ack, 0, RST, 0, self.now))
         else:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from juneau.netstack.seq import low
 from juneau.netstack.tcp.settings import TcpSettings
 from juneau.netstack.tcp.timestamps import Timestamps
-from juneau.netstack.types import Micros
+from juneau.netstack.types import Micros, new_tuple
 from juneau.netstack.wire.tcp import MAX_WSCALE, Options
 
 
@@ -35,12 +35,9 @@ class Handshake:
         self.ecn = False
 
     def offer(self, ts_val: int) -> Options:
-        return Options(
-            self._our_mss,
-            self.rcv_wscale if self.wscale_ok else None,
-            self.sack,
-            (ts_val, self.ts.recent) if self.ts.on else None,
-        )
+        wscale = self.rcv_wscale if self.wscale_ok else None
+        timestamps = (ts_val, self.ts.recent) if self.ts.on else None
+        return new_tuple(Options, (self._our_mss, wscale, self.sack, timestamps, ()))
 
     def negotiate(self, irs: int, theirs: Options, ecn: bool, now: Micros) -> None:
         """Keep only the options that the peer's SYN offers too (RFC 7323 2.2, 3.2; RFC 2018 section 2)."""

@@ -23,13 +23,10 @@ from juneau.netstack.tcp.states import (
     TIME_WAIT,
     Cause,
 )
-from juneau.netstack.types import CloseReason, Micros, Path
+from juneau.netstack.types import Buffer, CloseReason, Micros, Path, new_tuple
 from juneau.netstack.wire.tcp import ACK, CWR, ECE, FIN, RST, SYN, URG
 
 _CE: Final = 3
-
-_NEW: Final = tuple.__new__
-"""Faster than the constructor of a NamedTuple, which is a Python function."""
 
 
 class Input(Block):
@@ -41,7 +38,7 @@ class Input(Block):
         ack: int,
         fin: int,
         window: int,
-        payload: memoryview,
+        payload: Buffer,
         ts_val: int,
         path: Path,
         now: Micros,
@@ -85,7 +82,7 @@ class Input(Block):
             self.data_at = now
             if not self._readable_notified:
                 self._readable_notified = True
-                env.events.append(_NEW(Readable, (self,)))
+                env.events.append(new_tuple(Readable, (self,)))
         if fin:
             self.take_fin(now)
         end = snd.queue.end
@@ -308,7 +305,7 @@ class Input(Block):
             self.notify_readable()
         return len(text) == len(seg.payload)
 
-    def _within_limit(self, seg: Segment) -> memoryview:
+    def _within_limit(self, seg: Segment) -> Buffer:
         """Return the part of the segment text for which the stack's buffer limit has room: it may be empty.
 
         In-order data replaces out-of-order data of this connection, which may be dropped as only SACK

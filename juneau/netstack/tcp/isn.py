@@ -14,17 +14,14 @@ _WORDS: Final = struct.Struct("!II")
 
 
 class IsnGenerator:
-    __slots__ = ("_key",)
+    __slots__ = ("_keyed",)
 
     def __init__(self, secret: bytes) -> None:
-        self._key = blake2s(secret, person=b"isn").digest()
-
-    def words(self, flow: FourTuple) -> tuple[int, int]:
-        """Return F(flow, secret) of RFC 6528 and the timestamp offset, 32 bits each."""
-        digest = blake2s(_FLOW.pack(*flow), digest_size=8, key=self._key).digest()
-        return _WORDS.unpack(digest)
+        self._keyed = blake2s(digest_size=8, key=blake2s(secret, person=b"isn").digest())
 
     def generate(self, flow: FourTuple, now: Micros) -> tuple[int, int]:
         """Return the ISN and the timestamp offset. ISN = M + F, where M is a clock with ticks of 4 us."""
-        f, ts_offset = self.words(flow)
+        hashed = self._keyed.copy()
+        hashed.update(_FLOW.pack(*flow))
+        f, ts_offset = _WORDS.unpack(hashed.digest())
         return low(now // 4 + f), ts_offset

@@ -20,7 +20,7 @@ from juneau.netstack.tcp.handshake import Handshake
 from juneau.netstack.tcp.segment import Segment
 from juneau.netstack.tcp.states import CLOSED, SYN_RECEIVED
 from juneau.netstack.tcp.timers import NEVER
-from juneau.netstack.types import Endpoint, FourTuple, Micros, Misuse, Path, TxPacket
+from juneau.netstack.types import Endpoint, FourTuple, Micros, Misuse, Path, TxPacket, new_tuple
 from juneau.netstack.wire import tcp
 from juneau.netstack.wire.tcp import ACK, CWR, ECE, FIN, PSH, RST, SYN
 
@@ -53,7 +53,7 @@ class SynQueue:
         ts_val = cookies.pack_options(
             hs.ts.value(now), seg.options.wscale if hs.wscale_ok else None, hs.sack, hs.ecn
         )
-        emitter = Emitter(*flow, env.link, env.settings.ttl, hs.ts)
+        emitter = env.new_emitter(flow, hs.ts)
         env.reply(syn_ack(env, emitter, seg.path, hs, ts_val, now))
 
     def read_cookie(self, flow: FourTuple, seg: Segment, now: Micros) -> Handshake | None:
@@ -117,7 +117,7 @@ class TcpListener:
                 env.reset_for(flow, seg)
             elif self.has_room(flow):
                 env.counters.add("tcp.syn_cookies_accepted")
-                emitter = Emitter(*flow, env.link, env.settings.ttl, hs.ts)
+                emitter = env.new_emitter(flow, hs.ts)
                 self.complete(flow, hs, emitter, seg, now, rtt=-1, syn_lost=False)
         elif flags & SYN and not (flags & FIN and env.settings.drop_syn_fin):  # third step
             self._on_syn(flow, seg, now, after)
@@ -128,7 +128,7 @@ class TcpListener:
         if not self.has_room(flow):
             return
         env, local = self._env, self.local  # reusing its int objects saves memory per connection
-        flow = FourTuple(local.ip or flow.local_ip, local.port, flow.remote_ip, flow.remote_port)
+        flow = new_tuple(FourTuple, (local.ip or flow.local_ip, local.port, flow.remote_ip, flow.remote_port))
         hs = env.new_handshake(flow, now)
         if after is not None:
             hs.start_after(after)
@@ -178,7 +178,7 @@ class TcpListener:
         self._env.add(conn)
         self.queue.append(conn)
         if len(self.queue) == 1:
-            self._env.events.append(Accepted(self))
+            self._env.events.append(new_tuple(Accepted, (self,)))
         if seg.payload or seg.flags & ~(ACK | PSH):
             conn.receive(seg, now)
 
@@ -238,7 +238,7 @@ class Embryo(Entry):
         self.answered = False
         """The last ACK of the handshake was received, but the connection still waits for data
         (`defer_accept`) or for room in the accept queue."""
-        self._emitter = Emitter(*flow, env.link, env.settings.ttl, hs.ts)
+        self._emitter = env.new_emitter(flow, hs.ts)
         self._retries = 0
         self._rto = env.settings.rto_initial
         self._at = now + self._rto

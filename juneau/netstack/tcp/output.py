@@ -113,12 +113,10 @@ class Output(Input):
             flags |= PSH
         if size <= mss and count == 1 and not (self.ecn_ok or env.push_segments):  # nothing below applies
             self.segs_out += 1
+            window, data = rcv.acknowledge(), queue.slice(seq, end)
             out.append(
-                self.emitter.packet(
-                    self.path, seq, rcv.nxt, ACK | flags, rcv.acknowledge(), now,
-                    payload=queue.slice(seq, end), size=size, tos=env.tos,
-                )
-            )  # fmt: skip
+                self.emitter.packet(self.path, seq, rcv.nxt, ACK | flags, window, now, data, size, env.tos)
+            )
             return
         step, gso_size = size, 0
         if size > mss:
@@ -132,19 +130,15 @@ class Output(Input):
             tos |= _ECT0
             if snd.take_cwr():
                 mark |= CWR
-        packet, path, ack, window = self.emitter.packet, self.path, rcv.nxt, rcv.acknowledge()
+        emitter, path, ack, window = self.emitter, self.path, rcv.nxt, rcv.acknowledge()
         while seq < end:
             stop = seq + step
             if stop >= end:
                 stop, mark = end, mark | flags
             if every and not (stop - (seq if gso_size else first)) % (every * mss):
                 mark |= PSH
-            out.append(
-                packet(
-                    path, seq, ack, mark, window, now,
-                    payload=queue.slice(seq, stop), size=stop - seq, gso_size=gso_size, tos=tos,
-                )
-            )  # fmt: skip
+            data = queue.slice(seq, stop)
+            out.append(emitter.packet(path, seq, ack, mark, window, now, data, stop - seq, tos, gso_size))
             self.segs_out += 1
             mark = usual
             seq = stop

@@ -193,7 +193,7 @@ class Receiver:
         """Return whether a segment could be a duplicate of data in the last window."""
         return self.nxt - self.rules.buf <= seq < self.nxt
 
-    def on_text(self, seq: int, data: memoryview, now: Micros) -> int:
+    def on_text(self, seq: int, data: Buffer, now: Micros) -> int:
         """Store the new data of an acceptable segment; return how far rcv_nxt advanced."""
         start, end, rules = seq, seq + len(data), self.rules
         if not rules.is_short and rules.memory.held + len(data) > rules.memory.short_above:
@@ -219,7 +219,7 @@ class Receiver:
             self.on_next(data, now)
         return self.nxt - nxt
 
-    def on_next(self, data: memoryview, now: Micros) -> None:
+    def on_next(self, data: Buffer, now: Micros) -> None:
         """Store data that begins at RCV.NXT, and decide when to acknowledge it (3.8.6.3, RFC 5681 4.2)."""
         self.chunks.append(data)
         size, rules = len(data), self.rules
@@ -237,7 +237,7 @@ class Receiver:
         elif rules.any_size:
             self.ack_now = True
 
-    def _out_of_order(self, start: int, data: memoryview) -> None:
+    def _out_of_order(self, start: int, data: Buffer) -> None:
         assembler = self.assembler
         if assembler is _EMPTY:
             assembler = self.assembler = Assembler(self.rules.ooo_ranges)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from juneau.netstack.seq import extend
-from juneau.netstack.types import Path
+from juneau.netstack.types import Buffer, Path
 from juneau.netstack.wire.tcp import FIN, NO_OPTIONS, SYN, Options
 
 
@@ -34,7 +34,7 @@ class Segment:
         ack: int,
         flags: int,
         window: int,
-        payload: memoryview,
+        payload: Buffer,
         path: Path,
         ecn: int,
         ts_val: int,

@@ -7,15 +7,15 @@ them. Small writes are joined into chunks; a single small write is returned as i
 from __future__ import annotations
 
 from bisect import bisect_right
-from typing import Any
+from typing import Any, Final
 
 from juneau.netstack.types import Buffer
 
-GATHER_BELOW = 4_096
+GATHER_BELOW: Final = 4_096
 """Writes below this size are joined: a view costs about as much as copying 4 KiB."""
-CHUNK_BYTES = 65_536
-_TIDY_AT = 64
-_NONE: list[Any] = []
+CHUNK_BYTES: Final = 65_536
+_TIDY_AT: Final = 64
+_NONE: Final[list[Any]] = []
 """Shared by all empty queues; never modified."""
 
 
@@ -114,4 +114,4 @@ class SendQueue:
         self._head = 0
 
 
-_NOTHING = b""
+_NOTHING: Final = b""

@@ -20,6 +20,7 @@ from juneau.netstack.tcp.time_wait import TimeWait
 from juneau.netstack.tcp.timers import NEVER
 from juneau.netstack.types import (
     SECOND,
+    Buffer,
     CloseReason,
     Endpoint,
     FourTuple,
@@ -29,17 +30,19 @@ from juneau.netstack.types import (
     Path,
     Refused,
     Rng,
+    new_tuple,
 )
 from juneau.netstack.wire import tcp
 from juneau.netstack.wire.checksum import ones_sum
+from juneau.netstack.wire.fields import IS_COMPILED, tcp_header, timestamp_words
 from juneau.netstack.wire.icmp import IcmpErrorKind
 from juneau.netstack.wire.tcp import ACK, FIN, PSH, RST, SYN
 
 # With exact types, compiled code calculates with machine integers.
-_unpack_header: Final[Callable[[memoryview], tuple[int, int, int, int, int, int, int, int]]] = (
+_unpack_header: Final[Callable[[Buffer], tuple[int, int, int, int, int, int, int, int]]] = (
     tcp.HEADER.unpack_from
 )
-_unpack_timestamp: Final[Callable[[memoryview, int], tuple[int, int, int]]] = tcp.TIMESTAMP_WORDS.unpack_from
+_unpack_timestamp: Final[Callable[[Buffer, int], tuple[int, int, int]]] = tcp.TIMESTAMP_WORDS.unpack_from
 _TIMESTAMP_LAYOUT: Final = tcp.TIMESTAMP_LAYOUT
 _TIMESTAMP_OFFSET: Final = 20
 _PSH_FIN: Final = PSH | FIN
@@ -71,14 +74,16 @@ class TcpLayer(Environment):
     # --- input ---
 
     def receive(
-        self, src: int, dst: int, tos: int, segment: memoryview, path: Path, now: Micros, csum_ok: bool
+        self, src: int, dst: int, tos: int, segment: Buffer, path: Path, now: Micros, csum_ok: bool
     ) -> None:
         """Process a segment addressed to this stack. `csum_ok`: the link guarantees the checksum."""
         size = len(segment)
         if size < 20:
             self.counters.drop("tcp.drop.malformed")
             return
-        src_port, dst_port, seq, ack, offset_flags, window, _, urgent = _unpack_header(segment)
+        src_port, dst_port, seq, ack, offset_flags, window, _, urgent = (
+            tcp_header(segment) if IS_COMPILED and isinstance(segment, bytes) else _unpack_header(segment)
+        )
         header = offset_flags >> 10 & 0x3C
         if header < 20 or header > size:
             self.counters.drop("tcp.drop.malformed")
@@ -88,14 +93,18 @@ class TcpLayer(Environment):
             return
         self.now = now
         flags = offset_flags & 0x1FF
-        payload = segment[header:]
+        payload = segment[header:] if size > header else b""
         if header == 32:
-            layout, ts_val, ts_ecr = _unpack_timestamp(segment, _TIMESTAMP_OFFSET)
+            layout, ts_val, ts_ecr = (
+                timestamp_words(segment, _TIMESTAMP_OFFSET)
+                if IS_COMPILED and isinstance(segment, bytes)
+                else _unpack_timestamp(segment, _TIMESTAMP_OFFSET)
+            )
             usual = layout == _TIMESTAMP_LAYOUT
         else:
             ts_val, ts_ecr, usual = -1, 0, header == 20
-        flow = (dst, dst_port, src, src_port)
-        entry = self._table.get(flow)  # type: ignore[call-overload]  # equal to, and hashed as, a FourTuple
+        flow: Any = (dst, dst_port, src, src_port)
+        entry = self._table.get(flow)  # equal to, and hashed as, a FourTuple
         if (
             usual  # no options, or only a timestamp
             and (flags | _PSH_FIN) == _ACK_PSH_FIN
@@ -111,7 +120,7 @@ class TcpLayer(Environment):
         if entry is not None:
             entry.receive(seg, now)
         else:
-            self._receive_new(FourTuple(*flow), seg, now, None)
+            self._receive_new(new_tuple(FourTuple, flow), seg, now, None)
 
     def _receive_new(self, flow: FourTuple, seg: Segment, now: Micros, after: int | None) -> None:
         """Process a segment of no connection: in LISTEN, or in CLOSED (RFC 9293 3.10.7.1).

@@ -6,7 +6,7 @@ import struct
 from typing import Final, Literal, NamedTuple
 
 from juneau.netstack.seq import low
-from juneau.netstack.types import Buffer, Malformed
+from juneau.netstack.types import Buffer, Malformed, new_tuple
 from juneau.netstack.wire.checksum import fold, ones_sum
 
 HEADER_BYTES: Final = 20
@@ -35,7 +35,6 @@ _SACK_OPTION: Final = [struct.Struct(f"!BBBB{2 * blocks}I") for blocks in range(
 _TIMESTAMP: Final = struct.Struct("!II")
 _LINUX_SYN: Final = struct.Struct("!HHIIIHBB")
 """The options of a SYN in Linux's order: MSS, SACK permitted, timestamps, NOP, window scale."""
-_NEW: Final = tuple.__new__
 
 _EOL, _NOP, _MSS, _WSCALE, _SACK_OK, _SACK, _TS = 0, 1, 2, 3, 4, 5, 8
 
@@ -97,7 +96,7 @@ def parse_options(data: Buffer) -> Options:
     if len(data) == _LINUX_SYN.size:
         mss_is, mss, sack_and_ts, ts_val, ts_ecr, scale_is, three, shift = _LINUX_SYN.unpack(data)
         if mss_is == 0x0204 and sack_and_ts == 0x0402_080A and scale_is == 0x0103 and three == 3:
-            return _NEW(Options, (mss, min(shift, MAX_WSCALE), True, (ts_val, ts_ecr), ()))
+            return new_tuple(Options, (mss, min(shift, MAX_WSCALE), True, (ts_val, ts_ecr), ()))
     return _parse_any(data)
 
 
@@ -142,7 +141,7 @@ def build_syn_options(options: Options, style: OptionStyle = "linux") -> bytes:
     """Return the options of a SYN, padded to 32-bit words, in the order that Linux or FreeBSD sends them."""
     mss, wscale, sack_ok, timestamps, _ = options
     if style == "linux" and mss is not None and wscale is not None and sack_ok and timestamps is not None:
-        return _LINUX_SYN.pack(0x0204, mss, 0x0402_080A, *timestamps, 0x0103, 3, wscale)
+        return _LINUX_SYN.pack(0x0204, mss, 0x0402_080A, timestamps[0], timestamps[1], 0x0103, 3, wscale)
     return _build_any(options, style)
 
 

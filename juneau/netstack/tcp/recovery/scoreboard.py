@@ -93,7 +93,7 @@ class Scoreboard:
 
     def _link_newest(self, rec: Sent) -> None:
         ring = self.ring
-        newest = ring.older
+        newest: Ring = ring.older
         rec.older, rec.newer = newest, ring
         newest.newer = ring.older = rec
 
@@ -112,7 +112,7 @@ class Scoreboard:
         else:
             self.records = [rec]
         ring = self.ring
-        newest = ring.older
+        newest: Ring = ring.older
         rec.older, rec.newer = newest, ring
         newest.newer = ring.older = rec
 
@@ -158,7 +158,8 @@ class Scoreboard:
         for rec in records:
             if rec.end > una:
                 break
-            older, newer = rec.older, rec.newer
+            older: Ring = rec.older
+            newer: Ring = rec.newer
             older.newer, newer.older = newer, older
             count += 1
         if not count:

@@ -1,0 +1,42 @@
+"""Reads the fields of headers byte by byte, for compiled code.
+
+`struct` makes an object for each field, and compiled code turns it back into a machine integer. These
+functions avoid that. For the interpreter `struct` is much faster, so callers choose by `IS_COMPILED`.
+"""
+
+from __future__ import annotations
+
+from types import FunctionType
+from typing import Final
+
+
+def _u16(data: bytes, at: int) -> int:
+    return data[at] << 8 | data[at + 1]
+
+
+def _u32(data: bytes, at: int) -> int:
+    return _u16(data, at) << 16 | _u16(data, at + 2)
+
+
+def ipv4_header(data: bytes) -> tuple[int, int, int, int, int, int, int, int, int, int]:
+    """As `ipv4.HEADER.unpack_from`."""
+    return (
+        data[0], data[1], _u16(data, 2), _u16(data, 4), _u16(data, 6),
+        data[8], data[9], _u16(data, 10), _u32(data, 12), _u32(data, 16),
+    )  # fmt: skip
+
+
+def tcp_header(data: bytes) -> tuple[int, int, int, int, int, int, int, int]:
+    """As `tcp.HEADER.unpack_from`."""
+    return (
+        _u16(data, 0), _u16(data, 2), _u32(data, 4), _u32(data, 8),
+        _u16(data, 12), _u16(data, 14), _u16(data, 16), _u16(data, 18),
+    )  # fmt: skip
+
+
+def timestamp_words(data: bytes, at: int) -> tuple[int, int, int]:
+    """As `tcp.TIMESTAMP_WORDS.unpack_from`."""
+    return _u32(data, at), _u32(data, at + 4), _u32(data, at + 8)
+
+
+IS_COMPILED: Final = not isinstance(_u16, FunctionType)
