@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aiohttp import web
 
-from juneau.netstack.aio.driver import monotonic_us
+from juneau.netstack.aio.scheduler import monotonic_us
 from juneau.netstack.capture import Capture
 from juneau.netstack.observer import Direction, Observer
 from juneau.netstack.types import Buffer, Micros, Path

@@ -40,14 +40,12 @@ class Stacks:
         self._loop, self._link, self._send, self._path_to = loop, link, send, path_to
         self._answers_everywhere = answers_everywhere
         self._stacks: dict[int, AsyncStack] = {}
+        self.find: Callable[[int], AsyncStack | None] = self._stacks.get
         self._closed_connections = ClosedConnections(loop)
 
     def __iter__(self) -> Iterator[tuple[int, AsyncStack]]:
         """Yield VPC ids and stacks, sorted."""
         yield from sorted(self._stacks.items())
-
-    def find(self, vpc_id: int) -> AsyncStack | None:
-        return self._stacks.get(vpc_id)
 
     def get(self, vpc_id: int) -> AsyncStack:
         """Return the VPC's stack. It is made when it is first needed."""

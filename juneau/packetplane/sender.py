@@ -17,7 +17,7 @@ from functools import lru_cache, partial
 from struct import Struct
 from typing import Final, cast
 
-from juneau.netstack.aio.driver import monotonic_us
+from juneau.netstack.aio.scheduler import monotonic_us
 from juneau.netstack.native import mypyc_attr
 from juneau.netstack.observer import Observer, complete_pieces
 from juneau.netstack.types import Path, TxPacket

@@ -11,7 +11,7 @@ from guard_counts import measure
 from guard_work import WORK
 from test_guard import exceeded
 
-from juneau.netstack.aio import AsyncStack
+from juneau.netstack.aio.scheduler import Scheduler
 from juneau.netstack.types import TxPacket
 from juneau.packetplane.dispatcher import Dispatcher
 from juneau.packetplane.sender import Sender
@@ -23,15 +23,15 @@ Patch: TypeAlias = Callable[[pytest.MonkeyPatch], None]
 _leaked: list[object] = []
 
 
-def in_settle(action: Callable[[AsyncStack], object]) -> Patch:
+def in_settle(action: Callable[[Scheduler], object]) -> Patch:
     """Call `action` after each batch of packets."""
-    settle = AsyncStack.settle
+    settle = Scheduler.settle
 
-    def wasteful(self: AsyncStack) -> None:
+    def wasteful(self: Scheduler) -> None:
         settle(self)
         action(self)
 
-    return lambda patch: patch.setattr(AsyncStack, "settle", wasteful)
+    return lambda patch: patch.setattr(Scheduler, "settle", wasteful)
 
 
 def reads_twice(patch: pytest.MonkeyPatch) -> None:
@@ -76,7 +76,7 @@ def copies_sent_payload(patch: pytest.MonkeyPatch) -> None:
 def do_nothing() -> None: ...
 
 
-def call_functions(_: AsyncStack) -> None:
+def call_functions(_: Scheduler) -> None:
     for _ in range(20):
         foreign_service_id("x")  # a Python function that calls two C functions
 

@@ -40,7 +40,7 @@ TIMEOUTS_S = []
 
 async def impatient(reader, writer):
     """Give up if an answer is not acknowledged within 50 ms, and note how long this took."""
-    writer.transport._conn.user_timeout = 50_000
+    writer.transport._channel.conn.user_timeout = 50_000
     request, began = await reader.read(1), time.monotonic()
     writer.write(request)
     try:

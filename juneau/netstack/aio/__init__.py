@@ -8,7 +8,7 @@ The link, which carries the packets, calls `astack.receive` for each one and `as
 docs/asyncio.md has a complete example.
 """
 
-from juneau.netstack.aio.driver import monotonic_us
+from juneau.netstack.aio.scheduler import monotonic_us
 from juneau.netstack.aio.server import Server
 from juneau.netstack.aio.sock import StackSocket
 from juneau.netstack.aio.stack import AsyncStack

@@ -10,9 +10,9 @@ from collections import OrderedDict
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
+from juneau.netstack.aio.channel import LOST_WRITES, BytesLike
 from juneau.netstack.aio.errors import os_error
 from juneau.netstack.aio.sock import Address, StackSocket, address
-from juneau.netstack.aio.transport import LOST_WRITES, BytesLike
 from juneau.netstack.types import Endpoint, Misuse, Path, Refused, parse_ip
 from juneau.netstack.wire.icmp import IcmpErrorKind
 

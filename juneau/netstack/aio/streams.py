@@ -50,8 +50,8 @@ class StreamReader(asyncio.StreamReader):
 
     _gathered: bytearray
     """Data that arrived before `_pieces`."""
-    _pieces: list[Buffer] | tuple[()] = ()
-    _pieces_bytes = 0
+    _pieces: list[Buffer] | tuple[()]
+    _pieces_bytes: int
 
     @property
     def _buffer(self) -> bytearray:
@@ -62,7 +62,7 @@ class StreamReader(asyncio.StreamReader):
 
     @_buffer.setter
     def _buffer(self, value: bytearray) -> None:
-        self._gathered = value
+        self._gathered, self._pieces, self._pieces_bytes = value, (), 0
 
     def feed_data(self, data: Any) -> None:
         """Append `data`, a bytes-like object. Except for a bytearray, it must not change afterwards."""

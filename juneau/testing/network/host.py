@@ -11,8 +11,8 @@ from random import Random
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from juneau.netstack.aio import AsyncStack
-from juneau.netstack.aio.driver import deliver
 from juneau.netstack.aio.errors import os_error
+from juneau.netstack.aio.scheduler import deliver
 from juneau.netstack.events import Event
 from juneau.netstack.stack import Stack
 from juneau.netstack.types import Micros, Misuse, Path, TxPacket, format_ip

@@ -245,7 +245,7 @@ class SimSocket(RealSocket):
             if option in self._options:
                 known.setsockopt(*option, self._options[option])
         if self._transport is not None and _SNDBUF in self._options:
-            self._transport._snd_limit = self._send_buffer()
+            self._transport._channel.snd_limit = self._send_buffer()
 
     def getsockopt(self, level: int, name: int, buflen: int = 0) -> Any:
         self._check_open()

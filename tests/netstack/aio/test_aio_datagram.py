@@ -140,7 +140,7 @@ async def test_answers_use_the_path_of_the_last_datagram(pair: Pair) -> None:
     client.sendto(b"1")
     await protocol.next()
     paths = []
-    pair.server._send = lambda packets: paths.extend(p.path for p in packets)  # type: ignore[method-assign]
+    pair.server.scheduler._send = lambda packets: paths.extend(p.path for p in packets)  # type: ignore[method-assign]
     packet = _packet_of(pair, b"2", (CLIENT, 4000))
     pair.server.receive(packet, "elsewhere", pair.clock())
     pair.server.settle()

@@ -12,7 +12,8 @@ import pytest
 from aio_world import SERVER, Pair
 from virtual_loop import VirtualLoop, run
 
-from juneau.netstack.aio.driver import LATE, Driver
+from juneau.netstack.aio.driver import Driver
+from juneau.netstack.aio.scheduler import LATE
 from juneau.netstack.aio.streams import StreamWriter
 from juneau.netstack.events import Readable
 from juneau.netstack.types import SECOND, Link, Micros, TxPacket
@@ -228,7 +229,7 @@ def test_a_link_that_answers_inside_send() -> None:
         depth: list[int] = []
 
         def send(packets: list[TxPacket]) -> None:
-            depth.append(driver._settling)
+            depth.append(driver.scheduler._settling)
             if len(depth) < 3:
                 stack.waiting = 1
                 driver.receive(b"", "wire", 0)

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from aio_world import Pair, World, addr_of, is_reset, until
 
-from juneau.netstack.aio.transport import QUICK_US, READ_CHUNK
+from juneau.netstack.aio.channel import QUICK_US, READ_CHUNK
 
 Reader, Writer = asyncio.StreamReader, asyncio.StreamWriter
 TOTAL = 4 * 1024 * 1024

@@ -1,0 +1,228 @@
+"""Decides when a stack's events are delivered, its packets are sent and its timeouts are handled.
+
+The link passes packets to the stack and then calls `settle` once, which delivers events, sends packets
+and arms the stack's only timer. When the application writes, closes or connects, the stack settles later
+in the same turn of the loop, so that several writes are sent together. `on_write` has the one exception.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from typing import Any, Final
+
+from juneau.netstack.events import (
+    Accepted,
+    Closed,
+    Connected,
+    DatagramError,
+    DatagramReady,
+    Readable,
+    Writable,
+)
+from juneau.netstack.stack import Stack
+from juneau.netstack.tcp.timers import NEVER
+from juneau.netstack.types import MILLISECOND, Micros, TxPacket
+
+TX_BURST: Final = 256
+"""Most packets that one stack sends per turn of the loop, in one or two milliseconds. Then others can run."""
+TX_BURST_TSO: Final = 32
+"""The same for a link that takes superframes (packets of up to 64 KiB): 2 MiB, in half a millisecond."""
+LATE: Final = 5 * MILLISECOND
+"""If a timer fires this late, the loop was busy, and the link may hold ACKs that were not read yet."""
+
+
+def monotonic_us() -> Micros:
+    return time.monotonic_ns() // 1000
+
+
+class Scheduler:
+    def __init__(
+        self,
+        stack: Stack,
+        send: Callable[[list[TxPacket]], None],
+        loop: asyncio.AbstractEventLoop,
+        clock: Callable[[], Micros],
+    ) -> None:
+        self.stack = stack
+        self.loop = loop
+        self.clock = clock
+        self._send = send
+        self._burst = TX_BURST_TSO if stack.link.tso else TX_BURST
+        self._settling = False
+        self._again = False  # settle was called while settling
+        self._scheduled = False
+        self._expected = 0  # connections that will probably answer the last packets with one write
+        self._deferred = False  # timeouts will be handled after the link was read
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_at: Micros = NEVER
+        self.is_closed = False
+
+    def settle(self) -> None:
+        """Deliver events, send packets, arm the timer.
+
+        If there were events, packets are sent later in this turn of the loop, when the application has run:
+        its answer then carries the ACK. ACKs of bulk data are sent first, before events are delivered.
+        """
+        if self._settling or self.is_closed:
+            self._again = True
+            return
+        if self.stack.tcp.has_urgent_ack:
+            self._transmit(self.clock())
+        if not self.stack.events:
+            self._settle(self.clock())
+            return
+        self._expected = 0
+        self._deliver_all()
+        if self._expected == 1 and self.stack.quiet_until(self._timer_at):
+            return  # the write will settle; if none comes, the timer sends the ACK
+        self._expected = 0
+        self.wake()
+
+    def _deliver_all(self) -> None:
+        events: list[Any] = self.stack.events
+        self._settling = True
+        try:
+            while events:
+                batch = events[:]
+                events.clear()
+                for event in batch:
+                    kind = type(event)
+                    if kind is not Readable:
+                        deliver(event)
+                    elif (user := event.conn.user) is not None:  # as in `deliver`, but without a call
+                        user.on_readable()
+        finally:
+            self._settling = False
+
+    def wake(self) -> None:
+        """Schedule one settle for all calls of `wake` in this turn of the loop."""
+        if not self._scheduled and not self._settling:
+            self._scheduled = True
+            self.loop.call_soon(self._on_turn)
+
+    def expect_one_write(self) -> None:
+        """Say that the data being delivered will probably get an answer in one write."""
+        self._expected += 1
+
+    def on_write(self) -> None:
+        """As `wake`, but the only expected answer is sent now (docs/decisions/0006-when-acks-leave.md)."""
+        if self._expected == 1 and not self._settling and not self.stack.events:
+            self._settle(self.clock())
+        elif not self._scheduled:
+            self.wake()
+
+    def _on_turn(self) -> None:
+        self._scheduled = False
+        self._settle(self.clock())
+
+    def _settle(self, now: Micros) -> None:
+        if self._settling or self.is_closed:
+            self._again = True  # already settling if the link delivers an answer from inside `send`
+            return
+        stack = self.stack
+        if stack.events:
+            self._deliver_all()
+        self._expected = 0
+        full = stack.wants_output and self._transmit(now)
+        if self._again or full:
+            self._again = False
+            self.wake()
+        if not stack.quiet_until(self._timer_at):
+            self._arm(stack.next_timeout(), now)
+
+    def _transmit(self, now: Micros) -> bool:
+        """Send one burst. Return True if more packets may be waiting."""
+        self._settling = True
+        try:
+            packets = self.stack.take_packets(now, self._burst)
+            if packets:
+                self._send(packets)
+        finally:
+            self._settling = False
+        return len(packets) >= self._burst
+
+    def close(self) -> None:
+        """Send the packets that are ready, and after that nothing."""
+        while packets := self.stack.take_packets(self.clock(), self._burst):
+            self._send(packets)
+        self.is_closed = True
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    # The timer
+
+    def _arm(self, deadline: Micros | None, now: Micros) -> None:
+        """Arm the timer for `deadline`. A timer that is set for an earlier time stays: one unnecessary
+        wake-up costs less than moving the timer at each ACK.
+        """
+        if deadline is None:
+            return
+        if deadline <= now:
+            self._defer()
+            return
+        if self._timer is not None:
+            if self._timer_at <= deadline:
+                return
+            self._timer.cancel()
+        self._timer_at = deadline
+        self._timer = self.loop.call_later((deadline - now) / 1e6, self._on_timer)
+
+    def _on_timer(self) -> None:
+        due, self._timer, self._timer_at = self._timer_at, None, NEVER
+        now = self.clock()
+        if now - due > LATE:
+            self._defer()
+        else:
+            self._handle_timeout(max(now, due))  # the loop may fire a clock tick early
+
+    def _defer(self) -> None:
+        """Handle timeouts after the link was read: a deadline passed while the loop was busy, and the missing
+        ACK may have arrived.
+
+        This takes two turns of the loop: libuv runs timers before it polls, and asyncio runs callbacks that
+        are ready before those of the sockets it polled.
+        """
+        if not self._deferred:
+            self._deferred = True
+            self.loop.call_soon(self.loop.call_soon, self._on_deferred)
+
+    def _on_deferred(self) -> None:
+        self._deferred = False
+        self._handle_timeout(self.clock())
+
+    def _handle_timeout(self, now: Micros) -> None:
+        if not self.is_closed:
+            self.stack.handle_timeout(now)
+            self._settle(now)
+
+
+def deliver(event: Any) -> None:
+    """Pass an event to the `user` of its connection, listener or socket, unless that is None."""
+    kind = type(event)
+    if kind is Readable:  # the most frequent event
+        if (user := event.conn.user) is not None:
+            user.on_readable()
+        return
+    if kind is Accepted:
+        user = event.listener.user
+    elif kind is DatagramReady or kind is DatagramError:
+        user = event.socket.user
+    else:
+        user = event.conn.user
+    if user is None:
+        return
+    if kind is DatagramReady:
+        user.on_datagrams()
+    elif kind is Writable:
+        user.on_writable()
+    elif kind is Accepted:
+        user.on_accepted()
+    elif kind is Closed:
+        user.on_closed(event.reason)
+    elif kind is Connected:
+        user.on_connected()
+    elif kind is DatagramError:
+        user.on_error(event.remote, event.kind)

@@ -1,0 +1,74 @@
+"""When answers leave: docs/decisions/0006-when-acks-leave.md."""
+
+from __future__ import annotations
+
+import asyncio
+
+from aio_world import SERVER, Pair
+from virtual_loop import VirtualLoop, run
+
+ROUNDS = 6
+
+
+async def sent_inside_write(pair: Pair, *, writes: int = 1, clients: int = 1) -> list[int]:
+    """Return for each answer how many packets left while the handler wrote it."""
+    found = []
+
+    async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        while await reader.read(100):
+            before = pair.packets
+            for _ in range(writes):
+                writer.write(b"a")
+            found.append(pair.packets - before)
+        writer.close()
+
+    await pair.server.start_server(handle, SERVER, 80)
+    opened = [await pair.client.open_connection(SERVER, 80) for _ in range(clients)]
+    for _ in range(ROUNDS):
+        for _, writer in opened:
+            writer.write(b"q")
+        for reader, _ in opened:
+            await reader.readexactly(writes)
+    for _, writer in opened:
+        writer.close()
+    for _ in range(10):
+        await asyncio.sleep(0)
+    return found
+
+
+async def test_an_answer_of_one_write_leaves_at_once_after_the_first(pair: Pair) -> None:
+    first, *later = await sent_inside_write(pair)
+    assert first == 0
+    assert 1 in later  # not those for which the timer must be set too
+
+
+async def test_several_writes_of_an_answer_leave_together(pair: Pair) -> None:
+    assert await sent_inside_write(pair, writes=2) == [0] * ROUNDS
+
+
+async def test_answers_of_several_connections_leave_together(pair: Pair) -> None:
+    assert await sent_inside_write(pair, clients=2) == [0] * 2 * ROUNDS
+
+
+def test_a_request_is_acknowledged_if_the_expected_answer_does_not_come() -> None:
+    class AnswersOnce(asyncio.Protocol):
+        def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+            self.transport = transport
+
+        def data_received(self, data: bytes) -> None:
+            if data == b"first":
+                self.transport.write(b"a")
+
+    async def main(loop: VirtualLoop) -> None:
+        pair = Pair(clock=loop.micros)
+        await pair.server.create_server(AnswersOnce, SERVER, 80)
+        _, writer = await pair.client.open_connection(SERVER, 80)
+        for request in (b"first", b"second"):
+            writer.write(request)
+            await asyncio.sleep(5)  # no timer is left after that
+        assert pair.client.stack.tcp.queued == 0
+        assert pair.client.stack.counters["tcp.retransmitted_segments"] == 0
+        pair.close()
+        await asyncio.sleep(0)
+
+    run(main)
