@@ -11,15 +11,15 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from itertools import chain, islice
 from math import inf
 from struct import Struct
 from typing import Final
 
-from juneau.netstack.aio.driver import monotonic_us
+from juneau.netstack.aio.scheduler import monotonic_us
 from juneau.netstack.observer import Observer
-from juneau.netstack.types import Micros
+from juneau.netstack.types import COPY_BYTES, Buffer, Micros
 from juneau.netstack.wire import vnet
 from juneau.netstack.wire.ipv4 import PROTO_UDP
 from juneau.packetplane import gro, uso
@@ -59,7 +59,7 @@ class Dispatcher:
         turn_us: float = inf,
     ) -> None:
         """`read_batch` continues a batch that took less than `quick_us`, and ends it after `turn_us`."""
-        self.paths: Mapping[int, ReturnPath] = {}
+        self.paths: dict[int, ReturnPath] = {}
         """By ifindex. The owner may change the dictionary from another thread."""
         self.new_path: Callable[[int, int], ReturnPath | None] | None = None
         """Called with ifindex and subnet_id of the first frame from an interface that is not in `paths`."""
@@ -75,6 +75,18 @@ class Dispatcher:
         self._quick_us = quick_us
         self._turn_us = turn_us
         self._ip_at = (vnet.HEADER_BYTES if vnet_header else 0) + _ETHERNET.size
+
+    def read_one(self, read: Callable[[], bytes | None]) -> int:
+        """As `read_batch` for a single frame, without looking for a second one."""
+        frame = read()
+        if frame is None:
+            return 0
+        self.last_bytes = size = len(frame)
+        if (path := self._path_of(frame)) is not None:
+            touched: dict[int, StackInput] = {}
+            self._deliver(frame, size, path, monotonic_us(), touched)
+            self._settle(touched)
+        return 1
 
     def read_batch(self, read: Callable[[], bytes | None], budget: int) -> int:
         """Read and deliver up to `budget` frames; return their number. A TCP superframe counts as four, a UDP
@@ -110,7 +122,7 @@ class Dispatcher:
                     # A queue mostly has frames of one Pod, whose headers are equal.
                     if path is None or size < ip_at + _MIN_IPV4 or frame[:ip_at] != headers:
                         path, headers = self._path_of(frame), frame[:ip_at]
-                    packets = 1 if path is None else self._deliver(frame, path, now, touched)
+                    packets = 1 if path is None else self._deliver(frame, size, path, now, touched)
                     left -= packets if size < _BULK_BYTES or packets > 4 else 4
                 if left <= 0 and prolonged < PROLONGED and monotonic_us() - now < self._quick_us:
                     left, prolonged = budget, prolonged + 1
@@ -135,7 +147,7 @@ class Dispatcher:
                     path, front = self._path_of(frame), train.front
                 if path is not None:
                     whole = frames if not index and len(frames) > 1 else None
-                    if self._deliver(frame, path, now, touched, whole) > 1:
+                    if self._deliver(frame, len(frame), path, now, touched, whole) > 1:
                         break  # the stack took the whole train
         trains.clear()
 
@@ -172,12 +184,13 @@ class Dispatcher:
     def _deliver(
         self,
         frame: bytes,
+        size: int,
         path: ReturnPath,
         now: Micros,
         touched: dict[int, StackInput],
         train: list[bytes] | None = None,
     ) -> int:
-        """Pass a frame to its stack, if possible with the train that it begins.
+        """Pass a frame of `size` bytes to its stack, if possible with the train that it begins.
 
         Return the number of packets, 1 for a TCP superframe.
         """
@@ -192,7 +205,7 @@ class Dispatcher:
                 touched[vpc_id] = stack
             if train is not None and stack.receive_train(train, self._ip_at, path, now):
                 return len(train)
-            packet = memoryview(frame)[self._ip_at :]
+            packet = frame[self._ip_at :] if size <= COPY_BYTES else memoryview(frame)[self._ip_at :]
             if not self._vnet_header:
                 stack.receive(packet, path, now, False)
             elif frame[1] not in _GSO_UDP:
@@ -223,11 +236,9 @@ class Dispatcher:
                 _log.exception("stack of vpc %d raised an exception in settle", vpc_id)
 
 
-def _receive_datagrams(
-    stack: StackInput, packet: memoryview, size: int, path: ReturnPath, now: Micros
-) -> int:
+def _receive_datagrams(stack: StackInput, packet: Buffer, size: int, path: ReturnPath, now: Micros) -> int:
     """Deliver a UDP superframe as datagrams of `size` payload bytes. Return their number, 0 if malformed."""
-    pieces = uso.split(packet, size) or ()
+    pieces = uso.split(memoryview(packet), size) or ()
     for piece in pieces:
         stack.receive(piece, path, now, True)
     return len(pieces)

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Final
 
-from juneau.netstack.aio.driver import monotonic_us
+from juneau.netstack.aio.scheduler import monotonic_us
 from juneau.netstack.types import Micros
 from juneau.packetplane.dispatcher import Dispatcher
 from juneau.packetplane.tap import Tap
@@ -48,6 +48,8 @@ class TapReader:
         self._last_at: Micros = 0
         self._close_us = _CLOSE_US if settings.busy_poll_us else -1
         self._is_polling = False
+        self._polls = 0
+        """Turns of the loop since the last batch, while it polls."""
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -73,7 +75,10 @@ class TapReader:
 
     def _on_readable(self, read: Callable[[], bytes | None]) -> None:
         try:
-            taken = self._dispatcher.read_batch(read, self._settings.frame_budget)
+            if self._polls > 1:  # the last turn found nothing, so this frame is new and probably alone
+                taken = self._dispatcher.read_one(read)
+            else:
+                taken = self._dispatcher.read_batch(read, self._settings.frame_budget)
         except OSError as err:
             self._on_broken(err)
             return
@@ -86,7 +91,7 @@ class TapReader:
             and self._dispatcher.last_bytes <= _SMALL_BYTES  # bulk data: larger batches are better
         ):
             self._poll_on()
-        self._last_at = now
+        self._last_at, self._polls = now, 0
 
     def _poll_on(self) -> None:
         self._is_polling = self._loop is not None
@@ -97,7 +102,10 @@ class TapReader:
         """Keep the loop awake: sleeping and waking up would take as long as all the work of a round trip."""
         self._is_polling = False
         if monotonic_us() - self._last_at < self._settings.busy_poll_us:
+            self._polls += 1
             self._poll_on()
+        else:
+            self._polls = 0
 
     def _on_broken(self, err: OSError) -> None:
         """Handle EBADFD or EIO: the device was removed. Attach again, with growing delays, until it works."""

@@ -94,6 +94,13 @@ def test_each_stack_that_got_packets_settles_once_per_batch(rig: Rig) -> None:
     assert (rig.stacks[1].settled, rig.stacks[2].settled) == (1, 0)
 
 
+def test_a_single_frame_is_checked_delivered_and_settled(rig: Rig) -> None:
+    frames = iter([frame(ONE, 5), frame(ONE, 6), None])
+    assert [rig.dispatcher.read_one(frames.__next__) for _ in range(3)] == [1, 1, 0]
+    assert (rig.stacks[1].got, rig.stacks[1].settled) == ([(PACKET, rig.paths[5], False)], 1)
+    assert rig.counters == {"rx.wrong_subnet": 1}
+
+
 def test_a_batch_ends_at_its_budget(rig: Rig) -> None:
     assert feed(rig.dispatcher, *[frame(ONE, 5)] * 5, budget=3) == 3
     assert len(rig.stacks[1].got) == 3

@@ -21,6 +21,7 @@ class Rig:
     def __init__(self, monkeypatch: pytest.MonkeyPatch, busy_poll_us: int) -> None:
         self.now = 1_000_000
         self.last_bytes = 80
+        self.reads_made: list[str] = []
         self.soon: list[Callable[[], None]] = []
         self.fire: Callable[[], None] = lambda: None
         monkeypatch.setattr(module, "monotonic_us", lambda: self.now)
@@ -35,6 +36,11 @@ class Rig:
         return [(7, None)]
 
     def read_batch(self, read: object, budget: int) -> int:
+        self.reads_made.append("batch")
+        return 1
+
+    def read_one(self, read: object) -> int:
+        self.reads_made.append("one")
         return 1
 
     def add_reader(self, fd: int, callback: Callable[..., None], *args: Any) -> None:
@@ -110,3 +116,17 @@ def test_busy_poll_us_0_turns_polling_off(monkeypatch: pytest.MonkeyPatch) -> No
     for _ in range(5):
         rig.frame(after_us=10)
         assert not rig.soon
+
+
+@pytest.mark.interpreted
+@pytest.mark.parametrize(("turns", "expected"), [(1, "batch"), (2, "one"), (BUSY_POLL_US, "batch")])
+def test_a_frame_that_polling_finds_is_read_alone(rig: Rig, turns: int, expected: str) -> None:
+    """Not if frames wait in every turn, and not after the loop has slept."""
+    rig.frame(after_us=1_000)
+    rig.frame(after_us=10)
+    for _ in range(turns):
+        rig.now += 1
+        rig.soon.pop()()
+    rig.frame(after_us=1)
+    rig.frame(after_us=1)
+    assert rig.reads_made[-2:] == [expected, "batch"]
