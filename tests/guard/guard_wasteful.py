@@ -8,13 +8,13 @@ from typing import Any
 
 from guard_work import Handlers
 
-from juneau.netstack.aio import AsyncStack
+from juneau.netstack.aio.scheduler import Scheduler
 from juneau.netstack.types import TxPacket
 from juneau.packetplane.dispatcher import Dispatcher
 from juneau.packetplane.sender import Sender
 
 poller = select.epoll()
-read_batch, send, settle = Dispatcher.read_batch, Sender.send, AsyncStack.settle
+read_batch, send, settle = Dispatcher.read_batch, Sender.send, Scheduler.settle
 
 
 def read_twice(self: Dispatcher, read: Any, budget: int) -> int:
@@ -26,13 +26,13 @@ def send_twice(self: Sender, packets: list[TxPacket]) -> None:
     send(self, packets)
 
 
-def settle_and_call_kernel(self: AsyncStack) -> None:
+def settle_and_call_kernel(self: Scheduler) -> None:
     settle(self)
     os.getppid()
     poller.poll(0)
 
 
 Dispatcher.read_batch, Sender.send = read_twice, send_twice  # type: ignore[method-assign]
-AsyncStack.settle = settle_and_call_kernel  # type: ignore[method-assign]
+Scheduler.settle = settle_and_call_kernel  # type: ignore[method-assign]
 
 __all__ = ["Handlers"]
