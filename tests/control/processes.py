@@ -73,14 +73,14 @@ class Processes:
         found = self.kubectl("get", *lease, "-o", "jsonpath={.spec.holderIdentity}", check=False)
         return "" if "not found" in found else found
 
-    def writes(self, account: str) -> Iterator[dict[str, Any]]:
-        """Yield what this ServiceAccount has written, except Leases and Events."""
+    def writes(self, account: str, codes: range = range(300)) -> Iterator[dict[str, Any]]:
+        """Yield what this ServiceAccount has written, except Leases and Events. `codes`: of the answers."""
         for line in self.plane.audit_log.read_text().splitlines():
             event = json.loads(line)
             is_read = event["verb"] in ("get", "list", "watch")
             if (
                 is_read
-                or event["responseStatus"]["code"] >= 300
+                or event["responseStatus"]["code"] not in codes
                 or not event["user"]["username"].endswith(account)
             ):
                 continue

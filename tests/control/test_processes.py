@@ -207,6 +207,10 @@ def test_another_controller_takes_over_and_does_nothing_twice(
         processes.append(event["user"]["extra"]["authentication.kubernetes.io/credential-id"][0])
         if event["verb"] == "create" and "--vpcendpoint--e" in event["objectRef"]["name"]:
             made[event["objectRef"]["name"]] += 1
+    # A request whose client is killed is logged as failed, although its object may have been stored.
+    for event in example.writes("juneau-controller", codes=range(500, 600)):
+        if event["verb"] == "create" and "--vpcendpoint--e" in event["objectRef"].get("name", ""):
+            made.setdefault(event["objectRef"]["name"], 1)
     figure(f"writes of each process: {Counter(processes)}; AllocationClaims: {len(made)}")
     assert list(made.values()) == [1] * 12
     start = processes.index(processes[-1])
