@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import atexit
+import gc
 import sys
 from typing import Annotated
 
@@ -75,6 +77,8 @@ def root(
 
 
 def main() -> None:
+    if sys.argv[1:2] != ["serve"]:  # that runs an author's code, which may count on its finalizers
+        atexit.register(gc.freeze)  # Python's last garbage collections take a quarter of a short command
     try:
         app()
     except ModuleNotFoundError as missing:
