@@ -4,7 +4,7 @@ PY := .venv/bin/python
 JUNEAU := .venv/bin/juneau
 PARALLEL := --dist loadfile --no-loadscope-reorder
 
-.PHONY: help setup setup-test setup-e2e demo test test-newest fuzz foreign wheels image release test-compiled test-wheel check format bench limits scale e2e e2e-policy e2e-kind kind-up kind-down test-kernels e2e-api soak clean
+.PHONY: help setup setup-test setup-e2e demo test test-newest fuzz foreign wheels image release test-compiled test-wheel check format bench limits scale e2e e2e-policy e2e-kind kind-up kind-down test-kernels e2e-api e2e-api-sample soak clean
 
 help:
 	@sed -n 's/^## //p' $(MAKEFILE_LIST)
@@ -132,6 +132,10 @@ test-kernels:
 e2e-api: setup-test
 	@binaries=$$(e2e/binaries) && KUBEBUILDER_ASSETS=$$binaries $(PY) -m pytest -m api \
 	  -n 3 $(PARALLEL) --timeout 600 tests/control
+
+## e2e-api-sample  the same, with fewer of the cases that `make test` runs on the embedded store; for CI
+e2e-api-sample:
+	@JUNEAU_API_SAMPLE=1 $(MAKE) --no-print-directory e2e-api
 
 ## soak    a lab under load for JUNEAU_SOAK_S seconds (300), and what else takes minutes
 soak: setup-test

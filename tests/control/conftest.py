@@ -35,6 +35,19 @@ async def cluster(request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixtu
         await _check(running, caplog)
 
 
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """For `make e2e-api-sample`: take only the first case of each test with the fixture `cluster`."""
+    if not os.environ.get("JUNEAU_API_SAMPLE"):
+        return
+    first, repeated = {}, []
+    for item in items:
+        is_twin = hasattr(item, "callspec") and item.callspec.params.get("cluster") == "kubernetes"
+        if is_twin and first.setdefault(item.function, item) is not item:
+            repeated.append(item)
+    config.hook.pytest_deselected(items=repeated)
+    items[:] = [item for item in items if item not in repeated]
+
+
 async def _started(cluster: Cluster) -> Cluster:
     await cluster.start()
     return cluster
