@@ -7,10 +7,10 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from threading import Thread
-from typing import Any, Final
+from typing import Final
 
 from juneau.node.linux import podinit
 
@@ -31,12 +31,15 @@ class Child:
         """The exit status; -n: signal n."""
         self._loop, self._arguments, self._fds = loop, arguments, fds
         self._process: subprocess.Popen[bytes] | None = None
+        self._is_killed = False
         self.pid = 0
         """0: it does not run."""
         # The kernel kills the program when this thread ends, so it stays until then.
         Thread(target=self._run, name="worker", daemon=True).start()
 
     def kill(self) -> None:
+        """End the program, also if it is still being started."""
+        self._is_killed = True
         if self._process is not None:
             self._process.kill()
 
@@ -47,20 +50,31 @@ class Child:
                 self._arguments, pass_fds=self._fds, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
             )
         except OSError as error:
-            self._call(self.started.set_exception, error)
+            self._report(self.started, error)
             return
+        if self._is_killed:
+            process.kill()
         self.pid = process.pid
-        self._call(self.started.set_result, process.pid)
+        self._report(self.started, process.pid)
         assert process.stdout is not None
         with process.stdout as output:
             _pass_on(output.fileno())
         code = process.wait()
         self.pid = 0
-        self._call(self.ended.set_result, code)
+        self._report(self.ended, code)
 
-    def _call(self, set_: Callable[[Any], None], value: object) -> None:
+    def _report(self, future: asyncio.Future[int], outcome: int | OSError) -> None:
         with suppress(RuntimeError):  # the loop is closed
-            self._loop.call_soon_threadsafe(set_, value)
+            self._loop.call_soon_threadsafe(_resolve, future, outcome)
+
+
+def _resolve(future: asyncio.Future[int], outcome: int | OSError) -> None:
+    if future.cancelled():  # with the task that waited for it
+        return
+    if isinstance(outcome, OSError):
+        future.set_exception(outcome)
+    else:
+        future.set_result(outcome)
 
 
 def _pass_on(output: int) -> None:

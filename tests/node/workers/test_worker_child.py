@@ -1,0 +1,47 @@
+"""A worker's process that is stopped while it starts."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import threading
+
+import pytest
+from waiting import until
+
+from juneau.node.linux import podinit
+from juneau.node.workers.child import Child
+
+pytestmark = pytest.mark.root
+
+
+@pytest.fixture
+def may_start(monkeypatch):
+    """The program starts only when this event is set."""
+    event, unshare = threading.Event(), podinit.unshare
+    monkeypatch.setattr(podinit, "unshare", lambda flags: event.wait() and unshare(flags))
+    yield event
+    event.set()
+
+
+async def test_a_program_that_is_killed_before_it_runs_ends(may_start):
+    child = Child(["sleep", "infinity"], ())
+    child.kill()
+    may_start.set()
+    assert await child.ended == -signal.SIGKILL
+
+
+@pytest.mark.parametrize("cancelled", ["started", "ended"])
+async def test_nobody_has_to_wait_for_it(may_start, cancelled):
+    errors = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
+    before = set(threading.enumerate())
+    child = Child(["true"], ())
+    (thread,) = set(threading.enumerate()) - before
+    getattr(child, cancelled).cancel()
+    may_start.set()
+    await until(lambda: not thread.is_alive())
+    await asyncio.sleep(0)
+    assert child.started.done()
+    assert child.ended.done()
+    assert errors == []
