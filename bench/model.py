@@ -201,13 +201,9 @@ def namespace(what: str) -> Iterator[str]:
 
 
 @contextmanager
-def network(server: str, client: str) -> Iterator[None]:
-    """Create two namespaces, joined by a veth; the server has 10.80.0.3, the client 10.80.0.10."""
-    made: list[str] = []
-    try:
-        for netns in (server, client):
-            ip("netns", "add", netns)
-            made.append(netns)
+def network(what: str) -> Iterator[tuple[str, str]]:
+    """Yield two namespaces, joined by a veth: the server's has 10.80.0.3, the client's 10.80.0.10."""
+    with namespace(f"{what}-server") as server, namespace(f"{what}-client") as client:
         ip(*f"link add eth0 mtu {MTU} netns {server} type veth peer eth0 mtu {MTU} netns {client}".split())
         for netns, address in ((server, "10.80.0.3/24"), (client, "10.80.0.10/24")):
             inside = within(netns)
@@ -215,10 +211,7 @@ def network(server: str, client: str) -> Iterator[None]:
             run(*inside, "ip", "link", "set", "eth0", "up")
             run(*inside, "ip", "address", "add", address, "dev", "eth0")
         many_ports(client)
-        yield
-    finally:
-        for netns in made:
-            ip("netns", "del", netns)
+        yield server, client
 
 
 def within(netns: str) -> list[str]:

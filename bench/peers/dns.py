@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from bench.model import MTU, BenchError, Peer, Settings, namespace, network, run, within
-from bench.peers.kernel import SERVER_ADDRESS, new_names
+from bench.peers.kernel import SERVER_ADDRESS
 from bench.peers.process import installed, made, serving
 
 NAMES: Final = tuple(f"name-{number}.default.svc.cluster.local" for number in range(100))
@@ -166,8 +166,11 @@ class NameServer:
     @contextmanager
     def __call__(self, settings: Settings) -> Iterator[Peer]:
         program = self.program()
-        server, client = new_names("dns")
-        with network(server, client), tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
+        with (
+            network("dns") as (server, client),
+            tempfile.TemporaryDirectory() as folder,
+            ExitStack() as stack,
+        ):
             pods = [stack.enter_context(namespace(name)) for name in PODS]
             for netns, address in zip(pods, PODS.values(), strict=True):
                 _join(within(server), SERVER_ADDRESS, netns, address)

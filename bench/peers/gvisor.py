@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from bench.handler import STREAMS_PORT
 from bench.model import GVISOR, Peer, PeerFactory, Settings, network, run, within
-from bench.peers.kernel import SERVER_ADDRESS, new_names
+from bench.peers.kernel import SERVER_ADDRESS
 from bench.peers.process import made, serving
 
 
@@ -33,11 +33,10 @@ SET_UPS: Final = {
 @contextmanager
 def gvisor(name: str, set_up: SetUp, settings: Settings) -> Iterator[Peer]:
     program = made("gvisor", "netstack")
-    server, client = new_names("gvisor")
-    command = [*settings.server(), *within(server), program, *set_up.flags]
-    command += ["-listen", f"{SERVER_ADDRESS}:{STREAMS_PORT}"]
+    arguments = [*set_up.flags, "-listen", f"{SERVER_ADDRESS}:{STREAMS_PORT}"]
     environment = {"GOMAXPROCS": str(set_up.threads), "GOGC": str(set_up.garbage)}
-    with network(server, client):
+    with network("gvisor") as (server, client):
+        command = [*settings.server(), *within(server), program, *arguments]
         run(*within(server), "ip", "address", "flush", "dev", "eth0")  # or the kernel would answer too
         with serving(command, environment=environment) as process:
             process.until(lambda: process.has_printed("ready"))

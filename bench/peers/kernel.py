@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import secrets
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
@@ -30,8 +29,7 @@ def asyncio(settings: Settings) -> AbstractContextManager[Peer]:
 
 @contextmanager
 def _kernel(name: str, loop: str, settings: Settings) -> Iterator[Peer]:
-    netns, client = new_names("kernel")
-    with network(netns, client), server(netns, settings, loop) as process:
+    with network("kernel") as (netns, client), server(netns, settings, loop) as process:
         ports = {**PORTS, **{extra.service: extra.port for extra in EXTRAS}}
         enter = [*settings.client(), *within(client)]
         yield Peer(name=name, address=SERVER_ADDRESS, ports=ports, enter=enter, pids=lambda: [process.pid])
@@ -43,12 +41,6 @@ def server(
     """Run `bench.server` in a network namespace."""
     command = [*settings.server(), *within(netns), sys.executable, "-m", "bench.server", loop]
     return serving(["env", *(f"{k}={v}" for k, v in HEAP.items()), *command])
-
-
-def new_names(what: str) -> tuple[str, str]:
-    """Return names for the server's and the client's namespace, unique so that several benches can run."""
-    name = f"jbench-{what}-{secrets.token_hex(3)}"
-    return f"{name}-s", f"{name}-c"
 
 
 @contextmanager
