@@ -407,12 +407,14 @@ def test_a_closed_connection_leaves_nothing(scene: Scene, ending: tuple[int, ...
 
 
 def test_idle_flows_admit_nothing_and_are_removed(scene: Scene) -> None:
+    idle_s = abi.ENDPOINT_STREAM_S + 1
+    time.sleep(max(0, idle_s - time.monotonic()))  # no flow is older than the machine's boot
     scene.policies.put(ADMITS)
     flows = [scene.flow(scene.server, scene.other, 53, proto) for proto in (UDP, TCP)]
     assert {each for flow in flows for each in (flow.open(), flow.answer(), flow.request())} == {"switched"}
     opened = scene.world.plane.maps.opened
     for key, value in scene.tracked().items():
-        earlier = (time.monotonic_ns() - (abi.ENDPOINT_STREAM_S + 1) * 10**9) % 2**64
+        earlier = time.monotonic_ns() - idle_s * 10**9
         opened[abi.POLICY_FLOW_MAP].set(
             key, abi_policy.FLOW.pack(*abi_policy.FLOW.unpack(value)[:-1], earlier)
         )
