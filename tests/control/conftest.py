@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 import os
+from collections import defaultdict
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -36,16 +37,16 @@ async def cluster(request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixtu
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """For `make e2e-api-sample`: take only the first case of each test with the fixture `cluster`."""
+    """For `make e2e-api-sample`: of each test, take the first case, the sixth, and so on."""
     if not os.environ.get("JUNEAU_API_SAMPLE"):
         return
-    first, repeated = {}, []
+    cases = defaultdict(list)
     for item in items:
-        is_twin = hasattr(item, "callspec") and item.callspec.params.get("cluster") == "kubernetes"
-        if is_twin and first.setdefault(item.function, item) is not item:
-            repeated.append(item)
-    config.hook.pytest_deselected(items=repeated)
-    items[:] = [item for item in items if item not in repeated]
+        if item.get_closest_marker("api"):
+            cases[item.function].append(item)
+    left_out = {item for each in cases.values() for number, item in enumerate(each) if number % 5}
+    config.hook.pytest_deselected(items=list(left_out))
+    items[:] = [item for item in items if item not in left_out]
 
 
 async def _started(cluster: Cluster) -> Cluster:
