@@ -133,7 +133,7 @@ e2e-api: setup-test
 	@binaries=$$(e2e/binaries) && KUBEBUILDER_ASSETS=$$binaries $(PY) -m pytest -m api \
 	  -n 3 $(PARALLEL) --timeout 600 tests/control
 
-## e2e-api-sample  the same for CI: every test, but only a fifth of its cases
+## e2e-api-sample  a shorter e2e-api for CI: every test, but only every fifth case of each
 e2e-api-sample:
 	@JUNEAU_API_SAMPLE=1 $(MAKE) --no-print-directory e2e-api
 

@@ -77,8 +77,8 @@ def root(
 
 
 def main() -> None:
-    if sys.argv[1:2] != ["serve"]:  # that runs an author's code, which may count on its finalizers
-        atexit.register(gc.freeze)  # Python's last garbage collections take a quarter of a short command
+    if sys.argv[1:2] != ["serve"]:  # `serve` runs a user's code, whose finalizers must still run
+        atexit.register(gc.freeze)  # skips the collections at exit: a quarter of a short command's time
     try:
         app()
     except ModuleNotFoundError as missing:

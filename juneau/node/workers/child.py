@@ -69,7 +69,7 @@ class Child:
 
 
 def _resolve(future: asyncio.Future[int], outcome: int | OSError) -> None:
-    if future.cancelled():  # with the task that waited for it
+    if future.cancelled():  # the task that awaited it was cancelled
         return
     if isinstance(outcome, OSError):
         future.set_exception(outcome)

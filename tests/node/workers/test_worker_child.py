@@ -32,7 +32,7 @@ async def test_a_program_that_is_killed_before_it_runs_ends(may_start):
 
 
 @pytest.mark.parametrize("cancelled", ["started", "ended"])
-async def test_nobody_has_to_wait_for_it(may_start, cancelled):
+async def test_a_cancelled_future_causes_no_error(may_start, cancelled):
     errors = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
     before = set(threading.enumerate())

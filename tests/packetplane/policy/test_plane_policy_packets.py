@@ -408,7 +408,7 @@ def test_a_closed_connection_leaves_nothing(scene: Scene, ending: tuple[int, ...
 
 def test_idle_flows_admit_nothing_and_are_removed(scene: Scene) -> None:
     idle_s = abi.ENDPOINT_STREAM_S + 1
-    time.sleep(max(0, idle_s - time.monotonic()))  # no flow is older than the machine's boot
+    time.sleep(max(0, idle_s - time.monotonic()))  # a flow cannot be dated before the boot
     scene.policies.put(ADMITS)
     flows = [scene.flow(scene.server, scene.other, 53, proto) for proto in (UDP, TCP)]
     assert {each for flow in flows for each in (flow.open(), flow.answer(), flow.request())} == {"switched"}
