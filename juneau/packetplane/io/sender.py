@@ -23,7 +23,7 @@ from juneau.netstack.observer import Observer, complete_pieces
 from juneau.netstack.types import Path, TxPacket
 from juneau.netstack.wire import tcp, udp, vnet
 from juneau.packetplane.bpf import abi
-from juneau.packetplane.io.slow_link import FrameSocket, SlowLink
+from juneau.packetplane.io.slow_link import FrameSocket, SlowCalls, SlowLink
 from juneau.packetplane.types import PlaneSettings, ReturnPath
 
 _ETHERNET_BYTES: Final = 14
@@ -57,6 +57,7 @@ class Sender:
         self._mac_of = mac_of
         self._sockets: dict[ReturnPath, FrameSocket] = {}
         self._slow_ns = settings.slow_send_us * 1_000
+        self._slow_calls = SlowCalls()
         self.observer: Observer | None = None
         """Called with each dropped packet and direction `"out"`. The stack has reported it as sent before."""
 
@@ -83,13 +84,13 @@ class Sender:
                 self._drop(packet, _reason(err))
             ended = time.monotonic_ns()
             if ended - began > self._slow_ns:
-                self._suspect(path, ended - began)  # type: ignore[arg-type]
+                self._suspect(path, ended - began, ended)  # type: ignore[arg-type]
             began = ended
 
-    def _suspect(self, path: ReturnPath, took_ns: int) -> None:
+    def _suspect(self, path: ReturnPath, took_ns: int, now: int) -> None:
         """Find out whether the Pod is the reason why a call was slow."""
         link = self._sockets.get(path)
-        if link is not None and not isinstance(link, SlowLink):
+        if link is not None and not isinstance(link, SlowLink) and self._slow_calls.add(took_ns, now):
             self._sockets[path] = SlowLink(
                 link,
                 took_ns,

@@ -1,8 +1,8 @@
 """Keeps a Pod that makes receiving expensive from taking the event loop's time.
 
 The kernel delivers a packet to a Pod within the sender's system call. That includes the filters of all packet
-sockets in the Pod, which may take milliseconds. So after a slow call the link to this Pod is measured for a
-while. If it really is expensive, a thread sends its packets, in the same order, until it is cheap again.
+sockets in the Pod, which may take milliseconds. So if calls are often slow, the link of a slow one is measured
+for a while. If it really is expensive, a thread sends its packets, in the same order, until it is cheap again.
 """
 
 from __future__ import annotations
@@ -40,6 +40,22 @@ class FrameSocket(Protocol):
     def close(self) -> None: ...
 
 
+class SlowCalls:
+    """The time that slow calls have taken on all links that are not measured.
+
+    Most are slow because another process had the CPU. Measuring a link costs three more system calls for each
+    packet, so it begins only when these calls take more than 5 % of the loop's time.
+    """
+
+    def __init__(self) -> None:
+        self._remembered_until = 0
+
+    def add(self, took_ns: int, now: int) -> bool:
+        """Count a call. Return whether its link should be measured."""
+        self._remembered_until = _remembered(self._remembered_until, took_ns, now)
+        return _is_too_much(self._remembered_until, now)
+
+
 class SlowLink:
     """Takes the place of a link on which a call took `took_ns`. Its methods are for the event loop."""
 
@@ -56,7 +72,7 @@ class SlowLink:
         """`on_error`: the thread could not send a frame. `on_cheap`: use `link` itself again."""
         self._link, self._settings = link, settings
         self._on_queued, self._on_error, self._on_cheap = on_queued, on_error, on_cheap
-        self._suspect_until = time.monotonic_ns() + min(_MEMORY * took_ns, _LONGEST_NS)
+        self._suspect_until = _remembered(0, took_ns, time.monotonic_ns())
         self._expensive_until = self._slow_calls = 0
         self._frames: SimpleQueue[bytes | None] | None = None
         """None until there is a thread."""
@@ -97,7 +113,7 @@ class SlowLink:
             self._frames.put(None)
 
     def _is_tolerated(self, now: int) -> bool:
-        return self._slow_calls <= _TOLERATED_CALLS or self._expensive_until - now < _MEMORY * _TOLERATED_NS
+        return self._slow_calls <= _TOLERATED_CALLS or not _is_too_much(self._expensive_until, now)
 
     def _start_thread(self) -> SimpleQueue[bytes | None]:
         frames: SimpleQueue[bytes | None] = SimpleQueue()
@@ -134,8 +150,17 @@ class SlowLink:
             took = time.thread_time_ns() - cpu
         excess = max(took - allowed, 0)
         self._slow_calls += excess > 0
-        self._expensive_until = min(max(self._expensive_until, now) + _MEMORY * excess, now + _LONGEST_NS)
+        self._expensive_until = _remembered(self._expensive_until, excess, now)
         return excess
+
+
+def _remembered(until: int, took_ns: int, now: int) -> int:
+    """Return when a slow call is forgotten, if those before it are forgotten at `until`."""
+    return min(max(until, now) + _MEMORY * took_ns, now + _LONGEST_NS)
+
+
+def _is_too_much(remembered_until: int, now: int) -> bool:
+    return remembered_until - now >= _MEMORY * _TOLERATED_NS
 
 
 def _switches() -> int:

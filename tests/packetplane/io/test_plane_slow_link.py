@@ -14,6 +14,9 @@ from juneau.model.ids import Mac, TenantId
 from juneau.netstack.types import TxPacket
 from juneau.packetplane import Nic, PlaneSettings, ReturnPath
 from juneau.packetplane.io.sender import Sender
+from juneau.packetplane.io.slow_link import SlowCalls
+
+MS = 10**6
 
 
 def work() -> None:
@@ -77,6 +80,23 @@ def test_waiting_for_a_cpu_is_not_the_pods_fault() -> None:
     pod = Pod(lambda: time.sleep(0.003))
     pod.send_until(lambda: len(pod.received) >= 20)
     assert not pod.counters
+
+
+def test_links_are_measured_only_while_slow_calls_take_more_than_five_percent() -> None:
+    calls, now = SlowCalls(), 0
+
+    def add(*, every_ms: int) -> bool:
+        nonlocal now
+        now += every_ms * MS
+        return calls.add(MS, now)
+
+    assert not any(add(every_ms=21) for _ in range(1_000))
+    assert [add(every_ms=10) for _ in range(20)].index(True) < 10
+    assert not add(every_ms=1_000)
+
+
+def test_one_very_slow_call_is_enough_to_measure_its_link() -> None:
+    assert SlowCalls().add(5 * MS, 0)
 
 
 def test_errors_of_the_thread_are_counted() -> None:
