@@ -23,8 +23,9 @@ from bench.targets import TARGETS
 from bench.workloads import WORKLOADS
 
 RESULTS: Final = ROOT / "bench" / "results"
-ROUNDS, SECONDS = 5, 2.0
-QUICK_SECONDS: Final = 0.4
+ROUNDS, SECONDS = 15, 0.5
+"""Many short rounds: the speed of a shared machine changes within seconds."""
+QUICK_ROUNDS, QUICK_SECONDS = 5, 0.4
 BUSY: Final = 1.0
 """Load average above which other processes disturb the measurements."""
 
@@ -43,15 +44,16 @@ def main(arguments: Sequence[str] | None = None) -> int:
         load = os.getloadavg()[0]
         if load > BUSY:
             print(f"bench: the machine is busy (load {load:.1f}): results are unreliable", file=sys.stderr)
+        rounds = options.rounds or (QUICK_ROUNDS if options.quick else ROUNDS)
         seconds = options.seconds or (QUICK_SECONDS if options.quick else SECONDS)
         settings = Settings(pin=not options.no_pin, offload=not options.no_offload)
-        found = run(peers, workloads, settings, rounds=options.rounds, seconds=seconds)
+        found = run(peers, workloads, settings, rounds=rounds, seconds=seconds)
     except BenchError as error:
         print(f"bench: {error}", file=sys.stderr)
         return 1
     about = {
         **machine.describe(),
-        "rounds": options.rounds,
+        "rounds": rounds,
         "seconds per measurement": seconds,
         "pinned": bool(settings.server()),
         "offload": settings.offload,
@@ -68,9 +70,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="bench", description=__doc__)
-    parser.add_argument("--rounds", type=_positive, default=ROUNDS, help=f"default {ROUNDS}")
+    parser.add_argument("--rounds", type=_positive, help=f"default {ROUNDS}")
     parser.add_argument("--seconds", type=float, help=f"per measurement; default {SECONDS:g}")
-    parser.add_argument("--quick", action="store_true", help=f"as --seconds {QUICK_SECONDS:g}")
+    parser.add_argument("--quick", action="store_true", help=f"{QUICK_ROUNDS} rounds of {QUICK_SECONDS:g} seconds")
     parser.add_argument("--only", metavar="WORKLOAD,…", help=", ".join(w.name for w in WORKLOADS))
     parser.add_argument("--peers", metavar="NAME,…", help=f"in addition to {JUNEAU}: " + "; ".join(PEERS))
     parser.add_argument("--results", type=Path, metavar="DIR", help="default bench/results")

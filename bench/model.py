@@ -77,6 +77,7 @@ class Peer:
     enter: Sequence[str] = ()
     """Command prefix that runs a client in its namespace and on its CPU."""
     pids: Callable[[], Sequence[int]] = tuple
+    """Processes of the server. The last one has the connections of "streams"."""
     neighbour: Peer | None = None
     """A second tenant of the same server, with its own client."""
     pods: Sequence[str] = ()

@@ -50,12 +50,14 @@ def _quiet(peer: Peer) -> tuple[float, int]:
 
 
 def _wakeups(peer: Peer) -> int:
-    """Return how often the server's threads have gone to sleep so far; each sleep ends in a wake-up."""
+    """Return how often the process with the connections has gone to sleep; each sleep ends in a wake-up.
+
+    The node daemon is left out: its regular checks vary by more than a hundred wake-ups.
+    """
     count = 0
-    for pid in peer.server_pids():
-        for status in Path(f"/proc/{pid}/task").glob("*/status"):
-            found = [line for line in status.read_text().splitlines() if line.startswith("voluntary_")]
-            count += sum(int(line.split()[1]) for line in found)
+    for status in Path(f"/proc/{peer.server_pids()[-1]}/task").glob("*/status"):
+        found = [line for line in status.read_text().splitlines() if line.startswith("voluntary_")]
+        count += sum(int(line.split()[1]) for line in found)
     return count
 
 

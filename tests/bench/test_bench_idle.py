@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -36,9 +37,9 @@ def measure(monkeypatch: pytest.MonkeyPatch):
                 server.stdout.readline()
                 wait_until(lambda: call.read_text().split()[1:2] == ["0x0"])  # it sleeps, and reads stdin
 
-        def measure(requests: list[float]) -> tuple[float, int]:
+        def measure(requests: list[float], *others: int) -> tuple[float, int]:
             monkeypatch.setattr(idle, "time", SimpleNamespace(sleep=lambda _: ask(requests)))
-            return idle._quiet(Peer(name="p", address="", ports={}, pids=lambda: [server.pid]))
+            return idle._quiet(Peer(name="p", address="", ports={}, pids=lambda: [*others, server.pid]))
 
         ask([0])
         yield measure
@@ -51,6 +52,11 @@ def test_a_server_that_sleeps_costs_nothing(measure):
 def test_wakeups_are_counted(measure):
     cpu_ms, wakeups = measure([0] * 20)
     assert cpu_ms > 0
+    assert 20 <= wakeups < 40
+
+
+def test_wakeups_of_processes_without_the_connections_are_not_counted(measure):
+    _, wakeups = measure([0.002] * 20, os.getpid())  # this process waits for each answer
     assert 20 <= wakeups < 40
 
 
