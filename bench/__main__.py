@@ -12,10 +12,11 @@ import re
 import signal
 import sys
 from collections.abc import Sequence
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Final
 
-from bench import document, machine, plots, report
+from bench import cpus, document, machine, plots, report
 from bench.model import JUNEAU, ROOT, BenchError, PeerFactory, Settings, Workload
 from bench.peers import PEERS
 from bench.run import Found, chosen, run
@@ -28,6 +29,8 @@ ROUNDS, SECONDS = 15, 0.5
 QUICK_ROUNDS, QUICK_SECONDS = 5, 0.4
 BUSY: Final = 1.0
 """Load average above which other processes disturb the measurements."""
+STOLEN_PERCENT: Final = 5.0
+"""The same for the share of CPU time that a hypervisor takes."""
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -47,19 +50,26 @@ def main(arguments: Sequence[str] | None = None) -> int:
         rounds = options.rounds or (QUICK_ROUNDS if options.quick else ROUNDS)
         seconds = options.seconds or (QUICK_SECONDS if options.quick else SECONDS)
         settings = Settings(pin=not options.no_pin, offload=not options.no_offload)
-        found = run(peers, workloads, settings, rounds=rounds, seconds=seconds)
+        before = cpus.ticks()
+        with nullcontext(False) if options.let_cpus_sleep else cpus.awake() as is_awake:
+            found = run(peers, workloads, settings, rounds=rounds, seconds=seconds)
     except BenchError as error:
         print(f"bench: {error}", file=sys.stderr)
         return 1
+    stolen = cpus.ticks().stolen_percent_since(before)
     about = {
         **machine.describe(),
         "rounds": rounds,
         "seconds per measurement": seconds,
         "pinned": bool(settings.server()),
         "offload": settings.offload,
+        "idle CPUs poll": is_awake,
         "load average before": round(load, 2),
+        "stolen CPU time, %": stolen,
     }
     _print_report(found, about)
+    if stolen > STOLEN_PERCENT:
+        print(f"bench: the hypervisor took {stolen:g} % of the CPUs: results are unreliable", file=sys.stderr)
     if folder := _folder(options):
         _write(folder, found, about)
         if not options.results:
@@ -72,11 +82,14 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="bench", description=__doc__)
     parser.add_argument("--rounds", type=_positive, help=f"default {ROUNDS}")
     parser.add_argument("--seconds", type=float, help=f"per measurement; default {SECONDS:g}")
-    parser.add_argument("--quick", action="store_true", help=f"{QUICK_ROUNDS} rounds of {QUICK_SECONDS:g} seconds")
+    parser.add_argument(
+        "--quick", action="store_true", help=f"{QUICK_ROUNDS} rounds of {QUICK_SECONDS:g} seconds"
+    )
     parser.add_argument("--only", metavar="WORKLOAD,…", help=", ".join(w.name for w in WORKLOADS))
     parser.add_argument("--peers", metavar="NAME,…", help=f"in addition to {JUNEAU}: " + "; ".join(PEERS))
     parser.add_argument("--results", type=Path, metavar="DIR", help="default bench/results")
     parser.add_argument("--no-pin", action="store_true", help="do not pin server and client to a CPU each")
+    parser.add_argument("--let-cpus-sleep", action="store_true", help="by default, idle CPUs poll")
     parser.add_argument("--no-offload", action="store_true", help="juneau segments in Python")
     return parser
 

@@ -17,6 +17,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any, Final, NamedTuple
 
+from bench import cpus
 from bench.model import MTU, ROOT, BenchError, Settings, ip, namespace, run, within
 from bench.peers.juneau import lab
 from bench.peers.process import installed, serving
@@ -161,7 +162,7 @@ def compare(pairs: Callable[[Settings], AbstractContextManager[list[Pair]]], des
     parser.add_argument("--no-pin", action="store_true", help="let the scheduler choose the CPUs")
     arguments = parser.parse_args()
     settings = Settings(pin=not arguments.no_pin)
-    with pairs(settings) as found, ExitStack() as stack:
+    with pairs(settings) as found, cpus.awake(), ExitStack() as stack:
         for server in {route.server for pair in found for route in pair}:
             stack.enter_context(iperf(server, settings))
         print(

@@ -1,0 +1,46 @@
+"""Keep the machine's CPUs from sleeping during a measurement, and find out what a hypervisor took of them."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Final, NamedTuple
+
+WAKE_UP_LATENCY: Final = Path("/dev/cpu_dma_latency")
+"""The kernel's limit on the time that an idle CPU needs to wake up. It holds while the file is open."""
+_TIMES: Final = Path("/proc/stat")
+
+
+@contextmanager
+def awake() -> Iterator[bool]:
+    """Ask the kernel to let idle CPUs poll. Yield whether it has accepted the request.
+
+    A virtual CPU that sleeps has to wait for the host to run it again, which can take milliseconds. That
+    would be measured in place of the servers.
+    """
+    with ExitStack() as stack:
+        try:
+            stack.enter_context(WAKE_UP_LATENCY.open("r+b", buffering=0)).write(bytes(4))
+            is_accepted = True
+        except OSError as error:
+            print(f"bench: idle CPUs will sleep: {error}", file=sys.stderr)
+            is_accepted = False
+        yield is_accepted
+
+
+class Ticks(NamedTuple):
+    """The time of all CPUs since the machine started."""
+
+    total: int
+    stolen: int
+    """The part in which a CPU had work, but the hypervisor ran something else."""
+
+    def stolen_percent_since(self, before: Ticks) -> float:
+        return round(100 * (self.stolen - before.stolen) / max(1, self.total - before.total), 1)
+
+
+def ticks() -> Ticks:
+    *others, stolen = map(int, _TIMES.read_text().split()[1:9])
+    return Ticks(sum(others) + stolen, stolen)
