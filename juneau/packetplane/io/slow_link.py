@@ -1,8 +1,9 @@
 """Keeps a Pod that makes receiving expensive from taking the event loop's time.
 
 The kernel delivers a packet to a Pod within the sender's system call. That includes the filters of all packet
-sockets in the Pod, which may take milliseconds. So if calls are often slow, the link of a slow one is measured
-for a while. If it really is expensive, a thread sends its packets, in the same order, until it is cheap again.
+sockets in the Pod, which may take milliseconds. So if calls are often slow, the link of a slow one is
+measured for a while. If it really is expensive, a thread sends its packets, in the same order, until it is
+cheap again.
 """
 
 from __future__ import annotations
