@@ -14,6 +14,8 @@ from bench.peers import dns
 from juneau.packetplane.types import PlaneSettings
 
 GRACE_S: Final = 60.0
+WARM_UP_S: Final = 0.25
+"""External names expire between two rounds. Asking for them again must not count in each short sample."""
 RATE: Final = 1_000
 FLOOD_SOCKETS: Final = 512
 """With fewer, a batch could have several queries of one flow. Those are cheaper for juneau."""
@@ -35,10 +37,11 @@ def measure(peer: Peer, seconds: float) -> dict[str, float]:
     with tempfile.NamedTemporaryFile("w") as file:
         file.writelines(f"{name} {address}\n" for name, address in names())
         file.flush()
-        pods = (f"/run/netns/{netns}" for netns in peer.pods)
-        arguments = ("lookups", *peer.at("dns"), f"{seconds:g}", file.name, *pods)
+        command = "lookups", *peer.at("dns")
+        inputs = file.name, *(f"/run/netns/{netns}" for netns in peer.pods)
+        run_load(peer, *command, f"{WARM_UP_S:g}", *inputs, timeout=GRACE_S)
         before = peer.cpu_s()
-        found = run_load(peer, *arguments, timeout=seconds + GRACE_S)
+        found = run_load(peer, *command, f"{seconds:g}", *inputs, timeout=seconds + GRACE_S)
     return {
         "lookups": found["per_s"],
         "lookups-p99": found["p99_us"] / 1e3,
