@@ -46,7 +46,9 @@ LINES: Final = (
     Line("dns-beside-flood", "p99 beside another tenant's DNS flood", ""),
     Line("pods", "Pod to Pod, one node", BRIDGE, of=ONE_NODE),
     Line("pods", "Pod to Pod, two nodes", VXLAN, in_readme=True, of=TWO_NODES),
-    Line("small-beside-up", "p99 beside another tenant's upload"),
+    Line("small-alone", "p99 of a tenant alone"),
+    Line("small-beside-up", "p99 beside another tenant's upload", ""),
+    Line("small-beside-down", "p99 beside another tenant's download", ""),
     Line("idle-memory", "idle connection"),
 )
 _SHORT: Final = ("", "juneau", "compared with", "ratio", "compiled")
