@@ -30,7 +30,7 @@ QUICK_ROUNDS, QUICK_SECONDS = 5, 0.4
 BUSY: Final = 1.0
 """Load average above which other processes disturb the measurements."""
 STOLEN_PERCENT: Final = 5.0
-"""The same for the share of CPU time that a hypervisor takes."""
+"""If a hypervisor takes more of the CPU time than this, the results are unreliable."""
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -89,7 +89,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--peers", metavar="NAME,…", help=f"in addition to {JUNEAU}: " + "; ".join(PEERS))
     parser.add_argument("--results", type=Path, metavar="DIR", help="default bench/results")
     parser.add_argument("--no-pin", action="store_true", help="do not pin server and client to a CPU each")
-    parser.add_argument("--let-cpus-sleep", action="store_true", help="by default, idle CPUs poll")
+    parser.add_argument("--let-cpus-sleep", action="store_true", help="do not keep idle CPUs polling")
     parser.add_argument("--no-offload", action="store_true", help="juneau segments in Python")
     return parser
 

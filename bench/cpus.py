@@ -1,4 +1,4 @@
-"""Keep the machine's CPUs from sleeping during a measurement, and find out what a hypervisor took of them."""
+"""Keep the CPUs from sleeping during a measurement, and report how much CPU time a hypervisor took."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ _TIMES: Final = Path("/proc/stat")
 def awake() -> Iterator[bool]:
     """Ask the kernel to let idle CPUs poll. Yield whether it has accepted the request.
 
-    A virtual CPU that sleeps has to wait for the host to run it again, which can take milliseconds. That
-    would be measured in place of the servers.
+    A virtual CPU that sleeps has to wait for the host to run it again, which can take milliseconds. The
+    bench would measure that wait instead of the servers.
     """
     with ExitStack() as stack:
         try:

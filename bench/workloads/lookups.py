@@ -15,7 +15,7 @@ from juneau.packetplane.types import PlaneSettings
 
 GRACE_S: Final = 60.0
 WARM_UP_S: Final = 0.25
-"""External names expire between two rounds. Asking for them again must not count in each short sample."""
+"""Cached external names expire between rounds. The warm-up fetches them again before the sample."""
 RATE: Final = 1_000
 FLOOD_SOCKETS: Final = 512
 """With fewer, a batch could have several queries of one flow. Those are cheaper for juneau."""

@@ -1,9 +1,9 @@
 """Keeps a Pod that makes receiving expensive from taking the event loop's time.
 
 The kernel delivers a packet to a Pod within the sender's system call. That includes the filters of all packet
-sockets in the Pod, which may take milliseconds. So if calls are often slow, the link of a slow one is
-measured for a while. If it really is expensive, a thread sends its packets, in the same order, until it is
-cheap again.
+sockets in the Pod, which may take milliseconds. So when calls are often slow, the link that had the last slow
+call is measured for a while. If it really is expensive, a thread sends its packets, in the same order, until
+it is cheap again.
 """
 
 from __future__ import annotations
@@ -25,8 +25,9 @@ _MEMORY: Final = 20
 take 5 % of the loop's time."""
 _LONGEST_NS: Final = 10 * 10**9
 _TOLERATED_NS: Final = 5 * 10**6
+"""Total time of remembered calls that is ignored: interrupts or a hypervisor can make any call slow."""
 _TOLERATED_CALLS: Final = 3
-"""A thread starts above both, for all remembered calls: interrupts or a hypervisor can make any call slow."""
+"""A link gets a thread only after more slow calls than this, and only if they reach `_TOLERATED_NS`."""
 _PAUSE: Final = 3
 """The thread rests this many times as long as a call was too slow: it takes about a quarter of a CPU."""
 _FRAME_OVERHEAD: Final = 1_024
