@@ -68,6 +68,12 @@ def never(view: ClusterView) -> Iterator[Never]:
     yield from _ranges(view)
 
 
+def ranges(view: ClusterView) -> Iterator[Never]:
+    """Yield what no setting can allow, except the addresses of nodes. The ranges may overlap."""
+    yield from _before_nodes(view)
+    yield from _ranges(view)
+
+
 def depends_on(item: object) -> bool:
     """Return whether a change of an object of the view can change `never`."""
     match item:
