@@ -76,3 +76,68 @@ async def test_an_object_that_its_own_report_has_changed_waits_nevertheless():
         queue.add(await queue.take())
         queue.failed(SUBNET)
     assert queue.is_idle
+
+
+def pods(namespace, count):
+    return [Key("Pod", str(number), namespace) for number in range(count)]
+
+
+def by_namespace(key):
+    return key.namespace
+
+
+async def test_tenants_are_served_in_turn_and_each_in_order():
+    queue, many, few = WorkQueue(tenant_of=by_namespace), pods("many", 1000), pods("few", 2)
+    for key in (*many, *few):
+        queue.add(key)
+    assert [await queue.take() for _ in range(6)] == [many[0], few[0], many[1], few[1], many[2], many[3]]
+
+
+async def test_a_tenant_holds_no_more_workers_than_it_may():
+    queue, slow, other = WorkQueue(tenant_of=by_namespace, per_tenant=1), pods("slow", 2), pods("other", 2)
+    for key in (*slow, *other):
+        queue.add(key)
+    assert await queue.take() == slow[0]
+    for key in other:
+        assert await queue.take() == key
+        queue.done(key)
+    queue.done(slow[0])
+    assert await queue.take() == slow[1]
+
+
+async def test_kinds_that_come_last_do_not_wait_for_other_tenants():
+    queue = WorkQueue({"RouteTable"}, by_namespace)
+    for key in (*pods("many", 100), TABLE):
+        queue.add(key)
+    assert TABLE in [await queue.take(), await queue.take()]
+
+
+async def test_a_waiting_object_follows_its_new_tenant():
+    tenants = {SUBNET: "a", TABLE: "a", POD: "b"}
+    queue = WorkQueue(tenant_of=tenants.get, per_tenant=1)
+    for key in (SUBNET, TABLE):
+        queue.add(key)
+    assert await queue.take() == SUBNET
+    tenants[TABLE] = "b"
+    queue.add(TABLE)
+    assert await queue.take() == TABLE
+    queue.done(TABLE)
+    queue.done(SUBNET)
+    assert queue.is_idle
+
+
+async def test_drained_waits_for_the_present_objects_of_the_named_tenants():
+    queue = WorkQueue(tenant_of=by_namespace)
+    queue.add(POD)
+    queue.add(await queue.take())  # it changes while it is looked at
+    queue.add(SUBNET)
+    drained = asyncio.create_task(queue.drained([POD.namespace]))
+    await asyncio.sleep(0)
+    queue.done(POD)
+    assert {await queue.take(), await queue.take()} == {SUBNET, POD}
+    await asyncio.sleep(0)
+    assert not drained.done()
+    queue.add(POD)  # a later change
+    queue.done(POD)
+    await drained
+    assert not queue.is_idle

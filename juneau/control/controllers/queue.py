@@ -1,4 +1,4 @@
-"""Which objects controllers must look at, in the order in which they were added.
+"""Which objects controllers and nodes must look at: round-robin among tenants, and FIFO within one.
 
 An object that is added several times is looked at once. Some kinds come last, because changes of many others
 concern them: when a RouteTable has its turn, all new Subnets of its Vpc are there.
@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import OrderedDict
-from collections.abc import Collection
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Collection, Hashable
 from typing import Final
 
 from juneau.control.api.resources import Key
@@ -26,49 +26,92 @@ _PATIENCE: Final = 6
 """An object that failed so often will not succeed soon."""
 
 
-class WorkQueue:
-    def __init__(self, last: Collection[str] = ()) -> None:
-        """`last`: the kinds that come last."""
-        self._kinds = last
-        self._waiting: OrderedDict[Key, float] = OrderedDict()
+class _TenantQueue:
+    def __init__(self) -> None:
+        self.waiting: OrderedDict[Key, float] = OrderedDict()
         """Key → since when it waits. A dict would search its first key behind all that were taken."""
-        self._last: OrderedDict[Key, float] = OrderedDict()
-        self._running: dict[Key, float] = {}
+        self.last: OrderedDict[Key, float] = OrderedDict()
+        self.running: dict[Key, float] = {}
         """Key → the CPU time when its look began."""
+
+    def all(self) -> tuple[Key, ...]:
+        return *self.waiting, *self.last, *self.running
+
+    def due(self, last_kinds: Collection[str]) -> OrderedDict[Key, float]:
+        """Return the objects of which the first may be taken now."""
+        if not self.last:
+            return self.waiting
+        is_overdue = next(iter(self.last.values())) < time.monotonic() - _LONGEST_WAIT_S
+        is_alone = not self.waiting and all(key.kind in last_kinds for key in self.running)
+        return self.last if is_overdue or is_alone else self.waiting
+
+
+class WorkQueue:
+    def __init__(
+        self,
+        last: Collection[str] = (),
+        tenant_of: Callable[[Key], Hashable] = lambda key: None,
+        *,
+        per_tenant: int | None = None,
+    ) -> None:
+        """`last`: the kinds that come last. `per_tenant`: how many objects of one may be taken at once."""
+        self._kinds, self._tenant_of, self._per_tenant = last, tenant_of, per_tenant
+        self._queues: OrderedDict[Hashable, _TenantQueue] = OrderedDict()
+        """Of the tenants that have work; the one that was served last is at the end."""
+        self._tenants: dict[Key, Hashable] = {}
+        """Of the objects that wait or run."""
         self._rests: dict[Key, float] = {}
         """Key → until when."""
         self._again: set[Key] = set()
         """Added while they were running."""
         self._failures: dict[Key, int] = {}
         self._delayed: dict[Key, asyncio.TimerHandle] = {}
+        self._barriers: dict[asyncio.Event, Counter[Key]] = {}
+        """For each caller of `drained`: how often each object must still be finished."""
         self._changed = asyncio.Event()
 
     def add(self, key: Key) -> None:
-        if key in self._running:
+        if key in self._tenants and key in self._queues[self._tenants[key]].running:
             self._again.add(key)
         elif (rest := self._rests.get(key, 0) - time.monotonic()) > 0:
             if key not in self._delayed:
                 self._delay(key, rest)
         else:
-            queue = self._last if key.kind in self._kinds else self._waiting
-            queue.setdefault(key, time.monotonic())
+            tenant = self._tenant_of(key)
+            if self._tenants.get(key, tenant) != tenant:
+                self._leave(key)
+            self._tenants[key] = tenant
+            if (queue := self._queues.get(tenant)) is None:
+                queue = self._queues[tenant] = _TenantQueue()
+            (queue.last if key.kind in self._kinds else queue.waiting).setdefault(key, time.monotonic())
             self._changed.set()
 
     async def take(self) -> Key:
         """Wait for an object. Call `done` or `failed` afterwards."""
-        while not (queue := self._last if self._is_time_for_last() else self._waiting):
+        while (key := self._next()) is None:
             self._changed.clear()
             await self._changed.wait()
-        key, _ = queue.popitem(last=False)
-        self._running[key] = time.thread_time()
         return key
+
+    async def drained(self, tenants: Collection[Hashable] | None = None) -> None:
+        """Wait until each object that these tenants (None: all) have in the queue now has been looked at."""
+        queues = self._queues.values() if tenants is None else filter(None, map(self._queues.get, tenants))
+        pending = Counter({key: 1 + (key in self._again) for queue in queues for key in queue.all()})
+        if not pending:
+            return
+        finished = asyncio.Event()
+        self._barriers[finished] = pending
+        try:
+            await finished.wait()
+        finally:
+            del self._barriers[finished]
 
     def done(self, key: Key) -> None:
         self._failures.pop(key, None)
         if timer := self._delayed.pop(key, None):
             timer.cancel()
         if key.kind in self._kinds:
-            used = time.thread_time() - self._running[key]
+            used = time.thread_time() - self._queues[self._tenants[key]].running[key]
             self._rests[key] = time.monotonic() + min(_REST * used, _LONGEST_REST_S)
         self._finish(key)
 
@@ -84,14 +127,25 @@ class WorkQueue:
     def is_idle(self) -> bool:
         """Nothing waits or runs; objects that failed for good may still be tried again later."""
         soon = (key for key in self._delayed if self._failures.get(key, 0) < _PATIENCE)
-        return not (self._waiting or self._last or self._running or any(soon))
+        return not (self._queues or any(soon))
 
-    def _is_time_for_last(self) -> bool:
-        if not self._last:
-            return False
-        if next(iter(self._last.values())) < time.monotonic() - _LONGEST_WAIT_S:
-            return True
-        return not self._waiting and all(key.kind in self._kinds for key in self._running)
+    def _next(self) -> Key | None:
+        """Only tenants with a running object are passed over, so the search is short."""
+        for tenant, queue in self._queues.items():
+            if len(queue.running) != self._per_tenant and (due := queue.due(self._kinds)):
+                key, _ = due.popitem(last=False)
+                queue.running[key] = time.thread_time()
+                self._queues.move_to_end(tenant)
+                return key
+        return None
+
+    def _leave(self, key: Key) -> None:
+        tenant = self._tenants.pop(key)
+        queue = self._queues[tenant]
+        for place in (queue.waiting, queue.last, queue.running):
+            place.pop(key, None)
+        if not (queue.waiting or queue.last or queue.running):
+            del self._queues[tenant]
 
     def _delay(self, key: Key, seconds: float) -> None:
         if timer := self._delayed.pop(key, None):
@@ -104,8 +158,15 @@ class WorkQueue:
         self.add(key)
 
     def _finish(self, key: Key) -> None:
-        self._running.pop(key, None)
+        self._leave(key)
         self._changed.set()
         if key in self._again:
             self._again.discard(key)
             self.add(key)
+        for finished, pending in self._barriers.items():
+            if key in pending:
+                pending[key] -= 1
+                if not pending[key] or key not in self._tenants:
+                    del pending[key]
+                if not pending:
+                    finished.set()

@@ -42,8 +42,6 @@ _RESTORE_S: Final = 0.5
 """How often the node looks whether another program has removed its rules or routes."""
 _NAMESPACES: Final = Key("Namespace", "")
 """Stands for all namespaces: the node only needs their names."""
-_LISTED: Final = Key("Vpc", "")
-"""Stands in the queue behind the objects of the VPCs that were just listed."""
 
 
 class Follower:
@@ -71,7 +69,7 @@ class Follower:
         """Those of them whose Pods are in the view."""
         self._waiting: dict[Key, None] = {}
         """Objects that need others."""
-        self._wanted_changed, self._caught_up = asyncio.Event(), asyncio.Event()
+        self._wanted_changed = asyncio.Event()
         self._queue = TimedQueue(self._informer.objects)
         node.registry.metrics.collectors["follower"] = self._families
         self._nics: dict[Key, Nic] = {}
@@ -211,9 +209,7 @@ class Follower:
             await self._wanted_changed.wait()
             self._wanted_changed.clear()
             listed = await self._select()
-            self._caught_up.clear()
-            self._queue.add(_LISTED)
-            await self._caught_up.wait()
+            await self._queue.drained([Key("Vpc", name) for name in listed - self._applied])
             self._applied, waiting, self._waiting = listed, self._waiting, {}
             for key in waiting:
                 self._queue.add(key)
@@ -269,8 +265,6 @@ class Follower:
             await self._reserve(key, resource)
         if key == _NAMESPACES:
             self._node.set_namespaces(views.namespaces(objects))
-        elif key == _LISTED:
-            self._caught_up.set()
         elif self._must_wait(resource):
             self._waiting[key] = None
         elif key.kind == NetworkEndpoint.__name__:

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Collection, Hashable, Iterator
 from datetime import datetime
 from functools import partial
+from itertools import product
 from typing import Final
 
 from juneau.control.api.objects import Objects
 from juneau.control.api.resources import EndpointSlice, Key, Service
+from juneau.control.api.tenant import tenant_of
 from juneau.control.controllers.queue import WorkQueue
 from juneau.services.metrics import Family, Histogram
 
@@ -23,7 +25,7 @@ class TimedQueue(WorkQueue):
     """Times each object from `add` to `done`, over all failed attempts."""
 
     def __init__(self, objects: Objects) -> None:
-        super().__init__()
+        super().__init__(tenant_of=self._flow_of, per_tenant=1)
         self.errors = 0
         """Counted by the caller, because waiting for another object is no error."""
         self._objects = objects
@@ -34,6 +36,13 @@ class TimedQueue(WorkQueue):
         self._triggers: dict[Key, float] = {}
         self._by_kind: defaultdict[tuple[str], Histogram] = defaultdict(_new_histogram)
         self._by_service_kind: defaultdict[tuple[str], Histogram] = defaultdict(_new_histogram)
+
+    def _flow_of(self, key: Key) -> Hashable:
+        """A backlog in a tenant's namespaces must not delay what an operator revokes in its Vpc."""
+        return tenant_of(self._objects, key), bool(key.namespace) or key.kind == "Namespace"
+
+    async def drained(self, tenants: Collection[Hashable] | None = None) -> None:
+        await super().drained(None if tenants is None else list(product(tenants, (False, True))))
 
     def ignore_past(self) -> None:
         """The node begins to watch more EndpointSlices. Their earlier changes are no delay."""
