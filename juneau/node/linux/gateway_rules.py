@@ -7,7 +7,7 @@ that Kubernetes does not list. So the rules check again. They are there before t
 from __future__ import annotations
 
 from collections.abc import Iterable
-from ipaddress import IPv4Network
+from ipaddress import IPv4Address, IPv4Network
 from typing import Final
 
 from juneau.node.linux.firewall import Chain, Rules
@@ -20,6 +20,7 @@ COUNTERS: Final = (
     "gateway_invalid",
     "gateway_unasked",
 )
+NODES: Final = "gateway_nodes"
 _LEAVING: Final = f"ip saddr {GATEWAY_SOURCE} iifname {IFNAME}"
 
 
@@ -35,6 +36,7 @@ _CHAINS: Final = (
         [
             _drop(f"{_LEAVING} ct status dnat", "rewritten"),
             _drop(f"{_LEAVING} ip daddr @gateway_never", "never"),
+            _drop(f"{_LEAVING} ip daddr @{NODES}", "never"),
             _drop(f"{_LEAVING} oifname {IFNAME}", "never"),
             _drop(f"{_LEAVING} ct state invalid,untracked", "invalid"),  # it would keep its source
             _drop(f"ip daddr {GATEWAY_SOURCE} ct state new,invalid,untracked", "unasked"),
@@ -45,6 +47,6 @@ _CHAINS: Final = (
 )
 
 
-def rules(never: Iterable[IPv4Network]) -> Rules:
-    """`never`: as `juneau.model.outside.never` lists it."""
-    return Rules(TABLE, _CHAINS, ranges={"gateway_never": frozenset(never)}, counters=COUNTERS)
+def rules(never: Iterable[IPv4Network], nodes: Iterable[IPv4Address] = ()) -> Rules:
+    """`never`: the ranges that `juneau.model.outside` closes. `nodes`: all addresses of all nodes."""
+    return Rules(TABLE, _CHAINS, {NODES: frozenset(nodes)}, {"gateway_never": frozenset(never)}, COUNTERS)
