@@ -1,13 +1,19 @@
-"""What an API server refuses in a NetworkPolicy. Only a lab and `juneau validate` need these rules."""
+"""Rules for NetworkPolicies: juneau's limits, and what an API server refuses by itself.
+
+Only a lab and `juneau validate` need the latter.
+"""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
 from ipaddress import IPv4Network, IPv6Network, ip_network
+from itertools import accumulate
 from typing import Final
 
 from juneau.control.api.admission.refusal import Refusal
+from juneau.control.api.objects import Objects
+from juneau.control.api.policy_size import NAMESPACE_ITEMS, NAMESPACE_POLICIES, Size, excess, size_of
 from juneau.control.api.resources.meta import DNS_NAME
 from juneau.control.api.resources.network_policy import (
     EgressRule,
@@ -24,6 +30,27 @@ _LABEL_KEY: Final = re.compile(rf"((?=[^/]{{1,253}}/){DNS_NAME.pattern}/)?{_WORD
 _LABEL_VALUE: Final = re.compile(f"({_WORD})?")
 _PORT_NAME: Final = re.compile(r"(?=.{1,15}$)(?=.*[a-z])[a-z0-9]+(-[a-z0-9]+)*")
 _PORTS: Final = range(1, 65536)
+
+
+def within_limits(objects: Objects, new: NetworkPolicy, old: NetworkPolicy | None) -> Iterator[Refusal]:
+    """Refuse creation and growth above a limit. A stored policy that is too large may change otherwise."""
+    size, before = size_of(new), size_of(old) if old else Size()
+    if found := [Refusal(text) for _, text in excess(size, before)]:
+        yield from found
+        return
+    if old is not None and size.items <= before.items:
+        return
+    others = [each for each in objects.inside(NetworkPolicy, new.namespace) if each.name != new.name]
+    if old is None and len(others) >= NAMESPACE_POLICIES:
+        cause = f"namespace {new.namespace} has {len(others)} NetworkPolicies"
+        yield Refusal(cause, f"at most {NAMESPACE_POLICIES}: merge or delete some")
+    elif any(total > NAMESPACE_ITEMS for total in accumulate(map(_items, others), initial=size.items)):
+        cause = f"the NetworkPolicies of namespace {new.namespace} would have too many list items"
+        yield Refusal(cause, f"at most {NAMESPACE_ITEMS} together: shorten or delete some")
+
+
+def _items(policy: NetworkPolicy) -> int:
+    return size_of(policy).items
 
 
 def network_policy(new: NetworkPolicy) -> Iterator[Refusal]:

@@ -1,0 +1,57 @@
+"""How large a NetworkPolicy is, and how large it may be. Counting expands nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from juneau.control.api.resources.network_policy import NetworkPolicy, PolicySelector
+
+
+class Size(NamedTuple):
+    items: int = 0
+    """The elements of all lists and maps: rules, peers, ports, `except`, selector terms and their values."""
+    exceptions: int = 0
+    selectors: int = 0
+    """Peers with selectors."""
+    pairs: int = 0
+    """Of a peer and a port, in all rules."""
+
+
+LIMITS: Final = Size(items=5_000, exceptions=1_000, selectors=512, pairs=16_384)
+UNITS: Final = {
+    "items": "list items (rules, peers, ports, except, selector terms and values)",
+    "exceptions": "CIDRs in except",
+    "selectors": "selectors",
+    "pairs": "pairs of peer and port",
+}
+NAMESPACE_POLICIES: Final = 2_048
+NAMESPACE_ITEMS: Final = 65_536
+
+
+def size_of(given: NetworkPolicy) -> Size:
+    items, exceptions, selectors, pairs = _terms(given.spec.pod_selector), 0, 0, 0
+    for rule in (*given.spec.ingress, *given.spec.egress):
+        peers, ports = len(rule.peers), len(rule.ports)
+        items += 1 + peers + ports
+        pairs += (peers or 1) * (ports or 1)
+        for peer in rule.peers:
+            if peer.ip_block is not None:
+                exceptions += len(peer.ip_block.without)
+            else:
+                selectors += 1
+                items += _terms(peer.pod_selector) + _terms(peer.namespace_selector)
+    return Size(items + exceptions, exceptions, selectors, pairs)
+
+
+def excess(size: Size, before: Size | None = None) -> Iterator[tuple[str, str]]:
+    """Yield each field of `size` that is above its limit and above `before`, with a text for the user."""
+    for field, count, old, most in zip(Size._fields, size, before or Size(), LIMITS, strict=True):
+        if count > max(most, old):
+            yield field, f"it has {count} {UNITS[field]} (at most {most}: split it)"
+
+
+def _terms(selector: PolicySelector | None) -> int:
+    if selector is None:
+        return 0
+    return len(selector.match_labels) + sum(1 + len(each.values) for each in selector.match_expressions)
