@@ -8,9 +8,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 from ipaddress import IPv4Address
 from socket import AF_INET
+from typing import Final
 
 from juneau.node.linux import firewall, host_link
 from juneau.packetplane import PlaneError
+
+NODES: Final = "nodes"
+"""The nftables set of the nodes' tunnel addresses."""
 
 
 def mtu_at(address: IPv4Address) -> int:
@@ -30,13 +34,13 @@ def rules(port: int, nodes: Iterable[IPv4Address]) -> firewall.Rules:
     own one: it is not forwarded. A Pod's packet to its own node may have the address of another one, but it
     comes from an interface that does not lead there.
     """
-    forward = (f"ip daddr @nodes udp dport {port} drop",)
+    forward = (f"ip daddr @{NODES} udp dport {port} drop",)
     arriving = (
-        f"ip daddr != @nodes udp dport {port} drop",
+        f"ip daddr != @{NODES} udp dport {port} drop",
         f"udp dport {port} fib saddr . iif oif missing drop",
     )
     chains = (
         firewall.Chain("forward", "filter hook forward priority filter", forward),
         firewall.Chain("input", "filter hook input priority filter", arriving),
     )
-    return firewall.Rules(host_link.TABLE, chains, {"nodes": frozenset(nodes)})
+    return firewall.Rules(host_link.TABLE, chains, {NODES: frozenset(nodes)})
