@@ -131,6 +131,10 @@ class PacketPlane:
         return Link(self.settings.mtu, offload, offload, max_superframe=_MAX_SUPERFRAME, uso=uso)
 
     @property
+    def program(self) -> loader.LoadedProgram:
+        return self._program
+
+    @property
     def tap_ifindex(self) -> int:
         return self._reader.tap.ifindex
 
