@@ -23,7 +23,8 @@ class Installed:
         webhooks = self.folder / "deploy/chart/templates/webhooks.yaml"
         url = rf"{{url: 'https://127.0.0.1:{self.webhook_port}\1'}}"
         text, count = re.subn(r"\{service: \{.*path: (/\w+)}}", url, webhooks.read_text())
-        assert count == 2
+        assert count
+        assert "{service: " not in text
         webhooks.write_text(re.sub(r"timeoutSeconds: \d+", "timeoutSeconds: 30", text))  # the most
         for name in ("node.yaml", "uninstall.yaml"):  # the tests' Nodes are only objects
             daemons = self.folder / "deploy" / name

@@ -171,6 +171,9 @@ rules:
 - apiGroups: [""]  # to warn about a Subnet that has the address of one
   resources: [nodes]
   verbs: [list, watch]
+- apiGroups: [networking.k8s.io]  # for the quotas of a namespace
+  resources: [networkpolicies]
+  verbs: [list, watch]
 - apiGroups: [juneau.loutres.me]
   resources:
   - allocationclaims
