@@ -72,11 +72,12 @@ def test_nothing_that_juneau_does_is_forbidden(installed: Installed, account: st
 
 def test_nobody_may_read_secrets_or_do_everything():
     """Except for the webhooks' own Secret."""
-    for role in yaml.safe_load_all((DEPLOY / "chart/templates/rbac.yaml").read_text()):
-        for rule in role.get("rules", ()):
-            assert "*" not in rule["verbs"]
-            assert set(rule["verbs"]) <= {"list", "watch"} or "*" not in rule["resources"]
-            assert "secrets" not in rule["resources"] or rule["resourceNames"] == ["juneau-webhook"]
+    roles = yaml.safe_load_all((DEPLOY / "chart/templates/rbac.yaml").read_text())
+    rules = [rule for role in roles for rule in role.get("rules", ())]
+    for rule in rules:
+        assert "*" not in rule["verbs"]
+        assert set(rule["verbs"]) <= {"list", "watch"} or "*" not in rule["resources"]
+    assert [rule["resourceNames"] for rule in rules if "secrets" in rule["resources"]] == [["juneau-webhook"]]
 
 
 async def test_a_node_reads_what_it_needs(installed: Installed):
