@@ -56,8 +56,9 @@ def foreign(table: RouteTable, found: NATGateway) -> str:
 
 
 def routes(objects: Objects, new: RouteTable, old: RouteTable | None) -> Iterator[Refusal]:
+    known = set(old.spec.routes if old else ())
     for route in new.spec.routes:
-        is_new = route.via.type == "natGateway" and not (old and route in old.spec.routes)
+        is_new = route.via.type == "natGateway" and route not in known
         found = objects.get(NATGateway, route.via.nat_gateway) if is_new else None
         if found is not None and (cause := foreign(new, found)):
             yield Refusal(f"spec.routes: {route.dst}: {cause}", "name one of the same Vpc", (found.key,))

@@ -81,9 +81,10 @@ def _pod(objects: Objects, given: Pod, made: Pod) -> Iterator[Refusal]:
         if key in made.metadata.annotations:
             cause = f"annotation {key} is not supported in {subnet}, and stops the Pod from starting"
             yield Refusal(cause, "leave it out")
-    if lost := [s for s in given.spec.dns_config.nameservers if s not in made.spec.dns_config.nameservers]:
+    servers, domains = set(made.spec.dns_config.nameservers), set(made.spec.dns_config.searches)
+    if lost := [s for s in given.spec.dns_config.nameservers if s not in servers]:
         yield Refusal(f"dnsConfig.nameservers: {', '.join(lost)} left out, because a Pod can have only three")
-    if lost := [s for s in given.spec.dns_config.searches if s not in made.spec.dns_config.searches]:
+    if lost := [s for s in given.spec.dns_config.searches if s not in domains]:
         yield Refusal(f"dnsConfig.searches: {', '.join(lost)} left out, because the list would be too long")
     for host in pod_probes.hosts(made.to_json().get("spec", {})):
         with suppress(ValueError):  # a name, which the node resolves
@@ -92,8 +93,9 @@ def _pod(objects: Objects, given: Pod, made: Pod) -> Iterator[Refusal]:
                 yield Refusal(cause, "leave host out to call the Pod itself, or use exec")
     completed = _containers(made)
     for name, container in _containers(given).items():
-        added = [each.name for each in completed.get(name, container).env if each not in container.env]
-        if added and container.model_dump(by_alias=True).get("envFrom"):
+        own = {each.name for each in container.env}
+        added = [each.name for each in completed.get(name, container).env if each.name not in own]
+        if added and (container.model_extra or {}).get("envFrom"):
             cause = f"container {name}: juneau sets {', '.join(added)}, which wins over envFrom"
             yield Refusal(cause, "to keep another value, name the variable in env")
 
