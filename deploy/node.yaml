@@ -24,7 +24,7 @@ spec:
       terminationGracePeriodSeconds: 35
       containers:
       - name: node
-        image: juneau:0.1.0
+        image: juneau:0.2.0
         imagePullPolicy: IfNotPresent
         terminationMessagePolicy: FallbackToLogsOnError
         command: [juneau, node]

@@ -127,7 +127,7 @@ def main() -> None:
     layer.add_argument("out", type=Path, help="the layer, such as base.tar.gz")
     image = commands.add_parser("image", help="write an archive of one image")
     image.add_argument("out", type=Path, help="the archive, such as juneau.tar")
-    image.add_argument("name", help="name of the image, such as juneau:0.1.0")
+    image.add_argument("name", help="name of the image, such as juneau:1.2.3")
     image.add_argument("layers", type=Path, nargs="+", help="its layers, the lowest first")
     image.add_argument("--config", type=json.loads, default={}, help='OCI\'s, such as {"Cmd": ["sh"]}')
     given = parser.parse_args()

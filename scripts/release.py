@@ -15,15 +15,15 @@ import subprocess
 import sys
 import tarfile
 import tempfile
-import tomllib
 from collections.abc import Iterator
 from email import message_from_bytes
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote
 
+from juneau import __version__
+
 ROOT: Final = Path(__file__).resolve().parents[1]
-VERSION: Final = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
 _NOTES: Final = """\
 # juneau {version}
 
@@ -58,12 +58,12 @@ def describe(image: Path, repository: str, changes: str) -> None:
     out = image.parent
     with tarfile.open(image) as archive:
         digest = json.loads(_read(archive, "index.json"))["manifests"][0]["digest"]
-        (out / f"juneau-{VERSION}.cdx.json").write_text(json.dumps(_bill(archive, digest), indent=1))
+        (out / f"juneau-{__version__}.cdx.json").write_text(json.dumps(_bill(archive, digest), indent=1))
     _chart(out, repository, digest)
     shutil.copy(ROOT / "deploy/namespace.yaml", out)
     commit = _run("git", "describe", "--always", "--dirty")
     notes = _NOTES.format(
-        version=VERSION, commit=commit, repository=repository, digest=digest, changes=changes
+        version=__version__, commit=commit, repository=repository, digest=digest, changes=changes
     )
     (out / "NOTES.md").write_text(notes)
     sums = [
@@ -73,12 +73,11 @@ def describe(image: Path, repository: str, changes: str) -> None:
 
 
 def _changes() -> str:
-    """Return the section of this version in the list of changes; before it has one, what is unreleased."""
+    """Return the section of this version in the changelog."""
     text = (ROOT / "CHANGELOG.md").read_text()
-    for heading in (re.escape(VERSION), "Unreleased"):
-        if found := re.search(rf"^## {heading}(?: [^\n]*)?\n(.*?)(?=^## |\Z)", text, re.M | re.S):
-            return found[1]
-    sys.exit(f"release: CHANGELOG.md has no section for this version (add: ## {VERSION})")
+    if found := re.search(rf"^## {re.escape(__version__)}(?: [^\n]*)?\n(.*?)(?=^## |\Z)", text, re.M | re.S):
+        return found[1]
+    sys.exit(f"release: CHANGELOG.md has no section for this version (add: ## {__version__})")
 
 
 def _check_chart(repository: str) -> None:
@@ -111,7 +110,7 @@ def _bill(image: tarfile.TarFile, digest: str) -> dict[str, Any]:
     whole = {
         "type": "container",
         "name": "juneau",
-        "version": VERSION,
+        "version": __version__,
         "purl": f"pkg:oci/juneau@{quote(digest)}",
     }
     return {

@@ -3,13 +3,13 @@
 import sys
 from typing import NoReturn
 
+from juneau import __version__
+
 
 def version() -> str:
-    from importlib import metadata
-
     from juneau.node.process.doctor import build
 
-    return f"juneau {metadata.version('juneau-net')} ({build()})"
+    return f"juneau {__version__} ({build()})"
 
 
 def explain(missing: ModuleNotFoundError, extra: str) -> NoReturn:

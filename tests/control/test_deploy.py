@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import tomllib
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
@@ -12,11 +11,11 @@ import pytest
 import typer
 import yaml
 
+from juneau import __version__
 from juneau.cli.main import app
 
 ROOT = Path(__file__).parents[2]
 DEPLOY = ROOT / "deploy"
-VERSION = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
 INSTALLED = yaml.safe_load((DEPLOY / "kustomization.yaml").read_text())["resources"]
 
 
@@ -49,7 +48,7 @@ def test_kustomize_installs_every_file():
 
 def test_the_chart_has_the_version_of_the_package():
     chart = yaml.safe_load((DEPLOY / "chart/Chart.yaml").read_text())
-    assert chart["version"] == chart["appVersion"] == VERSION
+    assert chart["version"] == chart["appVersion"] == __version__, "run scripts/manifests"
 
 
 @each_pod
@@ -63,6 +62,6 @@ def test_the_command_has_these_options(pod: dict[str, Any]):
 
 @each_pod
 def test_a_pod_uses_the_image_of_this_version_and_an_account_that_exists(pod: dict[str, Any]):
-    assert [container["image"] for container in pod["containers"]] == [f"juneau:{VERSION}"]
+    assert [container["image"] for container in pod["containers"]] == [f"juneau:{__version__}"]
     assert pod["serviceAccountName"] in manifests("ServiceAccount")
     assert pod["serviceAccountName"] in manifests("ClusterRole")

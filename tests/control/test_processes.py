@@ -17,6 +17,8 @@ from processes import Processes
 from test_conditions import DOCUMENT, DOCUMENT_ROUTES, is_part
 from waiting import wait_until
 
+from juneau import __version__
+
 pytestmark = [pytest.mark.api, pytest.mark.slow]
 
 NGINX = """
@@ -163,12 +165,12 @@ def test_without_webhooks_others_can_work_and_juneau_can_be_repaired(example: Pr
     example.kubectl("delete", "pod", "ordinary", "-n", "kube-system")
     before = {item["metadata"]["name"] for item in example.get("pods", "-n", "juneau-system")["items"]}
     assert len(before) == 4  # two of each Deployment; no kubelet starts them
-    text = (DEPLOY / "control-plane.yaml").read_text().replace("juneau:0.1.0", "juneau:0.1.1")
+    text = (DEPLOY / "control-plane.yaml").read_text().replace(f"juneau:{__version__}", "juneau:next")
     example.kubectl("apply", "--server-side", "-f", "-", text=text)
 
     def repaired() -> bool:
         pods = example.get("pods", "-n", "juneau-system", "-l", "app=juneau-webhook")["items"]
-        return any(found["spec"]["containers"][0]["image"] == "juneau:0.1.1" for found in pods)
+        return any(found["spec"]["containers"][0]["image"] == "juneau:next" for found in pods)
 
     wait_until(repaired)
     example.webhook()

@@ -19,6 +19,8 @@ from manifest_text import endpoint, pod, service, subnet, vpc
 from scraped import scrape, total
 from waiting import wait_until
 
+from juneau import __version__
+
 pytestmark = pytest.mark.root
 
 ROOT = Path(__file__).parents[2]
@@ -131,6 +133,7 @@ def test_the_metrics_count_the_traffic(scrapes: list[str]):
     assert total(text, "failures_total", where="dns", vpc="blue", reason="dns.SERVFAIL") == 2
     assert total(text, "service_subnets", service="echo", state="bound") == 2
     assert total(text, "ready") == 1
+    assert total(text, "build_info", version=__version__) == 1
 
 
 def test_the_document_names_the_metrics_that_exist(scrapes: list[str]):

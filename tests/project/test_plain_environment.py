@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from juneau import __version__
 from juneau.packetplane.bpf import compiler
 
 
@@ -19,10 +20,9 @@ def python(program: str, *arguments: str) -> subprocess.CompletedProcess[str]:
 
 
 def test_the_version_needs_no_extras():
-    known = "import importlib.metadata as m; m.version = lambda name: '1.2'"
-    done = python(f"{known}; from juneau.cli.main import main; main()", "--version")
+    done = python("from juneau.cli.main import main; main()", "--version")
     assert (done.returncode, done.stderr) == (0, "")
-    assert re.fullmatch(r"juneau 1\.2 \(\w+\)\n", done.stdout)
+    assert re.fullmatch(rf"juneau {re.escape(__version__)} \(\w+\)\n", done.stdout)
 
 
 def test_another_package_with_the_name_bcc_is_passed_over(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):

@@ -9,10 +9,10 @@ import json
 import re
 from collections.abc import Callable, Iterator
 from functools import partial
-from importlib.metadata import version
 from typing import IO, Any, Final
 from zipfile import ZIP_DEFLATED, ZipFile
 
+from juneau import __version__
 from juneau.cli.kubectl import describe
 from juneau.cli.kubectl.queries import DAEMON, SYSTEM, Cluster, ClusterError, for_each, full_name
 from juneau.control.api.resources import ALL, ANNOTATION, API_VERSION, Pod, Resource
@@ -49,7 +49,7 @@ def write(cluster: Cluster, file: IO[bytes]) -> list[str]:
 
 
 def _sources(cluster: Cluster) -> Iterator[tuple[str, Callable[[], object]]]:
-    yield "versions.txt", lambda: f"kubectl juneau: {version('juneau-net')}\n{cluster.kubectl('version')}"
+    yield "versions.txt", lambda: f"kubectl juneau: {__version__}\n{cluster.kubectl('version')}"
     yield "events.json", partial(_events, cluster)
     for kind in ALL:
         yield f"objects/{kind.plural}.json", partial(_objects, cluster, kind)

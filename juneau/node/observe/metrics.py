@@ -12,6 +12,7 @@ from typing import Final
 
 from prometheus_client import PROCESS_COLLECTOR, generate_latest
 
+from juneau import __version__
 from juneau.model.cluster import ClusterView
 from juneau.node.node import Node
 from juneau.node.observe import endpoint_traffic, overview
@@ -52,6 +53,7 @@ async def text(node: Node, health: Health) -> bytes:
 
 
 def _of_node(counted: Counted, health: Health) -> Iterator[Family]:
+    yield Family("build_info", "Always 1.", ("version",), {(__version__,): 1})
     yield Family.single("ready", "1 if /readyz answers with 200.", int(not any(health.ready().values())))
     yield Family.single("event_loop_lag_seconds", "How late the latest timer ran.", health.lag_s)
     dropped = {(reason,): number for reason, number in counted.dropped.items()}
