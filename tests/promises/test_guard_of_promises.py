@@ -10,7 +10,8 @@ from doc_blocks import ROOT
 
 from scripts.promises import python_api, schemas
 
-COPIED = ("juneau", "bpf", "deploy/chart", "examples", "scripts/promises", "tests/promises/releases")
+RELEASES, RELEASE = "tests/promises/releases", "129327f"
+COPIED = ("juneau", "bpf", "deploy/chart", "examples", "scripts/promises", RELEASES)
 
 
 class Copy:
@@ -26,15 +27,14 @@ class Copy:
         file.write_text(file.read_text().replace(old, new))
 
     def guard(self, *options):
-        """Return the exit status and what is broken of the latest release."""
+        """Return the exit status and what is broken of RELEASE."""
         command = [sys.executable, "-m", "scripts.promises", *options]
         environment = os.environ | {"PYTHONPATH": str(self.path)}
         done = subprocess.run(command, cwd=self.path, env=environment, capture_output=True, text=True)
         assert not done.stderr
-        lines = done.stdout.splitlines()
-        return done.returncode, {
-            line.removeprefix("3e94a7b: ") for line in lines if not line.startswith(("promises:", "1d0129f:"))
-        }
+        others = tuple(f"{each.name}:" for each in (ROOT / RELEASES).iterdir() if each.name != RELEASE)
+        lines = [line for line in done.stdout.splitlines() if not line.startswith(("promises:", *others))]
+        return done.returncode, {line.removeprefix(f"{RELEASE}: ") for line in lines}
 
 
 @pytest.fixture
@@ -53,7 +53,7 @@ def test_it_fails_for_each_break_and_for_no_addition(copy):
     copy.change("juneau/control/webhooks/*.py", 'web.post("/validate"', 'web.post("/check"')
     copy.change("juneau/model/policy.py", "def is_shared(annotation: str", "def is_shared(annotation, a=1")
     copy.change("deploy/chart/definitions/vpcs.yaml", "maxProperties: 64", "maxProperties: 65")
-    with (copy.path / "tests/promises/releases/3e94a7b/exceptions.txt").open("a") as exceptions:
+    with (copy.path / RELEASES / RELEASE / "exceptions.txt").open("a") as exceptions:
         exceptions.write("chart: values.old: removed\n")
     assert copy.guard("--no-lab") == (
         1,
@@ -64,7 +64,7 @@ def test_it_fails_for_each_break_and_for_no_addition(copy):
             "resources: juneau.loutres.me/v1alpha1 Subnet.spec.virtualServices: maxProperties was 64, is 8",
             "names: route /validate: removed",
             "names: metric event_loop_lag_seconds: removed",
-            "tests/promises/releases/3e94a7b/exceptions.txt: remove this line, which matches nothing:"
+            f"{RELEASES}/{RELEASE}/exceptions.txt: remove this line, which matches nothing:"
             " chart: values.old: removed",
         },
     )
