@@ -108,17 +108,20 @@ e2e-policy: setup-e2e
 	@JUNEAU_ALL_POLICY_TESTS=1 $(PY) -m pytest -v -m cluster --timeout 900 tests/e2e/test_network_policy.py
 
 ## e2e-kind  the same tests on kind, with the oldest Kubernetes and Helm; needs Docker or Podman (see e2e/README.md)
-e2e-kind: setup-e2e
+e2e-kind: kind-engine setup-e2e
 	@oldest=$$(e2e/oldest helm) && HELM=$${HELM:-$$oldest/helm} JUNEAU_KIND=1 \
 	  $(PY) -m pytest -v -m cluster --timeout 1800 $(or $(ARGS),tests/e2e)
 
+kind-engine:
+	@e2e/kind/engine >/dev/null
+
 ## kind-up  a cluster on kind with juneau and an example; SERVICE=PATH adds your package; needs Docker or Podman
-kind-up:
+kind-up: kind-engine
 	@scripts/setup compile image helm
 	@$(PY) -m e2e.kind up $(if $(SERVICE),--service "$(SERVICE)")
 
 ## kind-down  remove that cluster
-kind-down:
+kind-down: kind-engine
 	@[ -x $(PY) ] || scripts/setup run
 	@$(PY) -m e2e.kind down
 

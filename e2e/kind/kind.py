@@ -15,7 +15,6 @@ import yaml
 from e2e.cluster.client import Host, made_by
 
 _HERE: Final = Path(__file__).parent
-_ENGINES: Final = ("docker", "podman")
 _PROVIDER: Final = "KIND_EXPERIMENTAL_PROVIDER"
 
 
@@ -69,13 +68,10 @@ class Kind:
 
 
 def _engine() -> str:
-    asked = os.environ.get(_PROVIDER)
-    engines = [asked] if asked else _ENGINES
-    for engine in engines:
-        if shutil.which(engine) and _succeeds(engine, "info"):
-            return engine
-    tried = " and ".join(f"`{engine} info`" for engine in engines)
-    raise Failed(f"kind needs an engine for containers: {tried} failed (try: apt-get install podman)")
+    done = subprocess.run([_HERE / "engine"], capture_output=True, text=True, check=False)
+    if done.returncode:
+        raise Failed(done.stderr.strip())
+    return done.stdout.strip()
 
 
 def _succeeds(*command: str) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 import sys
 import tarfile
@@ -59,3 +60,28 @@ def test_a_missing_engine_is_named(tmp_path):
     done = subprocess.run(command, cwd=ROOT, env={"PATH": str(tmp_path)}, capture_output=True, text=True)
     assert done.returncode == 1
     assert done.stderr.startswith("kind-up: kind needs an engine for containers: `docker info` and `podman")
+
+
+def make(target, folder, **programs):
+    """Run make in a copy with these programs on PATH, and a scripts/setup that fails with a message."""
+    for name in ("Makefile", "e2e/kind/engine"):
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(ROOT / name, folder / name)
+    scripts = {f"bin/{name}": text for name, text in programs.items()}
+    for name, text in (scripts | {"scripts/setup": "echo setup has run >&2; exit 1"}).items():
+        (folder / name).parent.mkdir(exist_ok=True)
+        (folder / name).write_text(f"#!/bin/sh\n{text}\n")
+        (folder / name).chmod(0o755)
+    command = [shutil.which("make"), target]
+    done = subprocess.run(command, cwd=folder, env={"PATH": f"{folder}/bin"}, capture_output=True, text=True)
+    assert done.returncode
+    return done.stderr.splitlines()[0]
+
+
+@pytest.mark.parametrize("target", ["kind-up", "kind-down", "e2e-kind"])
+def test_make_looks_for_an_engine_before_it_installs_or_builds_anything(target, tmp_path):
+    assert make(target, tmp_path, docker="exit 1") == (
+        "kind needs an engine for containers: `docker info` and `podman info` failed"
+        " (try: apt-get install podman)"
+    )
+    assert make(target, tmp_path, docker="exit 1", podman="exit 0") == "setup has run"
