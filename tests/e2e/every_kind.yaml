@@ -96,3 +96,15 @@ spec:
   - ip: 10.80.0.99
   - vpcEndpoint: {name: red}
   - podSelector: {namespace: traffic, selector: {matchExpressions: [{key: app, operator: Exists}]}}
+---
+apiVersion: juneau.loutres.me/v1alpha1
+kind: NATGateway
+metadata: {name: bank}
+spec: {vpc: bank, allowedPrivateCIDRs: [192.0.2.0/24]}
+---
+apiVersion: juneau.loutres.me/v1alpha1
+kind: RouteTable
+metadata: {name: bank-out}
+spec:
+  vpc: bank
+  routes: [{dst: 0.0.0.0/0, via: {type: natGateway, natGateway: bank}}]

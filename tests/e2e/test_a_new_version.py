@@ -30,7 +30,7 @@ from juneau.control.api import naming
 
 pytestmark = pytest.mark.cluster
 
-EARLIER: Final = "3e94a7b21241585066bc4948c647b243ca9ab516"
+EARLIER: Final = "129327f84f53c043f908b7317561d086e39bed9d"
 _RECORDS: Final = "/var/lib/juneau/cni"
 _BUILD: Final = "import sys, pathlib, juneau.packetplane.bpf.loader as l; l.build(pathlib.Path(sys.argv[1]))"
 
@@ -38,8 +38,6 @@ _BUILD: Final = "import sys, pathlib, juneau.packetplane.bpf.loader as l; l.buil
 @pytest.fixture
 def earlier(cluster: Client, image: Path, untouched: set[str], tmp_path: Path) -> Iterator[Client]:
     """Install the earlier version. Afterwards, remove juneau without Helm."""
-    if cluster.version < (1, 32):
-        pytest.skip("Kubernetes 1.31 refuses the CRDs of the earlier release")
     source = tmp_path / "source"
     source.mkdir()
     archive = subprocess.run(["git", "archive", EARLIER], cwd=ROOT, stdout=subprocess.PIPE, check=False)
@@ -74,26 +72,26 @@ def test_an_upgrade_interrupts_no_traffic_and_keeps_what_was_stored(
         ("--for=condition=Ready", *_nat_attachments(earlier)),
     ):
         earlier.kubectl("wait", *what)
+    wait_until(lambda: traffic.call_back(earlier) == "red")
+    traffic.isolate(earlier)
+    wait_until(lambda: "timed out" in traffic.call_back(earlier))
     objects, records = _objects(earlier, "juneau"), _records(earlier)
-    assert len({item["kind"] for item in objects}) == 16
+    assert len({item["kind"] for item in objects}) == 17
     assert all(records.values())
     if folder := os.environ.get("JUNEAU_KEEP_STORED"):
         _keep(earlier, Path(folder))
-    traffic.isolate(earlier)
-    wait_until(lambda: traffic.call_back(earlier) == "red")  # the earlier release ignores NetworkPolicies
     with traffic.undisturbed(earlier, say, new_pods=True):
         follow(earlier, "kustomize install")
         _wait_for_rollouts(earlier)
-    wait_until(lambda: "timed out" in traffic.call_back(earlier))
+    assert "timed out" in traffic.call_back(earlier)
     logs = earlier.kubectl("logs", "-n=juneau-system", "-l=app=juneau-node", "--tail=-1").splitlines()
     assert sum("converted" in line and "endpoint_flow_map" in line for line in logs) == len(earlier.nodes)
     _wait_for_new_controllers(earlier)
     assert not list(lost(by_name(objects), by_name(_objects(earlier, "juneau"))))
     assert _records(earlier) == records
-    manifests = str(Path(__file__).with_name("new_kinds.yaml"))
-    earlier.kubectl("apply", "--server-side", "-f", manifests)
-    earlier.kubectl("wait", "--for=condition=Ready", "-f", manifests)
-    for node in earlier.nodes:  # the link of the earlier version had neither
+    earlier.apply(ours("NATGateway", "shop", vpc="shop"))  # it gets an id from a pool of the earlier release
+    earlier.kubectl("wait", "--for=condition=Ready", "natgateway/shop")
+    for node in earlier.nodes:  # the route and the SNAT rule of NATGateways
         assert "juneau0" in node.run("ip", "route", "show", "169.254.77.4").stdout
         assert "169.254.77.4" in node.run("nft", "list", "chain", "ip", "juneau", "gateway_source").stdout
 
@@ -131,7 +129,7 @@ def _keep(cluster: Client, folder: Path) -> None:
         *_objects(cluster, "juneau"),
         *_objects(cluster, "nodes"),
         *_objects(cluster, "namespaces"),
-        *_objects(cluster, "pods,services,endpointslices", f"-n={traffic.NAMESPACE}"),
+        *_objects(cluster, "pods,services,endpointslices,networkpolicies", f"-n={traffic.NAMESPACE}"),
     ]
     for item in items:
         if item["kind"] == "Node":  # the rest describes the machine that ran the test
