@@ -56,6 +56,11 @@ def _parent(resource: Resource) -> Key | None:
             return Key("Service", resource.service, resource.namespace)
         case res.DNSRecord():
             return Key("DNSZone", resource.spec.zone)
+        case res.AllocationClaim():
+            user = resource.spec.resource_ref
+            return Key(user.kind, user.name, user.namespace)
+        case res.VpcPeering():
+            return Key("Vpc", resource.spec.vpcs[0])
         case res.TransitGatewayRouteTable():
             return Key("TransitGateway", resource.spec.transit_gateway)
     if vpc := getattr(getattr(resource, "spec", None), "vpc", ""):

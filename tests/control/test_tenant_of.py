@@ -1,0 +1,28 @@
+"""Who is charged for the work on an object."""
+
+from __future__ import annotations
+
+from manifest_text import pod, service, subnet, vpc
+
+from juneau.control.api import resources as res
+from juneau.control.api.resources import Key
+from juneau.control.api.tenant import CLUSTER, tenant_of
+
+BLUE = Key("Vpc", "blue")
+
+
+async def test_what_is_made_for_a_tenant_is_charged_to_it(cluster):
+    await cluster.apply(
+        vpc("blue"), subnet("a", "blue", "10.80.0.0/24"), pod("p", "a"), service("s", vpc="blue")
+    )
+    objects = cluster.objects
+    (interface,) = objects.all(res.NetworkInterface)
+    (claim,) = (
+        each for each in objects.all(res.AllocationClaim) if each.spec.resource_ref.name == interface.name
+    )
+    (lease,) = objects.referring(res.AllocationLease, claim)
+    own = [BLUE, Key("Subnet", "a"), Key("RouteTable", "blue"), interface.key, claim.key, lease.key]
+    own += Key("Pod", "p", "default"), Key("Service", "s", "default")
+    assert {key: tenant_of(objects, key) for key in own} == dict.fromkeys(own, BLUE)
+    assert tenant_of(objects, Key("Service", "gone", "shop")) == Key("Namespace", "shop")
+    assert tenant_of(objects, Key("Node", "here")) == CLUSTER
