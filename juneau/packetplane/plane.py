@@ -241,14 +241,15 @@ class PacketPlane:
 
     def _replace_vip(self, vip: Vip, entries: Iterable[MapEntry]) -> None:
         subnet_id, ip = vip.tenant.subnet_id, vip.ip.packed
-        self.maps.replace(map_entries.vip_key(subnet_id, ip), entries, ends_flows=False)
+        owner = map_entries.vip_key(subnet_id, ip)
+        self.maps.replace(owner, entries, tenant=vip.tenant.vpc_id, ends_flows=False)
         for path in list(self._paths_by_subnet.get(subnet_id, {}).values()):
             path.ether.pop(ip, None)  # the MAC may have changed
 
     def bind_service(self, spec: ServiceSpec) -> None:
         """Make BPF record flows to `spec.addr` under this service. Raises PlaneError."""
         entry = map_entries.of_binding(spec)
-        self.maps.replace(entry.key, [entry], ends_flows=False)
+        self.maps.replace(entry.key, [entry], tenant=spec.tenant.vpc_id, ends_flows=False)
 
     def unbind_service(self, spec: ServiceSpec) -> None:
         """Idempotent."""

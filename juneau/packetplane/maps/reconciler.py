@@ -1,7 +1,7 @@
 """Keeps the BPF maps equal to the entries that their owners want. It knows nothing of what entries mean.
 
-An owner is any name for entries that come and go together, such as those of one Service. Several owners may
-claim one key: the entry with the highest rank is written, and of equal ranks the newest.
+An owner is any name for entries that come and go together, such as those of one Service. `claims.py` decides
+between owners, and which entries fit.
 
 All methods may be called from any thread: one lock covers the maps.
 """
@@ -11,15 +11,14 @@ from __future__ import annotations
 import errno
 import logging
 import threading
-from bisect import insort
 from collections import Counter
-from collections.abc import Hashable, Iterable
-from operator import attrgetter
-from typing import Any, Final, TypeAlias
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from typing import Any, Final
 
 from juneau.packetplane.bpf import abi
-from juneau.packetplane.bpf.maps import BpfMap
+from juneau.packetplane.bpf.maps import BpfMap, cut
 from juneau.packetplane.maps import pinned
+from juneau.packetplane.maps.claims import BATCH, Claims, MapFull, Place
 from juneau.packetplane.maps.map_entries import COUNTERS, MapEntry, Owned
 from juneau.packetplane.types import PlaneError, PlaneSettings
 
@@ -28,13 +27,16 @@ log = logging.getLogger(__name__)
 _NEARLY_FULL: Final = 0.8
 _FULL: Final = (errno.E2BIG, errno.ENOSPC)
 """The errors of a full hash map and of a full trie."""
-_PLACE: Final = attrgetter("spec", "key")
-_RANK: Final = attrgetter("rank")
+_READ_AT_ONCE: Final = 1_024
+"""Entries. Each system call lets the event loop's thread run."""
 
-_Place: TypeAlias = tuple[abi.MapSpec, bytes]
-"""A map and a key."""
-_Claims: TypeAlias = dict[bytes, tuple[MapEntry, ...]]
-"""The entries of all owners in one map, by key. The last one is written."""
+
+class _Unchanged(tuple[MapEntry, ...]):
+    pass
+
+
+UNCHANGED: Final = _Unchanged()
+"""For `resync`, in the place of an owner's entries: it keeps those that it has."""
 
 
 class Reconciler:
@@ -45,36 +47,74 @@ class Reconciler:
         self.config = abi.PlaneConfig.unpack(found) if found else abi.PlaneConfig()
         self._counters = counters
         self._lock = threading.RLock()
-        self._owned: dict[Hashable, tuple[MapEntry, ...]] = {}
-        self._claims: dict[abi.MapSpec, _Claims] = {spec: {} for spec in abi.RECONCILED}
-        self._unwritten: set[_Place] = set()
-        """Where the kernel differs from the claims."""
+        self.on_shortage: Callable[[Hashable, MapFull], None] = lambda owner, error: None
+        """Called in any thread if an owner has lost entries to another tenant, or did not fit in `resync`."""
+        capacity = {spec: self.opened[spec].max_entries for spec in abi.RECONCILED}
+        self._claims = Claims(capacity, self._report)
+        self._unwritten: set[Place] = set()
+        """Where the kernel has refused a write."""
         self._nearly_full: set[abi.MapSpec] = set()
 
-    def replace(self, owner: Hashable, entries: Iterable[MapEntry], *, ends_flows: bool = True) -> None:
+    def replace(
+        self,
+        owner: Hashable,
+        entries: Iterable[MapEntry],
+        *,
+        tenant: Hashable = None,
+        ends_flows: bool = True,
+    ) -> None:
         """Write `entries` in their order. Then delete the owner's other entries, the last ones first.
 
-        This trusts that the maps are right, so its cost does not depend on other owners. If a map is full,
-        it deletes all entries of the owner and raises PlaneError.
+        This trusts that the maps are right, so its cost does not depend on other owners. If the entries do
+        not fit, the owner keeps those of its old keys that it still wants, and PlaneError is raised.
 
-        `ends_flows` False: no flow depends on these entries.
+        `tenant`: whose share of the maps they use; None: the node's. `ends_flows` False: no flow depends on
+        these entries.
         """
         new = tuple(entries)
         with self._lock:
-            old = self._own(owner, new)
-            if not self._unwritten:
+            for _ in self.replacing(owner, new, tenant=tenant, ends_flows=ends_flows):
+                pass
+
+    def replacing(
+        self, owner: Hashable, new: Sequence[MapEntry], *, tenant: Hashable = None, ends_flows: bool = True
+    ) -> Iterator[None]:
+        """As `replace`, in short steps if the owner is large. Other owners may change between them."""
+        with self._lock:
+            if new:
+                self._claims.charge(owner, tenant)
+            if not self._unwritten and self._claims.is_unchanged(owner, new):
                 return
-            places = [place for place in map(_PLACE, (*new, *reversed(old))) if place in self._unwritten]
-            try:
-                for place in dict.fromkeys(places):
-                    self._write(place)
-            except PlaneError:
-                self._own(owner, ())
-                self._write_what_fits(map(_PLACE, reversed((*old, *new))))
-                raise
-            finally:
-                if places and ends_flows:
+            is_large = len(new) >= BATCH or self._claims.is_large(owner)
+        has_changed = False
+
+        def write(place: Place, value: bytes | None) -> None:
+            nonlocal has_changed
+            has_changed = True
+            self._write(place, value)
+
+        steps = self._claims.replace(owner, new, write)
+        try:
+            while self._step(steps):
+                if is_large:
+                    yield
+            with self._lock:
+                for place in (entry[:2] for entry in new) if self._unwritten else ():
+                    if place in self._unwritten:
+                        write(place, self._claims.value_at(place))
+        except MapFull:
+            self._counters["maps.full"] += 1
+            raise
+        finally:
+            with self._lock:
+                self._claims.release(owner)
+                if has_changed and ends_flows:
                     self._raise_epoch()
+
+    def charge(self, owner: Hashable, tenant: Hashable) -> None:
+        """Name the tenant of an owner before `resync` gives it entries."""
+        with self._lock:
+            self._claims.charge(owner, tenant)
 
     def resync(self, owners: Iterable[Owned]) -> None:
         """Replace all owners, compare the maps in the kernel with their entries, and correct the differences.
@@ -83,20 +123,32 @@ class Reconciler:
         If a map is full, what fits is written all the same, then PlaneError is raised.
         """
         with self._lock:
-            wanted = {owner: tuple(entries) for owner, entries in owners}
-            for owner in self._owned.keys() - wanted.keys():
-                self._own(owner, ())
-            for owner, entries in wanted.items():
-                self._own(owner, entries)
-            places = self._differences()
-            self._unwritten = set(places)
-            failed = self._write_what_fits(places)
+            wanted = {owner: each if each is UNCHANGED else tuple(each) for owner, each in owners}
+            gone = dict.fromkeys(self._claims.owners() - wanted.keys(), ())
+            self._claim(gone)
+            too_large = self._claim(wanted)
+            too_large = self._claim({each: wanted[each] for each in too_large})  # later ones may have shrunk
+            for owner in (*gone, *too_large):
+                self._claims.release(owner)
+            for owner, error in too_large.items():
+                self._report(owner, error)
+            self._unwritten.clear()
+            failed = self._write_what_fits(self._differences())
             self._raise_epoch()
-            if failed is not None:
+            if failed := failed or next(iter(too_large.values()), None):
                 raise failed
 
     def entries_of(self, owner: Hashable) -> tuple[MapEntry, ...]:
-        return self._owned.get(owner, ())
+        with self._lock:
+            return self._claims.entries_of(owner)
+
+    def is_large(self, owner: Hashable) -> bool:
+        return self._claims.is_large(owner)
+
+    def has_room(self, owner: Hashable, shortage: MapFull) -> bool:
+        """Return whether the map has room now for the update of an owner that has raised `shortage`."""
+        with self._lock:
+            return self._claims.has_room(owner, shortage.spec, shortage.growth)
 
     def configure(self, **changes: Any) -> None:
         """Change fields of `config`."""
@@ -108,53 +160,38 @@ class Reconciler:
         for opened in self.opened.values():
             opened.close()
 
-    # Who claims what
+    def _step(self, steps: Iterator[None]) -> bool:
+        """Return whether there was another step."""
+        with self._lock:
+            return next(steps, False) is None
 
-    def _own(self, owner: Hashable, new: tuple[MapEntry, ...]) -> tuple[MapEntry, ...]:
-        """Give an owner other entries, without writing them. Return those that it had."""
-        old = self._owned.get(owner, ())
-        if old == new:
-            return old
-        if others := {entry.spec.name for entry in new if entry.spec not in self._claims}:
-            raise ValueError(f"write {min(others)}: old entries would stay (add it to RECONCILED)")
-        before = _by_place(old)
-        for place, entry in _by_place(new).items():
-            if (former := before.pop(place, None)) != entry:
-                self._exchange(place, former, entry)
-        for place, former in before.items():
-            self._exchange(place, former, None)
-        if new:
-            self._owned[owner] = new
-        else:
-            del self._owned[owner]
-        return old
+    def _claim(self, wanted: dict[Hashable, Any]) -> dict[Hashable, MapFull]:
+        """Give owners other entries, without writing them. Return those that do not fit."""
+        too_large = {}
+        for owner, new in wanted.items():
+            if new is not UNCHANGED and not self._claims.is_unchanged(owner, new):
+                try:
+                    for _ in self._claims.replace(owner, new, lambda place, value: None):
+                        pass
+                except MapFull as error:
+                    too_large[owner] = error
+        return too_large
 
-    def _exchange(self, place: _Place, old: MapEntry | None, new: MapEntry | None) -> None:
-        (spec, key), value = place, self._wanted(place)
-        held = list(self._claims[spec].pop(key, ()))
-        if old is not None:
-            held.remove(old)
-        if new is not None:
-            insort(held, new, key=_RANK)
-        if held:
-            self._claims[spec][key] = tuple(held)
-        if self._wanted(place) != value:
-            self._unwritten.add(place)
-
-    def _wanted(self, place: _Place) -> bytes | None:
-        spec, key = place
-        held = self._claims[spec].get(key)
-        return held[-1].value if held else None
+    def _report(self, owner: Hashable, error: MapFull) -> None:
+        self._counters["maps.full"] += 1
+        self.on_shortage(owner, error)
 
     # The kernel
 
-    def _differences(self) -> list[_Place]:
+    def _differences(self) -> list[Place]:
         """Return what to delete and to write, in that order: so permissions go first, and come last."""
-        stale: list[_Place] = []
-        wrong: list[_Place] = []
-        late: list[_Place] = []
-        for spec, claims in self._claims.items():
+        stale: list[Place] = []
+        wrong: list[Place] = []
+        late: list[Place] = []
+        for spec, claims in self._claims.by_map.items():
             self._warn_if_nearly_full(spec)
+            if len(claims) > _READ_AT_ONCE and self._is_written(spec):
+                continue
             actual = self._read(spec)
             old = [(spec, key) for key in actual.keys() - claims.keys()]
             has_room = len(old) + len(claims) <= self.opened[spec].max_entries
@@ -166,33 +203,43 @@ class Reconciler:
         opened = self.opened[spec]
         return dict.fromkeys(opened.keys(), COUNTERS) if spec in abi.PER_CPU else opened.items()
 
-    def _write_what_fits(self, places: Iterable[_Place]) -> PlaneError | None:
+    def _is_written(self, spec: abi.MapSpec) -> bool:
+        """Compare a large map in short steps. The usual result is that it is right."""
+        claims, count = self._claims.by_map[spec], 0
+        for keys, values in self.opened[spec].batches(_READ_AT_ONCE):
+            found = list(map(claims.get, cut(keys, spec.key_size)))
+            written = b"".join(held[-1].value for held in found if held)
+            if None in found or (spec not in abi.PER_CPU and written != values):
+                return False
+            count += len(found)
+        return count == len(claims)
+
+    def _write_what_fits(self, places: Iterable[Place]) -> PlaneError | None:
         """Return the first error."""
         failed = None
-        for place in filter(self._unwritten.__contains__, places):
+        for place in places:
             try:
-                self._write(place)
+                self._write(place, self._claims.value_at(place))
             except PlaneError as error:
                 failed = failed or error
         return failed
 
-    def _write(self, place: _Place) -> None:
-        (spec, key), value = place, self._wanted(place)
+    def _write(self, place: Place, value: bytes | None) -> None:
+        spec, key = place
+        self._unwritten.add(place)
         if value is None:
             self._delete(spec, key)
         else:
             self._set(spec, key, self.opened[spec].zero() if value == COUNTERS else value)
-        self._unwritten.discard(place)
+        self._unwritten.remove(place)
 
     def _set(self, spec: abi.MapSpec, key: bytes, value: bytes) -> None:
         try:
             self.opened[spec].set(key, value)
         except OSError as err:
-            cause = err.strerror
             if err.errno in _FULL:
-                self._counters["maps.full"] += 1
-                cause = f"all {self.opened[spec].max_entries} entries are taken"
-            raise PlaneError(f"write {spec.name}: {cause}") from err
+                raise MapFull(spec, self.opened[spec].max_entries) from err
+            raise PlaneError(f"write {spec.name}: {err.strerror}") from err
 
     def _delete(self, spec: abi.MapSpec, key: bytes) -> None:
         try:
@@ -205,15 +252,10 @@ class Reconciler:
         self.configure(epoch=(self.config.epoch + 1) & 0xFFFF_FFFF)
 
     def _warn_if_nearly_full(self, spec: abi.MapSpec) -> None:
-        needed, room = len(self._claims[spec]), self.opened[spec].max_entries
+        needed, room = len(self._claims.by_map[spec]), self.opened[spec].max_entries
         if needed <= _NEARLY_FULL * room:
             self._nearly_full.discard(spec)
         elif spec not in self._nearly_full:
             self._nearly_full.add(spec)
-            hint = "docs/scale.md says what fills it"
+            hint = "docs/quotas.md says what fills it"
             log.warning("%s needs %d of its %d entries (%s)", spec.name, needed, room, hint)
-
-
-def _by_place(entries: tuple[MapEntry, ...]) -> dict[_Place, MapEntry]:
-    """Of an owner's entries with one key, the last counts."""
-    return dict(zip(map(_PLACE, entries), entries, strict=True))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from ipaddress import IPv4Address, IPv4Network
 
 import pytest
@@ -100,14 +99,16 @@ some_entries = st.lists(st.builds(MapEntry, st.sampled_from(SMALL), few, few, st
 
 @given(st.lists(st.tuples(st.sampled_from("abc"), some_entries)), st.dictionaries(few, few, max_size=2))
 def test_single_changes_and_the_full_comparison_agree(steps, garbage):
-    """Of the entries with one key, one with the highest rank is written. An owner has all or nothing."""
+    """Of the entries with one key, one of the highest rank is written. An owner gets all new keys or none."""
     with fake_kernel() as maps:
         reconciler, owners = new_plane(maps, node_map=2).maps, {}
         for owner, entries in steps:
-            owners[owner] = []
-            with suppress(PlaneError):
+            try:
                 reconciler.replace(owner, entries)
-                owners[owner] = entries
+            except PlaneError:
+                had = {each[:2] for each in owners.get(owner, ())}
+                entries = [each for each in entries if each[:2] in had]
+            owners[owner] = entries
             assert_written(maps, owners)
         maps["node_map"].held = garbage
         reconciler.resync(owners.items())
@@ -133,7 +134,7 @@ def test_each_change_raises_the_epoch_once(maps):
         assert abi.PlaneConfig.unpack(maps["plane_config_map"].held[bytes(4)]).epoch == epoch
     with pytest.raises(PlaneError):
         reconciler.replace("a", [entry, entry._replace(key=b"2")])
-    assert (reconciler.config.epoch, maps["node_map"].held) == (3, {})
+    assert (reconciler.config.epoch, maps["node_map"].held) == (3, {b"1": b"1"})
 
 
 def test_what_did_not_fit_is_written_by_the_next_change_of_its_owner(maps):
