@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from juneau.model.cluster import (
+    DEFAULT_VPC,
     ClusterView,
     DnsRecord,
     DnsZone,
@@ -18,6 +19,7 @@ from juneau.model.cluster import (
 )
 from juneau.model.index import Named
 from juneau.model.policy import callers_of
+from juneau.packetplane import Nic
 
 
 def vpcs(view: ClusterView, versions: Iterable[Named]) -> set[Vpc]:
@@ -29,6 +31,21 @@ def subnets(view: ClusterView, versions: Iterable[Named], uses: Iterable[str]) -
     """Return the Subnets where services may start or stop. `uses`: from `Uses.changed`."""
     found = {name for item in versions for name in _subnets(view, item)}
     return found.union(*(view.subnets_by_vpc.get(vpc, ()) for vpc in uses))
+
+
+def tenant(view: ClusterView, item: Named | None) -> str:
+    """Return who is charged for an object: its Vpc, or in Vpc `default` its namespace. "": nobody."""
+    match item:
+        case Vpc():
+            return item.name
+        case Nic():
+            return tenant(view, view.vpc_by_id.get(item.tenant.vpc_id))
+        case EndpointSlice():
+            return tenant(view, view.services.get((item.namespace, item.service)))
+    subnet = view.subnets.get(getattr(item, "subnet", ""))
+    vpc: str = getattr(item, "vpc", subnet.vpc if subnet else "")
+    namespace = getattr(item, "namespace", "")
+    return f"namespace {namespace}" if vpc == DEFAULT_VPC and namespace else vpc
 
 
 class Uses:

@@ -11,6 +11,7 @@ from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Any
 
+from juneau.control.api.objects import Objects
 from juneau.control.store.interface import Store
 from juneau.model.cluster import CLUSTER_DOMAIN
 from juneau.model.ids import Protocol
@@ -118,12 +119,17 @@ class Daemon:
             self._cni.start()
         log.info("node %s runs", self._settings.name)
 
+    @property
+    def objects(self) -> Objects:
+        """The node's copy of the store's objects."""
+        return self._follower.informer.objects
+
     def progress(self) -> dict[str, Any]:
         """Return how far the node has followed the store. Raises the error that ended this."""
         if self._following is not None and self._following.done():
             self._following.result()
         found = self._follower.progress()
-        return found | {"idle": found["idle"] and self.node.workers.is_idle}
+        return found | {"idle": found["idle"] and self.node.is_idle and self.node.workers.is_idle}
 
     async def wake_clients(self) -> None:
         """Let Pods that wait for data from an earlier daemon find out that their connections are lost."""

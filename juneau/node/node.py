@@ -2,7 +2,7 @@
 
 `sync` makes everything follow a whole view of the cluster, compared with what the kernel holds. `put`,
 `remove`, `attach` and `detach` change one object or one Pod's interface, and cost the same however many
-others there are.
+others there are. Long changes hand the lock over between their steps, so short ones overtake them.
 
 Nothing here is process-global: nodes with different TAP names can run side by side.
 """
@@ -10,6 +10,7 @@ Nothing here is process-global: nodes with different TAP names can run side by s
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
@@ -21,7 +22,7 @@ from juneau.model.cluster import ClusterView, Item, Subnet, Vpc
 from juneau.model.index import Index, Named
 from juneau.node import affected
 from juneau.node.base import memory
-from juneau.node.base.tasks import attempt, postponed, uninterrupted
+from juneau.node.base.tasks import HandoverLock, attempt, postponed, uninterrupted
 from juneau.node.features.base import Feature
 from juneau.node.features.writer import Writer
 from juneau.node.linux import host_link
@@ -37,6 +38,10 @@ from juneau.services.framework import VirtualService
 from juneau.services.runtime.host import ServiceHost
 from juneau.services.runtime.registry import Registry
 
+log = logging.getLogger(__name__)
+
+_SUBNETS_AT_ONCE: Final = 8
+"""In so many, services are started or stopped without a pause."""
 _NIC_BY_IFINDEX: Final = Index(Nic, lambda nic: nic.ifindex)
 _T = TypeVar("_T")
 _F = TypeVar("_F", bound=Feature[Any])
@@ -74,17 +79,26 @@ class Node:
         self.workers = Workers(
             plane, self.registry, lambda: self.view, [service.name for service in services]
         )
-        self._writer = Writer(plane, self.registry, partial(_inside, host_netns) if host else None)
+        self._lock, self._syncing = HandoverLock(), asyncio.Lock()
+        inside = partial(_inside, host_netns) if host else None
+        self._writer = Writer(plane, self.registry, inside, self._lock.hand_over)
+        self._catching_up: dict[str, asyncio.Task[None]] = {}
+        """By tenant."""
+        self.events = self._writer.events
         self.features: Sequence[Feature[Any]] = self._writer.features
         self._uses = affected.Uses(self.view)
         self._host_network = HostNetwork(plane, host, host_netns)
         self.firewall_drops = self._host_network.drops
-        self._lock = asyncio.Lock()
         plane.on_path_removed = self._path_removed
         plane.start(self._loop, self._receiver)
 
     def feature(self, kind: type[_F]) -> _F:
         return next(each for each in self.features if isinstance(each, kind))
+
+    @property
+    def is_idle(self) -> bool:
+        """No tenant has entries left to write that a change of another tenant concerned."""
+        return not self._catching_up
 
     # The cluster
 
@@ -94,7 +108,8 @@ class Node:
 
         The node keeps `view` and changes it from now on.
         """
-        async with self._lock:
+        async with self._syncing, self._lock:
+            is_repair = self.has_synced and view is self.view
             self.view = view
             self._uses = affected.Uses(view)
             failed: list[PlaneError] = []  # raised at the end: they must not stop the services of all VPCs
@@ -104,11 +119,15 @@ class Node:
                 view.put(nic)
             host = self._host_network.nic(view)
             await self._writer.resync(view, [*nics, host] if host else nics, failed)
+            self._start_backlogs()
             with postponed(PlaneError, failed):
                 await self._host_network.follow(view, is_applied=True)
             with postponed(PlaneError, failed):
-                await self._host_network.set_probed(nics)
-            await self.host.update(view)
+                await self._host_network.set_probed(list(view.all(Nic).values()))
+            if is_repair:
+                await self._update_services(self.host.subnets)
+            else:
+                await self.host.update(view)
             self.stacks.keep(self.view.vpc_by_id.keys())
             await self.workers.sync()
             self.has_synced = True
@@ -159,8 +178,9 @@ class Node:
         async with self._lock:
             old = self.view.put(nic)
             await self._program([nic] if old is None or old == nic else [old, nic])
-            await asyncio.to_thread(self.plane.put_nic, nic)
-            await self._host_network.probe(nic)
+            if self.view.all(Nic).get(nic.name) == nic:  # otherwise a later change has overtaken this one
+                await asyncio.to_thread(self.plane.put_nic, nic)
+                await self._host_network.probe(nic)
 
     @uninterrupted
     async def detach(self, ifindex: int) -> None:
@@ -216,9 +236,9 @@ class Node:
         failed: list[PlaneError] = []  # raised at the end, after the steps that can still be done
         uses = self._uses.changed(versions)
         gone = await self._writer.write(self.view, versions, uses, failed, is_new=is_new)
-        if subnets := affected.subnets(self.view, versions, uses):
-            await self.host.update(self.view, subnets)
-        self._writer.erase(gone)
+        self._start_backlogs()
+        await self._update_services(affected.subnets(self.view, versions, uses))
+        await self._writer.erase(gone)
         if any(isinstance(item, Vpc) for item in versions):
             self.stacks.keep(self.view.vpc_by_id.keys())
         if any(isinstance(item, Item) and self._host_network.depends_on(item) for item in versions):
@@ -226,6 +246,27 @@ class Node:
                 await self._host_network.follow(self.view)
         if failed:
             raise failed[0]
+
+    async def _update_services(self, subnets: Collection[str]) -> None:
+        names = sorted(subnets)
+        for start in range(0, len(names), _SUBNETS_AT_ONCE):
+            if start:
+                await self._lock.hand_over()
+            await self.host.update(self.view, names[start : start + _SUBNETS_AT_ONCE])
+
+    def _start_backlogs(self) -> None:
+        for tenant in self._writer.backlog.keys() - self._catching_up.keys():
+            self._catching_up[tenant] = asyncio.create_task(self._catch_up(tenant))
+
+    async def _catch_up(self, tenant: str) -> None:
+        try:
+            while tenant in self._writer.backlog:
+                async with self._lock:
+                    await self._writer.catch_up(tenant)
+        except Exception:  # the next `sync` repairs it
+            log.exception("write the entries of %s", tenant)
+        finally:
+            del self._catching_up[tenant]
 
     async def status(self) -> dict[str, Any]:
         """Return what `juneau lab status` shows of the node, ready for JSON."""
@@ -261,6 +302,9 @@ class Node:
 
         `keep_kernel_state`: leave TAP, maps and filters for the next process.
         """
+        for task in self._catching_up.values():
+            task.cancel()
+        await asyncio.gather(*self._catching_up.values(), return_exceptions=True)
         await self.workers.close()
         await attempt("stop the services", self.host.close())
         await attempt("unbind the remaining listeners", self.registry.close())

@@ -23,7 +23,7 @@ from juneau.control.api.resources import (
 from juneau.control.api.resources.core import NODE_PORTS
 from juneau.control.api.resources.interface import NAMESPACE_ALLOWED
 from juneau.control.store.connection import Connection, timestamp
-from juneau.control.store.interface import StoreError
+from juneau.control.store.interface import AlreadyExists, StoreError
 
 log = logging.getLogger(__name__)
 
@@ -60,39 +60,47 @@ class Events:
             waiting, self._waiting = self._waiting, {}
             for resource, before, after in waiting.values():
                 if before is None or (before.status, before.reason) != (after.status, after.reason):
-                    await self._write(resource, after)
+                    await write_event(self._connection, resource, after, self._identity, uuid4().hex[:16])
 
-    async def _write(self, resource: Resource, state: Condition) -> None:
-        namespace = resource.namespace or DEFAULT_NAMESPACE
-        path = f"/apis/events.k8s.io/v1/namespaces/{namespace}/events"
-        try:
-            await self._connection.request("POST", path, self._event(resource, state, namespace))
-        except StoreError as error:
-            log.info("event of %s: %s", resource, error)
 
-    def _event(self, resource: Resource, state: Condition, namespace: str) -> dict[str, Any]:
-        regarding = {
-            "apiVersion": resource.api_version,
-            "kind": resource.kind,
-            "name": resource.name,
-            "uid": resource.metadata.uid,
-        }
-        if isinstance(resource, NetworkInterface):  # people look at the Pod
-            pod = resource.spec.pod_ref
-            regarding = {"apiVersion": "v1", "kind": "Pod", "name": pod.name, "uid": pod.uid}
-        return {
-            "apiVersion": "events.k8s.io/v1",
-            "kind": "Event",
-            "metadata": {"name": f"{resource.name[:200]}.{uuid4().hex[:16]}", "namespace": namespace},
-            "eventTime": timestamp(),
-            "type": "Normal" if state.status == "True" else "Warning",
-            "reason": state.reason[:128],
-            "action": "Reconcile",
-            "note": (state.message or f"{resource} is ready")[:_NOTE],
-            "regarding": regarding | ({"namespace": resource.namespace} if resource.namespace else {}),
-            "reportingController": f"{GROUP}/controller",
-            "reportingInstance": self._identity[:128],
-        }
+async def write_event(
+    connection: Connection,
+    resource: Resource,
+    state: Condition,
+    instance: str,
+    suffix: str,
+    component: str = "controller",
+) -> None:
+    """`suffix`: of the Event's name. Of several Events with one name, only the first is stored."""
+    namespace = resource.namespace or DEFAULT_NAMESPACE
+    regarding = {
+        "apiVersion": resource.api_version,
+        "kind": resource.kind,
+        "name": resource.name,
+        "uid": resource.metadata.uid,
+    }
+    if isinstance(resource, NetworkInterface):  # people look at the Pod
+        pod = resource.spec.pod_ref
+        regarding = {"apiVersion": "v1", "kind": "Pod", "name": pod.name, "uid": pod.uid}
+    event = {
+        "apiVersion": "events.k8s.io/v1",
+        "kind": "Event",
+        "metadata": {"name": f"{resource.name[:200]}.{suffix}", "namespace": namespace},
+        "eventTime": timestamp(),
+        "type": "Normal" if state.status == "True" else "Warning",
+        "reason": state.reason[:128],
+        "action": "Reconcile",
+        "note": (state.message or f"{resource} is ready")[:_NOTE],
+        "regarding": regarding | ({"namespace": resource.namespace} if resource.namespace else {}),
+        "reportingController": f"{GROUP}/{component}",
+        "reportingInstance": instance[:128],
+    }
+    try:
+        await connection.request("POST", f"/apis/events.k8s.io/v1/namespaces/{namespace}/events", event)
+    except AlreadyExists:
+        pass
+    except StoreError as error:
+        log.info("event of %s: %s", resource, error)
 
 
 def _ready(resource: Resource) -> Condition | None:

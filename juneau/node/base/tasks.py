@@ -123,6 +123,15 @@ def uninterrupted(method: Callable[_P, Coroutine[Any, Any, _T]]) -> Callable[_P,
     return run
 
 
+class HandoverLock(asyncio.Lock):
+    """A lock whose holder lets others in between the steps of long work."""
+
+    async def hand_over(self) -> None:
+        """Give the event loop and all who wait a turn. The caller holds the lock again afterwards."""
+        self.release()
+        await finish(self.acquire())
+
+
 async def in_thread(work: Callable[[], _T]) -> _T:
     """Run blocking `work` in a thread, and wait for its end even if cancelled."""
     return await finish(asyncio.get_running_loop().run_in_executor(None, work))

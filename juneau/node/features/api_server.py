@@ -29,6 +29,9 @@ class ApiServer(Feature[str]):
         if item.api_server:
             yield item.name
 
+    def tenant(self, view: ClusterView, key: str) -> str:
+        return key
+
     def entries(self, cluster: Lookup, key: str) -> Iterator[MapEntry]:
         vpc, service = cluster.used_vpc(key), cluster.find(Service, API_SERVER)
         if vpc and vpc.api_server and service and service.cluster_ip:

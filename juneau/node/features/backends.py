@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Callable, Generator, Iterable, Iterator, Set
 from ipaddress import AddressValueError, IPv4Address
-from typing import NamedTuple
+from operator import attrgetter
+from typing import Final, NamedTuple, TypeAlias
 
 from juneau.control.api import resources as res
 from juneau.control.api.admission.tenancy import of_backend
@@ -14,7 +16,6 @@ from juneau.model.cluster import (
     EndpointSlice,
     Machine,
     Service,
-    ServicePort,
     SliceAddress,
     SlicePort,
 )
@@ -26,6 +27,13 @@ from juneau.packetplane import (
     Backend,
     ServicePortEntry,
 )
+
+MAX_ADDRESSES: Final = 8_192
+"""Of one Service. Kubernetes' own scalability tests have up to 5,000."""
+MAX_BACKENDS: Final = 65_536
+"""Pairs of port and address of one Service: a quarter of `backend_map`."""
+
+_PortName: TypeAlias = tuple[str, Protocol]
 
 
 def slice_of(found: res.EndpointSlice, objects: Objects, view: ClusterView) -> EndpointSlice | None:
@@ -86,13 +94,39 @@ def _addresses(endpoint: res.Endpoint, found: res.EndpointSlice) -> Iterator[Sli
 
 def ports_of(cluster: Lookup, service: Service) -> Iterator[ServicePortEntry]:
     """Yield the ports of a Service, each with its backends."""
+    return (port for port in ports_in_steps(cluster, service) if port is not None)
+
+
+def ports_in_steps(
+    cluster: Lookup, service: Service, warn: Callable[[str, str], None] = lambda reason, message: None
+) -> Iterator[ServicePortEntry | None]:
+    """As `ports_of`, with None for each step between. The view may change between the steps.
+
+    The work is linear in the size of the objects, plus at most MAX_BACKENDS.
+    """
     slices = cluster.group(ClusterView.slices_by_service, (service.namespace, service.name))
-    targets = [
-        _Targets(found.ports, tuple(_places(cluster, service, found)))
-        for found in sorted(slices, key=lambda found: found.name)
-    ]
+    wanted = {(port.name, port.proto) for port in service.ports}
+    targets: list[_Targets] = []
+    addresses = 0
+    for found in sorted(slices, key=attrgetter("name")):
+        if addresses > MAX_ADDRESSES:
+            break
+        targets.append((yield from _targets(cluster, service, found, wanted)))
+        addresses += len(found.addresses)
+    if (
+        addresses > MAX_ADDRESSES
+        or sum(len(each.ports) * len(each.places) for each in targets) > MAX_BACKENDS
+    ):
+        limits = f"{MAX_ADDRESSES} addresses, and {MAX_BACKENDS} pairs of port and address"
+        warn("TooManyBackends", f"only some endpoints get connections: a Service can have {limits}")
+        targets = _within_limits(targets, cluster.view.node if service.only_local else "")
+    by_port: defaultdict[_PortName, list[tuple[int, list[_Place]]]] = defaultdict(list)
+    for ports, places in targets:
+        for name, number in ports if places else ():
+            by_port[name].append((number, places))
+            yield None
     for port in service.ports:
-        backends = tuple(_backends(cluster, service, port, targets))
+        backends = yield from _backends(cluster, service, by_port.get((port.name, port.proto), ()))
         yield ServicePortEntry(port.port, port.proto, backends, service.affinity_s)
 
 
@@ -102,27 +136,63 @@ class _Place(NamedTuple):
 
 
 class _Targets(NamedTuple):
-    """An EndpointSlice, with the tenants of its addresses."""
+    """Of an EndpointSlice: the ports that the Service has, and the addresses that are in its VPC."""
 
-    ports: tuple[SlicePort, ...]
-    places: tuple[_Place, ...]
+    ports: list[tuple[_PortName, int]]
+    places: list[_Place]
+
+
+def _targets(
+    cluster: Lookup, service: Service, found: EndpointSlice, wanted: Set[_PortName]
+) -> Generator[None, None, _Targets]:
+    made, vpc = _Targets([], []), cluster.vpc(service.vpc)
+    for port in found.ports:
+        if (name := (port.name, port.proto)) in wanted:
+            made.ports.append((name, port.port))
+        yield
+    for address in found.addresses if vpc else ():
+        subnet = subnet_of(cluster, service.vpc, address)
+        if vpc is not None and subnet is not None:
+            made.places.append(_Place(TenantId(vpc.vpc_id, subnet.vni), address))
+        yield
+    yield
+    return made
+
+
+def _within_limits(targets: list[_Targets], only_node: str) -> list[_Targets]:
+    """Keep the addresses that are most useful: ready ones first, and of those the ones on `only_node`."""
+    kept = [_Targets(each.ports, []) for each in targets]
+    pairs = [(place, to) for each, to in zip(targets, kept, strict=True) for place in each.places]
+    pairs.sort(
+        key=lambda pair: (not pair[0].address.ready, bool(only_node) and pair[0].address.node != only_node)
+    )
+    left = MAX_BACKENDS
+    for place, to in pairs[:MAX_ADDRESSES]:
+        if len(to.ports) <= left:
+            to.places.append(place)
+            left -= len(to.ports)
+    return kept
 
 
 def _backends(
-    cluster: Lookup, service: Service, port: ServicePort, targets: list[_Targets]
-) -> Iterator[Backend]:
-    found: dict[tuple[IPv4Address, int], _Place] = {}
-    for slice_ports, places in targets:
-        for target in slice_ports:
-            if (target.name, target.proto) == (port.name, port.proto):
-                for place in places:
-                    at = place.address.ip, target.port
-                    if at not in found or _rank(place.address) > _rank(found[at].address):
-                        found[at] = place
-    chosen = set(_chosen(cluster, service, [place.address for place in found.values()]))
-    for at, (tenant, address) in found.items():
-        is_chosen = address in chosen
-        yield Backend(tenant, *at, is_chosen, draining=not is_chosen and (address.ready or address.draining))
+    cluster: Lookup, service: Service, targets: Iterable[tuple[int, list[_Place]]]
+) -> Generator[None, None, tuple[Backend, ...]]:
+    """`targets`: the port of the backends and their addresses, for each slice."""
+    found: dict[tuple[int, int], _Place] = {}
+    for number, places in targets:
+        for place in places:
+            at = int(place.address.ip), number
+            if at not in found or _rank(place.address) > _rank(found[at].address):
+                found[at] = place
+            yield
+    chosen = set(map(id, _chosen(cluster, service, [place.address for place in found.values()])))
+    backends = []
+    for (_, number), (tenant, address) in found.items():
+        is_chosen = id(address) in chosen
+        is_draining = not is_chosen and (address.ready or address.draining)
+        backends.append(Backend(tenant, address.ip, number, is_chosen, draining=is_draining))
+        yield
+    return tuple(backends)
 
 
 def _rank(address: SliceAddress) -> tuple[bool, bool]:
@@ -155,12 +225,3 @@ def _preferred(cluster: Lookup, ready: list[SliceAddress]) -> list[SliceAddress]
     if all(each.for_zones for each in ready) and (machine := cluster.find(Machine, node)):
         return [each for each in ready if machine.zone in each.for_zones]
     return []
-
-
-def _places(cluster: Lookup, service: Service, found: EndpointSlice) -> Iterator[_Place]:
-    """Yield the addresses that are in the VPC of the Service."""
-    vpc = cluster.vpc(service.vpc)
-    for address in found.addresses if vpc else ():
-        subnet = subnet_of(cluster, service.vpc, address)
-        if vpc is not None and subnet is not None:
-            yield _Place(TenantId(vpc.vpc_id, subnet.vni), address)

@@ -7,9 +7,10 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, NamedTuple, Protocol, TypeVar
 
 from juneau.control.api.objects import Objects
-from juneau.control.api.resources import Resource
+from juneau.control.api.resources import Key, Resource
 from juneau.model.cluster import ClusterView, Route, Vpc
 from juneau.model.index import Named
+from juneau.node.base.events import NodeEvents
 from juneau.node.features.causes import Cause
 from juneau.node.features.causes.journey import Journey, Step
 from juneau.node.features.lookup import Lookup
@@ -65,6 +66,7 @@ class Parts(NamedTuple):
     """None: the node has no link to its own network."""
     features: Sequence[Feature[Any]]
     """All of them. It is complete only after the last one was made."""
+    events: NodeEvents
 
 
 class Feature(Generic[_K]):
@@ -79,9 +81,12 @@ class Feature(Generic[_K]):
     """The kinds of objects that `keys` is asked about. They may be of other features, or `Nic`."""
     via: ClassVar[tuple[str, ...]] = ()
     """The types of routes that `route` is asked about."""
+    is_preemptible: ClassVar[bool] = False
+    """Other changes may be applied while `entries` is consumed, so it iterates over nothing that they change.
+    Set it if a tenant can give one key thousands of entries."""
 
     def __init__(self, parts: Parts) -> None:
-        self.plane, self.registry, self.inside, self.features = parts
+        self.plane, self.registry, self.inside, self.features, self.events = parts
 
     # Maps
 
@@ -89,18 +94,34 @@ class Feature(Generic[_K]):
         """Return the keys that stand for an object. It may be an earlier version, or have left the view."""
         return ()
 
+    async def changed_keys(self, view: ClusterView, versions: Sequence[Any]) -> Iterable[_K]:
+        """Return the keys for a change: `versions` are the object before and after it, if there is one."""
+        return [key for item in versions for key in self.keys(view, item)]
+
     async def all_keys(self, view: ClusterView) -> Iterable[_K]:
         """Return the keys for a full comparison. Objects may have come and gone without a call of `keys`."""
         items = [item for kind in self.follows for item in view.all(kind).values()]
         return [key async for item in in_turns(items) for key in self.keys(view, item)]
 
-    def entries(self, cluster: Lookup, key: _K) -> Iterable[MapEntry]:
+    def entries(self, cluster: Lookup, key: _K) -> Iterable[MapEntry | None]:
         """Return the entries of a key, in the order in which to write them. None at all: it is removed.
 
         It is called again after a change of an object that `keys` names it for, or that it has read through
-        `cluster`.
+        `cluster`. Long work yields None for each step without an entry, so that it can be paused.
         """
         return ()
+
+    def tenant(self, view: ClusterView, key: _K) -> str:
+        """Return whose share of the maps the entries of a key use, as `affected.tenant` names it.
+
+        "": the node's own entries, which take the room that they need from all tenants.
+        """
+        return ""
+
+    def subject(self, view: ClusterView, key: _K) -> Key | None:
+        """Return the object that gets an Event if the entries of a key do not fit."""
+        tenant = self.tenant(view, key)
+        return Key("Vpc", tenant) if tenant in view.vpcs else None
 
     def route(self, cluster: Lookup, vpc: Vpc, route: Route) -> RouteEntry | None:
         """Return where a route of a VPC leads; None: its target is missing."""

@@ -17,6 +17,7 @@ from juneau.model.cluster import (
     Vpc,
     VpcEndpoint,
 )
+from juneau.node import affected
 from juneau.node.features.base import Feature, Kind, is_outdated
 from juneau.node.features.causes import WRONG_MAPS, Cause
 from juneau.node.features.causes.journey import Journey, Stage, Step
@@ -61,6 +62,9 @@ class Endpoints(Feature[tuple[int, IPv4Address]]):
             yield from ((item.vpc_id, address) for address in view.endpoints_by_vpc.get(item.name, ()))
         elif vpc := view.vpcs.get(item.vpc):
             yield vpc.vpc_id, item.address
+
+    def tenant(self, view: ClusterView, key: tuple[int, IPv4Address]) -> str:
+        return affected.tenant(view, view.vpc_by_id.get(key[0]))
 
     def entries(self, cluster: Lookup, key: tuple[int, IPv4Address]) -> Iterable[MapEntry]:
         vpc_id, address = key

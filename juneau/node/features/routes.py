@@ -17,6 +17,7 @@ from juneau.model.cluster import (
     Vpc,
 )
 from juneau.model.index import Groups
+from juneau.node import affected
 from juneau.node.features.base import Feature, Kind
 from juneau.node.features.causes import WRONG_MAPS, Cause
 from juneau.node.features.causes.journey import Journey, Stage, Step
@@ -67,6 +68,9 @@ class RouteTables(Feature[int]):
     def keys(self, view: ClusterView, item: RouteTable) -> Iterator[int]:
         yield item.table_id
 
+    def tenant(self, view: ClusterView, key: int) -> str:
+        return affected.tenant(view, view.route_table_by_id.get(key))
+
     def entries(self, cluster: Lookup, key: int) -> Iterable[MapEntry]:
         table = cluster.view.route_table_by_id.get(key)
         vpc = cluster.used_vpc(table.vpc) if table else None
@@ -114,6 +118,9 @@ class ConnectedRoutes(Feature[tuple[int, int]]):
         if isinstance(item, RouteTable):
             return ((item.table_id, each.vni) for each in view.subnets_by_vpc.get(item.vpc, {}).values())
         return ((each.table_id, item.vni) for each in view[TABLES_BY_VPC].get(item.vpc, {}).values())
+
+    def tenant(self, view: ClusterView, key: tuple[int, int]) -> str:
+        return affected.tenant(view, view.subnet_by_vni.get(key[1]))
 
     def entries(self, cluster: Lookup, key: tuple[int, int]) -> Iterable[MapEntry]:
         table_id, vni = key

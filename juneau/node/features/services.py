@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterator
+from functools import partial
 from ipaddress import IPv4Address
+from typing import Final
 
 from juneau.control.api import resources as res
 from juneau.control.api.admission.tenancy import of_service
@@ -20,7 +22,8 @@ from juneau.model.cluster import (
 )
 from juneau.model.ids import Protocol
 from juneau.model.policy import ANY_CONSUMER, may_call
-from juneau.node.features.backends import ports_of, slice_of
+from juneau.node import affected
+from juneau.node.features.backends import ports_in_steps, ports_of, slice_of
 from juneau.node.features.base import Feature, Kind, Parts
 from juneau.node.features.causes import WRONG_MAPS, Cause, Reason
 from juneau.node.features.causes.journey import Journey, Stage, Step
@@ -37,6 +40,9 @@ from juneau.packetplane.bpf.abi import PlaneCounter
 from juneau.packetplane.maps import map_entries
 from juneau.packetplane.maps.map_entries import MapEntry
 
+_SHOWN: Final = 1024
+"""Diagnostics get the first ports of a Service, until these have so many backends."""
+
 
 def _service(service: res.Service, objects: Objects, view: ClusterView) -> Service | None:
     if of_service(objects, service, view.tenancy):
@@ -50,6 +56,7 @@ class Services(Feature[IPv4Address]):
     kinds = (Kind(res.Service, Service, _service), Kind(res.EndpointSlice, EndpointSlice, slice_of))
     follows = (Service,)
     via = ("service",)
+    is_preemptible = True
 
     def __init__(self, parts: Parts) -> None:
         super().__init__(parts)
@@ -60,14 +67,30 @@ class Services(Feature[IPv4Address]):
         if item.cluster_ip is not None:
             yield item.cluster_ip
 
-    def entries(self, cluster: Lookup, key: IPv4Address) -> Iterable[MapEntry]:
+    def tenant(self, view: ClusterView, key: IPv4Address) -> str:
+        return affected.tenant(view, view.service_by_ip.get(key))
+
+    def subject(self, view: ClusterView, key: IPv4Address) -> Key | None:
+        service = view.service_by_ip.get(key)
+        return key_of(service) if service else None
+
+    def entries(self, cluster: Lookup, key: IPv4Address) -> Iterator[MapEntry | None]:
         service = cluster.view.service_by_ip.get(key)
-        found = service_entry(cluster, service) if service else None
-        if found is None:
+        callers = _callers_here(cluster, service) if service else None
+        if service is None or callers is None:
             self.called.pop(key, None)
-            return ()
-        self.called[key] = found
-        return map_entries.of_service(found)
+            return
+        shown, count = [], 0
+        for port in ports_in_steps(cluster, service, partial(self.events.warn, key_of(service))):
+            if port is None:
+                yield None
+                continue
+            yield from map_entries.of_service(ServiceEntry(key, (port,)))
+            if count < _SHOWN:
+                shown.append(port)
+                count += len(port.backends)
+        yield from map_entries.of_service(ServiceEntry(key, (), callers))
+        self.called[key] = ServiceEntry(key, tuple(shown), callers)
 
     async def follow(self, view: ClusterView, keys: Collection[IPv4Address], *, is_all: bool) -> None:
         if is_all:
@@ -96,17 +119,18 @@ class Services(Feature[IPv4Address]):
 
 
 def service_entry(cluster: Lookup, service: Service) -> ServiceEntry | None:
-    """Return the ports, backends and callers of the Service; None: nobody calls it through this node.
-
-    That is, no accepted endpoint leads to it, and no VPC may call its ClusterIP.
-    """
-    if service.cluster_ip is None:
-        return None
-    callers = tuple(_callers(cluster, service))
-    endpoints = cluster.group(ClusterView.endpoints_by_service, (service.namespace, service.name))
-    if not callers and not any(found.accepted and cluster.uses(found.vpc) for found in endpoints):
+    """Return the ports, backends and callers of the Service; None: nobody calls it through this node."""
+    callers = _callers_here(cluster, service)
+    if service.cluster_ip is None or callers is None:
         return None
     return ServiceEntry(service.cluster_ip, tuple(ports_of(cluster, service)), callers)
+
+
+def _callers_here(cluster: Lookup, service: Service) -> tuple[int, ...] | None:
+    """None: no VPC may call its ClusterIP through this node, and no accepted endpoint leads to it."""
+    callers = tuple(_callers(cluster, service))
+    endpoints = cluster.group(ClusterView.endpoints_by_service, (service.namespace, service.name))
+    return callers if callers or any(each.accepted and cluster.uses(each.vpc) for each in endpoints) else None
 
 
 def _callers(cluster: Lookup, service: Service) -> Iterator[int]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from juneau.control.api import resources as res
+from juneau.control.api.resources import Key
 from juneau.model.cluster import (
     Attachment,
     ClusterView,
@@ -56,6 +57,13 @@ class TransitTables(Feature[int]):
 
     def keys(self, view: ClusterView, item: TransitTable) -> Iterator[int]:
         yield item.table_id
+
+    def tenant(self, view: ClusterView, key: int) -> str:
+        return str(self.subject(view, key) or "")
+
+    def subject(self, view: ClusterView, key: int) -> Key | None:
+        table = view.transit_table_by_id.get(key)
+        return Key("TransitGatewayRouteTable", table.name) if table else None
 
     def entries(self, cluster: Lookup, key: int) -> Iterable[MapEntry]:
         table = cluster.view.transit_table_by_id.get(key)

@@ -1,69 +1,174 @@
 """Writes the entries of all features into the BPF maps.
 
 The entries of a key are made from several objects. `Writer` remembers which, so after a change of one object
-it makes only those again that the change concerns.
+it makes only those again that the change concerns. A change pays for the entries of its own tenant. Those of
+other tenants cannot fail it, and if they are many, they go into the `backlog` of those tenants.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
-from collections.abc import Collection, Hashable, Iterator, Sequence
+import logging
+from collections import Counter, defaultdict
+from collections.abc import Collection, Hashable, Iterable, Sequence
+from functools import partial
 from itertools import groupby
 from operator import attrgetter
-from typing import Any, NamedTuple
+from typing import Any, Final
 
 from juneau.model.cluster import ClusterView
 from juneau.model.index import Named, name_of
+from juneau.node import affected
+from juneau.node.base.events import NodeEvents
 from juneau.node.base.tasks import postponed
 from juneau.node.features.base import Feature, Inside, Parts
-from juneau.node.features.lookup import Lookup, Note, notes_about, use_of
+from juneau.node.features.dependencies import Owner
+from juneau.node.features.lookup import notes_about, use_of
+from juneau.node.features.owners import HandOver, Owners, Pace
 from juneau.node.features.table import FEATURES
 from juneau.packetplane import Nic, PlaneError
-from juneau.packetplane.maps.map_entries import MapEntry
+from juneau.packetplane.bpf import abi
+from juneau.packetplane.maps.claims import BATCH, MapFull
+from juneau.packetplane.maps.map_entries import MapEntry, Owned
+from juneau.packetplane.maps.reconciler import UNCHANGED
 from juneau.packetplane.plane import PacketPlane
-from juneau.services.runtime.host import in_turns
 from juneau.services.runtime.registry import Registry
 
+log = logging.getLogger(__name__)
 
-class Owner(NamedTuple):
-    """A key of a feature, which owns entries in the maps."""
-
-    feature: int
-    """Its place in the table."""
-    key: Hashable
+_FOR_OTHERS: Final = 8 * BATCH
+"""How much work a change does for other tenants before it leaves the rest to their backlogs."""
+_SMALL_TENANT: Final = 1 / 16
+"""A tenant with at most this part of a map is always written by the first comparison."""
+_FEATURE: Final = attrgetter("feature")
 
 
 class Writer:
     """Methods with the argument `failed` add errors to it, and do all steps that can still be done."""
 
-    def __init__(self, plane: PacketPlane, registry: Registry, inside: Inside | None) -> None:
-        self._plane, self._registry = plane, registry
+    def __init__(
+        self,
+        plane: PacketPlane,
+        registry: Registry,
+        inside: Inside | None,
+        hand_over: HandOver = lambda: asyncio.sleep(0),
+    ) -> None:
+        """`hand_over`: lets other changes run, see `owners.py`."""
+        self._plane, self._registry, self._hand_over = plane, registry, hand_over
+        self.events = NodeEvents()
         self.features: list[Feature[Any]] = []
-        self.features += [feature(Parts(plane, registry, inside, self.features)) for feature in FEATURES]
+        parts = Parts(plane, registry, inside, self.features, self.events)
+        self.features += [feature(parts) for feature in FEATURES]
+        self.backlog: dict[str, dict[Owner, None]] = {}
+        """By tenant: the owners that wait for `catch_up`."""
         self._followers: dict[type[Named], list[int]] = {}
         """The features that follow each kind."""
         for number, feature in enumerate(self.features):
             for kind in feature.follows:
                 self._followers.setdefault(kind, []).append(number)
-        self._notes: dict[Owner, tuple[Note, ...]] = {}
-        self._readers: dict[Note, dict[Owner, None]] = {}
-        """The same the other way round."""
+        self._owners = Owners(plane, self.features, self.events)
+        self._gone: set[Owner] = set()
+        """They have no entries any more, and wait for `erase`."""
+        self._touched: set[Owner] | None = None
+        """During `resync`: the owners that changes have written since it began."""
         self._failed: defaultdict[tuple[type, Hashable], list[Owner]] = defaultdict(list)
         """By the kind and name of an object: those that its change could not write since the last `resync`.
         Only its own next attempt tries them again, so one that never fits does not fail other changes."""
+        self._lost: list[tuple[Hashable, MapFull]] = []
+        """From the packet plane, in any thread."""
+        plane.maps.on_shortage = lambda owner, error: self._lost.append((owner, error.copy()))
+
+    # Everything
 
     async def resync(self, view: ClusterView, nics: Sequence[Nic], failed: list[PlaneError]) -> None:
-        """Compare everything in the kernel with `view` and `nics`, and correct it."""
+        """Compare everything in the kernel with `view` and `nics`, and correct it.
+
+        If the view is the same as before, changes may be applied meanwhile, also of its interfaces.
+        """
+        is_same, self._owners.view = view is self._owners.view, view
+        before = set(view.all(Nic).values())
         keys = [dict.fromkeys(await feature.all_keys(view)) for feature in self.features]
-        owners = (Owner(number, key) for number, of_one in enumerate(keys) for key in of_one)
-        self._notes, self._readers, self._failed = {}, {}, defaultdict(list)
-        owned = [(owner, found) async for owner in in_turns(owners) if (found := self._make(view, owner))]
+        self._failed.clear()
+        self._touched = touched = set(self._owners.busy)
+        try:
+            every = (Owner(number, key) for number, of_one in enumerate(keys) for key in of_one)
+            made = await (self._make_again(every, touched) if is_same else self._make_first(every))
+        finally:
+            self._touched = None
+        for owner in touched:
+            made[owner] = UNCHANGED
+            keys[owner.feature][owner.key] = None
+        for owner in list(self._owners.dependencies.owners()):
+            if owner.key not in keys[owner.feature]:
+                self._owners.dependencies.set(owner, frozenset())
+        for owner in [each for each in self._owners.shortages if made.get(each) is not UNCHANGED]:
+            del self._owners.shortages[owner]
+        now = set(view.all(Nic).values())
+        nics = [*(nic for nic in nics if nic in now or nic not in before), *(now - before)]
+        owned: Iterable[Owned] = made.items()
         with postponed(PlaneError, failed):
             await asyncio.to_thread(self._plane.resync, owned, nics, self._registry.bound)
+        self._note_lost()
         for feature, of_one in zip(self.features, keys, strict=True):
             with postponed(PlaneError, failed):
                 await feature.follow(view, of_one, is_all=True)
+
+    async def _make_first(self, every: Iterable[Owner]) -> dict[Owner, Sequence[MapEntry]]:
+        """Once a map is overfull, the large owners of its large tenants are left to their backlogs.
+
+        So the time until a node serves is bounded by the size of the maps, whatever tenants ask for.
+        """
+        pace, made = Pace(partial(asyncio.sleep, 0)), {}
+        counts: Counter[tuple[abi.MapSpec, str | None]] = Counter()
+
+        def is_too_much(tenant: str, batch: Sequence[MapEntry]) -> bool:
+            found = False
+            for spec, count in Counter(entry.spec for entry in batch).items():
+                counts.update({(spec, tenant): count, (spec, None): count})
+                capacity = self._plane.maps.opened[spec].max_entries
+                found |= counts[spec, None] > capacity and counts[spec, tenant] > capacity * _SMALL_TENANT
+            return found and bool(tenant)
+
+        for owner in every:
+            tenant = self._owners.tenant_of(owner)
+            async with self._owners.holding(owner, Pace(self._hand_over)):
+                entries = await self._owners.make(owner, pace, partial(is_too_much, tenant))
+            if entries is None:
+                self._defer(tenant, owner)
+            elif entries:
+                made[owner] = self._for_resync(owner, entries)
+            await pace.spend(len(entries or ()))
+        return made
+
+    async def _make_again(
+        self, every: Iterable[Owner], touched: set[Owner]
+    ) -> dict[Owner, Sequence[MapEntry]]:
+        """Large owners are made only when a change concerns them: their tenant may have caused none."""
+        pace = Pace(self._hand_over)
+        made: dict[Owner, Sequence[MapEntry]] = {}
+        for owner in every:
+            tenant, entries = self._owners.tenant_of(owner), None
+            if owner not in touched and not self._owners.is_large(owner):
+                async with self._owners.holding(owner, pace):
+                    is_waiting = owner in self.backlog.get(tenant, ())
+                    entries = await self._owners.make(owner, pace, (lambda _: True) if is_waiting else None)
+            if entries is None:
+                made[owner] = UNCHANGED
+                if owner in self._owners.shortages and not self._owners.lasting_shortage(owner):
+                    self._defer(tenant, owner)
+                elif shortage := self._owners.shortages.get(owner):
+                    self._owners.note_shortage(owner, shortage)
+            elif entries:
+                made[owner] = self._for_resync(owner, entries)
+            await pace.spend(len(entries or ()))
+        return made
+
+    def _for_resync(self, owner: Owner, entries: Sequence[MapEntry]) -> Sequence[MapEntry]:
+        self._plane.maps.charge(owner, self._owners.account_of(owner))
+        known = self._plane.maps.entries_of(owner)
+        return known if known == entries else entries  # so a full comparison does not hold them all twice
+
+    # One change
 
     async def write(
         self,
@@ -79,51 +184,112 @@ class Writer:
         `versions`: the object before and after its change. `uses`: the VPCs that the node has begun or ceased
         to use. `is_new` False: it has not changed, so this may be another attempt after one that failed.
         """
+        self._owners.view = view
         changed = type(versions[0]), name_of(versions[0])
-        concerned = {owner: None for item in versions for owner in self._owners(view, item)}
-        notes = (note for item in versions for note in notes_about(view, item))
-        for note in {*notes, *map(use_of, uses)} if is_new else ():
-            concerned |= self._readers.get(note, {})
-        concerned |= dict.fromkeys(self._failed.pop(changed, ()))
-        owners, gone = sorted(concerned, key=attrgetter("feature")), []
-        async for owner in in_turns(owners):
+        concerned = {
+            Owner(number, key): None
+            for number in self._followers.get(changed[0], ())
+            for key in await self.features[number].changed_keys(view, versions)
+        }
+        again = dict.fromkeys(self._failed.pop(changed, ()))
+        if is_new:
+            notes = (note for item in versions for note in notes_about(view, item))
+            concerned |= self._owners.dependencies.readers({*notes, *map(use_of, uses)})
+        else:
+            concerned = {owner: None for owner in concerned if not self._owners.is_large(owner)}
+            for owner in filter(self._owners.is_large, list(again)):
+                if shortage := self._owners.lasting_shortage(owner):
+                    failed.append(shortage)
+                    self._failed[changed].append(owner)
+                    del again[owner]
+        gone, not_written = await self._write(concerned | again, affected.tenant(view, versions[-1]), failed)
+        if not_written:
+            self._failed[changed] += not_written
+        return gone
+
+    async def erase(self, owners: list[Owner]) -> None:
+        pace = Pace(self._hand_over)
+        for owner in reversed(owners):
+            async with self._owners.holding(owner, pace):
+                if owner in self._gone:  # otherwise a later change has given it entries
+                    self._gone.remove(owner)
+                    self._touch(owner)
+                    await self._owners.write(owner, (), pace)
+            await pace.spend(0)
+
+    async def catch_up(self, tenant: str) -> None:
+        """Write what changes of others have left in a tenant's backlog so far."""
+        failed: list[PlaneError] = []
+        gone, _ = await self._write(self.backlog.pop(tenant), "", failed)
+        await self.erase(gone)
+        for error in dict.fromkeys(map(str, failed)):
+            log.warning("entries of %s: %s", tenant, error)
+
+    async def _write(
+        self, owners: Iterable[Owner], payer: str, failed: list[PlaneError]
+    ) -> tuple[list[Owner], list[Owner]]:
+        """Return the owners without entries, and those with an error. `payer` "": it pays for all."""
+        view, pace, for_others = self._owners.view, Pace(self._hand_over), 0
+        written: dict[Owner, bool] = {}
+        """Owner → whether it is the payer's."""
+        errors: dict[Owner, PlaneError] = {}
+        deferred: set[str] = set()
+        for owner in sorted(owners, key=_FEATURE):
+            tenant, spent = self._owners.tenant_of(owner), pace.spent
+            is_own = not payer or tenant in ("", payer)
+            may_try = is_own or not (
+                tenant in deferred or for_others > _FOR_OTHERS or owner in self._owners.busy
+            )
             try:
-                if entries := self._make(view, owner):
-                    self._plane.maps.replace(owner, entries)
+                if may_try and await self._rewrite(owner, pace, only_small=not is_own):
+                    written[owner] = is_own
                 else:
-                    gone.append(owner)
+                    deferred.add(tenant)
+                    self._defer(tenant, owner)
             except PlaneError as error:
-                failed.append(error)
-                self._failed[changed].append(owner)
-        for number, group in groupby(owners, attrgetter("feature")):
+                written[owner], errors[owner] = is_own, error
+            await pace.spend(0)
+            for_others += 0 if is_own else pace.spent - spent
+        self._note_lost()
+        for number, group in groupby(written, _FEATURE):
             keys = [owner.key for owner in group]
             try:
                 await self.features[number].follow(view, keys, is_all=False)
             except PlaneError as error:
-                failed.append(error)
-                self._failed[changed] += (Owner(number, key) for key in keys)
-        return gone
+                errors |= {Owner(number, key): error for key in keys if Owner(number, key) not in errors}
+        for owner, cause in errors.items():
+            if written[owner]:
+                failed.append(cause)
+            else:
+                log.warning("entries of %s: %s", self._owners.tenant_of(owner), cause)
+        return [owner for owner in written if owner in self._gone], list(errors)
 
-    def erase(self, owners: list[Owner]) -> None:
-        for owner in reversed(owners):
-            self._plane.maps.replace(owner, ())
+    async def _rewrite(self, owner: Owner, pace: Pace, *, only_small: bool) -> bool:
+        """Return False if it was left as it is, because it is large."""
+        if only_small and self._owners.is_large(owner):
+            return False
+        async with self._owners.holding(owner, pace):
+            entries = await self._owners.make(owner, pace, (lambda _: True) if only_small else None)
+            if entries is None:
+                return False
+            self._touch(owner)
+            pace.spent += len(entries)
+            if entries:
+                self._gone.discard(owner)
+                await self._owners.write(owner, entries, pace)
+            else:
+                self._gone.add(owner)
+        return True
 
-    def _owners(self, view: ClusterView, item: Named) -> Iterator[Owner]:
-        for number in self._followers.get(type(item), ()):
-            for key in self.features[number].keys(view, item):
-                yield Owner(number, key)
+    def _defer(self, tenant: str, owner: Owner) -> None:
+        self.backlog.setdefault(tenant, {})[owner] = None
 
-    def _make(self, view: ClusterView, owner: Owner) -> tuple[MapEntry, ...]:
-        cluster = Lookup(view)
-        entries = tuple(self.features[owner.feature].entries(cluster, owner.key))
-        notes, before = cluster.notes, set(self._notes.pop(owner, ()))
-        for note in before - notes:
-            del self._readers[note][owner]
-            if not self._readers[note]:
-                del self._readers[note]
-        for note in notes - before:
-            self._readers.setdefault(note, {})[owner] = None
-        if notes:
-            self._notes[owner] = tuple(notes)
-        known = self._plane.maps.entries_of(owner)
-        return known if known == entries else entries  # so a full comparison does not hold them all twice
+    def _touch(self, owner: Owner) -> None:
+        if self._touched is not None:
+            self._touched.add(owner)
+
+    def _note_lost(self) -> None:
+        while self._lost:
+            owner, error = self._lost.pop()
+            if isinstance(owner, Owner):
+                self._owners.note_shortage(owner, error)

@@ -20,6 +20,7 @@ from juneau.node.base.tasks import contain_exits
 from juneau.node.cni.new_node import admit_pods
 from juneau.node.daemon import Daemon, DaemonSettings
 from juneau.node.process.drain import drain
+from juneau.node.process.event_writer import EventWriter
 from juneau.packetplane.plane import PacketPlane
 from juneau.services.framework import VirtualService
 from juneau.services.load import Package
@@ -59,10 +60,16 @@ async def _main(connection: Connection, settings: DaemonSettings, make: Callable
         daemon = make(store=store)
 
         async def follow() -> None:
-            if not isinstance(connection, SocketConnection):  # a lab lets this process do everything
+            others = []
+            if not isinstance(connection, SocketConnection):  # a lab has neither RBAC nor Events
+                events = EventWriter(connection, daemon.objects, settings.name)
+                daemon.node.events.sink = events.add
                 await check_rights(connection, settings.name)
-            cni, strict = settings.cni, settings.tenancy.strict
-            others = [admit_pods(connection, settings.name, cni, labels=strict)] if cni else []
+                others.append(events.run())
+            if settings.cni:
+                others.append(
+                    admit_pods(connection, settings.name, settings.cni, labels=settings.tenancy.strict)
+                )
             await asyncio.gather(daemon.wait(), daemon.wake_clients(), *others)
 
         try:

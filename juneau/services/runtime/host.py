@@ -18,6 +18,7 @@ from contextvars import Context, copy_context
 from functools import partial
 from inspect import signature
 from ipaddress import IPv4Address
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar, cast
 
 from juneau.model.backoff import RESTARTS
@@ -44,6 +45,8 @@ _START_S: Final = 30.0
 _RETRIES: Final = RESTARTS._replace(first_s=1.0)
 """Between the attempts to start a service."""
 _PER_TURN: Final = 16
+_RETRIED_AT_ONCE: Final = 4
+"""Subnets. A tenant with thousands of failed bindings must not slow down each change of the others."""
 """Bindings made in one turn of the event loop; each takes about 50 µs."""
 _T = TypeVar("_T")
 
@@ -235,7 +238,7 @@ class ServiceHost:
         self._running: dict[str, dict[Name, Binding]] = {}
         """By Subnet, like `_errors`."""
         self._errors: dict[str, dict[Name, str]] = {}
-        self._retry: set[str] = set()
+        self._retry: dict[str, None] = {}
         """Subnets where a binding failed that may succeed later, for example because a map was full."""
         self._started: set[str] = set()
         self._failed: dict[str, str] = {}
@@ -264,6 +267,11 @@ class ServiceHost:
         return self._view
 
     @property
+    def subnets(self) -> set[str]:
+        """Those where services run, or perhaps should."""
+        return {*self._view.subnets, *self._running, *self._retry}
+
+    @property
     def is_starting(self) -> bool:
         """The `serve` of a service has not opened its first server yet."""
         return any(p.is_starting for hosted in self._services.values() for p in hosted.programs.values())
@@ -282,7 +290,7 @@ class ServiceHost:
         """Make the bindings in `subnets` follow `view`; None means all Subnets.
 
         Services see a new view at once. Errors are logged, counted and listed by `status`; every update tries
-        failed bindings again.
+        the oldest failed bindings again.
         """
         if self._context is None:
             self._context = copy_context()
@@ -293,9 +301,11 @@ class ServiceHost:
             if not self._closed:
                 has_new_service = await self._start_services()
                 if subnets is None or has_new_service:
-                    subnets = {*self._view.subnets, *self._running}
-                retry, self._retry = self._retry, set()
-                await self._reconcile({*subnets, *retry})
+                    subnets = self.subnets
+                subnets = {*subnets, *islice(self._retry, _RETRIED_AT_ONCE)}
+                for subnet in subnets:
+                    self._retry.pop(subnet, None)
+                await self._reconcile(subnets)
                 self._plan_retry()
 
     def update_soon(self, subnets: Collection[str]) -> asyncio.Future[None]:
@@ -453,7 +463,7 @@ class ServiceHost:
         except Exception as error:  # noqa: BLE001 - one failing service must not stop the others
             why = str(error) or repr(error)
             self._add_errors({step.name: why})
-            self._retry.add(subnet.name)
+            self._retry[subnet.name] = None
             log.error("%s (tried again on the next change)", why)
         else:
             self._running.setdefault(subnet.name, {})[step.name] = binding

@@ -1,0 +1,32 @@
+"""Warnings of a node about one object. They go to the log, and on a cluster also into an Event."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import Final
+
+from juneau.control.api.resources import Key
+
+log = logging.getLogger(__name__)
+
+REPEAT_S: Final = 1800
+"""Kubernetes keeps an Event for an hour, so one about a lasting problem is always there."""
+
+
+class NodeEvents:
+    def __init__(self) -> None:
+        self.sink: Callable[[Key, str, str], None] = lambda key, reason, message: None
+        self._reported: OrderedDict[tuple[Key, str], float] = OrderedDict()
+
+    def warn(self, key: Key, reason: str, message: str) -> None:
+        """`reason`: in CamelCase. For one object, each is reported at most every REPEAT_S."""
+        now = time.monotonic()
+        while self._reported and next(iter(self._reported.values())) <= now - REPEAT_S:
+            self._reported.popitem(last=False)
+        if (key, reason) not in self._reported:
+            self._reported[key, reason] = now
+            log.warning("%s: %s", key, message)
+            self.sink(key, reason, message)

@@ -1,0 +1,45 @@
+"""Writes a node's warnings as Events of Kubernetes, so that a tenant sees them at its own objects."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import time
+from functools import partial
+from typing import Final
+
+from juneau.control.api.objects import Objects
+from juneau.control.api.resources import Condition, Key
+from juneau.control.api.tenant import tenant_of
+from juneau.control.controllers.events import write_event
+from juneau.control.controllers.queue import WorkQueue
+from juneau.control.store.connection import Connection
+from juneau.node.base.events import REPEAT_S
+
+_PAUSE_S: Final = 0.2
+"""After each Event, because all nodes may have the same ones to write."""
+
+
+class EventWriter:
+    def __init__(self, connection: Connection, objects: Objects, node: str) -> None:
+        self._connection, self._objects, self._node = connection, objects, node
+        self._queue = WorkQueue(tenant_of=partial(tenant_of, objects))
+        self._waiting: dict[Key, dict[str, str]] = {}
+        """Object → reason → message."""
+
+    def add(self, key: Key, reason: str, message: str) -> None:
+        self._waiting.setdefault(key, {})[reason] = message
+        self._queue.add(key)
+
+    async def run(self) -> None:
+        """Write until cancelled. All nodes give one warning the same name, so it is stored once."""
+        while True:
+            key = await self._queue.take()
+            for reason, message in self._waiting.pop(key, {}).items():
+                if resource := self._objects.at(key):
+                    what = f"{key} {resource.metadata.uid} {reason} {time.time() // REPEAT_S}"
+                    suffix = hashlib.sha256(what.encode()).hexdigest()[:16]
+                    state = Condition(type="Ready", status="False", reason=reason, message=message)
+                    await write_event(self._connection, resource, state, self._node, suffix, "node")
+                    await asyncio.sleep(_PAUSE_S)
+            self._queue.done(key)
