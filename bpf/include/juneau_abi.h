@@ -416,6 +416,13 @@ enum direction {
  * selectors; an address without an entry matches none.
  */
 
+/* policy_remote_map: the same for a Pod of another VPC, by the selectors of the VPC `vpc_id`. */
+struct policy_remote_key {
+	__u32 vpc_id;
+	__u32 subnet_id;
+	__be32 ip;
+};
+
 /* policy_block_map, a trie: the addresses that a rule set allows. The value, a __u64, stands for their ports: it is a
  * peer in policy_rule_map.
  */

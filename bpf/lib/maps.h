@@ -40,6 +40,7 @@ PINNED("percpu_hash", struct endpoint_key, struct endpoint_stats, endpoint_stats
 
 PINNED("hash", __u32, struct policy_nic, policy_nic_map, BPF_F_NO_PREALLOC);
 PINNED("hash", struct arp_key, __u64, policy_class_map, BPF_F_NO_PREALLOC);
+PINNED("hash", struct policy_remote_key, __u64, policy_remote_map, BPF_F_NO_PREALLOC);
 PINNED("lpm_trie", struct policy_block_key, __u64, policy_block_map, BPF_F_NO_PREALLOC);
 PINNED("lpm_trie", struct policy_rule_key, __u32, policy_rule_map, BPF_F_NO_PREALLOC);
 PINNED("hash", struct policy_flow_key, struct policy_flow, policy_flow_map, BPF_F_NO_PREALLOC);

@@ -206,7 +206,7 @@ static __always_inline int judge_call(const struct endpoint_flow_key *key, const
 	/* An address of another VPC means nothing in the client's rules. Those of the cluster's own network do. */
 	by_backend = flow->backend_vpc_id == flow->vpc_id ||
 		     (flow->backend_vpc_id == JUNEAU_DEFAULT_VPC && key->endpoint_ip == flow->cluster_ip);
-	verdict->peer_class = class_at(flow->backend_subnet_id, flow->backend_ip);
+	verdict->peer_class = class_seen_from(flow->vpc_id, flow->backend_subnet_id, flow->backend_ip);
 	verdict->class_port = flow->backend_port;
 	verdict->peer_ip = by_backend ? flow->backend_ip : key->endpoint_ip;
 	verdict->port = by_backend ? flow->backend_port : key->endpoint_port;

@@ -40,6 +40,18 @@ static __always_inline __u64 class_at(__u32 subnet_id, __be32 ip)
 	return found ? *found : 0;
 }
 
+/* The class of a Pod that may be in another VPC than `vpc_id`. Without an entry for that VPC, its class in its own VPC
+ * counts: the maps of release 129327f have no other. That allows nothing wrong, because a class's number stands for
+ * selectors that the Pod matches, whichever VPC has them.
+ */
+static __always_inline __u64 class_seen_from(__u32 vpc_id, __u32 subnet_id, __be32 ip)
+{
+	struct policy_remote_key key = {.vpc_id = vpc_id, .subnet_id = subnet_id, .ip = ip};
+	__u64 *found = policy_remote_map.lookup(&key);
+
+	return found ? *found : class_at(subnet_id, ip);
+}
+
 /* An address means the Pod that `nic` reaches at it. So a Pod of another VPC counts only if a route leads there. */
 static __always_inline __u64 class_of_peer(const struct nic_value *nic, __be32 ip)
 {
@@ -50,7 +62,9 @@ static __always_inline __u64 class_of_peer(const struct nic_value *nic, __be32 i
 	if (!subnet)
 		return neighbour;
 	route = find_route(subnet, ip);
-	return route.type == ROUTE_CONNECTED || route.type == ROUTE_PEER ? class_at(route.target, ip) : 0;
+	if (route.type == ROUTE_PEER)
+		return class_seen_from(nic->vpc_id, route.target, ip);
+	return route.type == ROUTE_CONNECTED ? class_at(route.target, ip) : 0;
 }
 
 /* Return a verdict for `decide`, in which the caller names the peer. */

@@ -595,6 +595,7 @@ ENDPOINT_STATS_MAP: Final = MapSpec("endpoint_stats_map", _ENDPOINT_KEY.size, _E
 POLICY_NIC_MAP: Final = MapSpec("policy_nic_map", _U32.size, policy.NIC.size, 2 * NIC_MAP.max_entries)
 """It is never full, because a Pod without an entry would be open."""
 POLICY_CLASS_MAP: Final = MapSpec("policy_class_map", _ARP_KEY.size, _U64.size, ARP_TABLE.max_entries)
+POLICY_REMOTE_MAP: Final = MapSpec("policy_remote_map", policy.REMOTE_KEY.size, _U64.size, 262_144)
 POLICY_BLOCK_MAP: Final = MapSpec("policy_block_map", policy.BLOCK_KEY.size, _U64.size, 131_072)
 POLICY_RULE_MAP: Final = MapSpec("policy_rule_map", policy.RULE_KEY.size, _U32.size, 262_144)
 POLICY_FLOW_MAP: Final = MapSpec(
@@ -617,6 +618,7 @@ PER_CPU: Final = (
 RECONCILED: Final = (
     POLICY_RULE_MAP,
     POLICY_BLOCK_MAP,
+    POLICY_REMOTE_MAP,
     POLICY_CLASS_MAP,
     POLICY_NIC_MAP,
     SUBNET_MAP,
@@ -640,7 +642,7 @@ RECONCILED: Final = (
 """The maps whose entries only the node adds, in the order of writing: BPF never finds an entry without those
 that it needs. Entries are deleted in the reverse order."""
 
-DELETED_LAST: Final = (POLICY_RULE_MAP, POLICY_BLOCK_MAP, GATEWAY_MAP)
+DELETED_LAST: Final = (POLICY_RULE_MAP, POLICY_BLOCK_MAP, POLICY_CLASS_MAP, GATEWAY_MAP)
 """A full comparison deletes their old entries after it has written all new ones, if there is room for both:
 a new entry may allow or forbid the same packets under another key. In other maps, it deletes first."""
 

@@ -10,6 +10,7 @@ from juneau.model.network_policy import Direction
 NUMBER: Final = Struct("=Q")
 """The number of a rule set, a class or a list of ports."""
 NIC: Final = Struct("=QQI4x")
+REMOTE_KEY: Final = Struct("=II4s")
 BLOCK_KEY: Final = Struct("=I4xQ4s4x")
 RULE_KEY: Final = Struct("=I4xQQxB2s4x")
 FLOW_KEY: Final = Struct("=I4s2s2sB3x")
@@ -62,6 +63,7 @@ class RuleKey(NamedTuple):
 
 STRUCTS: Final[dict[str, tuple[Struct, tuple[str, ...]]]] = {
     "policy_nic": (NIC, Isolation._fields),
+    "policy_remote_key": (REMOTE_KEY, ("vpc_id", "subnet_id", "ip")),
     "policy_block_key": (BLOCK_KEY, BlockKey._fields),
     "policy_rule_key": (RULE_KEY, RuleKey._fields),
     "policy_flow_key": (FLOW_KEY, ("ifindex", "peer_ip", "own_port", "peer_port", "proto")),
