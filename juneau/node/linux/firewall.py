@@ -46,9 +46,17 @@ class Table(NamedTuple):
             for each in objects
         }
 
+    def has_rules(self) -> bool:
+        """Raises OSError."""
+        return any(self.dump(_GET_RULES, {}))
+
+    @property
+    def header(self) -> bytes:
+        """Of netlink messages about it."""
+        return bytes([_FAMILIES[self.family], 0, 0, 0])
+
     def dump(self, request: int, filters: dict[int, bytes]) -> Iterator[netlink.Message]:
-        header = bytes([_FAMILIES[self.family], 0, 0, 0])
-        return netlink.dump(netlink.NETFILTER, request, header, {_TABLE: _text(self.name)} | filters)
+        return netlink.dump(netlink.NETFILTER, request, self.header, {_TABLE: _text(self.name)} | filters)
 
     def remove(self) -> None:
         """Idempotent. Raises PlaneError. It does not use nft, which would read other tables for this."""
@@ -81,13 +89,14 @@ class Rules:
     """Sets of ranges, which may overlap."""
     counters: Sequence[str] = ()
     """Names. They go on counting when the rules are written again."""
+    declared: Mapping[str, str] = field(default_factory=dict)
+    """Sets and maps that keep their elements, which `nft_elements` writes: `set NAME` → `typeof …`."""
 
     def __add__(self, other: Rules) -> Rules:
         """Join rules of one table."""
         sets, ranges = {**self.sets, **other.sets}, {**self.ranges, **other.ranges}
-        return Rules(
-            self.table, (*self.chains, *other.chains), sets, ranges, (*self.counters, *other.counters)
-        )
+        chains, counters = (*self.chains, *other.chains), (*self.counters, *other.counters)
+        return Rules(self.table, chains, sets, ranges, counters, {**self.declared, **other.declared})
 
     def write(self) -> None:
         """Replace them in one transaction. Raises PlaneError.
@@ -137,6 +146,9 @@ class Rules:
             yield from self._set(name, "", sorted(addresses))
         for name, ranges in self.ranges.items():
             yield from self._set(name, "flags interval; ", list(collapse_addresses(ranges)))
+        for declaration, of_type in self.declared.items():
+            kind, name = declaration.split()
+            yield f"add {kind} {self.table} {name} {{ {of_type}; }}"
         yield from (f"add counter {self.table} {name}" for name in self.counters)
         for chain in self.chains:
             yield from (f"add rule {self.table} {chain.name} {rule}" for rule in chain.rules)

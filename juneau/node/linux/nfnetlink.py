@@ -1,0 +1,59 @@
+"""Sends changes to netfilter. `netlink.dump` reads from it.
+
+Everything here blocks and works in the current network namespace.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import socket
+import struct
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from itertools import islice
+from typing import Final, TypeVar
+
+from juneau.node.linux import netlink
+
+NESTED: Final = 0x8000
+CREATE: Final = 0x400
+_REQUEST: Final = 0x1
+_ERROR: Final = 2
+_HEADER: Final = struct.Struct("=IHHII")  # length, type, flags, sequence number, port
+_ATTRIBUTE: Final = struct.Struct("=HH")  # length, type
+_T = TypeVar("_T")
+
+
+def attribute(kind: int, value: bytes) -> bytes:
+    return _ATTRIBUTE.pack(_ATTRIBUTE.size + len(value), kind) + value + bytes(-len(value) % 4)
+
+
+def message(kind: int, body: bytes, flags: int = 0) -> bytes:
+    return _HEADER.pack(_HEADER.size + len(body), kind, _REQUEST | flags, 0, 0) + body
+
+
+def send(messages: Iterable[bytes], *, missing_ok: bool = False) -> None:
+    """Send them with one system call. Raises OSError for the first that fails.
+
+    The kernel handles them during that call, so its errors are queued when the call returns.
+    """
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, netlink.NETFILTER) as kernel:
+        kernel.send(b"".join(messages))
+        for code in _errors(kernel):
+            if code and not (missing_ok and code == errno.ENOENT):
+                raise OSError(code, os.strerror(code))
+
+
+def _errors(kernel: socket.socket) -> Iterator[int]:
+    with suppress(BlockingIOError):
+        while reply := kernel.recv(_HEADER.size + 4, socket.MSG_DONTWAIT):
+            if _HEADER.unpack_from(reply)[1] == _ERROR:
+                yield -struct.unpack_from("=i", reply, _HEADER.size)[0]
+
+
+def chunks(items: Iterable[_T], size: int) -> Iterator[list[_T]]:
+    """As itertools.batched of Python 3.12."""
+    rest = iter(items)
+    while chunk := list(islice(rest, size)):
+        yield chunk
