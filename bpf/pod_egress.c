@@ -1,8 +1,9 @@
 // SPDX-License-Identifier: (GPL-2.0 OR BSD-2-Clause)
-/* Six programs: pod_egress handles every frame that a Pod sends, at TC ingress of the host side of its veth;
+/* Eight programs: pod_egress handles every frame that a Pod sends, at TC ingress of the host side of its veth;
  * node_ingress those that come from other nodes, at TC ingress of the tunnel; worker_ingress those that a worker
  * process writes to its TAP; tap_queue selects the TAP queue of a frame; remove_flows and remove_policy_flows
- * remove flows that are over. bcc compiles them.
+ * remove flows that are over; find_ended_conntrack and release_conntrack do so for the node's conntrack table. bcc
+ * compiles them.
  *
  * No frame reaches the host's own network stack, except through the link for Vpc `default`, where this program runs
  * too: pod_egress answers a frame (ARP), sends it to the TAP, to another Pod, or to a backend of an endpoint, or drops
@@ -19,6 +20,7 @@
 
 #include "lib/arp.h"
 #include "lib/conntrack.h"
+#include "lib/conntrack_sweep.h"
 #include "lib/endpoint.h"
 #include "lib/frame.h"
 #include "lib/maps.h"
@@ -190,5 +192,40 @@ int remove_policy_flows(struct __sk_buff *skb)
 		if (flow && (is_over(flow->state, key.proto, flow->last_seen_ns, now) || !isolation_of(key.ifindex)))
 			remove_policy_flow(&key, flow->vpc_id);
 	}
+	return 0;
+}
+
+/* The node runs these two once for each key of a frame (the `repeat` of BPF_PROG_TEST_RUN). With a loop instead, the
+ * verifier would follow them once for each key.
+ */
+int find_ended_conntrack(struct __sk_buff *skb)
+{
+	struct plane_config *config = get_config();
+	struct conntrack_batch batch;
+	struct conntrack_key tuple;
+
+	if (!config || !next_tuple(skb, &batch, &tuple) || !has_ended(&tuple, config))
+		return 0;
+	bpf_skb_store_bytes(skb, TUPLE_AT(batch.ended), &tuple, sizeof(tuple), 0);
+	batch.ended += 1;
+	bpf_skb_store_bytes(skb, ETH_HLEN, &batch, sizeof(batch), 0);
+	return 0;
+}
+
+int release_conntrack(struct __sk_buff *skb)
+{
+	struct conntrack_entry *entry;
+	struct conntrack_batch batch;
+	struct conntrack_key tuple;
+	__u32 account;
+
+	if (!next_tuple(skb, &batch, &tuple))
+		return 0;
+	entry = conntrack_map.lookup(&tuple);
+	if (!entry || !entry->is_ending) /* a client outside has used its port again */
+		return 0;
+	account = entry->account;
+	if (!conntrack_map.delete(&tuple))
+		add_to_account(account, -1);
 	return 0;
 }

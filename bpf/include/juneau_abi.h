@@ -34,6 +34,8 @@
 #define ENDPOINT_OPEN_S 86400
 
 #define ENDPOINT_REMOVED_AT_ONCE 64 /* flows in a frame for remove_flows and remove_policy_flows */
+#define ENDPOINT_FLOWS 262144 /* the size of endpoint_flow_map, and of policy_flow_map */
+#define ENDPOINT_REVOKED_S 30 /* until an idle flow that is no longer permitted loses its conntrack entry */
 
 /* The first two bytes of both Ethernet addresses of a frame on the TAP: locally administered, unicast. */
 #define JUNEAU_STAMP_TAG 0x024a
@@ -58,6 +60,7 @@ struct plane_config {
 	__u32 epoch; /* grows with each change that may end flows: they are then checked again */
 	__u32 max_flows; /* of one VPC: in endpoint_flow_map, and in policy_flow_map */
 	__u32 host_peer; /* the ifindex of the kernel's end; 0: it is in another network namespace */
+	__u32 max_conntrack; /* the entries of the node's conntrack table that all VPCs share; 0: they are not counted */
 };
 
 /* nic_map: a Pod's tenant, and the only addresses from which it may send. The key is the ifindex of the host
@@ -249,6 +252,21 @@ enum backend_state {
 	BACKEND_DRAINING = 2, /* it keeps its UDP flows too */
 };
 
+/* The node's kernel DNATs a node port to NODE_PORT_BASE + port, which is an endpoint. It DNATs a load balancer with
+ * loadBalancerSourceRanges to NODE_PORT_BASE itself, which stands for that endpoint if the client is in a range.
+ *
+ * balancer_map: the key is a node port, a __u32; the value is the ClusterIP of its Service.
+ * source_range_map, a trie: the ranges of that Service. prefix_len includes the 32 bits of cluster_ip. The value, a
+ * __u32, means nothing.
+ */
+#define NODE_PORT_BASE 0x004d0000 /* 0.77.0.0 */
+
+struct source_range_key {
+	__u32 prefix_len;
+	__be32 cluster_ip;
+	__be32 client_ip;
+};
+
 /* affinity_map, LRU: the last backend of a client. */
 struct affinity_key {
 	__u32 vpc_id;
@@ -328,6 +346,41 @@ struct endpoint_reply_key {
  */
 struct endpoint_load {
 	__s32 flows;
+};
+
+/* total_load_map: the sum of all entries of a map of loads, as a struct endpoint_load. The key names that map. */
+enum load_table {
+	LOAD_ENDPOINT = 0,
+	LOAD_POLICY = 1,
+	LOAD_CONNTRACK = 2,
+};
+
+/* conntrack_map: the entries that flows of VPCs have caused in the conntrack table of the node's kernel. The key is the
+ * tuple of the packets that BPF passes to the kernel. An entry outlives its flow, until the node has deleted the
+ * kernel's. conntrack_load_map counts them by account, as endpoint_load_map does.
+ */
+struct conntrack_key {
+	__be32 src;
+	__be32 dst;
+	__be16 src_port; /* ICMP: the identifier */
+	__be16 dst_port;
+	__u8 proto;
+	__u8 is_reply; /* the client is in the node's network */
+	__u8 pad[2];
+};
+
+#define CONNTRACK_INGRESS 0x80000000u
+
+struct conntrack_entry {
+	__u32 account; /* the client's vpc_id, or CONNTRACK_INGRESS with the backend's */
+	__u32 is_ending; /* the node is deleting the kernel's entry, so no new flow may get this tuple */
+	__u64 revoked_ns; /* since when its idle flow is known to be no longer permitted; 0: it is permitted */
+};
+
+/* A frame for find_ended_conntrack and release_conntrack has this after its Ethernet header, and then keys. */
+struct conntrack_batch {
+	__u32 next; /* each run of the program handles this key, and counts it up */
+	__u32 ended; /* keys that find_ended_conntrack has moved to the front */
 };
 
 /* endpoint_stats_map, per CPU: the counters of VpcEndpoints. The key is a struct endpoint_key. */
@@ -554,6 +607,7 @@ enum plane_counter {
 	DROP_GATEWAY_PRIVATE = 52,
 	DROP_GATEWAY_PROTOCOL = 53,
 	DROP_GATEWAY_NOT_READY = 54,
+	DROP_CONNTRACK_QUOTA = 55,
 	PLANE_COUNTERS = 64, /* array size, with room for new counters: a pinned map cannot grow */
 };
 

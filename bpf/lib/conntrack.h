@@ -6,6 +6,7 @@
 #include "frame.h"
 #include "maps.h"
 #include "packet.h"
+#include "quota.h"
 
 #define SECOND 1000000000ull
 #define FLOW_FINS (FLOW_CLIENT_FIN | FLOW_BACKEND_FIN)
@@ -44,7 +45,9 @@ static __always_inline __s32 load_of(__u32 vpc_id)
 
 static __always_inline int is_at_limit(__u32 vpc_id, const struct plane_config *config)
 {
-	return load_of(vpc_id) >= (__s32)config->max_flows;
+	__s32 load = load_of(vpc_id);
+
+	return load >= (__s32)config->max_flows || !is_within_share(LOAD_ENDPOINT, load, ENDPOINT_FLOWS);
 }
 
 /* Return an empty flow for `add_flow`. It is too large for the stack. */
@@ -66,6 +69,7 @@ static __always_inline void add_flow(struct endpoint_flow_key *key, struct endpo
 		__sync_fetch_and_add(&load->flows, 1);
 	else
 		endpoint_load_map.update(&flow->vpc_id, &first);
+	add_to_total(LOAD_ENDPOINT, 1);
 	endpoint_flow_map.update(key, flow);
 	count(FLOW_OPENED);
 }
@@ -79,6 +83,7 @@ static __always_inline void delete_flow(struct endpoint_flow_key *key, __u32 vpc
 	load = endpoint_load_map.lookup(&vpc_id);
 	if (load)
 		__sync_fetch_and_add(&load->flows, -1);
+	add_to_total(LOAD_ENDPOINT, -1);
 	count(FLOW_REMOVED);
 }
 

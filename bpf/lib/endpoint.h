@@ -17,17 +17,32 @@
 #include "lb.h"
 #include "maps.h"
 #include "nat.h"
+#include "node_conntrack.h"
 #include "packet.h"
 #include "policy.h"
 #include "routes.h"
 #include "virtual_service.h"
 
-/* Find the counters of a NATGateway, or without one, of the endpoint at `ip`. */
-static __always_inline struct endpoint_stats *stats_of(__u32 gateway, __u32 vpc_id, __be32 ip)
+/* Find the counters of a NATGateway, or without one, of the endpoint that a flow dials. */
+static __always_inline struct endpoint_stats *stats_of(__u32 gateway, __u32 vpc_id, const struct endpoint_flow_key *flow)
 {
-	struct endpoint_key key = {.vpc_id = vpc_id, .ip = ip};
+	struct endpoint_key key = {.vpc_id = vpc_id, .ip = endpoint_address(flow)};
 
 	return gateway ? gateway_stats_map.lookup(&gateway) : endpoint_stats_map.lookup(&key);
+}
+
+/* Whether the client's route still leads to the flow's backend. */
+static __always_inline int is_routed(const struct endpoint_flow_key *key, struct endpoint_flow *flow)
+{
+	__u32 client = key->ifindex;
+	struct nic_value *nic = nic_map.lookup(&client);
+	struct subnet_value *subnet = nic ? subnet_map.lookup(&nic->subnet_id) : 0;
+	struct route_value route;
+
+	if (!subnet)
+		return 0;
+	route = find_route(subnet, key->endpoint_ip);
+	return flow->gateway ? may_stay_outside(flow, &route) : has_backend(key, flow, &route);
 }
 
 /* Check a flow after something has changed: is it still allowed, and is its backend still there? Returns 0,
@@ -36,17 +51,11 @@ static __always_inline struct endpoint_stats *stats_of(__u32 gateway, __u32 vpc_
 static __always_inline int check_flow(const struct endpoint_flow_key *key, struct endpoint_flow *flow,
 				      const struct plane_config *config)
 {
-	__u32 client = key->ifindex, ifindex = flow->backend_ifindex, node = flow->backend_node;
+	__u32 ifindex = flow->backend_ifindex, node = flow->backend_node;
 	__u32 epoch = config->epoch; /* before the maps are read: they may change meanwhile */
-	struct nic_value *nic = nic_map.lookup(&client);
-	struct subnet_value *subnet = nic ? subnet_map.lookup(&nic->subnet_id) : 0;
-	struct route_value route;
 	int denied;
 
-	if (!subnet)
-		return DROP_NO_FLOW;
-	route = find_route(subnet, key->endpoint_ip);
-	if (!(flow->gateway ? may_stay_outside(flow, &route) : has_backend(key, flow, &route)))
+	if (!is_routed(key, flow))
 		return DROP_NO_FLOW;
 	if (link_backend(flow, config) != ifindex || flow->backend_node != node)
 		return DROP_NO_FLOW; /* another Pod has the backend's address */
@@ -63,7 +72,7 @@ static __always_inline int aim_at_service(const struct nic_value *nic, const str
 					  const struct endpoint_flow_key *key, struct endpoint_flow *flow,
 					  const struct route_value *route, const struct plane_config *config)
 {
-	struct endpoint_value *endpoint = find_endpoint(nic->vpc_id, packet->dst, route);
+	struct endpoint_value *endpoint = find_endpoint(nic->vpc_id, key, route);
 	struct service_value *service;
 
 	if (!endpoint)
@@ -106,11 +115,15 @@ static __always_inline int open_flow(const struct nic_value *nic, const struct s
 	problem = judge_call(key, anew(flow));
 	if (problem)
 		return problem;
+	if (is_charged(nic, flow, config) && !has_conntrack_quota(flow, config))
+		return DROP_CONNTRACK_QUOTA;
 	is_local = flow->backend_vpc_id == nic->vpc_id && !nic->is_host;
 	if (!take_port(key, flow, is_local ? ENDPOINT_LOCAL_PORT : ENDPOINT_NODE_PORT,
 		       is_local ? ENDPOINT_LOCAL_PORTS : ENDPOINT_NODE_PORTS, now))
 		return DROP_NO_SOURCE_PORT;
 	add_flow(key, flow);
+	if (is_charged(anew(nic), anew(flow), anew(config))) /* after the flow, or a sweep could take it for ended */
+		charge_conntrack(key, anew(flow));
 	return 0;
 }
 
@@ -122,7 +135,7 @@ static __always_inline void count_opening(struct endpoint_stats *stats, int prob
 		stats->refused += 1;
 	else if (problem == DROP_NO_SOURCE_PORT)
 		stats->no_source_port += 1;
-	else if (problem == DROP_TOO_MANY_FLOWS)
+	else if (problem == DROP_TOO_MANY_FLOWS || problem == DROP_CONNTRACK_QUOTA)
 		stats->too_many_flows += 1;
 	else
 		stats->dropped += 1;
@@ -187,7 +200,7 @@ static __always_inline int to_known_backend(struct __sk_buff *skb, const struct 
 	now = bpf_ktime_get_ns();
 	if (flow->last_seen_ns + SECOND < now || isolation_of_backend(skb, flow))
 		return NEXT;
-	return to_backend(skb, nic, ip, packet, flow, stats_of(flow->gateway, nic->vpc_id, packet->dst), now, config);
+	return to_backend(skb, nic, ip, packet, flow, stats_of(flow->gateway, nic->vpc_id, &key), now, config);
 }
 
 /* A packet to an address of an endpoint pool, to a ClusterIP, or through a NATGateway. */
@@ -207,7 +220,7 @@ static __always_inline int to_endpoint(struct __sk_buff *skb, const struct nic_v
 	if (ip->ttl <= 1)
 		return drop(DROP_TTL_EXCEEDED);
 	set_flow_key(&key, skb, packet);
-	stats = stats_of(route->type == ROUTE_GATEWAY ? route->target : 0, nic->vpc_id, packet->dst);
+	stats = stats_of(route->type == ROUTE_GATEWAY ? route->target : 0, nic->vpc_id, &key);
 	flow = endpoint_flow_map.lookup(&key);
 	if (flow && (flow->epoch != config->epoch || flow->last_seen_ns + SECOND < now)) {
 		problem = check_flow(&key, anew(flow), config);
@@ -278,7 +291,7 @@ static __always_inline int to_client(struct __sk_buff *skb, const struct subnet_
 		return drop(DROP_TTL_EXCEEDED);
 	if (!packet->error)
 		follow_answer(flow, skb, packet);
-	stats = stats_of(flow->gateway, flow->vpc_id, key.endpoint_ip);
+	stats = stats_of(flow->gateway, flow->vpc_id, &key);
 	if (stats) {
 		stats->reply_packets += packets_in(skb);
 		stats->reply_bytes += bytes_in(skb);

@@ -7,13 +7,34 @@
 #include "maps.h"
 #include "routes.h"
 
-/* Find the Service that Pods of a VPC may reach at `ip`. `route`: theirs to `ip`. */
-static __always_inline struct endpoint_value *find_endpoint(__u32 vpc_id, __be32 ip, const struct route_value *route)
+/* Return the address of the endpoint that a flow dials: for a load balancer, that of its node port. */
+static __always_inline __be32 endpoint_address(const struct endpoint_flow_key *key)
 {
-	struct endpoint_key key = {.vpc_id = vpc_id, .ip = ip};
+	return key->endpoint_ip == bpf_htonl(NODE_PORT_BASE) ? bpf_htonl(NODE_PORT_BASE | bpf_ntohs(key->endpoint_port)) :
+							       key->endpoint_ip;
+}
+
+/* loadBalancerSourceRanges. Every entry allows something, so one that is missing can only deny. */
+static __always_inline int is_in_source_range(const struct endpoint_flow_key *key)
+{
+	struct source_range_key range = {.prefix_len = 64, .client_ip = key->client_ip};
+	__u32 node_port = bpf_ntohs(key->endpoint_port);
+	__be32 *service = balancer_map.lookup(&node_port);
+
+	if (!service)
+		return 0;
+	range.cluster_ip = *service;
+	return !!source_range_map.lookup(&range);
+}
+
+/* Find the Service that a client in a VPC may reach with `flow`. `route`: the client's to the address that it dials. */
+static __always_inline struct endpoint_value *find_endpoint(__u32 vpc_id, const struct endpoint_flow_key *flow,
+							    const struct route_value *route)
+{
+	struct endpoint_key key = {.vpc_id = vpc_id, .ip = endpoint_address(flow)};
 	struct endpoint_value *found;
 
-	if (!leads_to_service(route))
+	if (!leads_to_service(route) || (flow->endpoint_ip == bpf_htonl(NODE_PORT_BASE) && !is_in_source_range(flow)))
 		return 0;
 	found = endpoint_map.lookup(&key);
 	if (found || !route->target)
@@ -29,13 +50,25 @@ static __always_inline struct service_value *find_service(const struct endpoint_
 	return service_map.lookup(&port);
 }
 
-/* Set `key->at` to the client's last backend if the Service has affinity, or else to any ready one. */
+/* Multiplicative hashing with the golden ratio. */
+static __always_inline __u32 hash_of_client(const struct affinity_key *client)
+{
+	__u64 addresses = (__u64)client->service.cluster_ip << 32 | bpf_ntohl(client->client_ip);
+
+	return (addresses + client->vpc_id) * 0x9e3779b97f4a7c15ull >> 32;
+}
+
+/* Set `key->at` to the client's last backend if the Service has affinity, or else to any ready one.
+ *
+ * Other VPCs can evict entries of affinity_map. So a client without one gets its backend by a hash: the same as before,
+ * while the ready backends are the same.
+ */
 static __always_inline struct backend_value *pick_backend(struct backend_key *key, const struct service_value *service,
 							  __u32 vpc_id, __be32 client_ip, __u64 now)
 {
 	struct affinity_key client = {.vpc_id = vpc_id, .client_ip = client_ip, .service = key->service};
 	struct slot_key slot = {.service = key->service};
-	struct affinity_value used = {}, *last;
+	struct affinity_value used = {}, *last = 0;
 	struct backend_value *backend;
 	struct backend_address *at;
 
@@ -50,7 +83,7 @@ static __always_inline struct backend_value *pick_backend(struct backend_key *ke
 			}
 		}
 	}
-	slot.slot = bpf_get_prandom_u32() % service->slots;
+	slot.slot = (service->affinity_s && !last ? hash_of_client(&client) : bpf_get_prandom_u32()) % service->slots;
 	at = slot_map.lookup(&slot);
 	if (!at)
 		return 0;
@@ -97,7 +130,7 @@ static __always_inline int has_backend(const struct endpoint_flow_key *key, stru
 	struct backend_key at = {
 		.service = {.cluster_ip = flow->cluster_ip, .port = key->endpoint_port, .proto = key->proto},
 		.at = {.ip = flow->backend_ip, .port = flow->backend_port}};
-	struct endpoint_value *endpoint = find_endpoint(flow->vpc_id, key->endpoint_ip, route);
+	struct endpoint_value *endpoint = find_endpoint(flow->vpc_id, key, route);
 	struct backend_value *backend;
 	struct subnet_value *behind;
 

@@ -28,6 +28,8 @@ PINNED("hash", struct endpoint_key, struct endpoint_value, endpoint_map, BPF_F_N
 PINNED("hash", struct service_key, struct service_value, service_map, BPF_F_NO_PREALLOC);
 PINNED("hash", struct slot_key, struct backend_address, slot_map, BPF_F_NO_PREALLOC);
 PINNED("hash", struct backend_key, struct backend_value, backend_map, BPF_F_NO_PREALLOC);
+PINNED("hash", __u32, __be32, balancer_map, BPF_F_NO_PREALLOC);
+PINNED("lpm_trie", struct source_range_key, __u32, source_range_map, BPF_F_NO_PREALLOC);
 PINNED("lru_hash", struct affinity_key, struct affinity_value, affinity_map);
 PINNED("lru_hash", struct endpoint_flow_key, struct endpoint_flow, endpoint_flow_map);
 PINNED("lru_hash", struct endpoint_reply_key, struct endpoint_flow_key, endpoint_reply_map);
@@ -36,6 +38,9 @@ PINNED("hash", struct probe_key, struct pod_port, probe_map, BPF_F_NO_PREALLOC);
 PINNED("hash", struct pod_port, struct probe_key, probe_reply_map, BPF_F_NO_PREALLOC);
 PINNED("lru_hash", struct fragment_key, struct fragment_value, fragment_map);
 PINNED("hash", __u32, struct endpoint_load, endpoint_load_map, BPF_F_NO_PREALLOC);
+PINNED("hash", __u32, struct endpoint_load, total_load_map);
+PINNED("hash", struct conntrack_key, struct conntrack_entry, conntrack_map, BPF_F_NO_PREALLOC);
+PINNED("hash", __u32, struct endpoint_load, conntrack_load_map, BPF_F_NO_PREALLOC);
 PINNED("percpu_hash", struct endpoint_key, struct endpoint_stats, endpoint_stats_map, BPF_F_NO_PREALLOC);
 
 PINNED("hash", __u32, struct policy_nic, policy_nic_map, BPF_F_NO_PREALLOC);

@@ -6,18 +6,21 @@
 #include "conntrack.h"
 #include "frame.h"
 #include "maps.h"
+#include "node_conntrack.h"
 #include "packet.h"
 
 #define PORT_TRIES 16
 
-/* How many flows the VPC has that uses the source port `reply->nat_port`; 0 if the port is free. */
+/* How many flows the VPC has that uses the source port `reply->nat_port`; 0 if the port is free, -1 if nobody may
+ * take it now.
+ */
 static __always_inline __s32 load_of_holder(struct endpoint_reply_key *reply, __u64 now)
 {
 	struct endpoint_flow_key *holder = endpoint_reply_map.lookup(reply), key;
 	struct endpoint_flow *flow;
 
 	if (!holder)
-		return 0;
+		return is_conntrack_ending(reply) ? -1 : 0;
 	key = *holder;
 	flow = endpoint_flow_map.lookup(&key);
 	if (!flow || flow->nat_port != reply->nat_port || is_over(flow->state, reply->proto, flow->last_seen_ns, now))

@@ -11,6 +11,7 @@
 #include "frame.h"
 #include "maps.h"
 #include "packet.h"
+#include "quota.h"
 #include "rules.h"
 
 #define EPHEMERAL_PORT 32768 /* the first one that Linux gives to clients */
@@ -74,6 +75,7 @@ static __always_inline void remove_policy_flow(struct policy_flow_key *key, __u3
 	load = policy_load_map.lookup(&vpc_id);
 	if (load)
 		__sync_fetch_and_add(&load->flows, -1);
+	add_to_total(LOAD_POLICY, -1);
 }
 
 /* Without room, the packet passes all the same. Its answers are then judged without the flow, which allows no more. */
@@ -81,13 +83,18 @@ static __always_inline void add_policy_flow(struct policy_flow_key *key, struct 
 					    const struct plane_config *config)
 {
 	struct endpoint_load *load = policy_load_map.lookup(&flow->vpc_id), first = {.flows = 1};
+	__s32 own = load ? load->flows : 0;
 
-	if ((load && load->flows >= (__s32)config->max_flows) || policy_flow_map.insert(key, flow))
+	if (own >= (__s32)config->max_flows || !is_within_share(LOAD_POLICY, own, ENDPOINT_FLOWS) ||
+	    policy_flow_map.insert(key, flow)) {
 		count(FLOW_UNTRACKED);
-	else if (load)
+		return;
+	}
+	if (load)
 		__sync_fetch_and_add(&load->flows, 1);
 	else
 		policy_load_map.update(&flow->vpc_id, &first);
+	add_to_total(LOAD_POLICY, 1);
 }
 
 /* Whether an allowed packet without a flow gets one. Only what the rules allow as a request does, and what the Pod
@@ -188,21 +195,16 @@ static __always_inline int judge(const struct policy_nic *isolation, __u32 ifind
 	return 0;
 }
 
-/* Judge a flow to a Service against its backend, also if that is on another node. Its endpoint flow tracks it. Returns
- * 0, or the counter of the drop.
- */
-static __always_inline int judge_call(const struct endpoint_flow_key *key, const struct endpoint_flow *flow)
+/* Return a verdict for `decide` about the egress of a flow to a Service. */
+static __always_inline struct policy_verdict *verdict_of_call(const struct policy_nic *isolation,
+							      const struct endpoint_flow_key *key,
+							      const struct endpoint_flow *flow)
 {
-	__u32 ifindex = key->ifindex;
-	struct policy_nic *isolation = isolation_of(ifindex);
-	struct policy_verdict *verdict;
+	struct policy_verdict *verdict = new_verdict(isolation, key->ifindex, EGRESS);
 	int by_backend;
 
-	if (!isolation || !isolation->egress || flow->backend_ifindex == ifindex)
-		return 0;
-	verdict = new_verdict(isolation, ifindex, EGRESS);
 	if (!verdict)
-		return DROP_POLICY_EGRESS;
+		return 0;
 	/* An address of another VPC means nothing in the client's rules. Those of the cluster's own network do. */
 	by_backend = flow->backend_vpc_id == flow->vpc_id ||
 		     (flow->backend_vpc_id == JUNEAU_DEFAULT_VPC && key->endpoint_ip == flow->cluster_ip);
@@ -211,7 +213,21 @@ static __always_inline int judge_call(const struct endpoint_flow_key *key, const
 	verdict->peer_ip = by_backend ? flow->backend_ip : key->endpoint_ip;
 	verdict->port = by_backend ? flow->backend_port : key->endpoint_port;
 	verdict->proto = key->proto;
-	return decide(verdict);
+	return verdict;
+}
+
+/* Judge a flow to a Service against its backend, also if that is on another node. Its endpoint flow tracks it. Returns
+ * 0, or the counter of the drop.
+ */
+static __always_inline int judge_call(const struct endpoint_flow_key *key, const struct endpoint_flow *flow)
+{
+	struct policy_nic *isolation = isolation_of(key->ifindex);
+	struct policy_verdict *verdict;
+
+	if (!isolation || !isolation->egress || flow->backend_ifindex == key->ifindex)
+		return 0;
+	verdict = verdict_of_call(isolation, key, flow);
+	return verdict ? decide(verdict) : DROP_POLICY_EGRESS;
 }
 
 /* A frame inside a Subnet goes to its MAC address, but rules are about its IP address: both must be of one Pod. Returns

@@ -125,11 +125,15 @@ static __always_inline int deny(const struct policy_verdict *verdict)
 	return 0;
 }
 
+static __always_inline int is_allowed(const struct policy_verdict *verdict)
+{
+	return has_rule(verdict, verdict->peer_class, verdict->class_port) || has_rule(verdict, block_of(verdict), verdict->port);
+}
+
 /* Returns 0, or the counter of the drop. */
 static __always_inline int decide(struct policy_verdict *verdict)
 {
-	verdict->allowed = has_rule(verdict, verdict->peer_class, verdict->class_port) ||
-			   has_rule(verdict, block_of(verdict), verdict->port);
+	verdict->allowed = is_allowed(verdict);
 	return verdict->allowed ? 0 : deny(verdict);
 }
 

@@ -17,7 +17,8 @@ from juneau.packetplane.bpf import abi, compiler, loader
 from juneau.packetplane.bpf.maps import BpfMap, create_map
 from juneau.packetplane.maps.prediction import Prediction, Predictor, Probe
 
-_READ = [spec for spec in (abi.CONFIG_MAP, *abi.RECONCILED, abi.ENDPOINT_LOAD_MAP) if spec not in abi.PER_CPU]
+_LOADS = abi.ENDPOINT_LOAD_MAP, abi.CONNTRACK_LOAD_MAP, abi.TOTAL_LOAD_MAP
+_READ = [spec for spec in (abi.CONFIG_MAP, *abi.RECONCILED, *_LOADS) if spec not in abi.PER_CPU]
 
 
 def predict(held: Mapping[str, DictMap], probe: Probe) -> Prediction:

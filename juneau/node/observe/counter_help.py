@@ -66,7 +66,8 @@ bpf.lost_fragment      drop: a fragment before the first one, to or from an endp
 bpf.no_flow            drop: an answer of a backend to nobody, mostly because the connection is over
 bpf.no_source          drop: this node has no address in the backend's VPC (ServiceNATAttachment)
 bpf.no_source_port     drop: this node has no source port left for the backend
-bpf.too_many_flows     drop: a new connection of a VPC that has 65,536 to endpoints, with those just closed
+bpf.too_many_flows     drop: a new connection of a VPC at its quota of flows, with those just closed
+bpf.conntrack_quota    drop: a new connection of a VPC that has used its share of the node's conntrack table
 bpf.no_backend_link    drop: the backend of an endpoint is not connected (yet)
 bpf.too_big_of_client  drop: a Pod asks a backend for smaller packets, which would affect other clients too
 bpf.no_way_back        drop: the other VPC has no route to the sender
@@ -115,7 +116,7 @@ bpf.opened             connections to endpoints opened; for UDP, flows between t
 bpf.removed            connections to endpoints forgotten: over, or their backend is gone
 bpf.audited_ingress    flows that the receiver's NetworkPolicies would deny; they pass in audit mode
 bpf.audited_egress     flows that the sender's NetworkPolicies would deny; they pass in audit mode
-bpf.untracked          allowed packets above 65,536 flows of a VPC's isolated Pods; answers may be denied
+bpf.untracked          allowed packets above a VPC's quota of policy flows; answers may be denied
 flows.evicted          connections to endpoints forgotten because the table was full: the idle ones
 flows.woken            segments to clients that waited for a backend that is gone, to reset them
 rx.frames              frames read from the TAP

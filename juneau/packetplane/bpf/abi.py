@@ -31,6 +31,14 @@ ENDPOINT_OPEN_S: Final = 86_400
 and its answer only; if nobody has answered; if it is other UDP; if it is TCP with one FIN; or with none."""
 ENDPOINT_REMOVED_AT_ONCE: Final = 64
 """Flows in a frame for the programs `remove_flows` and `remove_policy_flows`."""
+ENDPOINT_FLOWS: Final = 262_144
+ENDPOINT_REVOKED_S: Final = 30
+"""Until an idle flow that is no longer permitted loses its entry in the node's conntrack table."""
+
+NODE_PORT_BASE: Final = 0x004D0000
+"""0.77.0.0. With a node port added, it is the endpoint of that port."""
+CONNTRACK_INGRESS: Final = 0x8000_0000
+"""With a vpc_id, the account for flows from the node's network into that VPC."""
 
 GATEWAY_NEVER: Final = 0
 """The table of `gateway_map` that applies to all NATGateways."""
@@ -96,6 +104,7 @@ class PlaneCounter(IntEnum):
     DROP_GATEWAY_PRIVATE = 52
     DROP_GATEWAY_PROTOCOL = 53
     DROP_GATEWAY_NOT_READY = 54
+    DROP_CONNTRACK_QUOTA = 55
 
     @property
     def is_drop(self) -> bool:
@@ -112,7 +121,7 @@ COUNTER_SLOTS: Final = 64
 
 _U32: Final = Struct("=I")
 _U64: Final = Struct("=Q")
-_PLANE_CONFIG: Final = Struct("=II6sHIII")
+_PLANE_CONFIG: Final = Struct("=II6sHIIII")
 _NIC_VALUE: Final = Struct("=II4s6sH")
 _SUBNET_VALUE: Final = Struct("=II4s4s6s2x")
 _ARP_KEY: Final = Struct("=I4s")
@@ -136,6 +145,10 @@ _ENDPOINT_FLOW: Final = Struct("=IIIIII4s4s4s2s2s12s12sIIQQQQQQ")
 _ENDPOINT_STATS: Final = Struct("=QQQQQQQQQQ")
 _FLOW_KEY: Final = Struct("=I4s4s2s2sB3x")
 _FLOW_VALUE: Final = Struct("=III6s6sQQQQ")
+_SOURCE_RANGE_KEY: Final = Struct("=I4s4s")
+_CONNTRACK_KEY: Final = Struct("=4s4s2s2sBB2x")
+_CONNTRACK_ENTRY: Final = Struct("=IIQ")
+CONNTRACK_BATCH: Final = Struct("=II")
 _STAMP: Final = Struct("!HIHI")
 
 
@@ -147,6 +160,7 @@ class PlaneConfig(NamedTuple):
     epoch: int = 0
     max_flows: int = 0
     host_peer: int = 0
+    max_conntrack: int = 0
 
     def pack(self) -> bytes:
         return _PLANE_CONFIG.pack(*self)
@@ -363,6 +377,42 @@ class BackendValue(NamedTuple):
         return cls._make(_BACKEND_VALUE.unpack(raw))
 
 
+class SourceRangeKey(NamedTuple):
+    length: int
+    """Of the range's prefix."""
+    cluster_ip: bytes
+    client_ip: bytes
+
+    def pack(self) -> bytes:
+        return _SOURCE_RANGE_KEY.pack(32 + self.length, self.cluster_ip, self.client_ip)
+
+
+class LoadTable(IntEnum):
+    """enum load_table: the keys of `total_load_map`."""
+
+    ENDPOINT = 0
+    POLICY = 1
+    CONNTRACK = 2
+
+
+class ConntrackKey(NamedTuple):
+    """The tuple of the packets that BPF passes to the node's kernel. Ports are in network order."""
+
+    src: bytes
+    dst: bytes
+    src_port: bytes
+    dst_port: bytes
+    proto: int
+    is_reply: int
+
+    def pack(self) -> bytes:
+        return _CONNTRACK_KEY.pack(*self)
+
+    @classmethod
+    def unpack_all(cls, array: bytes) -> list[ConntrackKey]:
+        return list(map(cls._make, _CONNTRACK_KEY.iter_unpack(array)))
+
+
 class FlowState(IntFlag):
     """enum flow_state."""
 
@@ -393,6 +443,12 @@ class EndpointFlowKey(NamedTuple):
     def unpack(cls, raw: bytes) -> EndpointFlowKey:
         ifindex, client, endpoint, sport, dport, proto = _ENDPOINT_FLOW_KEY.unpack(raw)
         return cls(ifindex, client, endpoint, _from_port(sport), _from_port(dport), proto)
+
+    @property
+    def endpoint_address(self) -> bytes:
+        """As `endpoint_address` in lb.h."""
+        is_balancer = int.from_bytes(self.endpoint_ip) == NODE_PORT_BASE
+        return (NODE_PORT_BASE | self.endpoint_port).to_bytes(4) if is_balancer else self.endpoint_ip
 
 
 class EndpointFlowValue(NamedTuple):
@@ -579,9 +635,13 @@ SLOT_MAP: Final = MapSpec("slot_map", _SLOT_KEY.size, _BACKEND_ADDRESS.size, 262
 BACKEND_MAP: Final = MapSpec(
     "backend_map", _PORT_KEY.size + _BACKEND_ADDRESS.size, _BACKEND_VALUE.size, 262_144
 )
+BALANCER_MAP: Final = MapSpec("balancer_map", _U32.size, _U32.size, 65_536)
+SOURCE_RANGE_MAP: Final = MapSpec("source_range_map", _SOURCE_RANGE_KEY.size, _U32.size, 262_144)
 AFFINITY_MAP: Final = MapSpec("affinity_map", 16, 16, 65_536)
-ENDPOINT_FLOW_MAP: Final = MapSpec("endpoint_flow_map", _ENDPOINT_FLOW_KEY.size, _ENDPOINT_FLOW.size, 262_144)
-"""The oldest flows are replaced when it is full. 75 MB together with `endpoint_reply_map`."""
+ENDPOINT_FLOW_MAP: Final = MapSpec(
+    "endpoint_flow_map", _ENDPOINT_FLOW_KEY.size, _ENDPOINT_FLOW.size, ENDPOINT_FLOWS
+)
+"""VPCs share it by the rule in quota.h. 75 MB together with `endpoint_reply_map`."""
 ENDPOINT_REPLY_MAP: Final = MapSpec(
     "endpoint_reply_map", _ENDPOINT_FLOW_KEY.size, _ENDPOINT_FLOW_KEY.size, ENDPOINT_FLOW_MAP.max_entries
 )
@@ -590,6 +650,9 @@ FRAGMENT_MAP: Final = MapSpec("fragment_map", 16, 4, 8_192)
 PROBE_MAP: Final = MapSpec("probe_map", _PROBE_KEY.size, _POD_PORT.size, 65_536)
 PROBE_REPLY_MAP: Final = MapSpec("probe_reply_map", _POD_PORT.size, _PROBE_KEY.size, PROBE_MAP.max_entries)
 ENDPOINT_LOAD_MAP: Final = MapSpec("endpoint_load_map", _U32.size, _U32.size, NIC_MAP.max_entries)
+TOTAL_LOAD_MAP: Final = MapSpec("total_load_map", _U32.size, _U32.size, 8)
+CONNTRACK_MAP: Final = MapSpec("conntrack_map", _CONNTRACK_KEY.size, _CONNTRACK_ENTRY.size, ENDPOINT_FLOWS)
+CONNTRACK_LOAD_MAP: Final = MapSpec("conntrack_load_map", _U32.size, _U32.size, NIC_MAP.max_entries)
 ENDPOINT_STATS_MAP: Final = MapSpec("endpoint_stats_map", _ENDPOINT_KEY.size, _ENDPOINT_STATS.size, 65_536)
 
 POLICY_NIC_MAP: Final = MapSpec("policy_nic_map", _U32.size, policy.NIC.size, 2 * NIC_MAP.max_entries)
@@ -618,8 +681,8 @@ PER_CPU: Final = (
 RECONCILED: Final = (
     POLICY_RULE_MAP,
     POLICY_BLOCK_MAP,
-    POLICY_REMOTE_MAP,
     POLICY_CLASS_MAP,
+    POLICY_REMOTE_MAP,
     POLICY_NIC_MAP,
     SUBNET_MAP,
     GATEWAY_STATS_MAP,
@@ -638,11 +701,13 @@ RECONCILED: Final = (
     SERVICE_MAP,
     ENDPOINT_STATS_MAP,
     ENDPOINT_MAP,
+    SOURCE_RANGE_MAP,
+    BALANCER_MAP,
 )
 """The maps whose entries only the node adds, in the order of writing: BPF never finds an entry without those
 that it needs. Entries are deleted in the reverse order."""
 
-DELETED_LAST: Final = (POLICY_RULE_MAP, POLICY_BLOCK_MAP, POLICY_CLASS_MAP, GATEWAY_MAP)
+DELETED_LAST: Final = (POLICY_RULE_MAP, POLICY_BLOCK_MAP, POLICY_CLASS_MAP, GATEWAY_MAP, SOURCE_RANGE_MAP)
 """A full comparison deletes their old entries after it has written all new ones, if there is room for both:
 a new entry may allow or forbid the same packets under another key. In other maps, it deletes first."""
 
@@ -656,6 +721,9 @@ WRITTEN_BY_BPF: Final = (
     NEW_FLOW_MAP,
     FRAGMENT_MAP,
     ENDPOINT_LOAD_MAP,
+    TOTAL_LOAD_MAP,
+    CONNTRACK_MAP,
+    CONNTRACK_LOAD_MAP,
     POLICY_FLOW_MAP,
     POLICY_LOAD_MAP,
     POLICY_VERDICT_MAP,
@@ -694,6 +762,10 @@ STRUCTS: Final[dict[str, tuple[Struct, tuple[str, ...]]]] = {
     "endpoint_flow_key": (_ENDPOINT_FLOW_KEY, EndpointFlowKey._fields),
     "endpoint_flow": (_ENDPOINT_FLOW, EndpointFlowValue._fields),
     "endpoint_stats": (_ENDPOINT_STATS, EndpointStats._fields),
+    "source_range_key": (_SOURCE_RANGE_KEY, ("prefix_len", "cluster_ip", "client_ip")),
+    "conntrack_key": (_CONNTRACK_KEY, ConntrackKey._fields),
+    "conntrack_entry": (_CONNTRACK_ENTRY, ("account", "is_ending", "revoked_ns")),
+    "conntrack_batch": (CONNTRACK_BATCH, ("next", "ended")),
     "probe_key": (_PROBE_KEY, ProbeKey._fields),
     "pod_port": (_POD_PORT, PodPort._fields),
     "stamp": (_STAMP, Stamp._fields),

@@ -16,6 +16,8 @@ from typing import Final
 from juneau.packetplane.bpf import abi, bpffs, cache, compiler, kernel, objects, programs, sources
 from juneau.packetplane.bpf.maps import MapInfo
 from juneau.packetplane.bpf.objects import (
+    CONNTRACK_RELEASE,
+    CONNTRACK_SEARCH,
     EGRESS,
     POLICY_REMOVAL,
     PROGRAMS,
@@ -53,6 +55,8 @@ class LoadedProgram:
         """The program that removes flows to endpoints."""
         self.policy_removal_fd = fds[POLICY_REMOVAL]
         """The program that removes flows of isolated Pods."""
+        self.conntrack_search_fd, self.conntrack_release_fd = fds[CONNTRACK_SEARCH], fds[CONNTRACK_RELEASE]
+        """The programs for the upkeep of the node's conntrack table."""
 
     def close(self) -> None:
         """Idempotent."""

@@ -18,6 +18,8 @@ TUNNEL: Final = "node_ingress"
 STEERING: Final = "tap_queue"
 REMOVAL: Final = "remove_flows"
 POLICY_REMOVAL: Final = "remove_policy_flows"
+CONNTRACK_SEARCH: Final = "find_ended_conntrack"
+CONNTRACK_RELEASE: Final = "release_conntrack"
 WORKER: Final = "worker_ingress"
 _SOCKET_FILTER, _SCHED_CLS = 1, 3  # enum bpf_prog_type
 PROGRAMS: Final = {
@@ -27,6 +29,8 @@ PROGRAMS: Final = {
     STEERING: _SOCKET_FILTER,
     REMOVAL: _SCHED_CLS,
     POLICY_REMOVAL: _SCHED_CLS,
+    CONNTRACK_SEARCH: _SCHED_CLS,
+    CONNTRACK_RELEASE: _SCHED_CLS,
 }
 """The functions of the C source that are loaded, with their types."""
 

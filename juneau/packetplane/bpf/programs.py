@@ -17,9 +17,8 @@ from juneau.packetplane.types import PlaneError
 
 _PROG_LOAD, _PROG_TEST_RUN = 5, 10
 _LOAD_ATTR: Final = Struct("=IIQQIIQ8x16s")  # type, count, code, license, log: level, size, buffer; name
-_RUN_ATTR: Final = Struct(
-    "=I4xIIQQ8xI4xQ8x"
-)  # fd; the frame's sizes and addresses, in and out; the context's
+_RUN_ATTR: Final = Struct("=I4xIIQQI4xI4xQ8x")
+"""fd; the frame's sizes and addresses, in and out; repeat; the context's size and address."""
 _CONTEXT: Final = Struct("=40xI")  # struct __sk_buff up to its ifindex
 _LOG_ALL, _LOG_STATISTICS = 1, 4
 _LOG_BYTES: Final = 16 << 20
@@ -51,15 +50,15 @@ def load(compiled: Compiled, name: str, maps: Mapping[str, int]) -> int:
         raise PlaneError(f"load program {name}: {err.strerror}{tail(program.log(_LOG_ALL))}") from err
 
 
-def run(fd: int, frame: bytes, ifindex: int = 0) -> bytes:
-    """Run a program once, as if an interface had received `frame`. The kernel passes the frame nowhere.
+def run(fd: int, frame: bytes, ifindex: int = 0, *, repeat: int = 1) -> bytes:
+    """Run a program as if an interface had received `frame`. The kernel passes the frame nowhere.
 
     Returns the frame as the program leaves it. Raises OSError.
     """
     data = ctypes.create_string_buffer(frame, len(frame))
     context = ctypes.create_string_buffer(_CONTEXT.pack(ifindex), _CONTEXT.size)
     size, at = len(frame), ctypes.addressof(data)
-    attr = _RUN_ATTR.pack(fd, size, size, at, at, len(context), ctypes.addressof(context))
+    attr = _RUN_ATTR.pack(fd, size, size, at, at, repeat, len(context), ctypes.addressof(context))
     bpf(_PROG_TEST_RUN, ctypes.create_string_buffer(attr, len(attr)))
     return data.raw
 

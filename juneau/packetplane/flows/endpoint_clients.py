@@ -126,7 +126,7 @@ class Wakeups:
 
         BPF decides the same at the next packet: see `has_backend` in lb.h.
         """
-        addresses = (abi.EndpointKey(vpc_id, key.endpoint_ip) for vpc_id in (flow.vpc_id, 0))
+        addresses = (abi.EndpointKey(vpc_id, key.endpoint_address) for vpc_id in (flow.vpc_id, 0))
         leads_to = next(filter(None, (self._endpoints.get(address.pack()) for address in addresses)), None)
         if key.proto != Protocol.TCP or leads_to is None:
             return False

@@ -1,7 +1,7 @@
 """Removes flows to VpcEndpoints that are over, and counts the others.
 
 BPF does without this: it looks at a flow when it has a packet for it or needs its source port. But flows that
-nobody uses any more would fill the map, and then push out others.
+nobody uses any more would use up the share of their VPC.
 """
 
 from __future__ import annotations
@@ -38,6 +38,7 @@ class Upkeep:
         self._flows = pinned.open_map(settings, abi.ENDPOINT_FLOW_MAP)
         self._replies = pinned.open_map(settings, abi.ENDPOINT_REPLY_MAP)
         self._loads = pinned.open_map(settings, abi.ENDPOINT_LOAD_MAP)
+        self._total_loads = pinned.open_map(settings, abi.TOTAL_LOAD_MAP)
         self._nics = pinned.open_map(settings, abi.NIC_MAP)
         self._totals = pinned.open_map(settings, abi.COUNTER_MAP)
         self._evictions = _Evictions(self._flows.max_entries)
@@ -48,7 +49,7 @@ class Upkeep:
         self._next_at = 0.0
 
     def close(self) -> None:
-        for opened in (self._flows, self._replies, self._loads, self._nics, self._totals):
+        for opened in (self._flows, self._replies, self._loads, self._total_loads, self._nics, self._totals):
             opened.close()
 
     def source_ports(self, vpc_id: int, endpoint: IPv4Address) -> int:
@@ -113,6 +114,7 @@ class Upkeep:
             yield
         self._source_ports, self._gone = ports, gone
         yield from loads.correct(self._loads, loaded, flows)
+        loads.correct_total(self._total_loads, abi.LoadTable.ENDPOINT, self._loads)
 
 
 class _Totals(NamedTuple):

@@ -30,6 +30,11 @@ def correct(loads: BpfMap, before: Mapping[int, int], counted: Mapping[int, int]
         yield
 
 
+def correct_total(totals: BpfMap, table: abi.LoadTable, loads: BpfMap) -> None:
+    """Make the total of a table the sum of its `loads` again."""
+    totals.set(abi.u32(table), abi.u32(sum(max(0, load) for load in read(loads).values())))
+
+
 def _signed(raw: bytes) -> int:
     """Read a number that BPF may have counted down to below 0."""
     return int.from_bytes(raw, sys.byteorder, signed=True)

@@ -27,11 +27,12 @@ class PolicyUpkeep:
         self._removal_fd = removal_fd
         self._flows = pinned.open_map(settings, abi.POLICY_FLOW_MAP)
         self._loads = pinned.open_map(settings, abi.POLICY_LOAD_MAP)
+        self._total_loads = pinned.open_map(settings, abi.TOTAL_LOAD_MAP)
         self._isolated = pinned.open_map(settings, abi.POLICY_NIC_MAP)
         self._next_at = 0.0
 
     def close(self) -> None:
-        for opened in (self._flows, self._loads, self._isolated):
+        for opened in (self._flows, self._loads, self._total_loads, self._isolated):
             opened.close()
 
     def begin(self) -> Iterator[None] | None:
@@ -60,3 +61,4 @@ class PolicyUpkeep:
             for _ in expiry.remove(self._removal_fd, self._flows, keys, _OVER(keys, values, gone)):
                 yield
         yield from loads.correct(self._loads, before, found)
+        loads.correct_total(self._total_loads, abi.LoadTable.POLICY, self._loads)

@@ -144,7 +144,12 @@ class Predictor:
 
     def _send(self, probe: Probe, nic: abi.NicValue, mac: bytes, number: int) -> Prediction:
         """`number`: each packet of a probe has another, and so a flow of its own."""
-        self._copy(abi.ENDPOINT_LOAD_MAP, abi.u32(nic.vpc_id), abi.u32(nic.vpc_id))
+        for spec, key in (
+            (abi.ENDPOINT_LOAD_MAP, nic.vpc_id),
+            (abi.CONNTRACK_LOAD_MAP, nic.vpc_id),
+            *((abi.TOTAL_LOAD_MAP, table) for table in abi.LoadTable),
+        ):
+            self._copy(spec, abi.u32(key), abi.u32(key))
         counter, _ = self._run(probe.ifindex, _opening(probe, nic, mac, _FIRST_PORT + number % _PORTS))
         raw = self._take(abi.NEW_FLOW_MAP, 0) or bytes(abi.NEW_FLOW_MAP.value_size)
         flow = abi.EndpointFlowValue.unpack(raw)

@@ -1,0 +1,35 @@
+// SPDX-License-Identifier: (GPL-2.0 OR BSD-2-Clause)
+/* How VPCs share a table that packets fill. No VPC evicts entries of another: above its share, it gets no new ones. */
+#ifndef JUNEAU_QUOTA_H
+#define JUNEAU_QUOTA_H
+
+#include "maps.h"
+
+#define GUARANTEED_SHARES 512
+
+/* `table`: enum load_table. */
+static __always_inline void add_to_total(__u32 table, __s32 change)
+{
+	struct endpoint_load *total = total_load_map.lookup(&table), first = {.flows = change};
+
+	if (total)
+		__sync_fetch_and_add(&total->flows, change);
+	else
+		total_load_map.update(&table, &first);
+}
+
+/* Whether a VPC with `own` entries gets another one.
+ *
+ * Of three quarters of the table, it may hold as many entries as are still free (a dynamic threshold, as in the buffers
+ * of switches), so the largest VPC is refused first. The last quarter is for VPCs below their guaranteed share.
+ */
+static __always_inline int is_within_share(__u32 table, __s32 own, __u32 capacity)
+{
+	struct endpoint_load *load = total_load_map.lookup(&table);
+	__s32 total = load ? load->flows : 0;
+
+	return own + total < (__s32)(capacity / 4 * 3) ||
+	       (own < (__s32)(capacity / GUARANTEED_SHARES) && total < (__s32)capacity);
+}
+
+#endif

@@ -1,0 +1,72 @@
+"""Ends the charge for entries of the node's conntrack table whose flows are over. See decision 0040.
+
+BPF finds them, the caller deletes the kernel's entries, and BPF releases their charge. After a crash between
+two of these steps, the next pass repeats them. Everything here blocks, but holds the GIL only briefly.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import Final, TypeAlias
+
+from juneau.packetplane.bpf import abi, programs
+from juneau.packetplane.bpf.loader import LoadedProgram
+from juneau.packetplane.flows import loads
+from juneau.packetplane.maps.reconciler import Reconciler
+
+TABLE_SHARE: Final = 0.5
+"""How much of nf_conntrack_max all VPCs share. The rest is for the node and its ordinary Pods."""
+AT_ONCE: Final = 64
+
+Delete: TypeAlias = Callable[[list[abi.ConntrackKey]], None]
+
+_ETHERNET: Final = bytes(14)
+_KEYS_AT: Final = len(_ETHERNET) + abi.CONNTRACK_BATCH.size
+_KEY_BYTES: Final = abi.CONNTRACK_MAP.key_size
+_ACCOUNT: Final = abi.column("conntrack_entry", "account")
+
+
+class ConntrackSweep:
+    """Methods raise OSError."""
+
+    def __init__(self, maps: Reconciler, program: LoadedProgram, delete: Delete) -> None:
+        """`delete`: deletes the kernel's entries with these tuples."""
+        self._maps, self._program, self._delete = maps, program, delete
+
+    def set_table_size(self, size: int) -> None:
+        """`size`: nf_conntrack_max; 0: no limit. Raises PlaneError."""
+        most = self._maps.opened[abi.CONNTRACK_MAP].max_entries
+        shared = min(most, max(1, int(size * TABLE_SHARE))) if size else most
+        if shared != self._maps.config.max_conntrack:
+            self._maps.configure(max_conntrack=shared)
+
+    def run(self) -> None:
+        """Go through all charged entries once, and correct the numbers of the accounts."""
+        opened = self._maps.opened
+        accounts, found = opened[abi.CONNTRACK_LOAD_MAP], Counter[int]()
+        before = loads.read(accounts)
+        if not before:  # an account stays until a pass has found none of its entries
+            return
+        for keys, values in opened[abi.CONNTRACK_MAP].batches(AT_ONCE):
+            found.update(_ACCOUNT(values))
+            self._sweep(keys.tobytes())
+        for _ in loads.correct(accounts, before, found):
+            pass
+        loads.correct_total(opened[abi.TOTAL_LOAD_MAP], abi.LoadTable.CONNTRACK, accounts)
+
+    def adopt(self, tuples: Sequence[abi.ConntrackKey]) -> None:
+        """Charge up to AT_ONCE entries that may be older than the quota. Delete those without a flow."""
+        self._sweep(b"".join(each.pack() for each in tuples))
+
+    def _sweep(self, keys: bytes) -> None:
+        frame = _run(self._program.conntrack_search_fd, keys)
+        _, count = abi.CONNTRACK_BATCH.unpack_from(frame, len(_ETHERNET))
+        if ended := frame[_KEYS_AT : _KEYS_AT + count * _KEY_BYTES]:
+            self._delete(abi.ConntrackKey.unpack_all(ended))
+            _run(self._program.conntrack_release_fd, ended)
+
+
+def _run(fd: int, keys: bytes) -> bytes:
+    frame = _ETHERNET + abi.CONNTRACK_BATCH.pack(0, 0) + keys
+    return programs.run(fd, frame, repeat=len(keys) // _KEY_BYTES)
