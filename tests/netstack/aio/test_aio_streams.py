@@ -351,7 +351,7 @@ async def test_type_errors_send_nothing(world: World) -> None:
     for wrong in ("text", 3, [b"x"]):
         with pytest.raises(TypeError):
             writer.write(wrong)  # type: ignore[arg-type]
-    if "uvloop" not in type(writer.transport).__module__:  # uvloop sends the items before the wrong one
+    if world.name == "juneau":  # uvloop, and asyncio of Python 3.15, keep the items before the wrong one
         with pytest.raises(TypeError):
             writer.writelines([b"good", "bad"])  # type: ignore[list-item]
     writer.write(b"only this")
