@@ -73,7 +73,7 @@ TIME: Final[dict[str, Callable[..., Any]]] = {
     "asctime": _of_tuple(time.asctime, 1),
     "strftime": _of_tuple(time.strftime, 2),
 }
-"""The simulated functions of `time`. `date.today` calls one of them."""
+"""The simulated functions of `time`."""
 
 
 def _now(world: World, cls: type[datetime.datetime], tz: datetime.tzinfo | None = None) -> datetime.datetime:
@@ -84,5 +84,13 @@ def _utcnow(world: World, cls: type[datetime.datetime]) -> datetime.datetime:
     return _now(world, cls, datetime.UTC).replace(tzinfo=None)
 
 
-DATETIME: Final[dict[str, Callable[..., Any]]] = {"now": _now, "utcnow": _utcnow}
-"""The simulated class methods of `datetime.datetime`."""
+def _today(world: World, cls: type[datetime.date]) -> datetime.date:
+    return cls.fromtimestamp(_wall(world))
+
+
+DATETIME: Final[dict[tuple[type, str], Callable[..., Any]]] = {
+    (datetime.datetime, "now"): _now,
+    (datetime.datetime, "utcnow"): _utcnow,
+    (datetime.date, "today"): _today,  # since Python 3.15, it does not call `time.time`
+}
+"""The simulated class methods of `datetime`, by class and name."""

@@ -9,7 +9,6 @@ import _ssl
 import _thread
 import contextlib
 import ctypes
-import datetime
 import fcntl
 import gc
 import os
@@ -103,24 +102,21 @@ _REPLACED: Final[dict[tuple[Any, str], Any]] = {
     (threading.Condition, "wait"): method(threading.Condition.wait, locks.wait),
 }
 _OF_DATETIME: Final = {
-    name: classmethod(StandIn(vars(datetime.datetime)[name], call)) for name, call in clocks.DATETIME.items()
+    (cls, name): classmethod(StandIn(vars(cls)[name], call)) for (cls, name), call in clocks.DATETIME.items()
 }
 _ALIASES: Final = Aliases(
     {stand_in.real: stand_in for stand_in in _FUNCTIONS.values()}
-    | {
-        getattr(datetime.datetime, name): new.__get__(None, datetime.datetime)
-        for name, new in _OF_DATETIME.items()
-    }
+    | {getattr(cls, name): new.__get__(None, cls) for (cls, name), new in _OF_DATETIME.items()}
 )
 
 
-def _set_in_datetime(name: str, value: Any) -> None:
-    """Change the class `datetime`, which `setattr` refuses. A subclass in its place would not reach modules
+def _set_in_datetime(cls: type, name: str, value: Any) -> None:
+    """Change a class of `datetime`, which `setattr` refuses. A subclass in its place would not reach modules
     that have imported it, and would fail checks such as `type(x) is datetime`.
     """
-    (attributes,) = gc.get_referents(vars(datetime.datetime))
+    (attributes,) = gc.get_referents(vars(cls))
     attributes[name] = value
-    ctypes.pythonapi.PyType_Modified(ctypes.py_object(datetime.datetime))
+    ctypes.pythonapi.PyType_Modified(ctypes.py_object(cls))
 
 
 def _put_back(owner: Any, name: str, value: Any) -> None:
@@ -155,9 +151,9 @@ class _Installation:
         for (owner, name), stand_in in _REPLACED.items():
             self._undo.callback(_put_back, owner, name, vars(owner).get(name, _MISSING))
             setattr(owner, name, stand_in)
-        for name, stand_in in _OF_DATETIME.items():
-            self._undo.callback(_set_in_datetime, name, vars(datetime.datetime)[name])
-            _set_in_datetime(name, stand_in)
+        for (cls, name), stand_in in _OF_DATETIME.items():
+            self._undo.callback(_set_in_datetime, cls, name, vars(cls)[name])
+            _set_in_datetime(cls, name, stand_in)
         for place in places:
             if place.read() is place.real:
                 place.write(place.stand_in)

@@ -318,11 +318,16 @@ def _in_place_of_a_real_loop() -> Iterator[None]:
     if outer is None:
         yield
         return
+    task = asyncio.current_task(outer)
+    if task is not None:  # since Python 3.14, a thread has one current task for all of its loops
+        asyncio._leave_task(outer, task)
     asyncio._set_running_loop(None)
     try:
         yield
     finally:
         asyncio._set_running_loop(outer)
+        if task is not None:
+            asyncio._enter_task(outer, task)
 
 
 def _boot_of(handle: asyncio.Handle) -> Owner | None:

@@ -23,6 +23,7 @@ from juneau.testing.network.environment import Environment
 from juneau.testing.network.errors import Stuck
 from juneau.testing.network.faults import Crash, Fault, LinkFault, Schedule
 from juneau.testing.network.host import Host
+from juneau.testing.network.interpreter import warn_if_untested
 from juneau.testing.network.loop import CURRENT_BOOT, real_loop
 from juneau.testing.network.names import Names
 from juneau.testing.network.world import World
@@ -55,6 +56,7 @@ class Network(World):
         capture: str | PathLike[str] | None = None,
         real: bool = False,
     ) -> None:
+        warn_if_untested(stacklevel=2)
         super().__init__(seed, Link(mtu=mtu), limits, tcp, capture, self.loop_class)
         self.hosts: dict[str, Host] = {}
         self.environment = Environment(self, patch=not real)

@@ -33,6 +33,7 @@ def keyword(*, clock=time.time):
 class Event:
     seconds: float = dataclasses.field(default_factory=time.monotonic)
     when: datetime = dataclasses.field(default_factory=datetime.now)
+    day: dt.date = dataclasses.field(default_factory=dt.date.today)
 
 def read():
     return [
@@ -94,6 +95,20 @@ def test_dates_are_virtual_and_of_the_usual_class():
         assert time.gmtime()[:4] == (2026, 1, 2, 12)
     before = time.time()
     assert before - 1 < datetime.datetime.now().timestamp() < time.time() + 1
+
+
+def test_today_is_virtual_for_each_class_and_where_a_module_has_bound_it(load):
+    class Own(datetime.date):
+        pass
+
+    library = load()
+    with Network() as net, net.entered(net.host("here")):
+        time.sleep(10_000 * 24 * HOUR)
+        now = datetime.datetime.now()
+        assert now.year == 2053
+        assert datetime.date.today() == library.Event().day == Own.today() == now.date()
+        assert (type(Own.today()), datetime.datetime.today()) == (Own, now)
+    assert library.Event().day.year == time.localtime().tm_year
 
 
 def test_timeouts_of_the_standard_library_are_virtual():

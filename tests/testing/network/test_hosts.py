@@ -89,10 +89,10 @@ def test_a_thread_may_outlive_the_task_that_waits_for_it():
 
 
 async def test_run_works_in_an_async_test():
-    real = asyncio.get_running_loop()
+    real, task = asyncio.get_running_loop(), asyncio.current_task()
     with Network() as net:
         assert net.run(asyncio.sleep(3600, "slept"), on=net.host("here")) == "slept"
-    assert asyncio.get_running_loop() is real
+    assert (asyncio.get_running_loop(), asyncio.current_task()) == (real, task)
 
 
 async def test_entered_in_an_async_test_says_what_to_do():

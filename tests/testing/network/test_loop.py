@@ -87,6 +87,10 @@ def test_the_seed_decides_the_order_between_hosts_but_not_within_a_host():
             assert [step for host, step in order if host == name] == [0, 1, 2, 3]
 
 
+def test_a_seed_gives_the_same_order_on_every_python():
+    assert "".join(host[1] for host, _ in interleaving(3)) == "40231342010213430421"
+
+
 def test_a_deadlock_is_reported_with_the_waiting_tasks(network):
     async def forgotten():
         await asyncio.get_running_loop().create_future()

@@ -398,4 +398,5 @@ def test_the_example_of_the_docs_runs(tmp_path, monkeypatch):
     text = (Path(__file__).parents[3] / "docs" / "network-in-a-process.md").read_text()
     monkeypatch.chdir(tmp_path)
     exec(text.split("```python\n")[1].split("```")[0], {})
-    assert list(pcapng.read_packets((tmp_path / "run.pcapng").read_bytes()))
+    packets = pcapng.read_packets((tmp_path / "run.pcapng").read_bytes())
+    assert sum(packet.data.endswith(b"hello") for packet in packets) >= 2
