@@ -30,7 +30,24 @@ test: setup-test
 
 ## test-newest  the tests that need no root, on the newest Python
 test-newest: setup-test
-	@scripts/test-newest
+	@scripts/test-python $$(scripts/pythons | tail -n 1) $(ARGS)
+
+## test-python-VERSION  the same on another Python, such as 3.12, and the tests of the stack and the test kit on its compiled wheel
+test-python-%:
+	@scripts/setup test compile
+	@scripts/test-python $*
+	@python=$$(scripts/venv $* lab,test,compile) && scripts/test-compiled $$python -m "not root and not soak" tests/netstack tests/testing
+
+## test-packetdrill  the public packetdrill suites; it clones them, unless JUNEAU_PACKETDRILL_SUITES names a copy
+test-packetdrill: setup-test
+	@[ -n "$$JUNEAU_PACKETDRILL_SUITES" ] || scripts/packetdrill-suites
+	@scripts/pytest-no-skips tests/testing/packetdrill/test_suites.py
+
+## test-peers  DNS compared with CoreDNS, and the bench's tests with its peers, which it builds first
+test-peers: setup-test
+	@bench/prepare
+	@binaries=$$(e2e/binaries) && KUBEBUILDER_ASSETS=$$binaries scripts/pytest-no-skips -m "not soak" --timeout 600 \
+	  tests/bench tests/control/test_coredns.py
 
 ## fuzz    Hypothesis for longer: every property test with many times the examples
 fuzz: setup-test
@@ -45,11 +62,10 @@ foreign: setup-test
 	@$(PY) tests/foreign/raft.py
 	@$(PY) -m pytest -q --timeout 1800 examples/raft
 
-## wheels   in dist/: a pure wheel for every Python, and one with the stack compiled for this Python
+## wheels   in dist/: a pure wheel for every Python, and a compiled one for each supported Python, or for those in PYTHONS="3.11 3.13"
 wheels:
 	@scripts/setup compile
-	@$(PY) -m pip wheel -q --disable-pip-version-check --no-deps --no-build-isolation -w dist .
-	@scripts/compile dist
+	@scripts/wheels dist $(PYTHONS)
 
 ## image    dist/juneau-VERSION.tar: the image for Kubernetes, made without Docker
 image:
@@ -61,13 +77,10 @@ release:
 	@scripts/setup compile image helm
 	@$(PY) scripts/release.py $(REPOSITORY)
 
-## test-compiled  the stack's tests and the lab's traffic against such a wheel
+## test-compiled  the stack's tests and the lab's traffic against the compiled wheel
 test-compiled:
 	@scripts/setup test compile
-	@rm -rf build/compiled && mkdir -p build/compiled
-	@$(PY) -m zipfile -e $$(scripts/compile build/wheels) build/compiled
-	@PYTHONPATH=$(CURDIR)/build/compiled JUNEAU_COMPILED=1 $(PY) -P -m pytest \
-	  tests/netstack tests/testing tests/packetplane tests/services tests/lab/test_traffic.py
+	@scripts/test-compiled $(PY) tests/netstack tests/testing tests/packetplane tests/services tests/lab/test_traffic.py
 
 ## test-wheel  the stack's tests against the wheel as users get it: no extras, Python 3.11 and 3.13
 test-wheel: setup-test

@@ -47,8 +47,7 @@ def main(repository: str, out: Path) -> None:
     shutil.rmtree(out, ignore_errors=True)
     out.mkdir(parents=True)
     os.environ["JUNEAU_REQUIRE_BPF"] = "1"  # for scripts/build_hook.py
-    _run(sys.executable, "-m", "pip", "wheel", "-q", "--no-deps", "--no-build-isolation", "-w", out, ".")
-    _run("scripts/compile", out)
+    _run("scripts/wheels", out)
     describe(Path(_run("scripts/image", out)), repository, changes)
     print(*sorted(out.iterdir()), sep="\n")
 
