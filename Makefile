@@ -4,7 +4,7 @@ PY := .venv/bin/python
 JUNEAU := .venv/bin/juneau
 PARALLEL := --dist loadfile --no-loadscope-reorder
 
-.PHONY: help setup setup-test setup-e2e demo test test-newest fuzz foreign wheels image release test-compiled test-wheel check format bench limits scale e2e e2e-policy e2e-kind kind-up kind-down test-kernels e2e-api e2e-api-sample soak clean
+.PHONY: help setup setup-test setup-e2e demo test test-newest test-packetdrill test-peers fuzz foreign wheels image release test-compiled test-wheel check check-workflows format bench limits scale e2e e2e-policy e2e-kind kind-engine kind-up kind-down test-kernels e2e-api e2e-api-sample soak clean
 
 help:
 	@sed -n 's/^## //p' $(MAKEFILE_LIST)
@@ -93,6 +93,10 @@ check: setup-test
 	@.venv/bin/mypy
 	@.venv/bin/lint-imports --no-logo 2>/dev/null || .venv/bin/lint-imports
 	@$(PY) -m scripts.promises
+
+## check-workflows  .github/workflows, with actionlint from PATH or conda-forge
+check-workflows:
+	@actionlint=$$(command -v actionlint || scripts/conda-program actionlint actionlint=1.7) && $$actionlint .github/workflows/*.yaml
 
 format: setup-test
 	@.venv/bin/ruff format .

@@ -1,0 +1,68 @@
+# One target of make, as root on Debian 12. The other workflows call this one.
+name: make
+
+on:
+  workflow_call:
+    inputs:
+      target:
+        description: The target, and any variables for it
+        type: string
+        required: true
+
+permissions:
+  contents: read
+
+jobs:
+  make:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    container:
+      image: golang:bookworm  # Debian 12 with git, make, gcc, and Go, which builds Kubernetes
+      options: --privileged --init  # network namespaces, BPF, control groups
+      volumes:
+        - /var/lib/containers  # Podman's storage cannot be on overlayfs
+    env:
+      JUNEAU_REQUIRE_ALL: "1"
+      TARGET: ${{ inputs.target }}
+    defaults:
+      run:
+        shell: bash
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0  # the upgrade test installs an earlier commit
+          persist-credentials: false
+      - name: Let root use the runner's clone
+        run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: mamba-org/setup-micromamba@v2  # for Helm, the other Pythons and other programs that Debian lacks
+        with:
+          init-shell: none
+          generate-run-shell: false
+      - name: Cache the build of Kubernetes
+        if: startsWith(inputs.target, 'e2e') || inputs.target == 'test-peers'
+        uses: actions/cache@v4
+        with:
+          path: ~/.cache/juneau/kubernetes-*
+          key: kubernetes-${{ hashFiles('e2e/binaries', 'e2e/go.*', 'e2e/conformance/*', 'e2e/coredns/*') }}
+      - name: Install Podman
+        if: inputs.target == 'e2e-kind'
+        run: |
+          apt-get update -qq
+          apt-get install -y -qq podman
+          printf '%s\n' '[engine]' 'cgroup_manager = "cgroupfs"' 'events_logger = "file"' >/etc/containers/containers.conf
+      - name: make ${{ inputs.target }}
+        run: xargs make <<<"$TARGET"
+      - name: Keep the cluster's logs
+        if: failure() && startsWith(inputs.target, 'e2e')
+        uses: actions/upload-artifact@v4
+        with:
+          name: logs of ${{ inputs.target }}
+          path: build/e2e-logs
+          if-no-files-found: ignore
+      - name: Keep the files of the release
+        if: startsWith(inputs.target, 'release ')
+        uses: actions/upload-artifact@v4
+        with:
+          name: release
+          path: dist/release
+          if-no-files-found: error

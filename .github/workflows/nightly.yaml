@@ -1,0 +1,35 @@
+# The long suites, and those that need sources from elsewhere. The summary of .ci/run reads this list.
+name: Nightly
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  target:
+    name: ${{ matrix.target }}
+    strategy:
+      fail-fast: false
+      matrix:
+        target:
+          - test-packetdrill
+          - test-peers
+          - test-python-3.11
+          - test-python-3.12
+          - test-python-3.13
+          - test-python-3.14
+          - test-python-3.15
+          - test-kernels
+          - e2e-api
+          - e2e-policy
+          - e2e-kind
+          - foreign
+          - fuzz
+          - soak
+    uses: ./.github/workflows/make.yaml
+    with:
+      target: ${{ matrix.target }}

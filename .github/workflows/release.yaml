@@ -1,0 +1,67 @@
+# The tag vVERSION publishes the files of `make release` on the repository's release page, and the image and the chart in its registry.
+name: Release
+
+on:
+  push:
+    tags: ["v*"]
+
+permissions:
+  contents: read
+
+jobs:
+  names:
+    runs-on: ubuntu-24.04
+    outputs:
+      version: ${{ steps.names.outputs.version }}
+      repository: ${{ steps.names.outputs.repository }}
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - id: names
+        name: Check that the tag names the package's version
+        run: |
+          version=$(scripts/version)
+          if [ "$GITHUB_REF_NAME" != "v$version" ]; then
+            echo "release: the tag is $GITHUB_REF_NAME, but juneau/__init__.py has the version $version" >&2
+            exit 1
+          fi
+          echo "version=$version" >>"$GITHUB_OUTPUT"
+          echo "repository=ghcr.io/${GITHUB_REPOSITORY,,}" >>"$GITHUB_OUTPUT"
+
+  ci:
+    needs: names
+    uses: ./.github/workflows/ci.yaml
+
+  build:
+    needs: names
+    uses: ./.github/workflows/make.yaml
+    with:
+      target: release REPOSITORY=${{ needs.names.outputs.repository }}
+
+  publish:
+    needs: [names, ci, build]
+    runs-on: ubuntu-24.04  # has skopeo, Helm and gh
+    permissions:
+      contents: write
+      packages: write
+    env:
+      GH_TOKEN: ${{ github.token }}
+      GH_REPO: ${{ github.repository }}
+      VERSION: ${{ needs.names.outputs.version }}
+      REPOSITORY: ${{ needs.names.outputs.repository }}
+    steps:
+      - uses: actions/download-artifact@v4
+        with:
+          name: release
+      - run: sha256sum --check SHA256SUMS
+      - name: Publish the image, under the digest that the chart names
+        run: |
+          skopeo login --username "$GITHUB_ACTOR" --password-stdin "${REPOSITORY%%/*}" <<<"$GH_TOKEN"
+          skopeo copy --preserve-digests "oci-archive:juneau-$VERSION.tar" "docker://$REPOSITORY:$VERSION"
+      - name: Publish the chart
+        run: |
+          helm registry login --username "$GITHUB_ACTOR" --password-stdin "${REPOSITORY%%/*}" <<<"$GH_TOKEN"
+          helm push "juneau-$VERSION.tgz" "oci://$REPOSITORY/charts"
+      - name: Publish the release page
+        run: gh release create "v$VERSION" --verify-tag --title "juneau $VERSION" --notes-file NOTES.md ./*
