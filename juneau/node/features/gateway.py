@@ -11,9 +11,10 @@ from juneau.control.api import resources as res
 from juneau.control.api.objects import Objects
 from juneau.control.api.resources import Key
 from juneau.model import outside
-from juneau.model.cluster import ClusterView, EndpointSlice, Machine, Route, RouteTable, Service, Subnet, Vpc
+from juneau.model.cluster import ClusterView, EndpointSlice, Route, RouteTable, Service, Subnet, Vpc
 from juneau.model.index import Groups, Index, Named
 from juneau.model.outside import Owner
+from juneau.node import affected
 from juneau.node.features import traffic
 from juneau.node.features.base import Feature, Kind, Parts
 from juneau.node.features.causes import BY_SERVICE, WRONG_MAPS, Cause, Reason
@@ -56,10 +57,10 @@ def _gateway(gateway: res.NATGateway, _: Objects, view: ClusterView) -> Gateway 
 
 
 class Gateways(Feature[int]):
-    """The key is the id of a table in gateway_map: a gateway's, or GATEWAY_NEVER."""
+    """The key is the id of a table in gateway_map: a gateway's, or GATEWAY_NEVER, without the nodes."""
 
     kinds = (Kind(res.NATGateway, Gateway, _gateway),)
-    follows = (Gateway, Machine, Vpc, Subnet, RouteTable, Service, EndpointSlice)
+    follows = (Gateway, Vpc, Subnet, RouteTable, Service, EndpointSlice)
     via = ("natGateway",)
 
     def __init__(self, parts: Parts) -> None:
@@ -73,11 +74,14 @@ class Gateways(Feature[int]):
         if isinstance(item, Gateway):
             yield item.table_id
 
+    def tenant(self, view: ClusterView, key: int) -> str:
+        return affected.tenant(view, view[_BY_ID].get(key))
+
     def entries(self, cluster: Lookup, key: int) -> Iterable[MapEntry]:
         view = cluster.view
         if key == abi.GATEWAY_NEVER:
             is_needed = view.all(Gateway) and outside.is_known(view)
-            return _table(key, [], [each.cidr for each in outside.never(view)]) if is_needed else ()
+            return _table(key, [], [each.cidr for each in outside.ranges(view)]) if is_needed else ()
         gateway = view[_BY_ID].get(key)
         if gateway is None or not cluster.used_vpc(gateway.vpc):
             return ()

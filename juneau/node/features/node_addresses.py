@@ -1,0 +1,32 @@
+"""Closes the addresses of all nodes to NATGateways. `gateway.py` writes the rest of this table."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from ipaddress import IPv4Network
+
+from juneau.model.cluster import ClusterView, Machine
+from juneau.node.features.base import Feature
+from juneau.node.features.lookup import Lookup
+from juneau.packetplane import RouteEntry, RouteType
+from juneau.packetplane.bpf import abi
+from juneau.packetplane.maps import map_entries
+from juneau.packetplane.maps.map_entries import MapEntry
+
+
+class NodeAddresses(Feature[str]):
+    """The key is the name of a node, so a new one costs the same however many there are.
+
+    The entries exist without a gateway too: a tenant's first one must not cost work for each node.
+    """
+
+    follows = (Machine,)
+
+    def keys(self, view: ClusterView, item: Machine) -> Iterator[str]:
+        yield item.name
+
+    def entries(self, cluster: Lookup, key: str) -> Iterable[MapEntry]:
+        machine = cluster.view.machines.get(key)
+        addresses = machine.addresses if machine else ()
+        closed = [RouteEntry(IPv4Network(int(each)), RouteType.BLACKHOLE) for each in addresses]
+        return map_entries.of_routes(abi.GATEWAY_MAP, abi.GATEWAY_NEVER, closed)
