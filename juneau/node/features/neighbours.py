@@ -19,6 +19,7 @@ from juneau.model.cluster import (
     Subnet,
 )
 from juneau.model.ids import Mac
+from juneau.node import affected
 from juneau.node.features.base import Feature, Kind
 from juneau.node.features.causes import WRONG_MAPS, Cause, Reason
 from juneau.node.features.causes.journey import Journey, Stage, Step
@@ -119,6 +120,9 @@ class Neighbours(Feature[tuple[int, int]]):
 
     async def all_keys(self, view: ClusterView) -> Iterable[tuple[int, int]]:
         return (key for subnet in view.subnets.values() for key in self.keys(view, subnet))
+
+    def tenant(self, view: ClusterView, key: tuple[int, int]) -> str:
+        return affected.tenant(view, view.subnet_by_vni.get(key[0]))
 
     def entries(self, cluster: Lookup, key: tuple[int, int]) -> Iterable[MapEntry]:
         vni, address = key[0], IPv4Address(key[1])

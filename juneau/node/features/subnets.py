@@ -18,6 +18,7 @@ from juneau.model.cluster import (
     Vpc,
 )
 from juneau.model.ids import Vip
+from juneau.node import affected
 from juneau.node.base.tasks import postponed
 from juneau.node.features.base import Feature, Kind
 from juneau.node.features.lookup import Lookup
@@ -67,6 +68,9 @@ class Subnets(Feature[int]):
 
     def keys(self, view: ClusterView, item: Subnet) -> Iterator[int]:
         yield item.vni
+
+    def tenant(self, view: ClusterView, key: int) -> str:
+        return affected.tenant(view, view.subnet_by_vni.get(key))
 
     def entries(self, cluster: Lookup, key: int) -> Iterable[MapEntry]:
         subnet = cluster.view.subnet_by_vni.get(key)
