@@ -6,16 +6,17 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from functools import partial
-from ipaddress import IPv4Address, IPv4Network
+from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Final, NamedTuple, TypeVar
 
 from juneau.model import outside
-from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC, ClusterView, Item
-from juneau.node.linux import entrances, gateway_rules, host_link, probe_routes, underlay
+from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC, ClusterView, Item, Machine
+from juneau.node.linux import entrances, gateway_rules, host_link, node_sets, probe_routes, underlay
 from juneau.node.linux.firewall import Rules
 from juneau.node.linux.host_link import HostLink
 from juneau.node.linux.netns import run_inside
+from juneau.node.linux.node_sets import NodeSets
 from juneau.node.linux.probe_routes import Target
 from juneau.packetplane import Nic
 from juneau.packetplane.plane import PacketPlane
@@ -46,10 +47,10 @@ class HostNetwork:
         self._nic: Nic | None = None
         """The connected interface."""
         self._routed: tuple[IPv4Network, ...] | None = None
-        self._nodes: frozenset[IPv4Address] | None = None
+        self._nodes: NodeSets | None = None
         """Those that the firewall should know."""
         self._never: frozenset[IPv4Network] = frozenset()
-        """What it should close to NATGateways."""
+        """What else it should close to NATGateways."""
         self._has_rules = False
         """It does both."""
         self._probed: set[Target] = set()
@@ -72,11 +73,14 @@ class HostNetwork:
         """Return whether `follow` must be called after a change of `item`."""
         return outside.depends_on(item)  # nodes, and Vpc and Subnet `default` are among these
 
-    async def follow(self, view: ClusterView, *, is_applied: bool = False) -> None:
+    async def follow(
+        self, view: ClusterView, *, changed: Iterable[object] | None = None, is_applied: bool = False
+    ) -> None:
         """Connect the interface, and route what Vpc `default` calls through it, if either has changed.
 
         That is its endpoint pool and the node ports of Vpcs. Without kube-proxy, it is also the Service CIDR.
 
+        `changed`: the objects that have changed since the last call; None: any may have.
         `is_applied`: the packet plane has just compared all interfaces with the kernel. Then the routes are
         compared too, and the firewall's rules are written again, because others may change them.
 
@@ -90,12 +94,7 @@ class HostNetwork:
             if self._has_rules and not await self._has_firewall():
                 self._restored.append(_RULES)
             self._nic, self._routed, self._has_rules = nic, None, False
-        nodes = frozenset(view.machine_by_address)
-        never = frozenset(each.cidr for each in outside.never(view))
-        if (nodes, never) != (self._nodes, self._never) or not self._has_rules:
-            self._nodes, self._never, self._has_rules = nodes, never, False
-            await self._write_firewall()
-            self._has_rules = True
+        await self._follow_firewall(view, changed)
         if nic is not None and nic != self._nic:
             await asyncio.to_thread(self._plane.put_nic, nic)
             self._nic = nic
@@ -107,6 +106,30 @@ class HostNetwork:
             if await asyncio.to_thread(host_link.set_routes, self._netns, routes) and routes == routed:
                 self._restored.append(_ROUTES)
             self._routed = routes
+
+    async def _follow_firewall(self, view: ClusterView, changed: Iterable[object] | None) -> None:
+        never = frozenset(each.cidr for each in outside.ranges(view))
+        is_current, self._has_rules = self._has_rules and never == self._never, False
+        self._never = never
+        if changed is None or self._nodes is None:
+            self._nodes, is_current = await asyncio.to_thread(NodeSets, dict(view.machines)), False
+        names = {item.name for item in changed or () if isinstance(item, Machine)}
+        changes = [each for name in names for each in self._nodes.put(name, view.machines.get(name))]
+        if not is_current or not await self._write_nodes(changes):
+            await self._write_firewall()
+        self._has_rules = True
+
+    async def _write_nodes(self, changes: list[node_sets.Change]) -> bool:
+        """Return False if that fails, as it does after another program has changed the sets."""
+        if not self._plane.settings.tunnel_name:
+            changes = [each for each in changes if each.element.set != underlay.NODES]
+        try:
+            if changes:
+                await self._inside(partial(node_sets.write, changes))
+        except OSError as error:
+            log.info("update the nodes in the nftables table %s: %s", host_link.TABLE, error)
+            return False
+        return True
 
     async def drops(self) -> dict[str, int]:
         """Return how many packets the rules have dropped, by reason."""
@@ -202,8 +225,10 @@ class HostNetwork:
         settings = self._plane.settings
         if self._nodes is None:
             return host_link.RULES
-        rules = host_link.RULES + gateway_rules.rules(self._never)
-        return rules + underlay.rules(settings.tunnel_port, self._nodes) if settings.tunnel_name else rules
+        rules = host_link.RULES + gateway_rules.rules(self._never, self._nodes.all)
+        if settings.tunnel_name:
+            rules += underlay.rules(settings.tunnel_port, self._nodes.tunnel)
+        return rules
 
     async def _inside(self, work: Callable[[], _T]) -> _T:
         return await asyncio.to_thread(run_inside, self._netns, work)
