@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from juneau.model.cluster import ClusterView, Item, Subnet, Vpc
-from juneau.model.index import Index, Named
+from juneau.model.index import Index, Named, name_of
 from juneau.node import affected
 from juneau.node.base import memory
 from juneau.node.base.tasks import HandoverLock, attempt, postponed, uninterrupted
@@ -149,7 +149,7 @@ class Node:
             try:
                 await self._program(versions, is_new=old != item)
             finally:
-                if isinstance(item, Item) and isinstance(old, Item | None):
+                if isinstance(item, Item) and isinstance(old, Item | None) and self._is_current(item):
                     self.workers.put(item, old)
 
     @uninterrupted
@@ -178,7 +178,7 @@ class Node:
         async with self._lock:
             old = self.view.put(nic)
             await self._program([nic] if old is None or old == nic else [old, nic])
-            if self.view.all(Nic).get(nic.name) == nic:  # otherwise a later change has overtaken this one
+            if self._is_current(nic):
                 await asyncio.to_thread(self.plane.put_nic, nic)
                 await self._host_network.probe(nic)
 
@@ -225,6 +225,10 @@ class Node:
         for feature in self.features:
             repairs += await feature.missing()
         return repairs
+
+    def _is_current(self, item: Named) -> bool:
+        """Return False if a later change of the object has overtaken this one."""
+        return self.view.all(type(item)).get(name_of(item)) == item
 
     def _tell_services(self, versions: Sequence[Named]) -> None:
         """Notify services of a change. `versions`: the object before and after it, if there is one."""
