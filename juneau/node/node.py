@@ -247,7 +247,7 @@ class Node:
             self.stacks.keep(self.view.vpc_by_id.keys())
         if any(isinstance(item, Item) and self._host_network.depends_on(item) for item in versions):
             with postponed(PlaneError, failed):
-                await self._host_network.follow(self.view)
+                await self._host_network.follow(self.view, changed=versions)
         if failed:
             raise failed[0]
 
