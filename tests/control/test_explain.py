@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -71,7 +72,16 @@ def test_the_fields_of_the_items_of_a_list_are_explained():
 
 @pytest.mark.parametrize("kind", OWN, ids=lambda kind: kind.__name__)
 def test_every_kind_can_be_explained(kind: type):
-    assert explain(kind.__name__)
+    head, description, fields = re.split(r"\n\n(?:DESCRIPTION|FIELDS):\n", explain(kind.__name__))
+    assert head == f"GROUP:      juneau.loutres.me\nKIND:       {kind.__name__}\nVERSION:    v1alpha1"
+    assert description.split() == kind.__doc__.split()
+    assert re.findall(r"^  (\w+)  <", fields, re.MULTILINE) == [
+        "apiVersion",
+        "kind",
+        "metadata",
+        "spec",
+        "status",
+    ]
 
 
 @pytest.mark.parametrize(

@@ -23,4 +23,4 @@ def test_pysyncobj_keeps_its_promise_where_the_planted_defect_breaks_it():
 def test_pysyncobj_applies_a_command_after_it_has_reported_that_it_would_not():
     with example.after(Schedule(Partition("a", "b", at=2.0, until=3.2))) as cluster:
         failed = cluster.answers[example.FAIL_REASON.LEADER_CHANGED]
-        assert all(failed & {*items} for items in cluster.lists.values())
+        assert {name for name, items in cluster.lists.items() if failed & {*items}} == {"a", "b", "c"}

@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+from itertools import accumulate
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -205,6 +207,7 @@ class TestRateLimit:
             now += step
             if limit.allow("p", now):
                 passed.append(now)
+        assert passed[:burst] == list(accumulate(steps))[:burst]
         interval = SECOND // rate
         for i, start in enumerate(passed):
             for j in range(i, len(passed)):

@@ -228,14 +228,13 @@ class TestSend:
     def test_idents_differ_and_start_from_the_seed(self):
         sim = Sim()
         socket = sim.stack.udp_bind(DNS)
-        for _ in range(70_000):
-            socket.send(b"", POD, "pod-a")
-            if len(sim.stack._output.queue) == 1_000:
-                idents = [Ipv4.decode(packet).ident for packet in sim.sent()]
-                assert len(set(idents)) == 1_000
-        first = Sim()
-        first.stack.udp_bind(DNS).send(b"", POD, "pod-a")
-        assert Ipv4.decode(first.sent()[0]).ident == (random.Random(1).getrandbits(16) + 1) % 2**16
+        idents = []
+        for _ in range(70):
+            for _ in range(1_000):
+                socket.send(b"", POD, "pod-a")
+            idents += [Ipv4.decode(packet).ident for packet in sim.sent()]
+        first = random.Random(1).getrandbits(16) + 1
+        assert idents == [(first + number) % 2**16 for number in range(70_000)]
 
     def test_a_mutable_payload_is_copied(self):
         sim, payload = Sim(), bytearray(b"before")

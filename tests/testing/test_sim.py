@@ -108,6 +108,7 @@ def test_scapy_computes_the_same_checksums_for_a_whole_transfer():
     net = SimNet(impairment=Impairment(loss=0.05))
     net.wire.log = []
     transfer(net, DATA[:20_000])
+    assert sum(len(entry.packet) for entry in net.wire.log) > 20_000
     for entry in net.wire.log:
         oracle.check(entry.packet)
         assert packets.decode(entry.packet).l4_checksum_ok

@@ -77,7 +77,9 @@ def test_structs_only_grow_at_their_end(btf: list[dict[str, Any]]) -> None:
     types = {entry["id"]: entry for entry in btf}
     lines = Path(__file__).with_name("map_layouts.txt").read_text().splitlines()
     known = {name: set(fields) for name, *fields in map(str.split, lines[1:])}
-    for struct in (entry for entry in btf if entry["kind"] == "STRUCT"):
+    structs = [entry for entry in btf if entry["kind"] == "STRUCT"]
+    assert known.keys() <= {struct["name"] for struct in structs}, "remove it from map_layouts.txt"
+    for struct in structs:
         name, before = struct["name"], known.get(struct["name"], set())
         fields = {
             f"{member['name']}={member['bits_offset'] // 8}+{size_of(types, member['type_id'])}"

@@ -155,7 +155,8 @@ async def test_servfail_within_the_budget_if_no_server_replies():
 async def test_a_lost_datagram_is_sent_again():
     async with upstream(lambda q, tcp: None if len(server.asked) == 1 else www(q, tcp)) as server:
         world = World(upstreams=[server.address], server_timeout_s=0.05)
-        assert (await world.ask_later(WWW)).answer
+        [records] = (await world.ask_later(WWW)).answer
+        assert {each.address for each in records} == {"192.0.2.1", "192.0.2.2"}
 
 
 async def test_a_server_without_edns_is_asked_again_without_opt():

@@ -118,8 +118,8 @@ def test_a_change_of_the_vpc_ends_its_patterns() -> None:
     world.view.put(service("alpha", "bbbbb", "10.96.0.99"))
     world.view.put(WITH_ENDPOINT.endpoints["taken"])
     world.resolver.forget([world.view.vpcs["alpha"]])
-    assert world.ask(f"bbbbb.default.{SUFFIX}").answer
-    assert world.ask(ENDPOINT).answer
+    for name, address in ((f"bbbbb.default.{SUFFIX}", "10.96.0.99"), (ENDPOINT, "10.80.255.2")):
+        assert [each.address for records in world.ask(name).answer for each in records] == [address]
 
 
 def test_the_query_log_gets_every_missing_name() -> None:

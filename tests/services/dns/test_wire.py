@@ -306,7 +306,9 @@ SHARED = World()
 @example(b"\0" * 12, False)
 def test_any_bytes_are_handled_without_an_exception(wire, tcp):
     answer = SHARED.raw(wire, tcp=tcp)
-    if answer is not None:
+    is_query = len(wire) >= 12 and not wire[2] & 0x80
+    assert (answer is not None) == is_query
+    if is_query:
         assert answer[:2] == wire[:2]
         assert answer[2] & 0x80
         dns.message.from_wire(answer)
