@@ -6,6 +6,7 @@ these packets never reach.
 
 from __future__ import annotations
 
+import asyncio
 import json
 import secrets
 from collections.abc import Callable, Iterator, Sequence
@@ -14,25 +15,21 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
 from ipaddress import IPv4Address, IPv4Network
 from typing import Final, NamedTuple, TypeAlias
+from unittest.mock import Mock
 
 from bench.handler import PORTS
 from bench.model import MTU, BenchError, Peer, PeerFactory, Settings, ip, namespace, run, within
 from bench.peers import kernel
 from bench.targets import BRIDGE, ONE_NODE, TWO_NODES, VXLAN
 from juneau.model import addressing
-from juneau.model.ids import Bound, TenantId
+from juneau.model.cluster import ClusterView, Machine, Pod, RouteTable, Subnet, Vpc
+from juneau.model.ids import TenantId
+from juneau.node.features.writer import Writer
 from juneau.node.linux import underlay
 from juneau.node.linux.podinit import set_netns
-from juneau.packetplane import (
-    DesiredState,
-    Neighbour,
-    Nic,
-    PlaneError,
-    PlaneSettings,
-    RouteTableEntry,
-    SubnetEntry,
-)
+from juneau.packetplane import Nic, PlaneError, PlaneSettings
 from juneau.packetplane.plane import PacketPlane, cleanup
+from juneau.services.runtime.registry import Registry
 
 _CIDR: Final = IPv4Network("10.80.0.0/24")
 _SERVER, _CLIENT = _CIDR[11], _CIDR[10]
@@ -110,7 +107,7 @@ def _plane(node: Node, others: Sequence[Node]) -> Iterator[None]:
             plane = inside.submit(PacketPlane.open, settings).result()
             try:
                 inside.submit(underlay.rules(settings.tunnel_port, _NODES).write).result()
-                inside.submit(plane.apply, _state(node, others), Bound).result()
+                inside.submit(asyncio.run, _program(plane, node, others)).result()
                 yield
             finally:
                 inside.submit(plane.close).result()
@@ -120,18 +117,24 @@ def _plane(node: Node, others: Sequence[Node]) -> Iterator[None]:
             inside.submit(cleanup, settings).result()
 
 
-def _state(node: Node, others: Sequence[Node]) -> DesiredState:
-    mac, vpc_id = addressing.pod_mac, _TENANT.vpc_id
+async def _program(plane: PacketPlane, node: Node, others: Sequence[Node]) -> None:
+    """Write the maps with a node's features. No stack answers at the gateway."""
+    mac, name = addressing.pod_mac, "bench"
+    view = ClusterView(node=node.netns)
+    view.put(Vpc(name, _TENANT.vpc_id))
+    view.put(RouteTable(name, name, _TENANT.vpc_id))
+    gateway = _CIDR[addressing.GATEWAY], addressing.gateway_mac(name)
+    view.put(Subnet(name, name, _TENANT.subnet_id, _CIDR, *gateway, dns=None, route_table=name))
+    for each in (node, *others):
+        view.put(Machine(each.netns, each.address))
+        for pod in each.pods:
+            view.put(Pod(name, _ifname(pod), name, name, pod, mac(pod), node=each.netns))
     ifindex = {link["ifname"]: link["ifindex"] for link in json.loads(node.ip("-json link"))}
-    return DesiredState(
-        subnets=(SubnetEntry(_TENANT, _CIDR, _CIDR[1], addressing.gateway_mac("bench"), vpc_id),),
-        nics=tuple(Nic(ifindex[_ifname(pod)], _ifname(pod), _TENANT, pod, mac(pod)) for pod in node.pods),
-        tables=(RouteTableEntry(vpc_id, vpc_id),),
-        neighbours=tuple(
-            Neighbour(_TENANT, pod, mac(pod), far.address) for far in others for pod in far.pods
-        ),
-        nodes=tuple(other.address for other in others),
-    )
+    nics = [Nic(ifindex[_ifname(pod)], _ifname(pod), _TENANT, pod, mac(pod)) for pod in node.pods]
+    failed: list[PlaneError] = []
+    await Writer(plane, Registry(plane, lambda _: Mock()), None).resync(view, nics, failed)
+    if failed:
+        raise failed[0]
 
 
 PEERS: Final[dict[str, PeerFactory]] = {

@@ -16,10 +16,11 @@ from typing import Any
 from unittest.mock import Mock
 
 import aiohttp
+import plane_objects as objects
 import pytest
 from figures import measure, measure_seconds
-from node_fakes import Three, entry, nic, node_of, view_of
-from plane_changes import put
+from node_fakes import Three, nic, node_of, view_of
+from plane_features import Features
 from ports import reserved_port
 from waiting import until
 
@@ -288,10 +289,11 @@ async def test_the_connections_of_a_pod_end_with_its_interface(
 
 def test_interfaces_of_a_subnet_whose_vpc_got_a_new_id(maps: Maps) -> None:
     plane, moved = new_plane(maps), TenantId(55, 1)
-    put(plane, subnets=entry(1))
-    old = nic(1)
+    features, old = Features(plane, ClusterView()), nic(1)
+    vpc = objects.vpc(old.tenant)
+    features.put(vpc, objects.subnet(old.tenant, "10.0.1.1/24"))
     plane.put_nic(old)
-    put(plane, subnets=entry(1)._replace(tenant=moved))
+    features.put(replace(vpc, vpc_id=moved.vpc_id))
     new = old._replace(ifindex=77, ifname="new", tenant=moved)
     plane.put_nic(new)
     plane.remove_nic(old.ifindex)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from ipaddress import IPv4Address
 from itertools import count
 from struct import pack
 
+import plane_objects as objects
 import yaml
 from frames import ethernet, ipv4
 from plane_world import GATEWAY_MAC, Pod, World
@@ -14,10 +16,9 @@ from juneau.control.api.network_policies import member_of, policy_of
 from juneau.control.api.resources import NetworkPolicy
 from juneau.control.api.resources.interface import NamedPort
 from juneau.model.ids import Protocol
-from juneau.model.network_policy import dns_server
-from juneau.model.rule_sets import RuleSets
+from juneau.model.network_policy import Policy
+from juneau.node.features.policies import NamespaceLabels, Peer
 from juneau.packetplane.bpf import abi, programs
-from juneau.packetplane.maps import policy
 
 TCP, UDP, ICMP = Protocol.TCP, Protocol.UDP, Protocol.ICMP
 FIN, SYN, RST, ACK = 0x01, 0x02, 0x04, 0x10
@@ -27,38 +28,41 @@ _PORTS = count()
 
 
 class Policies:
-    """Writes the maps of each plane as its node does."""
+    """Gives each plane's node the objects that NetworkPolicies are about."""
 
-    def __init__(self, *worlds: World, audit: bool = False) -> None:
-        self._nodes = [(each, RuleSets(policy.number_of)) for each in worlds]
-        self._audit = audit
+    def __init__(self, *worlds: World) -> None:
+        self._worlds = worlds
 
     def namespace(self, name: str, labels: dict[str, str]) -> None:
-        self._change(lambda sets, _: sets.set_namespace(name, labels))
+        for made in self._worlds:
+            made.put(NamespaceLabels(name, labels))
 
     def pod(self, pod: Pod, labels: dict[str, str], namespace: str = "shop", ports: list[dict] = ()) -> None:
-        member = member_of(namespace, pod.nic.ip, labels, map(NamedPort.model_validate, ports))
-        self._change(lambda sets, _: sets.set_peer((pod.nic.tenant.subnet_id, pod.nic.ip), member))
-        self._change(lambda sets, at: sets.set_guarded(pod.nic.ifindex, member) if pod in at.pods else set())
-
-    def dns(self, subnet_id: int, ip: str) -> None:
-        self._change(lambda sets, _: sets.set_peer((subnet_id, IPv4Address(ip)), dns_server(IPv4Address(ip))))
+        member = member_of(namespace, pod.nic.ip, labels, map(NamedPort.model_validate, ports), pod.netns)
+        peer = Peer(namespace, pod.netns, objects.subnet_name(pod.nic.tenant), member)
+        for made in self._worlds:
+            peers = made.view.all(Peer).values()
+            if earlier := [each for each in peers if each.name == peer.name and each.namespace != namespace]:
+                made.remove(*earlier)
+            made.put(peer)
 
     def put(self, spec: str | dict | None, name: str = "policy", namespace: str = "shop") -> None:
         """`spec`: as in a manifest; None removes the policy."""
         given = {"metadata": {"name": name, "namespace": namespace}}
         given["spec"] = yaml.safe_load(spec) if isinstance(spec, str) else spec
-        found = None if spec is None else policy_of(NetworkPolicy.model_validate(given))
-        self._change(lambda sets, _: sets.set_policy(namespace, name, found))
-
-    def _change(self, change) -> None:
-        for made, sets in self._nodes:
-            for part in sorted(change(sets, made)):
-                made.plane.maps.replace(part, policy.entries_of(sets, part, audit=self._audit))
+        for made in self._worlds:
+            if spec is None:
+                made.remove(made.view.all(Policy)[namespace, name])
+            else:
+                made.put(policy_of(NetworkPolicy.model_validate(given)))
 
 
-def reset(made: World) -> None:
-    """Remove all policies from the maps, and the flows of the Pods that they isolated."""
+def reset(made: World, *, audit: bool = False) -> None:
+    """Remove all policies and labels, and the flows of the Pods that were isolated."""
+    for kind in (Policy, Peer, NamespaceLabels):
+        for item in list(made.view.all(kind).values()):
+            made.view.remove(item)
+    made.plane.settings = replace(made.plane.settings, audit_policies=audit)
     made.apply()
     list(made.plane._policy_upkeep.run())
 

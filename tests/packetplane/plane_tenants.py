@@ -5,19 +5,18 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from ipaddress import IPv4Address, IPv4Network
+from ipaddress import IPv4Network
 
+import plane_objects as objects
 from plane_endpoints import PORT, TARGET, echo
 from plane_wire import Packet, Wire, settle, wires
 from plane_world import World, world
 
-from juneau.model.ids import Protocol, TenantId
-from juneau.packetplane import Backend, EndpointEntry, RouteEntry, RouteType, ServiceEntry, ServicePortEntry
+from juneau.model.ids import TenantId
 
 VICTIM, ATTACKER, PROVIDER = TenantId(7, 70), TenantId(9, 90), TenantId(8, 80)
 ENDPOINT, UNUSED, CLUSTER_IP, NAT_SOURCE = "10.80.255.2", "10.80.255.9", "10.96.0.1", "10.80.0.200"
 POOL = IPv4Network("10.80.255.0/28")
-BOTH = ((PORT, Protocol.TCP), (PORT, Protocol.UDP))
 TALK = f"""
 import socket
 link = socket.create_connection(("{ENDPOINT}", {PORT}), timeout=60); lines = link.makefile()
@@ -71,12 +70,10 @@ def tenants(**changes: object) -> Iterator[Tenants]:
         pods = found.pod(victim, "10.80.0.10"), found.pod(attacker, "10.80.0.10")
         pods += found.pod(attacker, "10.80.0.11"), found.pod(provider, "10.80.0.10")
         pods += (found.pod(provider, "10.80.0.11"),)
-        at = Backend(PROVIDER, IPv4Address("10.80.0.10"), TARGET)
-        ip = IPv4Address(CLUSTER_IP)
-        found.cluster_services[ip] = ServiceEntry(ip, tuple(ServicePortEntry(*port, (at,)) for port in BOTH))
+        found.put(*objects.service(PROVIDER, CLUSTER_IP, (PORT, TARGET), ["10.80.0.10"]))
         for tenant in (VICTIM, ATTACKER):
-            found.routes[tenant.vpc_id] = (RouteEntry(POOL, RouteType.ENDPOINT),)
-            found.endpoints.append(EndpointEntry(tenant.vpc_id, IPv4Address(ENDPOINT), ip))
+            found.put(objects.route_table(tenant, objects.route(POOL, "vpcEndpoint")))
+            found.put(objects.endpoint(tenant, ENDPOINT, CLUSTER_IP))
         found.apply()
         with echo(pods[3], "provider"), wires(*pods) as opened:
             yield Tenants(found, *opened)

@@ -11,25 +11,19 @@ import subprocess
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
-from ipaddress import IPv4Address, IPv4Interface
+from dataclasses import dataclass
+from ipaddress import IPv4Address
 
+import plane_objects as objects
+from plane_features import Features
+from plane_objects import GATEWAY_MAC as GATEWAY_MAC
+
+from juneau.model.cluster import ClusterView, Subnet
 from juneau.model.ids import Bound, Mac, ServiceSpec, TenantId, Vip
-from juneau.packetplane import (
-    DesiredState,
-    EndpointEntry,
-    Neighbour,
-    Nic,
-    PlaneSettings,
-    RouteEntry,
-    RouteTableEntry,
-    ServiceEntry,
-    SubnetEntry,
-    TransitTableEntry,
-)
+from juneau.model.index import Named
+from juneau.packetplane import Nic, PlaneSettings
 from juneau.packetplane.plane import PacketPlane, cleanup
 
-GATEWAY_MAC = Mac("02:00:00:00:00:01")
 Result = subprocess.CompletedProcess[str]
 VIP_MAC = Mac("02:00:00:00:00:03")
 _ARP_MS = 3_600_000
@@ -86,32 +80,38 @@ class Pod:
         return self.exec("ping", "-c1", "-W30", *more, ip, check=False).returncode == 0
 
 
-@dataclass
 class World:
-    settings: PlaneSettings
-    plane: PacketPlane
-    subnets: list[SubnetEntry] = field(default_factory=list)
-    pods: list[Pod] = field(default_factory=list)
-    vips: list[Vip] = field(default_factory=list)
-    services: list[ServiceSpec] = field(default_factory=list)
-    routes: dict[int, tuple[RouteEntry, ...]] = field(default_factory=dict)
-    """By VPC: those that do not lead to a Subnet."""
-    transit: dict[int, tuple[RouteEntry, ...]] = field(default_factory=dict)
-    """The route tables of TransitGateways."""
-    cluster_services: dict[IPv4Address, ServiceEntry] = field(default_factory=dict)
-    endpoints: list[EndpointEntry] = field(default_factory=list)
-    neighbours: list[Neighbour] = field(default_factory=list)
-    nodes: list[IPv4Address] = field(default_factory=list)
+    """`subnet`, `pod` and `vip` take effect with the next `apply`; `put` and `remove` at once."""
 
-    def subnet(self, tenant: TenantId, interface: str, *, nat_source: str = "") -> SubnetEntry:
-        """`interface`: address of the gateway and prefix length, such as 10.80.0.1/24."""
-        at = IPv4Interface(interface)
-        source = IPv4Address(nat_source) if nat_source else None
-        entry = SubnetEntry(tenant, at.network, at.ip, GATEWAY_MAC, tenant.vpc_id, source)
-        self.subnets.append(entry)
-        return entry
+    def __init__(self, settings: PlaneSettings, node: str = objects.NODE) -> None:
+        self.settings, self.view = settings, ClusterView(node=node)
+        self.subnets: list[Subnet] = []
+        self.pods: list[Pod] = []
+        self.vips: list[Vip] = []
+        self.services: list[ServiceSpec] = []
+        self.open()
 
-    def pod(self, subnet: SubnetEntry, ip: str, *, mtu: int = 1450) -> Pod:
+    def open(self) -> None:
+        """Start as a new node daemon does. It writes no entry until `apply` or `put`."""
+        self.plane = PacketPlane.open(self.settings)
+        self.features = Features(self.plane, self.view, self._bound)
+
+    def subnet(self, tenant: TenantId, gateway: str, *, nat_source: str = "", dns: str = "") -> Subnet:
+        """Add a Subnet; with the first of a VPC also the Vpc and its main table.
+
+        `gateway`: its address and the prefix length, such as 10.80.0.1/24. `nat_source` makes a provider.
+        """
+        made = objects.subnet(tenant, gateway, dns=dns)
+        if made.vpc not in self.view.vpcs:
+            self.view.put(objects.vpc(tenant, is_provider=bool(nat_source)))
+            self.view.put(objects.route_table(tenant))
+        if nat_source:
+            self.view.put(objects.nat_source(tenant, nat_source, self.view.node))
+        self.view.put(made)
+        self.subnets.append(made)
+        return made
+
+    def pod(self, subnet: Subnet, ip: str, *, mtu: int = 1450) -> Pod:
         tag = secrets.token_hex(4)
         netns, host = f"jt-{tag}", f"jt{tag}"
         mac = Mac(b"\x02\x00" + IPv4Address(ip).packed)
@@ -129,7 +129,7 @@ class World:
             ntable change name arp_cache dev eth0 base_reachable {_ARP_MS}
         """
         subprocess.run([*within(netns), "ip", "-batch", "-"], input=inside, text=True, check=True)
-        nic = Nic(socket.if_nametoindex(host), host, subnet.tenant, IPv4Address(ip), mac)
+        nic = Nic(socket.if_nametoindex(host), host, self.view.tenant(subnet), IPv4Address(ip), mac)
         self.pods.append(Pod(netns, nic))
         return self.pods[-1]
 
@@ -137,22 +137,9 @@ class World:
         """Of the TAP. Other processes take numbers of interfaces too."""
         return any((ifindex - pod.nic.ifindex) % self.settings.tap_queues == 0 for pod in self.pods)
 
-    def vip(self, subnet: SubnetEntry, ip: str) -> Vip:
-        self.vips.append(Vip(subnet.tenant, IPv4Address(ip), VIP_MAC))
+    def vip(self, subnet: Subnet, ip: str) -> Vip:
+        self.vips.append(Vip(self.view.tenant(subnet), IPv4Address(ip), VIP_MAC))
         return self.vips[-1]
-
-    def desired(self) -> DesiredState:
-        vpcs = {subnet.tenant.vpc_id for subnet in self.subnets}
-        return DesiredState(
-            tuple(self.subnets),
-            tuple(pod.nic for pod in self.pods),
-            tuple(RouteTableEntry(vpc_id, vpc_id, self.routes.get(vpc_id, ())) for vpc_id in vpcs),
-            tuple(TransitTableEntry(table_id, routes) for table_id, routes in self.transit.items()),
-            tuple(self.cluster_services.values()),
-            tuple(self.endpoints),
-            tuple(self.neighbours),
-            tuple(self.nodes),
-        )
 
     def counts(self) -> Counter[str]:
         """Return the packet counters except `ipv6`: the Pods' kernels send IPv6 packets at any time.
@@ -162,11 +149,17 @@ class World:
         found = self.plane.drops() | self.plane.passes()
         return Counter({name.removeprefix("bpf."): n for name, n in found.items() if name != "bpf.ipv6"})
 
-    def bound(self) -> Bound:
+    def _bound(self) -> Bound:
         return Bound(tuple(self.vips), tuple(self.services))
 
     def apply(self) -> None:
-        self.plane.apply(self.desired(), self.bound)
+        self.features.sync([pod.nic for pod in self.pods])
+
+    def put(self, *items: Named) -> None:
+        self.features.put(*items)
+
+    def remove(self, *items: Named) -> None:
+        self.features.remove(*items)
 
     def bind(self, spec: ServiceSpec) -> None:
         self.services.append(spec)
@@ -196,11 +189,11 @@ def new_settings(**changes: object) -> PlaneSettings:
 
 
 @contextmanager
-def world(**changes: object) -> Iterator[World]:
+def world(node: str = objects.NODE, **changes: object) -> Iterator[World]:
     settings = new_settings(**changes)
     made = None
     try:
-        made = World(settings, PacketPlane.open(settings))
+        made = World(settings, node)
         yield made
         made.plane.close()
     finally:

@@ -5,17 +5,15 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, closing
-from ipaddress import IPv4Address
 from struct import pack
 
+import plane_objects as objects
 import pytest
 from plane_endpoints import PORT, TARGET, hello, running, say, serving
 from plane_tenants import ATTACKER, CLUSTER_IP, ENDPOINT, PROVIDER, Tenants, tenants
 from plane_wire import ACK, RST, SYN, Wire, settle
 from waiting import wait_until
 
-from juneau.model.ids import Protocol
-from juneau.packetplane import Backend, ServiceEntry, ServicePortEntry
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps import pinned
 
@@ -141,16 +139,13 @@ while True: link.sendto(sys.argv[1].encode(), link.recvfrom(9)[1])
 def five_backends(large: Tenants) -> Iterator[None]:
     found, subnet = large.world, large.world.subnets[0]
     pods = [found.pod(subnet, f"10.80.0.{20 + number}") for number in range(5)]
-    backends = tuple(Backend(PROVIDER, pod.nic.ip, TARGET) for pod in pods)
-    ip = IPv4Address(CLUSTER_IP)
-    before = found.cluster_services[ip]
-    found.cluster_services[ip] = ServiceEntry(ip, (ServicePortEntry(PORT, Protocol.UDP, backends),))
+    found.put(*objects.service(PROVIDER, CLUSTER_IP, (PORT, TARGET), [pod.ip for pod in pods]))
     found.apply()
     with ExitStack() as stack:
         for number, pod in enumerate(pods):
             stack.enter_context(serving(pod, NUMBERED, str(number)))
         yield
-    found.cluster_services[ip] = before
+    found.put(*objects.service(PROVIDER, CLUSTER_IP, (PORT, TARGET), [large.backend.pod.ip]))
     for pod in pods:
         found.remove_pod(pod)
     found.apply()

@@ -4,26 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from ipaddress import IPv4Address, IPv4Network
+from ipaddress import IPv4Network
 from struct import pack
+from typing import Any
 
+import plane_objects as objects
 import pytest
 from frames import ethernet, ipv4, udp
-from plane_changes import put, remove
 from plane_endpoints import ASK, PORT, TARGET, ask, echo, flows, hello, running, say
 from plane_world import GATEWAY_MAC, Pod, World, world
 
-from juneau.model.ids import Protocol, TenantId
-from juneau.packetplane import (
-    Backend,
-    EndpointEntry,
-    RouteEntry,
-    RouteTableEntry,
-    RouteType,
-    ServiceEntry,
-    ServicePortEntry,
-    SubnetEntry,
-)
+from juneau.model.cluster import Subnet
+from juneau.model.ids import TenantId
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps import pinned
 
@@ -34,33 +26,33 @@ GUEST, PROVIDER = TenantId(7, 70), TenantId(8, 80)
 POOL = IPv4Network("10.80.255.0/28")
 TO_PROVIDER, TO_OWN, UNUSED = "10.80.255.2", "10.80.255.3", "10.80.255.9"
 NAT_SOURCE = "10.80.0.200"
-BOTH = ((PORT, Protocol.TCP), (PORT, Protocol.UDP))
+ROUTES = objects.route(POOL, "vpcEndpoint"), objects.route("10.80.0.64/26", "blackhole")
+OWNERS = {"10.96.0.1": PROVIDER, "10.96.0.2": GUEST}
+"""Of the Services."""
 
 
 @dataclass
 class Scene:
     world: World
-    guest: SubnetEntry
-    provider: SubnetEntry
+    guest: Subnet
     client: Pod
     other_client: Pod
+    """Also a second backend in the client's own VPC."""
     backend: Pod
     """In the provider's VPC, with the client's address."""
     neighbour: Pod
     """A backend in the client's own VPC."""
 
-    def serve(self, cluster_ip: str, *backends: Pod | Backend, affinity_s: int = 0) -> None:
-        """Put backends behind a Service."""
-        entries = tuple(b if isinstance(b, Backend) else backend_of(b) for b in backends)
-        ports = tuple(ServicePortEntry(PORT, proto, entries, affinity_s) for _, proto in BOTH)
-        put(self.world.plane, services=ServiceEntry(IPv4Address(cluster_ip), ports))
+    def serve(self, cluster_ip: str, *backends: Pod, target: int = TARGET, **more: Any) -> None:
+        """Put backends behind a Service. `more`: as in `objects.service`."""
+        addresses = [pod.ip for pod in backends]
+        self.world.put(*objects.service(OWNERS[cluster_ip], cluster_ip, (PORT, target), addresses, **more))
 
     def permit(self, ip: str, cluster_ip: str) -> None:
-        entry = EndpointEntry(GUEST.vpc_id, IPv4Address(ip), IPv4Address(cluster_ip))
-        put(self.world.plane, endpoints=entry)
+        self.world.put(objects.endpoint(GUEST, ip, cluster_ip))
 
     def revoke(self, ip: str) -> None:
-        remove(self.world.plane, endpoints=EndpointEntry(GUEST.vpc_id, IPv4Address(ip), IPv4Address(0)))
+        self.world.put(objects.endpoint(GUEST, ip, "10.96.0.2", accepted=False))
 
     def changes(self, *frames: bytes) -> dict[str, int]:
         """Send frames from the client, and return the counters that changed."""
@@ -69,24 +61,17 @@ class Scene:
         return dict(self.world.counts() - before)
 
 
-def backend_of(pod: Pod, *, ready: bool = True) -> Backend:
-    return Backend(pod.nic.tenant, pod.nic.ip, TARGET, ready)
-
-
 @pytest.fixture(scope="module")
 def made() -> Iterator[Scene]:
     with world() as found:
         guest = found.subnet(GUEST, "10.80.0.1/24")
         provider = found.subnet(PROVIDER, "10.80.0.1/24", nat_source=NAT_SOURCE)
-        found.routes[GUEST.vpc_id] = (
-            RouteEntry(POOL, RouteType.ENDPOINT),
-            RouteEntry(IPv4Network("10.80.0.64/26"), RouteType.BLACKHOLE),
-        )
+        found.put(objects.route_table(GUEST, *ROUTES))
         client, other = found.pod(guest, "10.80.0.10"), found.pod(guest, "10.80.0.11", mtu=1500)
         backend, neighbour = found.pod(provider, "10.80.0.10"), found.pod(guest, "10.80.0.12")
         found.apply()
-        with echo(client, "client"), echo(backend, "provider"), echo(neighbour, "own"):
-            yield Scene(found, guest, provider, client, other, backend, neighbour)
+        with echo(client, "client"), echo(backend, "provider"), echo(neighbour, "own"), echo(other, "other"):
+            yield Scene(found, guest, client, other, backend, neighbour)
 
 
 @pytest.fixture
@@ -142,7 +127,7 @@ def test_a_port_that_the_service_lacks_is_refused_by_the_stack(scene: Scene) -> 
 
 
 def test_a_service_without_ready_backend_is_refused_by_the_stack(scene: Scene) -> None:
-    scene.serve("10.96.0.2", backend_of(scene.neighbour, ready=False))
+    scene.serve("10.96.0.2", not_ready=[scene.neighbour.ip])
     assert scene.changes(tcp_frame(scene.client, TO_OWN, 40_003)) == {"to_service": 1}
 
 
@@ -181,7 +166,7 @@ def test_a_wrong_checksum_stays_wrong(scene: Scene) -> None:
 
 def test_an_icmp_error_of_the_backend_reaches_the_client(scene: Scene) -> None:
     """Nobody listens on this port of the backend: its kernel says so."""
-    scene.serve("10.96.0.1", Backend(PROVIDER, scene.backend.nic.ip, 7171))
+    scene.serve("10.96.0.1", scene.backend, target=7171)
     code = ASK.replace('b"x" * %d); answer', 'b"x" * %d)\ntry: answer') % (TO_PROVIDER, PORT, 1)
     found = scene.client.python(code + "\nexcept OSError as error: print(error.errno)")
     assert found.stdout.strip() == "111"
@@ -197,7 +182,7 @@ link.settimeout(60)
 try: link.recv(9)
 except OSError as error: print(error.errno)
 """
-    scene.serve("10.96.0.1", Backend(PROVIDER, scene.backend.nic.ip, 7272))
+    scene.serve("10.96.0.1", scene.backend, target=7272)
     with running(scene.backend, late) as process:
         assert say(process) == "up"
         scene.client.python(
@@ -245,11 +230,11 @@ while True:
 """
     with running(scene.client, code) as process:
         assert say(process) == "own still own"
-        scene.serve("10.96.0.2", scene.neighbour, scene.backend)
+        scene.serve("10.96.0.2", scene.neighbour, scene.other_client)
         assert say(process) == "own still own"
-        scene.serve("10.96.0.2", backend_of(scene.neighbour, ready=False), scene.backend)
-        assert say(process) == "own still provider"
-        assert hello(scene.client, TO_OWN)[0] == "provider"
+        scene.serve("10.96.0.2", scene.other_client, not_ready=[scene.neighbour.ip])
+        assert say(process) == "own still other"
+        assert hello(scene.client, TO_OWN)[0] == "other"
 
 
 def test_a_connection_ends_when_its_backend_goes(scene: Scene) -> None:
@@ -262,7 +247,7 @@ input(); tcp.sendall(b"x"); print("sent")
     with running(scene.client, code) as process:
         assert process.stdout is not None
         process.stdout.readline()
-        scene.serve("10.96.0.2", scene.backend)
+        scene.serve("10.96.0.2", scene.other_client)
         before = scene.world.counts()
         assert say(process) == "sent"
         after = scene.world.counts()
@@ -291,14 +276,13 @@ def test_a_datagram_of_an_open_flow_needs_the_route_and_the_gateway(scene: Scene
     )
     assert scene.changes(to_gateway, to_gateway)["to_backend"] == 2
     assert scene.changes(to_neighbour)["unknown_mac"] == 1
-    table = RouteTableEntry(GUEST.vpc_id, GUEST.vpc_id, scene.world.routes[GUEST.vpc_id])
-    put(scene.world.plane, tables=table._replace(routes=()))
+    scene.world.put(objects.route_table(GUEST))
     try:
         changes = scene.changes(to_gateway)
         assert "no_route" in changes
         assert "to_backend" not in changes
     finally:
-        put(scene.world.plane, tables=table)
+        scene.world.put(objects.route_table(GUEST, *ROUTES))
 
 
 def test_flows_do_not_use_an_old_address_of_the_node(scene: Scene) -> None:
@@ -311,11 +295,11 @@ while True: input(); udp.send(b"x"); print(udp.recv(99).split()[1].decode())
 """
     with running(scene.client, code) as process:
         assert say(process) == NAT_SOURCE
-        put(scene.world.plane, subnets=scene.provider._replace(nat_source=IPv4Address("10.80.0.201")))
+        scene.world.put(objects.nat_source(PROVIDER, "10.80.0.201"))
         try:
             assert say(process) == "10.80.0.201"
         finally:
-            put(scene.world.plane, subnets=scene.provider)
+            scene.world.put(objects.nat_source(PROVIDER, NAT_SOURCE))
 
 
 def test_another_pod_with_the_backends_address_gets_nothing_of_its_flows(scene: Scene) -> None:
@@ -348,20 +332,20 @@ while True: input(); udp.sendto(b"secret", ("{TO_OWN}", {PORT})); print("sent")
 
 
 def test_affinity_keeps_a_client_on_its_backend(scene: Scene) -> None:
-    scene.serve("10.96.0.2", scene.neighbour, scene.backend, affinity_s=60)
+    scene.serve("10.96.0.2", scene.neighbour, scene.other_client, affinity_s=60)
     names = {hello(scene.client, TO_OWN)[0] for _ in range(8)}
     assert len(names) == 1
-    gone, left = (scene.neighbour, "provider") if names == {"own"} else (scene.backend, "own")
-    others = [pod for pod in (scene.neighbour, scene.backend) if pod is not gone]
+    gone, left = (scene.neighbour, "other") if names == {"own"} else (scene.other_client, "own")
+    others = [pod for pod in (scene.neighbour, scene.other_client) if pod is not gone]
     scene.serve("10.96.0.2", *others, affinity_s=60)
     assert hello(scene.client, TO_OWN)[0] == left
 
 
 def test_without_affinity_connections_are_spread(scene: Scene) -> None:
-    scene.serve("10.96.0.2", scene.neighbour, scene.backend)
+    scene.serve("10.96.0.2", scene.neighbour, scene.other_client)
     names = (hello(scene.client, TO_OWN)[0] for _ in range(64))
     first = next(names)
-    assert {first, next((name for name in names if name != first), first)} == {"own", "provider"}
+    assert {first, next((name for name in names if name != first), first)} == {"own", "other"}
 
 
 def test_when_no_source_port_is_free_it_is_counted_and_ends_by_itself(scene: Scene) -> None:

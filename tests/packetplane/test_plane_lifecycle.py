@@ -36,7 +36,7 @@ SPEC = ServiceSpec(1001, ONE, VirtualAddr(IPv4Address("10.80.0.3"), 80, Protocol
 @contextmanager
 def two_pods(settings: PlaneSettings) -> Iterator[World]:
     """A packet plane with two Pods. The test closes the plane; leftovers are removed at the end."""
-    made = World(settings, PacketPlane.open(settings))
+    made = World(settings)
     try:
         subnet = made.subnet(ONE, "10.80.0.1/24")
         made.pod(subnet, "10.80.0.10")
@@ -94,7 +94,7 @@ def test_a_restart_reuses_tap_and_maps_and_removes_stale_entries() -> None:
         made.plane.close(keep_pins=True)
         assert made.pods[0].pings(made.pods[1].ip)
         held = {spec: map_keys(made.settings, spec) for spec in abi.MAPS}
-        made.plane = PacketPlane.open(made.settings)
+        made.open()
         try:
             assert made.plane.tap_ifindex == ifindex
             assert {spec: map_keys(made.settings, spec) for spec in abi.MAPS} == held
@@ -102,7 +102,8 @@ def test_a_restart_reuses_tap_and_maps_and_removes_stale_entries() -> None:
             made.apply()
             assert len(map_keys(made.settings, abi.NIC_MAP)) == 1
             assert map_keys(made.settings, abi.VIRTUAL_SERVICE_MAP) == {
-                abi.VirtualServiceKey(1, SPEC.addr.ip.packed, 0, 0).pack()
+                abi.VirtualServiceKey(1, ip.packed, 0, 0).pack()
+                for ip in (made.subnets[0].gateway, SPEC.addr.ip)
             }
         finally:
             made.plane.close()
@@ -292,9 +293,8 @@ def test_descriptors_of_pinned_maps_are_closed_on_exec(shared: World) -> None:
 
 def test_a_missing_interface_is_reported_and_the_others_work(shared: World) -> None:
     ghost = Nic(2**30, "jt-ghost", ONE, IPv4Address("10.80.0.66"), VIP_MAC)
-    desired = replace(shared.desired(), nics=(ghost, *shared.desired().nics))
     with pytest.raises(PlaneError, match="attach filter to jt-ghost"):
-        shared.plane.apply(desired, shared.bound)
+        shared.features.sync([ghost, *(pod.nic for pod in shared.pods)])
     assert shared.pods[0].pings(shared.pods[1].ip)
     shared.apply()
 

@@ -9,23 +9,17 @@ from contextlib import ExitStack, contextmanager
 from ipaddress import IPv4Address, IPv4Network
 from typing import TypeVar
 
+import plane_objects as objects
 import pytest
-from plane_changes import put, remove
 from plane_endpoints import PORT, TARGET, ask, echo, hello
-from plane_world import GATEWAY_MAC, Pod, World, run, within, world
+from plane_world import Pod, World, run, within, world
 
-from juneau.model.ids import Protocol, TenantId
+from juneau.model import cluster as model
+from juneau.model.ids import TenantId
 from juneau.node.linux import underlay
 from juneau.node.linux.podinit import set_netns
 from juneau.packetplane import (
-    Backend,
-    EndpointEntry,
-    Neighbour,
     PlaneSettings,
-    RouteEntry,
-    RouteType,
-    ServiceEntry,
-    ServicePortEntry,
 )
 
 pytestmark = pytest.mark.root
@@ -54,10 +48,10 @@ class Node:
     """Runs functions in the network namespace of a node."""
 
     def __init__(self, netns: str, address: IPv4Address, nat_source: str) -> None:
-        self.address, self.nat_source = address, nat_source
+        self.machine, self.nat_source = model.Machine(netns, address), nat_source
         self._thread = ThreadPoolExecutor(1, initializer=set_netns, initargs=(f"/run/netns/{netns}",))
         self._worlds = ExitStack()
-        self.world: World = self.do(lambda: self._worlds.enter_context(world(tunnel_name="jt-tunnel")))
+        self.world: World = self.do(lambda: self._worlds.enter_context(world(netns, tunnel_name="jt-tunnel")))
         self.do(underlay.rules(PlaneSettings().tunnel_port, NODES).write)
         self.subnets = {
             tenant: self.world.subnet(tenant, at, nat_source=nat_source if tenant == PROVIDER else "")
@@ -69,6 +63,12 @@ class Node:
 
     def pod(self, tenant: TenantId, ip: str) -> Pod:
         return self.do(lambda: self.world.pod(self.subnets[tenant], ip))
+
+    def object_of(self, pod: Pod) -> model.Pod:
+        """Return what other nodes know of a Pod of this node."""
+        subnet = self.subnets[pod.nic.tenant]
+        place = subnet.vpc, subnet.name, pod.nic.ip, pod.nic.mac
+        return model.Pod(objects.NAMESPACE, f"{subnet.name}.{pod.ip}", *place, node=self.machine.name)
 
     def close(self) -> None:
         self.do(self._worlds.close)
@@ -82,14 +82,10 @@ class Cluster:
     def apply(self) -> None:
         """Let each node know the Pods and the source address of the other."""
         for node, other in (self.nodes, self.nodes[::-1]):
-            found = node.world
-            found.nodes = [other.address]
-            found.neighbours = [
-                Neighbour(pod.nic.tenant, pod.nic.ip, pod.nic.mac, other.address) for pod in other.world.pods
-            ]
-            source = IPv4Address(other.nat_source)
-            found.neighbours.append(Neighbour(PROVIDER, source, GATEWAY_MAC, other.address, is_pod=False))
-            node.do(found.apply)
+            source = objects.nat_source(PROVIDER, other.nat_source, other.machine.name)
+            for item in (node.machine, other.machine, source, *map(other.object_of, other.world.pods)):
+                node.world.view.put(item)
+            node.do(node.world.apply)
 
 
 @contextmanager
@@ -150,51 +146,50 @@ def test_large_packets_fit_and_much_data_arrives(pods: Pods) -> None:
 
 
 @pytest.mark.parametrize(
-    ("backend", "name", "seen"),
+    ("tenant", "name", "seen"),
     [
-        (Backend(PROVIDER, IPv4Address("10.80.0.10"), TARGET), "provider", NAT_SOURCES[0]),
-        (Backend(ONE, IPv4Address("10.80.0.11"), TARGET), "server", "10.80.0.10"),
+        (PROVIDER, "provider", NAT_SOURCES[0]),
+        (ONE, "server", "10.80.0.10"),
     ],
     ids=["in another VPC", "in the same VPC"],
 )
 def test_an_endpoint_leads_to_a_backend_on_another_node(
-    pods: Pods, backend: Backend, name: str, seen: str
+    pods: Pods, tenant: TenantId, name: str, seen: str
 ) -> None:
-    ports = tuple(ServicePortEntry(PORT, proto, (backend,)) for proto in (Protocol.TCP, Protocol.UDP))
+    backend = getattr(pods, name)
     for node in pods.cluster.nodes:
-        node.world.cluster_services[CLUSTER_IP] = ServiceEntry(CLUSTER_IP, ports)
-        node.world.endpoints[:] = [EndpointEntry(ONE.vpc_id, ENDPOINT, CLUSTER_IP)]
-        node.world.routes[ONE.vpc_id] = (RouteEntry(POOL, RouteType.ENDPOINT),)
-    pods.cluster.apply()
-    with echo(getattr(pods, name), name):
+        node.world.put(*objects.service(tenant, CLUSTER_IP, (PORT, TARGET), [backend.ip]))
+        node.world.put(objects.endpoint(ONE, ENDPOINT, CLUSTER_IP))
+        node.world.put(objects.route_table(ONE, objects.route(POOL, "vpcEndpoint")))
+    with echo(backend, name):
         assert hello(pods.client, str(ENDPOINT))[:2] == [name, seen]
         assert ask(pods.client, str(ENDPOINT))[:2] == [name, seen]
         assert ask(pods.client, str(ENDPOINT), 3_000)[-1] == str(3_000 + len(f"{name} {seen} "))
 
 
 def test_only_known_nodes_may_send(pods: Pods) -> None:
-    second = pods.cluster.nodes[1].world.plane
-    before = second.drops()["bpf.unknown_node"]
-    remove(second, nodes=NODES[0])
+    first, second = pods.cluster.nodes
+    before = second.world.plane.drops()["bpf.unknown_node"]
+    second.world.remove(first.machine)
     assert not pods.client.pings("10.80.0.11", "-W1")
-    assert second.drops()["bpf.unknown_node"] > before
-    put(second, nodes=NODES[0])
+    assert second.world.plane.drops()["bpf.unknown_node"] > before
+    second.world.put(first.machine)
     assert pods.client.pings("10.80.0.11")
 
 
 def test_a_pod_moves_to_another_node(pods: Pods) -> None:
     first, second = pods.cluster.nodes
-    plane, moved = first.world.plane, Neighbour(ONE, IPv4Address("10.80.0.30"), pods.server.nic.mac, NODES[1])
     old = first.pod(ONE, "10.80.0.30")
     pods.cluster.apply()
     assert pods.client.pings("10.80.0.30")
     new = second.pod(ONE, "10.80.0.30")
-    remove(second.world.plane, neighbours=moved)
+    moved = second.object_of(new)
+    second.world.put(moved)
     second.do(lambda: second.world.plane.put_nic(new.nic))
-    put(plane, neighbours=moved._replace(mac=new.nic.mac))
+    first.world.put(moved)
     assert pods.client.pings("10.80.0.30"), "the old Pod still has the address here"
     first.do(lambda: first.world.remove_pod(old))
-    plane.remove_nic(old.nic.ifindex)
+    first.world.plane.remove_nic(old.nic.ifindex)
     assert pods.client.pings("10.80.0.30")
-    remove(plane, neighbours=moved)
+    first.world.remove(moved)
     assert not pods.client.pings("10.80.0.30", "-W1")

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import subprocess
 from collections.abc import Callable, Iterator
-from ipaddress import IPv4Address, IPv4Network
+from ipaddress import IPv4Network
 
+import plane_objects as objects
 import pytest
-from plane_changes import put
 from plane_world import Pod, World, within, world
 from waiting import wait_until
 
+from juneau.model.cluster import Route
 from juneau.model.ids import TenantId
-from juneau.packetplane import RouteEntry, RouteType, ServiceEntry
 
 pytestmark = pytest.mark.root
 
@@ -31,8 +31,13 @@ class Vpcs:
             for tenant in CIDRS
         }
 
-    def route(self, source: TenantId, *routes: RouteEntry) -> None:
-        self.world.routes[source.vpc_id] = routes
+    def route(self, source: TenantId, *routes: Route) -> None:
+        self.world.put(objects.route_table(source, *routes))
+
+    def attach(self, source: TenantId, table_id: int, *more: Route) -> None:
+        """Route everything to a table of the TransitGateway."""
+        self.world.put(objects.attachment(source, table_id))
+        self.route(source, objects.transit(ALL), *more)
 
     def reached(self, source: TenantId, target: TenantId) -> tuple[bool, set[str]]:
         """Return whether a ping is answered, and why packets were dropped."""
@@ -57,13 +62,13 @@ def ping(pod: Pod, ip: str, is_lost: Callable[[], object]) -> bool:
             process.kill()
 
 
-def peer(tenant: TenantId) -> RouteEntry:
-    return RouteEntry(CIDRS[tenant], RouteType.PEER, tenant.subnet_id)
+def peer(tenant: TenantId) -> Route:
+    return objects.peering(CIDRS[tenant], tenant)
 
 
-def behind(tenant: TenantId, cidr: str = "") -> RouteEntry:
+def behind(tenant: TenantId) -> tuple[IPv4Network, TenantId]:
     """A route of a TransitGateway to the Subnets of a VPC."""
-    return RouteEntry(IPv4Network(cidr) if cidr else CIDRS[tenant], RouteType.VPC, tenant.vpc_id)
+    return CIDRS[tenant], tenant
 
 
 @pytest.fixture(scope="module")
@@ -74,8 +79,10 @@ def made() -> Iterator[Vpcs]:
 
 @pytest.fixture
 def vpcs(made: Vpcs) -> Vpcs:
-    made.world.routes.clear()
-    made.world.transit.clear()
+    view = made.world.view
+    made.world.remove(*view.attachments.values(), *view.transit_tables.values(), *view.services.values())
+    for tenant in CIDRS:
+        made.world.put(objects.vpc(tenant), objects.route_table(tenant))
     made.world.apply()
     return made
 
@@ -83,10 +90,8 @@ def vpcs(made: Vpcs) -> Vpcs:
 def test_peers_reach_each_other_when_both_have_a_route(vpcs: Vpcs) -> None:
     assert vpcs.reached(ONE, TWO) == (False, {"no_route"})
     vpcs.route(ONE, peer(TWO))
-    vpcs.world.apply()
     assert vpcs.reached(ONE, TWO) == (False, {"no_way_back"})
     vpcs.route(TWO, peer(ONE))
-    vpcs.world.apply()
     assert vpcs.reached(ONE, TWO) == (True, set())
     assert vpcs.reached(TWO, ONE) == (True, set())
     assert vpcs.reached(ONE, HUB) == (False, {"no_route"})
@@ -94,58 +99,58 @@ def test_peers_reach_each_other_when_both_have_a_route(vpcs: Vpcs) -> None:
 
 def test_spokes_reach_the_hub_but_not_each_other(vpcs: Vpcs) -> None:
     """The hub's table has the spokes; that of the spokes has only the hub."""
-    vpcs.world.transit.update({1: (behind(ONE), behind(TWO)), 2: (behind(HUB),)})
-    vpcs.route(HUB, RouteEntry(ALL, RouteType.TRANSIT, 1))
+    vpcs.world.put(objects.transit_table(1, behind(ONE), behind(TWO)), objects.transit_table(2, behind(HUB)))
+    vpcs.attach(HUB, 1)
     for spoke in (ONE, TWO):
-        vpcs.route(spoke, RouteEntry(ALL, RouteType.TRANSIT, 2))
-    vpcs.world.apply()
+        vpcs.attach(spoke, 2)
     assert vpcs.reached(ONE, HUB) == vpcs.reached(HUB, TWO) == (True, set())
     assert vpcs.reached(ONE, TWO) == (False, {"no_route"})
-    vpcs.world.transit[2] = (behind(HUB), behind(ONE), behind(TWO))
-    vpcs.world.apply()
+    vpcs.world.put(objects.transit_table(2, behind(HUB), behind(ONE), behind(TWO)))
     assert vpcs.reached(ONE, TWO) == (True, set())
 
 
 def test_a_gateway_leads_to_the_subnets_of_a_vpc_and_not_through_it(vpcs: Vpcs) -> None:
     """The wide route of the gateway covers another VPC, which only this VPC could reach."""
-    vpcs.world.transit[1] = (behind(HUB, "10.0.0.0/8"), behind(ONE))
-    vpcs.route(ONE, RouteEntry(ALL, RouteType.TRANSIT, 1))
-    vpcs.route(HUB, RouteEntry(ALL, RouteType.TRANSIT, 1), peer(TWO))
+    vpcs.world.put(objects.transit_table(1, (ALL, HUB), behind(ONE)))
+    vpcs.attach(ONE, 1)
+    vpcs.attach(HUB, 1, peer(TWO))
     vpcs.route(TWO, peer(HUB), peer(ONE))
-    vpcs.world.apply()
     assert vpcs.reached(ONE, HUB) == vpcs.reached(HUB, TWO) == (True, set())
     assert vpcs.reached(ONE, TWO) == (False, {"no_route"})
 
 
 @pytest.mark.parametrize("place", ["vpc", "gateway"])
 def test_a_blackhole_beats_a_shorter_prefix(vpcs: Vpcs, place: str) -> None:
-    hole = RouteEntry(IPv4Network("10.4.0.0/28"), RouteType.BLACKHOLE)
-    vpcs.world.transit[1] = (behind(TWO), behind(ONE), *([hole] if place == "gateway" else []))
-    vpcs.route(ONE, RouteEntry(ALL, RouteType.TRANSIT, 1), *([hole] if place == "vpc" else []))
-    vpcs.route(TWO, RouteEntry(ALL, RouteType.TRANSIT, 1))
-    vpcs.world.apply()
+    hole = "10.4.0.0/28"
+    in_gateway, in_vpc = (
+        ([(hole, None)], []) if place == "gateway" else ([], [objects.route(hole, "blackhole")])
+    )
+    vpcs.world.put(objects.transit_table(1, behind(TWO), behind(ONE), *in_gateway))
+    vpcs.attach(ONE, 1, *in_vpc)
+    vpcs.attach(TWO, 1)
     assert vpcs.reached(ONE, TWO) == (False, {"blackhole"})
 
 
 @pytest.mark.parametrize(
-    ("callers", "is_consumer", "counter"),
+    ("owner", "is_provider", "is_shared", "is_consumer", "counter"),
     [
-        ((), True, "no_endpoint"),
-        ((TWO.vpc_id,), True, "no_endpoint"),
-        ((ONE.vpc_id,), False, "to_service"),
-        ((0,), False, "no_endpoint"),
-        ((0,), True, "to_service"),
+        (TWO, False, True, True, "no_endpoint"),
+        (TWO, True, False, True, "no_endpoint"),
+        (ONE, True, False, False, "to_service"),
+        (TWO, True, True, False, "no_endpoint"),
+        (TWO, True, True, True, "to_service"),
     ],
+    ids=["no provider", "not shared", "own", "no consumer", "shared"],
 )
 def test_a_cluster_ip_needs_a_permission(
-    vpcs: Vpcs, callers: tuple[int, ...], is_consumer: bool, counter: str
+    vpcs: Vpcs, owner: TenantId, is_provider: bool, is_shared: bool, is_consumer: bool, counter: str
 ) -> None:
     """The VPC's stack answers for it, as for an endpoint; here it only has to arrive there."""
-    cluster_ip = IPv4Address("10.96.0.7")
-    vpcs.route(ONE, RouteEntry(IPv4Network("10.96.0.0/12"), RouteType.SERVICE, is_consumer))
-    vpcs.world.apply()
-    put(vpcs.world.plane, services=ServiceEntry(cluster_ip, callers=callers))
-    assert dropped(vpcs.world, vpcs.pods[ONE], str(cluster_ip)) == counter
+    cluster_ip = "10.96.0.7"
+    vpcs.world.put(objects.vpc(ONE, consume=is_consumer), objects.vpc(owner, is_provider=is_provider))
+    vpcs.route(ONE, objects.route("10.96.0.0/12", "service"))
+    vpcs.world.put(*objects.service(owner, cluster_ip, (80, 80), shared=is_shared))
+    assert dropped(vpcs.world, vpcs.pods[ONE], cluster_ip) == counter
 
 
 def dropped(found: World, pod: Pod, ip: str) -> str:

@@ -134,7 +134,6 @@ BAD = {  # the first word of each key is the counter that must increase
     "broadcast to a vip": ethernet(BROADCAST, A1_MAC, 0x0800, ipv4(A1, "10.80.0.3", udp())),
     "ttl_exceeded": ethernet(GATEWAY_MAC, A1_MAC, 0x0800, ipv4(A1, "10.80.1.10", udp(), ttl=1)),
     "no_route": ethernet(GATEWAY_MAC, A1_MAC, 0x0800, ipv4(A1, "192.0.2.1", udp())),
-    "to_gateway": ethernet(GATEWAY_MAC, A1_MAC, 0x0800, ipv4(A1, "10.80.0.1", udp())),
     "to_gateway of another subnet": ethernet(GATEWAY_MAC, A1_MAC, 0x0800, ipv4(A1, "10.80.1.1", udp())),
     "foreign_vip": ethernet(GATEWAY_MAC, A1_MAC, 0x0800, ipv4(A1, "10.80.1.3", udp())),
     "no_neighbour": ethernet(GATEWAY_MAC, A1_MAC, 0x0800, ipv4(A1, "10.80.1.77", udp())),
@@ -150,6 +149,14 @@ BAD = {  # the first word of each key is the counter that must increase
 def test_a_bad_frame_is_dropped_and_counted(vpcs: TwoVpcs, case: str) -> None:
     reason = case.split()[0]
     assert counter_changes(vpcs, BAD[case]) == {reason: 1}
+
+
+def test_the_own_gateway_gets_packets_only_while_the_stack_answers_there(vpcs: TwoVpcs) -> None:
+    probe = ethernet(GATEWAY_MAC, A1_MAC, 0x0800, ipv4(A1, "10.80.0.1", udp()))
+    assert counter_changes(vpcs, probe) == {"to_service": 1}
+    key = abi.VirtualServiceKey(ONE.subnet_id, bytes([10, 80, 0, 1]), 0, 0).pack()
+    with changed_entry(vpcs, abi.VIRTUAL_SERVICE_MAP, key, None):
+        assert counter_changes(vpcs, probe) == {"to_gateway": 1}
 
 
 def test_arp_answers_come_from_the_table(vpcs: TwoVpcs) -> None:
@@ -187,7 +194,7 @@ def test_packets_for_services_are_dropped_without_a_tap(vpcs: TwoVpcs) -> None:
     assert counter_changes(vpcs, probe) == {"to_service": 1}
 
 
-def test_a_pod_outside_the_desired_state_can_send_nothing(vpcs: TwoVpcs) -> None:
+def test_a_pod_that_the_node_does_not_know_can_send_nothing(vpcs: TwoVpcs) -> None:
     made = vpcs.world
     made.pods.remove(vpcs.a2)
     try:

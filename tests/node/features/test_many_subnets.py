@@ -7,16 +7,17 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from ipaddress import IPv4Address
 from typing import Any
 
+import plane_objects as objects
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from node_fakes import GATEWAY, SERVICE, Three, counting, entry, nic, node_of, spec_of, view_of, vip, writes
-from plane_changes import put, remove
+from plane_features import Features
 
 from bench.scale.kernel import DictMap, new_plane
 from juneau.model.cluster import ClusterView, Pod, Service, Subnet, Vpc
@@ -24,16 +25,11 @@ from juneau.model.ids import Bound, Mac, Protocol, ServiceSpec, Vip, VirtualAddr
 from juneau.netstack.wire import vnet
 from juneau.node.node import Node
 from juneau.packetplane import (
-    Backend,
-    DesiredState,
-    EndpointEntry,
     Nic,
     PlaneError,
-    ServiceEntry,
-    ServicePortEntry,
-    SubnetEntry,
 )
 from juneau.packetplane.bpf import abi
+from juneau.packetplane.plane import PacketPlane
 from juneau.services import BindError
 from juneau.services.runtime.host import desired_bindings
 from juneau.testing import packets
@@ -43,10 +39,26 @@ CLUSTER_IP = IPv4Address("10.96.0.10")
 # The packet plane
 
 
+def subnet_of(subnet_id: int) -> Subnet:
+    at = entry(subnet_id)
+    return objects.subnet(at.tenant, f"{at.gateway}/24")
+
+
+def features_of(
+    plane: PacketPlane, subnet_ids: Iterable[int], bound: Callable[[], Bound] = Bound
+) -> Features:
+    """Its view has these Subnets and their Vpcs. Nothing is written yet."""
+    view = ClusterView(node=objects.NODE)
+    for subnet_id in subnet_ids:
+        view.put(objects.vpc(entry(subnet_id).tenant))
+        view.put(subnet_of(subnet_id))
+    return Features(plane, view, bound)
+
+
 def cost_of_one_more_vip(maps: dict[str, DictMap], count: int) -> tuple[int, int]:
     """Return the calls and map writes for adding and removing a VIP with 3 services, beside `count` VIPs."""
     plane = new_plane(maps)
-    plane.apply(DesiredState(tuple(map(entry, range(1, count + 2))), tuple(map(nic, range(1, count + 2)))))
+    features_of(plane, range(1, count + 2)).sync([nic(n) for n in range(1, count + 2)])
     for subnet_id in range(1, count + 1):
         plane.add_vip(vip(subnet_id))
         plane.bind_service(spec_of(vip(subnet_id), 80))
@@ -74,12 +86,11 @@ def test_a_vip_costs_the_same_beside_ten_and_beside_two_hundred(maps: dict[str, 
 
 
 def changes(subnet_id: int) -> list[tuple[str, Any]]:
-    """Return one of each object that a Subnet can have: itself, a Pod's interface, the gateway, a VIP."""
-    subnet = entry(subnet_id)
-    gateway = Vip(subnet.tenant, subnet.gateway, GATEWAY)
-    with_source = subnet._replace(nat_source=subnet.cidr[250])
-    vips = [("vip", gateway), ("vip", vip(subnet_id))]
-    return [("subnet", subnet), ("subnet", with_source), ("nic", nic(subnet_id)), *vips]
+    """Return one of each object that a Subnet can have: itself, a NAT source, a Pod's interface, a VIP."""
+    at = entry(subnet_id)
+    source = objects.nat_source(at.tenant, at.cidr[250])
+    made = {"subnet": subnet_of(subnet_id), "source": source, "nic": nic(subnet_id), "vip": vip(subnet_id)}
+    return list(made.items())
 
 
 @given(st.lists(st.tuples(st.booleans(), st.sampled_from([*changes(1), *changes(2)])), max_size=14))
@@ -87,18 +98,16 @@ def test_changes_one_by_one_give_what_applying_everything_gives(
     maps: dict[str, DictMap], steps: list[tuple[bool, tuple[str, Any]]]
 ) -> None:
     plane = new_plane(maps)
-    subnets: dict[int, SubnetEntry] = {}
     nics: dict[int, Nic] = {}
     vips: set[Vip] = set()
+    features = features_of(plane, (), lambda: Bound(tuple(vips)))
+    features.put(*(objects.vpc(entry(subnet_id).tenant) for subnet_id in (1, 2)))
     for is_added, (kind, item) in steps:
-        subnet_id = item.tenant.subnet_id
-        if kind == "subnet" and is_added:
-            put(plane, subnets=item)
-            subnets[subnet_id] = item
-        elif kind == "subnet" and subnet_id not in {nic.tenant.subnet_id for nic in nics.values()}:
-            remove(plane, subnets=item)
-            subnets.pop(subnet_id, None)
-        elif kind == "nic" and is_added and subnet_id in subnets:
+        if kind in ("subnet", "source") and is_added:
+            features.put(item)
+        elif kind == "source" or (kind == "subnet" and nic(item.vni).ifindex not in nics):
+            features.remove(item)
+        elif kind == "nic" and is_added and item.tenant.subnet_id in features.view.subnet_by_vni:
             plane.put_nic(item)
             nics[item.ifindex] = item
         elif kind == "nic" and not is_added:
@@ -108,15 +117,15 @@ def test_changes_one_by_one_give_what_applying_everything_gives(
             (plane.add_vip if is_added else plane.remove_vip)(item)
             (vips.add if is_added else vips.discard)(item)
     before = writes(maps)
-    state = DesiredState(tuple(subnets.values()), tuple(nics.values()))
-    plane.apply(state, lambda: Bound(tuple(vips)))
+    features.sync(list(nics.values()))
     assert writes(maps) == before, "the maps agree already"
 
 
 def test_an_interface_takes_over_the_address_of_an_older_one(maps: dict[str, DictMap]) -> None:
     """This happens when a Pod is created again before its old interface is removed."""
     plane = new_plane(maps)
-    put(plane, subnets=entry(1))
+    features = features_of(plane, [1])
+    features.sync()
     old, new = nic(1), nic(1)._replace(ifindex=77, ifname="jv-new")
     plane.put_nic(old)
     plane.put_nic(new)
@@ -125,7 +134,7 @@ def test_an_interface_takes_over_the_address_of_an_older_one(maps: dict[str, Dic
     assert path is not None
     assert path.ifindex == 77
     before = writes(maps)
-    plane.apply(DesiredState((entry(1),), (new,)))
+    features.sync([new])
     assert writes(maps) == before
 
 
@@ -134,39 +143,40 @@ def test_a_pod_stays_connected_while_it_or_its_subnet_is_put_again(
 ) -> None:
     """BPF ends a flow to an endpoint if its client or its backend is missing for a moment."""
     plane = new_plane(maps)
-    put(plane, subnets=entry(1))
+    features = features_of(plane, [1])
+    features.sync()
     plane.put_nic(nic(1))
     deleted: list[str] = []
     monkeypatch.setattr(DictMap, "delete", lambda opened, _: deleted.append(opened.spec.name))
     plane.put_nic(nic(1))
-    put(plane, subnets=entry(1)._replace(nat_source=entry(1).cidr[250]))
+    features.put(objects.nat_source(entry(1).tenant, entry(1).cidr[250]))
     assert deleted == []
 
 
 def test_a_full_map_keeps_no_old_permission_and_stops_no_new_one(maps: dict[str, DictMap]) -> None:
     plane = new_plane(maps, slot_map=1)
-    old, new = (EndpointEntry(1, IPv4Address(ip), CLUSTER_IP) for ip in ("10.9.0.2", "10.9.0.3"))
-    plane.apply(DesiredState(endpoints=(old,)))
-    two = tuple(Backend(entry(1).tenant, entry(1).cidr[host], 80) for host in (10, 11))
-    service = ServiceEntry(CLUSTER_IP, (ServicePortEntry(80, Protocol.TCP, two),))
-    state = DesiredState((entry(1),), (nic(1),), services=(service,), endpoints=(new,))
+    features, (tenant, cidr, *_) = features_of(plane, [1]), entry(1)
+    old, new = (objects.endpoint(tenant, ip, CLUSTER_IP) for ip in ("10.9.0.2", "10.9.0.3"))
+    features.sync()
+    features.put(*objects.service(tenant, CLUSTER_IP, (80, 80)), old)
+    features.view.remove(old)
+    for item in (*objects.service(tenant, CLUSTER_IP, (80, 80), [cidr[10], cidr[11]]), new):
+        features.view.put(item)
     with pytest.raises(PlaneError, match="write slot_map: all 1 entries are taken"):
-        plane.apply(state)
-    assert list(maps["endpoint_map"].held) == [abi.EndpointKey(1, new.ip.packed).pack()]
+        features.sync([nic(1)])
+    assert list(maps["endpoint_map"].held) == [abi.EndpointKey(tenant.vpc_id, new.address.packed).pack()]
     assert plane.path_to(nic(1).tenant.vpc_id, nic(1).ip), "services can answer the Pod"
 
 
 def test_a_vip_that_does_not_fit_into_the_map_leaves_nothing_behind(maps: dict[str, DictMap]) -> None:
-    plane = new_plane(maps, virtual_service_map=2)
-    state = DesiredState(tuple(map(entry, (1, 2, 3))))
-    plane.apply(state)
-    plane.add_vip(vip(1))
-    plane.add_vip(vip(2))
+    plane, vips = new_plane(maps, virtual_service_map=3 + 2), (vip(1), vip(2))  # three are the gateways
+    features = features_of(plane, (1, 2, 3), lambda: Bound(vips))
+    features.sync()
     arp = maps["arp_table"].items()
-    with pytest.raises(PlaneError, match="write virtual_service_map: all 2 entries are taken"):
+    with pytest.raises(PlaneError, match="write virtual_service_map: all 5 entries are taken"):
         plane.add_vip(vip(3))
     assert maps["arp_table"].items() == arp
-    plane.apply(state, lambda: Bound((vip(1), vip(2))))
+    features.sync()
     plane.remove_vip(vip(1))
     plane.add_vip(vip(3))
 

@@ -5,26 +5,19 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator
 from contextlib import closing
-from ipaddress import IPv4Address, IPv4Network
+from ipaddress import IPv4Address
 
+import plane_objects as objects
 import pytest
-from plane_changes import put
 from plane_endpoints import PORT, TARGET, echo, flows, hello, running, say
 from plane_world import new_settings, world
 
-from juneau.model.ids import Protocol, TenantId
+from juneau.model.ids import TenantId
 from juneau.packetplane import (
-    Backend,
-    EndpointEntry,
     PlaneError,
-    RouteEntry,
-    RouteType,
-    ServiceEntry,
-    ServicePortEntry,
 )
 from juneau.packetplane.bpf import abi, bpffs
 from juneau.packetplane.bpf.maps import BpfMap, MapInfo, possible_cpus
-from juneau.packetplane.plane import PacketPlane
 
 pytestmark = pytest.mark.root
 
@@ -119,18 +112,17 @@ def test_a_connection_through_an_endpoint_survives_if_all_maps_are_replaced(
     tenant, cluster_ip = TenantId(7, 70), IPv4Address("10.96.0.1")
     with world() as made:
         subnet = made.subnet(tenant, "10.80.0.1/24")
-        made.routes[tenant.vpc_id] = (RouteEntry(IPv4Network("10.80.255.0/28"), RouteType.ENDPOINT),)
+        made.put(objects.route_table(tenant, objects.route("10.80.255.0/28", "vpcEndpoint")))
         client, server = made.pod(subnet, "10.80.0.10"), made.pod(subnet, "10.80.0.11")
         made.apply()
-        port = ServicePortEntry(PORT, Protocol.TCP, (Backend(tenant, server.nic.ip, TARGET, True),), 0)
-        put(made.plane, services=ServiceEntry(cluster_ip, (port,)))
-        put(made.plane, endpoints=EndpointEntry(tenant.vpc_id, IPv4Address(ENDPOINT), cluster_ip))
+        made.put(*objects.service(tenant, cluster_ip, (PORT, TARGET), [server.ip]))
+        made.put(objects.endpoint(tenant, ENDPOINT, cluster_ip))
         larger = {name: size + 1 for name, size in abi.map_sizes(made.settings.flow_entries).items()}
         with echo(server, "server"), running(client, CLIENT) as connected:
             assert say(connected, "before") == "before"
             made.plane.close(keep_pins=True)
             monkeypatch.setattr(abi, "map_sizes", lambda _: larger)
-            made.plane = PacketPlane.open(made.settings)
+            made.open()
             assert say(connected, "after") == "after"
             assert hello(client, ENDPOINT)[0] == "server"
             assert len(flows(made)) == 2  # so the attached programs use the new maps

@@ -10,26 +10,19 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
-from ipaddress import IPv4Address, IPv4Network
+from ipaddress import IPv4Address
 from itertools import product
 
+import plane_objects as objects
 import pytest
 from figures import measure
-from plane_changes import put, remove
 from plane_world import Pod, World, within, world
 
-from juneau.model.ids import Protocol, TenantId
+from juneau.model.ids import TenantId
 from juneau.netstack.aio import AsyncStack
 from juneau.netstack.stack import Stack
 from juneau.packetplane import (
-    Backend,
-    EndpointEntry,
     EndpointFlow,
-    RouteEntry,
-    RouteType,
-    ServiceEntry,
-    ServicePortEntry,
-    SubnetEntry,
 )
 from juneau.packetplane.bpf import abi, programs
 from juneau.packetplane.bpf.maps import BpfMap
@@ -40,9 +33,8 @@ pytestmark = pytest.mark.root
 
 GUEST, PROVIDER = TenantId(7, 70), TenantId(8, 80)
 ENDPOINT, CLUSTER_IP, NAT_SOURCE = IPv4Address("10.80.255.2"), IPv4Address("10.96.0.1"), "10.80.0.200"
-OTHER_SOURCE = IPv4Address("10.80.0.201")
+OTHER_SOURCE, OTHER_CLUSTER_IP = IPv4Address("10.80.0.201"), IPv4Address("10.96.0.2")
 PORT, TARGET = 7000, 7070
-BOTH = ((PORT, Protocol.TCP), (PORT, Protocol.UDP))
 ROOM = 2_048
 """Flows that fit into the map."""
 
@@ -84,7 +76,6 @@ with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as link:
 @dataclass
 class Scene:
     world: World
-    provider: SubnetEntry
     client: Pod
     backend: Pod
     flows: BpfMap
@@ -92,13 +83,10 @@ class Scene:
     loads: BpfMap
 
     def serve(self, *backends: Pod) -> None:
-        entries = tuple(Backend(pod.nic.tenant, pod.nic.ip, TARGET) for pod in backends)
-        ports = tuple(ServicePortEntry(*port, entries) for port in BOTH)
-        put(self.world.plane, services=ServiceEntry(CLUSTER_IP, ports))
+        self.world.put(*objects.service(PROVIDER, CLUSTER_IP, (PORT, TARGET), [pod.ip for pod in backends]))
 
-    def permit(self, cluster_ip: str = str(CLUSTER_IP)) -> None:
-        entry = EndpointEntry(GUEST.vpc_id, ENDPOINT, IPv4Address(cluster_ip))
-        put(self.world.plane, endpoints=entry)
+    def permit(self, cluster_ip: IPv4Address = CLUSTER_IP) -> None:
+        self.world.put(objects.endpoint(GUEST, ENDPOINT, cluster_ip))
 
     def send(self, first: int, last: int) -> None:
         """Send a datagram from each of these ports."""
@@ -128,12 +116,13 @@ def made() -> Iterator[Scene]:
         with world() as found:
             guest = found.subnet(GUEST, "10.80.0.1/24")
             provider = found.subnet(PROVIDER, "10.80.0.1/24", nat_source=NAT_SOURCE)
-            found.routes[GUEST.vpc_id] = (RouteEntry(IPv4Network("10.80.255.0/28"), RouteType.ENDPOINT),)
+            found.put(objects.route_table(GUEST, objects.route("10.80.255.0/28", "vpcEndpoint")))
+            found.put(*objects.service(PROVIDER, OTHER_CLUSTER_IP, (PORT, TARGET)))
             pods = found.pod(guest, "10.80.0.10"), found.pod(provider, "10.80.0.10")
             found.apply()
             specs = abi.ENDPOINT_FLOW_MAP, abi.ENDPOINT_REPLY_MAP, abi.ENDPOINT_LOAD_MAP
             maps = [pinned.open_map(found.settings, spec) for spec in specs]
-            yield Scene(found, provider, *pods, *maps)
+            yield Scene(found, *pods, *maps)
             for opened in maps:
                 opened.close()
 
@@ -141,7 +130,7 @@ def made() -> Iterator[Scene]:
 @pytest.fixture
 def scene(made: Scene) -> Iterator[Scene]:
     """No flows, and an endpoint with one backend."""
-    put(made.world.plane, subnets=made.provider)
+    made.world.put(objects.nat_source(PROVIDER, NAT_SOURCE))
     made.world.plane.put_nic(made.backend.nic)
     made.serve(made.backend)
     made.permit()
@@ -344,12 +333,12 @@ async def wait(scene: Scene, change: Callable[[Scene], None], most_s: float) -> 
     "change",
     [
         pytest.param(lambda scene: scene.serve(), id="the backend leaves the Service"),
-        pytest.param(lambda scene: scene.permit("10.96.0.2"), id="the endpoint leads elsewhere"),
+        pytest.param(lambda scene: scene.permit(OTHER_CLUSTER_IP), id="the endpoint leads elsewhere"),
         pytest.param(
             lambda scene: scene.world.plane.remove_nic(scene.backend.nic.ifindex), id="the backend dies"
         ),
         pytest.param(
-            lambda scene: put(scene.world.plane, subnets=scene.provider._replace(nat_source=OTHER_SOURCE)),
+            lambda scene: scene.world.put(objects.nat_source(PROVIDER, OTHER_SOURCE)),
             id="the node gets another address in the backend's VPC",
         ),
     ],
@@ -363,7 +352,7 @@ async def test_a_client_that_only_waits_is_reset(scene: Scene, change: Callable[
 
 async def test_clients_of_a_revoked_endpoint_hear_nothing(scene: Scene) -> None:
     before = scene.world.plane.counters["flows.woken"]
-    permission = EndpointEntry(GUEST.vpc_id, ENDPOINT, CLUSTER_IP)
-    revoke = lambda scene: remove(scene.world.plane, endpoints=permission)  # noqa: E731
+    permission = objects.endpoint(GUEST, ENDPOINT, CLUSTER_IP)
+    revoke = lambda scene: scene.world.remove(permission)  # noqa: E731
     assert (await wait(scene, revoke, 2.5))[0] == "TimeoutError"
     assert scene.world.plane.counters["flows.woken"] == before

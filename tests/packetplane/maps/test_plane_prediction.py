@@ -6,12 +6,12 @@ from collections.abc import Iterator
 from ipaddress import IPv4Address, IPv4Network
 from itertools import product
 
+import plane_objects as objects
 import pytest
 from plane_run import Counting, opening
 from plane_world import GATEWAY_MAC, Pod, World, world
 
 from juneau.model.ids import Protocol, ServiceSpec, TenantId, VirtualAddr
-from juneau.packetplane import Backend, EndpointEntry, RouteEntry, RouteType, ServiceEntry, ServicePortEntry
 from juneau.packetplane.bpf.abi import PlaneCounter
 from juneau.packetplane.maps.prediction import Probe
 
@@ -75,32 +75,29 @@ def mac_of(found: World, pod: Pod, place: str) -> bytes | None:
     return macs.get(place) or (GATEWAY_MAC if place.endswith(".1") or place == NAT_SOURCE else None)
 
 
-def offer(found: World, callers: tuple[int, ...], *reached: Backend) -> None:
+def offer(found: World, tenant: TenantId, backend: str, *, shared: bool = False) -> None:
     """Make the Service, and an endpoint to it in VPC 2."""
-    cluster_ip = SERVICES[2]
-    port = ServicePortEntry(PORT, Protocol.TCP, reached)
-    found.cluster_services[cluster_ip] = ServiceEntry(cluster_ip, (port,), callers)
-    found.endpoints[:] = [EndpointEntry(2, POOL[2], cluster_ip)]
-    found.apply()
+    service = objects.service(
+        tenant, SERVICES[2], (PORT, 8080), [backend], protocols=(Protocol.TCP,), shared=shared
+    )
+    found.put(*service, objects.endpoint(TENANTS[0], POOL[2], SERVICES[2]))
 
 
 def test_every_outcome_is_predicted(made: World) -> None:
-    behind = [RouteEntry(IPv4Network(f"10.{vpc_id}.0.0/24"), RouteType.VPC, vpc_id) for vpc_id in (2, 3, 4)]
-    made.transit[1] = tuple(behind)
-    made.routes[2] = (
-        RouteEntry(behind[1].dst, RouteType.PEER, 30),
-        RouteEntry(behind[2].dst, RouteType.TRANSIT, 1),
-        RouteEntry(POOL, RouteType.ENDPOINT),
+    two, three, four = TENANTS
+    cidrs = {tenant: f"10.{tenant.vpc_id}.0.0/24" for tenant in TENANTS}
+    made.put(objects.transit_table(1, *((cidr, tenant) for tenant, cidr in cidrs.items())))
+    made.put(objects.attachment(two, 1), objects.attachment(three, 1))
+    to_others = objects.peering(cidrs[three], three), objects.transit(cidrs[four])
+    made.put(
+        objects.route_table(two, *to_others, objects.route(POOL, "vpcEndpoint")),
+        objects.route_table(three, objects.transit(cidrs[two])),
+        objects.route_table(four, objects.route(cidrs[two], "blackhole"), objects.route(SERVICES, "service")),
     )
-    made.routes[3] = (RouteEntry(behind[0].dst, RouteType.TRANSIT, 1),)
-    made.routes[4] = (RouteEntry(behind[0].dst, RouteType.BLACKHOLE), RouteEntry(SERVICES, RouteType.SERVICE))
-    offer(made, (0,), Backend(TENANTS[1], IPv4Address("10.3.0.10"), 8080))
+    offer(made, three, "10.3.0.10", shared=True)
     between = {"to_peer", "no_way_back", "no_route", "blackhole"}
     addresses = {"to_gateway", "foreign_vip", "no_neighbour", "no_flow", "switched"}
     assert seen(made) == between | addresses | {"to_service", "to_backend", "no_endpoint"}
-    for problem, at in {
-        "no_source": (TENANTS[2], "10.4.0.10"),
-        "no_backend_link": (TENANTS[1], "10.3.0.99"),
-    }.items():
-        offer(made, (), Backend(at[0], IPv4Address(at[1]), 8080))
+    for problem, at in {"no_source": (four, "10.4.0.10"), "no_backend_link": (three, "10.3.0.99")}.items():
+        offer(made, *at)
         assert problem in seen(made)

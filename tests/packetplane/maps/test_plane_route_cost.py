@@ -9,13 +9,13 @@ from pathlib import Path
 from statistics import median
 from time import perf_counter_ns
 
+import plane_objects as objects
 import pytest
 from figures import effort, measure
 from plane_world import Pod, world
 
 from juneau.model.ids import TenantId
 from juneau.node.linux.netns import run_inside
-from juneau.packetplane import RouteEntry, RouteType
 
 pytestmark = pytest.mark.root
 
@@ -37,11 +37,10 @@ def test_the_one_right_route_among_ten_thousand_is_found() -> None:
         ]
         for vpc, count in SIZES.items():
             chosen = neighbours[5_000 - count // 2 : 5_000 + count // 2]
-            others = (RouteEntry(cidr, RouteType.BLACKHOLE) for cidr in chosen if cidr != target)
-            found.routes[vpc.vpc_id] = (*others, RouteEntry(target, RouteType.PEER, PEER.subnet_id))
-        found.routes[PEER.vpc_id] = tuple(
-            RouteEntry(IPv4Network(f"10.{vpc.vpc_id}.0.0/24"), RouteType.PEER, vpc.subnet_id) for vpc in SIZES
-        )
+            others = (objects.route(cidr, "blackhole") for cidr in chosen if cidr != target)
+            found.view.put(objects.route_table(vpc, *others, objects.peering(target, PEER)))
+        back = (objects.peering(f"10.{vpc.vpc_id}.0.0/24", vpc) for vpc in SIZES)
+        found.view.put(objects.route_table(PEER, *back))
         found.apply()
         with udp_socket(peer) as server, udp_socket(pods[0]) as few, udp_socket(pods[1]) as many:
             server.bind(("", 9))

@@ -7,16 +7,16 @@ import socket
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from ipaddress import IPv4Address, IPv4Network
+from ipaddress import IPv4Address
 
+import plane_objects as objects
 import pytest
-from plane_policies import DENY_INGRESS, TCP, UDP, Policies, frame_to, new_port, reset, transport
+from plane_policies import DENY_INGRESS, UDP, Policies, frame_to, new_port, reset, transport
 from plane_world import Pod
 from test_plane_nodes import ONE, TWO, cluster
 from waiting import wait_until
 
 from juneau.node.linux.podinit import set_netns
-from juneau.packetplane import Backend, RouteEntry, RouteType, ServiceEntry, ServicePortEntry
 from juneau.packetplane.flows.denials import read_denials
 
 pytestmark = pytest.mark.root
@@ -45,12 +45,9 @@ class Scene:
         }
         for node in made.nodes:
             for (tenant, ip), cluster_ip in CLUSTER_IPS.items():
-                node.world.routes[tenant.vpc_id] = (
-                    RouteEntry(IPv4Network("10.96.0.0/24"), RouteType.SERVICE),
-                )
-                backends = (Backend(tenant, IPv4Address(ip), PORT),)
-                ports = tuple(ServicePortEntry(PORT, proto, backends) for proto in (TCP, UDP))
-                node.world.cluster_services[cluster_ip] = ServiceEntry(cluster_ip, ports, (tenant.vpc_id,))
+                node.world.put(objects.vpc(tenant, consume=True))
+                node.world.put(objects.route_table(tenant, objects.route("10.96.0.0/24", "service")))
+                node.world.put(*objects.service(tenant, cluster_ip, (PORT, PORT), [ip]))
         made.apply()
 
     def start(self) -> None:

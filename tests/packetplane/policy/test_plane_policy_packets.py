@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv4Network
 from struct import pack
 
+import plane_objects as objects
 import pytest
 from frames import ipv4
 from plane_policies import (
@@ -30,22 +31,16 @@ from plane_policies import (
 from plane_world import GATEWAY_MAC, VIP_MAC, Pod, World, world
 from waiting import wait_until
 
+from juneau.model import policy
 from juneau.model.ids import DEFAULT_VPC_ID, ServiceSpec, TenantId, VirtualAddr
 from juneau.model.network_policy import Direction
+from juneau.node.features.gateway import Gateway
 from juneau.packetplane import (
-    Backend,
-    EndpointEntry,
     PlaneError,
-    RouteEntry,
-    RouteType,
-    ServiceEntry,
-    ServicePortEntry,
 )
 from juneau.packetplane.bpf import abi, abi_policy
 from juneau.packetplane.flows.denials import read_denials
-from juneau.packetplane.maps import map_entries
 from juneau.packetplane.maps.prediction import Probe
-from juneau.packetplane.plane import PacketPlane
 
 pytestmark = pytest.mark.root
 
@@ -79,9 +74,8 @@ class Scene:
     policies: Policies | None = None
 
     def start(self, *, audit: bool = False) -> None:
-        reset(self.world)
-        self.policies = Policies(self.world, audit=audit)
-        self.policies.dns(OWN.subnet_id, DNS)
+        reset(self.world, audit=audit)
+        self.policies = Policies(self.world)
         for name in ("client", "server", "other", "provider", "peer"):
             self.policies.pod(getattr(self, name), {"app": name})
 
@@ -101,40 +95,42 @@ class Scene:
 @pytest.fixture(scope="module")
 def built():
     with world() as made:
-        own = made.subnet(OWN, "10.80.0.1/24", nat_source=NAT_SOURCE)
+        own = made.subnet(OWN, "10.80.0.1/24", nat_source=NAT_SOURCE, dns=DNS)
         pods = [made.pod(own, f"10.80.0.{host}") for host in (10, 11, 12)]
         pods.append(made.pod(made.subnet(PROVIDER, "10.80.0.1/24", nat_source=NAT_SOURCE), "10.80.0.11"))
         pods.append(made.pod(made.subnet(PEER, "10.90.0.1/24"), "10.90.0.10"))
-        pods.append(made.pod(made.subnet(DEFAULT, "169.254.77.2/30", nat_source="169.254.77.2"), NODE))
+        pods.append(made.pod(made.subnet(DEFAULT, "169.254.77.2/30"), NODE))
         found = Scene(made, *pods)
         found.host.nic = found.host.nic._replace(is_host=True)
         found.server.nic = found.server.nic._replace(probes=((PROBE_PORT, 80),))
-        services, pool = IPv4Network("10.96.0.0/24"), IPv4Network("10.80.255.0/28")
-        made.routes[OWN.vpc_id] = (
-            RouteEntry(services, RouteType.SERVICE),
-            RouteEntry(pool, RouteType.ENDPOINT),
-            RouteEntry(IPv4Network("10.90.0.0/24"), RouteType.PEER, PEER.subnet_id),
-            RouteEntry(IPv4Network("0.0.0.0/0"), RouteType.GATEWAY, 5),
+        made.view.service_cidr = IPv4Network("10.96.0.0/24")
+        services = objects.route(made.view.service_cidr, "service")
+        made.put(
+            objects.vpc(OWN, is_provider=True, consume=True, api_server=True),
+            objects.vpc(DEFAULT, is_provider=True, consume=True),
+            Gateway("nat", own.vpc, 5, (IPv4Network("203.0.113.0/24"),)),
+            objects.route_table(
+                OWN,
+                services,
+                objects.route("10.80.255.0/28", "vpcEndpoint"),
+                objects.peering("10.90.0.0/24", PEER),
+                objects.route("0.0.0.0/0", "natGateway", "nat"),
+            ),
+            objects.route_table(PEER, objects.peering(own.cidr, OWN)),
+            objects.route_table(DEFAULT, services),
         )
-        made.routes[PEER.vpc_id] = (RouteEntry(own.cidr, RouteType.PEER, OWN.subnet_id),)
-        made.routes[DEFAULT_VPC_ID] = (RouteEntry(services, RouteType.SERVICE),)
-        at = {pod.ip + str(pod.nic.tenant): Backend(pod.nic.tenant, pod.nic.ip, 80) for pod in pods}
-        client, server, other, provider, *_ = at.values()
-        for ip, backends in {
-            TO_SERVER: (server,),
-            TO_BOTH: (server, other),
-            TO_CLIENT: (client,),
-            TO_PROVIDER: (provider,),
-            TO_API: (Backend(DEFAULT, IPv4Address(API_SERVER), 6443),),
-        }.items():
-            ports = tuple(ServicePortEntry(443, proto, backends) for proto in (TCP, UDP))
-            callers = OWN.vpc_id, DEFAULT_VPC_ID
-            made.cluster_services[IPv4Address(ip)] = ServiceEntry(IPv4Address(ip), ports, callers)
-        made.endpoints.append(EndpointEntry(OWN.vpc_id, IPv4Address(ENDPOINT), IPv4Address(TO_PROVIDER)))
+        for ip, tenant, backends in (
+            (TO_SERVER, OWN, [found.server.ip]),
+            (TO_BOTH, OWN, [found.server.ip, found.other.ip]),
+            (TO_CLIENT, OWN, [found.client.ip]),
+            (TO_PROVIDER, PROVIDER, [found.provider.ip]),
+        ):
+            made.put(*objects.service(tenant, ip, (443, 80), backends, shared=True))
+        made.put(*objects.service(DEFAULT, TO_API, (443, 6443), [API_SERVER], name=policy.API_SERVER))
+        made.put(objects.endpoint(OWN, ENDPOINT, TO_PROVIDER))
         for number, (ip, port, proto) in enumerate([(DNS, 53, UDP), (PROXY, 3128, TCP)], 1_000):
             made.vip(own, ip)
             made.services.append(ServiceSpec(number, OWN, VirtualAddr(IPv4Address(ip), port, proto), VIP_MAC))
-        made.vip(own, str(own.gateway))
         yield found
 
 
@@ -312,10 +308,6 @@ def test_the_api_server_is_allowed_by_its_own_address(scene: Scene) -> None:
 
 
 def test_a_nat_gateway_leads_only_where_egress_is_allowed(scene: Scene) -> None:
-    anywhere = [RouteEntry(IPv4Network("0.0.0.0/0"), RouteType.GATEWAY)]
-    for table_id in (abi.GATEWAY_NEVER, 5):
-        entries = map_entries.of_routes(abi.GATEWAY_MAP, table_id, anywhere)
-        scene.world.plane.maps.replace(("gateway", table_id), entries)
     scene.policies.put(client_may_call("{ipBlock: {cidr: 203.0.113.0/24, except: [203.0.113.8/29]}}"))
     flow = scene.flow(scene.client, scene.host, 443, via=OUTSIDE)
     assert flow.open() == "to_backend"
@@ -498,6 +490,7 @@ def test_a_full_map_denies_and_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
         client, server = made.pod(subnet, "10.80.0.10"), made.pod(subnet, "10.80.0.11")
         made.apply()
         policies = Policies(made)
+        policies.pod(client, {}, "elsewhere")
         policies.pod(server, {})
         policies.put("{podSelector: {}, ingress: [{ports: [{port: 80}]}]}")
         with pytest.raises(PlaneError, match="write policy_rule_map: all 2 entries are taken"):
@@ -519,7 +512,7 @@ def test_pods_stay_isolated_without_a_daemon_and_while_all_maps_are_replaced(
         lambda: {each.peer: each.packets for each in read_denials(made.settings) if each.port == 7} != before
     )
     monkeypatch.setattr(abi, "map_sizes", lambda flows: {name: n + 1 for name, n in sizes(flows).items()})
-    made.plane = PacketPlane.open(made.settings)
+    made.open()
     assert flow.answer() == scene.call(scene.client, scene.server, 80) == "switched"
     assert scene.call(scene.other, scene.server, 80) == "policy_ingress"
 

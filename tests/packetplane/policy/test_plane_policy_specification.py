@@ -5,9 +5,10 @@ The reading below works on the manifests themselves, and shares no code with jun
 
 from __future__ import annotations
 
-from ipaddress import IPv4Address, IPv4Network, ip_address, ip_network
+from ipaddress import IPv4Address, ip_address, ip_network
 from itertools import product
 
+import plane_objects as objects
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -15,7 +16,6 @@ from plane_policies import ACK, ICMP, SYN, TCP, UDP, Flow, Policies, reset
 from plane_world import world
 
 from juneau.model.ids import TenantId
-from juneau.packetplane import Backend, RouteEntry, RouteType, ServiceEntry, ServicePortEntry
 
 pytestmark = pytest.mark.root
 
@@ -152,11 +152,11 @@ def cluster_ip(number):
 def made():
     with world() as found:
         subnets = found.subnet(TenantId(7, 1), "10.80.0.1/24"), found.subnet(TenantId(7, 2), "10.80.1.1/24")
-        found.routes[7] = (RouteEntry(IPv4Network("10.96.0.0/24"), RouteType.SERVICE),)
+        found.put(objects.vpc(TenantId(7, 1), consume=True))
+        found.put(objects.route_table(TenantId(7, 1), objects.route("10.96.0.0/24", "service")))
         for number, ip in enumerate(ADDRESSES):
             pod = found.pod(next(each for each in subnets if IPv4Address(ip) in each.cidr), ip)
-            port = ServicePortEntry(SERVICE_PORT, TCP, (Backend(pod.nic.tenant, pod.nic.ip, NUMBERS[0]),))
-            found.cluster_services[cluster_ip(number)] = ServiceEntry(cluster_ip(number), (port,), (7,))
+            found.put(*objects.service(pod.nic.tenant, cluster_ip(number), (SERVICE_PORT, NUMBERS[0]), [ip]))
         found.apply()
         yield found
 
