@@ -67,6 +67,7 @@ def _lookup(module: str, names: set[str], own: Callable[[str], Any] | None) -> C
             successor, found = moved.replace(":", "."), find(moved)
         else:
             successor, found = table.REPLACED[f"{module}:{name}"]
+            found = find(found) if isinstance(found, str) else found
         warn(f"{module}.{name}", successor)
         return found
 

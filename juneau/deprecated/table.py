@@ -55,11 +55,16 @@ REPLACED: Final[dict[str, tuple[str, Any]]] = {
     "juneau.netstack.tcp:TcpListener.full": ("TcpListener.waiting and backlog", property(former.is_full)),
     "juneau.netstack.tcp:TcpSettings.limited_transmit": (former.ALWAYS_ON, property(lambda _: True)),
     "juneau.netstack.tcp:TcpSettings.rack": (former.ALWAYS_ON, property(lambda _: True)),
-    "juneau.packetplane:DesiredState.vips": (former_plane.BOUND, property(former_plane.vips)),
+    **{
+        f"juneau.packetplane:{name}": (former_plane.NODE_SYNC, f"juneau.deprecated.desired_state:{name}")
+        for name in ("DesiredState", "RouteTableEntry", "TransitTableEntry")
+    },
+    "juneau.packetplane.plane:PacketPlane.apply": (former_plane.NODE_SYNC, former_plane.apply),
     "juneau.services:Metrics.export": ("Metrics.snapshot, or a node's /metrics", former.export),
     "juneau.services:reserved_address": ("juneau.model.addressing.service_address", former.reserved_address),
 }
-"""Names of a module and members of a class whose successors work differently: the successor, and the code."""
+"""Names of a module and members of a class whose successors work differently: the successor, and the code.
+For a name of a module, the code may be given as `module:name`. It is imported when the old name is used."""
 
 CALLS: Final[dict[str, Adapter]] = {
     "juneau.model.cluster:ClusterView.__init__": former.cluster_view,
@@ -67,9 +72,7 @@ CALLS: Final[dict[str, Adapter]] = {
     "juneau.netstack.aio.driver:Driver.__init__": former.driver,
     "juneau.netstack.limits:Limits.__init__": renamed_argument("Limits", "unsent_bytes", "send_queue_bytes"),
     "juneau.netstack.tcp:TcpSettings.__init__": former.tcp_settings,
-    "juneau.packetplane:DesiredState.__init__": former_plane.desired_state,
     "juneau.packetplane:SubnetEntry.__new__": former_plane.subnet_entry,
-    "juneau.packetplane.plane:PacketPlane.apply": former_plane.apply,
     "juneau.packetplane.plane:PacketPlane.path_to": renamed_argument("path_to", "tenant_vpc", "vpc_id"),
     "juneau.services:ServiceContext.__init__": former.service_context,
     "juneau.services.load:load_service": former.load_service,

@@ -6,7 +6,6 @@
 from juneau.deprecated import forward
 from juneau.packetplane.types import (
     Backend,
-    DesiredState,
     EndpointEntry,
     EndpointFlow,
     EndpointStatus,
@@ -17,18 +16,15 @@ from juneau.packetplane.types import (
     PlaneSettings,
     ReturnPath,
     RouteEntry,
-    RouteTableEntry,
     RouteType,
     ServiceEntry,
     ServicePortEntry,
     StackInput,
     SubnetEntry,
-    TransitTableEntry,
 )
 
 __all__ = [
     "Backend",
-    "DesiredState",
     "EndpointEntry",
     "EndpointFlow",
     "EndpointStatus",
@@ -39,13 +35,11 @@ __all__ = [
     "PlaneSettings",
     "ReturnPath",
     "RouteEntry",
-    "RouteTableEntry",
     "RouteType",
     "ServiceEntry",
     "ServicePortEntry",
     "StackInput",
     "SubnetEntry",
-    "TransitTableEntry",
 ]
 
 

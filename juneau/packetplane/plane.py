@@ -37,7 +37,6 @@ from juneau.packetplane.maps.map_entries import MapEntry, Owned
 from juneau.packetplane.maps.prediction import Prediction, Predictor, Probe
 from juneau.packetplane.maps.reconciler import Reconciler
 from juneau.packetplane.types import (
-    DesiredState,
     EndpointFlow,
     EndpointStatus,
     FlowRecord,
@@ -149,11 +148,6 @@ class PacketPlane:
         return [name for name in names if os.path.exists(f"/sys/class/net/{name}")]
 
     # Interfaces and virtual services. Everything else is written with `maps.replace`.
-
-    def apply(self, desired: DesiredState, bound: Callable[[], Bound] = Bound) -> None:
-        """As `resync`, for programs that use a packet plane without a node."""
-        map_entries.check(desired)
-        self.resync(map_entries.of_state(desired, self.tunnel_ifindex), desired.nics, bound)
 
     def resync(self, owners: Iterable[Owned], nics: Sequence[Nic], bound: Callable[[], Bound]) -> None:
         """Compare maps and filters in the kernel with the arguments, and correct all differences.

@@ -1,4 +1,4 @@
-"""Types of the packet plane's interface: settings, desired state, flow records and paths."""
+"""Types of the packet plane's interface: settings, map entries, flow records and paths."""
 
 from __future__ import annotations
 
@@ -120,20 +120,6 @@ class RouteEntry(NamedTuple):
     if the VPC may call shared Services of others."""
 
 
-class RouteTableEntry(NamedTuple):
-    table_id: int
-    vpc_id: int
-    routes: tuple[RouteEntry, ...] = ()
-    """Without those to the Subnets of the VPC, which each of its tables has anyway."""
-
-
-class TransitTableEntry(NamedTuple):
-    """A route table of a TransitGateway. Its routes are of type VPC or BLACKHOLE."""
-
-    table_id: int
-    routes: tuple[RouteEntry, ...] = ()
-
-
 class Backend(NamedTuple):
     tenant: TenantId
     ip: IPv4Address
@@ -165,21 +151,6 @@ class EndpointEntry(NamedTuple):
     vpc_id: int
     ip: IPv4Address
     cluster_ip: IPv4Address
-
-
-@dataclass(frozen=True, slots=True)
-class DesiredState:
-    """Everything that the BPF maps of this node should contain, but for the bound services."""
-
-    subnets: tuple[SubnetEntry, ...] = ()
-    nics: tuple[Nic, ...] = ()
-    tables: tuple[RouteTableEntry, ...] = ()
-    transit_tables: tuple[TransitTableEntry, ...] = ()
-    services: tuple[ServiceEntry, ...] = ()
-    endpoints: tuple[EndpointEntry, ...] = ()
-    neighbours: tuple[Neighbour, ...] = ()
-    nodes: tuple[IPv4Address, ...] = ()
-    """The other nodes. Packets are only accepted from them."""
 
 
 class FlowRecord(NamedTuple):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from enum import IntEnum
 from ipaddress import IPv4Address
@@ -12,7 +11,6 @@ from juneau.model.ids import Bound, ServiceId, ServiceSpec, Vip
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.types import (
     Backend,
-    DesiredState,
     EndpointEntry,
     Neighbour,
     Nic,
@@ -168,28 +166,6 @@ def of_endpoint(endpoint: EndpointEntry) -> Iterator[MapEntry]:
 # Everything at once
 
 
-def of_state(desired: DesiredState, tunnel: int) -> Iterator[Owned]:
-    """Yield all but the interfaces. A node's features make the same entries from its view of the cluster."""
-    connected: defaultdict[int, list[RouteEntry]] = defaultdict(list)
-    for subnet in desired.subnets:
-        vpc_id, subnet_id = subnet.tenant
-        connected[vpc_id].append(RouteEntry(subnet.cidr, RouteType.CONNECTED, subnet_id))
-        yield ("subnet", subnet_id), of_subnet(subnet)
-    for table_id, vpc_id, routes in desired.tables:
-        yield ("connected", table_id), of_routes(abi.ROUTE_MAP, table_id, connected[vpc_id])
-        yield ("table", table_id), of_routes(abi.ROUTE_MAP, table_id, routes)
-    for table_id, routes in desired.transit_tables:
-        yield ("transit table", table_id), of_routes(abi.TRANSIT_MAP, table_id, routes)
-    for address in desired.nodes:
-        yield ("node", address), of_node(address)
-    for neighbour in desired.neighbours:
-        yield ("neighbour", neighbour.tenant.subnet_id, neighbour.ip), of_neighbour(neighbour, tunnel)
-    for service in desired.services:
-        yield ("service", service.cluster_ip), of_service(service)
-    for endpoint in desired.endpoints:
-        yield ("endpoint", endpoint.vpc_id, endpoint.ip), of_endpoint(endpoint)
-
-
 def of_bound(bound: Bound) -> Iterator[Owned]:
     for vip in bound.vips:
         yield vip_key(vip.tenant.subnet_id, vip.ip.packed), of_vip(vip)
@@ -197,20 +173,14 @@ def of_bound(bound: Bound) -> Iterator[Owned]:
         yield entry.key, [entry]
 
 
-def check(desired: DesiredState) -> None:
-    """Raise PlaneError for duplicates: the later one would silently replace the earlier one."""
-    _unique("subnet_id", (subnet.tenant.subnet_id for subnet in desired.subnets))
-    _unique("address on another node", ((n.tenant.subnet_id, str(n.ip)) for n in desired.neighbours))
-
-
 def check_nics(nics: Sequence[Nic]) -> None:
-    """As `check`."""
-    _unique("ifindex", (nic.ifindex for nic in nics))
-    _unique("pod address", ((nic.tenant.subnet_id, str(nic.ip)) for nic in nics))
-    _unique("pod mac", ((nic.tenant.subnet_id, str(nic.mac)) for nic in nics))
+    """Raise PlaneError for duplicates: the later one would silently replace the earlier one."""
+    check_unique("ifindex", (nic.ifindex for nic in nics))
+    check_unique("pod address", ((nic.tenant.subnet_id, str(nic.ip)) for nic in nics))
+    check_unique("pod mac", ((nic.tenant.subnet_id, str(nic.mac)) for nic in nics))
 
 
-def _unique(what: str, values: Iterable[object]) -> None:
+def check_unique(what: str, values: Iterable[object]) -> None:
     seen: set[object] = set()
     for value in values:
         if value in seen:
