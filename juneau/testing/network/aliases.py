@@ -7,8 +7,9 @@ are not searched.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
+from operator import is_
 from types import BuiltinFunctionType, CellType, FunctionType, ModuleType
 from typing import Any, Final, NamedTuple
 
@@ -41,15 +42,40 @@ class Place(NamedTuple):
             self.write(self.real)
 
 
+class _Search(NamedTuple):
+    """The places of all modules, and the state of the modules when they were searched."""
+
+    modules: dict[str, ModuleType]
+    globals: list[dict[str, Any]]
+    sizes: list[int]
+    places: list[Place]
+
+    def is_current(self) -> bool:
+        modules = list(sys.modules.values())
+        return (
+            len(modules) == len(self.modules)
+            and all(map(is_, modules, self.modules.values()))
+            and list(map(len, self.globals)) == self.sizes
+        )
+
+
 class Aliases:
     def __init__(self, stand_ins: Mapping[Any, Any]) -> None:
         """`stand_ins`: by the real function."""
         self._stand_ins = stand_ins
         self._searched: dict[str, tuple[ModuleType, int, list[Place]]] = {}
         """A module is searched again only if its number of globals has changed."""
+        self._last = _Search({}, [], [], [])
 
-    def places(self) -> Iterator[Place]:
-        for name, module in tuple(sys.modules.items()):
+    def places(self) -> Sequence[Place]:
+        """Called whenever a network is entered, in a process that may have thousands of modules."""
+        if not self._last.is_current():
+            self._last = self._search()
+        return self._last.places
+
+    def _search(self) -> _Search:
+        found = _Search(sys.modules.copy(), [], [], [])
+        for name, module in found.modules.items():
             if not issubclass(type(module), ModuleType):
                 continue
             names = object.__getattribute__(module, "__dict__")  # `vars` would load a lazy module
@@ -61,7 +87,10 @@ class Aliases:
                     len(names),
                     [] if is_ours else list(self._in_module(names)),
                 )
-            yield from known[2]
+            found.globals.append(names)
+            found.sizes.append(known[1])
+            found.places.extend(known[2])
+        return found
 
     def _has_stand_in(self, value: Any) -> bool:
         return type(value) in _KINDS and value in self._stand_ins
