@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import copy
 import gc
 import sys
 from typing import Annotated
@@ -76,11 +77,23 @@ def root(
     pass
 
 
+def only(name: str) -> typer.Typer:
+    """Return `app` with this sub-command alone, if it exists: Typer builds all parsers at each start."""
+    one = copy.copy(app)
+    one.registered_groups = [group for group in app.registered_groups if group.name == name]
+    one.registered_commands = [
+        command
+        for command in app.registered_commands
+        if command.callback and (command.name or command.callback.__name__.replace("_", "-")) == name
+    ]
+    return one if one.registered_groups or one.registered_commands else app
+
+
 def main() -> None:
     if sys.argv[1:2] != ["serve"]:  # `serve` runs a user's code, whose finalizers must still run
         atexit.register(gc.freeze)  # skips the collections at exit: a quarter of a short command's time
     try:
-        app()
+        only("".join(sys.argv[1:2]))()
     except ModuleNotFoundError as missing:
         explain(missing, "lab")
 

@@ -122,10 +122,13 @@ def node(
     need_root("node")
     prometheus, rights = _place(metrics), tenancy(strict, servers)
     cluster_ips = with_dns(cidr("--service-cidr", service_cidr)) if service_cidr else None
-    from juneau.node.base.parent import end_with
-    from juneau.node.cni.settings import CniSettings
-    from juneau.packetplane.plane import PacketPlane
-    from juneau.packetplane.types import PlaneSettings
+    from juneau.node.base.memory import no_collections
+
+    with no_collections():
+        from juneau.node.base.parent import end_with
+        from juneau.node.cni.settings import CniSettings
+        from juneau.packetplane.plane import PacketPlane
+        from juneau.packetplane.types import PlaneSettings
 
     plane = replace(
         PlaneSettings(),
@@ -153,7 +156,7 @@ def node(
     logs.configure()
     if respawn:
         _respawn(api, kubeconfig)
-    with ThreadPoolExecutor(1) as pool:
+    with no_collections(), ThreadPoolExecutor(1) as pool:
         opening = pool.submit(PacketPlane.open, plane)  # it may compile: import our own modules meanwhile
         from juneau.node.daemon import DaemonSettings
         from juneau.node.process.run import run

@@ -40,6 +40,20 @@ _MAPPED_BYTES: Final = 512 << 10
 
 
 @contextmanager
+def no_collections() -> Iterator[None]:
+    """For imports: their objects stay, yet they would trigger hundreds of collections."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.freeze()
+        gc.unfreeze()  # all objects are in the oldest generation now, without a traversal
+        if was_enabled:
+            gc.enable()
+
+
+@contextmanager
 def rare_collections() -> Iterator[None]:
     """Collect rarely, and never look at objects that exist already. Enter it once the node has started."""
     before = gc.get_threshold()
