@@ -1,14 +1,15 @@
-"""Hypothesis profiles, and a check of what tests with real packets need.
+"""Hypothesis profiles, garbage collection, and a check of what tests with real packets need.
 
 If something is missing, these tests are skipped with the reason, or fail if JUNEAU_REQUIRE_ALL=1 (in CI).
 """
 
 from __future__ import annotations
 
+import gc
 import importlib.util
 import os
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from functools import cache
 from pathlib import Path
 
@@ -54,6 +55,21 @@ TOOLS = (
 )
 MOUNTED_BEFORE = Path("/run/netns").is_mount()
 FIGURE = "figure"
+LONGEST = (
+    "lab/test_workers.py",
+    "lab/test_hostile_pod.py",
+    "control/test_crash.py",
+    "foreign/test_foreign.py",
+    "lab/test_lab_lifecycle.py",
+    "docs",
+    "lab",
+    "bench",
+    "guard",
+    "promises",
+    "packetplane",
+    "testing",
+)
+"""Files and folders that xdist starts first: a long file at the end would leave the other workers idle."""
 
 
 @cache
@@ -88,7 +104,33 @@ def pytest_sessionstart() -> None:
         pytest.exit(f"JUNEAU_COMPILED={int(COMPILED)}, but juneau is {build()}", returncode=2)
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Imports and test items stay, so a garbage collection among them would find little."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _freeze_older_objects() -> None:
+    """Otherwise each full garbage collection would traverse the million objects of all modules and tests."""
+    gc.collect()
+    gc.freeze()
+
+
+@cache
+def _rank(path: Path) -> int:
+    tests = Path(__file__).parent
+    return next((n for n, name in enumerate(LONGEST) if path.is_relative_to(tests / name)), len(LONGEST))
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if hasattr(config, "workerinput"):  # of xdist
+        items.sort(key=lambda item: _rank(item.path))
     if os.environ.get("JUNEAU_FIGURES"):  # set by bench/limits.py
         config.hook.pytest_deselected(
             items=[item for item in items if not item.get_closest_marker("measures")]
@@ -104,8 +146,8 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 
 def pytest_sessionfinish() -> None:
-    """Remove the mount on /run/netns that the tests made, unless it was there before."""
-    if not missing_requirement() and not MOUNTED_BEFORE:
+    gc.unfreeze()  # pytest's last collections then report all resources that were never closed
+    if not missing_requirement() and not MOUNTED_BEFORE:  # remove the mount on /run/netns that the tests made
         from juneau.lab.namespaces import release_folder
 
         release_folder()

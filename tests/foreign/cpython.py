@@ -6,6 +6,7 @@ python tests/foreign/cpython.py [-v] [--why] [MODULE…] [-k SUBSTRING]
 from __future__ import annotations
 
 import argparse
+import gc
 import importlib
 import logging
 import sys
@@ -87,6 +88,7 @@ def main() -> int:
     for name in CONNECTING if args.connecting else args.modules:
         module = importlib.import_module(f"test.test_asyncio.{name}")
         suite = unittest.defaultTestLoader.loadTestsFromModule(module)
+        gc.freeze()  # the suite collects garbage three times after each test
         tally = run_suite(suite, EXCLUDED, only=args.only, verbose=args.v, leave_out=VARIANTS)
         print(tally.line(name), flush=True)
         total.add(tally)
