@@ -7,17 +7,22 @@ import os
 import secrets
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import closing
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
+import fork_server
 from waiting import wait_until
 
 from juneau.lab import namespaces
 from juneau.lab.plan import netns_prefix
 from juneau.lab.settings import lab_settings
-from juneau.lab.state import StateDir
-from juneau.node.linux import host_link
+from juneau.lab.state import StateDir, find, find_pod
+from juneau.node.linux import host_link, podinit
+from juneau.node.linux.netns import in_new_thread
+
+T = TypeVar("T")
 
 TIMEOUT_S = 200
 JUNEAU = [sys.executable, "-P", "-m", "juneau.cli.main"]
@@ -71,6 +76,14 @@ class LabCli:
         return str(path)
 
     def run(self, *args: str, **kwargs: Any) -> subprocess.CompletedProcess[str]:
+        """Run the command in a fork (see fork_server.py), unless the options need a new interpreter."""
+        if kwargs.keys() - {"input", "timeout"} or not fork_server.can_run(self.env):
+            return self.run_cold(*args, **kwargs)
+        command = fork_server.Command(args, self.env, kwargs.get("input", ""))
+        return command.wait(kwargs.get("timeout", TIMEOUT_S))
+
+    def run_cold(self, *args: str, **kwargs: Any) -> subprocess.CompletedProcess[str]:
+        """Run the command in a new interpreter, as a shell does."""
         options: dict[str, Any] = {
             "timeout": TIMEOUT_S,
             "capture_output": True,
@@ -89,26 +102,66 @@ class LabCli:
         return subprocess.Popen([*JUNEAU, *args], **(pipes | kwargs))
 
     def ok(self, *args: str, **kwargs: Any) -> str:
-        done = self.run(*args, **kwargs)
-        assert done.returncode == 0, (
-            f"juneau {' '.join(args)}: {done.returncode}\n{done.stdout}{done.stderr}{self.log()}"
-        )
-        return str(done.stdout)
+        return self._output(self.run(*args, **kwargs))
+
+    def _output(self, done: subprocess.CompletedProcess[str]) -> str:
+        assert done.returncode == 0, f"{done.args}: {done.returncode}\n{done.stdout}{done.stderr}{self.log()}"
+        return done.stdout
 
     def json(self, *args: str) -> Any:
         return json.loads(self.ok(*args, "--output", "json"))
 
     def up(self, text: str, *args: str) -> Any:
         """Start the lab in the background. Returns its status."""
-        status = self.json("lab", "up", "-f", self.write(text), "--detach", *args)
+        command = ("lab", "up", "-f", self.write(text), *args)
+        options = {arg for arg in args if arg.startswith("-")} - {"--service"}
+        if options or not fork_server.can_run(self.env):  # `--detach` must hand each option to its daemon
+            status = self.json(*command, "--detach")
+        else:
+            status = self._start_daemon(*command)
         return status if status["nodePid"] else self.status()
+
+    def _start_daemon(self, *command: str) -> Any:
+        """Do what `--detach` does, but with a fork instead of a new interpreter."""
+        reading, writing = os.pipe()
+        with open(reading) as progress:
+            with open(writing):
+                command += ("--ready-fd", str(fork_server.EXTRA_FD))
+                daemon = fork_server.Command(command, self.env, extra=writing)
+            with closing(daemon):
+                for message in map(json.loads, progress):
+                    if "ready" in message:
+                        return message["ready"]
+                raise AssertionError(f"the lab ended: {daemon.wait(TIMEOUT_S)}")
 
     def status(self) -> Any:
         """Return the status, once the node daemon answers. Before, its pid is 0: for `kill`, our group."""
         return wait_until(lambda: (found := self.json("lab", "status"))["nodePid"] and found)
 
     def in_pod(self, name: str, *command: str, **kwargs: Any) -> subprocess.CompletedProcess[str]:
-        return self.run("lab", "exec", name, "--", *command, **kwargs)
+        """Run a command in a Pod as `juneau lab exec` does, but without starting Python for it."""
+        options = {"timeout": TIMEOUT_S, "capture_output": True, "text": True}
+        return self._enter(name, lambda env: subprocess.run(command, env=env, **(options | kwargs)))
+
+    def start_in_pod(self, name: str, *command: str, **kwargs: Any) -> subprocess.Popen[str]:
+        pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
+        return self._enter(name, lambda env: subprocess.Popen(command, env=env, **(pipes | kwargs)))
+
+    def ok_in_pod(self, name: str, *command: str, **kwargs: Any) -> str:
+        return self._output(self.in_pod(name, *command, **kwargs))
+
+    def _enter(self, name: str, spawn: Callable[[dict[str, str]], T]) -> T:
+        """Call `spawn` with the Pod's environment, in a thread whose children inherit its namespaces."""
+        find(self.settings)
+        record = find_pod(self.settings, name)
+
+        def enter_and_spawn() -> T:
+            podinit.enter(
+                str(namespaces.path(record.netns)), record.resolv_conf, record.hostname, record.volumes
+            )
+            return spawn(self.env | record.env)
+
+        return in_new_thread(enter_and_spawn)
 
     def clock(self) -> str:
         """Return Python code that defines `clock()`, for scripts that measure how long the node takes.

@@ -35,6 +35,9 @@ class OwnMachine(LabCli):
     def run(self, *args: str, **kwargs: Any) -> subprocess.CompletedProcess[str]:
         return self.inside(lambda: LabCli.run(self, *args, **kwargs))
 
+    def up(self, text: str, *args: str) -> Any:
+        return self.inside(lambda: LabCli.up(self, text, *args))
+
     def start(self, *args: str, **kwargs: Any) -> subprocess.Popen[str]:
         return self.inside(lambda: LabCli.start(self, *args, **kwargs))
 

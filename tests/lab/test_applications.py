@@ -41,7 +41,7 @@ def wait_for_output(lab: LabCli, pod: str, lines: list[str]) -> None:
 
 def front_page(lab: LabCli, tenant: str) -> str:
     lab.ok("wait", "job/migration", "-n", tenant, "--for", "condition=Complete", "--timeout", str(PATIENCE_S))
-    return lab.ok("lab", "exec", f"{tenant}/api-d0", "--", "curl", "-fsS", "http://web/")
+    return lab.ok_in_pod(f"{tenant}/api-d0", "curl", "-fsS", "http://web/")
 
 
 def test_a_chart_runs_in_two_vpcs(shop: LabCli):

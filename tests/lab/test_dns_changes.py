@@ -107,9 +107,7 @@ def test_the_same_address_and_port_in_two_vpcs(shared: LabCli):
     with ExitStack() as stack:
         command = (sys.executable, "-c", SAME_PORT)
         clients = {
-            name: stack.enter_context(
-                shared.start("lab", "exec", name, "--", *command, stdin=subprocess.PIPE)
-            )
+            name: stack.enter_context(shared.start_in_pod(name, *command, stdin=subprocess.PIPE))
             for name in ("blue", "green")
         }
         assert [client.stdout.readline() for client in clients.values()] == ["connected\n"] * 2
@@ -140,7 +138,7 @@ CHANGES = {
 async def test_changes_become_visible(shared: LabCli):
     """Between the old and the new answer, there is no other one."""
     command = (sys.executable, "-c", ASK, *CHANGES)
-    with shared.start("lab", "exec", "blue", "--", *command) as client, ExitStack() as ending:
+    with shared.start_in_pod("blue", *command) as client, ExitStack() as ending:
         ending.callback(client.terminate)
         lines = iter(client.stdout.readline, "")
         assert next(lines) == "ready\n"

@@ -59,7 +59,7 @@ def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LabCli]:
 
 def start(lab: LabCli, where: str, *arguments: str) -> subprocess.Popen[str]:
     """Run Python in a Pod, until `finish`."""
-    process = lab.start("lab", "exec", where, "--", sys.executable, *arguments, stdin=subprocess.PIPE)
+    process = lab.start_in_pod(where, sys.executable, *arguments, stdin=subprocess.PIPE)
     assert process.stdout is not None
     assert process.stdout.readline() == "ready\n", process.communicate(timeout=60)
     return process
@@ -102,8 +102,8 @@ def test_a_new_pod_with_an_old_address_is_answered_on_its_own_interface(target: 
     """It uses a new port, then those of the Pod before: as many connections as a Pod may have."""
     manifest = target.write(pod("blue", "blue", "10.80.0.10"), "blue.yaml")
     with harmless(target):
-        target.ok("lab", "exec", "blue", "--", sys.executable, ATTACKS, "old_ports", "20001")
+        target.ok_in_pod("blue", sys.executable, ATTACKS, "old_ports", "20001")
         target.ok("delete", "-f", manifest)
         target.ok("apply", "-f", manifest)
         target.ok("wait", "pod", "blue")
-        target.ok("lab", "exec", "blue", "--", sys.executable, ATTACKS, "old_ports", "20000")
+        target.ok_in_pod("blue", sys.executable, ATTACKS, "old_ports", "20000")

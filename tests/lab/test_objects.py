@@ -91,7 +91,7 @@ def test_a_refused_object_does_not_stop_the_others(shared: LabCli):
 def test_init_containers_and_volumes(shared: LabCli):
     shared.ok("apply", "-f", shared.write(FILES, "files.yaml"))
     shared.ok("wait", "pod", "files")
-    assert shared.in_pod("files", "cat", "/juneau-test/file").stdout == "1\n2\n"
+    assert shared.ok("lab", "exec", "files", "--", "cat", "/juneau-test/file") == "1\n2\n"
     assert shared.in_pod("files", "touch", "/juneau-test/new").returncode == 1, "the mount is read-only"
     assert shared.in_pod("files", "touch", "/usr/juneau-test/new/b").returncode == 0
     assert shared.in_pod("files", "sh", "-c", "ls -R /juneau-test/new").stdout.split()[-1] == "b"

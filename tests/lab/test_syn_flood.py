@@ -105,7 +105,7 @@ def warm_lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LabCli]:
 
 def start_clients(lab: LabCli, where: str, count: int, pause_s: float) -> subprocess.Popen[str]:
     script = (sys.executable, "-c", lab.clock() + CLIENTS, VIP, str(WHO), str(count), str(pause_s))
-    return lab.start("lab", "exec", where, "--", *script)
+    return lab.start_in_pod(where, *script)
 
 
 @contextmanager
@@ -114,7 +114,7 @@ def flooding(lab: LabCli, syns: int, rate: int) -> Iterator[list[int]]:
     mac = next(row["mac"] for row in lab.json("lab", "status")["pods"] if row["name"] == "blue")
     script = (sys.executable, "-c", FLOOD, mac, str(syns), str(rate), VIP, str(WHO))
     sent: list[int] = []
-    with lab.start("lab", "exec", "blue", "--", *script, stdin=subprocess.PIPE) as flood:
+    with lab.start_in_pod("blue", *script, stdin=subprocess.PIPE) as flood:
         assert flood.stdout.readline() == "floods\n"
         yield sent
         out, err = flood.communicate(timeout=200)

@@ -115,7 +115,7 @@ def numbers(pattern: str, text: str) -> list[int]:
 
 
 def shell(lab: LabCli, pod: str, command: str) -> None:
-    lab.ok("lab", "exec", pod, "--", "sh", "-ec", command)
+    lab.ok_in_pod(pod, "sh", "-ec", command)
 
 
 def events(lab: LabCli) -> Counter[str]:

@@ -197,7 +197,7 @@ def start_client(shared: LabCli, where: str, port: int, *, read: bool = True) ->
         f"import socket, sys; s = socket.create_connection(('{VIP}', {port}), 30)\n"
         "s.send(b'x'); print('up', flush=True)\n" + ("s.recv(1)\n" if read else "") + "sys.stdin.read()"
     )
-    client = shared.start("lab", "exec", where, "--", "python3", "-c", script, stdin=subprocess.PIPE)
+    client = shared.start_in_pod(where, "python3", "-c", script, stdin=subprocess.PIPE)
     assert client.stdout is not None
     assert client.stdout.readline() == "up\n"
     return client
@@ -244,7 +244,7 @@ def test_large_files_in_both_directions_and_both_vpcs_at_once(
         f"curl -sS -m 100 -T {tmp_path}/up http://{VIP}:{BULK}/ && echo && "
         f"curl -sS -m 100 http://{VIP}:{BULK}/{mib} | sha256sum"
     )
-    both = [shared.start("lab", "exec", where, "--", "sh", "-c", script) for where in ("blue", "green")]
+    both = [shared.start_in_pod(where, "sh", "-c", script) for where in ("blue", "green")]
     down = hashlib.sha256(bytes(range(256)) * 4096 * mib).hexdigest()
     for process in both:
         out, err = process.communicate(timeout=110)

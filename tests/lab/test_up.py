@@ -56,12 +56,12 @@ def test_status(shared: LabCli):
     ],
 )
 def test_exec_returns_the_exit_status_of_the_command(shared: LabCli, command: list[str], status: int):
-    assert shared.in_pod("a", *command).returncode == status
+    assert shared.run("lab", "exec", "a", "--", *command).returncode == status
 
 
 def test_exec_uses_the_network_hostname_and_resolv_conf_of_the_pod(shared: LabCli):
     script = "hostname; echo /sys/class/net/*; cat /etc/resolv.conf; cat"
-    assert shared.in_pod("default/a", "sh", "-c", script, input="stdin\n").stdout.splitlines() == [
+    assert shared.ok("lab", "exec", "default/a", "--", "sh", "-c", script, input="stdin\n").splitlines() == [
         "a",
         "/sys/class/net/eth0 /sys/class/net/lo",
         "nameserver 10.80.0.2",
@@ -72,8 +72,15 @@ def test_exec_uses_the_network_hostname_and_resolv_conf_of_the_pod(shared: LabCl
     assert Path("/etc/resolv.conf").read_text().find("10.80.0.2") < 0, "the file of the machine is unchanged"
 
 
+def test_the_helper_of_the_tests_enters_a_pod_as_exec_does(shared: LabCli):
+    script = "env | sort; pwd; hostname; readlink /proc/self/ns/net; ls /sys/class/net; cat /etc/resolv.conf"
+    expected = shared.ok("lab", "exec", "a", "--", "sh", "-c", script)
+    assert "JUNEAU_POD=" in expected
+    assert shared.ok_in_pod("a", "sh", "-c", script) == expected
+
+
 def test_exec_in_an_unknown_pod(shared: LabCli):
-    done = shared.in_pod("c", "true")
+    done = shared.run("lab", "exec", "c", "--", "true")
     assert done.returncode == 1
     known = "default/a, default/b, default/talks"
     assert done.stderr == f"error: no pod c in lab {shared.settings.name!r} (pods: {known})\n"

@@ -52,7 +52,7 @@ def run(lab: LabCli, code: str, at: str = "blue1") -> str:
 
 def begin(lab: LabCli, code: str) -> None:
     """Like `run`, but do not wait for the end of the code."""
-    lab.ok("lab", "exec", "blue1", "--", sys.executable, "-I", CLIENTS, "begin", code)
+    lab.ok_in_pod("blue1", sys.executable, "-I", CLIENTS, "begin", code)
 
 
 @contextmanager
@@ -61,7 +61,7 @@ def others_answer(lab: LabCli) -> Iterator[None]:
     command = (sys.executable, "-I", CLIENTS, "measure")
     with ExitStack() as stack:
         clients = [
-            stack.enter_context(lab.start("lab", "exec", name, "--", *command, stdin=subprocess.PIPE))
+            stack.enter_context(lab.start_in_pod(name, *command, stdin=subprocess.PIPE))
             for name in ("blue2", "green1")
         ]
         assert [client.stdout.readline() for client in clients] == ["ready\n"] * 2
@@ -128,7 +128,7 @@ try:
 except ConnectionResetError:
     print(time.monotonic() - began)
 """
-    client = shared.start("lab", "exec", "blue1", "--", sys.executable, "-c", code)
+    client = shared.start_in_pod("blue1", sys.executable, "-c", code)
     assert client.stdout is not None
     assert client.stdout.readline() == "open\n"
     kill_worker(shared)
@@ -253,7 +253,7 @@ def test_a_worker_sends_only_from_its_own_addresses_and_only_to_pods(shared: Lab
         "s.bind(('', 5353)); s.settimeout(90)\n"
         "print('ready', flush=True)\nprint(s.recvfrom(99))"
     )
-    client = shared.start("lab", "exec", "blue2", "--", sys.executable, "-c", listen)
+    client = shared.start_in_pod("blue2", sys.executable, "-c", listen)
     assert client.stdout is not None
     assert client.stdout.readline() == "ready\n"
     before = shared.json("drops")["plane"]["bpf.foreign_service"]
@@ -289,7 +289,7 @@ for last, port in ((2, 53), (21, 7200)):
     assert run(shared, MAPS + code) == ""
     wait_until(lambda: "is not reserved for anything" in shared.log())
     for client in ("blue2", "green1"):
-        shared.ok("lab", "exec", client, "--", sys.executable, "-I", CLIENTS, "measure", input="")
+        shared.ok_in_pod(client, sys.executable, "-I", CLIENTS, "measure", input="")
 
 
 def test_the_nodes_own_connections_are_as_before(shared: LabCli) -> None:
