@@ -26,7 +26,7 @@ SERVICES = (
     InstalledService("proxy", 9),
     InstalledService("hello"),
 )
-_WRITES = ("create", "update", "update_status", "apply", "apply_status", "annotate", "delete")
+_WRITES = ("create", "update", "update_status", "apply", "apply_status", "annotate", "label", "delete")
 
 
 class Cluster:

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import logging
 import random
-from collections.abc import AsyncGenerator, Iterable, Iterator
-from typing import Any, Final, Self
+from collections.abc import AsyncGenerator, Iterable, Sequence
+from typing import Any, Final, Literal, Self
 
 from pydantic import ValidationError
 
 from juneau.control.api.resources import Core, R, Resource
 from juneau.control.api.selectors import EVERYTHING, Selector
-from juneau.control.store import paths
-from juneau.control.store.connection import APPLY, MERGE, Connection
-from juneau.control.store.interface import Event, Expired, Listing, StoreError
+from juneau.control.store import decoding, paths
+from juneau.control.store.connection import APPLY, JSON, MERGE, ONLY_METADATA, Connection
+from juneau.control.store.interface import Event, Expired, Listing, StoreError, Versions
 from juneau.control.store.status import to_error
 
 log = logging.getLogger(__name__)
@@ -45,16 +45,29 @@ class ApiStore:
         await self._connection.__aexit__(*error)
 
     async def get(self, kind: type[R], name: str, namespace: str = "") -> R:
-        return self._read(kind, await self._connection.request("GET", paths.item(kind, name, namespace)))
+        return await self._read(
+            kind, await self._connection.request("GET", paths.item(kind, name, namespace))
+        )
 
     async def list(self, kind: type[R], selector: Selector = EVERYTHING) -> Listing[R]:
         items: list[R] = []
+        async for page in self._pages(paths.collection(kind), selector, JSON):
+            items += await self._readable(kind, page["items"])
+        return Listing(items, _version(page))
+
+    async def versions(self, kind: type[R], namespace: str) -> Versions:
+        found: dict[str, int] = {}
+        async for page in self._pages(paths.collection(kind, namespace), EVERYTHING, ONLY_METADATA):
+            found |= {each["metadata"]["name"]: _version(each) for each in page["items"] or ()}
+        return Versions(found, _version(page))
+
+    async def _pages(self, path: str, selector: Selector, accept: str) -> AsyncGenerator[Any, None]:
         query = {"limit": str(_PAGE)} | selector.query()
         while True:
-            page = await self._connection.request("GET", paths.collection(kind), query=query)
-            items += self._readable(kind, page["items"])
+            page = await self._connection.request("GET", path, query=query, accept=accept)
+            yield page
             if not page["metadata"].get("continue"):
-                return Listing(items, _version(page))
+                return
             query["continue"] = page["metadata"]["continue"]
 
     async def create(self, resource: R, manager: str = "juneau") -> R:
@@ -62,7 +75,7 @@ class ApiStore:
         body["metadata"].pop("resourceVersion", None)  # refused for new objects
         path = paths.collection(type(resource), resource.namespace)
         answer = await self._connection.request("POST", path, body, query={"fieldManager": manager})
-        return self._read(type(resource), answer)
+        return await self._read(type(resource), answer)
 
     async def update(self, resource: R) -> R:
         return await self._put(resource)
@@ -82,10 +95,16 @@ class ApiStore:
         return await self._patch(resource, "/status", {}, {"status": status}, manager)
 
     async def annotate(self, resource: R) -> R:
+        return await self._merge(resource, "annotations")
+
+    async def label(self, resource: R) -> R:
+        return await self._merge(resource, "labels")
+
+    async def _merge(self, resource: R, field: str) -> R:
         known = resource.to_json()["metadata"]
-        body = {"metadata": {key: known[key] for key in (*_IDENTITY, "annotations") if key in known}}
+        body = {"metadata": {key: known[key] for key in (*_IDENTITY, field) if key in known}}
         answer = await self._connection.request("PATCH", _item(resource), body, content_type=MERGE)
-        return self._read(type(resource), answer)
+        return await self._read(type(resource), answer)
 
     async def delete(self, kind: type[R], name: str, namespace: str = "", *, uid: str = "") -> None:
         options: dict[str, Any] = {"apiVersion": "v1", "kind": "DeleteOptions"}
@@ -109,7 +128,7 @@ class ApiStore:
             if type_ == "BOOKMARK":
                 yield Event(type_, _version(found))
                 continue
-            readable = list(self._readable(kind, [found]))
+            readable = await self._readable(kind, [found])
             if type_ == "DELETED" and not readable:  # the watcher may know an earlier version of it
                 raise Expired(f"an object of {kind.plural} that cannot be read was deleted: list again")
             for resource in readable:
@@ -118,7 +137,9 @@ class ApiStore:
     async def _put(self, resource: R, subresource: str = "") -> R:
         assert not (self._lean and isinstance(resource, Core)), "fields would be lost"
         path = _item(resource) + subresource
-        return self._read(type(resource), await self._connection.request("PUT", path, resource.to_json()))
+        return await self._read(
+            type(resource), await self._connection.request("PUT", path, resource.to_json())
+        )
 
     async def _patch(
         self, resource: R, subresource: str, metadata: dict[str, Any], fields: dict[str, Any], manager: str
@@ -134,18 +155,20 @@ class ApiStore:
             query={"fieldManager": manager, "force": "true"},
             content_type=APPLY,
         )
-        return self._read(type(resource), answer)
+        return await self._read(type(resource), answer)
 
-    def _readable(self, kind: type[R], found: Iterable[dict[str, Any]]) -> Iterator[R]:
+    async def _readable(self, kind: type[R], found: Iterable[dict[str, Any]]) -> Sequence[R]:
         """Leave out what cannot be read: one such object must not hide all the others."""
+        readable = []
         for item in found:
             try:
-                yield self._read(kind, item)
+                readable.append(await self._read(kind, item))
             except StoreError as error:
                 log.error("%s", error)
+        return readable
 
-    def _read(self, kind: type[R], found: dict[str, Any]) -> R:
-        return read(kind, found, lean=self._lean)
+    async def _read(self, kind: type[R], found: dict[str, Any]) -> R:
+        return await read_in_turns(kind, found, lean=self._lean)
 
 
 def read(kind: type[R], found: dict[str, Any], *, lean: bool = False) -> R:
@@ -154,12 +177,28 @@ def read(kind: type[R], found: dict[str, Any], *, lean: bool = False) -> R:
     Raises StoreError.
     """
     try:
-        return kind.model_validate(found, extra=None if issubclass(kind, Core) and not lean else "ignore")
+        return kind.model_validate(found, extra=_extra(kind, lean=lean))
     except ValidationError as error:
-        metadata = found.get("metadata") or {}
-        name = "/".join(filter(None, (metadata.get("namespace"), metadata.get("name"))))
-        problems = "; ".join(f"{'.'.join(map(str, e['loc']))}: {e['msg']}" for e in error.errors())
-        raise StoreError(f"read {kind.__name__} {name}: {problems}") from error
+        raise _unreadable(kind, found, error) from error
+
+
+async def read_in_turns(kind: type[R], found: dict[str, Any], *, lean: bool = False) -> R:
+    """Like `read`, but a large object does not block the event loop."""
+    try:
+        return await decoding.validate(kind, found, _extra(kind, lean=lean))
+    except ValidationError as error:
+        raise _unreadable(kind, found, error) from error
+
+
+def _extra(kind: type[Resource], *, lean: bool) -> Literal["ignore"] | None:
+    return None if issubclass(kind, Core) and not lean else "ignore"
+
+
+def _unreadable(kind: type[Resource], found: dict[str, Any], error: ValidationError) -> StoreError:
+    metadata = found.get("metadata") or {}
+    name = "/".join(filter(None, (metadata.get("namespace"), metadata.get("name"))))
+    problems = "; ".join(f"{'.'.join(map(str, e['loc']))}: {e['msg']}" for e in error.errors())
+    return StoreError(f"read {kind.__name__} {name}: {problems}")
 
 
 def _item(resource: Resource) -> str:

@@ -16,7 +16,7 @@ from aiohttp import ClientResponse, ClientSession, ClientSSLError, ClientTimeout
 from kubernetes.aio import config
 from kubernetes.aio.client import ApiClient, Configuration
 
-from juneau.control.store.connection import Connection
+from juneau.control.store.connection import JSON, Connection
 from juneau.control.store.interface import StoreError
 from juneau.control.store.liveness import Sockets
 
@@ -55,7 +55,7 @@ class ClusterConnection(Connection):
 
     async def _beat(self) -> None:
         """Any answer will do, also a refusal."""
-        sent = _call(self._heart, "GET", *_HEARTBEAT, None, "application/json", ClientTimeout())
+        sent = _call(self._heart, "GET", *_HEARTBEAT, None, {"Accept": JSON}, ClientTimeout())
         async with await sent as response:
             await response.read()
 
@@ -76,11 +76,11 @@ class ClusterConnection(Connection):
         path: str,
         query: Mapping[str, str],
         body: Any,
-        content_type: str,
+        headers: Mapping[str, str],
         timeout: ClientTimeout,
     ) -> ClientResponse:
         async def attempt() -> ClientResponse:
-            return await _call(self._client, method, path, query, body, content_type, timeout)
+            return await _call(self._client, method, path, query, body, headers, timeout)
 
         try:
             response = await attempt()
@@ -109,15 +109,14 @@ async def _call(
     path: str,
     query: Mapping[str, str],
     body: Any,
-    content_type: str,
+    headers: Mapping[str, str],
     timeout: ClientTimeout,
 ) -> ClientResponse:
-    headers = {"Content-Type": content_type, "Accept": "application/json"}
     request = await client.param_serialize(
         method,
         path,
         query_params=list(query.items()),
-        header_params=headers,
+        header_params=dict(headers),
         body=body,
         auth_settings=["BearerToken"],
     )

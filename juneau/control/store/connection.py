@@ -12,6 +12,7 @@ from typing import Any, Final, Self
 
 from aiohttp import ClientError, ClientResponse, ClientSession, ClientTimeout, StreamReader, UnixConnector
 
+from juneau.control.store import decoding
 from juneau.control.store.interface import Busy, StoreError, Unavailable, on_watch_open
 from juneau.control.store.status import to_error
 
@@ -19,6 +20,9 @@ APPLY: Final = "application/apply-patch+yaml"
 """The type of a server-side apply. JSON is YAML, too."""
 MERGE: Final = "application/merge-patch+json"
 JSON_PATCH: Final = "application/json-patch+json"
+JSON: Final = "application/json"
+ONLY_METADATA: Final = f"{JSON};as=PartialObjectMetadataList;g=meta.k8s.io;v=v1,{JSON}"
+"""For the header Accept of a list. A lab answers with whole objects."""
 
 _REQUEST: Final = ClientTimeout(total=60)
 _WATCH: Final = ClientTimeout(total=None, sock_connect=10, sock_read=90)
@@ -51,7 +55,7 @@ class Connection(ABC):
         path: str,
         query: Mapping[str, str],
         body: Any,
-        content_type: str,
+        headers: Mapping[str, str],
         timeout: ClientTimeout,
     ) -> ClientResponse: ...
 
@@ -62,26 +66,29 @@ class Connection(ABC):
         body: Any = None,
         *,
         query: Mapping[str, str] | None = None,
-        content_type: str = "application/json",
+        content_type: str = JSON,
+        accept: str = JSON,
     ) -> Any:
         """Return the JSON of the answer."""
+        headers = {"Content-Type": content_type, "Accept": accept}
         try:
-            async with await self._send(method, path, query or {}, body, content_type, _REQUEST) as response:
+            async with await self._send(method, path, query or {}, body, headers, _REQUEST) as response:
                 await _check(response)
                 for header in response.headers.getall("Warning", ()):
                     self._warn(header)
-                return await response.json()
+                text = await response.read()
+            return await decoding.loads(text) if text else None
         except _FAILURES as error:
             raise self._lost(method, path, error) from error
 
     async def watch(self, path: str, query: Mapping[str, str]) -> AsyncGenerator[Any, None]:
         """Yield the JSON of each line. It ends if nothing comes for too long."""
         try:
-            async with await self._send("GET", path, query, None, "application/json", _WATCH) as response:
+            async with await self._send("GET", path, query, None, {"Accept": JSON}, _WATCH) as response:
                 await _check(response)
                 on_watch_open.get()()
                 async for line in _lines(response.content):
-                    yield json.loads(line)
+                    yield await decoding.loads(line)
         except _FAILURES as error:
             raise self._lost("GET", path, error) from error
 
@@ -116,11 +123,10 @@ class SocketConnection(Connection):
         path: str,
         query: Mapping[str, str],
         body: Any,
-        content_type: str,
+        headers: Mapping[str, str],
         timeout: ClientTimeout,
     ) -> ClientResponse:
         data = None if body is None else json.dumps(body)
-        headers = {"Content-Type": content_type}
         return await self._session.request(
             method, path, params=query, data=data, headers=headers, timeout=timeout
         )
@@ -131,7 +137,7 @@ async def _check(response: ClientResponse) -> None:
     if response.ok:
         return
     text = await response.text()
-    if response.content_type == "application/json":
+    if response.content_type == JSON:
         error = to_error({"code": response.status} | json.loads(text))
     else:  # the server does not know the path, or is a proxy
         hint = "are juneau's CRDs installed?" if response.status == 404 else "see the server's log"

@@ -41,6 +41,7 @@ from juneau.control.store.interface import (
     Listing,
     NotFound,
     Refused,
+    Versions,
 )
 
 _HISTORY: Final = 4096
@@ -81,6 +82,10 @@ class EmbeddedStore:
 
     async def list(self, kind: type[R], selector: Selector = EVERYTHING) -> Listing[R]:
         return Listing([*filter(selector.matches, self.objects.all(kind))], self.version)
+
+    async def versions(self, kind: type[R], namespace: str) -> Versions:
+        found = (each for each in self.objects.all(kind) if each.namespace == namespace)
+        return Versions({each.name: int(each.metadata.resource_version) for each in found}, self.version)
 
     async def watch(
         self, kind: type[R], resource_version: int, selector: Selector = EVERYTHING
@@ -167,6 +172,10 @@ class EmbeddedStore:
         return await self.update(
             _with(old, {"annotations": old.metadata.annotations | resource.metadata.annotations})
         )
+
+    async def label(self, resource: R) -> R:
+        old = self._current(resource)
+        return await self.update(_with(old, {"labels": old.metadata.labels | resource.metadata.labels}))
 
     async def delete(self, kind: type[R], name: str, namespace: str = "", *, uid: str = "") -> None:
         found = await self.get(kind, name, namespace)

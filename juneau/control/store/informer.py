@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from functools import partial
@@ -13,10 +13,11 @@ from math import inf
 from typing import Any, Final, TypeAlias
 
 from juneau.control.api.objects import Objects
-from juneau.control.api.resources import BY_KIND, Key, Resource
+from juneau.control.api.resources import BY_KIND, Key, NetworkPolicy, Resource
 from juneau.control.api.selectors import EVERYTHING, Selector
 from juneau.control.store.interface import Expired, NotFound, Refused, Store, StoreError, on_watch_open
 from juneau.model.backoff import Backoff
+from juneau.model.turns import checkpoint, paced
 
 log = logging.getLogger(__name__)
 
@@ -25,8 +26,6 @@ _HEALTHY_S: Final = 5.0
 """After a watch that lasted so long, the delays start again with the first."""
 _REPORT_S: Final = 10.0
 """The least time between two log lines about the age of the copy."""
-_PER_TURN: Final = 500
-"""Objects of a list in one turn of the event loop. A leader that is busy for 10 s loses its Lease."""
 
 OnChange: TypeAlias = Callable[[Resource | None, Resource | None], None]
 """Called with the old and the new version of an object; None: it did not exist, or no longer exists."""
@@ -36,6 +35,8 @@ OnChange: TypeAlias = Callable[[Resource | None, Resource | None], None]
 class _Watch:
     kind: type[Any]
     selector: Selector
+    earlier: Sequence[_Watch] = ()
+    """The kind's earlier watches by node. Their objects are theirs alone."""
     listed: Selector | None = None
     """What the copy has; None: everything must be listed."""
     seen: int | None = None
@@ -45,6 +46,10 @@ class _Watch:
     task: asyncio.Task[None] | None = None
     ended_at: float | None = None
     """Since when changes do not arrive, in the loop's time; None: they do."""
+
+    def has(self, resource: Resource) -> bool:
+        """Return whether an object that the selector matches belongs to this watch."""
+        return not any(each.selector.matches(resource) for each in self.earlier)
 
     def is_news(self, resource: Resource) -> bool:
         return not any(_version(resource) <= at and part.matches(resource) for part, at in self.ahead.items())
@@ -58,14 +63,18 @@ class Informer:
         on_change: OnChange,
         selectors: Mapping[type[Resource], Sequence[Selector]] | None = None,
     ) -> None:
-        """`selectors`: for kinds of which only some objects are wanted. No object may match two of them."""
+        """`selectors`: for kinds of which only some objects are wanted.
+
+        No object may match two of them, unless the first one selects by node.
+        """
         self.objects = Objects()
         """The copy. Read only."""
         self.seen: dict[type[Resource], int] = {}
         """How far the copy is, by kind; without an entry, the kind has not been listed yet."""
         self._store, self._on_change = store, on_change
-        self._watches = [_Watch(k, each) for k in kinds for each in (selectors or {}).get(k, [EVERYTHING])]
-        self._listed = asyncio.Event()
+        self._watches = [each for k in kinds for each in _watches(k, (selectors or {}).get(k, [EVERYTHING]))]
+        self._advanced = asyncio.Event()
+        """Set when a watch has made progress."""
         self._synced = asyncio.Event()
         self._reported_at: float | None = None
         """When the log last said that the copy is old; None: not since it was up to date."""
@@ -78,23 +87,47 @@ class Informer:
                 watch.ended_at = asyncio.get_running_loop().time()
                 self._start(watch)
 
-    async def select(self, labels: frozenset[str]) -> None:
-        """Give these `labels` to the selectors that have some, and wait until the copy has their objects.
+    async def select(self, labels: Mapping[type[Resource], frozenset[str]]) -> None:
+        """Give `labels` to each kind's selector that has some, and wait until the copy has their objects.
 
         Only the objects of new labels are listed. Call it after `wait_synced`, from one task.
         """
-        assert labels, "an empty set selects objects without the label"
+        assert all(labels.values()), "an empty set selects objects without the label"
         watches = [watch for watch in self._watches if watch.selector.labels]
         for watch in watches:
-            if watch.selector.labels != labels:
-                old, watch.selector = watch.selector, Selector(labels=labels)
-                for resource in filter(old.matches, self.objects.all(watch.kind)):
-                    if not watch.selector.matches(resource):
-                        self._on_change(self.objects.remove(resource.key), None)
+            old, new = watch.selector.labels or frozenset(), labels[watch.kind]
+            if old != new:
+                watch.selector = Selector(labels=new)
                 self._start(watch)
-        while any(watch.listed != watch.selector for watch in watches):
-            self._listed.clear()
-            await self._listed.wait()
+            if old - new:
+                await self._drop(watch, Selector(labels=old - new), lambda _: True)
+        await self._until(lambda: all(watch.listed == watch.selector for watch in watches))
+
+    async def catch_up(self, kind: type[NetworkPolicy], namespace: str) -> None:
+        """Wait until the copy has every change that was made to a namespace's objects before this call.
+
+        It costs one small request, and waits only if there are such changes that have not arrived. The
+        kind must have no selectors. Raises StoreError.
+        """
+        by_name, at = await self._store.versions(kind, namespace)
+        newest = max(by_name.values(), default=0)
+        await self._until(lambda: self.seen.get(kind, -1) >= newest)
+        for known in self.objects.inside(kind, namespace):
+            if known.name not in by_name and _version(known) <= at:  # deleted
+                await self._until(partial(self._is_outdated, known))
+
+    def _is_outdated(self, resource: Resource) -> bool:
+        found = self.objects.at(resource.key)
+        return found is None or found.metadata.uid != resource.metadata.uid
+
+    async def wait_watching(self, kind: type[Resource]) -> None:
+        """Wait while a watch of this kind is known to have ended."""
+        await self._until(lambda: all(each.ended_at is None for each in self._watches if each.kind is kind))
+
+    async def _until(self, condition: Callable[[], bool]) -> None:
+        while not condition():
+            self._advanced.clear()
+            await self._advanced.wait()
 
     @property
     def has_synced(self) -> bool:
@@ -169,6 +202,7 @@ class Informer:
             log.warning(text, self.age_s)
 
     def _note_arrival(self, watch: _Watch) -> None:
+        self._advanced.set()
         if watch.ended_at is None:
             return
         ended_at, watch.ended_at = watch.ended_at, None
@@ -180,37 +214,44 @@ class Informer:
     async def _complete(self, watch: _Watch) -> None:
         """List what the copy lacks."""
         if watch.listed is None:
-            self._advance(watch, await self._list(watch.kind, watch.selector))
+            self._advance(watch, await self._list(watch, watch.selector))
         elif added := frozenset(watch.selector.labels or ()).difference(watch.listed.labels or ()):
             part = Selector(labels=added)
-            watch.ahead[part] = await self._list(watch.kind, part)
+            watch.ahead[part] = await self._list(watch, part)
         watch.listed = watch.selector
-        self._listed.set()
+        self._advanced.set()
         if all(each.seen is not None for each in self._watches):
             self._synced.set()
 
-    async def _list(self, kind: type[Any], selector: Selector) -> int:
+    async def _list(self, watch: _Watch, selector: Selector) -> int:
         """Return the version of the list."""
-        items, version = await self._store.list(kind, selector)
-        for number, resource in enumerate(items, 1):
+        items, version = await self._store.list(watch.kind, selector)
+        found: set[Key] = set()
+        async for resource in paced(filter(watch.has, items)):
+            found.add(resource.key)
             self._put(resource)
-            if number % _PER_TURN == 0:
-                await asyncio.sleep(0)
-        found = {resource.key for resource in items}
-        for known in filter(selector.matches, self.objects.all(kind)):
-            if known.key not in found and _version(known) <= version:  # others were made after the list
-                self._on_change(self.objects.remove(known.key), None)
+        # Objects of a later version were made after the list.
+        await self._drop(watch, selector, lambda known: known.key not in found and _version(known) <= version)
         return version
+
+    async def _drop(self, watch: _Watch, part: Selector, is_gone: Callable[[Resource], bool]) -> None:
+        """Remove objects of a part of a watch from the copy."""
+        async for known in paced(self.objects.all(watch.kind)):
+            is_ours = part.matches(known) and watch.has(known)
+            if is_ours and is_gone(known) and known is self.objects.at(known.key):
+                self._on_change(self.objects.remove(known.key), None)
 
     async def _watch(self, watch: _Watch) -> None:
         assert watch.seen is not None  # after `_complete`
         async with aclosing(self._store.watch(watch.kind, watch.seen, watch.selector)) as events:
             async for type_, version, resource in events:
-                if resource is not None and type_ == "DELETED":
-                    self._remove(resource)
-                elif resource is not None and watch.is_news(resource):
-                    self._put(resource)
+                if resource is not None and watch.has(resource):
+                    if type_ == "DELETED":
+                        self._remove(resource)
+                    elif watch.is_news(resource):
+                        self._put(resource)
                 self._advance(watch, version)
+                await checkpoint()  # a burst of events is read from a buffer, without any wait
 
     def _advance(self, watch: _Watch, version: int) -> None:
         self._note_arrival(watch)
@@ -231,6 +272,14 @@ class Informer:
         old = self.objects.at(resource.key)
         if old is not None and _version(old) < _version(resource):  # otherwise it was made again meanwhile
             self._on_change(self.objects.remove(old.key), None)
+
+
+def _watches(kind: type[Resource], selectors: Sequence[Selector]) -> Iterator[_Watch]:
+    by_node: tuple[_Watch, ...] = ()
+    for selector in selectors:
+        watch = _Watch(kind, selector, by_node)
+        by_node += (watch,) if selector.node else ()
+        yield watch
 
 
 def _version(resource: Resource) -> int:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextvars import ContextVar
 from typing import Generic, Literal, NamedTuple, Protocol
 
@@ -58,6 +58,13 @@ class Listing(NamedTuple, Generic[R]):
     """Where to start watching."""
 
 
+class Versions(NamedTuple):
+    by_name: Mapping[str, int]
+    """The resource version of each object."""
+    resource_version: int
+    """Of the list."""
+
+
 class Event(NamedTuple, Generic[R]):
     """A change, or a bookmark: it has no object and only says how far the watcher is."""
 
@@ -74,6 +81,9 @@ class Store(Protocol):
 
     async def list(self, kind: type[R], selector: Selector = EVERYTHING) -> Listing[R]:
         """Return the objects of all namespaces."""
+
+    async def versions(self, kind: type[R], namespace: str) -> Versions:
+        """Return which objects a namespace has now: a consistent read, of their metadata only."""
 
     async def create(self, resource: R, manager: str = "juneau") -> R:
         """`manager`: who writes the fields; a Kubernetes API server remembers it.
@@ -104,6 +114,9 @@ class Store(Protocol):
 
     async def annotate(self, resource: R) -> R:
         """Write the annotations that `resource` has. All else stays as it is. Raises what `update` does."""
+
+    async def label(self, resource: R) -> R:
+        """Like `annotate`, for labels."""
 
     async def delete(self, kind: type[R], name: str, namespace: str = "", *, uid: str = "") -> None:
         """With `uid`, only this very object. An object with finalizers stays until they are removed.

@@ -41,7 +41,7 @@ def test_the_copy_has_exactly_the_selected_objects(steps, history):
         running = asyncio.create_task(informer.run())
         await informer.wait_synced()
         for writes, labels in steps:
-            selecting = asyncio.create_task(informer.select(labels))
+            selecting = asyncio.create_task(informer.select({Namespace: labels}))
             for each in writes:
                 await write(store, *each)
                 await asyncio.sleep(0.2)
@@ -65,7 +65,7 @@ async def test_the_past_of_a_new_label_is_not_reported():
     await informer.wait_synced()
     await write(store, "gone", "b")
     await write(store, "gone", None)
-    await informer.select(frozenset("ab"))
+    await informer.select({Namespace: frozenset("ab")})
     await write(store, "new", "b")
     assert (await reported.get()).name == "new"
     running.cancel()

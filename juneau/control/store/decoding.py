@@ -1,0 +1,102 @@
+"""Decodes the answers of an API server without blocking the event loop.
+
+A tenant can store objects of 1.5 MB, and a list has 500 objects on each page. `json.loads` and pydantic would
+each hold the GIL from the first byte to the last.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import cache
+from typing import Any, Final, Literal, TypeVar, get_args, get_origin
+
+from pydantic import BaseModel, ValidationError
+
+from juneau.model.turns import checkpoint
+
+_BYTES_PER_STEP: Final = 64 << 10
+_MODELS_PER_STEP: Final = 200
+"""Either takes about half a millisecond."""
+_HOLD_S, _RELEASE_S = 0.000_3, 0.000_02
+"""How long the parser's thread holds the GIL, and then releases it. Python's own interval is 5 ms, and the
+loop would wait that long after each system call."""
+_PARSER: Final = ThreadPoolExecutor(1, "json")
+"""One thread, so that the loop competes for the GIL with only one."""
+
+_M = TypeVar("_M", bound=BaseModel)
+
+
+async def loads(text: bytes) -> Any:
+    """Like `json.loads`."""
+    if len(text) > _BYTES_PER_STEP:
+        return await asyncio.get_running_loop().run_in_executor(_PARSER, _loads_with_pauses, text)
+    await checkpoint()
+    return json.loads(text)
+
+
+def _loads_with_pauses(text: bytes) -> Any:
+    due = 0.0
+
+    def pause(parsed: object) -> object:
+        nonlocal due
+        if time.perf_counter() >= due:
+            time.sleep(_RELEASE_S)
+            due = time.perf_counter() + _HOLD_S
+        return parsed
+
+    return json.loads(text, object_hook=pause)
+
+
+async def validate(model: type[_M], data: dict[str, Any], extra: Literal["ignore"] | None) -> _M:
+    """Like `model.model_validate`. In a large object, the nested models are validated first, one by one."""
+    if _count(model, data, _MODELS_PER_STEP) > _MODELS_PER_STEP:
+        data = dict(data)
+        for name, inner in _nested(model):
+            if isinstance(value := data.get(name), list):
+                data[name] = [await _validate_part(inner, each, extra) for each in value]
+            elif value is not None:
+                data[name] = await _validate_part(inner, value, extra)
+    await checkpoint()
+    return model.model_validate(data, extra=extra)
+
+
+async def _validate_part(model: type[BaseModel], data: object, extra: Literal["ignore"] | None) -> object:
+    """An invalid part is returned as it is, so that the error of the whole object has its full path."""
+    with suppress(ValidationError):
+        if isinstance(data, dict):
+            return await validate(model, data, extra)
+    return data
+
+
+def _count(model: type[BaseModel], data: object, limit: int) -> int:
+    """Return the number of models in `data`. Counting stops above `limit`."""
+    count = 1
+    if isinstance(data, dict):
+        for name, inner in _nested(model):
+            if value := data.get(name):
+                for each in value if isinstance(value, list) else (value,):
+                    count += _count(inner, each, limit - count)
+                    if count > limit:
+                        return count
+    return count
+
+
+@cache
+def _nested(model: type[BaseModel]) -> tuple[tuple[str, type[BaseModel]], ...]:
+    """Return the JSON name and the class of each field that holds a model, or a sequence of one class."""
+    fields = {field.alias or name: [*_models(field.annotation)] for name, field in model.model_fields.items()}
+    return tuple((name, found[0]) for name, found in fields.items() if len(found) == 1)
+
+
+def _models(annotation: Any) -> Iterator[type[BaseModel]]:
+    origin = get_origin(annotation)
+    if origin is None and isinstance(annotation, type) and issubclass(annotation, BaseModel):
+        yield annotation
+    elif origin is not dict:
+        for each in get_args(annotation):
+            yield from _models(each)
