@@ -7,7 +7,8 @@ from typing import Final, NamedTuple
 from juneau.control.api.resources import GROUP, Resource
 
 VPC_LABEL: Final = f"{GROUP}/in-vpc"
-"""Of NetworkInterfaces, Services and their EndpointSlices. Objects without it are sent to all nodes."""
+"""Of NetworkInterfaces, ServiceNATAttachments, Services and their EndpointSlices. Objects without it are sent
+to all nodes."""
 _LABEL_LENGTH: Final = 63
 
 

@@ -168,19 +168,27 @@ class NodeController(Controller[Node]):
     def related(self, changed: Resource) -> Iterator[Key | Resource]:
         match changed:
             case Vpc():
-                self._providers.pop(changed.name, None)
+                known = self._providers.pop(changed.name, None)
                 vpc = self.objects.get(Vpc, changed.name)
                 if vpc is not None and vpc.spec.nat_source_subnet and not vpc.is_deleted:
                     self._providers[vpc.name] = vpc
-                    yield from self.objects.all(Node)
-            case ServiceNATAttachment():
+                    if known is None or known.metadata.uid != vpc.metadata.uid:
+                        yield from self.objects.all(Node)
+            case ServiceNATAttachment() if not self._is_made(changed.name, changed.spec.vpc):
                 yield Key("Node", changed.spec.node_name)
+
+    def _is_made(self, name: str, vpc: str) -> bool:
+        """Return whether this attachment exists for the provider."""
+        found, provider = self.objects.get(ServiceNATAttachment, name), self._providers.get(vpc)
+        return found is not None and provider is not None and found.is_owned_by(provider)
 
     async def reconcile(self, node: Node) -> None:
         for vpc in list(self._providers.values()):
-            metadata = ObjectMeta(name=naming.nat_attachment(node.name, vpc.name))
-            spec = ServiceNATAttachmentSpec(node_name=node.name, vpc=vpc.name)
-            await self.own(vpc, ServiceNATAttachment(metadata=metadata, spec=spec))
+            name = naming.nat_attachment(node.name, vpc.name)
+            if not self._is_made(name, vpc.name):
+                metadata = ObjectMeta(name=name, labels={VPC_LABEL: label_of(vpc.name)})
+                spec = ServiceNATAttachmentSpec(node_name=node.name, vpc=vpc.name)
+                await self.own(vpc, ServiceNATAttachment(metadata=metadata, spec=spec))
 
 
 class ServiceNATAttachmentController(Controller[ServiceNATAttachment]):
@@ -203,6 +211,10 @@ class ServiceNATAttachmentController(Controller[ServiceNATAttachment]):
         if vpc is None or node is None or not vpc.spec.nat_source_subnet or not is_ours:
             await self.disown(attachment)
             return
+        label = label_of(vpc.name)
+        if attachment.metadata.labels.get(VPC_LABEL) != label:  # an earlier release made it
+            attachment = await self.store.label(attachment.with_metadata(labels={VPC_LABEL: label}))
+            self._informer.learn(attachment)
         claim, source = None, vpc.spec.nat_source_subnet
         subnet = self.objects.get(Subnet, source)
         if vpc.name == DEFAULT_VPC:
