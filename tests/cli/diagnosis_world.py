@@ -35,7 +35,7 @@ from juneau.model.addressing import InstalledService
 from juneau.node.node import Node
 from juneau.node.observe.trace import Untraceable, trace
 from juneau.node.sync import views
-from juneau.node.sync.scope import Scope
+from juneau.node.sync.scope import Need, Scope
 from juneau.packetplane import Nic, PlaneSettings
 from juneau.packetplane.plane import PacketPlane
 from juneau.services.dns.service import DnsService
@@ -191,7 +191,7 @@ class World(Cluster):
             raise ClusterError(str(error)) from None
 
     async def _answer(self, name: str, path: str, queries: Sequence[dict[str, str]]) -> list[Any]:
-        view = views.view(self._watched(name), name, only_used=True, domain=self._installation.domain)
+        view = views.view(await self._watched(name), name, only_used=True, domain=self._installation.domain)
         started = {
             (each.namespace, each.name) for each in self.store.objects.all(res.Pod) if each.status.pod_ip
         }
@@ -214,7 +214,7 @@ class World(Cluster):
             finally:
                 await node.close(keep_kernel_state=True)
 
-    def _watched(self, node: str) -> Objects:
+    async def _watched(self, node: str) -> Objects:
         """A node knows its own Pods, and the interfaces of some Vpcs."""
         objects, everything = Objects(), self.store.objects
         scope = Scope(objects, node, carries_default=False)
@@ -223,8 +223,9 @@ class World(Cluster):
             if not is_foreign and not isinstance(each, res.NetworkInterface):
                 objects.put(each)
                 scope.on_change(None, each)
+        needs = await scope.all_needs()
         for each in everything.all(res.NetworkInterface):
-            if everything.get(res.Subnet, each.spec.subnet).spec.vpc in scope.vpcs():
+            if Need(everything.get(res.Subnet, each.spec.subnet).spec.vpc) in needs:
                 objects.put(each)
         return objects
 

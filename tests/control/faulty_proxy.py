@@ -27,7 +27,8 @@ class FaultyProxy:
         self._plane = plane
         self._calls: defaultdict[str, list[float]] = defaultdict(list)
         """Kind → times of lists and watches."""
-        self._transports: set[Any] = set()
+        self._transports: dict[Any, web.Request] = {}
+        self._watches_of = ""
 
     async def __aenter__(self) -> FaultyProxy:
         folder = self._plane.folder
@@ -50,13 +51,20 @@ class FaultyProxy:
         await self._runner.cleanup()
         await self._session.close()
 
-    def disturb(self, fault: Fault) -> None:
-        """Begin or end a fault. It also breaks the connections that there are, except if it is silence."""
-        self.fault = fault
+    def disturb(self, fault: Fault, watches_of: str = "") -> None:
+        """Begin or end a fault. It also breaks the connections that there are, except if it is silence.
+
+        `watches_of`: the plural of a kind. All other requests are left alone.
+        """
+        self.fault, self._watches_of = fault, watches_of
         if fault != "silent":
-            for transport in list(self._transports):
-                if not transport.is_closing():
+            for transport, request in list(self._transports.items()):
+                if self._is_concerned(request) and not transport.is_closing():
                     transport.abort()
+
+    def _is_concerned(self, request: web.Request) -> bool:
+        is_watch = "watch" in request.query and request.path.endswith(f"/{self._watches_of}")
+        return is_watch or not self._watches_of
 
     def most_calls(self) -> dict[str, int]:
         """Return the largest number of calls in any 10 s, by kind."""
@@ -69,6 +77,8 @@ class FaultyProxy:
         kind = request.path.rpartition("/")[2]
         if request.method == "GET" and ("limit" in request.query or "watch" in request.query):
             self._calls[kind].append(time.monotonic())
+        if not self._is_concerned(request):
+            return await self._forward(request)
         if self.fault == "silent":
             await asyncio.sleep(3600)
         if self.fault == "killed":
@@ -88,7 +98,8 @@ class FaultyProxy:
     async def _forward(self, request: web.Request) -> web.StreamResponse:
         headers = {key: value for key, value in request.headers.items() if key.lower() not in _HOP}
         body = await request.read()
-        self._transports.add(request.transport)
+        transport = request.transport
+        self._transports[transport] = request
         try:
             async with self._session.request(
                 request.method, request.rel_url, headers=headers, data=body
@@ -98,7 +109,7 @@ class FaultyProxy:
                 await response.prepare(request)
                 try:
                     async for chunk in answer.content.iter_any():
-                        if self.fault == "silent":
+                        if self.fault == "silent" and self._is_concerned(request):
                             await asyncio.sleep(3600)
                         await response.write(chunk)
                 except ClientError:  # too late for another answer
@@ -108,7 +119,7 @@ class FaultyProxy:
         except ClientError:
             return _status(503)
         finally:
-            self._transports.discard(request.transport)
+            self._transports.pop(transport, None)
 
 
 def _status(code: int, headers: dict[str, str] | None = None) -> web.Response:

@@ -19,6 +19,7 @@ from juneau.control.api.resources import (
     Container,
     Key,
     Namespace,
+    NetworkPolicy,
     Node,
     Pod,
     Resource,
@@ -117,7 +118,7 @@ class KubernetesCluster(Cluster):
             was_idle = self.manager.is_idle
             listings = await asyncio.gather(*(self.store.list(kind) for kind in ALL))
             found = [resource for listing in listings for resource in listing.items]
-            differ = {_version(r) for r in found} ^ self._known()
+            differ = {_version(r) for r in found if not isinstance(r, NetworkPolicy)} ^ self._known()
             garbage = [str(resource) for resource in _garbage(found)]
             # An object keeps its version when it loses its last finalizer, so it may be gone since the list.
             leaving = {_version(resource) for resource in found if resource.is_deleted}

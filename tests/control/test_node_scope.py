@@ -124,6 +124,77 @@ async def test_a_vpc_that_others_can_reach_is_watched(cluster, reason):
         assert ("default", "green") in node.node.view.pods
 
 
+def provider(name: str) -> str:
+    return vpc(name, f"{{service: {{provider: {{natSourceSubnet: {name}}}}}}}")
+
+
+def sources(node: Watcher) -> set[tuple[str, int]]:
+    """Return the source addresses in the view, each as its Vpc and the number of its node."""
+    found = node.node.view.nat_sources.values()
+    return {(each.vpc, int(each.node[-1])) for each in found if each.vpc != "default"}
+
+
+def watched(node: Watcher) -> int:
+    return sum(
+        each.spec.vpc != "default" for each in node.follower.informer.objects.all(res.ServiceNATAttachment)
+    )
+
+
+async def test_source_addresses_of_other_nodes_are_watched_only_for_vpcs_with_pods_here(cluster, monkeypatch):
+    monkeypatch.setattr(follower, "_REPAIR_S", 0.1)
+    await cluster.apply(provider("green"))
+    async with watching(cluster) as node:
+        assert sources(node) == {("green", HERE)}
+        await cluster.apply(provider("blue"))
+        await node.until(lambda: sources(node) == {("green", HERE), ("blue", HERE), ("blue", THERE)})
+        assert f"{world.node_name(THERE)}--green" not in node.listed
+        await cluster.apply(world.pod("first", "green", HERE))
+        await until(lambda: ("default", "first") in node.node.view.pods)
+        assert ("green", THERE) in sources(node), "its replies need it"
+        pod = await cluster.store.get(res.Pod, "first", "default")
+        await cluster.store.update_status(pod.model_copy(update={"status": res.PodStatus(phase="Succeeded")}))
+        await cluster.delete(res.Pod, "first")
+        await node.until(lambda: sources(node) == {("green", HERE), ("blue", HERE), ("blue", THERE)})
+
+
+async def test_source_addresses_of_an_earlier_version_get_the_label_without_a_gap(cluster):
+    class WithSlowWatch(Watcher):
+        def __init__(self, *arguments: Any) -> None:
+            super().__init__(*arguments)
+            self.watch, self.may_watch = self._watch, asyncio.Event()
+
+        async def _watch(self, kind: Any, version: int, selector: Selector) -> AsyncIterator[Any]:
+            async for event in self.store.watch(kind, version, selector):
+                if kind is res.ServiceNATAttachment and selector.labels:
+                    await self.may_watch.wait()
+                yield event
+
+    await cluster.apply(provider("blue"), provider("green"))
+    await cluster.stop()
+    for each in cluster.objects.all(res.ServiceNATAttachment):
+        await cluster.store.update(each.with_metadata(labels={}))
+    async with watching(cluster, WithSlowWatch) as node:
+        everything = {(name, number) for name in ("blue", "green") for number in (HERE, THERE)}
+        assert sources(node) == everything
+        await cluster.start()
+        await node.until(lambda: watched(node) == 2)
+        assert sources(node) == everything
+        node.may_watch.set()
+        await node.until(lambda: watched(node) == 3)
+
+
+async def test_a_deleted_source_address_of_an_earlier_version_leaves_the_view(cluster, monkeypatch):
+    monkeypatch.setattr(follower, "_RELABEL_S", 0.01)
+    await cluster.apply(provider("green"))
+    await cluster.stop()
+    for each in cluster.objects.all(res.ServiceNATAttachment):
+        await cluster.store.update(each.with_metadata(labels={}))
+    async with watching(cluster) as node:
+        await cluster.store.delete(res.ServiceNATAttachment, f"{world.node_name(THERE)}--green")
+        await node.until(lambda: sources(node) == {("green", HERE)})
+    await cluster.start()
+
+
 async def test_a_pod_of_an_unwatched_vpc_is_never_taken_for_an_ordinary_backend(cluster):
     """Its address may belong to a stranger in the cluster's own network."""
     ordinary = {"addresses": ["10.244.0.9"], "targetRef": {"kind": "Pod", "name": "ordinary"}}
@@ -181,7 +252,7 @@ async def test_objects_of_an_earlier_version_have_no_label_and_reach_all_nodes(c
 async def test_a_node_starts_with_the_crds_of_an_earlier_version(cluster, caplog):
     class WithOldCrds(Watcher):
         async def list(self, kind: Any, selector: Selector) -> Any:
-            if kind is res.NetworkEndpoint and selector.node:
+            if issubclass(kind, res.Own) and selector.node:
                 raise Refused("field label not supported: spec.nodeName")
             return await super().list(kind, selector)
 

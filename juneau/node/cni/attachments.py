@@ -229,6 +229,8 @@ class Attachments:
             if refusal := self._refusal(interface):
                 return str(refusal)
             endpoint = self._objects.get(NetworkEndpoint, interface.name, interface.namespace)
+            if endpoint and (reason := self._follower.policy_barrier.reason(endpoint.key)):
+                return reason
             for state in (each.status.condition("Ready") for each in (interface, endpoint) if each):
                 if state is not None and state.status != "True":
                     return state.message or state.reason

@@ -16,21 +16,24 @@ from typing import Any, Final
 
 from juneau.control.api import pod_probes
 from juneau.control.api import resources as res
-from juneau.control.api.admission.tenancy import services_concerned
 from juneau.control.api.resources import Key, NetworkEndpoint, Resource
-from juneau.control.api.selectors import label_of
+from juneau.control.api.selectors import VPC_LABEL
 from juneau.control.store.informer import Informer, OnChange
 from juneau.control.store.interface import NotFound, Store, StoreError
 from juneau.model import probes
-from juneau.model.cluster import CLUSTER_DOMAIN, DEFAULT_SUBNET, DEFAULT_VPC
+from juneau.model.cluster import CLUSTER_DOMAIN, DEFAULT_SUBNET, ClusterView
 from juneau.model.ids import Mac
 from juneau.model.tenancy import TRUSTING, Tenancy
+from juneau.model.turns import checkpoint
 from juneau.node.base.tasks import postponed
 from juneau.node.features.base import is_outdated
 from juneau.node.features.table import KINDS
 from juneau.node.node import Node
 from juneau.node.sync import scope, views
+from juneau.node.sync.policy_barrier import PolicyBarrier
 from juneau.node.sync.programming import TimedQueue
+from juneau.node.sync.rights import Rights
+from juneau.node.sync.selection import Selection
 from juneau.packetplane import Nic, PlaneError
 from juneau.services.metrics import Family
 
@@ -40,6 +43,11 @@ _REPAIR_S: Final = 30.0
 """How often maps and filters in the kernel are compared with what they should be."""
 _RESTORE_S: Final = 0.5
 """How often the node looks whether another program has removed its rules or routes."""
+_WORKERS: Final = 16
+"""How many tenants' changes are applied at once. The node interleaves them."""
+_RELABEL_S: Final = 30.0
+"""When the controller labels a ServiceNATAttachment of an earlier release, it leaves one watch and arrives in
+another. It stays in the maps so long."""
 _NAMESPACES: Final = Key("Namespace", "")
 """Stands for all namespaces: the node only needs their names."""
 
@@ -63,14 +71,12 @@ class Follower:
         selectors = scope.selectors(name) if only_used else None
         self._informer = Informer(store, (*views.KINDS, NetworkEndpoint), self._on_change, selectors)
         self._scope = scope.Scope(self._informer.objects, name, carries_default=service_cidr is not None)
-        self._wanted: set[str] = set()
-        """The VPCs to watch."""
-        self._applied: set[str] = set()
-        """Those of them whose Pods are in the view."""
-        self._waiting: dict[Key, None] = {}
-        """Objects that need others."""
-        self._wanted_changed = asyncio.Event()
         self._queue = TimedQueue(self._informer.objects)
+        self._is_queueing = False
+        """Earlier changes are part of the first view."""
+        self._selection = Selection(self._informer, self._scope, self._queue)
+        self._rights = Rights(self._informer.objects, tenancy, self._queue.add)
+        self.policy_barrier = PolicyBarrier(self._informer, self._queue.add)
         node.registry.metrics.collectors["follower"] = self._families
         self._nics: dict[Key, Nic] = {}
         self._reserving: set[Key] = set()
@@ -90,23 +96,25 @@ class Follower:
         async with asyncio.TaskGroup() as group:
             group.create_task(self._informer.run())
             await self._informer.wait_synced()
-            while self._only_used and (needed := self._scope.vpcs()) - self._applied:
-                self._wanted |= needed
-                self._applied = await self._select()
             await self._sync()
-            group.create_task(self._follow_scope())
-            group.create_task(self._work())
+            for _ in range(_WORKERS):
+                group.create_task(self._work())
+            group.create_task(self._selection.run())
             group.create_task(self._repair())
-            group.create_task(self._keep_restoring())
+            try:
+                await self._keep_restoring()
+            finally:
+                self.policy_barrier.close()
 
     async def wait_synced(self) -> None:
-        """Wait until all Pods are connected that have an interface."""
+        """Wait until all Pods are connected that an earlier daemon has connected."""
         await self._synced.wait()
 
     def progress(self) -> dict[str, Any]:
         """Return how far the node has followed the store, ready for JSON."""
         seen = {kind.__name__: version for kind, version in self._informer.seen.items()}
-        is_idle = self._synced.is_set() and self._queue.is_idle and not self._waiting
+        parts = self._queue, self._selection, self.policy_barrier
+        is_idle = self._synced.is_set() and all(each.is_idle for each in parts)
         return {"idle": is_idle, "seen": seen, "view_age_s": self._informer.age_s}
 
     def _families(self) -> Iterator[Family]:
@@ -119,10 +127,11 @@ class Follower:
     def _on_change(self, old: Resource | None, new: Resource | None) -> None:
         self.on_change(old, new)
         self._scope.on_change(old, new)
-        changed = new or old
-        if _rights(old, self.tenancy) != _rights(new, self.tenancy):
-            self._judge_again(filter(None, (old, new)))
-        match changed:
+        if not self._is_queueing:
+            return
+        self._rights.on_change(old, new)
+        self.policy_barrier.on_change(old, new)
+        match changed := new or old:
             case res.NetworkInterface():
                 self._queue.add(_pod_of(changed))
             case res.Subnet() if old is None:
@@ -131,37 +140,41 @@ class Follower:
                     self._queue.add(_pod_of(interface))  # the store reports each kind on its own
                 for pod in self._informer.objects.referring(res.Pod, changed):
                     self._queue.add(pod.key)
-            case res.Namespace():
+            case res.Namespace() if old is None or new is None:
                 self._queue.add(_NAMESPACES)
                 self._queue.add(changed.key)
+            case res.ServiceNATAttachment() if new is None and self._may_be_relabelled(changed):
+                asyncio.get_running_loop().call_later(_RELABEL_S, self._queue.add, changed.key)
             case Resource():
                 self._queue.add(changed.key)
 
-    def _judge_again(self, versions: Iterable[Resource]) -> None:
-        """Backends come first, so that a Service never has one for a moment that it may not have."""
-        objects = self._informer.objects
-        for changed in versions:
-            own = [changed] if isinstance(changed, res.Service) else []
-            for service in (*own, *services_concerned(objects, changed, self.tenancy)):
-                for each in (*objects.referring(res.EndpointSlice, service), service):
-                    self._queue.add(each.key)
+    def _may_be_relabelled(self, gone: res.ServiceNATAttachment) -> bool:
+        return self._only_used and gone.spec.node_name != self._name and VPC_LABEL not in gone.metadata.labels
+
+    async def _first_view(self) -> ClusterView:
+        if self._only_used:
+            await self._selection.complete()
+        self._is_queueing = True
+        while True:
+            view = ClusterView(
+                node=self._name,
+                service_cidr=self._service_cidr,
+                only_used=self._only_used,
+                domain=self._domain,
+                tenancy=self.tenancy,
+            )
+            await views.fill(view, self._informer.objects)
+            if not self._only_used or not await self._selection.complete():  # a change may have needed more
+                return view
 
     async def _sync(self) -> None:
         """Compare everything once, before single objects are followed."""
-        self._queue = TimedQueue(self._informer.objects)  # everything that waited so far is in the view
-        self._node.view = views.view(
-            self._informer.objects,
-            self._name,
-            self._service_cidr,
-            only_used=self._only_used,
-            domain=self._domain,
-            tenancy=self.tenancy,
-        )
+        self._node.view = await self._first_view()
         for endpoint in self._informer.objects.all(NetworkEndpoint):
             if endpoint.spec.node_name == self._name:
                 self._queue.add(endpoint.key)  # to tell the store, or to try again
                 with suppress(_NotYet):
-                    if nic := self._nic(endpoint):
+                    if _is_connected(endpoint) and (nic := self._nic(endpoint)):
                         self._nics[endpoint.key] = nic
         for pod in self._informer.objects.all(res.Pod):
             await self._reserve(pod.key, pod)
@@ -172,7 +185,7 @@ class Follower:
         while True:
             await asyncio.sleep(_REPAIR_S)
             if self._only_used:
-                self._review_scope()
+                await self._selection.review()
             await self._restore()  # the comparison needs the link
             await self._compare("repair maps and filters")
 
@@ -194,42 +207,6 @@ class Follower:
             self._restorations += 1
             log.warning("restored what another program has removed: %s", "; ".join(restored))
 
-    def _review_scope(self) -> None:
-        """VPCs are not dropped sooner, because their next Pod often comes soon after the last one."""
-        needed = self._scope.vpcs()
-        if self._waiting or not self._queue.is_idle:  # the view has earlier versions, which may need others
-            needed |= self._wanted
-        if needed != self._wanted:
-            self._wanted = needed
-            self._wanted_changed.set()
-
-    async def _follow_scope(self) -> None:
-        """Watch the wanted VPCs. Objects that need no new one are applied meanwhile."""
-        while True:
-            await self._wanted_changed.wait()
-            self._wanted_changed.clear()
-            listed = await self._select()
-            await self._queue.drained([Key("Vpc", name) for name in listed - self._applied])
-            self._applied, waiting, self._waiting = listed, self._waiting, {}
-            for key in waiting:
-                self._queue.add(key)
-
-    async def _select(self) -> set[str]:
-        """Return the VPCs whose objects the informer has now."""
-        vpcs = set(self._wanted)
-        self._applied &= vpcs
-        self._queue.ignore_past()
-        await self._informer.select(frozenset(map(label_of, vpcs)))
-        return vpcs
-
-    def _must_wait(self, resource: Resource | None) -> bool:
-        """Ask for the VPCs that `resource` needs. Return whether some are still missing."""
-        needed = set(self._scope.needs(resource) if self._only_used else ())
-        if not needed <= self._wanted:
-            self._wanted |= needed
-            self._wanted_changed.set()
-        return not needed <= self._applied
-
     async def _compare(self, what: str) -> None:
         """Of interfaces with one address, the newest has it: that of a Pod that has ended may still exist."""
         nics = sorted(self._nics.values(), key=lambda nic: nic.ifindex)
@@ -241,9 +218,12 @@ class Follower:
 
     async def _work(self) -> None:
         while True:
+            await checkpoint()
             key = await self._queue.take()
             try:
-                await self._follow(key)
+                await self._rights.recheck(key)
+                with self.policy_barrier.applying(key):
+                    await self._follow(key)
             except _NotYet as error:
                 log.debug("%s: %s", key, error)
                 self._queue.failed(key)
@@ -265,8 +245,8 @@ class Follower:
             await self._reserve(key, resource)
         if key == _NAMESPACES:
             self._node.set_namespaces(views.namespaces(objects))
-        elif self._must_wait(resource):
-            self._waiting[key] = None
+        elif self._only_used and resource is not None and await self._selection.must_wait(resource):
+            return
         elif key.kind == NetworkEndpoint.__name__:
             await self._connect(key, resource)
         else:
@@ -307,12 +287,16 @@ class Follower:
         if old is not None and old != wanted:
             del self._nics[key]
             await self._node.detach(old.ifindex)
+        if wanted is None or _is_connected(endpoint):
+            self.policy_barrier.forget(key)
+        elif not self.policy_barrier.admits(endpoint):
+            return
         if wanted is not None:
             self._nics[key] = wanted
             try:
                 await self._node.attach(wanted)
             except PlaneError as error:
-                if not endpoint.status.is_true("Ready"):  # a Pod that runs stays connected
+                if not _is_connected(endpoint):  # a Pod that runs stays connected
                     await self._report(endpoint, status="False", reason="NotConnected", message=str(error))
                 raise
             await self._report(endpoint, status="True", reason="Connected")
@@ -349,16 +333,9 @@ class Follower:
         return Nic(ifindex, spec.host_interface, tenant, ip, mac, probes=tuple(sorted(ports.items())))
 
 
-def _rights(resource: Resource | None, tenancy: Tenancy) -> object:
-    """Return the part of an object that the rules for tenants read; None: nothing."""
-    match resource:
-        case res.Namespace():
-            return resource.metadata.labels
-        case res.Vpc() | res.Subnet():
-            return resource.spec.allowed_namespaces or tenancy.strict or None
-        case res.Service() if resource.vpc != DEFAULT_VPC:
-            return resource.vpc
-    return None
+def _is_connected(endpoint: NetworkEndpoint) -> bool:
+    """Return whether a daemon has connected the Pod, so that it may be running."""
+    return endpoint.status.is_true("Ready")
 
 
 def _without_conflicts(nics: Iterable[Nic]) -> Iterator[Nic]:

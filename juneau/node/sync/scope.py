@@ -2,24 +2,50 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from ipaddress import IPv4Address
-from typing import Final
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from socket import AF_INET, inet_pton
+from typing import Final, NamedTuple
 
 from juneau.control.api import resources as res
 from juneau.control.api.objects import Objects
-from juneau.control.api.selectors import UNLABELLED, Selector
+from juneau.control.api.selectors import UNLABELLED, Selector, label_of
 from juneau.model.cluster import DEFAULT_VPC, TO_OTHER_VPCS
-from juneau.node.features.backends import slice_addresses
+from juneau.model.turns import paced
 
 _REASONS: Final = (res.Pod, res.Vpc, res.RouteTable, res.Service)
 """What objects of other kinds need, one of these needs too."""
 
 
+class Need(NamedTuple):
+    """A group of objects that a node watches."""
+
+    vpc: str
+    nat_sources: bool = False
+    """False: the VPC's NetworkInterfaces and EndpointSlices. True: the ServiceNATAttachments of all nodes,
+    which only a node with Pods of the VPC needs, for their replies."""
+
+
+ALWAYS: Final = frozenset({Need(DEFAULT_VPC), Need(DEFAULT_VPC, nat_sources=True)})
+
+
 def selectors(node: str) -> dict[type[res.Resource], tuple[Selector, ...]]:
     """Return what the node watches before it knows its VPCs. Of other kinds, it watches all objects."""
     here, by_vpc = (Selector(node=node),), (UNLABELLED, Selector(labels=frozenset({DEFAULT_VPC})))
-    return {res.Pod: here, res.NetworkEndpoint: here, res.NetworkInterface: by_vpc, res.EndpointSlice: by_vpc}
+    return {
+        res.Pod: here,
+        res.NetworkEndpoint: here,
+        res.NetworkInterface: by_vpc,
+        res.EndpointSlice: by_vpc,
+        res.ServiceNATAttachment: here + by_vpc,
+    }
+
+
+def labels(needs: Collection[Need]) -> dict[type[res.Resource], frozenset[str]]:
+    """Return the argument for `Informer.select`."""
+    pods = frozenset(label_of(each.vpc) for each in needs if not each.nat_sources)
+    sources = frozenset(label_of(each.vpc) for each in needs if each.nat_sources)
+    return {res.NetworkInterface: pods, res.EndpointSlice: pods, res.ServiceNATAttachment: sources}
 
 
 class Scope:
@@ -30,52 +56,93 @@ class Scope:
         self._objects, self._node, self._carries_default = objects, node, carries_default
         self._subnets: dict[tuple[int, int], dict[str, str]] = {}
         """Length and bits of a prefix → Subnet → its VPC."""
+        self._backends: dict[res.Key, frozenset[Need]] = {}
+        """Caches `_of_backends` by EndpointSlice."""
 
     def on_change(self, old: res.Resource | None, new: res.Resource | None) -> None:
+        if isinstance(old, res.EndpointSlice):
+            self._backends.pop(old.key, None)
         if isinstance(old, res.Subnet):
             del self._subnets[_prefix(old)][old.name]
             if not self._subnets[_prefix(old)]:
                 del self._subnets[_prefix(old)]
         if isinstance(new, res.Subnet):
             self._subnets.setdefault(_prefix(new), {})[new.name] = new.spec.vpc
+        if _place(old) != _place(new):
+            self._backends = {}
 
-    def vpcs(self) -> set[str]:
-        return {DEFAULT_VPC}.union(*(self.needs(r) for kind in _REASONS for r in self._objects.all(kind)))
+    async def all_needs(self) -> set[Need]:
+        found = set(ALWAYS)
+        for kind in _REASONS:
+            async for resource in paced(self._objects.all(kind)):
+                found |= await self.needs(resource)
+        return found
 
-    def needs(self, resource: res.Resource | None) -> Iterator[str]:
-        """Yield the VPCs whose Pods the node must know before it applies `resource`."""
+    async def needs(self, resource: res.Resource | None) -> set[Need]:
+        """Return what the node must know before it applies `resource`."""
         match resource:
             case res.NetworkEndpoint() if resource.spec.node_name != self._node:
                 pass  # the CRDs of earlier versions cannot select by node
             case res.Pod(subnet=name) | res.NetworkEndpoint(spec=res.NetworkEndpointSpec(subnet=name)):
-                if subnet := self._objects.get(res.Subnet, name):
-                    yield subnet.spec.vpc
+                if vpc := self._vpc_of(name):
+                    found = self._objects.get(res.Vpc, vpc)
+                    return {Need(vpc), Need(vpc, nat_sources=bool(found and found.spec.nat_source_subnet))}
             case res.Vpc() if resource.spec.nat_source_subnet:
-                yield resource.name
+                has_pods = any(
+                    self._vpc_of(pod.subnet) == resource.name for pod in self._objects.all(res.Pod)
+                )
+                return {Need(resource.name), Need(resource.name, nat_sources=has_pods)}
             case res.RouteTable() if any(route.via.type in TO_OTHER_VPCS for route in resource.status.routes):
-                yield resource.spec.vpc
+                return {Need(resource.spec.vpc)}
             case res.VpcEndpoint():
                 service = resource.spec.service
-                yield from self.needs(self._objects.get(res.Service, service.name, service.namespace))
-            case res.Service():
-                for found in self._objects.referring(res.EndpointSlice, resource):
-                    yield from self.needs(found)
-            case res.EndpointSlice() if self._leads_to_ordinary_pods(resource):
-                # `policy.subnet_of` takes a Pod that the node does not know for an ordinary one.
-                for address in slice_addresses(resource):
-                    yield from self._vpcs_at(address.ip) if address.pod else ()
+                return await self.needs(self._objects.get(res.Service, service.name, service.namespace))
+            case res.Service() if self._leads_to_ordinary_pods(resource):
+                slices = self._objects.referring(res.EndpointSlice, resource)
+                return {need async for each in paced(slices) for need in self._of_backends(each)}
+            case res.EndpointSlice():
+                owner = self._objects.get(res.Service, resource.service, resource.namespace)
+                if self._leads_to_ordinary_pods(owner):
+                    return set(self._of_backends(resource))
+        return set()
 
-    def _leads_to_ordinary_pods(self, found: res.EndpointSlice) -> bool:
-        """Return whether its Service is in Vpc `default`, and may be called through juneau."""
-        service = self._objects.get(res.Service, found.service, found.namespace)
+    def _vpc_of(self, subnet: str) -> str:
+        found = self._objects.get(res.Subnet, subnet)
+        return found.spec.vpc if found else ""
+
+    def _leads_to_ordinary_pods(self, service: res.Service | None) -> bool:
+        """Return whether it is in Vpc `default`, and may be called through juneau."""
         if service is None or service.vpc != DEFAULT_VPC:
             return False
         has_endpoints = self._objects.count_referring(res.VpcEndpoint, service) > 0
         return self._carries_default or service.shared or has_endpoints
 
-    def _vpcs_at(self, ip: IPv4Address) -> Iterator[str]:
+    def _of_backends(self, found: res.EndpointSlice) -> frozenset[Need]:
+        """`policy.subnet_of` takes a Pod that the node does not know for an ordinary one."""
+        key = found.key
+        is_current = self._objects.at(key) is found
+        if is_current and key in self._backends:
+            return self._backends[key]
+        needs = frozenset(map(Need, {vpc for ip in _pod_addresses(found) for vpc in self._vpcs_at(ip)}))
+        if is_current:
+            self._backends[key] = needs
+        return needs
+
+    def _vpcs_at(self, ip: int) -> Iterator[str]:
         for length in res.SUBNET_PREFIX:
-            yield from self._subnets.get((length, int(ip) >> (32 - length)), {}).values()
+            if subnets := self._subnets.get((length, ip >> (32 - length))):
+                yield from subnets.values()
+
+
+def _pod_addresses(found: res.EndpointSlice) -> Iterator[int]:
+    for each in found.endpoints or ():
+        if each.addresses and each.target_ref and each.target_ref.kind == "Pod":
+            with suppress(OSError, ValueError):  # not IPv4
+                yield int.from_bytes(inet_pton(AF_INET, each.addresses[0]))
+
+
+def _place(resource: res.Resource | None) -> object:
+    return (resource.spec.cidr, resource.spec.vpc) if isinstance(resource, res.Subnet) else None
 
 
 def _prefix(subnet: res.Subnet) -> tuple[int, int]:

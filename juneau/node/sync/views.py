@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterator
 from ipaddress import IPv4Network
 from typing import Final
 
@@ -10,6 +11,7 @@ from juneau.control.api import resources as res
 from juneau.control.api.objects import Objects
 from juneau.model.cluster import CLUSTER_DOMAIN, ClusterView
 from juneau.model.tenancy import TRUSTING, Tenancy
+from juneau.model.turns import checkpoint
 from juneau.node.features import table
 
 log = logging.getLogger(__name__)
@@ -29,18 +31,24 @@ def view(
     domain: str = CLUSTER_DOMAIN,
     tenancy: Tenancy = TRUSTING,
 ) -> ClusterView:
-    """Return the view of `node`. The other arguments: as in ClusterView.
-
-    An object that causes an error is left out: it must not take the others away.
-    """
+    """Return the view of `node`, in one step. The other arguments: as in ClusterView."""
     found = ClusterView(
-        namespaces=namespaces(objects),
-        node=node,
-        service_cidr=service_cidr,
-        only_used=only_used,
-        domain=domain,
-        tenancy=tenancy,
+        node=node, service_cidr=service_cidr, only_used=only_used, domain=domain, tenancy=tenancy
     )
+    for _ in _fill(found, objects):
+        pass
+    return found
+
+
+async def fill(empty: ClusterView, objects: Objects) -> None:
+    """Add all objects to a view, in short turns. Those that change meanwhile must be followed afterwards."""
+    for _ in _fill(empty, objects):
+        await checkpoint()
+
+
+def _fill(found: ClusterView, objects: Objects) -> Iterator[None]:
+    """Yield after each object. One that causes an error is left out: it must not take the others away."""
+    found.namespaces = namespaces(objects)
     for kind in table.KINDS:
         for resource in objects.all(kind.resource):
             try:
@@ -50,7 +58,7 @@ def view(
             else:
                 if made:
                     found.put(made)
-    return found
+            yield
 
 
 def namespaces(objects: Objects) -> frozenset[str]:

@@ -204,6 +204,8 @@ async def test_the_newest_interface_has_the_address(monkeypatch: pytest.MonkeyPa
         await until(lambda: "a" in node.view.subnets)
         for name in ("new", "old"):
             await connect(made, name)
+        endpoints = made.store.objects.all
+        await until(lambda: all(each.status.is_true("Ready") for each in endpoints(res.NetworkEndpoint)))
         async with started(made.store) as (_, plane):
             assert [nic.ifindex for nic in plane.nics] == [8]
 

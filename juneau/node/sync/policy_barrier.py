@@ -1,0 +1,115 @@
+"""Holds a new Pod back until the node enforces all NetworkPolicies that are older (decision 0041)."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Final
+
+from juneau.control.api.resources import Key, Namespace, NetworkEndpoint, NetworkPolicy, Resource
+from juneau.control.store.informer import Informer
+from juneau.control.store.interface import StoreError
+from juneau.model.backoff import Backoff
+
+log = logging.getLogger(__name__)
+
+_RETRIES: Final = Backoff(0.2, 5.0)
+
+
+@dataclass(slots=True)
+class _Wait:
+    uid: str
+    """Of the NetworkEndpoint."""
+    task: asyncio.Task[None] | None = None
+    """None: the wait is over."""
+    error: str = ""
+
+
+class PolicyBarrier:
+    def __init__(self, informer: Informer, on_open: Callable[[Key], None]) -> None:
+        """`on_open` is called with a NetworkEndpoint that `admits` has refused, when it no longer does."""
+        self._informer, self._on_open = informer, on_open
+        self._waits: dict[Key, _Wait] = {}
+        self._queued: dict[str, dict[Key, asyncio.Event]] = {}
+        """Changes that the node has not begun to apply, by namespace. Those of Namespaces are under ""."""
+        self._running: dict[Key, asyncio.Event] = {}
+
+    def on_change(self, old: Resource | None, new: Resource | None) -> None:
+        """Call it for each change that is queued."""
+        changed = new or old
+        # A Namespace that the node does not know yet matches no requirement of a selector.
+        is_relabelled = isinstance(old, Namespace) and (not new or new.metadata.labels != old.metadata.labels)
+        if changed is not None and (is_relabelled or isinstance(changed, NetworkPolicy)):
+            self._queued.setdefault(changed.namespace, {}).setdefault(changed.key, asyncio.Event())
+
+    @contextmanager
+    def applying(self, key: Key) -> Iterator[None]:
+        """Enter it to apply an object. A policy that fails counts as applied: it still isolates its Pods."""
+        queued = self._queued.get(key.namespace, {})
+        if key not in queued:
+            yield
+            return
+        self._running[key] = queued.pop(key)
+        if not queued:
+            del self._queued[key.namespace]
+        try:
+            yield
+        finally:
+            self._running.pop(key).set()
+
+    def admits(self, endpoint: NetworkEndpoint) -> bool:
+        """Return whether the Pod may be connected now. The first call begins the wait."""
+        key, uid = endpoint.key, endpoint.metadata.uid
+        wait = self._waits.get(key)
+        if wait is None or wait.uid != uid:
+            self.forget(key)
+            wait = self._waits[key] = _Wait(uid)
+            wait.task = asyncio.create_task(self._wait(key, wait), name=f"NetworkPolicies for {key}")
+        return wait.task is None
+
+    def forget(self, key: Key) -> None:
+        if (wait := self._waits.pop(key, None)) and wait.task:
+            wait.task.cancel()
+
+    def close(self) -> None:
+        for key in list(self._waits):
+            self.forget(key)
+
+    @property
+    def is_idle(self) -> bool:
+        return not any(wait.task for wait in self._waits.values())
+
+    def reason(self, key: Key) -> str:
+        """Return why a NetworkEndpoint waits here; "": it does not."""
+        wait = self._waits.get(key)
+        if wait is None or wait.task is None:
+            return ""
+        cause = wait.error or "changes of them, or of Namespaces, have not reached it yet"
+        return f"the node cannot enforce the NetworkPolicies of namespace {key.namespace} yet: {cause}"
+
+    async def _wait(self, key: Key, wait: _Wait) -> None:
+        delay = _RETRIES.first_s
+        while True:
+            try:
+                await self._informer.catch_up(NetworkPolicy, key.namespace)
+                break
+            except StoreError as error:
+                wait.error = str(error)
+                log.warning("%s: read the NetworkPolicies of its namespace: %s", key, error)
+                await asyncio.sleep(error.seconds + delay)
+                wait.error, delay = "", _RETRIES.after(delay)
+        await self._applied(key.namespace)
+        if self._informer.objects.inside(NetworkPolicy, key.namespace):  # they may select Namespaces
+            await self._informer.wait_watching(Namespace)
+            await self._applied("")
+        wait.task = None
+        self._on_open(key)
+
+    async def _applied(self, namespace: str) -> None:
+        """Later changes are not waited for, so steady churn does not keep a Pod waiting."""
+        running = (event for key, event in self._running.items() if key.namespace == namespace)
+        for event in (*running, *self._queued.get(namespace, {}).values()):
+            await event.wait()
