@@ -19,6 +19,8 @@ from juneau.model.tenancy import TRUSTING, Tenancy
 from juneau.node.base.tasks import attempt, in_thread
 from juneau.node.cni.service import CniService
 from juneau.node.cni.settings import CniSettings
+from juneau.node.conntrack_quota import ConntrackQuota
+from juneau.node.features.node_ports import NodePorts
 from juneau.node.linux import host_link
 from juneau.node.linux.host_link import HostLink
 from juneau.node.node import Node
@@ -82,6 +84,7 @@ class Daemon:
         self._control: ControlSocket | None = None
         self._cni: CniService | None = None
         self._following: asyncio.Task[None] | None = None
+        self._sweeping: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
         """Take over what an earlier daemon of this node left in the kernel. Raises PlaneError."""
@@ -92,6 +95,8 @@ class Daemon:
         self.node = Node(self._plane, self._services, host=host, host_netns=self._settings.host_netns)
         self._plane = None  # the node closes it
         settings = self._settings
+        quota = ConntrackQuota(self.node.plane, settings.host_netns)
+        self._sweeping = asyncio.create_task(quota.run(), name="sweep the conntrack table")
         workers = settings.workers or WorkerSettings(settings.control.parent)
         await self.node.workers.start(self._packages, workers)
         self._follower = follower = Follower(
@@ -129,7 +134,8 @@ class Daemon:
         if self._following is not None and self._following.done():
             self._following.result()
         found = self._follower.progress()
-        return found | {"idle": found["idle"] and self.node.is_idle and self.node.workers.is_idle}
+        parts = self.node, self.node.workers, self.node.feature(NodePorts)
+        return found | {"idle": found["idle"] and all(part.is_idle for part in parts)}
 
     async def wake_clients(self) -> None:
         """Let Pods that wait for data from an earlier daemon find out that their connections are lost."""
@@ -138,17 +144,19 @@ class Daemon:
         await self.node.plane.wake_clients([spec for spec in specs if spec.addr.proto == Protocol.TCP])
 
     async def wait(self) -> None:
-        """Wait until following the store fails, which is a defect."""
+        """Wait until following the store or sweeping the conntrack table fails, which is a defect."""
         assert self._following is not None  # after `start`
-        await asyncio.shield(self._following)
+        assert self._sweeping is not None
+        done, _ = await asyncio.wait([self._following, self._sweeping], return_when=asyncio.FIRST_COMPLETED)
+        done.pop().result()
 
     async def close(self, *, keep_kernel_state: bool) -> None:
         """Stop. `keep_kernel_state`: Pods can still reach each other until the next daemon takes over."""
         if self._cni is not None:
             await attempt("stop answering the CNI plugin", self._cni.stop())
-        if self._following is not None:
-            self._following.cancel()
-            await asyncio.wait([self._following])
+        for task in filter(None, (self._following, self._sweeping)):
+            task.cancel()
+            await asyncio.wait([task])
         if self._control is not None:
             await attempt("stop the control socket", self._control.stop())
         if self._plane is not None:
@@ -157,6 +165,7 @@ class Daemon:
                 "close the packet plane", in_thread(lambda: plane.close(keep_pins=keep_kernel_state))
             )
         elif hasattr(self, "node"):
+            await self.node.feature(NodePorts).close()
             await self.node.close(keep_kernel_state=keep_kernel_state)
         if not keep_kernel_state:
             name, netns = host_link.ifname(self._settings.plane.tap_name), self._settings.host_netns

@@ -14,7 +14,7 @@ from juneau.node.features.causes import WRONG_MAPS, Cause, Reason
 from juneau.node.features.causes.journey import Journey, Stage, Step
 from juneau.node.features.causes.services import key_of, no_backend
 from juneau.node.features.lookup import Lookup
-from juneau.node.features.node_ports import Exposure, OpenVpc, Port, node_ports_of
+from juneau.node.features.node_ports import Exposure, OpenVpc, node_ports_of
 from juneau.node.features.services import missing_backend, missing_source
 from juneau.node.linux import entrances
 from juneau.packetplane.bpf.abi import PlaneCounter
@@ -41,7 +41,7 @@ class NodePortCauses(Feature[None]):
             text = f"this is a node port of {key} of Vpc {found.service.vpc}; Pods reach only their own"
             return Cause(text, f"create a VpcEndpoint for {key} in Vpc {vpc}")
         if not _arrives(journey):
-            return _closed(view, found.service) if found else None
+            return _closed(view, found.service) or _not_in_range(journey, found) if found else None
         if found is None:
             text = f"at a node, Pods reach only the node ports of their Vpc, and {vpc} does not have this one"
             return Cause(text, "juneau get service NAME -o yaml shows its node ports")
@@ -66,10 +66,13 @@ class _Dialled(NamedTuple):
 
 def _with_node_port(view: ClusterView, number: int, proto: int) -> _Dialled | None:
     for name, exposure in view.all(Exposure).items():
-        service = view.services.get(name)
-        for port in service.ports if service else ():
-            if service and Port(port.port, port.proto, number) in exposure.ports and port.proto == proto:
-                return _Dialled(exposure, service, port, number)
+        asked = next(
+            (each for each in exposure.ports if (each.node_port, each.proto) == (number, proto)), None
+        )
+        if asked and (service := view.services.get(name)):
+            for port in service.ports:
+                if (port.port, port.proto) == (asked.port, proto):
+                    return _Dialled(exposure, service, port, number)
     return None
 
 
@@ -86,7 +89,7 @@ def _arrives(journey: Journey) -> bool:
 
 
 def _backends(view: ClusterView, found: _Dialled) -> list[str]:
-    ports = node_ports_of(Lookup(view), found.exposure, found.service)
+    ports = filter(None, node_ports_of(Lookup(view), found.exposure, found.service))
     wanted = (each for each in ports if (each.port, each.proto) == (found.node_port, found.port.proto))
     return [f"{each.ip}:{each.port}" for port in wanted for each in port.backends if each.ready]
 
@@ -100,17 +103,31 @@ def _closed(view: ClusterView, service: Service) -> Cause | None:
     return Cause(text, advice, Reason.OTHER, key_of(service))
 
 
+def _not_in_range(journey: Journey, found: _Dialled) -> Cause | None:
+    if (
+        journey.probe.dst != entrances.RESTRICTED
+        or journey.predicted.counter != PlaneCounter.DROP_NO_ENDPOINT
+    ):
+        return None
+    text = f"{journey.probe.src} is not among the clients of the load balancer of {key_of(found.service)}"
+    return Cause(text, "add it to spec.loadBalancerSourceRanges")
+
+
 def entrance(
-    view: ClusterView, client: IPv4Address, address: IPv4Address, port: int, proto: int
+    view: ClusterView, address: IPv4Address, port: int, proto: int
 ) -> tuple[IPv4Address, int] | Cause | None:
     """Return what a node's kernel makes of a call from its own network; None: no door of a Vpc is there."""
-    nodes = [address] if address in view.node_addresses else []
+    own = machine.addresses if (machine := view.machines.get(view.node)) else ()
     for name, exposure in view.all(Exposure).items():
-        for door in exposure.doors(nodes):
-            if door[:3] != (address, port, proto) or not (service := view.services.get(name)):
-                continue
-            if door.leads_to(client) == entrances.NOT_ALLOWED:
-                text = f"{client} is not among the clients of the load balancer of {key_of(service)}"
-                return Cause(text, "add it to spec.loadBalancerSourceRanges")
-            return _closed(view, service) or (door.leads_to(client), door.node_port)
+        if (service := view.services.get(name)) is None:
+            continue
+        is_node, is_balancer = address in view.node_addresses, address in exposure.served_balancers(own)
+        for each in (
+            (each for each in exposure.ports if each.proto == proto) if is_node or is_balancer else ()
+        ):
+            if is_node and each.node_port == port:
+                return _closed(view, service) or (entrances.RANGE[port], port)
+            if is_balancer and each.port == port:
+                to = entrances.RESTRICTED if exposure.clients else entrances.RANGE[each.node_port]
+                return _closed(view, service) or (to, each.node_port)
     return None

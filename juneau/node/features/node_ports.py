@@ -6,7 +6,7 @@ for the node's own network, the addresses of `linux/entrances.py`; for Pods of t
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -15,26 +15,31 @@ from typing import Final, NamedTuple, TypeAlias
 
 from juneau.control.api import resources as res
 from juneau.control.api.objects import Objects
+from juneau.control.api.resources import Key
 from juneau.model import policy
 from juneau.model.cluster import DEFAULT_VPC, ClusterView, Machine, RouteTable, Service, Vpc
 from juneau.model.ids import DEFAULT_VPC_ID, Protocol
 from juneau.model.index import Groups
+from juneau.model.turns import paced
+from juneau.node import affected
 from juneau.node.features import traffic
-from juneau.node.features.backends import ports_of
+from juneau.node.features.backends import ports_in_steps
 from juneau.node.features.base import Feature, Kind, Parts
 from juneau.node.features.causes.routes import longest
 from juneau.node.features.lookup import Lookup
+from juneau.node.features.node_port_dnat import NODE, Dnat
 from juneau.node.features.routes import TABLES_BY_VPC
 from juneau.node.linux import entrances
-from juneau.node.linux.entrances import Door
-from juneau.node.linux.host_link import failing
 from juneau.node.linux.host_network import Repair
+from juneau.node.linux.nft_elements import Element
 from juneau.packetplane import EndpointEntry, Nic, RouteEntry, RouteType, ServiceEntry, ServicePortEntry
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps import map_entries
 from juneau.packetplane.maps.map_entries import MapEntry
 
-_Name: TypeAlias = tuple[str, str]
+BALANCER_PORTS: Final = 4_096
+"""The most pairs of a load balancer's address and a port for one Service. One address is always served."""
+Name: TypeAlias = tuple[str, str]
 _NICS_BY_VPC: Final = Groups(Nic, lambda nic: nic.tenant.vpc_id)
 
 
@@ -57,13 +62,34 @@ class Exposure:
     name: str
     ports: tuple[Port, ...]
     balancers: tuple[IPv4Address, ...]
-    clients: tuple[IPv4Network, ...] | None
-    """Of the load balancers; None: all."""
+    clients: tuple[str, ...]
+    """The source ranges of the load balancers, not parsed yet; none: all clients are allowed."""
 
-    def doors(self, nodes: Collection[IPv4Address]) -> Iterator[Door]:
-        for port, proto, node_port in self.ports:
-            yield from (Door(address, node_port, proto, node_port) for address in nodes)
-            yield from (Door(address, port, proto, node_port, self.clients) for address in self.balancers)
+    def served_balancers(self, own: Collection[IPv4Address]) -> list[IPv4Address]:
+        """`own`: the node's addresses. They come first, because some controllers list those of all nodes."""
+        most = max(1, BALANCER_PORTS // max(1, len(self.ports)))
+        return sorted(self.balancers, key=lambda address: address not in own)[:most]
+
+    def elements(self, own: Collection[IPv4Address]) -> Iterator[tuple[Element, bytes]]:
+        balancers = self.served_balancers(own)
+        for port, proto, number in self.ports:
+            yield entrances.node_port(proto, number)
+            for address in balancers:
+                yield entrances.balancer(address, (proto, port), number, is_restricted=bool(self.clients))
+
+
+class Served(NamedTuple):
+    exposure: Exposure
+    service: Service
+    vpc: Vpc
+
+
+class _Followed(NamedTuple):
+    """What the nftables elements and the metrics of a Service depend on."""
+
+    exposure: Exposure
+    vpc: str
+    own: tuple[IPv4Address, ...]
 
 
 def _open_vpc(vpc: res.Vpc, _: Objects, view: ClusterView) -> OpenVpc | None:
@@ -77,7 +103,8 @@ def _exposure(service: res.Service, _: Objects, view: ClusterView) -> Exposure |
         return None
     carried = (each for each in service.spec.ports if each.node_port and policy.is_carried(each.protocol))
     ports = tuple(Port(each.port, Protocol[each.protocol], each.node_port) for each in carried)
-    return Exposure(service.namespace, service.name, ports, tuple(_balancers(service)), _clients(service))
+    clients = tuple(service.spec.load_balancer_source_ranges)
+    return Exposure(service.namespace, service.name, ports, tuple(_balancers(service)), clients)
 
 
 def _balancers(service: res.Service) -> Iterator[IPv4Address]:
@@ -86,15 +113,6 @@ def _balancers(service: res.Service) -> Iterator[IPv4Address]:
         with suppress(ValueError):  # only a name, or IPv6
             if each.ip_mode != "Proxy":
                 yield IPv4Address(each.ip)
-
-
-def _clients(service: res.Service) -> tuple[IPv4Network, ...] | None:
-    """If it lists only ranges of IPv6, no client of IPv4 is allowed."""
-    found = []
-    for text in service.spec.load_balancer_source_ranges:
-        with suppress(ValueError):
-            found.append(IPv4Network(text.strip(), strict=False))
-    return tuple(found) if service.spec.load_balancer_source_ranges else None
 
 
 def _all_ports(vpc: Vpc) -> IPv4Address:
@@ -106,19 +124,21 @@ def _addresses_of(machine: Machine | None) -> tuple[IPv4Address, ...]:
     return machine.addresses if machine else ()
 
 
-def node_ports_of(cluster: Lookup, exposure: Exposure, service: Service) -> Iterator[ServicePortEntry]:
-    """`internalTrafficPolicy` is not about node ports."""
-    numbers = {(each.port, each.proto): each.node_port for each in exposure.ports}
-    for port in ports_of(cluster, replace(service, only_local=False)):
-        if number := numbers.get((port.port, Protocol(port.proto))):
-            yield port._replace(port=number)
+def node_ports_of(
+    cluster: Lookup, exposure: Exposure, service: Service, warn: Callable[[str, str], None] = lambda *_: None
+) -> Iterator[ServicePortEntry | None]:
+    """As `ports_in_steps`. `internalTrafficPolicy` is not about node ports."""
+    numbers: dict[tuple[int, int], int] = {(each.port, each.proto): each.node_port for each in exposure.ports}
+    for port in ports_in_steps(cluster, replace(service, only_local=False), warn):
+        number = numbers.get((port.port, port.proto)) if port else None
+        yield port._replace(port=number) if port and number else None
 
 
-def _served(cluster: Lookup, name: _Name) -> tuple[Exposure, Service, Vpc] | None:
+def served(cluster: Lookup, name: Name) -> Served | None:
     """A Service whose namespace may not use its Vpc is not in the view."""
     exposure, service = cluster.find(Exposure, name), cluster.find(Service, name)
     vpc = cluster.vpc(service.vpc) if service and cluster.find(OpenVpc, service.vpc) else None
-    return (exposure, service, vpc) if exposure and service and vpc else None
+    return Served(exposure, service, vpc) if exposure and service and vpc else None
 
 
 def _route(table_id: int, address: IPv4Address) -> Iterator[MapEntry]:
@@ -126,77 +146,109 @@ def _route(table_id: int, address: IPv4Address) -> Iterator[MapEntry]:
     return map_entries.of_routes(abi.ROUTE_MAP, table_id, [route])
 
 
-class NodePorts(Feature[_Name]):
-    """The way from the node's own network. The key is the namespace and the name of a Service."""
+class ByService(Feature[Name]):
+    """The key is the namespace and the name of a Service with node ports."""
+
+    follows = (Exposure,)
+    is_preemptible = True
+
+    def keys(self, view: ClusterView, item: Exposure) -> Iterator[Name]:
+        yield item.namespace, item.name
+
+    def tenant(self, view: ClusterView, key: Name) -> str:
+        return affected.tenant(view, view.services.get(key))
+
+    def subject(self, view: ClusterView, key: Name) -> Key:
+        return Key("Service", key[1], key[0])
+
+
+class NodePorts(ByService):
+    """Ingress from the node's own network."""
 
     kinds = (Kind(res.Vpc, OpenVpc, _open_vpc), Kind(res.Service, Exposure, _exposure))
-    follows = (Exposure,)
 
     def __init__(self, parts: Parts) -> None:
         super().__init__(parts)
-        self._doors: dict[_Name, tuple[Door, ...]] = {}
-        self._written: list[Door] | None = None
-        """None: an earlier daemon may have left any."""
-        self._is_behind = False
-        """The doors may have changed since."""
+        self._followed: dict[Name, _Followed] = {}
+        self._own: tuple[IPv4Address, ...] = ()
+        self._dnat = Dnat(self.inside, self._admits) if self.inside else None
         labels = ("vpc", "namespace", "service", "node_port")
         self._traffic = traffic.Traffic(self.plane, "node_port", "a node port of a Vpc", labels)
         self.registry.metrics.collectors["node ports"] = self._traffic.families
 
-    def keys(self, view: ClusterView, item: Exposure) -> Iterator[_Name]:
-        yield item.namespace, item.name
-
-    def entries(self, cluster: Lookup, key: _Name) -> Iterator[MapEntry]:
-        found = _served(cluster, key)
+    def entries(self, cluster: Lookup, key: Name) -> Iterator[MapEntry | None]:
+        found = served(cluster, key)
         table = cluster.find(RouteTable, DEFAULT_VPC) if found else None
         if not found or not table or not cluster.find(Machine, cluster.view.node):
             return
         exposure, service, vpc = found
-        ports = tuple(node_ports_of(cluster, exposure, service))
-        yield from map_entries.of_service(ServiceEntry(_all_ports(vpc), ports))
-        for address in sorted({entrances.RANGE[port.port] for port in ports}):
+        warn = partial(self.events.warn, self.subject(cluster.view, key))
+        for port in node_ports_of(cluster, exposure, service, warn):
+            if port is None:
+                yield None
+                continue
+            address = IPv4Address(abi.NODE_PORT_BASE + port.port)
+            yield from map_entries.of_service(ServiceEntry(_all_ports(vpc), (port,)))
             yield from map_entries.of_endpoint(EndpointEntry(DEFAULT_VPC_ID, address, _all_ports(vpc)))
             yield from _route(table.table_id, address)
-        if exposure.clients is not None:
-            yield from _route(table.table_id, entrances.NOT_ALLOWED)
+        if exposure.balancers:
+            yield from _route(table.table_id, entrances.RESTRICTED)
 
-    async def follow(self, view: ClusterView, keys: Collection[_Name], *, is_all: bool) -> None:
-        before = [self._doors.get(key) for key in keys]
-        if is_all:
-            self._doors.clear()
-            self._traffic.endpoints.clear()
-        for key in keys:
-            self._doors.pop(key, None)
-            self._traffic.endpoints.pop(key, None)
-            if found := _served(Lookup(view), key):
-                exposure, _, vpc = found
-                self._doors[key] = tuple(exposure.doors(_addresses_of(view.machines.get(view.node))))
-                self._traffic.endpoints[key] = {
-                    (vpc.name, *key, str(port.node_port)): (DEFAULT_VPC_ID, entrances.RANGE[port.node_port])
-                    for port in exposure.ports
-                }
-        self._is_behind |= is_all or before != [self._doors.get(key) for key in keys]
-        if self._is_behind and self._wanted() != self._written:
-            await self._write()
-        self._is_behind = False
+    async def follow(self, view: ClusterView, keys: Collection[Name], *, is_all: bool) -> None:
+        changed, narrowed = list[Element](), []
+        own = _addresses_of(view.machines.get(view.node))
+        if self._dnat and own != self._own:
+            self._own = own
+            changed += await self._dnat.put(NODE, map(entrances.node_address, own))
+        async for key in paced({*keys, *self._followed} if is_all else keys):
+            found, old = served(Lookup(view), key), self._followed.get(key)
+            new = _Followed(found.exposure, found.vpc.name, own) if found else None
+            if new == old:
+                continue
+            self._note(view, key, new)
+            if self._dnat:
+                changed += await self._dnat.put(key, new.exposure.elements(own) if new else ())
+            if old and new and old.exposure.clients != new.exposure.clients:
+                narrowed.append(key)
+        if self._dnat:
+            await self._dnat.write(changed)
+            for key in narrowed:
+                await self._dnat.flush_owner(key)
 
-    def _wanted(self) -> list[Door]:
-        """If two Services ask for one address and port, a node port wins, and else the first by name."""
-        doors = (door for key in sorted(self._doors) for door in self._doors[key])
-        return sorted(doors, key=lambda door: door.port != door.node_port)
+    def _note(self, view: ClusterView, key: Name, new: _Followed | None) -> None:
+        if new is None:
+            del self._followed[key], self._traffic.endpoints[key]
+            return
+        self._followed[key] = new
+        self._traffic.endpoints[key] = {
+            (new.vpc, *key, str(number)): (DEFAULT_VPC_ID, IPv4Address(abi.NODE_PORT_BASE + number))
+            for _, _, number in new.exposure.ports
+        }
+        if (count := len(new.exposure.served_balancers(new.own))) < len(new.exposure.balancers):
+            text = f"only {count} of its {len(new.exposure.balancers)} load balancer addresses are served"
+            limit = f"a Service can have {BALANCER_PORTS} pairs of address and port"
+            self.events.warn(self.subject(view, key), "TooManyAddresses", f"{text}: {limit}")
 
-    async def _write(self) -> None:
-        doors = self._wanted()
-        if self.inside is not None:
-            await self.inside(partial(entrances.write, doors, self._written or ()))
-        self._written = doors
+    def _admits(self, node_port: int, client: bytes) -> bool:
+        """As `is_in_source_range` in lb.h."""
+        maps = self.plane.maps.opened
+        service = maps[abi.BALANCER_MAP].get(abi.u32(node_port))
+        return bool(
+            service and maps[abi.SOURCE_RANGE_MAP].get(abi.SourceRangeKey(32, service, client).pack())
+        )
 
     async def missing(self) -> list[Repair]:
-        if not self._written or self.inside is None:
+        if self._dnat is None or await self._dnat.is_there():
             return []
-        with failing("look at the rules for node ports"):
-            is_there = await self.inside(entrances.rules(self._written).are_there)
-        return [] if is_there else [Repair(f"rules of the nftables table {entrances.TABLE}", self._write)]
+        return [Repair(f"rules of the nftables table {entrances.TABLE}", self._dnat.restore)]
+
+    @property
+    def is_idle(self) -> bool:
+        return self._dnat is None or self._dnat.is_idle
+
+    async def close(self) -> None:
+        if self._dnat is not None:
+            await self._dnat.close()
 
 
 class OwnNodePorts(Feature[tuple[str, str]]):
@@ -206,36 +258,36 @@ class OwnNodePorts(Feature[tuple[str, str]]):
     """
 
     follows = (OpenVpc, Machine, Nic)
+    is_preemptible = True
 
     def keys(self, view: ClusterView, item: OpenVpc | Machine | Nic) -> Iterable[tuple[str, str]]:
         if isinstance(item, Machine):
             return ((vpc, item.name) for vpc in view.all(OpenVpc) if _has_pods_here(view, vpc))
         if isinstance(item, OpenVpc):
-            return ((item.name, node) for node in view.machines)
-        vpc = view.vpc_by_id.get(item.tenant.vpc_id)
-        is_first_or_last = len(view[_NICS_BY_VPC].get(item.tenant.vpc_id, ())) <= 1
-        found = view.all(OpenVpc).get(vpc.name) if vpc and is_first_or_last else None
-        return self.keys(view, found) if found else ()
+            name, is_concerned = item.name, _has_pods_here(view, item.name)
+        else:
+            name = affected.tenant(view, item)
+            is_first_or_last = len(view[_NICS_BY_VPC].get(item.tenant.vpc_id, ())) <= 1
+            is_concerned = is_first_or_last and name in view.all(OpenVpc)
+        return [(name, node) for node in view.machines] if is_concerned else ()
+
+    def tenant(self, view: ClusterView, key: tuple[str, str]) -> str:
+        return key[0]
 
     async def all_keys(self, view: ClusterView) -> Iterable[tuple[str, str]]:
         return [key for machine in view.machines.values() for key in self.keys(view, machine)]
 
-    def entries(self, cluster: Lookup, key: tuple[str, str]) -> Iterator[MapEntry]:
+    def entries(self, cluster: Lookup, key: tuple[str, str]) -> Iterator[MapEntry | None]:
         """An address keeps another meaning that a Subnet or a route of the VPC gives it."""
         name, node = key
         vpc = cluster.vpc(name) if cluster.find(OpenVpc, name) else None
         for address in _addresses_of(cluster.find(Machine, node)):
             if vpc is None or not _has_pods_here(cluster.view, name) or cluster.subnet_at(name, address):
                 continue
-            routes = (
-                entry
-                for table in cluster.group(TABLES_BY_VPC, name)
-                if _is_free(table, address)
-                for entry in _route(table.table_id, address)
-            )
             at = abi.EndpointKey(vpc.vpc_id, address.packed).pack()
             yield MapEntry(abi.ENDPOINT_MAP, at, _all_ports(vpc).packed, rank=-1)
-            yield from routes
+            for table in list(cluster.group(TABLES_BY_VPC, name)):
+                yield from _route(table.table_id, address) if _is_free(table, address) else [None]
 
 
 def _has_pods_here(view: ClusterView, name: str) -> bool:

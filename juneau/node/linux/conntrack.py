@@ -1,69 +1,113 @@
-"""Reads and removes the kernel's records of connections, which say how it translates each.
+"""Reads and deletes entries of the kernel's conntrack table, by ctnetlink.
 
-Everything here blocks and works in the current network namespace.
+Everything here blocks and works in the current network namespace. Functions raise OSError.
 """
 
 from __future__ import annotations
 
-import errno
-import os
 import socket
 import struct
-from collections.abc import Iterator, Mapping
-from ipaddress import IPv4Address
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
 from typing import Final, NamedTuple
 
-from juneau.node.linux import netlink
+from juneau.node.linux import netlink, nfnetlink
+from juneau.node.linux.nfnetlink import NESTED, attribute
 
 # From linux/netfilter/nfnetlink_conntrack.h
 _GET, _DELETE = 0x101, 0x102
 _ORIGINAL, _REPLY, _ZONE, _FILTER = 1, 2, 18, 25
 _ADDRESSES, _PORTS = 1, 2
 _SOURCE, _DESTINATION = 1, 2
-_PROTOCOL, _DESTINATION_PORT = 1, 3
+_PROTOCOL, _SOURCE_PORT, _DESTINATION_PORT, _ICMP_ID, _ICMP_TYPE, _ICMP_CODE = range(1, 7)
 _ORIGINAL_FLAGS, _REPLY_FLAGS = 1, 2
-_BY_PROTOCOL_AND_PORT: Final = 1 << 3 | 1 << 5  # net/netfilter/nf_conntrack_netlink.c
-_NESTED: Final = 0x8000
+_BY_PROTOCOL, _BY_PORT = 1 << 3, 1 << 5  # net/netfilter/nf_conntrack_netlink.c
 _IPV4: Final = bytes([socket.AF_INET, 0, 0, 0])
-_REQUEST_WITH_ANSWER: Final = 0x5
+_ECHO_REQUEST: Final = b"\x08"
+_WITH_PORTS: Final = frozenset({socket.IPPROTO_TCP, socket.IPPROTO_UDP})
+_TUPLE: Final = struct.Struct("=H10x4s4x4s8xB7x2s6x2s2x")
+"""A tuple's length and fields, where ctnetlink_dump_tuples() puts them. Parsing each attribute would take ten
+times as long. For ICMP, the identifier is in the place of the source port."""
+_DELETED_AT_ONCE: Final = 64
+"""The socket's buffer must hold an error for each."""
 
 
-class Connection(NamedTuple):
-    client: IPv4Address
-    dialled: IPv4Address
-    reached: IPv4Address
-    """The destination after translation."""
-    identity: bytes
+class Tuple(NamedTuple):
+    """All in network order. For a ping, `src_port` is the identifier and `dst_port` is zero."""
+
+    src: bytes
+    dst: bytes
+    src_port: bytes
+    dst_port: bytes
+    proto: int
 
 
-def to_port(proto: int, port: int) -> Iterator[Connection]:
-    """Yield the connections that were opened to this port, at any address. Raises OSError."""
-    ports = _nest({_PROTOCOL: bytes([proto]), _DESTINATION_PORT: port.to_bytes(2, "big")})
-    flags = _nest({_ORIGINAL_FLAGS: struct.pack("=I", _BY_PROTOCOL_AND_PORT), _REPLY_FLAGS: bytes(4)})
-    filters = {_ORIGINAL | _NESTED: _nest({_PORTS | _NESTED: ports}), _FILTER | _NESTED: flags}
-    for entry in netlink.dump(netlink.NETFILTER, _GET, _IPV4, filters):
-        found = entry.attributes()
-        original, reply = (
-            netlink.nested(netlink.nested(found[each])[_ADDRESSES]) for each in (_ORIGINAL, _REPLY)
-        )
-        zone = {_ZONE: found[_ZONE]} if _ZONE in found else {}
-        client, dialled = IPv4Address(original[_SOURCE]), IPv4Address(original[_DESTINATION])
-        identity = _nest({_ORIGINAL | _NESTED: found[_ORIGINAL]} | zone)
-        yield Connection(client, dialled, IPv4Address(reply[_SOURCE]), identity)
+class Entry(NamedTuple):
+    original: Tuple
+    reply: Tuple
+    """Its source is the destination after DNAT."""
+    message: netlink.Message
 
 
-def forget(connection: Connection) -> None:
-    """Its next packet is translated like a first one. Raises OSError."""
-    body = _IPV4 + connection.identity
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, netlink.NETFILTER) as kernel:
-        kernel.send(struct.pack("=IHHII", 16 + len(body), _DELETE, _REQUEST_WITH_ANSWER, 0, 0) + body)
-        code = -struct.unpack_from("=i", kernel.recv(4096), 16)[0]
-    if code not in (0, errno.ENOENT):
-        raise OSError(code, os.strerror(code))
+def table_size() -> int:
+    """Return nf_conntrack_max; 0: there is no limit."""
+    return int(Path("/proc/sys/net/netfilter/nf_conntrack_max").read_text())
 
 
-def _nest(attributes: Mapping[int, bytes]) -> bytes:
-    return b"".join(
-        struct.pack("=HH", 4 + len(value), kind) + value + bytes(-len(value) % 4)
-        for kind, value in attributes.items()
-    )
+def entries(proto: int | None = None, port: int | None = None) -> Iterator[Entry]:
+    """Yield the entries for TCP, UDP and ICMP: all, those of `proto`, or those to its `port` at any address.
+
+    The kernel walks its whole table for each call, also with a filter.
+    """
+    for message in netlink.dump(netlink.NETFILTER, _GET, _IPV4, _filter(proto, port) if proto else {}):
+        length, src, dst, found, src_port, dst_port = _TUPLE.unpack_from(message.body + bytes(_TUPLE.size))
+        if found in _WITH_PORTS or found == socket.IPPROTO_ICMP:
+            _, to, client, _, to_port, client_port = _TUPLE.unpack_from(message.body, length)
+            if found == socket.IPPROTO_ICMP:
+                dst_port = client_port = bytes(2)
+            original = Tuple(src, dst, src_port, dst_port, found)
+            yield Entry(original, Tuple(to, client, to_port, client_port, found), message)
+
+
+def _filter(proto: int, port: int | None) -> Mapping[int, bytes]:
+    ports, flags = attribute(_PROTOCOL, bytes([proto])), _BY_PROTOCOL
+    if port is not None:
+        ports, flags = ports + attribute(_DESTINATION_PORT, port.to_bytes(2)), flags | _BY_PORT
+    return {
+        _ORIGINAL | NESTED: attribute(_PORTS | NESTED, ports),
+        _FILTER | NESTED: attribute(_ORIGINAL_FLAGS, struct.pack("=I", flags))
+        + attribute(_REPLY_FLAGS, bytes(4)),
+    }
+
+
+def delete(found: Iterable[Entry]) -> None:
+    """The next packet of each is translated like a first one."""
+    _delete(map(_identity, found))
+
+
+def delete_tuples(tuples: Iterable[Tuple]) -> None:
+    """Delete the entries of zone 0 that have one of these tuples, in either direction."""
+    _delete(attribute(_ORIGINAL | NESTED, _packed(each)) for each in tuples)
+
+
+def _identity(entry: Entry) -> bytes:
+    found = entry.message.attributes()
+    zone = attribute(_ZONE, found[_ZONE]) if _ZONE in found else b""
+    return attribute(_ORIGINAL | NESTED, found[_ORIGINAL]) + zone
+
+
+def _packed(found: Tuple) -> bytes:
+    if found.proto in _WITH_PORTS:
+        ports = attribute(_SOURCE_PORT, found.src_port) + attribute(_DESTINATION_PORT, found.dst_port)
+    else:
+        echo = attribute(_ICMP_TYPE, _ECHO_REQUEST) + attribute(_ICMP_CODE, b"\0")
+        ports = attribute(_ICMP_ID, found.src_port) + echo
+    addresses = attribute(_SOURCE, found.src) + attribute(_DESTINATION, found.dst)
+    protocol = attribute(_PROTOCOL, bytes([found.proto]))
+    return attribute(_ADDRESSES | NESTED, addresses) + attribute(_PORTS | NESTED, protocol + ports)
+
+
+def _delete(identities: Iterable[bytes]) -> None:
+    """Each must have a tuple: without one, the request flushes the table."""
+    for some in nfnetlink.chunks(identities, _DELETED_AT_ONCE):
+        nfnetlink.send((nfnetlink.message(_DELETE, _IPV4 + each) for each in some), missing_ok=True)

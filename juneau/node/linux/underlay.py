@@ -33,7 +33,11 @@ def rules(port: int, nodes: Iterable[IPv4Address]) -> firewall.Rules:
     Nodes accept packets from the addresses of `nodes`. A Pod's packet to another node gets the address of its
     own one: it is not forwarded. A Pod's packet to its own node may have the address of another one, but it
     comes from an interface that does not lead there.
+
+    The tunnel's packets are not tracked. Their source port is a hash of the inner flow, so a tenant could
+    make thousands of conntrack entries for each other node.
     """
+    untracked = (f"udp dport {port} ip saddr @{NODES} ip daddr @{NODES} notrack",)
     forward = (f"ip daddr @{NODES} udp dport {port} drop",)
     arriving = (
         f"ip daddr != @{NODES} udp dport {port} drop",
@@ -42,5 +46,7 @@ def rules(port: int, nodes: Iterable[IPv4Address]) -> firewall.Rules:
     chains = (
         firewall.Chain("forward", "filter hook forward priority filter", forward),
         firewall.Chain("input", "filter hook input priority filter", arriving),
+        firewall.Chain("tunnel_prerouting", "filter hook prerouting priority raw", untracked),
+        firewall.Chain("tunnel_output", "filter hook output priority raw", untracked),
     )
     return firewall.Rules(host_link.TABLE, chains, {NODES: frozenset(nodes)})

@@ -80,7 +80,7 @@ def trace(node: Node, source: str, target: str, vpc: str = "", *, view_age_s: fl
         answer["path"] = ["the loopback interface of the sender"]
         itself = Key("Pod", pod.name, pod.namespace)
         return answer | _result("passes", _mistaken(pod, address, vpc, itself, pod.vpc))
-    inside = entrance(view, pod.ip, address, to.port, to.proto) if pod.vpc == DEFAULT_VPC else None
+    inside = entrance(view, address, to.port, to.proto) if pod.vpc == DEFAULT_VPC else None
     if isinstance(inside, Cause):
         return answer | _result("refused", inside)
     if inside is not None:

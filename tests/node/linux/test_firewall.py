@@ -15,7 +15,7 @@ import pytest
 
 from juneau.lab import namespaces
 from juneau.model.outside import SPECIAL
-from juneau.node.linux import gateway_rules, host_link, underlay
+from juneau.node.linux import entrances, gateway_rules, host_link, nft_elements, underlay
 from juneau.node.linux.netns import run_inside
 from juneau.node.workers import upstreams
 from juneau.packetplane import PlaneError
@@ -61,8 +61,11 @@ class Machine:
         command = ["nsenter", f"--net={self.netns}", f"{self._folders[version]}/nft", commands]
         return subprocess.run(command, capture_output=True, text=True, check=False)
 
-    def write_ours(self, version: str) -> None:
+    def use(self, version: str) -> None:
         self._monkeypatch.setenv("PATH", self._folders[version], prepend=os.pathsep)
+
+    def write_ours(self, version: str) -> None:
+        self.use(version)
         for rules in ALL:
             run_inside(self.netns, rules.write)
         assert self.have() == [True] * len(ALL)
@@ -82,6 +85,23 @@ def machine(folders: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> Iterato
 def test_an_old_nft_reads_what_our_new_one_writes(machine: Machine):
     machine.write_ours(NEW)
     assert "elements = { 192.0.2.1, 192.0.2.2 }" in machine.nft(OLD, "list ruleset").stdout
+
+
+@pytest.mark.parametrize("earlier", [OLD, NEW])
+@pytest.mark.parametrize("ours", [OLD, NEW])
+def test_each_nft_reads_the_maps_for_node_ports(machine: Machine, earlier: str, ours: str):
+    balancer = entrances.balancer(NODES[1], (6, 80), 30_080, is_restricted=True)
+    elements = dict([entrances.node_address(NODES[0]), entrances.node_port(17, 30_053), balancer])
+    machine.use(earlier)
+    assert run_inside(machine.netns, entrances.declare) == {}
+    run_inside(machine.netns, lambda: nft_elements.commit(entrances.TABLE, [], elements))
+    run_inside(machine.netns, entrances.RULES.write)
+    machine.use(ours)
+    assert run_inside(machine.netns, entrances.declare) == elements
+    run_inside(machine.netns, entrances.RULES.write)
+    listed = machine.nft(ours, "list ruleset").stdout
+    assert "udp . 30053 : 0.77.117.101 . 30053" in listed
+    assert "192.0.2.2 . tcp . 80 : 0.77.0.0 . 30080" in listed
 
 
 @pytest.mark.parametrize("ours", [OLD, NEW])

@@ -1,0 +1,74 @@
+"""Keeps the entries that Vpcs cause in the node's conntrack table within their quota. See decision 0040."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from juneau.node.base.tasks import in_thread
+from juneau.node.linux import conntrack, entrances
+from juneau.node.linux.host_link import GATEWAY_SOURCE
+from juneau.node.linux.netns import run_inside
+from juneau.node.linux.nfnetlink import chunks
+from juneau.packetplane import PlaneError
+from juneau.packetplane.bpf.abi import ConntrackKey
+from juneau.packetplane.flows.conntrack import AT_ONCE, ConntrackSweep
+from juneau.packetplane.plane import PacketPlane
+from juneau.packetplane.types import HOST_NAT_SOURCE
+
+log = logging.getLogger(__name__)
+
+_EVERY_S: Final = 2.0
+_SHARE: Final = 0.1
+"""How much of one CPU the passes may take."""
+_SOURCES: Final = frozenset({GATEWAY_SOURCE.packed, HOST_NAT_SOURCE.packed})
+_NODE_PORTS: Final = entrances.RANGE.network_address.packed[:2]
+
+
+class ConntrackQuota:
+    def __init__(self, plane: PacketPlane, netns: Path | None) -> None:
+        """`netns`: the node's network namespace; None: the current one."""
+        self._sweep, self._netns = ConntrackSweep(plane.maps, plane.program, _delete), netns
+        self._has_adopted = False
+
+    async def run(self) -> None:
+        """Sweep until cancelled."""
+        problem = ""
+        while True:
+            used_s = 0.0
+            try:
+                used_s, problem = await in_thread(partial(run_inside, self._netns, self.sweep)), ""
+            except (OSError, PlaneError) as error:
+                if str(error) != problem:
+                    log.error("delete the conntrack entries of flows that have ended: %s", error)
+                problem = str(error)
+            await asyncio.sleep(max(_EVERY_S, used_s / _SHARE))
+
+    def sweep(self) -> float:
+        """Make one pass in the current namespace, and return its CPU time. Blocking."""
+        started = time.thread_time()
+        self._sweep.set_table_size(conntrack.table_size())  # kube-proxy sets it when it starts
+        self._sweep.run()
+        if not self._has_adopted:
+            for some in chunks(_tuples_in_kernel(), AT_ONCE):
+                self._sweep.adopt(some)
+            self._has_adopted = True
+        return time.thread_time() - started
+
+
+def _tuples_in_kernel() -> Iterator[ConntrackKey]:
+    """Yield those of Vpcs. An earlier version has neither charged nor deleted them."""
+    for original, reply, _ in conntrack.entries():
+        if original.src in _SOURCES:
+            yield ConntrackKey(*original, is_reply=0)
+        elif reply.src.startswith(_NODE_PORTS):
+            yield ConntrackKey(*reply, is_reply=1)
+
+
+def _delete(keys: list[ConntrackKey]) -> None:
+    conntrack.delete_tuples(conntrack.Tuple._make(key[:-1]) for key in keys)

@@ -1,0 +1,214 @@
+"""Keeps the nftables elements for node ports and load balancers equal to those that Services want.
+
+A change costs as much as the elements of its own Service, and is done in short steps.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from functools import partial
+from itertools import islice
+from typing import Final, TypeAlias, TypeVar
+
+from juneau.model.turns import paced
+from juneau.node.features.base import Inside
+from juneau.node.linux import entrances, nft_elements
+from juneau.node.linux.host_link import failing
+from juneau.node.linux.nfnetlink import chunks
+from juneau.node.linux.nft_elements import AT_ONCE, Element
+
+log = logging.getLogger(__name__)
+
+Owner: TypeAlias = tuple[str, str]
+"""The namespace and the name of a Service."""
+NODE: Final[Owner] = "", ""
+"""The owner of the node's own addresses."""
+
+_FLUSH_SHARE: Final = 0.2
+"""How much of the time dumps of the conntrack table may take."""
+_RETRY_S: Final = 5.0
+_T = TypeVar("_T")
+
+
+class Dnat:
+    def __init__(self, inside: Inside, admits: Callable[[int, bytes], bool]) -> None:
+        """`admits`: see `entrances.flush_outdated`."""
+        self._inside, self._admits = inside, admits
+        self._owned: dict[Owner, dict[Element, bytes]] = {}
+        self._claims: dict[Element, dict[Owner, bytes]] = {}
+        """If two Services ask for one address and port, the first by name gets it."""
+        self._written: dict[Element, bytes] = {}
+        self._is_known = False
+        """The kernel has exactly `_written`, and rules unless that is empty. False at the start."""
+        self._samples: dict[str, dict[Element, None]] = {}
+        """`_written` by set, the oldest first."""
+        self._lock = asyncio.Lock()
+        self._backlog: dict[Element, None] = {}
+        self._writing: asyncio.Task[None] | None = None
+        self._to_flush: set[entrances.Port] = set()
+        self._flushing: asyncio.Task[None] | None = None
+        self._next_flush_at = 0.0
+
+    @property
+    def is_idle(self) -> bool:
+        """All elements are written, and no outdated conntrack entry is left."""
+        return self._writing is None and self._flushing is None
+
+    async def put(self, owner: Owner, elements: Iterable[tuple[Element, bytes]]) -> list[Element]:
+        """Replace the elements of an owner. Return those to `write`."""
+        old, new, changed = dict(self._owned.get(owner, {})), dict[Element, bytes](), []
+        async for some in _in_steps(elements):
+            for element, value in some:
+                new[element] = self._claims.setdefault(element, {})[owner] = value
+                if old.pop(element, None) != value:
+                    changed.append(element)
+        async for gone in _in_steps(old):
+            for element in gone:
+                del self._claims[element][owner]
+                if not self._claims[element]:
+                    del self._claims[element]
+        if new:
+            self._owned[owner] = new
+        else:
+            self._owned.pop(owner, None)
+        return [*changed, *old]
+
+    async def write(self, changed: Sequence[Element]) -> None:
+        """Write the first transaction, and leave the rest to the background, where later changes overtake it.
+
+        Raises PlaneError. The next call then compares everything.
+        """
+        if self._is_known and self._is_needed and changed:
+            if not self._written:
+                await self._compare(only=[*self._owned.get(NODE, ()), *changed[:AT_ONCE]])
+            await self._try_commit(changed[:AT_ONCE])
+            self._backlog |= dict.fromkeys(changed[AT_ONCE:])
+            if self._backlog and self._writing is None:
+                self._writing = asyncio.create_task(self._keep_writing(), name="write node ports")
+        if not self._is_known or (self._written and not self._is_needed):
+            await self.restore()
+
+    async def restore(self) -> None:
+        """Compare everything with the kernel, and correct it. Raises PlaneError."""
+        await self._compare()
+
+    async def is_there(self) -> bool:
+        """Return False if another program has flushed a chain or a map. Raises PlaneError.
+
+        It looks at one element of each map: one that was added after a flush is never the oldest.
+        """
+        async with self._lock:
+            if not self._written:
+                return True
+            if not self._is_known:
+                return False
+            samples = [next(iter(each)) for each in self._samples.values() if each]
+            with failing("look at the rules for node ports"):
+                return await self._inside(partial(_is_there, samples))
+
+    async def flush_owner(self, owner: Owner) -> None:
+        """Delete the conntrack entries of clients that have left a Service's source ranges."""
+        await self._flush_all(self._owned.get(owner, ()))
+
+    async def close(self) -> None:
+        tasks = [task for task in (self._writing, self._flushing) if task and task.cancel()]
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    @property
+    def _is_needed(self) -> bool:
+        return len(self._owned) > (NODE in self._owned)
+
+    async def _compare(self, only: Sequence[Element] | None = None) -> None:
+        """`only`: the wanted elements to write; None: all."""
+        async with self._lock:
+            self._is_known = False
+            with failing("write the nftables rules for node ports"):
+                await (self._write_table(only) if self._is_needed else self._remove_table())
+            self._is_known = True
+
+    async def _write_table(self, only: Sequence[Element] | None) -> None:
+        self._written, self._samples = await self._inside(entrances.declare), {}
+        async for some in _in_steps([*self._written, *(self._claims if only is None else only)]):
+            await self._commit(some)
+        await self._inside(entrances.RULES.write)
+        await self._flush_all(self._written)  # packets may have come while the rules were missing
+
+    async def _remove_table(self) -> None:
+        self._backlog.clear()
+        await self._inside(entrances.remove)
+        await self._flush_all(self._written)
+        self._written, self._samples = {}, {}
+
+    async def _flush_all(self, elements: Iterable[Element]) -> None:
+        async for some in _in_steps(elements):
+            self._flush(some)
+
+    def _flush(self, elements: Iterable[Element]) -> None:
+        """Delete the conntrack entries that these have outdated, in the background."""
+        self._to_flush.update(filter(None, map(entrances.port_to_flush, elements)))
+        if self._to_flush and self._flushing is None:
+            self._flushing = asyncio.create_task(self._keep_flushing(), name="flush conntrack entries")
+
+    async def _keep_writing(self) -> None:
+        try:
+            while some := list(islice(self._backlog, AT_ONCE)):
+                for element in some:
+                    del self._backlog[element]
+                await self._try_commit(some)
+                await asyncio.sleep(0)
+        finally:
+            self._writing = None
+
+    async def _try_commit(self, elements: Iterable[Element]) -> None:
+        async with self._lock:
+            try:
+                if self._is_known and self._written:
+                    await self._commit(elements)
+            except OSError as error:  # mostly, another program has removed something
+                log.debug("write elements of %s: %s", entrances.TABLE, error)
+                self._is_known = False
+
+    async def _commit(self, elements: Iterable[Element]) -> None:
+        """Raises OSError."""
+        wanted = {each: held[min(held)] if (held := self._claims.get(each)) else None for each in elements}
+        changed = {each: value for each, value in wanted.items() if value != self._written.get(each)}
+        deleted = [each for each in changed if each in self._written]
+        added = {each: value for each, value in changed.items() if value is not None}
+        if changed:
+            await self._inside(partial(nft_elements.commit, entrances.TABLE, deleted, added))
+        for each in deleted:
+            del self._written[each]
+            self._samples.get(each.set, {}).pop(each, None)
+        self._written |= added
+        for each in filter(self._written.__contains__, wanted):
+            self._samples.setdefault(each.set, {})[each] = None
+        self._flush(changed)
+
+    async def _keep_flushing(self) -> None:
+        """Changes that come during a dump share the next one."""
+        try:
+            while self._to_flush:
+                await asyncio.sleep(self._next_flush_at - time.monotonic())
+                async with self._lock:  # not in the middle of a comparison
+                    ports, self._to_flush, written = self._to_flush, set(), self._written
+                started = time.monotonic()
+                try:
+                    await self._inside(partial(entrances.flush_outdated, ports, written, self._admits))
+                    self._next_flush_at = started + (time.monotonic() - started) / _FLUSH_SHARE
+                except OSError as error:
+                    log.warning("delete outdated conntrack entries of node ports: %s", error)
+                    self._to_flush |= ports
+                    self._next_flush_at = time.monotonic() + _RETRY_S
+        finally:
+            self._flushing = None
+
+
+def _in_steps(items: Iterable[_T]) -> AsyncIterator[list[_T]]:
+    return paced(chunks(items, AT_ONCE))
+
+
+def _is_there(samples: Iterable[Element]) -> bool:
+    return entrances.RULES.are_there() and all(nft_elements.has(entrances.TABLE, each) for each in samples)

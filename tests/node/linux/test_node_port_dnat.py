@@ -1,0 +1,224 @@
+"""DNAT for node ports and load balancers in a real kernel: what it translates, and what a change costs."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections import Counter
+from functools import partial
+from ipaddress import IPv4Address
+
+import pytest
+from test_host_link import NODE, SERVER, connected, world  # noqa: F401
+from waiting import PATIENCE_S, until
+
+from juneau.node.features import node_port_dnat
+from juneau.node.features.node_port_dnat import Dnat
+from juneau.node.features.node_ports import BALANCER_PORTS, Exposure, Port
+from juneau.node.linux import conntrack, entrances, firewall, host_link, netlink, nft_elements, underlay
+from juneau.node.linux.netns import run_inside
+
+pytestmark = pytest.mark.root
+
+TCP, UDP = 6, 17
+BALANCER = IPv4Address("198.51.100.80")
+OWN = [IPv4Address(NODE)]
+EARLIER_RULES = firewall.Rules(
+    entrances.TABLE,
+    [
+        firewall.Chain(
+            hook,
+            f"nat hook {hook} priority -99",
+            [f"ip daddr {BALANCER} tcp dport 80 ip saddr {SERVER[0]} dnat to 0.77.117.48:30000"],
+        )
+        for hook in ("prerouting", "output")
+    ],
+)
+"""As release 129327f writes them."""
+
+
+def exposure(name, *ports, balancers=(), clients=()):
+    return Exposure("default", name, tuple(Port(*each) for each in ports), tuple(balancers), clients)
+
+
+def large(proto=TCP):
+    ports = [(1 + number, proto, 31_000 + number) for number in range(1_000)]
+    return exposure("large", *ports, balancers=[BALANCER + number for number in range(1, 100)])
+
+
+class Scene:
+    def __init__(self, places):
+        self.places, self.admitted = places, True
+        self.dnat = Dnat(self.inside, lambda node_port, client: self.admitted)
+
+    async def inside(self, work):
+        return await asyncio.to_thread(run_inside, self.places.node, work)
+
+    async def put(self, *exposures):
+        changed = await self.dnat.put(node_port_dnat.NODE, map(entrances.node_address, OWN))
+        for each in exposures:
+            changed += await self.dnat.put((each.namespace, each.name), each.elements(OWN))
+        await self.dnat.write(changed)
+        await until(lambda: self.dnat.is_idle)
+
+    def call(self, address, port, proto=TCP):
+        """Send a first packet from the other machine, and return where the node leads it."""
+        kind = socket.SOCK_STREAM if proto == TCP else socket.SOCK_DGRAM
+        with run_inside(self.places.machine, partial(socket.socket, type=kind)) as client:
+            client.setblocking(False)
+            client.connect_ex((str(address), port))
+            if proto == UDP:
+                client.send(b"x")
+            return self.reached().get(client.getsockname()[1])
+
+    def reached(self):
+        """Return the destinations after DNAT, by the client's port."""
+        return {
+            int.from_bytes(original.src_port): f"{IPv4Address(reply.src)}:{int.from_bytes(reply.src_port)}"
+            for original, reply, _ in run_inside(self.places.node, lambda: list(conntrack.entries()))
+        }
+
+    def rules(self):
+        return self.places.in_node("nft", "--terse", "list", "table", "ip", "juneau_in")
+
+
+@pytest.fixture
+async def scene(connected):  # noqa: F811
+    host_link.set_routes(connected.node, [entrances.RANGE])
+    made = Scene(connected)
+    yield made
+    await made.dnat.close()
+
+
+@pytest.fixture
+def work(monkeypatch):
+    """Counts runs of nft, elements written, and entries read from the kernel."""
+    counted = Counter()
+
+    def count(owner, name, amount):
+        real = getattr(owner, name)
+
+        def counting(*args):
+            counted[name] += amount(*args)
+            return real(*args)
+
+        monkeypatch.setattr(owner, name, counting)
+
+    count(firewall.Rules, "write", lambda _: 1)
+    count(nft_elements, "commit", lambda _, deleted, added: len(deleted) + len(added))
+    count(conntrack, "entries", lambda *_: 1)
+    count(netlink, "nested", lambda _: 1)
+    return counted
+
+
+async def test_node_ports_and_balancers_lead_to_their_endpoints(scene):
+    web = exposure("web", (80, TCP, 30_000), (53, UDP, 30_001), balancers=[BALANCER])
+    closed = exposure("closed", (81, TCP, 30_002), balancers=[BALANCER], clients=("10.0.0.0/8",))
+    await scene.put(web, closed)
+    assert scene.call(NODE, 30_000) == scene.call(BALANCER, 80) == "0.77.117.48:30000"
+    assert scene.call(NODE, 30_001, UDP) == scene.call(BALANCER, 53, UDP) == "0.77.117.49:30001"
+    assert (scene.call(NODE, 30_002), scene.call(BALANCER, 81)) == ("0.77.117.50:30002", "0.77.0.0:30002")
+    assert scene.call(NODE, 30_000, UDP) == f"{NODE}:30000"
+    assert scene.call(BALANCER, 30_000) is None
+
+
+async def test_a_node_port_wins_and_then_the_first_service_by_name(scene):
+    first = exposure("a", (80, TCP, 30_000), (30_001, TCP, 30_002), balancers=[BALANCER, *OWN])
+    await scene.put(exposure("b", (80, TCP, 30_001), balancers=[BALANCER]), first)
+    assert (scene.call(BALANCER, 80), scene.call(NODE, 30_001)) == ("0.77.117.48:30000", "0.77.117.49:30001")
+    await scene.put(exposure("a"))
+    assert scene.call(BALANCER, 80) == "0.77.117.49:30001"
+    await scene.put(exposure("b"))
+    assert "juneau_in" not in scene.places.in_node("nft", "list", "tables")
+
+
+async def test_another_service_adds_nothing_to_the_rules_to_a_change_or_to_the_check(scene, work):
+    async def costs(number):
+        work.clear()
+        await scene.put(exposure("small", (80, TCP, number), balancers=[BALANCER]))
+        assert await scene.dnat.is_there()
+        assert scene.call(BALANCER, 80).endswith(f":{number}")
+        return scene.rules(), work["write"], work["commit"], work["nested"] < 100
+
+    await costs(30_000)
+    alone = await costs(30_001)
+    await scene.put(large())
+    assert await costs(30_002) == alone == (scene.rules(), 0, 4, True)
+
+
+@pytest.mark.parametrize("is_first", [True, False])
+async def test_a_change_waits_for_one_transaction_of_a_large_service_at_most(scene, work, is_first):
+    async def write(found):
+        await scene.dnat.write(await scene.dnat.put((found.namespace, found.name), found.elements(OWN)))
+
+    await scene.put(*([] if is_first else [exposure("earlier", (80, TCP, 30_001))]))
+    work.clear()
+    await write(large())
+    await write(exposure("small", (80, TCP, 30_000)))
+    assert work["commit"] <= 4 * nft_elements.AT_ONCE
+    assert scene.call(NODE, 30_000) == "0.77.117.48:30000"
+    await until(lambda: scene.dnat.is_idle)
+    assert scene.call(BALANCER + 4, 1_000) == "0.77.124.255:31999"
+
+
+def test_the_elements_of_a_service_are_bounded_and_have_the_nodes_own_address():
+    found = exposure("large", *large().ports, balancers=[*large().balancers, *OWN])
+    assert len(list(found.elements(OWN))) == 5_000 <= len(found.ports) + BALANCER_PORTS
+    assert OWN[0] in found.served_balancers(OWN)
+
+
+async def test_a_thousand_changed_ports_share_their_conntrack_dumps(scene, work):
+    await scene.put(exposure("small", (80, TCP, 30_000)))
+    assert scene.call(NODE, 31_999, UDP) == f"{NODE}:31999"
+    assert scene.call(NODE, 32_000, UDP) == f"{NODE}:32000"
+    work.clear()
+    await scene.put(large(UDP))
+    assert work["entries"] <= work["commit"] / nft_elements.AT_ONCE + 1
+    assert list(scene.reached().values()) == [f"{NODE}:32000"]
+
+
+@pytest.mark.parametrize(
+    "damage", ["flush ruleset", "flush table ip juneau_in", "flush map ip juneau_in balancers"]
+)
+async def test_what_another_program_flushes_is_restored_also_after_a_later_change(scene, damage):
+    await scene.put(exposure("web", (80, TCP, 30_000), balancers=[BALANCER]))
+    scene.places.in_node("nft", damage)
+    assert not await scene.dnat.is_there()
+    await scene.put(exposure("later", (81, TCP, 30_001), balancers=[BALANCER]))
+    if not await scene.dnat.is_there():
+        await scene.dnat.restore()
+    assert await scene.dnat.is_there()
+    assert [scene.call(BALANCER, port) for port in (80, 81)] == ["0.77.117.48:30000", "0.77.117.49:30001"]
+
+
+async def test_upgrade_and_rollback_keep_the_connections_of_clients_in_range(scene):
+    web = exposure("web", (80, TCP, 30_000), balancers=[BALANCER], clients=(SERVER[0],))
+    await scene.inside(EARLIER_RULES.write)
+    running = scene.call(BALANCER, 80)
+    await scene.put(web, exposure("gone", (81, TCP, 30_001)))
+    assert list(scene.reached().values()) == [running] == ["0.77.117.48:30000"]
+    assert scene.call(BALANCER, 80) == "0.77.0.0:30000"
+
+    await scene.inside(EARLIER_RULES.write)
+    assert (scene.call(BALANCER, 80), scene.call(NODE, 30_001)) == (running, None)
+
+    again = Scene(scene.places)
+    again.admitted = False
+    await again.put(web)
+    assert list(again.reached().values()) == ["0.77.0.0:30000"]
+    assert again.call(NODE, 30_001) is None
+
+
+def test_packets_of_the_tunnel_make_no_conntrack_entries(connected):  # noqa: F811
+    run_inside(connected.node, underlay.rules(14_789, [*OWN, IPv4Address(SERVER[0])]).write)
+    udp = partial(socket.socket, type=socket.SOCK_DGRAM)
+    for port in (14_789, 14_790):
+        with run_inside(connected.node, udp) as here, run_inside(connected.machine, udp) as there:
+            for end, address in ((here, NODE), (there, SERVER[0])):
+                end.settimeout(PATIENCE_S)
+                end.bind((address, port))
+            for sender, receiver in ((here, there), (there, here)):
+                sender.sendto(b"x", receiver.getsockname())
+                assert receiver.recv(1) == b"x"
+    found = run_inside(connected.node, lambda: list(conntrack.entries()))
+    assert [int.from_bytes(each.original.dst_port) for each in found] == [14_790]
