@@ -96,10 +96,10 @@ class PolicyBarrier:
             try:
                 await self._informer.catch_up(NetworkPolicy, key.namespace)
                 break
-            except StoreError as error:
-                wait.error = str(error)
-                log.warning("%s: read the NetworkPolicies of its namespace: %s", key, error)
-                await asyncio.sleep(error.seconds + delay)
+            except Exception as error:  # nobody awaits this task, so a defect must be logged here too
+                wait.error, is_defect = str(error), not isinstance(error, StoreError)
+                log.warning("%s: list its namespace's NetworkPolicies: %s", key, error, exc_info=is_defect)
+                await asyncio.sleep(delay + (error.seconds if isinstance(error, StoreError) else 0))
                 wait.error, delay = "", _RETRIES.after(delay)
         await self._applied(key.namespace)
         if self._informer.objects.inside(NetworkPolicy, key.namespace):  # they may select Namespaces
