@@ -1,14 +1,22 @@
-"""What a NetworkPolicy means: which Pods it isolates, and what it permits them. Pure."""
+"""What a NetworkPolicy means: which Pods it isolates, and what it permits them. Pure.
+
+Selectors, blocks and sets of Pods are compared and hashed by a number, so that costs the same for any size.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass
+import typing
+from array import array
+from bisect import bisect
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from enum import StrEnum
-from ipaddress import IPv4Address, IPv4Network
+from ipaddress import IPv4Address
 from typing import Final, NamedTuple
 
 from juneau.model.ids import Protocol
+from juneau.model.port_sets import PortSet, count_prefixes, number_of
+from juneau.model.steps import Steps, finish
 
 NAME_LABEL: Final = "kubernetes.io/metadata.name"
 """An API server gives this label to every namespace."""
@@ -37,26 +45,71 @@ class Requirement(NamedTuple):
         return False
 
 
-class Selector(NamedTuple):
-    requirements: tuple[Requirement, ...] = ()
+@dataclass(slots=True, unsafe_hash=True)
+class Selector:
+    """Its `repr` is part of the numbers of rule sets. If they change, an upgrade drops packets."""
+
+    requirements: tuple[Requirement, ...] = field(default=(), compare=False)
+    number: int = field(init=False, repr=False)
+    cost: int = field(init=False, repr=False, compare=False)
+    """Of `matches`, in comparisons."""
+
+    def __post_init__(self) -> None:
+        self.number = number_of(repr(self))
+        self.cost = sum(1 + len(each.values) // 32 for each in self.requirements)
 
     def matches(self, labels: Mapping[str, str] | None) -> bool:
         """`labels` None: they are not known. Then only the empty selector matches."""
-        return all(labels is not None and each.holds(labels) for each in self.requirements)
+        for each in self.requirements:  # noqa: SIM110 (twice as fast as `all`)
+            if labels is None or not each.holds(labels):
+                return False
+        return True
+
+    def names(self) -> set[str] | None:
+        """Return the only namespaces that it can match; None: it does not name any."""
+        named = (
+            values for key, operator, values in self.requirements if (key, operator) == (NAME_LABEL, "In")
+        )
+        return next(map(set, named), None)
 
 
-class Block(NamedTuple):
-    cidr: IPv4Network
-    without: tuple[IPv4Network, ...] = ()
+EVERYTHING: Final = Selector()
+
+
+@dataclass(frozen=True, slots=True)
+class Block:
+    """The addresses of an `ipBlock`."""
+
+    number: int
+    prefixes: int = field(compare=False)
+    """How many cover it."""
+    bounds: tuple[int, ...] = field(compare=False)
+    """Sorted: the first address of each range, and the one behind its last."""
+
+    def ranges(self) -> Iterator[tuple[int, int]]:
+        """Yield first and last addresses."""
+        return ((first, end - 1) for first, end in zip(self.bounds[::2], self.bounds[1::2], strict=True))
 
     def has(self, address: IPv4Address) -> bool:
-        return address in self.cidr and not any(address in each for each in self.without)
+        return bisect(self.bounds, int(address)) % 2 == 1
 
 
-class Ports(NamedTuple):
-    protocol: Protocol
-    first: int = 0
-    last: int = 65535
+def block(cidr: tuple[int, int], without: Iterable[tuple[int, int]] = ()) -> Steps[Block]:
+    """Each argument has the first and the last address of CIDRs."""
+    first, last = cidr
+    bounds: list[int] = []
+    prefixes = 0
+    for gap in [*sorted(start << 32 | end for start, end in without), (last + 1) << 32]:
+        end = min(gap >> 32, last + 1)
+        if first < end:
+            bounds += first, end
+            prefixes += count_prefixes(first, end - 1)
+        first = max(first, (gap & 0xFFFF_FFFF) + 1)
+        yield
+    return Block(number_of(array("Q", bounds).tobytes()), prefixes, tuple(bounds))
+
+
+ANYWHERE: Final = finish(block((0, 0xFFFF_FFFF)))
 
 
 class PortName(NamedTuple):
@@ -86,72 +139,112 @@ def dns_server(address: IPv4Address) -> Member:
     return Member("kube-system", address, {"k8s-app": "kube-dns"}, ports)
 
 
-class Pods(NamedTuple):
+@dataclass(slots=True, unsafe_hash=True)
+class Pods:
     """Some of the Pods of the cluster; without arguments: all."""
 
-    namespaces: str | Selector = Selector()
+    namespaces: str | Selector = field(default=EVERYTHING, compare=False)
     """The name of one, or a selector."""
-    selector: Selector = Selector()
-    block: Block | None = None
+    selector: Selector = field(default=EVERYTHING, compare=False)
+    block: Block = field(default=ANYWHERE, compare=False)
     """Only those with such an address."""
-    port: PortName | None = None
+    port: PortName | None = field(default=None, compare=False)
     """Only those with such a port."""
+    number: int = field(init=False)
+    cost: int = field(init=False, compare=False)
+    """Of `covers` and `numbers`, in comparisons."""
+
+    def __post_init__(self) -> None:
+        wanted = self.namespaces
+        where, cost = (repr(wanted), 0) if isinstance(wanted, str) else (str(wanted.number), wanted.cost)
+        self.number = number_of(f"pods {where} {self.selector.number} {self.block.number} {self.port}")
+        self.cost = 1 + (cost + self.selector.cost) // 4
+
+    @property
+    def namespace(self) -> str:
+        """Empty if a selector chooses the namespaces."""
+        return self.namespaces if isinstance(self.namespaces, str) else ""
 
     def covers(self, namespace: str, labels: Mapping[str, str] | None) -> bool:
         """Return whether they may be in a namespace with this name and these labels."""
         wanted = self.namespaces
         return wanted == namespace if isinstance(wanted, str) else wanted.matches(labels)
 
-    def numbers(self, member: Member) -> list[int]:
+    def numbers(self, member: Member) -> tuple[int, ...]:
         """For a Pod of a namespace that it `covers`: the numbers of `port`; without `port`, one 0.
 
         Empty: the Pod is not one of these.
         """
-        if not self.selector.matches(member.labels) or (self.block and not self.block.has(member.address)):
-            return []
-        return member.numbers(self.port) if self.port else [0]
+        if not self.selector.matches(member.labels):
+            return ()
+        if self.block is not ANYWHERE and not self.block.has(member.address):
+            return ()
+        return tuple(member.numbers(self.port)) if self.port else (0,)
 
 
-class Permit(NamedTuple):
-    """One peer and one port of a rule."""
-
-    peer: Pods | Block | None = None
-    """None: everybody."""
-    ports: Ports | PortName | None = None
-    """None: all ports and protocols. A name is that of a port of the Pod that is called."""
+def with_port(peer: Pods | Block, name: PortName) -> Pods:
+    """Return the Pods among a rule's peer that have a port with this name."""
+    if isinstance(peer, Block):
+        return Pods(block=peer, port=name)
+    return Pods(peer.namespaces, peer.selector, port=name)
 
 
-@dataclass(frozen=True, slots=True)
+class Rule(NamedTuple):
+    """It permits each port to each peer."""
+
+    peers: tuple[Pods | Block, ...]
+    ports: PortSet
+    names: frozenset[PortName] = frozenset()
+    """Further ports, as the Pod that is called names them."""
+
+
+class Body(typing.Protocol):
+    """The rules of a policy. They are read on first use, because most policies select no Pod of a node."""
+
+    @property
+    def size(self) -> int:
+        """The number of list items."""
+
+    @property
+    def problem(self) -> str:
+        """Why it permits nothing, whatever its rules say."""
+
+    def rules(self, direction: Direction) -> Steps[Sequence[Rule]]: ...
+
+
+@dataclass(frozen=True, eq=False)
 class Policy:
+    """Each version equals only itself: comparing would read all rules."""
+
     namespace: str
     name: str
     selector: Selector
-    permits: Mapping[Direction, frozenset[Permit]]
-    """For each direction in which it isolates."""
-    problem: str = ""
-    """Why it permits nothing, whatever its rules say."""
-
-    def resolved(self, direction: Direction, pod: Member) -> set[Permit]:
-        """Return the permits for a Pod that it selects, without names in `Permit.ports`.
-
-        A name of the other side's port becomes `Pods.port`.
-        """
-        found = set()
-        for permit in self.permits[direction]:
-            peer, name = permit
-            if not isinstance(name, PortName):
-                found.add(permit)
-            elif direction is Direction.INGRESS:
-                found.update(Permit(peer, Ports(name.protocol, n, n)) for n in pod.numbers(name))
-            else:
-                found.add(Permit((peer if isinstance(peer, Pods) else Pods(block=peer))._replace(port=name)))
-        return found
+    directions: frozenset[Direction]
+    """Those in which it isolates."""
+    body: Body
 
     def allows(
         self, direction: Direction, pod: Member, call: Call, namespace_labels: Mapping[str, str] | None
     ) -> bool:
         """Return whether it permits a call to or from a Pod that it selects. The labels are the peer's."""
-        return any(_permits(each, call, namespace_labels) for each in self.resolved(direction, pod))
+        called = pod if direction is Direction.INGRESS else call.peer
+        for rule in finish(self.body.rules(direction)):
+            ports = called.ports if called else ()
+            named = {
+                number for name, number in ports if name in rule.names and name.protocol == call.protocol
+            }
+            by_address = rule.ports.has(call.protocol, call.port)
+            by_class = rule.ports.has(call.protocol, call.peer_port) or call.peer_port in named
+            for peer in rule.peers:
+                if isinstance(peer, Pods):
+                    is_allowed = by_class and _is_among(peer, call.peer, namespace_labels)
+                else:
+                    by_name = call.peer_port in named
+                    address = call.peer.address if call.peer and called is call.peer else call.address
+                    is_allowed = (by_address and peer.has(call.address)) or (by_name and peer.has(address))
+                if is_allowed:
+                    return True
+        return False
 
 
 class Call(NamedTuple):
@@ -166,16 +259,7 @@ class Call(NamedTuple):
     """The same as selectors see it. They differ for a call into another VPC through a Service."""
 
 
-def _permits(permit: Permit, call: Call, namespace_labels: Mapping[str, str] | None) -> bool:
-    peer, ports = permit
-    port = call.peer_port if isinstance(peer, Pods) else call.port
-    if isinstance(ports, Ports) and not (
-        ports.protocol == call.protocol and ports.first <= port <= ports.last
-    ):
-        return False
-    if not isinstance(peer, Pods):
-        return peer is None or peer.has(call.address)
-    if call.peer is None or not peer.covers(call.peer.namespace, namespace_labels):
-        return False
-    numbers = peer.numbers(call.peer)
-    return peer.port.protocol == call.protocol and port in numbers if peer.port else bool(numbers)
+def _is_among(pods: Pods, member: Member | None, namespace_labels: Mapping[str, str] | None) -> bool:
+    return (
+        member is not None and pods.covers(member.namespace, namespace_labels) and bool(pods.numbers(member))
+    )

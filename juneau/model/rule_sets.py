@@ -1,239 +1,239 @@
 """Turns NetworkPolicies into what a node's data path looks up: classes of peers, and rule sets. Pure.
 
-A *class* stands for the peers that the same selectors match. Only selectors count that a Pod of this node
-needs, so most peers have no class. A *rule set* is what the policies permit in one direction, for the Pods of
-this node that the same `podSelector`s select. The numbers of both follow from their meaning: a new daemon
-finds the same ones, and a number never gets another meaning.
+A *rule set* is what the policies permit in one direction, for the Pods of this node that the same
+`podSelector`s select. A *class* stands for the peers that the same selectors match. Only the selectors count
+that one Vpc's Pods on this node need, so most peers have no class. The numbers of both follow from their
+meaning: a new daemon finds the same ones, and a number never gets another meaning.
 
-Each change returns the parts that it has changed. Write them in their sorted order, and remove the empty ones
-afterwards: then no packet is denied on the way that is allowed both before and after. For this, a
-selector that is no longer used still tells classes apart: the node makes a new `RuleSets` from time to time.
+The `set_` methods only note a change. `settle` does the work, in short steps, and returns the parts that have
+changed. Write them in their order, and remove the empty ones afterwards: then no packet is denied on the way
+that is allowed both before and after. Results may be read between the steps, but nothing may be set.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from enum import IntEnum
 from ipaddress import IPv4Address
-from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
+from typing import Final
 
-from juneau.model.network_policy import (
-    NAME_LABEL,
-    Block,
-    Call,
-    Direction,
-    Member,
-    Permit,
-    Pods,
-    Policy,
-    Ports,
-    Selector,
-)
+from juneau.model.grants import Addresses
+from juneau.model.network_policy import NAME_LABEL, Call, Direction, Member, Policy, Selector
+from juneau.model.peer_classes import Group, Peers
+from juneau.model.policy_parts import Changes, Layer, Part, RuleSet
+from juneau.model.port_sets import PortSet, number_of
+from juneau.model.steps import Steps
+from juneau.model.vpc_rules import Context, VpcRules
 
-Place: TypeAlias = tuple[int, IPv4Address]
-"""A Subnet's id and an address in it."""
-_Facts: TypeAlias = frozenset[tuple[int, int]]
-"""The meaning of a class: the numbers of the `Pods` that a peer is one of, each with its port or 0."""
-_K = TypeVar("_K", bound=Hashable)
 _SYSTEM: Final = {"kube-system": {NAME_LABEL: "kube-system"}}
 """A lab need not have the namespace of `dns_server`."""
 
 
-class Layer(IntEnum):
-    GRANTS = 1
-    """Of a rule set for one class; class 0: for addresses."""
-    CLASS = 2
-    """Of a Place."""
-    GUARD = 3
-    """The rule sets of an interface."""
+class _Selecting:
+    """The policies of a namespace that have the same `podSelector`."""
 
-
-class Part(NamedTuple):
-    layer: Layer
-    id: tuple[Any, ...]
-    """The arguments of `RuleSets.grants`, `class_at` or `guard`."""
-
-
-@dataclass(slots=True)
-class _RuleSet:
-    namespace: str
-    users: int = 0
-    for_addresses: frozenset[Permit] = frozenset()
-    for_pods: dict[int, set[Ports | None]] = field(default_factory=dict)
-    """By the number of the `Pods`."""
-
-
-@dataclass(slots=True)
-class _Question:
-    pods: Pods
-    sets: set[int] = field(default_factory=set)
-    """The rule sets that ask it."""
-    classes: set[int] = field(default_factory=set)
-    """Those whose members are among `pods`."""
-
-
-@dataclass(slots=True)
-class _Class:
-    facts: _Facts
-    places: set[Place] = field(default_factory=set)
+    def __init__(self, selector: Selector) -> None:
+        self.selector, self.text = selector, repr(selector)
+        self.policies: dict[Direction, dict[str, Policy]] = {direction: {} for direction in Direction}
 
 
 @dataclass(slots=True)
 class _Guarded:
+    vpc: str
     pod: Member
-    selectors: set[Selector]
-    sets: dict[Direction, int] = field(default_factory=dict)
+    selectors: set[int] = field(default_factory=set)
+    sets: dict[Direction, RuleSet] = field(default_factory=dict)
 
 
 class RuleSets:
-    def __init__(self, number_of: Callable[[str], int]) -> None:
-        """`number_of`: a hash that is never 0, and that nobody can make collide."""
-        self._number_of = number_of
-        self._policies: dict[tuple[str, str], Policy] = {}
-        self._selecting: dict[str, dict[Selector, dict[str, Policy]]] = {}
-        """By namespace, `podSelector` and name."""
-        self._namespaces: dict[str, Mapping[str, str]] = {}
-        self._peers: dict[Place, Member] = {}
-        self._peers_in: dict[str, set[Place]] = {}
+    def __init__(self, reach: Callable[[str], Collection[Group]]) -> None:
+        """`reach` returns the Pods of other Vpcs that a Vpc can reach. See `reach_changed`."""
+        self._reach = reach
+        self._context = Context(self._policies_of, self._reachable, self.labels_of)
+        self.policies: dict[tuple[str, str], Policy] = {}
+        self.namespaces: dict[str, Mapping[str, str]] = {}
+        self.vpc_at: dict[int, str] = {}
+        """By the place of a peer."""
+        self._selecting: dict[str, dict[int, _Selecting]] = {}
+        """By namespace and `Selector.number`."""
+        self._peers: defaultdict[Group, Peers] = defaultdict(Peers)
+        self._places: dict[tuple[str, IPv4Address], int] = {}
+        self._backends: Counter[tuple[str, IPv4Address]] = Counter()
         self._guarded: dict[int, _Guarded] = {}
         self._guarded_in: dict[str, set[int]] = {}
-        self._sets: dict[int, _RuleSet] = {}
-        self._questions: dict[int, _Question] = {}
-        self._numbers: dict[Pods, int] = {}
-        self._questions_in: dict[str, set[int]] = {}
-        """By the namespace that they name; "": they have a selector for namespaces."""
-        self._classes: dict[int, _Class] = {}
-        self._class_at: dict[Place, int] = {}
-        self._changed: set[Part] = set()
+        self._vpcs: dict[str, VpcRules] = {}
+        # What `settle` has to do
+        self._new_selectors: defaultdict[str, dict[int, Selector]] = defaultdict(dict)
+        self._new_guarded: dict[int, tuple[str, Member] | None] = {}
+        self._old_labels: dict[str, Mapping[str, str] | None] = {}
+        self._unsettled: set[str] = set()
 
     # Changes. None removes.
 
-    def set_policy(self, namespace: str, name: str, policy: Policy | None) -> set[Part]:
-        old = self._policies.pop((namespace, name), None)
+    def set_policy(self, namespace: str, name: str, policy: Policy | None) -> None:
+        old = self.policies.get((namespace, name))
+        if policy is old:
+            return
         selecting = self._selecting.setdefault(namespace, {})
         if old is not None:
-            del selecting[old.selector][name]
-            if not selecting[old.selector]:
-                del selecting[old.selector]
+            del self.policies[namespace, name]
+            by_direction = selecting[old.selector.number].policies if old.directions else {}
+            for direction in old.directions:
+                del by_direction[direction][name]
+            if old.directions and not any(by_direction.values()):
+                del selecting[old.selector.number]
         if policy is not None:
-            self._policies[namespace, name] = selecting.setdefault(policy.selector, {})[name] = policy
-        selectors = {each.selector for each in (old, policy) if each and old != policy}
-        fresh: set[int] = set()
-        for ifindex in self._guarded_in.get(namespace, ()):
-            guarded = self._guarded[ifindex]
-            if matching := {each for each in selectors if each.matches(guarded.pod.labels)}:
-                guarded.selectors -= matching
-                guarded.selectors |= {each for each in matching if each in selecting}
-                self._guard(ifindex, guarded, fresh)
+            self.policies[namespace, name] = policy
+            for direction in policy.directions:
+                if policy.selector.number not in selecting:
+                    selecting[policy.selector.number] = _Selecting(policy.selector)
+                selecting[policy.selector.number].policies[direction][name] = policy
         if not selecting:
             del self._selecting[namespace]
-        return self._take_changes()
+        self._new_selectors[namespace] |= {p.selector.number: p.selector for p in (old, policy) if p}
 
-    def set_namespace(self, name: str, labels: Mapping[str, str] | None) -> set[Part]:
-        old = self._namespaces.pop(name, None)
-        if labels is not None:
-            self._namespaces[name] = labels
-        if labels != old:
-            for place in self._peers_in.get(name, ()):
-                self._classify(place)
-        return self._take_changes()
+    def set_namespace(self, name: str, labels: Mapping[str, str] | None) -> None:
+        if labels != self.namespaces.get(name):
+            self._old_labels.setdefault(name, self.labels_of(name))
+            self.namespaces.pop(name, None)
+            if labels is not None:
+                self.namespaces[name] = labels
 
-    def set_peer(self, place: Place, pod: Member | None) -> set[Part]:
-        """Say who has an address, on this node or another."""
-        old = self._peers.pop(place, None)
+    def set_peer(self, place: int, vpc: str, pod: Member | None) -> None:
+        """Say who has an address, on this node or another. `place`: from `place_of`."""
+        old, old_vpc = self.peer(place), self.vpc_at.get(place, "")
+        if pod == old and (pod is None or vpc == old_vpc):
+            return
         if old is not None:
-            _discard(self._peers_in, old.namespace, place)
+            del self.vpc_at[place]
+            if self._places.get((old_vpc, old.address)) == place:
+                del self._places[old_vpc, old.address]
+            self._put(Group(old_vpc), place, None)
+            self._put(Group(old_vpc, only_backends=True), place, None)
         if pod is not None:
-            self._peers[place] = pod
-            self._peers_in.setdefault(pod.namespace, set()).add(place)
-        if pod != old:
-            self._classify(place)
-        return self._take_changes()
+            self.vpc_at[place], self._places[vpc, pod.address] = vpc, place
+            self._put(Group(vpc), place, pod)
+            if (vpc, pod.address) in self._backends:
+                self._put(Group(vpc, only_backends=True), place, pod)
 
-    def set_guarded(self, ifindex: int, pod: Member | None) -> set[Part]:
+    def count_backend(self, vpc: str, address: IPv4Address, change: int) -> None:
+        """Count how often an address is a backend of a Service that other Vpcs may call."""
+        self._backends[vpc, address] += change
+        count = self._backends[vpc, address]
+        if not count:
+            del self._backends[vpc, address]
+        if count in (0, change) and (place := self._places.get((vpc, address))) is not None:
+            self._put(Group(vpc, only_backends=True), place, self.peer(place) if count else None)
+
+    def set_guarded(self, ifindex: int, vpc: str, pod: Member | None) -> None:
         """Say who has an interface of this node."""
-        old = self._guarded.pop(ifindex, None)
-        if old is not None:
-            _discard(self._guarded_in, old.pod.namespace, ifindex)
-        sets = old.sets if old else {}
-        if pod is None:
-            self._switch(ifindex, sets, {})
-        else:
-            selectors = {each for each in self._selecting.get(pod.namespace, ()) if each.matches(pod.labels)}
-            self._guarded[ifindex] = guarded = _Guarded(pod, selectors, sets)
-            self._guarded_in.setdefault(pod.namespace, set()).add(ifindex)
-            self._guard(ifindex, guarded, None)
-        return self._take_changes()
+        old = self._guarded.get(ifindex)
+        self._new_guarded[ifindex] = wanted = (vpc, pod) if pod else None
+        if wanted == (old and (old.vpc, old.pod)):
+            del self._new_guarded[ifindex]
+
+    def reach_changed(self, vpc: str) -> None:
+        if vpc in self._vpcs:
+            self._vpcs[vpc].is_reach_outdated = True
+            self._unsettled.add(vpc)
+
+    def review(self) -> None:
+        """Forget the selectors that are no longer used, and try again what is over quota."""
+        for name, rules in self._vpcs.items():
+            rules.needs_review = True
+            self.reach_changed(name)
+        for group in [group for group, each in self._peers.items() if not each.members and not each.watchers]:
+            del self._peers[group]
+
+    def settle(self) -> Steps[Changes]:
+        changes = Changes()
+        known: dict[object, int] = {}
+        while self._new_selectors:
+            yield from self._follow_selectors(*self._new_selectors.popitem(), known, changes)
+        while self._new_guarded:
+            yield from self._follow_guarded(*self._new_guarded.popitem(), known, changes)
+        while self._old_labels:
+            name, old = self._old_labels.popitem()
+            for rules in self._vpcs.values():
+                if (yield from rules.classes.relabel(name, old, self.labels_of(name))):
+                    self._unsettled.add(rules.name)
+        while self._unsettled:
+            rules = self._vpcs[self._unsettled.pop()]
+            yield from rules.settle(changes)
+            if not rules.sets:
+                del self._vpcs[rules.name]
+        return changes
 
     # Results
 
     def parts(self) -> Iterator[Part]:
         """Yield all that are not empty."""
-        for number in self._sets:
-            yield from self._parts_of(number)
-        yield from (Part(Layer.CLASS, place) for place in self._class_at)
-        yield from (Part(Layer.GUARD, (ifindex,)) for ifindex, each in self._guarded.items() if each.sets)
+        for rules in self._vpcs.values():
+            yield from rules.parts()
+        yield from (Part(Layer.GUARD, each.vpc, (n,)) for n, each in self._guarded.items() if each.sets)
 
     def needed_by(self, ifindex: int) -> Iterator[Part]:
         """Yield the parts that must be written before an interface is connected."""
-        for number in self.guard(ifindex).values():
-            yield from self._parts_of(number)
-        yield Part(Layer.GUARD, (ifindex,))
+        if (guarded := self._guarded.get(ifindex)) and guarded.sets:
+            for each in guarded.sets.values():
+                yield from self._vpcs[guarded.vpc].parts_of(each.number)
+            yield Part(Layer.GUARD, guarded.vpc, (ifindex,))
 
-    def grants(self, rule_set: int, peer_class: int) -> set[tuple[Block | None, Ports | None]]:
-        """Return the ports that a class may use; for class 0 with the blocks. None: all."""
-        found = self._sets.get(rule_set)
-        if found is None:
-            return set()
-        if not peer_class:
-            return {
-                (peer, ports)
-                for peer, ports in found.for_addresses
-                if isinstance(peer, Block | None) and isinstance(ports, Ports | None)
-            }
-        granted: set[tuple[Block | None, Ports | None]] = set()
-        for number, port in self._classes[peer_class].facts if peer_class in self._classes else ():
-            name = self._questions[number].pods.port
-            for ports in found.for_pods.get(number, ()):
-                granted.add((None, Ports(name.protocol, port, port) if name else ports))
-        return granted
+    def addresses(self, part: Part) -> Addresses:
+        found = self._vpcs[part.vpc].sets.get(part.id[0]) if part.vpc in self._vpcs else None
+        return found.grants.addresses if found else Addresses()
 
-    def namespace_of(self, rule_set: int) -> str:
-        """Return "" if there is no such rule set."""
-        return self._sets[rule_set].namespace if rule_set in self._sets else ""
+    def granted(self, part: Part) -> PortSet | None:
+        return self._vpcs[part.vpc].classes.granted(part) if part.vpc in self._vpcs else None
 
-    def class_at(self, subnet_id: int, address: IPv4Address) -> int:
+    def class_at(self, part: Part) -> int:
         """0: it has none."""
-        return self._class_at.get((subnet_id, address), 0)
+        return self._vpcs[part.vpc].classes.class_at(part) if part.vpc in self._vpcs else 0
 
-    def guard(self, ifindex: int) -> Mapping[Direction, int]:
-        """Return the rule set for each direction in which an interface is isolated."""
-        return self._guarded[ifindex].sets if ifindex in self._guarded else {}
+    def guard(self, ifindex: int, vpc: str | None = None) -> Mapping[Direction, int]:
+        """Return the rule set for each direction in which an interface is isolated, if it is in `vpc`."""
+        guarded = self._guarded.get(ifindex)
+        if guarded is None or vpc not in (None, guarded.vpc):
+            return {}
+        return {direction: each.number for direction, each in guarded.sets.items()}
+
+    def problem(self, ifindex: int, direction: Direction, *, remote: bool = False) -> str:
+        """Return the quota because of which an interface is allowed less; `remote`: also to other Vpcs."""
+        guarded = self._guarded.get(ifindex)
+        if guarded is None or direction not in guarded.sets:
+            return ""
+        rules, found = self._vpcs[guarded.vpc], guarded.sets[direction]
+        return rules.problem(found) or (rules.problem(found, remote=True) if remote else "")
 
     @property
     def has_rules(self) -> bool:
         """Whether any interface is isolated."""
-        return bool(self._sets)
+        return bool(self._vpcs)
+
+    @property
+    def interfaces(self) -> Collection[int]:
+        return self._guarded.keys()
 
     def count_isolated(self, direction: Direction) -> int:
         return sum(direction in each.sets for each in self._guarded.values())
 
-    def peer(self, place: Place) -> Member | None:
-        return self._peers.get(place)
+    def peer(self, place: int) -> Member | None:
+        return self._peers[Group(self.vpc_at[place])].members[place] if place in self.vpc_at else None
 
-    def example(self, peer_class: int) -> Member | None:
-        """Return one of the members of a class."""
-        found = self._classes.get(peer_class)
-        return self._peers[next(iter(found.places))] if found else None
+    def example(self, ifindex: int, peer_class: int) -> Member | None:
+        """Return one of the members of a class, as the Vpc of an interface has it."""
+        rules = self._vpcs.get(self._guarded[ifindex].vpc) if ifindex in self._guarded else None
+        return rules.classes.example(peer_class) if rules else None
 
     def guarded(self, ifindex: int) -> Member | None:
         return self._guarded[ifindex].pod if ifindex in self._guarded else None
 
     def isolating(self, pod: Member, direction: Direction) -> list[Policy]:
         """Return the policies that isolate a Pod of any node, sorted by name."""
-        selectors = (each for each in self._selecting.get(pod.namespace, ()) if each.matches(pod.labels))
-        return sorted(self._of(pod.namespace, selectors, direction), key=lambda policy: policy.name)
+        selecting = self._selecting.get(pod.namespace, {}).values()
+        matching = (each for each in selecting if each.selector.matches(pod.labels))
+        return sorted(_policies(matching, direction), key=lambda policy: policy.name)
 
     def allowing(self, pod: Member, direction: Direction, call: Call) -> list[Policy]:
         """Return those of `isolating` that permit a call."""
@@ -241,127 +241,113 @@ class RuleSets:
         return [each for each in self.isolating(pod, direction) if each.allows(direction, pod, call, labels)]
 
     def labels_of(self, namespace: str) -> Mapping[str, str] | None:
-        return self._namespaces.get(namespace, _SYSTEM.get(namespace))
+        return self.namespaces.get(namespace, _SYSTEM.get(namespace))
+
+    # Peers
+
+    def _put(self, group: Group, place: int, pod: Member | None) -> None:
+        peers = self._peers[group]
+        if pod is not None or place in peers.members:
+            peers.put(place, pod)
+            for vpc, classes in peers.watchers.items():
+                classes.outdated.add(place)
+                self._unsettled.add(vpc)
+        if not peers.members and not peers.watchers:
+            del self._peers[group]
+
+    def _reachable(self, vpc: str) -> dict[Group, Peers]:
+        return {group: self._peers[group] for group in (Group(vpc), *self._reach(vpc))}
 
     # Rule sets
 
-    def _of(self, namespace: str, selectors: Iterable[Selector], direction: Direction) -> list[Policy]:
-        policies = (each for selector in selectors for each in self._selecting[namespace][selector].values())
-        return [policy for policy in policies if direction in policy.permits]
+    def _policies_of(self, found: RuleSet) -> list[Policy]:
+        selecting = self._selecting[found.namespace]
+        return list(_policies((selecting[each] for each in found.selectors), found.direction))
 
-    def _guard(self, ifindex: int, guarded: _Guarded, fresh: set[int] | None) -> None:
-        """`fresh`: a policy has changed, and only these rule sets have followed it yet."""
-        pod, sets = guarded.pod, {}
+    def _follow_selectors(
+        self, namespace: str, selectors: Mapping[int, Selector], known: dict[object, int], changes: Changes
+    ) -> Steps[None]:
+        """Policies with these `podSelector`s have come, changed or gone."""
+        selecting = self._selecting.get(namespace, {})
+        for rules in self._vpcs.values():
+            for found in rules.sets_in[namespace].values() if namespace in rules.sets_in else ():
+                if not found.selectors.isdisjoint(selectors):
+                    rules.outdated.add(found)
+                    self._unsettled.add(rules.name)
+                yield
+        for ifindex in self._guarded_in.get(namespace, ()):
+            guarded = self._guarded[ifindex]
+            if matching := (yield from _matching(selectors.values(), guarded.pod)):
+                guarded.selectors = (guarded.selectors - matching) | (matching & selecting.keys())
+                yield from self._guard(ifindex, guarded, guarded, known, changes)
+
+    def _follow_guarded(
+        self, ifindex: int, wanted: tuple[str, Member] | None, known: dict[object, int], changes: Changes
+    ) -> Steps[None]:
+        old, new = self._guarded.get(ifindex), _Guarded(*wanted) if wanted else None
+        if old is not None:
+            self._guarded_in[old.pod.namespace].remove(ifindex)
+            if not self._guarded_in[old.pod.namespace]:
+                del self._guarded_in[old.pod.namespace]
+        if new is None:
+            self._switch(ifindex, old, None, changes)
+            return
+        selectors = (each.selector for each in self._selecting.get(new.pod.namespace, {}).values())
+        new.selectors = yield from _matching(selectors, new.pod)
+        self._guarded_in.setdefault(new.pod.namespace, set()).add(ifindex)
+        yield from self._guard(ifindex, old, new, known, changes)
+
+    def _guard(
+        self, ifindex: int, old: _Guarded | None, new: _Guarded, known: dict[object, int], changes: Changes
+    ) -> Steps[None]:
+        """`known`: the numbers of rule sets that this change has computed."""
+        pod, sets = new.pod, {}
+        selecting = self._selecting.get(pod.namespace, {})
         for direction in Direction:
-            policies = self._of(pod.namespace, guarded.selectors, direction)
-            if not policies:
+            yield
+            selectors = frozenset(each for each in new.selectors if selecting[each].policies[direction])
+            if not selectors:
                 continue
-            selectors = sorted({policy.selector for policy in policies})
-            ports = sorted(pod.ports) if direction is Direction.INGRESS else []
-            sets[direction] = number = self._number_of(f"{direction} {pod.namespace} {selectors} {ports}")
-            if number not in self._sets or (fresh is not None and number not in fresh):
-                self._sets.setdefault(number, _RuleSet(pod.namespace))
-                self._fill(number, set[Permit]().union(*(each.resolved(direction, pod) for each in policies)))
-            if fresh is not None:
-                fresh.add(number)
-        old, guarded.sets = guarded.sets, sets
-        self._switch(ifindex, old, sets)
+            ports = pod.ports if direction is Direction.INGRESS else ()
+            key = direction, pod.namespace, selectors, ports
+            if old is new and direction in new.sets and new.sets[direction].selectors == selectors:
+                known[key] = new.sets[direction].number
+            elif key not in known:
+                ordered = sorted(
+                    (selecting[each] for each in selectors), key=lambda s: s.selector.requirements
+                )
+                texts = ", ".join(each.text for each in ordered)
+                known[key] = number_of(f"{direction} {pod.namespace} [{texts}] {sorted(ports)}")
+            found = self._vpcs[new.vpc].sets.get(known[key]) if new.vpc in self._vpcs else None
+            sets[direction] = found or RuleSet(known[key], pod.namespace, direction, selectors, pod)
+        self._switch(ifindex, old, _Guarded(new.vpc, pod, new.selectors, sets), changes)
 
-    def _switch(self, ifindex: int, old: Mapping[Direction, int], new: Mapping[Direction, int]) -> None:
-        if old == new:
+    def _switch(self, ifindex: int, old: _Guarded | None, new: _Guarded | None, changes: Changes) -> None:
+        """In one step, so that nobody sees an isolated interface without its rule sets."""
+        if new is None:
+            self._guarded.pop(ifindex, None)
+        else:
+            self._guarded[ifindex] = new
+        if old and new and old.sets == new.sets:
             return
-        self._changed.add(Part(Layer.GUARD, (ifindex,)))
-        for number in new.values():
-            self._sets[number].users += 1
-        for number in old.values():
-            self._sets[number].users -= 1
-            if not self._sets[number].users:
-                self._fill(number, set())
-                del self._sets[number]
-
-    def _fill(self, number: int, permits: set[Permit]) -> None:
-        found = self._sets[number]
-        for_addresses = frozenset(permit for permit in permits if not isinstance(permit.peer, Pods))
-        if for_addresses != found.for_addresses:
-            self._changed.add(Part(Layer.GRANTS, (number, 0)))
-        for_pods: dict[int, set[Any]] = {}
-        for peer, ports in permits:
-            if isinstance(peer, Pods):
-                for_pods.setdefault(self._ask(peer), set()).add(ports)
-        for asked in for_pods.keys() | found.for_pods.keys():
-            if for_pods.get(asked) != found.for_pods.get(asked):
-                question = self._questions[asked]
-                (question.sets.add if asked in for_pods else question.sets.discard)(number)
-                self._changed.update(Part(Layer.GRANTS, (number, each)) for each in question.classes)
-        found.for_addresses, found.for_pods = for_addresses, for_pods
-
-    def _parts_of(self, number: int) -> Iterator[Part]:
-        found = self._sets[number]
-        classes = {each for asked in found.for_pods for each in self._questions[asked].classes}
-        for each in classes | ({0} if found.for_addresses else set()):
-            yield Part(Layer.GRANTS, (number, each))
-
-    # Classes
-
-    def _ask(self, pods: Pods) -> int:
-        """Return the number of `pods`. From now on, classes tell them from other peers."""
-        if pods in self._numbers:
-            return self._numbers[pods]
-        number = self._numbers[pods] = self._number_of(repr(pods))
-        self._questions[number] = _Question(pods)
-        self._questions_in.setdefault(_home(pods), set()).add(number)
-        for namespace in [_home(pods)] if _home(pods) else self._peers_in:
-            if pods.covers(namespace, self.labels_of(namespace)):
-                for place in self._peers_in.get(namespace, ()):
-                    if ports := pods.numbers(self._peers[place]):
-                        self._move(place, self._facts_at(place) | {(number, port) for port in ports})
-        return number
-
-    def _classify(self, place: Place) -> None:
-        pod = self._peers.get(place)
-        facts: set[tuple[int, int]] = set()
-        if pod is not None:
-            for number in (*self._questions_in.get(pod.namespace, ()), *self._questions_in.get("", ())):
-                pods = self._questions[number].pods
-                if pods.covers(pod.namespace, self.labels_of(pod.namespace)):
-                    facts.update((number, port) for port in pods.numbers(pod))
-        self._move(place, frozenset(facts))
-
-    def _facts_at(self, place: Place) -> _Facts:
-        return self._classes[self._class_at[place]].facts if place in self._class_at else frozenset()
-
-    def _move(self, place: Place, facts: _Facts) -> None:
-        if facts == self._facts_at(place):
-            return
-        self._changed.add(Part(Layer.CLASS, place))
-        if old := self._class_at.pop(place, 0):
-            self._classes[old].places.remove(place)
-            if not self._classes[old].places:
-                self._announce(old, self._classes.pop(old).facts, set.discard)
-        if facts:
-            number = self._class_at[place] = self._number_of(str(sorted(facts)))
-            if number not in self._classes:
-                self._classes[number] = _Class(facts)
-                self._announce(number, facts, set.add)
-            self._classes[number].places.add(place)
-
-    def _announce(self, number: int, facts: _Facts, change: Callable[[set[int], int], None]) -> None:
-        """A class has got its first member, or lost its last."""
-        for asked, _ in facts:
-            question = self._questions[asked]
-            change(question.classes, number)
-            self._changed.update(Part(Layer.GRANTS, (each, number)) for each in question.sets)
-
-    def _take_changes(self) -> set[Part]:
-        changed, self._changed = self._changed, set()
-        return changed
+        for guarded, change in ((new, 1), (old, -1)):
+            if guarded is not None and guarded.sets:
+                if guarded.vpc not in self._vpcs:
+                    self._vpcs[guarded.vpc] = VpcRules(guarded.vpc, self._context)
+                for found in guarded.sets.values():
+                    self._vpcs[guarded.vpc].use(found, change)
+                self._unsettled.add(guarded.vpc)
+                changes.add(Part(Layer.GUARD, guarded.vpc, (ifindex,)))
 
 
-def _home(pods: Pods) -> str:
-    return pods.namespaces if isinstance(pods.namespaces, str) else ""
+def _policies(selecting: Iterable[_Selecting], direction: Direction) -> Iterator[Policy]:
+    return (policy for each in selecting for policy in each.policies[direction].values())
 
 
-def _discard(index: dict[str, set[_K]], group: str, member: _K) -> None:
-    index[group].remove(member)
-    if not index[group]:
-        del index[group]
+def _matching(selectors: Iterable[Selector], pod: Member) -> Steps[set[int]]:
+    found = set()
+    for selector in selectors:
+        if selector.matches(pod.labels):
+            found.add(selector.number)
+        yield
+    return found

@@ -11,6 +11,7 @@ from juneau.control.api.network_policies import policy_of
 from juneau.control.api.resources import NetworkPolicy
 from juneau.model.ids import Protocol
 from juneau.model.network_policy import Call, Direction, Member
+from juneau.model.steps import finish
 
 
 def test_all_policies_differ_and_only_the_last_allows_the_measured_port():
@@ -19,5 +20,5 @@ def test_all_policies_differ_and_only_the_last_allows_the_measured_port():
     pod = Member("with-10", IPv4Address("10.80.0.10"), {})
     call = Call(pod.address, pod, Protocol.TCP, PORT, PORT)
     for direction in Direction:
-        assert len({each.permits[direction] for each in policies}) == 10
+        assert len({tuple(finish(each.body.rules(direction))) for each in policies}) == 10
         assert [each.name for each in policies if each.allows(direction, pod, call, {})] == ["p10"]

@@ -16,6 +16,7 @@ from juneau.control.manifests import ManifestError
 from juneau.control.store.client import read
 from juneau.control.store.interface import Refused
 from juneau.model.network_policy import Direction
+from juneau.model.steps import finish
 
 NETWORK = """
 {apiVersion: juneau.loutres.me/v1alpha1, kind: Vpc, metadata: {name: shop}}
@@ -80,7 +81,8 @@ def test_what_juneau_does_not_honour_isolates_and_gets_a_warning(peers, ports, w
     [given], found = parse(policy(f"{{ingress: [{{from: [{callers}], ports: [{ports}]}}]}}")), []
     Admission(Installation())(Objects(), given, None, found)
     assert [warning in str(each) for each in found] == [True]
-    assert policy_of(given).permits == {Direction.INGRESS: frozenset()}
+    assert policy_of(given).directions == {Direction.INGRESS}
+    assert finish(policy_of(given).body.rules(Direction.INGRESS)) == []
 
 
 def test_a_misspelt_field_is_refused():

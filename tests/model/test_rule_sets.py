@@ -1,6 +1,5 @@
 """From NetworkPolicies to classes and rule sets: what they allow, and what a change costs."""
 
-from hashlib import blake2b
 from ipaddress import IPv4Address
 
 import pytest
@@ -12,16 +11,15 @@ from juneau.control.api.network_policies import policy_of
 from juneau.control.api.resources import NetworkPolicy
 from juneau.model.ids import Protocol
 from juneau.model.network_policy import NAME_LABEL, Call, Direction, Member, PortName, Selector, dns_server
-from juneau.model.rule_sets import Layer, RuleSets
+from juneau.model.peer_classes import place_of
+from juneau.model.policy_parts import Layer, Part
+from juneau.model.rule_sets import RuleSets
+from juneau.model.steps import finish
 
 TCP, UDP, ICMP = Protocol.TCP, Protocol.UDP, Protocol.ICMP
 IN, OUT = Direction
 HTTP = PortName(TCP, "http")
-SUBNET = 7
-
-
-def number_of(text):
-    return int.from_bytes(blake2b(text.encode(), digest_size=8).digest())
+VPC, SUBNET = "shop", 7
 
 
 def address(number):
@@ -37,16 +35,20 @@ class Node:
     """Holds only what `RuleSets` has reported as changed, as the maps do. A Pod's number is its interface."""
 
     def __init__(self):
-        self.model, self.written, self.writes = RuleSets(number_of), {}, []
+        self.model, self.written, self.writes = RuleSets(lambda _: ()), {}, []
         self.after_each_write = lambda: None
 
     def value(self, part):
         model = self.model
-        read = {Layer.GRANTS: model.grants, Layer.CLASS: model.class_at, Layer.GUARD: model.guard}
-        return read[part.layer](*part.id)
+        return {
+            Layer.ADDRESSES: lambda part: model.addresses(part).prefixes,
+            Layer.GRANTS: model.granted,
+            Layer.CLASS: model.class_at,
+            Layer.GUARD: lambda part: model.guard(*part.id),
+        }[part.layer](part)
 
-    def write(self, parts):
-        self.writes = sorted(parts)
+    def write(self):
+        self.writes = finish(self.model.settle()).parts()
         for part in filter(self.value, self.writes):
             self.written[part] = self.value(part)
             self.after_each_write()
@@ -56,27 +58,37 @@ class Node:
                 self.after_each_write()
 
     def policy(self, spec, name="p", namespace="shop"):
-        self.write(self.model.set_policy(namespace, name, spec and read(spec, name, namespace)))
+        self.model.set_policy(namespace, name, spec and read(spec, name, namespace))
+        self.write()
 
     def namespace(self, name, **labels):
-        self.write(self.model.set_namespace(name, labels | {NAME_LABEL: name}))
+        self.model.set_namespace(name, labels | {NAME_LABEL: name})
+        self.write()
 
     def pod(self, number, namespace="shop", http=0, *, here=True, **labels):
         self.put(number, Member(namespace, address(number), labels, ((HTTP, http),) * bool(http)), here=here)
 
     def put(self, number, member, *, here=True):
-        parts = self.model.set_peer((SUBNET, address(number)), member)
-        self.write(parts | self.model.set_guarded(number, member if here else None))
+        self.model.set_peer(place_of(SUBNET, address(number)), VPC, member)
+        self.model.set_guarded(number, VPC, member if here else None)
+        self.write()
+
+    def review(self):
+        self.model.review()
+        self.write()
 
     def allows(self, number, direction, peer, port, protocol=TCP, subnet=SUBNET):
-        rule_set = self.written.get((Layer.GUARD, (number,)), {}).get(direction)
-        peer_class = self.written.get((Layer.CLASS, (subnet, address(peer))), 0)
-        return rule_set is None or any(
-            (block is None or block.has(address(peer)))
-            and (ports is None or (ports.protocol == protocol and ports.first <= port <= ports.last))
-            for each in (0, peer_class)
-            for block, ports in self.written.get((Layer.GRANTS, (rule_set, each)), ())
-        )
+        def at(layer, *numbers):
+            return self.written.get(Part(layer, VPC, numbers))
+
+        rule_set = (at(Layer.GUARD, number) or {}).get(direction)
+        if rule_set is None:
+            return True
+        prefixes, bits = at(Layer.ADDRESSES, rule_set) or {}, int(address(peer))
+        keys = (bits >> 32 - length << 40 - length | length for length in range(32, -1, -1))
+        by_address = next(filter(None, map(prefixes.get, keys)), None) if prefixes else None
+        by_class = at(Layer.GRANTS, rule_set, at(Layer.CLASS, place_of(subnet, address(peer))))
+        return any(ports.has(protocol, port) for ports in (by_address, by_class) if ports)
 
 
 DNS, WEB, DB, OTHER_WEB, OTHER_DB, STRANGER = 2, 10, 11, 20, 21, 99
@@ -194,8 +206,9 @@ def test_a_change_costs_the_same_beside_many_other_tenants(node, change, monkeyp
         for name in ("shop", "other"):
             crowded.namespace(name, **node.model.labels_of(name))
         for number in (WEB, DB, OTHER_WEB):
-            crowded.put(number, node.model.peer((SUBNET, address(number))))
+            crowded.put(number, node.model.peer(place_of(SUBNET, address(number))))
         crowded.policy(spec)
+        crowded.policy(spec, namespace="other")  # the last policy of a Vpc would also take its classes along
         for tenant in range(tenants):
             crowded.namespace(f"t{tenant}")
             crowded.policy(f"{{ingress: [{{from: [{{{IS_DB}}}]}}]}}", namespace=f"t{tenant}")
@@ -217,6 +230,21 @@ def test_one_more_policy_writes_only_its_own_rules(node):
     assert [part.layer for part in node.writes] == [Layer.GRANTS, Layer.GRANTS, Layer.CLASS]
     node.pod(300, app="a5", version="2", here=False)
     assert [part.layer for part in node.writes] == [Layer.CLASS]
+
+
+def test_a_pod_loses_nothing_while_it_gets_another_rule_set_and_its_peer_another_class(node):
+    node.policy(f"{{podSelector: {{matchLabels: {{app: web}}}}, ingress: [{{from: [{{{IS_DB}}}]}}]}}")
+    seen = []
+    node.after_each_write = lambda: seen.append(node.allows(WEB, IN, DB, 80))
+    node.policy("{ingress: [{from: [{podSelector: {}}], ports: [{port: 1}]}]}", "second")
+    assert set(seen) == {True}
+
+
+def test_rule_sets_have_the_numbers_of_release_129327f(node):
+    """An upgrade writes classes before it gives an interface another rule set, so others would deny."""
+    node.policy("{podSelector: {matchLabels: {app: web}}, policyTypes: [Ingress, Egress]}")
+    node.policy("{podSelector: {matchExpressions: [{key: a, operator: NotIn, values: [y2, x]}]}}", "second")
+    assert node.model.guard(WEB) == {IN: 0xE1920FEEE5330AE8, OUT: 0x62996349BC0F393B}
 
 
 NAMESPACES, VALUES, NUMBERS = st.sampled_from(["shop", "other"]), st.sampled_from("xy"), range(10, 14)
@@ -242,6 +270,7 @@ CHANGES = st.one_of(
     st.tuples(st.just("namespace"), NAMESPACES, LABELS),
     st.tuples(st.just("pod"), st.sampled_from(NUMBERS), NAMESPACES, st.sampled_from([0, 80, 81]), LABELS),
     st.tuples(st.just("put"), st.sampled_from(NUMBERS), st.none()),
+    st.tuples(st.just("review")),
 )
 CALLS = [
     (pod, side, peer, port) for pod in NUMBERS for side in Direction for peer in NUMBERS for port in (80, 81)
@@ -249,7 +278,7 @@ CALLS = [
 
 
 def by_the_policies(model, number, direction, peer, port):
-    pod, other = model.guarded(number), model.peer((SUBNET, address(peer)))
+    pod, other = model.guarded(number), model.peer(place_of(SUBNET, address(peer)))
     is_open = not pod or not model.isolating(pod, direction)
     return is_open or model.allowing(pod, direction, Call(address(peer), other, TCP, port, port))
 
@@ -269,10 +298,10 @@ def test_changes_in_any_order_end_with_what_the_policies_say(changes):
     for what, *args in changes:
         before = allowed()
         seen.clear()
-        labels = args.pop() if isinstance(args[-1], dict) else {}
+        labels = args.pop() if args and isinstance(args[-1], dict) else {}
         getattr(node, what)(*args, **labels)
         after = allowed()
         assert after == {call for call in CALLS if by_the_policies(node.model, *call)}
         assert node.written == {part: node.value(part) for part in node.model.parts()}
-        if what == "policy":
+        if what in ("policy", "review"):
             assert all(before & after <= each <= before | after for each in seen)

@@ -11,6 +11,7 @@ from juneau.control.api.network_policies import policy_of, shortfalls
 from juneau.control.api.resources import NetworkPolicy, Pod
 from juneau.model.cluster import DEFAULT_SUBNET
 from juneau.model.network_policy import Direction
+from juneau.model.steps import finish
 
 
 def of_pod(cluster: Cluster, pod: Pod) -> Iterator[Fact]:
@@ -19,14 +20,15 @@ def of_pod(cluster: Cluster, pod: Pod) -> Iterator[Fact]:
     policies = map(policy_of, cluster.all(NetworkPolicy, pod.namespace))
     selecting = [each for each in policies if each.selector.matches(pod.metadata.labels)]
     for direction in Direction:
-        if names := sorted(each.name for each in selecting if direction in each.permits):
+        if names := sorted(each.name for each in selecting if direction in each.directions):
             yield direction.value, f"isolated by NetworkPolicy {', '.join(names)}"
 
 
 def of_policy(cluster: Cluster, given: NetworkPolicy) -> Iterator[Fact]:
     policy = policy_of(given)
-    for direction, permits in policy.permits.items():
-        yield direction.value, "isolates, with exceptions" if permits else "isolates, and allows nothing"
+    for direction in (each for each in Direction if each in policy.directions):
+        rules = finish(policy.body.rules(direction))
+        yield direction.value, "isolates, with exceptions" if rules else "isolates, and allows nothing"
     pods = [pod for pod in cluster.all(Pod, given.namespace) if policy.selector.matches(pod.metadata.labels)]
     running = [pod for pod in pods if not has_ended(pod)]
     for pod in running:

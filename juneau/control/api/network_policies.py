@@ -5,59 +5,60 @@ What juneau does not carry, such as SCTP and IPv6, and what it cannot read permi
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
-from ipaddress import IPv4Address, IPv4Network
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import cached_property
+from ipaddress import IPv4Address
 from typing import Final
 
+from juneau.control.api.policy_size import Size, excess, rules_of, size_of
 from juneau.control.api.resources import NetworkPolicy
 from juneau.control.api.resources.interface import NamedPort
 from juneau.control.api.resources.network_policy import (
     EgressRule,
     IngressRule,
+    IpBlock,
     PolicyPeer,
-    PolicyPort,
     PolicySelector,
 )
 from juneau.model.ids import Protocol
 from juneau.model.network_policy import (
+    ANYWHERE,
+    EVERYTHING,
     Block,
     Direction,
     Member,
-    Permit,
     Pods,
     Policy,
     PortName,
-    Ports,
     Requirement,
+    Rule,
     Selector,
+    block,
 )
 from juneau.model.policy import is_carried
+from juneau.model.port_sets import ALL_PORTS, pack, port_set
+from juneau.model.steps import Steps
 
-MAX_PAIRS: Final = 16_384
-"""Of a peer and a port, in all rules of a policy. A small policy can have millions."""
-MAX_SELECTORS: Final = 512
-"""Peers with selectors in a policy. Each is compared with all Pods that a node knows."""
+_NEVER_SERVED: Final = ("selectors", "pairs")
+"""Above these limits, a stored policy allows nothing. Above the others, it is served if the quotas allow."""
+_CIDR: Final = re.compile(r"0*(\d{1,3})\.0*(\d{1,3})\.0*(\d{1,3})\.0*(\d{1,3})/0*(\d{1,2})")
+"""API servers have accepted host bits and leading zeros, which do not mean octal."""
 
 
 def shortfalls(given: NetworkPolicy) -> Iterator[str]:
     """Yield what juneau does not honour of a policy."""
-    if any(port.protocol == "SCTP" for rule in _rules(given) for port in rule.ports):
+    if any(port.protocol == "SCTP" for rule in rules_of(given) for port in rule.ports):
         yield "in a Subnet, a port with protocol SCTP allows nothing (only a rule without ports allows SCTP)"
-    if problem := _too_large(given):
+    if problem := _Body(given).problem:
         yield problem
 
 
 def policy_of(given: NetworkPolicy) -> Policy:
-    spec, problem = given.spec, _too_large(given)
-    sides = ("Ingress", Direction.INGRESS, spec.ingress), ("Egress", Direction.EGRESS, spec.egress)
-    permits = {
-        direction: frozenset(
-            each for rule in rules if not problem for each in _permits(rule, given.namespace)
-        )
-        for word, direction, rules in sides
-        if word in spec.directions
-    }
-    return Policy(given.namespace, given.name, _selector(spec.pod_selector), permits, problem)
+    """It reads only `podSelector` and `policyTypes` at once."""
+    spec = given.spec
+    directions = frozenset(each for each in Direction if each.title() in spec.directions)
+    return Policy(given.namespace, given.name, _selector(spec.pod_selector), directions, _Body(given))
 
 
 def member_of(
@@ -72,53 +73,89 @@ def member_of(
     return Member(namespace, address, labels, named, name)
 
 
-def _rules(given: NetworkPolicy) -> tuple[IngressRule | EgressRule, ...]:
-    return *given.spec.ingress, *given.spec.egress
+class _Body:
+    def __init__(self, given: NetworkPolicy) -> None:
+        self._given = given
+        self._read: dict[Direction, list[Rule]] = {}
+
+    @cached_property
+    def _size(self) -> Size:
+        return size_of(self._given)
+
+    @property
+    def size(self) -> int:
+        return self._size.items
+
+    @cached_property
+    def problem(self) -> str:
+        found = (text for field, text in excess(self._size) if field in _NEVER_SERVED)
+        return next((f"in a Subnet it allows nothing, because {text}" for text in found), "")
+
+    def rules(self, direction: Direction) -> Steps[Sequence[Rule]]:
+        if direction not in self._read:
+            spec, made = self._given.spec, []
+            for given in (
+                () if self.problem else spec.ingress if direction is Direction.INGRESS else spec.egress
+            ):
+                rule = yield from _rule(given, self._given.namespace)
+                if rule.peers and (rule.ports.entries or rule.names):
+                    made.append(rule)
+                yield
+            self._read[direction] = made
+        return self._read[direction]
 
 
-def _too_large(given: NetworkPolicy) -> str:
-    pairs = sum(max(len(rule.peers), 1) * max(len(rule.ports), 1) for rule in _rules(given))
-    selectors = sum(peer.ip_block is None for rule in _rules(given) for peer in rule.peers)
-    for count, most, what in (
-        (pairs, MAX_PAIRS, "pairs of peer and port"),
-        (selectors, MAX_SELECTORS, "selectors"),
-    ):
-        if count > most:
-            return f"in a Subnet it allows nothing, because it has {count} {what} (at most {most}: split it)"
-    return ""
+def _rule(given: IngressRule | EgressRule, namespace: str) -> Steps[Rule]:
+    peers: list[Pods | Block] = [] if given.peers else [ANYWHERE]
+    for peer in given.peers:
+        found = _pods(peer, namespace) if peer.ip_block is None else (yield from _block(peer.ip_block))
+        if found is not None:
+            peers.append(found)
+        yield
+    if not given.ports:
+        return Rule(tuple(peers), ALL_PORTS)
+    ranges, names = [], set()
+    for each in given.ports:
+        if is_carried(each.protocol):
+            protocol, port = Protocol[each.protocol], each.port
+            if isinstance(port, str):
+                names.add(PortName(protocol, port))
+            else:
+                ranges.append(pack(protocol) if port is None else pack(protocol, port, each.end_port or port))
+        yield
+    return Rule(tuple(peers), (yield from port_set(ranges)), frozenset(names))
 
 
-def _permits(rule: IngressRule | EgressRule, namespace: str) -> Iterator[Permit]:
-    peers = [found for each in rule.peers if (found := _peer(each, namespace))] if rule.peers else [None]
-    ports = [_ports(each) for each in rule.ports if is_carried(each.protocol)] if rule.ports else [None]
-    return (Permit(peer, each) for peer in peers for each in ports)
-
-
-def _peer(peer: PolicyPeer, namespace: str) -> Pods | Block | None:
+def _pods(peer: PolicyPeer, namespace: str) -> Pods | None:
     """None: it matches nobody."""
-    if peer.ip_block is not None:
-        try:
-            return Block(_cidr(peer.ip_block.cidr), tuple(sorted(map(_cidr, peer.ip_block.without))))
-        except ValueError:
-            return None
     if peer.namespace_selector is None and peer.pod_selector is None:
         return None
     namespaces = namespace if peer.namespace_selector is None else _selector(peer.namespace_selector)
-    return Pods(namespaces, _selector(peer.pod_selector or PolicySelector()))
+    return Pods(namespaces, _selector(peer.pod_selector) if peer.pod_selector else EVERYTHING)
 
 
-def _cidr(text: str) -> IPv4Network:
-    """API servers have accepted host bits and leading zeros, which do not mean octal. Raises ValueError."""
-    address, length = text.split("/")
-    octets = ".".join(str(int(each)) for each in address.split("."))
-    return IPv4Network((octets, int(length)), strict=False)
+def _block(given: IpBlock) -> Steps[Block | None]:
+    """None: it matches nobody."""
+    ranges = []
+    for text in (given.cidr, *given.without):
+        found = _range(text)
+        if found is None:
+            return None
+        ranges.append(found)
+        yield
+    return (yield from block(ranges[0], ranges[1:]))
 
 
-def _ports(given: PolicyPort) -> Ports | PortName:
-    protocol, port = Protocol[given.protocol], given.port
-    if isinstance(port, str):
-        return PortName(protocol, port)
-    return Ports(protocol) if port is None else Ports(protocol, port, given.end_port or port)
+def _range(cidr: str) -> tuple[int, int] | None:
+    """Return the first and the last address; None: it is no CIDR of IPv4."""
+    found = _CIDR.fullmatch(cidr)
+    if found is None:
+        return None
+    *octets, length = map(int, found.groups())
+    if max(octets) > 255 or length > 32:
+        return None
+    address, hosts = int.from_bytes(bytes(octets), "big"), (1 << 32 - length) - 1
+    return address & ~hosts, address | hosts
 
 
 def _selector(given: PolicySelector) -> Selector:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from juneau.control.api.resources.network_policy import NetworkPolicy, PolicySelector
+from juneau.control.api.resources.network_policy import EgressRule, IngressRule, NetworkPolicy, PolicySelector
 
 
 class Size(NamedTuple):
@@ -29,9 +29,13 @@ NAMESPACE_POLICIES: Final = 2_048
 NAMESPACE_ITEMS: Final = 65_536
 
 
+def rules_of(given: NetworkPolicy) -> tuple[IngressRule | EgressRule, ...]:
+    return *given.spec.ingress, *given.spec.egress
+
+
 def size_of(given: NetworkPolicy) -> Size:
     items, exceptions, selectors, pairs = _terms(given.spec.pod_selector), 0, 0, 0
-    for rule in (*given.spec.ingress, *given.spec.egress):
+    for rule in rules_of(given):
         peers, ports = len(rule.peers), len(rule.ports)
         items += 1 + peers + ports
         pairs += (peers or 1) * (ports or 1)

@@ -2,33 +2,36 @@
 
 from __future__ import annotations
 
-import logging
-from collections import Counter
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from ipaddress import IPv4Address
-from typing import Final, TypeAlias
+from itertools import chain
+from time import perf_counter
+from typing import Final, NamedTuple, TypeAlias
 
 from juneau.control.api import resources as res
 from juneau.control.api.network_policies import member_of, policy_of
 from juneau.control.api.objects import Objects
-from juneau.model.cluster import DEFAULT_VPC, ClusterView, Subnet
-from juneau.model.index import Groups, name_of
-from juneau.model.network_policy import Direction, Member, Policy, Selector, dns_server
-from juneau.model.rule_sets import Layer, Part, Place, RuleSets
+from juneau.control.api.resources.network_policy import NetworkPolicySpec
+from juneau.model import cluster as model
+from juneau.model.cluster import DEFAULT_VPC, ClusterView, EndpointSlice, Service, Subnet, VpcEndpoint
+from juneau.model.index import Groups, Named
+from juneau.model.network_policy import Direction, Member, Policy, dns_server
+from juneau.model.peer_classes import address_at, place_of
+from juneau.model.policy_parts import Changes, Layer, Part
+from juneau.model.rule_sets import RuleSets
+from juneau.model.steps import Steps
+from juneau.model.turns import checkpoint
 from juneau.node.features.base import Feature, Kind, Parts
 from juneau.node.features.causes import Cause
 from juneau.node.features.causes import policies as words
 from juneau.node.features.causes.journey import Journey, Step
 from juneau.node.features.lookup import Lookup
+from juneau.node.features.policy_peers import Backends, Reach
 from juneau.packetplane import Nic, PlaneError
-from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps import policy
 from juneau.packetplane.maps.map_entries import MapEntry
 from juneau.services.metrics import Family
-from juneau.services.runtime.host import in_turns
-
-log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,13 +50,25 @@ class NamespaceLabels:
     labels: dict[str, str]
 
 
-_Followed: TypeAlias = NamespaceLabels | Policy | Nic | Peer | Subnet
+class _Attaching(NamedTuple):
+    """A key without entries. It fails if the rules of an interface are over quota."""
+
+    ifindex: int
+
+
+_Key: TypeAlias = Part | _Attaching
 _PEERS: Final = Groups(Peer, lambda peer: peer.subnet, member=lambda peer: peer.member.address)
-_NICS: Final = Groups(Nic, lambda nic: (nic.tenant.subnet_id, nic.ip))
-SHARE: Final = abi.POLICY_RULE_MAP.max_entries // 8
-"""How many entries the rule sets of one namespace may have."""
-_FOR_STRANGERS: Final = Policy("", "", Selector(), dict.fromkeys(Direction, frozenset()))
+_NICS: Final = Groups(Nic, lambda nic: place_of(nic.tenant.subnet_id, nic.ip))
+_DEFAULT_DENY: Final = policy_of(
+    res.NetworkPolicy.model_construct(
+        metadata=res.ObjectMeta.model_construct(name="", namespace=""),
+        spec=NetworkPolicySpec(policy_types=("Ingress", "Egress")),
+    )
+)
 """Isolates the interfaces of Pods that the node has never known, while there is a policy that might."""
+_FREE_STEPS: Final = 16
+"""Most changes need fewer, and never look at the clock."""
+_CHECK_EVERY_S: Final = 0.0005
 
 
 def _peer(interface: res.NetworkInterface, objects: Objects, _: ClusterView) -> Peer | None:
@@ -66,70 +81,58 @@ def _peer(interface: res.NetworkInterface, objects: Objects, _: ClusterView) -> 
     return Peer(namespace, name, interface.spec.subnet, member)
 
 
-class _Shares:
-    """Keeps one tenant from filling the maps of all."""
-
-    def __init__(self) -> None:
-        self.refused: dict[Part, str] = {}
-        """Each with its namespace."""
-        self._taken: dict[Part, tuple[str, int]] = {}
-        self._used: Counter[str] = Counter()
-
-    def take(self, part: Part, namespace: str, entries: int) -> bool:
-        """Replace what a part has. If the namespace has no room for that, it has nothing."""
-        self.refused.pop(part, None)
-        earlier, count = self._taken.pop(part, (namespace, 0))
-        self._used[earlier] -= count
-        if self._used[namespace] + entries > SHARE:
-            self.refused[part] = namespace
-        elif entries:
-            self._taken[part] = namespace, entries
-            self._used[namespace] += entries
-        return part not in self.refused
-
-
-class Policies(Feature[Part]):
+class Policies(Feature[_Key]):
     kinds = (
         Kind(res.Namespace, NamespaceLabels, lambda found, *_: NamespaceLabels(found.name, found.labels)),
         Kind(res.NetworkPolicy, Policy, lambda found, *_: policy_of(found)),
         Kind(res.NetworkInterface, Peer, _peer),
     )
-    follows = (NamespaceLabels, Policy, Nic, Peer, Subnet)
+    follows = (
+        *(NamespaceLabels, Policy, Nic, Peer, Subnet, Service, EndpointSlice, VpcEndpoint),
+        *(model.Vpc, model.RouteTable, model.TransitTable, model.Attachment),
+    )
+    is_preemptible = True
 
     def __init__(self, parts: Parts) -> None:
         super().__init__(parts)
-        self.rule_sets = RuleSets(policy.number_of)
-        self._shares = _Shares()
+        self._reach = Reach()
+        self.rule_sets = RuleSets(self._reach.of)
+        self._backends = Backends(self.rule_sets.count_backend)
         self.registry.metrics.collectors["policies"] = self._families
 
-    def keys(self, view: ClusterView, item: _Followed) -> list[Part]:
-        parts = _learn(self.rule_sets, view, item)
-        if isinstance(item, Nic):
-            parts.update(self.rule_sets.needed_by(item.ifindex))  # also those that did not fit before
-        elif isinstance(item, Policy) and item.problem and item is view.all(Policy).get(name_of(item)):
-            log.warning("NetworkPolicy %s/%s: %s", item.namespace, item.name, item.problem)
-        return sorted(parts)
+    async def changed_keys(self, view: ClusterView, versions: Sequence[Named]) -> list[_Key]:
+        self._reach.view = view
+        return await _run(self._change(view, versions))
 
-    async def all_keys(self, view: ClusterView) -> list[Part]:
-        fresh = RuleSets(policy.number_of)
-        kinds: tuple[type[_Followed], ...] = NamespaceLabels, Policy, Nic, Subnet  # Subnets bring their Peers
-        async for item in in_turns([each for kind in kinds for each in view.all(kind).values()]):
-            if isinstance(item, Nic):
-                fresh.set_guarded(item.ifindex, self.rule_sets.guarded(item.ifindex))
-            _learn(fresh, view, item)
-        self.rule_sets, self._shares = fresh, _Shares()
-        return sorted(fresh.parts())
+    async def all_keys(self, view: ClusterView) -> list[_Key]:
+        self._reach.view = view
+        return await _run(self._review(view))
 
-    def entries(self, cluster: Lookup, key: Part) -> list[MapEntry]:
-        entries = policy.entries_of(self.rule_sets, key, audit=self.plane.settings.audit_policies)
-        if key.layer is not Layer.GRANTS:
-            return entries
-        return entries if self._shares.take(key, self.rule_sets.namespace_of(key.id[0]), len(entries)) else []
+    def entries(self, cluster: Lookup, key: _Key) -> Iterable[MapEntry]:
+        if isinstance(key, _Attaching):
+            return ()
+        vpc_id = 0
+        if key.remote and key.layer is Layer.CLASS:
+            if (vpc := cluster.vpc(key.vpc)) is None:
+                return ()
+            vpc_id = vpc.vpc_id
+        return policy.entries_of(self.rule_sets, key, vpc_id, audit=self.plane.settings.audit_policies)
 
-    async def follow(self, view: ClusterView, keys: Collection[Part], *, is_all: bool) -> None:
-        if full := {self._shares.refused[key] for key in keys if key in self._shares.refused}:
-            cause = f"they need more than {SHARE} entries on this node, so they allow less than they say"
-            raise PlaneError(f"write the NetworkPolicies of namespace {', '.join(sorted(full))}: {cause}")
+    def tenant(self, view: ClusterView, key: _Key) -> str:
+        """Isolation never waits for a share. Pods of other Vpcs cannot use up the share of a Vpc's own."""
+        if isinstance(key, _Attaching) or key.layer is Layer.GUARD:
+            return ""
+        return f"{key.vpc}/remote" if key.remote else key.vpc
+
+    def subject(self, view: ClusterView, key: _Key) -> res.Key | None:
+        return res.Key("Vpc", key.vpc) if isinstance(key, Part) and key.vpc in view.vpcs else None
+
+    async def follow(self, view: ClusterView, keys: Collection[_Key], *, is_all: bool) -> None:
+        for key in () if is_all else keys:
+            if isinstance(key, _Attaching):
+                for direction in Direction:
+                    if problem := self.rule_sets.problem(key.ifindex, direction):
+                        raise PlaneError(f"write the {direction} rules of the Pod: {problem}")
 
     def path(self, journey: Journey) -> Iterable[Step]:
         return words.path(self.rule_sets, journey, audit=self.plane.settings.audit_policies)
@@ -144,50 +147,126 @@ class Policies(Feature[Part]):
         text = "1: what NetworkPolicies deny is dropped. 0: it is only counted."
         yield Family.single("policies_enforced", text, int(not self.plane.settings.audit_policies))
 
+    def _change(self, view: ClusterView, versions: Sequence[Named]) -> Steps[list[_Key]]:
+        for vpc in self._reach.concerned(versions):
+            self.rule_sets.reach_changed(vpc)
+        for item in versions:
+            if isinstance(item, Service | EndpointSlice | VpcEndpoint):
+                yield from self._backends.learn(view, item)
+            else:
+                yield from _learn(self.rule_sets, view, item)
+        changes = yield from self._settle(view)
+        nic = versions[-1]
+        if not isinstance(nic, Nic):
+            return list(changes.parts())
+        for part in self.rule_sets.needed_by(nic.ifindex):  # also those that did not fit before
+            changes.add(part)
+            yield
+        return [*changes.parts(), _Attaching(nic.ifindex)]
 
-def _learn(rule_sets: RuleSets, view: ClusterView, item: _Followed) -> set[Part]:
-    """Tell `rule_sets` what the view has in the place of `item` now. Return the changed parts."""
+    def _review(self, view: ClusterView) -> Steps[list[_Key]]:
+        """What has not changed is not compiled again."""
+        rule_sets, keys = self.rule_sets, list[_Key]()
+        for name in rule_sets.namespaces.keys() - view.all(NamespaceLabels).keys():
+            rule_sets.set_namespace(name, None)
+        for namespace, name in rule_sets.policies.keys() - view.all(Policy).keys():
+            rule_sets.set_policy(namespace, name, None)
+            yield
+        _learn_default_deny(rule_sets, view)
+        for ifindex in set(rule_sets.interfaces) - {nic.ifindex for nic in view.all(Nic).values()}:
+            rule_sets.set_guarded(ifindex, "", None)
+        for place in list(rule_sets.vpc_at):
+            if _member(view, *address_at(place)) is None:
+                rule_sets.set_peer(place, "", None)
+            yield
+        kinds: tuple[type[Named], ...] = NamespaceLabels, Policy, Nic, Subnet  # Subnets bring their Peers
+        for item in chain.from_iterable(view.all(kind).values() for kind in kinds):
+            yield from _learn(rule_sets, view, item)
+            yield
+        yield from self._backends.learn_all(view)
+        self._reach.forget()
+        rule_sets.review()
+        yield from self._settle(view)
+        for part in rule_sets.parts():
+            keys.append(part)
+            yield
+        return keys
+
+    def _settle(self, view: ClusterView) -> Steps[Changes]:
+        changes = yield from self.rule_sets.settle()
+        for found, problem in changes.problems.items():
+            if found is not _DEFAULT_DENY:
+                key = res.Key("NetworkPolicy", found.name, found.namespace)
+                self.events.warn(
+                    key, "PolicyQuotaExceeded", f"node {view.node}: {problem}" if view.node else problem
+                )
+        return changes
+
+
+async def _run(steps: Steps[list[_Key]]) -> list[_Key]:
+    """Let the event loop run between the steps."""
+    due = 0.0
+    try:
+        for _ in range(_FREE_STEPS):
+            next(steps)
+        while True:
+            if perf_counter() >= due:
+                await checkpoint()
+                due = perf_counter() + _CHECK_EVERY_S
+            next(steps)
+    except StopIteration as end:
+        keys: list[_Key] = end.value
+        return keys
+
+
+def _learn(rule_sets: RuleSets, view: ClusterView, item: Named) -> Steps[None]:
+    """Tell `rule_sets` what the view has in the place of `item` now."""
     match item:
         case NamespaceLabels():
             found = view.all(NamespaceLabels).get(item.name)
-            return rule_sets.set_namespace(item.name, found.labels if found else None)
+            rule_sets.set_namespace(item.name, found.labels if found else None)
         case Policy():
             name = item.namespace, item.name
-            parts = rule_sets.set_policy(*name, view.all(Policy).get(name))
-            return parts | rule_sets.set_policy("", "", _FOR_STRANGERS if view.all(Policy) else None)
+            rule_sets.set_policy(*name, view.all(Policy).get(name))
+            _learn_default_deny(rule_sets, view)
         case Nic() if _is_there(view, item):
-            return _learn_guarded(rule_sets, item, _member(view, (item.tenant.subnet_id, item.ip)))
+            _learn_guarded(rule_sets, view, item)
         case Nic():
-            return rule_sets.set_guarded(item.ifindex, None)
-        case Peer():
-            subnet = view.subnet(item.subnet)
-            return _learn_places(rule_sets, view, [(subnet.vni, item.member.address)] if subnet else [])
+            rule_sets.set_guarded(item.ifindex, "", None)
+        case Peer() if subnet := view.subnet(item.subnet):
+            _learn_place(rule_sets, view, subnet.vni, item.member.address)
         case Subnet():
-            addresses = filter(None, (item.dns, *view[_PEERS].get(item.name, ())))
-            return _learn_places(rule_sets, view, [(item.vni, address) for address in addresses])
+            for address in filter(None, (item.dns, *view[_PEERS].get(item.name, ()))):
+                _learn_place(rule_sets, view, item.vni, address)
+                yield
 
 
-def _learn_places(rule_sets: RuleSets, view: ClusterView, places: Iterable[Place]) -> set[Part]:
-    parts = set()
-    for place in places:
-        member = _member(view, place)
-        parts |= rule_sets.set_peer(place, member)
-        for nic in view[_NICS].get(place, {}).values():
-            parts |= _learn_guarded(rule_sets, nic, member)
-    return parts
+def _learn_default_deny(rule_sets: RuleSets, view: ClusterView) -> None:
+    rule_sets.set_policy("", "", _DEFAULT_DENY if view.all(Policy) else None)
 
 
-def _learn_guarded(rule_sets: RuleSets, nic: Nic, pod: Member | None) -> set[Part]:
+def _learn_place(rule_sets: RuleSets, view: ClusterView, subnet_id: int, address: IPv4Address) -> None:
+    place = place_of(subnet_id, address)
+    rule_sets.set_peer(place, _vpc_of(view, subnet_id), _member(view, subnet_id, address))
+    for nic in view[_NICS].get(place, {}).values():
+        _learn_guarded(rule_sets, view, nic)
+
+
+def _learn_guarded(rule_sets: RuleSets, view: ClusterView, nic: Nic) -> None:
     """A Pod may still run when its objects are gone. Then it keeps the labels that it had."""
-    known = rule_sets.guarded(nic.ifindex)
+    pod = _member(view, nic.tenant.subnet_id, nic.ip)
     if pod is None or pod.labels is None:
-        pod = known or Member(_FOR_STRANGERS.namespace, nic.ip)
-    return rule_sets.set_guarded(nic.ifindex, pod) if pod != known else set()
+        pod = rule_sets.guarded(nic.ifindex) or Member(_DEFAULT_DENY.namespace, nic.ip)
+    rule_sets.set_guarded(nic.ifindex, _vpc_of(view, nic.tenant.subnet_id), pod)
 
 
-def _member(view: ClusterView, place: Place) -> Member | None:
+def _vpc_of(view: ClusterView, subnet_id: int) -> str:
+    subnet = view.subnet_by_vni.get(subnet_id)
+    return subnet.vpc if subnet else ""
+
+
+def _member(view: ClusterView, subnet_id: int, address: IPv4Address) -> Member | None:
     """Ordinary Pods are nobody's peers: only a lab knows their labels."""
-    subnet_id, address = place
     subnet = view.subnet_by_vni.get(subnet_id)
     if subnet is None or subnet.vpc == DEFAULT_VPC:
         return None

@@ -1,17 +1,20 @@
 """From NetworkPolicies to a node's maps: no Pod is ever open by mistake."""
 
+import asyncio
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from ipaddress import IPv4Network
 
 import pytest
 import yaml
+from large_policies import exceptions, resource
 from node_fakes import calls_of_changes, entry, nic, view_of
 from told_plane import ToldPlane
 
 from juneau.control.api import resources as res
 from juneau.control.api.network_policies import policy_of
 from juneau.control.api.objects import Objects
+from juneau.model import class_grants, turns
 from juneau.model.network_policy import Member
 from juneau.node.features import policies
 from juneau.node.features.policies import Peer
@@ -92,21 +95,49 @@ async def test_a_pod_whose_rules_do_not_fit_is_not_connected():
 
 
 async def test_a_namespace_cannot_use_up_the_map(monkeypatch):
-    monkeypatch.setattr(policies, "SHARE", 3)
-    other = nic(VNI, 20)._replace(ifindex=7, ifname="other")
+    monkeypatch.setattr(class_grants, "NAMESPACE_ENTRIES", 3)
+    other, events = nic(VNI, 20)._replace(ifindex=7, ifname="other"), []
     pods = peer("web", 10), peer("db", 11), peer("db", 20, "bank")
     async with node_with(policy(), policy(namespace="bank"), *pods, nics=[WEB]) as node:
-        large = policy(FROM_DB.replace("port: 80", "port: 1, endPort: 1000"))
-        with pytest.raises(
-            PlaneError, match="NetworkPolicies of namespace shop: they need more than 3 entries"
-        ):
-            await node.put(large)
+        node.events.sink = lambda *event: events.append(event)
+        await node.put(policy(FROM_DB.replace("port: 80", "port: 1, endPort: 1000")))
+        assert [event[:2] for event in events] == [
+            (res.Key("NetworkPolicy", "p", "shop"), "PolicyQuotaExceeded")
+        ]
         assert counts(node)[:2] == [1, 0]
         await node.attach(other)
-        with pytest.raises(PlaneError, match="namespace shop"):
+        with pytest.raises(
+            PlaneError, match=r"NetworkPolicies of namespace shop need, on this node, more than"
+        ):
             await node.attach(WEB)
         await node.put(policy())
         assert counts(node)[:2] == [2, 2]
+        await node.attach(WEB)
+
+
+async def test_the_loop_runs_while_a_large_policy_is_compiled(monkeypatch):
+    monkeypatch.setattr(policies, "_CHECK_EVERY_S", 0)
+    monkeypatch.setattr(turns, "BUDGET_S", 0)
+    async with node_with(peer("web", 10), nics=[WEB]) as node:
+        node.view.put(large := policy_of(resource(exceptions(10, 200))))
+        change, passed = (
+            asyncio.create_task(node.feature(policies.Policies).changed_keys(node.view, [large])),
+            0,
+        )
+        while not change.done():
+            await asyncio.sleep(0)
+            passed += 1
+        assert passed > 200
+        assert await change
+
+
+async def test_a_full_comparison_notices_what_has_left_the_view():
+    items = policy(), peer("db", 11)
+    for gone, left in zip(items, ([0, 0, 0], [1, 0, 0]), strict=True):
+        async with node_with(*items, peer("web", 10), nics=[WEB]) as node:
+            node.view.remove(gone)
+            await node.sync(node.view, [WEB])
+            assert counts(node) == left
 
 
 async def test_an_unknown_pod_gets_nothing_while_a_policy_might_select_it():

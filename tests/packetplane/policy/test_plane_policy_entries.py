@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from ipaddress import IPv4Address, IPv4Network
 
 from hypothesis import given
 from hypothesis import strategies as st
 
+from juneau.model.grants import compile_addresses
 from juneau.model.ids import Protocol
-from juneau.model.network_policy import Block, Ports
+from juneau.model.network_policy import block
+from juneau.model.port_sets import ALL_PORTS, Unions, count_prefixes, cut, pack, port_set
+from juneau.model.steps import Budget, finish
 from juneau.packetplane.bpf import abi, abi_policy
 from juneau.packetplane.maps import policy
 
@@ -17,9 +21,21 @@ ADDRESSES = [*EDGES, 2**31, 2**32 - 1]
 cidrs = st.tuples(st.sampled_from(ADDRESSES), st.sampled_from([0, 1, 16, 24, 25, 31, 32])).map(
     lambda pair: IPv4Network(pair, strict=False)
 )
-blocks = st.builds(Block, cidrs, st.lists(cidrs, max_size=3).map(tuple))
-ports = st.builds(Ports, st.sampled_from([Protocol.TCP, Protocol.UDP]), *[st.sampled_from(EDGES)] * 2)
-grants = st.lists(st.tuples(st.none() | blocks, st.none() | ports), max_size=4)
+blocks = st.tuples(cidrs, st.lists(cidrs, max_size=3))
+ports = st.tuples(st.sampled_from([Protocol.TCP, Protocol.UDP]), *[st.sampled_from(EDGES)] * 2)
+grants = st.lists(st.tuples(blocks, st.none() | ports), max_size=4)
+
+
+def compiled(granted):
+    def ends(cidr):
+        return int(cidr[0]), int(cidr[-1])
+
+    by_block = defaultdict(set)
+    for (cidr, without), given_ports in granted:
+        made = ALL_PORTS if given_ports is None else finish(port_set([pack(*given_ports)]))
+        by_block[finish(block(ends(cidr), map(ends, without)))].add(made)
+    merged = {each: finish(Unions().of(sets)) for each, sets in by_block.items()}
+    return finish(compile_addresses(merged, Budget(10**6, ""), Budget(10**6, "")))
 
 
 def longest(entries, spec, key):
@@ -50,21 +66,32 @@ calls = st.tuples(
 
 @given(grants, st.lists(calls, min_size=20, max_size=30), st.randoms(use_true_random=True))
 def test_entries_allow_their_grants_and_a_missing_one_allows_no_more(granted, calls, random):
-    entries = list(policy.of_grants(5, 0, granted))
+    addresses = compiled(granted)
+    entries = list(policy.of_addresses(5, addresses))
     wanted = {
         (address, proto, port)
         for address, proto, port in calls
-        for block, ports in granted
-        if block is None or block.has(address)
-        if ports is None or (ports.protocol == proto and ports.first <= port <= ports.last)
+        for (cidr, without), ports in granted
+        if address in cidr and not any(address in each for each in without)
+        if ports is None or (ports[0] == proto and ports[1] <= port <= ports[2])
     }
+    assert len(entries) == addresses.entries
     assert allowed(entries, calls) == wanted
     assert allowed(random.sample(entries, len(entries) // 2), calls) <= wanted
 
 
 def test_a_range_needs_few_entries():
     def count(*ranges):
-        return len(list(policy.of_grants(5, 6, [(None, Ports(Protocol.TCP, *each)) for each in ranges])))
+        return len(
+            list(policy.of_ports(5, 6, finish(port_set(pack(Protocol.TCP, *each) for each in ranges))))
+        )
 
     assert count((0, 65_535)) == count((80, 80), (81, 81), (82, 83)) == 1
     assert count((1, 65_534)) == 30
+
+
+@given(
+    st.lists(st.sampled_from([0, 2**32 - 1]) | st.integers(0, 2**32 - 1), min_size=2, max_size=2).map(sorted)
+)
+def test_prefixes_are_counted_without_making_them(ends):
+    assert count_prefixes(*ends) == len(list(cut(*ends, 32)))

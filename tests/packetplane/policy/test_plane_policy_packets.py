@@ -326,6 +326,32 @@ def test_a_pod_of_a_peered_vpc_is_matched_by_its_own_labels(scene: Scene) -> Non
     assert scene.call(scene.peer, scene.server, 80) == "to_peer"
 
 
+def test_the_classes_of_a_peered_vpc_do_not_change_what_a_selector_matches(scene: Scene) -> None:
+    scene.policies.pod(scene.peer, {"app": "client"})
+    scene.policies.put(ADMITS)
+    scene.policies.put(
+        "{podSelector: {matchLabels: {app: client}}, ingress: [{from: [{podSelector: {}}]}]}", "own"
+    )
+    assert [scene.call(scene.peer, scene.server, port) for port in (80, 81)] == ["to_peer", "policy_ingress"]
+
+
+def test_the_classes_that_release_129327f_has_pinned_still_count(scene: Scene) -> None:
+    """It has the class of a Pod of another Vpc in `policy_class_map`."""
+    scene.policies.pod(scene.peer, {"app": "client"})
+    scene.policies.put(ADMITS)
+    remote, own = (
+        scene.world.plane.maps.opened[each] for each in (abi.POLICY_REMOTE_MAP, abi.POLICY_CLASS_MAP)
+    )
+    at = abi.ArpKey(PEER.subnet_id, scene.peer.nic.ip.packed).pack()
+    number = remote.get(abi.u32(OWN.vpc_id) + at)
+    remote.delete(abi.u32(OWN.vpc_id) + at)
+    assert scene.call(scene.peer, scene.server, 80) == "policy_ingress"
+    own.set(at, number)
+    assert [scene.call(scene.peer, scene.server, port) for port in (80, 81)] == ["to_peer", "policy_ingress"]
+    scene.world.apply()
+    assert (own.get(at), scene.call(scene.peer, scene.server, 80)) == (None, "to_peer")
+
+
 def test_probes_pass_and_nothing_else_of_the_node(scene: Scene) -> None:
     scene.policies.put("{podSelector: {}, policyTypes: [Ingress, Egress]}")
     assert scene.call(scene.host, scene.server.ip, PROBE_PORT) == "probe"

@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 
 from juneau.control.api.resources import Key
 from juneau.model.network_policy import Call, Direction, Member, Policy
+from juneau.model.peer_classes import place_of
 from juneau.model.rule_sets import RuleSets
 from juneau.node.features.causes import WRONG_MAPS, Cause, Reason
 from juneau.node.features.causes.journey import Journey, Stage, Step
@@ -20,6 +21,8 @@ class _Judgement(NamedTuple):
     pod: Member
     call: Call
     is_allowed: bool
+    problem: str = ""
+    """The quota because of which this node allows the Pod less than its policies say."""
 
 
 def listed(policies: Sequence[Policy]) -> str:
@@ -30,7 +33,7 @@ def listed(policies: Sequence[Policy]) -> str:
 
 def path(rule_sets: RuleSets, journey: Journey, *, audit: bool) -> Iterator[Step]:
     examples = {(each.direction, each.is_allowed): each for each in _judgements(rule_sets, journey)}
-    for direction, pod, call, is_allowed in examples.values():  # a Service may have many backends
+    for direction, pod, call, is_allowed, _ in examples.values():  # a Service may have many backends
         stage = Stage.SENDER if direction is Direction.EGRESS else Stage.RECEIVER
         start = f"{direction} of {_key(pod)}"
         if is_allowed and (allowing := rule_sets.allowing(pod, direction, call)):
@@ -44,17 +47,20 @@ def cause(rule_sets: RuleSets, journey: Journey) -> Cause | None:
     denied = next((each for each in _judgements(rule_sets, journey) if not each.is_allowed), None)
     if denied is None:
         return None
-    direction, pod, call, _ = denied
+    direction, pod, call, _, problem = denied
     if not pod.name:
         text = f"this node does not know the labels of the Pod at {pod.address}, so it allows it nothing"
         return Cause(text, "juneau get networkinterfaces -A: the Pod needs one")
     isolating = rule_sets.isolating(pod, direction)
+    if problem and (call.peer is None or rule_sets.allowing(pod, direction, call)):
+        text = f"{_key(pod)} is isolated for {direction}, and enforcement fails closed: {problem}"
+        return Cause(text, "use fewer ports, exceptions or selectors")
     if not isolating or rule_sets.allowing(pod, direction, call):
         return WRONG_MAPS
     text = f"{_key(pod)} is isolated for {direction} by {listed(isolating)}, and no rule allows this packet"
     reason = Reason.ISOLATED if direction is Direction.INGRESS else Reason.OTHER
-    if large := next((policy for policy in isolating if policy.problem), None):
-        return Cause(text, f"look at NetworkPolicy {large.name}: {large.problem}", reason)
+    if large := next((policy for policy in isolating if policy.body.problem), None):
+        return Cause(text, f"look at NetworkPolicy {large.name}: {large.body.problem}", reason)
     if call.peer is not None and call.peer.labels is None:
         return Cause(
             text, f"wait until juneau's controller has copied the labels of {_key(call.peer)}", reason
@@ -68,9 +74,10 @@ def _judgements(rule_sets: RuleSets, journey: Journey) -> Iterator[_Judgement]:
     """Those of this node's program, then what the objects say of a receiver on another node."""
     for verdict in journey.predicted.verdicts:
         if pod := rule_sets.guarded(verdict.ifindex):
-            peer = rule_sets.example(verdict.peer_class)
+            peer = rule_sets.example(verdict.ifindex, verdict.peer_class)
             call = Call(verdict.peer, peer, verdict.proto, verdict.port, verdict.class_port)
-            yield _Judgement(verdict.direction, pod, call, verdict.allowed)
+            problem = rule_sets.problem(verdict.ifindex, verdict.direction, remote=True)
+            yield _Judgement(verdict.direction, pod, call, verdict.allowed, problem)
     if not journey.predicted.counter.is_drop:
         yield from _elsewhere(rule_sets, journey)
 
@@ -83,10 +90,10 @@ def _elsewhere(rule_sets: RuleSets, journey: Journey) -> Iterator[_Judgement]:
         receivers = [(view.pods_by_vpc_ip.get((service.vpc, each.ip)), each.port) for each in backends]
         if service.vpc != sender.vpc and (nat := view.nat_source_by_vpc.get(service.vpc)):
             source = nat.address
-    caller = rule_sets.peer((journey.subnet.vni, sender.ip)) if source == sender.ip else None
+    caller = rule_sets.peer(place_of(journey.subnet.vni, sender.ip)) if source == sender.ip else None
     for receiver, port in receivers:
         subnet = view.subnet(receiver.subnet) if receiver and view.is_elsewhere(receiver) else None
-        pod = rule_sets.peer((subnet.vni, receiver.ip)) if subnet and receiver else None
+        pod = rule_sets.peer(place_of(subnet.vni, receiver.ip)) if subnet and receiver else None
         if pod is not None and rule_sets.isolating(pod, Direction.INGRESS):
             call = Call(source, caller, probe.proto, port, port)
             yield _Judgement(

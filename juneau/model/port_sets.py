@@ -1,0 +1,107 @@
+"""Sets of ports, and the prefixes that cover a range of numbers. Pure."""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Collection, Iterable, Iterator
+from dataclasses import dataclass, field
+from hashlib import blake2b
+from itertools import chain
+from typing import Final
+
+from juneau.model.steps import Budget, Steps
+
+_LAST_PORT: Final = 0xFFFF
+_PER_STEP: Final = 128
+
+
+def number_of(meaning: str | bytes) -> int:
+    """Return a 64-bit hash. It is never 0, and too long to be made to collide."""
+    data = meaning.encode() if isinstance(meaning, str) else meaning
+    return int.from_bytes(blake2b(data, digest_size=8).digest(), "big") or 1
+
+
+def cut(first: int, last: int, bits: int) -> Iterator[tuple[int, int]]:
+    """Yield start and length of the fewest prefixes that cover a range of numbers with this many bits."""
+    while first <= last:
+        size = min(first & -first or 1 << bits, 1 << (last - first + 1).bit_length() - 1)
+        yield first, bits + 1 - size.bit_length()
+        first += size
+
+
+def count_prefixes(first: int, last: int) -> int:
+    """Return how many prefixes `cut` yields for a range that is not empty."""
+    shift = (first ^ (last + 1)).bit_length() - 1
+    middle = (last + 1) >> shift << shift
+    return (middle - first).bit_count() + (last + 1 - middle).bit_count()
+
+
+@dataclass(frozen=True, slots=True)
+class PortSet:
+    """Comparing and hashing cost the same for any size."""
+
+    number: int
+    entries: int = field(compare=False)
+    """How many prefixes cover it."""
+    packed: tuple[int, ...] = field(default=(), compare=False)
+    """Sorted results of `pack` that do not touch each other."""
+
+    def ranges(self) -> Iterator[tuple[int, int, int]]:
+        """Yield protocol, first and last port. ALL_PORTS has no ranges."""
+        return map(_unpack, self.packed)
+
+    def has(self, protocol: int, port: int) -> bool:
+        return self is ALL_PORTS or any(p == protocol and a <= port <= b for p, a, b in self.ranges())
+
+
+ALL_PORTS: Final = PortSet(number_of("all ports"), 1)
+"""Of all protocols, also those without ports."""
+
+
+def pack(protocol: int, first: int = 0, last: int = _LAST_PORT) -> int:
+    """Return a range as one number, because numbers sort fast. 0: it is empty."""
+    first, last = max(first, 0), min(last, _LAST_PORT)
+    return protocol << 32 | first << 16 | last if first <= last else 0
+
+
+def _unpack(packed: int) -> tuple[int, int, int]:
+    return packed >> 32, packed >> 16 & _LAST_PORT, packed & _LAST_PORT
+
+
+def port_set(packed: Iterable[int]) -> Steps[PortSet]:
+    """`packed`: results of `pack`, in any order."""
+    merged: list[int] = []
+    entries, protocol, first, last = 0, 0, 0, 0
+    for index, each in enumerate([*sorted(filter(None, packed)), 0], 1):  # 0 ends the last range
+        next_protocol, next_first, next_last = _unpack(each)
+        if next_protocol == protocol and next_first <= last + 1:
+            last = max(last, next_last)
+        else:
+            if protocol:
+                merged.append(protocol << 32 | first << 16 | last)
+                entries += count_prefixes(first, last)
+            protocol, first, last = next_protocol, next_first, next_last
+        if not index % _PER_STEP:
+            yield
+    return PortSet(number_of(b"ports " + array("Q", merged).tobytes()), entries, tuple(merged))
+
+
+class Unions:
+    """Computes each union once."""
+
+    def __init__(self, work: Budget | None = None) -> None:
+        self._work = work
+        self._known: dict[frozenset[PortSet], PortSet] = {}
+
+    def of(self, sets: Collection[PortSet]) -> Steps[PortSet]:
+        """Raises OverQuota."""
+        if len(sets) == 1:
+            return next(iter(sets))
+        key = frozenset(sets)
+        if ALL_PORTS in key:
+            return ALL_PORTS
+        if key not in self._known:
+            if self._work is not None:
+                self._work.spend(sum(len(each.packed) for each in key))
+            self._known[key] = yield from port_set(chain.from_iterable(each.packed for each in key))
+        return self._known[key]

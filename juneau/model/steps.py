@@ -1,0 +1,49 @@
+"""Pure work that can be interrupted, and quotas for it."""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Hashable, Mapping
+from typing import TypeAlias, TypeVar
+
+_T = TypeVar("_T")
+_K = TypeVar("_K", bound=Hashable)
+
+Steps: TypeAlias = Generator[None, None, _T]
+"""It yields after each short step, so that its caller can let an event loop run, and returns its result."""
+
+
+def finish(steps: Steps[_T]) -> _T:
+    """Run all steps at once."""
+    try:
+        while True:
+            next(steps)
+    except StopIteration as end:
+        result: _T = end.value
+        return result
+
+
+class OverQuota(Exception):
+    """The message says what is needed, for the tenant."""
+
+
+class Budget:
+    """What is left of a quota. Spend before doing the work."""
+
+    def __init__(self, left: int, need: str) -> None:
+        self.left, self._need = left, need
+
+    def spend(self, amount: int) -> None:
+        if amount > self.left:
+            raise OverQuota(self._need)
+        self.left -= amount
+
+
+def largest_beyond(loads: Mapping[_K, int], quota: int) -> set[_K]:
+    """Return the largest users, without which the others fit. An equal share always fits."""
+    excess, found = sum(loads.values()) - quota, set()
+    for key in sorted(loads, key=lambda key: (loads[key], key), reverse=True) if excess > 0 else ():
+        found.add(key)
+        excess -= loads[key]
+        if excess <= 0:
+            break
+    return found

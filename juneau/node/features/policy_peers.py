@@ -1,0 +1,97 @@
+"""Which Pods of other Vpcs the NetworkPolicies of a Vpc must tell apart: those that its Pods can reach."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from ipaddress import IPv4Address
+from typing import Final
+
+from juneau.model.cluster import DEFAULT_VPC, ClusterView, EndpointSlice, Service, TransitTable, VpcEndpoint
+from juneau.model.index import Groups, Named, name_of
+from juneau.model.peer_classes import Group
+from juneau.model.policy import may_call
+from juneau.model.steps import Steps
+from juneau.node.features.lookup import Lookup, Note, notes_about
+from juneau.node.features.routes import TABLES_BY_VPC
+
+_SHARED: Final = Groups(Service, lambda service: service.shared or None)
+
+
+class Reach:
+    """Remembers which objects each answer depends on."""
+
+    def __init__(self) -> None:
+        self.view = ClusterView()
+        self._readers: dict[Note, set[str]] = {}
+
+    def of(self, vpc: str) -> set[Group]:
+        cluster = Lookup(self.view)
+        routed = set(_routed(cluster, vpc))
+        groups = {Group(each, each not in routed) for each in (*routed, *_providers(cluster, vpc))}
+        for note in cluster.notes:
+            self._readers.setdefault(note, set()).add(vpc)
+        return {each for each in groups if each.vpc not in ("", vpc, DEFAULT_VPC)}
+
+    def concerned(self, versions: Sequence[Named]) -> set[str]:
+        """Return the Vpcs for which `of` must be called again after a change."""
+        notes = (note for item in versions for note in notes_about(self.view, item))
+        return set[str]().union(*(self._readers.pop(note, ()) for note in notes))
+
+    def forget(self) -> None:
+        self._readers.clear()
+
+
+def _routed(cluster: Lookup, vpc: str) -> Iterator[str]:
+    tables = cluster.group(TABLES_BY_VPC, vpc)
+    for via, target in {(route.via, route.target) for table in tables for route in table.routes}:
+        if via == "vpcPeering" and (subnet := cluster.subnet(target)):
+            yield subnet.vpc
+        elif via == "transitGateway" and (
+            attached := cluster.at(ClusterView.attachment_by_ends, (vpc, target))
+        ):
+            table = cluster.find(TransitTable, attached.table)
+            yield from (route.vpc for route in (table.routes if table else ()))
+
+
+def _providers(cluster: Lookup, vpc: str) -> Iterator[str]:
+    for endpoint in cluster.group(ClusterView.endpoints_by_vpc, vpc):
+        if endpoint.accepted and (service := cluster.find(Service, endpoint.service)):
+            yield service.vpc
+    caller = cluster.vpc(vpc)
+    if caller is not None and caller.consume:
+        shared = cluster.group(_SHARED, True)
+        yield from (each.vpc for each in shared if may_call(each, caller, cluster.vpc(each.vpc)))
+
+
+class Backends:
+    """Follows the addresses behind the Services that other Vpcs may call."""
+
+    def __init__(self, count: Callable[[str, IPv4Address, int], None]) -> None:
+        """`count` gets a Vpc, an address, and 1 or -1."""
+        self._count = count
+        self._counted: dict[Hashable, tuple[str, EndpointSlice]] = {}
+
+    def learn(self, view: ClusterView, item: Service | EndpointSlice | VpcEndpoint) -> Steps[None]:
+        if isinstance(item, EndpointSlice):
+            yield from self._follow(view, name_of(item))
+            return
+        service = item.service if isinstance(item, VpcEndpoint) else (item.namespace, item.name)
+        for each in view.slices_by_service.get(service, {}).values():
+            yield from self._follow(view, name_of(each))
+
+    def learn_all(self, view: ClusterView) -> Steps[None]:
+        for name in view.slices.keys() | self._counted.keys():
+            yield from self._follow(view, name)
+            yield
+
+    def _follow(self, view: ClusterView, name: Hashable) -> Steps[None]:
+        old, found = self._counted.pop(name, None), view.slices.get(name)
+        service = view.services.get((found.namespace, found.service)) if found else None
+        if found and service and (service.shared or name_of(service) in view.endpoints_by_service):
+            self._counted[name] = service.vpc, found
+        new = self._counted.get(name)
+        for counted, change in ((new, 1), (old, -1)) if new != old else ():
+            if counted is not None:
+                for address in counted[1].addresses:
+                    self._count(counted[0], address.ip, change)
+                    yield
