@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -27,20 +28,32 @@ def linux() -> list[Path]:
     return [GOOGLE / name for name in LINUX.read_text().splitlines() if not name.startswith("#")]
 
 
+def expected_failures(suite: str) -> set[str]:
+    groups = tomllib.loads(Path(__file__).with_name("expected_failures.toml").read_text()).get(suite, [])
+    return {name for group in groups for name in group["scripts"]}
+
+
 SUITES = [
-    ("gvisor", lambda: scripts(CACHE / "gvisor"), {"tolerance_us": 100_000}, 8, 8),
-    ("google", linux, {}, 40, 48),
-    ("rcv-data-segments", lambda: scripts(FREEBSD / "rcv-data-segments"), {"profile": "freebsd"}, 217, 217),
-    ("state-event-engine", lambda: scripts(FREEBSD / "state-event-engine"), {"profile": "freebsd"}, 297, 307),
+    ("gvisor", lambda: scripts(CACHE / "gvisor"), {"tolerance_us": 100_000}, 8),
+    ("google", linux, {}, 48),
+    ("rcv-data-segments", lambda: scripts(FREEBSD / "rcv-data-segments"), {"profile": "freebsd"}, 217),
+    ("state-event-engine", lambda: scripts(FREEBSD / "state-event-engine"), {"profile": "freebsd"}, 307),
 ]
 
 
 @pytest.mark.parametrize("iss", [None, 2**32 - 1, 2**32 - 300])
-@pytest.mark.parametrize(
-    ("name", "find", "options", "least", "count"), SUITES, ids=[suite[0] for suite in SUITES]
-)
-def test_suite(name, find, options, least, count, iss):
-    results = [run_script(path, iss=iss, shift=iss or 0, **options) for path in find()]
-    failed = [result.one_line() for result in results if not result.passed]
-    assert len(results) == count
-    assert count - len(failed) >= least, "\n".join(failed)
+@pytest.mark.parametrize(("name", "find", "options", "count"), SUITES, ids=[suite[0] for suite in SUITES])
+def test_exactly_the_listed_scripts_fail(name, find, options, count, iss):
+    paths = {f"{path.parent.name}/{path.stem}": path for path in find()}
+    assert len(paths) == count
+    results = {key: run_script(path, iss=iss, shift=iss or 0, **options) for key, path in paths.items()}
+    failed, expected = {key for key in results if not results[key].passed}, expected_failures(name)
+    problems = [
+        *(
+            results[key].one_line()
+            for key in results
+            if key in failed - expected or results[key].status == "error"
+        ),
+        *(f"{key} does not fail: remove it from expected_failures.toml" for key in sorted(expected - failed)),
+    ]
+    assert not problems, "\n".join(problems)
