@@ -11,6 +11,8 @@ from juneau.control.api.resources import BY_KIND, GROUP, AllocationClaim, Key, R
 
 FINALIZER: Final = f"{GROUP}/in-use"
 """On each object of a protected kind. It stays until nobody uses the object."""
+_DEEPEST: Final = 8
+"""Owners that are followed. juneau's own chains have 4; tenants can write longer ones, and cycles."""
 
 
 def users(objects: Objects, target: Resource) -> Iterator[tuple[Reference, Resource]]:
@@ -26,7 +28,9 @@ def users(objects: Objects, target: Resource) -> Iterator[tuple[Reference, Resou
 
 def staying(objects: Objects, resource: Resource) -> Resource | None:
     """Return the object that `resource` was made for, or itself. None: it is being deleted, so both go."""
-    while not resource.is_deleted:
+    for _ in range(_DEEPEST):
+        if resource.is_deleted:
+            return None
         owner = next((o for o in resource.owners if o.controller), None)
         if owner is None or owner.kind not in BY_KIND:
             return resource
@@ -37,4 +41,4 @@ def staying(objects: Objects, resource: Resource) -> Resource | None:
         if found is None or found.metadata.uid != owner.uid:
             return None
         resource = found
-    return None
+    return resource
