@@ -6,19 +6,22 @@ are.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import TypeVar, cast
+from collections.abc import Iterable, Iterator
+from ipaddress import IPv4Address
+from typing import Final, TypeVar, cast
 
 from juneau.control.api.ranges import Range, Ranges
 from juneau.control.api.references import targets
 from juneau.control.api.resources import (
     IN_A_LAB,
+    SUBNET_PREFIX,
     DNSRecord,
     DNSZone,
     Key,
     NetworkInterface,
     NetworkPolicy,
     Pod,
+    PodSource,
     R,
     Resource,
     Service,
@@ -31,6 +34,8 @@ from juneau.control.api.resources import (
 _K = TypeVar("_K")
 _KINDS = {kind.__name__: kind for kind in IN_A_LAB}
 _Inside = TypeVar("_Inside", Service, NetworkInterface, NetworkPolicy)
+_EVALUATED: Final = 32
+"""DNSRecords whose selectors are evaluated for one change of a Pod."""
 
 
 class Objects:
@@ -42,8 +47,10 @@ class Objects:
         """Subnet and address → the Pods that ask for it."""
         self._named: dict[tuple[type[Resource], str, str], dict[Key, None]] = {}
         """Kind, place and DNS name → the objects that ask for the name."""
-        self._selecting: dict[str, dict[Key, None]] = {}
-        """Namespace → the DNSRecords that select Pods there."""
+        self._selecting: dict[tuple[str, ...], dict[Key, None]] = {}
+        """Namespace, and a label that its selector needs, if any → the DNSRecords that select Pods there."""
+        self._subnets: dict[tuple[int, int], dict[Key, None]] = {}
+        """Network address and prefix length → the Subnets of all Vpcs that have this CIDR."""
         self._inside: dict[tuple[type[Resource], str], dict[Key, None]] = {}
         """Kind and namespace → its Services, NetworkInterfaces or NetworkPolicies."""
         self.ranges = Ranges()
@@ -59,6 +66,9 @@ class Objects:
         """Return the objects of a kind, the oldest first."""
         return cast("list[R]", list(self._objects[kind].values()))
 
+    def keys(self, kind: type[Resource]) -> Iterable[Key]:
+        return self._objects[kind].keys()
+
     def referring(self, kind: type[R], target: Resource | Key) -> list[R]:
         """Return the objects of `kind` that refer to `target`, whether it exists or not."""
         key = target if isinstance(target, Key) else target.key
@@ -71,6 +81,15 @@ class Objects:
         return cast(
             "list[_Inside]", [self._objects[kind][k] for k in self._inside.get((kind, namespace), ())]
         )
+
+    def has_inside(self, kind: type[_Inside], namespace: str) -> bool:
+        return (kind, namespace) in self._inside
+
+    def subnets_with(self, address: IPv4Address) -> Iterator[Iterator[Subnet]]:
+        """Yield the Subnets of all Vpcs that contain `address`, in groups with the same CIDR."""
+        for length in SUBNET_PREFIX:
+            if keys := self._subnets.get((int(address) >> (32 - length) << (32 - length), length)):
+                yield (cast("Subnet", self._objects[Subnet][key]) for key in keys)
 
     def owned(self, uid: str) -> list[Resource]:
         """Return the objects that were made for the one with this uid."""
@@ -85,10 +104,17 @@ class Objects:
         return cast("list[R]", [self._objects[kind][key] for key in self._named.get((kind, place, name), ())])
 
     def selecting(self, pod: Pod) -> Iterator[DNSRecord]:
-        """Yield the DNSRecords whose `podSelector` selects `pod`."""
-        for key in self._selecting.get(pod.namespace, ()):
+        """Yield the DNSRecords whose `podSelector` selects `pod`.
+
+        If many may select it, all of these are yielded. Their reconciles then evaluate the selectors, at the
+        cost of their own tenant.
+        """
+        keys: dict[Key, None] = {}
+        for label in ((), *pod.metadata.labels.items()) if self._selecting else ():
+            keys |= self._selecting.get((pod.namespace, *label), {})
+        for key in keys:
             record = cast("DNSRecord", self._objects[DNSRecord][key])
-            if any(source.selects(pod) for source in record.pod_selectors):
+            if len(keys) > _EVALUATED or any(source.selects(pod) for source in record.pod_selectors):
                 yield record
 
     def put(self, resource: Resource) -> Resource | None:
@@ -122,7 +148,9 @@ class Objects:
             self._named.setdefault((type(new), place, name), {})[new.key] = None
         if isinstance(new, DNSRecord):
             for source in new.pod_selectors:
-                self._selecting.setdefault(source.namespace, {})[new.key] = None
+                self._selecting.setdefault(_needed_by(source), {})[new.key] = None
+        if isinstance(new, Subnet):
+            self._subnets.setdefault(_cidr(new), {})[new.key] = None
         if isinstance(new, TransitGatewayAttachment):
             self._share_ranges(new.spec.vpc)
         for found in _ranges(new):
@@ -140,7 +168,9 @@ class Objects:
             _discard(self._named, (type(old), place, name), old.key)
         if isinstance(old, DNSRecord):
             for source in old.pod_selectors:
-                _discard(self._selecting, source.namespace, old.key)
+                _discard(self._selecting, _needed_by(source), old.key)
+        if isinstance(old, Subnet):
+            _discard(self._subnets, _cidr(old), old.key)
         if isinstance(old, TransitGatewayAttachment):
             self._share_ranges(old.spec.vpc)
         for found in _ranges(old):
@@ -160,6 +190,14 @@ def only_status_differs(old: Resource, new: Resource) -> bool:
         and one.labels == other.labels
         and one.owner_references == other.owner_references
     )
+
+
+def _needed_by(source: PodSource) -> tuple[str, ...]:
+    return source.namespace, *next(iter(source.selector.match_labels.items()), ())
+
+
+def _cidr(subnet: Subnet) -> tuple[int, int]:
+    return int(subnet.spec.cidr.network_address), subnet.spec.cidr.prefixlen
 
 
 def _ranges(resource: Resource) -> Iterator[Range]:

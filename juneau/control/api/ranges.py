@@ -1,10 +1,12 @@
 """The address ranges in use, by place: in each Vpc, and at each TransitGatewayRouteTable.
 
-Finding those that overlap a CIDR costs the same however many there are.
+Finding those that overlap a CIDR is a binary search.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_left, insort
+from collections import Counter
 from collections.abc import Iterator
 from ipaddress import IPv4Network
 from typing import Final, NamedTuple, TypeAlias
@@ -13,11 +15,9 @@ from juneau.control.api.resources import Key
 
 _WIDEST_RANGE: Final = 16
 """Neither Subnets nor endpoint pools have a shorter prefix."""
-_WIDEST_QUERY: Final = 12
-"""A usual Service CIDR is as wide as this. A wider one is looked for in parts."""
 
-_Prefix: TypeAlias = tuple[int, int]
-"""Length, and the bits of the prefix."""
+_Entry: TypeAlias = tuple[int, int, Key, str]
+"""A range as it is sorted: first address, prefix length, owner and Vpc."""
 
 
 class Range(NamedTuple):
@@ -44,68 +44,74 @@ class Ranges:
 
     def add(self, found: Range) -> None:
         for place in (Key("Vpc", found.vpc), *self._tables.get(found.vpc, ())):
-            self._places.setdefault(place, _Place()).add(found)
+            self._add(place, _entry(found), found)
 
     def remove(self, found: Range) -> None:
         for place in (Key("Vpc", found.vpc), *self._tables.get(found.vpc, ())):
-            self._remove(place, found)
+            self._remove(place, _entry(found))
 
     def share(self, vpc: str, tables: frozenset[Key]) -> None:
         """Set the tables that `vpc` shares."""
         before = self._tables.pop(vpc, frozenset())
         if tables:
             self._tables[vpc] = tables
-        for found in self.at(Key("Vpc", vpc)):
-            for place in before - tables:
-                self._remove(place, found)
-            for place in tables - before:
-                self._places.setdefault(place, _Place()).add(found)
+        own = self._places.get(Key("Vpc", vpc))
+        for place in before ^ tables:
+            for entry, found in own.ranges.items() if own else ():
+                if place in tables:
+                    self._add(place, entry, found)
+                else:
+                    self._remove(place, entry)
 
     def at(self, place: Key) -> list[Range]:
-        return list(self._places[place].ranges) if place in self._places else []
+        return list(self._places[place].ranges.values()) if place in self._places else []
 
     def overlapping(self, place: Key, cidr: IPv4Network) -> Iterator[Range]:
         return self._places[place].overlapping(cidr) if place in self._places else iter(())
 
-    def _remove(self, place: Key, found: Range) -> None:
+    def _add(self, place: Key, entry: _Entry, found: Range) -> None:
+        if place not in self._places:
+            self._places[place] = _Place()
+        self._places[place].add(entry, found)
+
+    def _remove(self, place: Key, entry: _Entry) -> None:
         if place in self._places:
-            self._places[place].remove(found)
+            self._places[place].remove(entry)
             if not self._places[place].ranges:
                 del self._places[place]
 
 
 class _Place:
     def __init__(self) -> None:
-        self.ranges: dict[Range, None] = {}
-        self._inside: dict[_Prefix, dict[Range, None]] = {}
-        """The ranges that are equal to a prefix or inside it."""
-        self._equal: dict[_Prefix, dict[Range, None]] = {}
+        self.ranges: dict[_Entry, Range] = {}
+        self._sorted: list[_Entry] = []
+        self._lengths: Counter[int] = Counter()
+        """How many ranges have each prefix length."""
 
-    def add(self, found: Range) -> None:
-        self.ranges[found] = None
-        self._equal.setdefault(_prefix(found.cidr, found.cidr.prefixlen), {})[found] = None
-        for length in range(_WIDEST_QUERY, found.cidr.prefixlen + 1):
-            self._inside.setdefault(_prefix(found.cidr, length), {})[found] = None
+    def add(self, entry: _Entry, found: Range) -> None:
+        if entry not in self.ranges:
+            insort(self._sorted, entry)
+            self._lengths[entry[1]] += 1
+        self.ranges[entry] = found
 
-    def remove(self, found: Range) -> None:
-        self.ranges.pop(found, None)
-        _discard(self._equal, _prefix(found.cidr, found.cidr.prefixlen), found)
-        for length in range(_WIDEST_QUERY, found.cidr.prefixlen + 1):
-            _discard(self._inside, _prefix(found.cidr, length), found)
+    def remove(self, entry: _Entry) -> None:
+        if self.ranges.pop(entry, None) is not None:
+            del self._sorted[bisect_left(self._sorted, entry)]
+            self._lengths[entry[1]] -= 1
 
     def overlapping(self, cidr: IPv4Network) -> Iterator[Range]:
-        for part in cidr.subnets(new_prefix=_WIDEST_QUERY) if cidr.prefixlen < _WIDEST_QUERY else (cidr,):
-            yield from self._inside.get(_prefix(part, part.prefixlen), ())
-        for length in range(_WIDEST_RANGE, cidr.prefixlen):
-            yield from self._equal.get(_prefix(cidr, length), ())
+        """Yield the ranges inside `cidr`, then those that contain it."""
+        first, own = int(cidr.network_address), cidr.prefixlen
+        yield from self._between((first, own), (first + (1 << (32 - own)), 0))
+        for length in sorted(self._lengths):
+            if _WIDEST_RANGE <= length < own:
+                start = first >> (32 - length) << (32 - length)
+                yield from self._between((start, length), (start, length + 1))
+
+    def _between(self, low: tuple[int, int], high: tuple[int, int]) -> Iterator[Range]:
+        for position in range(bisect_left(self._sorted, low), bisect_left(self._sorted, high)):
+            yield self.ranges[self._sorted[position]]
 
 
-def _prefix(cidr: IPv4Network, length: int) -> _Prefix:
-    return length, int(cidr.network_address) >> (32 - length)
-
-
-def _discard(index: dict[_Prefix, dict[Range, None]], prefix: _Prefix, found: Range) -> None:
-    ranges = index.get(prefix, {})
-    ranges.pop(found, None)
-    if not ranges:
-        index.pop(prefix, None)
+def _entry(found: Range) -> _Entry:
+    return int(found.cidr.network_address), found.cidr.prefixlen, found.owner, found.vpc
