@@ -15,7 +15,7 @@ from pydantic import BaseModel
 from juneau.control.api import pod_files, pod_mutation
 from juneau.control.api.installation import Installation
 from juneau.control.api.objects import Objects
-from juneau.control.api.resources import ANNOTATION, Container, EnvVar, Pod
+from juneau.control.api.resources import ANNOTATION, Container, Pod
 from juneau.control.api.resources.core import NODE_READY
 
 _T = TypeVar("_T")
@@ -27,16 +27,16 @@ def keep_additions(objects: Objects, pod: Pod, old: Pod, installation: Installat
     subnet = pod_mutation.subnet_of(objects, old)
     if subnet is None or pod.spec == old.spec:
         return pod
-    ours = [
-        EnvVar(name=name, value=value)
+    ours = {
+        variable
         for service in installation.services
-        for name, value in pod_mutation.variables(service, subnet, installation.domain).items()
-    ]
+        for variable in pod_mutation.variables(service, subnet, installation.domain).items()
+    }
     before = {each.name: each for each in (*old.spec.init_containers, *old.spec.containers)}
 
     def restored(container: Container) -> Container:
-        earlier = before.get(container.name, container)
-        env = _kept(container.env, earlier.env, ours.__contains__)
+        earlier = before.pop(container.name, container)  # once: nothing has refused duplicate names yet
+        env = _kept(container.env, earlier.env, lambda each: (each.name, each.value) in ours)
         mounts = _kept(container.volume_mounts, earlier.volume_mounts, pod_files.is_ours)
         return _with(container, env=env, volume_mounts=mounts)
 

@@ -7,11 +7,12 @@ from dataclasses import dataclass
 from functools import cached_property
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Annotated, NamedTuple, TypeAlias
+from typing import Annotated, ClassVar, NamedTuple, TypeAlias
 
-from pydantic import Field, PlainValidator, WithJsonSchema
+from pydantic import BeforeValidator, Field, PlainValidator, WithJsonSchema
 
 from juneau.model.cluster import CLUSTER_DOMAIN
+from juneau.model.list_limits import DNS_UPSTREAMS
 from juneau.model.settings import ServiceSettings, SettingsPart
 from juneau.services.dns import names
 
@@ -48,6 +49,14 @@ UpstreamText: TypeAlias = Annotated[
 ]
 
 
+def _first_servers(given: object) -> object:
+    """Admission refuses more, but a stored list may be longer. Each forwarded query costs its length."""
+    return tuple(given[:DNS_UPSTREAMS]) if isinstance(given, list | tuple) else given
+
+
+Upstreams: TypeAlias = Annotated[tuple[UpstreamText, ...], BeforeValidator(_first_servers)]
+
+
 def _domain(text: object) -> bytes:
     """Return a domain name in wire form, lower case. Raises ValueError."""
     try:
@@ -59,12 +68,14 @@ def _domain(text: object) -> bytes:
 class ForwardRule(SettingsPart):
     domain: Annotated[bytes, PlainValidator(_domain), WithJsonSchema({"type": "string"})]
     """The rule is for this domain and all names below it."""
-    upstreams: tuple[UpstreamText, ...]
+    upstreams: Upstreams
     """Servers for these names, tried in this order. If the list is empty, queries get REFUSED."""
 
 
 class DnsSettings(ServiceSettings):
-    upstreams: tuple[UpstreamText, ...] | None = None
+    independent_lists: ClassVar[tuple[str, ...]] = ("upstreams", "forward")
+
+    upstreams: Upstreams | None = None
     """Servers for names outside the cluster, as ADDRESS or ADDRESS:PORT, tried in this order. If the list is
     empty, such queries get REFUSED. Default: the nameservers of the node."""
     forward: Annotated[tuple[ForwardRule, ...], Field(max_length=1000)] = ()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv4Network
-from typing import Annotated, Final, NamedTuple, TypeAlias
+from typing import Annotated, ClassVar, Final, NamedTuple, TypeAlias
 
 from pydantic import Field, PlainValidator, WithJsonSchema
 
@@ -71,6 +71,8 @@ RuleText: TypeAlias = Annotated[
 
 
 class ProxySettings(ServiceSettings):
+    independent_lists: ClassVar[tuple[str, ...]] = ("allow", "deny")
+
     enabled: bool = False
     """Whether the Subnet has an HTTP proxy. New Pods get its address in `http_proxy` and `https_proxy`."""
     allow: Annotated[tuple[RuleText, ...], Field(max_length=500)] = ()

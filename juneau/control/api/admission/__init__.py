@@ -5,13 +5,31 @@ Rules about one object alone are in the models, where the CRDs get them too.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
+from itertools import tee
 from typing import Any, Final
 
-from juneau.control.api.admission import connections, gateways, names, networks, pods, surprises, tenancy
+from juneau.control.api.admission import (
+    connections,
+    gateways,
+    names,
+    networks,
+    pods,
+    sizes,
+    surprises,
+    tenancy,
+)
 from juneau.control.api.admission.network_policies import network_policy
-from juneau.control.api.admission.refusal import Denied, Refusal, Warnings, changed, unknown, unusable
+from juneau.control.api.admission.refusal import (
+    Denied,
+    Refusal,
+    Warnings,
+    changed,
+    first_of,
+    unknown,
+    unusable,
+)
 from juneau.control.api.installation import Installation
 from juneau.control.api.objects import Objects
 from juneau.control.api.pod_mutation import mutate_pod
@@ -68,13 +86,14 @@ class Admission:
         """Raises Denied. `warnings` gets what the author of an admitted change should know."""
         if new is None:
             assert old is not None
-            _judge(old, list(_deletion(objects, old)), warnings)
+            _judge(old, _deletion(objects, old), warnings)
             return None
+        _judge(new, sizes.growth(objects, new, old), warnings)
         made = self._mutated(objects, new, old)
         found = (refusal for _, refusal in _review(objects, made, old, self._installation))
-        _judge(made, [each.as_warning() if each.waits else each for each in found], warnings)
+        _judge(made, (each.as_warning() if each.waits else each for each in found), warnings)
         if warnings is not None:
-            warnings += surprises.find(objects, new, made, old, self._installation)
+            warnings += first_of(surprises.find(objects, new, made, old, self._installation))
         return made
 
     def _mutated(self, objects: Objects, new: Resource, old: Resource | None) -> Resource:
@@ -89,11 +108,12 @@ class Admission:
         return new.with_metadata(finalizers=(*new.metadata.finalizers, FINALIZER))
 
 
-def _judge(changed: Resource, refusals: list[Refusal], warnings: Warnings) -> None:
-    if found := [refusal for refusal in refusals if not refusal.waits]:
+def _judge(changed: Resource, refusals: Iterable[Refusal], warnings: Warnings) -> None:
+    one, other = tee(refusals)
+    if found := first_of(refusal for refusal in one if not refusal.waits):
         raise Denied(changed, found)
     if warnings is not None:
-        warnings += refusals
+        warnings += first_of(other)
 
 
 def check(manifests: Sequence[Manifest], installation: Installation, objects: Objects) -> list[Problem]:
@@ -139,6 +159,11 @@ def _review(
 
     If an object is missing, its key comes with the reason.
     """
+    if too_large := next(sizes.growth(objects, new, old), None) or next(
+        sizes.quotas(objects, new, old), None
+    ):
+        yield None, too_large
+        return
     if isinstance(new, NetworkPolicy):  # not in RULES: an API server checks it without our webhooks
         yield from ((None, refusal) for refusal in network_policy(new))
     rule = RULES.get(new.kind)
@@ -147,7 +172,7 @@ def _review(
     yield from ((None, refusal) for refusal in unknown(new, old))
     if old is not None and _is_same(new, old):
         return
-    yield from unusable(objects, new, old)
+    yield from unusable(objects, new, old, strict=installation.tenancy.strict)
     if old is not None and isinstance(new, Own):
         yield from ((None, refusal) for refusal in changed(new, old))
     yield from ((None, refusal) for refusal in rule(objects, new, old, installation))

@@ -12,7 +12,7 @@ from juneau.model import policy
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 
 TWIN_SUFFIX: Final = "-juneau"
-"""Ends the name of the Service that `spec.ingress` makes. The controller may create no others (rbac.yaml)."""
+"""Ends the name of the Service that `spec.ingress` makes. The controller may create no others."""
 _LONGEST_NAME: Final = 63
 
 

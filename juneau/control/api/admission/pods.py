@@ -87,7 +87,8 @@ def _address(objects: Objects, new: Pod, subnet: Subnet, installation: Installat
     elif owner := addressing.reserved(cidr, installation.services).get(address):
         yield Refusal(f"{where}: reserved in {subnet} for {owner}", another)
     elif other := _holder(objects, new, subnet):
-        yield Refusal(f"{where}: taken by {other}", another, (other.key,))
+        who = other if other.namespace in ("", new.namespace) else "a Pod of another namespace"
+        yield Refusal(f"{where}: taken by {who}", another, (other.key,))
 
 
 def _holder(objects: Objects, new: Pod, subnet: Subnet) -> Resource | None:

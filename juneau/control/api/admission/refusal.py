@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import heapq
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from juneau.control.api.objects import Objects
@@ -25,6 +27,8 @@ from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 _ALWAYS: Final = (Key("Vpc", DEFAULT_VPC), Key("Subnet", DEFAULT_SUBNET))
 """juneau makes them. If they are missing, it has just been installed, and must not stop other Pods."""
 _LISTED: Final = 10
+_REPORTED: Final = 20
+"""Refusals, or warnings, of one change."""
 
 
 class Refusal(NamedTuple):
@@ -53,6 +57,12 @@ Warnings: TypeAlias = list[Refusal] | None
 """Where admission puts its warnings. None: nobody would read them, so it does not look for any."""
 
 
+def first_of(refusals: Iterable[Refusal]) -> list[Refusal]:
+    """Return as many as a person would read. Rules are generators, so the others are never computed."""
+    found = list(islice(refusals, _REPORTED + 1))
+    return [*found[:_REPORTED], Refusal("further problems are not listed")] if found[_REPORTED:] else found
+
+
 class Denied(ValueError):
     """A change is refused. The message names the object and all causes."""
 
@@ -61,23 +71,34 @@ class Denied(ValueError):
         self.because = frozenset(key for refusal in refusals for key in refusal.because)
 
 
-def unusable(objects: Objects, new: Resource, old: Resource | None) -> Iterator[tuple[Key, Refusal]]:
-    """Yield the objects that `new` needs and that are missing or being deleted."""
-    before = [key for _, key in targets(old)] if old else []
+def unusable(
+    objects: Objects, new: Resource, old: Resource | None, *, strict: bool = False
+) -> Iterator[tuple[Key, Refusal]]:
+    """Yield the objects that `new` needs and that are missing or being deleted.
+
+    `strict`: tenancy.strict. The author of a namespaced object then learns no names of other tenants.
+    """
+    suggests = not (strict and new.namespaced)
+    before = {key for _, key in targets(old)} if old else set()
     needed = [(reference.field, key) for reference, key in targets(new) if reference.required]
     if isinstance(new, Pod) and old is None and (subnet := objects.get(Subnet, new.subnet)):
         needed.append((f"spec.vpc of {subnet}", Key("Vpc", subnet.spec.vpc)))
     for field, key in needed:
-        if key not in before and key not in _ALWAYS and (refusal := existing(objects, field, key)):
+        if (
+            key not in before
+            and key not in _ALWAYS
+            and (refusal := existing(objects, field, key, suggests=suggests))
+        ):
             # What a Pod gets from its Subnet cannot be added to it later.
             yield key, refusal._replace(waits=False) if isinstance(new, Pod) else refusal
 
 
-def existing(objects: Objects, field: str, key: Key) -> Refusal | None:
+def existing(objects: Objects, field: str, key: Key, *, suggests: bool = True) -> Refusal | None:
+    """`suggests`: the hint lists other objects of the kind."""
     found = objects.at(key)
     if found is None:
-        names = sorted(each.name for each in objects.all(BY_KIND[key.kind]))
-        others = f", or name another: {', '.join(names[:_LISTED])}" if names else ""
+        names = heapq.nsmallest(_LISTED + 1, objects.keys(BY_KIND[key.kind])) if suggests else []
+        others = f", or name another: {', '.join(each.name for each in names[:_LISTED])}" if names else ""
         others += ", …" * (len(names) > _LISTED)
         cause = f"{field}: there is no {key}"
         return Refusal(cause, f"create it first{others}", (key,), waits=True, meanwhile=f"create it{others}")

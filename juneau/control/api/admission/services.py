@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from juneau.control.api.admission import tenancy
 from juneau.control.api.admission.refusal import Refusal
@@ -13,8 +13,16 @@ from juneau.model import policy
 from juneau.model.cluster import DEFAULT_VPC
 
 
-def problems(objects: Objects, service: Service, installation: Installation) -> Iterator[tuple[str, Refusal]]:
-    """Yield each problem with its reason for a condition. A missing Vpc is left to the rule for all kinds."""
+def problems(
+    objects: Objects,
+    service: Service,
+    installation: Installation,
+    slices: Sequence[EndpointSlice] | None = None,
+) -> Iterator[tuple[str, Refusal]]:
+    """Yield each problem with its reason for a condition. A missing Vpc is left to the rule for all kinds.
+
+    `slices`: those whose addresses are checked; None: all of the Service.
+    """
     vpc = objects.get(Vpc, service.vpc)
     if vpc is None or (vpc.name == DEFAULT_VPC and not service.shared):
         return
@@ -28,9 +36,9 @@ def problems(objects: Objects, service: Service, installation: Installation) -> 
         ranges = ", ".join(map(str, installation.service_cidrs))
         cause = f"ClusterIP {service.spec.cluster_ip} is outside {ranges}, so Pods of a Vpc cannot call it"
         yield "OutsideServiceCIDR", Refusal(cause, SERVICE_CIDR_HINT)
-    for backend in (
-        each for found in objects.referring(EndpointSlice, service) for each in found.endpoints or ()
-    ):
+    if slices is None:
+        slices = objects.referring(EndpointSlice, service)
+    for backend in (each for found in slices for each in found.endpoints or ()):
         if refusal := tenancy.of_backend(objects, service, backend, installation.tenancy):
             cause = f"{backend.addresses[0]} of its EndpointSlices is left out: {refusal.cause}"
             yield "AddressNotAllowed", refusal._replace(cause=cause)

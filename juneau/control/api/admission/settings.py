@@ -11,7 +11,7 @@ from juneau.control.api.objects import Objects
 from juneau.control.api.problems import did_you_mean
 from juneau.control.api.resources import Key, Subnet, Vpc
 from juneau.model.addressing import InstalledService
-from juneau.model.settings import InvalidSettings, ServiceSettings, read
+from juneau.model.settings import InvalidSettings, ServiceSettings, long_lists, read
 
 _FIELD = "spec.virtualServices"
 
@@ -25,8 +25,10 @@ def of_vpc(objects: Objects, new: Vpc, old: Vpc | None, installation: Installati
             yield from refusals
             continue
         # Both together must be valid, too. Subnets that came before the Vpc are left to their controller.
+        model = services[name].settings or ServiceSettings
         for subnet in objects.referring(Subnet, new) if old else ():
             if own := subnet.spec.virtual_services.get(name):
+                own = own | {key: [] for key in long_lists(model, own)}  # checked when they were written
                 for refusal in _review(new, name, installation, given, own):
                     yield Refusal(f"with those of {subnet}: {refusal.cause}", refusal.hint, (subnet.key,))
 

@@ -1,0 +1,123 @@
+"""The limits on the lists and maps that tenants write, and on the objects of one Vpc.
+
+Admission refuses creation and growth above them (`control/api/admission/sizes.py`). They are not in the
+schemas, so a stored object above a limit stays editable. A list without a limit, here or in its schema, must
+have linear cost everywhere; `tests/control/test_list_limits.py` names each of those.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+
+class Limit(NamedTuple):
+    kinds: tuple[str, ...]
+    fields: tuple[str, ...]
+    """JSON paths of lists, whose lengths are added. `[]`: in each item; `**`: all values at any depth."""
+    most: int
+    hint: str
+    stored: str = "it is still served"
+    """What happens to a stored object above the limit, for its condition `WithinLimits`."""
+    per_list: bool = False
+    """The limit is for each list, not for their sum."""
+
+
+DNS_UPSTREAMS: Final = 32
+SERVICE_PORTS: Final = 2_000
+SOURCE_RANGES: Final = 1_000
+
+POLICY_ITEMS: Final = 5_000
+"""In all lists and maps of a NetworkPolicy together. See `control/api/policy_size.py`."""
+POLICY_EXCEPTIONS: Final = 1_000
+POLICY_SELECTORS: Final = 512
+POLICY_PAIRS: Final = 16_384
+NAMESPACE_POLICIES: Final = 2_048
+NAMESPACE_POLICY_ITEMS: Final = 65_536
+
+_POD: Final = ("Pod",)
+_NETWORKS: Final = ("Vpc", "Subnet")
+_POLICY: Final = ("NetworkPolicy",)
+_DNS: Final = "spec.virtualServices.dns"
+_FIRST_UPSTREAMS: Final = f"nodes use the first {DNS_UPSTREAMS} servers of each list"
+_WITHIN_QUOTA: Final = "nodes serve it within the map quota of its Vpc"
+_SPLIT: Final = "split the policy"
+
+
+def _in_containers(field: str) -> tuple[str, ...]:
+    return f"spec.containers[].{field}", f"spec.initContainers[].{field}"
+
+
+def _in_peers(*fields: str) -> tuple[str, ...]:
+    return tuple(
+        f"spec.{peers}.{field}" for peers in ("ingress[].from[]", "egress[].to[]") for field in fields
+    )
+
+
+def _in_selectors(field: str) -> tuple[str, ...]:
+    return f"spec.podSelector.{field}", *_in_peers(f"podSelector.{field}", f"namespaceSelector.{field}")
+
+
+LIMITS: Final = (
+    Limit(_POD, ("spec.containers", "spec.initContainers"), 250, "use several Pods"),
+    Limit(_POD, _in_containers("env"), 10_000, "use envFrom"),
+    Limit(_POD, _in_containers("ports"), 5_000, "a port without a name need not be declared"),
+    Limit(_POD, _in_containers("volumeMounts"), 5_000, "use a projected volume"),
+    Limit(_POD, ("spec.volumes",), 1_000, "use a projected volume"),
+    Limit(_POD, ("spec.dnsConfig.options",), 100, "remove some"),
+    Limit(
+        ("Service",),
+        ("spec.ports",),
+        SERVICE_PORTS,
+        "use a headless Service without ports, or several Services",
+        _WITHIN_QUOTA,
+    ),
+    Limit(
+        ("Service",),
+        ("spec.loadBalancerSourceRanges",),
+        SOURCE_RANGES,
+        "merge ranges, or filter at the load balancer",
+        _WITHIN_QUOTA,
+    ),
+    Limit(_POLICY, ("spec.ingress", "spec.egress"), POLICY_ITEMS, _SPLIT),
+    Limit(_POLICY, ("spec.ingress[].from", "spec.egress[].to"), POLICY_ITEMS, _SPLIT),
+    Limit(_POLICY, ("spec.ingress[].ports", "spec.egress[].ports"), POLICY_ITEMS, _SPLIT),
+    Limit(_POLICY, _in_peers("ipBlock.except"), POLICY_EXCEPTIONS, _SPLIT),
+    Limit(_POLICY, _in_selectors("matchLabels"), POLICY_ITEMS, _SPLIT),
+    Limit(_POLICY, _in_selectors("matchExpressions"), POLICY_ITEMS, _SPLIT),
+    Limit(_POLICY, _in_selectors("matchExpressions[].values"), POLICY_ITEMS, _SPLIT),
+    Limit(
+        _NETWORKS,
+        (f"{_DNS}.upstreams", f"{_DNS}.forward[].upstreams"),
+        DNS_UPSTREAMS,
+        "list fewer servers",
+        _FIRST_UPSTREAMS,
+        per_list=True,
+    ),
+    Limit(_NETWORKS, ("spec.virtualServices.**",), 6_500, "remove some settings"),
+    Limit(
+        ("DNSRecord",),
+        ("spec.sources[].podSelector.selector.matchExpressions",),
+        200,
+        "use matchLabels, or several records",
+    ),
+)
+"""An outer list comes before the lists in its items, so that counting stops early."""
+
+
+class Quota(NamedTuple):
+    kind: str
+    parent: str
+    """The kind of the object that they refer to."""
+    most: int
+
+
+QUOTAS: Final = (
+    Quota("DNSZone", "Vpc", 1_000),
+    Quota("DNSRecord", "DNSZone", 10_000),
+    Quota("TransitGatewayAttachment", "Vpc", 32),
+)
+
+ROUTES_PER_VPC: Final = 65_536
+"""Subnets times RouteTables: each table of a Vpc has a route to each of its Subnets."""
+TRANSIT_ROUTES_PER_VPC: Final = 8_192
+"""Subnets times the TransitGatewayRouteTables that the attachments of the Vpc use."""
