@@ -18,6 +18,7 @@ from ports import reserved_port
 from scraped import total
 from waiting import until
 
+from juneau.control.api.objects import Objects
 from juneau.control.api.resources import Pod
 from juneau.control.controllers import process
 from juneau.control.webhooks import rooms, server
@@ -67,7 +68,7 @@ class Port:
         writer.write(data)
         return reader
 
-    async def review(self, *_: object, mutates: bool, timeout_s: float) -> dict[str, Any]:
+    async def review(self, *_: object, mutates: bool, timeout_s: float, tenant: object) -> dict[str, Any]:
         self.timeouts.append(timeout_s)
         self.reviews += 1
         try:
@@ -106,7 +107,10 @@ async def port(number: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
     for address in PODS:
         made.rooms.on_change(None, pod(address, address))
     monkeypatch.setattr(server.Reviewer, "review", made.review)
-    informer, rotation = SimpleNamespace(has_synced=True), SimpleNamespace(context=context, metrics=str)
+    informer, rotation = (
+        SimpleNamespace(has_synced=True, objects=Objects()),
+        SimpleNamespace(context=context, metrics=str),
+    )
     async with server.serving(informer, None, made.address, rotation, rooms=made.rooms), made.clients():
         yield made
     assert made.rooms.pods.held == made.rooms.others.held == 0

@@ -329,7 +329,9 @@ def test_the_api_server_asks_about_every_kind_that_has_rules():
     with_rules = {BY_KIND[kind].plural for kind in RULES}
     deleted = {"networkendpoints", "networkinterfaces", *protected}
     assert validating == {("DELETE", plural) for plural in deleted} | {
-        (operation, plural) for operation in ("CREATE", "UPDATE") for plural in {*with_rules, "ingresses"}
+        (operation, plural)
+        for operation in ("CREATE", "UPDATE")
+        for plural in {*with_rules, "ingresses", "networkpolicies"}
     }
     assert all(issubclass(kind, Own) for kind in PROTECTED)
 

@@ -192,6 +192,23 @@ webhooks:
       oldObject == null || object.metadata.?annotations.orValue({}) != oldObject.metadata.?annotations.orValue({})
       || request.kind.kind == 'Service' && object.spec != oldObject.spec
       && 'juneau.loutres.me/vpc' in object.metadata.?annotations.orValue({})
+      || request.kind.kind == 'Service' && size(object.spec.?ports.orValue([])) > size(oldObject.spec.?ports.orValue([]))
+# Limits and warnings. No selector can tell which namespaces have Pods of a Vpc, so without an answer the policy is
+# admitted; nodes enforce the limits too. Webhook Pods of earlier releases answer 404 at this path, instead of applying a lab's rules.
+- name: networkpolicies.juneau.loutres.me
+  clientConfig: {service: {namespace: juneau-system, name: juneau-webhook, path: /policies}}
+  admissionReviewVersions: [v1]
+  sideEffects: None
+  timeoutSeconds: 2
+  failurePolicy: Ignore
+  rules:
+  - {apiGroups: [networking.k8s.io], apiVersions: [v1], resources: [networkpolicies], operations: [CREATE, UPDATE]}
+  namespaceSelector:
+    matchExpressions:
+    - {key: kubernetes.io/metadata.name, operator: NotIn, values: [kube-system, juneau-system]}
+  matchConditions:
+  - name: spec-changes
+    expression: oldObject == null || object.?spec.orValue({}) != oldObject.?spec.orValue({})
 # Only for a warning: an Ingress that names a Service of a Vpc.
 - name: ingresses.juneau.loutres.me
   clientConfig: *validate

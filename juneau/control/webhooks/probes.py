@@ -22,8 +22,11 @@ async def choose(informer: Informer, pod: Pod, deadline: float) -> Pod:
 
     `deadline`: until when to wait for the number of a new Vpc, in the loop's time. Raises ValueError.
     """
-    subnet, found = subnet_of(informer.objects, pod), pod.to_json()
+    subnet = subnet_of(informer.objects, pod)
     own = probes.read(pod.metadata.annotation(probes.ANNOTATION))  # of a Pod that the manifest is a copy of
+    if subnet is None and not own:
+        return pod
+    found = pod.to_json()
     ports = dict.fromkeys(own.get(port, port) for _, port in calls(found.get("spec", {})))
     if subnet is None or not ports:
         return _replaced(found, own, {}) if own else pod

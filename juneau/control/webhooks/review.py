@@ -9,28 +9,33 @@ from __future__ import annotations
 import asyncio
 import base64
 import json
-from collections.abc import Iterator, Mapping, Set
+from collections.abc import Hashable, Iterator, Mapping, Set
+from functools import partial
 from typing import Any, Final
 
-from juneau.control.api.admission import Denied, Refusal
+from juneau.control.api.admission import Denied, Refusal, sizes
 from juneau.control.api.corrections import corrections
+from juneau.control.api.objects import Objects
 from juneau.control.api.resources import (
     KINDS,
     Key,
     Namespace,
     NetworkEndpoint,
     NetworkInterface,
+    NetworkPolicy,
     Own,
     Pod,
     Resource,
     Service,
     Subnet,
+    is_namespaced,
 )
 from juneau.control.store.client import read
 from juneau.control.store.embedded import Admit
 from juneau.control.store.informer import Informer
 from juneau.control.store.interface import StoreError
-from juneau.control.webhooks import ingresses, probes
+from juneau.control.webhooks import ingresses, policies, probes
+from juneau.control.webhooks.fairness import Scheduler
 
 TIMEOUT_S: Final = 5
 """How long the API server waits, unless it says so."""
@@ -41,65 +46,71 @@ _TOO_LATE: Final = Refusal(
     "another webhook may have changed it after juneau's: write that change into the manifest",
 )
 _CHANGED: Final = ("labels", "annotations", "finalizers")
+_REFRESHED: Final = 32
+"""Objects that are read again at once: each is a request to the API server."""
+_LINKS: Final = ("VpcPeering", "TransitGatewayAttachment")
+"""A refusal may depend on any number of these, so they come last."""
 
 
 class Reviewer:
-    def __init__(self, informer: Informer, admit: Admit) -> None:
+    def __init__(self, informer: Informer, admit: Admit, scheduler: Scheduler | None = None) -> None:
         self._informer, self._admit = informer, admit
+        self._scheduler = scheduler or Scheduler()
 
     async def review(
-        self, review: Mapping[str, Any], *, mutates: bool, timeout_s: float = TIMEOUT_S
+        self,
+        review: Mapping[str, Any],
+        *,
+        mutates: bool,
+        timeout_s: float = TIMEOUT_S,
+        tenant: Hashable = None,
     ) -> dict[str, Any]:
-        """Answer an AdmissionReview. `mutates`: the object may still be changed."""
+        """Answer an AdmissionReview. `mutates`: the object may still be changed. `tenant` is charged."""
         request = review["request"]
         deadline = asyncio.get_running_loop().time() + _PATIENCE * timeout_s
-        response = await self._response(request, deadline, mutates=mutates) | {"uid": request["uid"]}
+        response = await self._response(request, deadline, tenant, mutates=mutates) | {"uid": request["uid"]}
         return {"apiVersion": review["apiVersion"], "kind": "AdmissionReview", "response": response}
 
     async def _response(
-        self, request: Mapping[str, Any], deadline: float, *, mutates: bool
+        self, request: Mapping[str, Any], deadline: float, tenant: Hashable, *, mutates: bool
     ) -> dict[str, Any]:
+        objects, found, run = self._informer.objects, request["object"], self._scheduler.run
         if ingresses.is_ingress(request):
-            notes = ingresses.warnings(self._informer.objects, request)
+            notes = await run(tenant, lambda: ingresses.warnings(objects, request))
             return {"allowed": True, "warnings": list(map(str, notes))}
+        if found and found.get("kind") == "NetworkPolicy" and not sizes.is_carried(objects, found, None):
+            return {"allowed": True}
+        if found and (cause := await run(tenant, lambda: _too_large(objects, request))):
+            return _refusal(cause)
         try:
-            new, old = _resource(request, "object"), _resource(request, "oldObject")
+            new = await run(tenant, lambda: _resource(request, "object"))
+            old = await run(tenant, lambda: _resource(request, "oldObject"))
         except StoreError as error:  # with `mutates`, the API server itself will say what is wrong
             return {"allowed": True} if mutates else _refusal(str(error))
-        return await self._answer(request["object"], new, old, deadline, mutates=mutates)
-
-    async def _answer(
-        self,
-        found: Mapping[str, Any],
-        new: Resource | None,
-        old: Resource | None,
-        deadline: float,
-        *,
-        mutates: bool,
-    ) -> dict[str, Any]:
-        """`found`: `new` as the API server has it."""
         if new is None and isinstance(old, NetworkInterface | NetworkEndpoint):
             return await self._collection(old)
-        wanted = new
         try:
-            if mutates and isinstance(new, Pod) and isinstance(old, Pod):
-                wanted = probes.keep(new, old)
-            admitted, notes = await self._decide(wanted, old, deadline)
-            if mutates and isinstance(admitted, Pod) and old is None:
-                admitted = await probes.choose(self._informer, admitted, deadline)
+            admitted, notes = await self._admitted(new, old, deadline, tenant, mutates=mutates)
         except (StoreError, ValueError) as error:
             return _refusal(str(error))
-        response: dict[str, Any] = {"allowed": True}
         if not mutates and isinstance(admitted, Pod) and old is None and admitted is not new:
             notes.append(_TOO_LATE)
-        if warnings := [
-            f"{new or old}: {each}" for each in (*(corrections(found, new) if new else ()), *notes)
-        ]:
-            response["warnings"] = warnings  # kubectl prints them
-        if mutates and admitted is not None and (isinstance(new, Own) or admitted is not new):
-            changes = json.dumps(list(_changes(found, admitted.to_json())))
-            response |= {"patchType": "JSONPatch", "patch": base64.b64encode(changes.encode()).decode()}
-        return response
+        return await run(tenant, lambda: _allowed(found, new, old, admitted if mutates else None, notes))
+
+    async def _admitted(
+        self, new: Resource | None, old: Resource | None, deadline: float, tenant: Hashable, *, mutates: bool
+    ) -> tuple[Resource | None, list[Refusal]]:
+        """Return the admitted object, and the warnings. Raises ValueError or StoreError."""
+        if isinstance(new, NetworkPolicy):
+            return new, await self._scheduler.run(
+                tenant, partial(policies.review, self._informer.objects, new, old)
+            )
+        if mutates and isinstance(new, Pod) and isinstance(old, Pod):
+            new = await self._scheduler.run(tenant, partial(probes.keep, new, old))
+        admitted, notes = await self._decide(new, old, deadline, tenant)
+        if mutates and isinstance(admitted, Pod) and old is None:
+            admitted = await probes.choose(self._informer, admitted, deadline)
+        return admitted, notes
 
     async def _collection(self, part: NetworkInterface | NetworkEndpoint) -> dict[str, Any]:
         """Let Kubernetes' garbage collector delete it only when its Pod is gone.
@@ -115,15 +126,16 @@ class Reviewer:
         return {"allowed": True}
 
     async def _decide(
-        self, new: Resource | None, old: Resource | None, deadline: float
+        self, new: Resource | None, old: Resource | None, deadline: float, tenant: Hashable
     ) -> tuple[Resource | None, list[Refusal]]:
-        """Return the admitted object, and the warnings. Raises Denied."""
+        """Apply the rules until the objects that are the reason for a refusal or warning are up to date."""
         if isinstance(new, Service) or (isinstance(new, Pod) and old is None):
             await self._know_namespace(new)
         while True:
             notes: list[Refusal] = []
             try:
-                admitted = self._admit(self._informer.objects, new, old, notes)
+                admit = partial(self._admit, self._informer.objects, new, old, notes)
+                admitted = await self._scheduler.run(tenant, admit)
             except Denied as error:
                 if not await self._refresh(error.because, deadline):
                     raise
@@ -145,22 +157,53 @@ class Reviewer:
 
     async def _refresh(self, keys: Set[Key], deadline: float) -> bool:
         """Read these objects again. Return whether one of them had changed; False after `deadline`."""
+        first = sorted(keys, key=lambda key: key.kind in _LINKS)[:_REFRESHED]
         try:
             async with asyncio.timeout_at(deadline):
-                return any(await asyncio.gather(*map(self._informer.refresh, keys)))
+                return any(await asyncio.gather(*map(self._informer.refresh, first)))
         except TimeoutError:
             return False
+
+
+def _too_large(objects: Objects, request: Mapping[str, Any]) -> str:
+    """Return why the object is refused without being parsed; "": it is not."""
+    found, metadata = request["object"], _metadata(request, "object")
+    for refusal in sizes.growth(objects, found | {"metadata": metadata}, request.get("oldObject") or None):
+        namespace = metadata.get("namespace", "") if is_namespaced(found["kind"]) else ""
+        return f"{Key(found['kind'], metadata['name'], namespace)}: {refusal}"
+    return ""
 
 
 def _resource(request: Mapping[str, Any], field: str) -> Resource | None:
     found = request.get(field)
     if not found:
         return None
-    metadata = dict(found["metadata"])
+    return read(KINDS[found["apiVersion"], found["kind"]], found | {"metadata": _metadata(request, field)})
+
+
+def _metadata(request: Mapping[str, Any], field: str) -> dict[str, Any]:
+    metadata = dict(request[field]["metadata"])
     metadata.setdefault("name", f"{metadata.get('generateName', '')}new")  # the API server chooses it later
     if request.get("namespace"):
         metadata.setdefault("namespace", request["namespace"])
-    return read(KINDS[found["apiVersion"], found["kind"]], found | {"metadata": metadata})
+    return metadata
+
+
+def _allowed(
+    found: Mapping[str, Any],
+    new: Resource | None,
+    old: Resource | None,
+    wanted: Resource | None,
+    notes: list[Refusal],
+) -> dict[str, Any]:
+    """`found`: `new` as the API server has it. `wanted`: what it is to become; None: it cannot be changed."""
+    response: dict[str, Any] = {"allowed": True}
+    if warnings := [f"{new or old}: {each}" for each in (*(corrections(found, new) if new else ()), *notes)]:
+        response["warnings"] = warnings  # kubectl prints them
+    if wanted is not None and (isinstance(new, Own) or wanted is not new):
+        changes = json.dumps(list(_changes(found, wanted.to_json())))
+        response |= {"patchType": "JSONPatch", "patch": base64.b64encode(changes.encode()).decode()}
+    return response
 
 
 def _refusal(message: str) -> dict[str, Any]:

@@ -15,19 +15,20 @@ from aiohttp import web
 
 from juneau.control.api.admission import Admission
 from juneau.control.api.installation import Installation
-from juneau.control.api.resources import ALL, EndpointSlice, NetworkPolicy, ServiceNATAttachment
+from juneau.control.api.resources import ALL, EndpointSlice, ServiceNATAttachment
 from juneau.control.public_port import RUNNER_OPTIONS, PublicPort
 from juneau.control.store.client import ApiStore
 from juneau.control.store.connection import Connection
 from juneau.control.store.embedded import Admit
 from juneau.control.store.informer import Informer
+from juneau.control.webhooks.fairness import Scheduler, tenant_of_review
 from juneau.control.webhooks.review import TIMEOUT_S, Reviewer
 from juneau.control.webhooks.rooms import Rooms
 from juneau.control.webhooks.rotation import Rotation
 
 log = logging.getLogger(__name__)
 
-KINDS: Final = tuple(kind for kind in ALL if kind not in (EndpointSlice, NetworkPolicy, ServiceNATAttachment))
+KINDS: Final = tuple(kind for kind in ALL if kind not in (EndpointSlice, ServiceNATAttachment))
 """Those that the rules look at."""
 _MAX_BODY: Final = 8 << 20
 """A review has the new and the old object, of up to 3 MiB each."""
@@ -67,14 +68,18 @@ async def serving(
     rooms: Rooms | None = None,
 ) -> AsyncIterator[None]:
     """`rooms`: whose `on_change` the informer calls."""
-    reviewer, rooms = Reviewer(informer, admit), rooms or Rooms()
+    scheduler = Scheduler()
+    reviewer, rooms = Reviewer(informer, admit, scheduler), rooms or Rooms()
 
     async def answer(request: web.Request) -> web.Response:
         if not informer.has_synced:
             return web.Response(status=503, text="the objects are still being read")
-        mutates = request.path == "/mutate"
-        review = await _read(request)
-        return web.json_response(await reviewer.review(review, mutates=mutates, timeout_s=_timeout(request)))
+        mutates, body = request.path == "/mutate", await request.read()
+        is_pod = rooms.of(request.remote or "") is rooms.pods  # it could name any namespace
+        tenant = rooms.pods if is_pod else tenant_of_review(informer.objects, body)
+        review = await scheduler.run(tenant, lambda: _read(body))
+        found = await reviewer.review(review, mutates=mutates, timeout_s=_timeout(request), tenant=tenant)
+        return web.json_response(found)
 
     async def ready(_: web.Request) -> web.Response:
         return web.Response(status=200 if informer.has_synced else 503)
@@ -88,6 +93,7 @@ async def serving(
     port = PublicPort(rooms.of)
     app = web.Application(client_max_size=_MAX_BODY, middlewares=[port.middleware])
     app.add_routes([web.post("/mutate", answer), web.post("/validate", answer)])
+    app.add_routes([web.post("/policies", answer)])  # a path that earlier releases lack; see webhooks.yaml
     app.add_routes([web.get("/readyz", ready), web.get("/healthz", healthy), web.get("/metrics", metrics)])
     # A handler that outlived its connection would keep a body that no room counts.
     runner = web.AppRunner(app, access_log=None, handler_cancellation=True, **RUNNER_OPTIONS)
@@ -108,10 +114,10 @@ def _timeout(request: web.Request) -> int:
     return int(found[1]) if found else TIMEOUT_S
 
 
-async def _read(request: web.Request) -> Any:
+def _read(body: bytes) -> Any:
     """Return the review. Anybody may send one, so nonsense is not worth a line in the log."""
     try:
-        review = json.loads(await request.read())
+        review = json.loads(body)
     except (ValueError, RecursionError):
         review = None
     match review:

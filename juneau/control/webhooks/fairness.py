@@ -1,0 +1,51 @@
+"""Shares the event loop of the webhooks between tenants, so that one's reviews do not time out another's."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from collections.abc import Callable, Hashable
+from typing import Final, TypeVar
+from weakref import WeakValueDictionary
+
+from juneau.control.api.objects import Objects
+from juneau.control.api.resources import Key
+from juneau.control.api.tenant import tenant_of
+
+_LONG_S: Final = 0.01
+_LONGEST_PAUSE_S: Final = 0.05
+"""After a step of more than `_LONG_S`, its tenant pauses as long, up to this. A review needs several
+iterations of the loop, and would otherwise wait for a long step in each."""
+_HEAD: Final = 4096
+_SENDER: Final = re.compile(rb'"namespace":"([-a-z0-9]+)","operation":|"username":"([^"]+)"')
+"""The API server writes these fields in this order, before the object."""
+
+_T = TypeVar("_T")
+
+
+def tenant_of_review(objects: Objects, body: bytes) -> Hashable:
+    """Return the tenant of the namespace, or the user of a cluster-scoped request, without parsing `body`."""
+    found = _SENDER.search(body, 0, _HEAD)
+    if found is None:
+        return None
+    return tenant_of(objects, Key("Namespace", found[1].decode())) if found[1] else found[2]
+
+
+class Scheduler:
+    """Runs at most one CPU-bound step of each tenant in one iteration of the loop."""
+
+    def __init__(self, clock: Callable[[], float] = time.thread_time) -> None:
+        self._clock = clock
+        self._locks: WeakValueDictionary[Hashable, asyncio.Lock] = WeakValueDictionary()
+
+    async def run(self, tenant: Hashable, step: Callable[[], _T]) -> _T:
+        lock = self._locks.setdefault(tenant, asyncio.Lock())
+        await lock.acquire()
+        began = self._clock()
+        try:
+            return step()
+        finally:
+            used = self._clock() - began
+            pause = min(used, _LONGEST_PAUSE_S) if used > _LONG_S else 0
+            asyncio.get_running_loop().call_later(pause, lock.release)
