@@ -120,7 +120,7 @@ async def test_an_endpoint_says_that_an_older_one_has_its_name(cluster: Cluster)
     assert cluster.state(VpcEndpoint, "f").message == ""
 
 
-def test_an_interface_without_a_valid_address():
+async def test_an_interface_without_a_valid_address():
     """Only somebody who writes its status by hand can cause this."""
     interface = ours("NetworkInterface", "p", "{subnet: a, podRef: {name: p}}")
     status = "{address: 10.80.0.999, conditions: [{type: Ready, status: 'True', reason: x}]}"
@@ -130,7 +130,7 @@ def test_an_interface_without_a_valid_address():
     with pytest.raises(
         Unusable, match=r"NetworkInterface default/p is '10.80.0.999', which is not"
     ) as caught:
-        addresses(objects, made, "guest")
+        await addresses(objects, made, "guest")
     assert caught.value.reason == "InvalidAddress"
 
 

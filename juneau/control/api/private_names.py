@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from ipaddress import AddressValueError, IPv4Address
 
 from juneau.control.api.objects import Objects
@@ -20,6 +20,7 @@ from juneau.control.api.resources import (
     VpcEndpoint,
 )
 from juneau.model.cluster import CLUSTER_DOMAIN
+from juneau.model.turns import paced
 
 
 class Unusable(Exception):
@@ -60,12 +61,13 @@ def older_endpoints(objects: Objects, endpoint: VpcEndpoint) -> dict[str, VpcEnd
     return found
 
 
-def addresses(objects: Objects, record: DNSRecord, vpc: str) -> list[IPv4Address]:
+async def addresses(objects: Objects, record: DNSRecord, vpc: str) -> list[IPv4Address]:
     """Return the addresses of a record in a zone of `vpc`, sorted. Raises Unusable.
 
     If one source is wrong, the others do not count either: otherwise nobody would notice missing addresses.
     """
     found = {address for source in record.spec.sources for address in _addresses(objects, source, vpc)}
+    found |= {address async for address in _of_pods(objects, record.pod_selectors, vpc)}
     if len(found) > MAX_ADDRESSES:
         hint = "use several records, or select fewer Pods"
         raise Unusable("TooManyAddresses", f"{len(found)} addresses, allowed 1..{MAX_ADDRESSES}: {hint}")
@@ -94,18 +96,17 @@ def _addresses(objects: Objects, source: RecordSource, vpc: str) -> Iterator[IPv
         is_usable = endpoint.status.is_true("AddressAllocated") and endpoint.status.is_true("ServiceAccepted")
         if is_usable and not endpoint.is_deleted:
             yield _parsed(endpoint.key, endpoint.status.address)
-    elif source.pod_selector:
-        yield from _of_pods(objects, source.pod_selector, vpc)
 
 
-def _of_pods(objects: Objects, source: PodSource, vpc: str) -> Iterator[IPv4Address]:
-    for subnet in objects.referring(Subnet, Key("Vpc", vpc)):
-        for interface in objects.referring(NetworkInterface, subnet):
-            reference = interface.spec.pod_ref
-            pod = objects.get(Pod, reference.name, interface.namespace)
+async def _of_pods(objects: Objects, sources: list[PodSource], vpc: str) -> AsyncIterator[IPv4Address]:
+    for namespace in dict.fromkeys(source.namespace for source in sources):
+        async for interface in paced(objects.inside(NetworkInterface, namespace)):
+            reference, subnet = interface.spec.pod_ref, objects.get(Subnet, interface.spec.subnet)
+            pod = objects.get(Pod, reference.name, namespace) if subnet and subnet.spec.vpc == vpc else None
             is_present = pod is not None and pod.metadata.uid == reference.uid and not pod.is_deleted
-            if pod and is_present and pod.is_ready and source.selects(pod):
-                yield from _of_interface(interface)
+            if pod and is_present and pod.is_ready and any(source.selects(pod) for source in sources):
+                for address in _of_interface(interface):
+                    yield address
 
 
 def _of_interface(interface: NetworkInterface) -> Iterator[IPv4Address]:

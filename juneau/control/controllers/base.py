@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import Any, ClassVar, Generic, Literal, TypeVar
+from typing import Any, ClassVar, Final, Generic, Literal, TypeVar
 
 from juneau.control.api import naming
-from juneau.control.api.admission import Refusal, tenancy
+from juneau.control.api.admission import Refusal, sizes, tenancy
 from juneau.control.api.installation import Installation
 from juneau.control.api.objects import Objects
 from juneau.control.api.protection import FINALIZER, users
@@ -29,6 +29,11 @@ from juneau.control.store.interface import AlreadyExists, Conflict, NotFound, St
 
 C = TypeVar("C", bound=Resource)
 
+WITHIN_LIMITS: Final = "WithinLimits"
+"""The type of a condition that an object has only while it is False."""
+_MESSAGE: Final = 1024
+"""Characters of a message. Some list a tenant's ports or names, and the schema refuses long ones."""
+
 
 class TryAgain(Exception):
     """The status says what is missing, but no object that a controller watches will show that it has come."""
@@ -44,8 +49,10 @@ class Controller(Generic[R]):
     def __init__(self, store: Store, informer: Informer, installation: Installation) -> None:
         self.store, self.installation = store, installation
         self._informer = informer
-        self._refused: dict[Key, tuple[Key, ...]] = {}
-        """Objects that break a rule of admission → the other objects that are the reason."""
+        self._refused: dict[Key, frozenset[Key]] = {}
+        """Objects that break a rule of admission → themselves, and the objects that are the reason."""
+        self._stopping: dict[Key, dict[Key, None]] = {}
+        """The same, the other way round."""
 
     @property
     def objects(self) -> Objects:
@@ -62,10 +69,18 @@ class Controller(Generic[R]):
 
     def freed(self, changed: Key) -> list[Key]:
         """Return the objects that `refusal` has stopped, and that `changed` may let go on."""
-        found = [key for key, because in self._refused.items() if changed == key or changed in because]
+        if not self._refused:
+            return []
+        found = [*self._stopping.get(changed, ())]
         for key in found:
-            del self._refused[key]
+            self._forget_refusal(key)
         return found
+
+    def _forget_refusal(self, key: Key) -> None:
+        for reason in self._refused.pop(key, ()):
+            del self._stopping[reason][key]
+            if not self._stopping[reason]:
+                del self._stopping[reason]
 
     def refusal(self, resource: R, reason: str, refusals: Iterable[Refusal]) -> Condition | None:
         """Return a condition for the first of these refusals, if there is one.
@@ -73,7 +88,10 @@ class Controller(Generic[R]):
         Admission cannot check a rule while one of its objects is missing, or is created at the same moment.
         """
         for found in refusals:
-            self._refused[resource.key] = found.because
+            self._forget_refusal(resource.key)
+            self._refused[resource.key] = frozenset((resource.key, *found.because))
+            for key in self._refused[resource.key]:
+                self._stopping.setdefault(key, {})[resource.key] = None
             return ready(False, reason, found.message)
         return None
 
@@ -85,6 +103,13 @@ class Controller(Generic[R]):
         """Return why the namespace of an object may not use a Subnet."""
         namespace = tenancy.namespace_of(self.objects, inside)
         return tenancy.into_subnet(self.objects, namespace, subnet, self.installation.tenancy)
+
+    def above_limits(self, resource: R) -> Condition | None:
+        """Return a condition for an object that was stored above a limit, before or without admission."""
+        for found in sizes.excess(self.objects, resource, resource):
+            text = f"{found}; {found.limit.stored}, but it cannot grow: {found.limit.hint}"
+            return condition(WITHIN_LIMITS, False, "TooLarge", text)
+        return None
 
     async def reconcile(self, resource: R) -> None:
         """Make `resource` true. Called after each change that may matter; it may be stopped anywhere."""
@@ -105,7 +130,11 @@ class Controller(Generic[R]):
         """Write the status if it differs: its `conditions`, and other `fields` by their Python name."""
         old: Any = resource.status  # type: ignore[attr-defined]
         generation = resource.metadata.generation
+        conditions += tuple(filter(None, [self.above_limits(resource)]))
         new = old.model_copy(update=fields).with_conditions(conditions, generation=generation)
+        if new.condition(WITHIN_LIMITS) and all(each.type != WITHIN_LIMITS for each in conditions):
+            kept = tuple(each for each in new.conditions if each.type != WITHIN_LIMITS)
+            new = new.model_copy(update={"conditions": kept})
         if new != old:
             changed = resource.model_copy(update={"status": new})
             self._informer.learn(await self.store.apply_status(changed, self.manager))
@@ -220,7 +249,13 @@ def absent(key: Key) -> Condition:
 
 def condition(type_: str, status: bool | Literal["Unknown"], reason: str, message: str = "") -> Condition:
     text: Any = status if isinstance(status, str) else str(status)
-    return Condition(type=type_, status=text, reason=reason, message=message)
+    return Condition(type=type_, status=text, reason=reason, message=shortened(message))
+
+
+def shortened(message: str) -> str:
+    """Cut the middle out of a long message: its end says what to do."""
+    half = _MESSAGE // 2 - 2
+    return message if len(message) <= _MESSAGE else f"{message[:half]} … {message[-half:]}"
 
 
 def ready(status: bool, reason: str, message: str = "") -> Condition:

@@ -61,7 +61,7 @@ class DNSRecordController(Controller[DNSRecord]):
 
     async def reconcile(self, record: DNSRecord) -> None:
         try:
-            found = private_names.addresses(self.objects, record, self._vpc(record))
+            found = await private_names.addresses(self.objects, record, self._vpc(record))
         except private_names.Unusable as error:
             await self.report(record, ready(False, error.reason, str(error)), addresses=())
         else:

@@ -32,6 +32,7 @@ from juneau.control.controllers.base import (
 from juneau.control.store.interface import Refused
 from juneau.model import policy
 from juneau.model.cluster import DEFAULT_VPC
+from juneau.model.turns import paced
 
 _INGRESS: Final = "IngressServiceCreated"
 
@@ -82,7 +83,8 @@ class VpcEndpointController(Controller[VpcEndpoint]):
         if claim and claim.status.value:
             allocated = condition("AddressAllocated", True, "Allocated", self._taken_names(endpoint))
         accepted = self._accepted(endpoint)
-        address, state = claim.status.value.ip if claim else "", self._ready(endpoint, allocated, accepted)
+        address = claim.status.value.ip if claim else ""
+        state = await self._ready(endpoint, allocated, accepted)
         ingress = await self._twin(endpoint, address if accepted.status == "True" else "", state)
         await self.release(endpoint, claim)
         await self.report(
@@ -166,7 +168,7 @@ class VpcEndpointController(Controller[VpcEndpoint]):
             return _refused("NotAServiceProvider", f"{whose} is no provider: set spec.service.provider there")
         return condition("ServiceAccepted", True, "Accepted", _unreachable_ports(service))
 
-    def _ready(self, endpoint: VpcEndpoint, allocated: Condition, accepted: Condition) -> Condition:
+    async def _ready(self, endpoint: VpcEndpoint, allocated: Condition, accepted: Condition) -> Condition:
         if allocated.status != "True":
             reason = "AddressPending" if allocated.reason == "Allocating" else allocated.reason
             return condition("Ready", False, reason, allocated.message)
@@ -176,14 +178,18 @@ class VpcEndpointController(Controller[VpcEndpoint]):
             return condition("Ready", False, "ServiceNotAccepted", accepted.message)
         if service.spec.ports and not any(policy.is_carried(port.protocol) for port in service.spec.ports):
             return condition("Ready", False, "BackendUnavailable", accepted.message)
-        slices = self.objects.referring(EndpointSlice, key)
-        backends = (backend for found in slices for backend in found.endpoints or ())
-        if not any(backend.is_ready and self._is_in(service.vpc, backend) for backend in backends):
+        if not await self._has_backend(service):
             text = f"no ready Pod of Vpc {service.vpc} is behind {key}: check its selector, and those Pods"
             return condition("Ready", False, "BackendUnavailable", text)
         return condition(
             "Ready", True, "Ready", "; ".join(filter(None, (allocated.message, accepted.message)))
         )
+
+    async def _has_backend(self, service: Service) -> bool:
+        async for found in paced(self.objects.referring(EndpointSlice, service)):
+            if any(each.is_ready and self._is_in(service.vpc, each) for each in found.endpoints or ()):
+                return True
+        return False
 
     def _is_in(self, vpc: str, backend: Endpoint) -> bool:
         """Return whether a backend is in the Vpc that owns the Service.

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import takewhile
 
 from juneau.control.api import naming
 from juneau.control.api.admission import gateways
-from juneau.control.api.resources import Condition, Key, NATGateway, Resource, RouteTable, Vpc
+from juneau.control.api.resources import AUTOMATIC, Condition, Key, NATGateway, Resource, RouteTable, Via, Vpc
 from juneau.control.controllers.base import Controller, condition, number, pending, ready
 
 
@@ -33,9 +34,15 @@ class NATGatewayController(Controller[NATGateway]):
 
     def _routed(self, gateway: NATGateway) -> Condition:
         tables = (t for t in self.objects.referring(RouteTable, gateway) if not gateways.foreign(t, gateway))
-        vias = (route.via for table in tables for route in table.status.routes)
+        vias = (via for table in tables for via in _written_routes(table))
         if any(via.type == "natGateway" and via.nat_gateway == gateway.name for via in vias):
             return condition("Routed", True, "RouteFound")
         route = f"{{dst: 0.0.0.0/0, via: {{type: natGateway, natGateway: {gateway.name}}}}}"
         hint = f"add {route} to spec.routes of RouteTable {gateway.spec.vpc}"
         return condition("Routed", False, "NoRoute", f"no route leads to it: {hint}")
+
+
+def _written_routes(table: RouteTable) -> Iterator[Via]:
+    """In the status, those of `spec.routes` come after the automatic ones, which may be thousands."""
+    vias = (route.via for route in reversed(table.status.routes))
+    return takewhile(lambda via: via.type not in AUTOMATIC, vias)

@@ -4,21 +4,29 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections import OrderedDict
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Any, Final
 
 from juneau.control.api.installation import Installation
 from juneau.control.api.objects import only_status_differs
 from juneau.control.api.references import targets
 from juneau.control.api.resources import ALL, Key, NetworkPolicy, Own, Resource, is_namespaced
+from juneau.control.api.tenant import tenant_of
 from juneau.control.controllers.base import Controller, TryAgain, ready
 from juneau.control.controllers.queue import WorkQueue
 from juneau.control.store.informer import Informer, OnChange
 from juneau.control.store.interface import Busy, Conflict, NotFound, Store, StoreError, Unavailable
+from juneau.model.turns import checkpoint
 
 log = logging.getLogger(__name__)
 
-_AT_ONCE: Final = 8
+_AT_ONCE: Final = 12
+_PER_TENANT: Final = 8
+"""So slow writes of one tenant never occupy all workers."""
+_BATCH: Final = 64
+"""Objects that are added to the queue at once. One change may concern all objects of a Vpc."""
 _KINDS: Final = tuple(kind for kind in ALL if kind is not NetworkPolicy)  # only nodes read these
 
 
@@ -35,12 +43,17 @@ class Manager:
         made = [controller(store, self.informer, installation) for controller in controllers]
         self.controllers = {controller.kind.__name__: controller for controller in made}
         self._watch = watch
-        self._queue = WorkQueue({kind for kind, controller in self.controllers.items() if controller.last})
+        last = {kind for kind, controller in self.controllers.items() if controller.last}
+        self._queue = WorkQueue(last, partial(tenant_of, self.informer.objects), per_tenant=_PER_TENANT)
+        self._backlog: OrderedDict[Key, OrderedDict[Key, None]] = OrderedDict()
+        """By tenant: objects that its changes concern, and that are not in the queue yet."""
+        self._has_backlog = asyncio.Event()
 
     async def run(self) -> None:
         """Work until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self.informer.run())
+            group.create_task(self._feed())
             await self.informer.wait_synced()
             for _ in range(_AT_ONCE):
                 group.create_task(self._work())
@@ -48,7 +61,7 @@ class Manager:
     @property
     def is_idle(self) -> bool:
         """There is nothing left to do; objects that failed for good may still be tried again later."""
-        return self._queue.is_idle
+        return self._queue.is_idle and not self._backlog
 
     async def settled(self, latest: Callable[[type[Resource]], int]) -> None:
         """Wait until there is nothing left to do. `latest` returns the version of a kind's last change."""
@@ -59,19 +72,39 @@ class Manager:
     def _on_change(self, old: Resource | None, new: Resource | None) -> None:
         self._watch(old, new)
         is_minor = old is not None and new is not None and only_status_differs(old, new)
-        for changed in (new,) if is_minor else (old, new):
-            if changed is None:
-                continue
+        keys: dict[Key, None] = {}
+        for changed in filter(None, (new,) if is_minor else (old, new)):
             self._add(changed.key)
-            for owner in changed.owners:
-                namespace = changed.namespace if is_namespaced(owner.kind) else ""
-                self._add(Key(owner.kind, owner.name, namespace))
-            if changed is old:
-                for _, target in targets(old):  # it may wait for its last user to go
-                    self._add(target)
-            for controller in self.controllers.values():
-                for related in (*controller.related(changed), *controller.freed(changed.key)):
-                    self._add(related.key if isinstance(related, Resource) else related)
+            keys |= dict.fromkeys(self._concerned(changed, is_old=changed is old))
+        if len(keys) <= _BATCH:
+            for key in keys:
+                self._add(key)
+        elif cause := new or old:
+            tenant = tenant_of(self.informer.objects, cause.key)
+            self._backlog.setdefault(tenant, OrderedDict()).update(keys)
+            self._has_backlog.set()
+
+    def _concerned(self, changed: Resource, *, is_old: bool) -> Iterator[Key]:
+        # Users can list any number of other owners, also objects of other tenants.
+        if owner := next((each for each in changed.owners if each.controller), None):
+            yield Key(owner.kind, owner.name, changed.namespace if is_namespaced(owner.kind) else "")
+        if is_old:
+            yield from (target for _, target in targets(changed))  # it may wait for its last user to go
+        for controller in self.controllers.values():
+            for related in (*controller.related(changed), *controller.freed(changed.key)):
+                yield related if isinstance(related, Key) else related.key
+
+    async def _feed(self) -> None:
+        """Move the backlog into the queue, round-robin among tenants."""
+        while await self._has_backlog.wait():
+            tenant, keys = self._backlog.popitem(last=False)
+            for _ in range(min(len(keys), _BATCH)):
+                self._add(keys.popitem(last=False)[0])
+            if keys:
+                self._backlog[tenant] = keys
+            elif not self._backlog:
+                self._has_backlog.clear()
+            await checkpoint()
 
     def _add(self, key: Key) -> None:
         if key.kind in self.controllers:

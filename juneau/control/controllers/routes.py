@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Iterator
+from functools import cache, partial
 from ipaddress import IPv4Network
+from itertools import accumulate, chain
 from typing import Final
 
 from juneau.control.api import naming, topology
@@ -25,10 +28,31 @@ from juneau.control.api.resources import (
     Vpc,
     VpcPeering,
 )
-from juneau.control.controllers.base import Controller, absent, condition, number, pending, ready
+from juneau.control.controllers.base import Controller, absent, condition, number, pending, ready, shortened
 from juneau.model import policy
+from juneau.model.turns import paced
 
 _CONNECTED: Final = Via(type="connected")
+
+
+class _Destinations:
+    """CIDRs, sorted for a binary search."""
+
+    def __init__(self, cidrs: Iterable[IPv4Network]) -> None:
+        bounds = sorted(map(_bounds, cidrs))
+        self._firsts = [first for first, _ in bounds]
+        self._highest = list(accumulate((last for _, last in bounds), max))
+        """The highest address of the CIDRs up to each position."""
+
+    def overlaps(self, cidr: IPv4Network) -> bool:
+        first, last = _bounds(cidr)
+        before = bisect_right(self._firsts, last)
+        return before > 0 and self._highest[before - 1] >= first
+
+
+def _bounds(cidr: IPv4Network) -> tuple[int, int]:
+    first = int(cidr.network_address)
+    return first, first + (1 << (32 - cidr.prefixlen)) - 1
 
 
 class RouteTableController(Controller[RouteTable]):
@@ -64,18 +88,19 @@ class RouteTableController(Controller[RouteTable]):
         if vpc is None:
             await self.report(table, absent(Key("Vpc", table.spec.vpc)), table_id=table_id, routes=())
             return
-        routes = self._routes(table, vpc)
+        routes = await self._routes(table, vpc)
         state = ready(True, "ReconcileSucceeded") if table_id else ready(False, "NotReady", pending(claim))
         await self.report(table, state, _summary(routes), table_id=table_id, routes=routes)
 
-    def _routes(self, table: RouteTable, vpc: Vpc) -> tuple[ResolvedRoute, ...]:
+    async def _routes(self, table: RouteTable, vpc: Vpc) -> tuple[ResolvedRoute, ...]:
         """Resolve all routes. Automatic ones win over those of the user, and of these the first one does."""
-        routes = [*self._connected(table, vpc), *self._automatic(vpc)]
+        routes = [each async for each in paced(chain(self._connected(table, vpc), self._automatic(vpc)))]
         taken = {route.dst for route in routes if route.state == "Active"} if table.spec.routes else set()
-        for route in table.spec.routes:
+        reachable = cache(partial(self._reachable, vpc.name))
+        async for route in paced(table.spec.routes):
             if route.via.type not in AUTOMATIC and route.dst not in taken:
                 taken.add(route.dst)
-                routes.append(self._resolve(route, table, vpc))
+                routes.append(self._resolve(route, table, vpc, reachable))
         return tuple(routes)
 
     def _connected(self, table: RouteTable, vpc: Vpc) -> Iterator[ResolvedRoute]:
@@ -99,12 +124,14 @@ class RouteTableController(Controller[RouteTable]):
         for cidr in sorted(vpc.spec.endpoint_pool.cidrs) if vpc.spec.endpoint_pool else ():
             yield _route(cidr, Via(type="vpcEndpoint"))
 
-    def _resolve(self, route: Route, table: RouteTable, vpc: Vpc) -> ResolvedRoute:
+    def _resolve(
+        self, route: Route, table: RouteTable, vpc: Vpc, reachable: Callable[[str], _Destinations]
+    ) -> ResolvedRoute:
         match route.via.type:
             case "vpcPeering":
                 return self._peering(route, vpc)
             case "transitGateway":
-                return _route(route.dst, route.via, self._transit_problem(route, vpc))
+                return _route(route.dst, route.via, self._transit_problem(route, vpc, reachable))
             case "natGateway":
                 return _route(route.dst, route.via, self._gateway_problem(route, table))
             case _:
@@ -120,8 +147,9 @@ class RouteTableController(Controller[RouteTable]):
             vpcs = " and ".join(peering.spec.vpcs)
             missing = f"VpcPeering {name} connects Vpc {vpcs}, not {vpc.name}: name another"
             return _route(route.dst, route.via, missing)
-        subnets = self.objects.referring(Subnet, Key("Vpc", peer))
-        same = (subnet for subnet in subnets if subnet.spec.cidr == route.dst)
+        ranges = self.objects.ranges.overlapping(Key("Vpc", peer), route.dst)
+        names = [each.owner.name for each in ranges if not each.is_pool and each.cidr == route.dst]
+        same = (found for name in names if (found := self.objects.get(Subnet, name)))
         subnet = max(same, key=lambda subnet: bool(subnet.status.vni), default=None)
         if subnet is None:
             hint = "write the CIDR of one of its Subnets exactly"
@@ -137,7 +165,7 @@ class RouteTableController(Controller[RouteTable]):
             return f"{cause}: name another"
         return not_ready(gateway)
 
-    def _transit_problem(self, route: Route, vpc: Vpc) -> str:
+    def _transit_problem(self, route: Route, vpc: Vpc, reachable: Callable[[str], _Destinations]) -> str:
         gateway = route.via.transit_gateway
         attachments = self.objects.referring(TransitGatewayAttachment, vpc)
         attachment = next((a for a in attachments if a.spec.transit_gateway == gateway), None)
@@ -150,11 +178,15 @@ class RouteTableController(Controller[RouteTable]):
             return f"TransitGatewayRouteTable {attachment.association} does not exist: create it"
         if waiting := not_ready(attachment):
             return waiting
-        others = (r for r in table.status.routes if r.state == "Active" and r.vpc != vpc.name)
-        if not any(other.dst.overlaps(route.dst) for other in others):
+        if not reachable(table.name).overlaps(route.dst):
             hint = "attach the Vpc that has these addresses, with a propagation to this table"
             return f"{table} has no route into {route.dst}: {hint}"
         return ""
+
+    def _reachable(self, vpc: str, transit_table: str) -> _Destinations:
+        table = self.objects.get(TransitGatewayRouteTable, transit_table)
+        routes = table.status.routes if table else ()
+        return _Destinations(each.dst for each in routes if each.state == "Active" and each.vpc != vpc)
 
 
 def by_address(subnets: Iterable[Subnet]) -> list[Subnet]:
@@ -173,7 +205,7 @@ def _no_number(subnet: Subnet) -> str:
 def _route(dst: IPv4Network, via: Via, missing: str = "", *, subnet: str = "") -> ResolvedRoute:
     """Without a `subnet`, the field is left out of the printed object."""
     place = {"subnet": subnet} if subnet else {}
-    reason = {"message": missing} if missing else {}
+    reason = {"message": shortened(missing)} if missing else {}
     return ResolvedRoute(dst=dst, via=via, state="Blackhole" if missing else "Active", **place, **reason)
 
 

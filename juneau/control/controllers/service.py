@@ -7,6 +7,7 @@ from typing import Final
 
 from juneau.control.api.admission import inbound, services, tenancy
 from juneau.control.api.resources import (
+    ANNOTATION,
     Condition,
     CoreCondition,
     EndpointSlice,
@@ -18,8 +19,9 @@ from juneau.control.api.resources import (
 )
 from juneau.control.api.resources.core import NODE_PORTS, SERVICE_READY, ServiceStatus
 from juneau.control.api.service_mutation import with_vpc
-from juneau.control.controllers.base import Controller, condition, ready
+from juneau.control.controllers.base import WITHIN_LIMITS, Controller, condition, ready
 from juneau.model.cluster import DEFAULT_VPC
+from juneau.model.turns import paced
 
 _LEFT_OUT: Final = ("SubnetNotFound", "VpcNotFound", "NamespaceNotAllowed")
 """With these problems, nodes do not serve a Service at all."""
@@ -40,21 +42,27 @@ class ServiceController(Controller[Service]):
         if placed is not service:
             service = await self.store.annotate(placed)
             self._informer.learn(service)
-        problem = self._problem(service)
-        wanted = {SERVICE_READY: problem, NODE_PORTS: self._node_ports(service, problem)}
+        problem = await self._problem(service)
+        wanted = {
+            SERVICE_READY: problem,
+            NODE_PORTS: self._node_ports(service, problem),
+            ANNOTATION + WITHIN_LIMITS: self.above_limits(service),
+        }
         if all(_text(state) == _text(service.condition(type_)) for type_, state in wanted.items()):
             return
         conditions = [_written(type_, state) for type_, state in wanted.items() if state is not None]
         changed = service.model_copy(update={"status": ServiceStatus(conditions=conditions)})
         self._informer.learn(await self.store.apply_status(changed, self.manager))
 
-    def _problem(self, service: Service) -> Condition | None:
+    async def _problem(self, service: Service) -> Condition | None:
         if service.awaited_subnet:
             return self.missing(Key("Subnet", service.awaited_subnet))
         if service.vpc != DEFAULT_VPC and (missing := self.missing(Key("Vpc", service.vpc))):
             return missing
-        for reason, problem in services.problems(self.objects, service, self.installation):
-            return ready(False, reason, problem.message)
+        slices = self.objects.referring(EndpointSlice, service)
+        async for part in paced([(each,) for each in slices] or [()]):
+            for reason, problem in services.problems(self.objects, service, self.installation, part):
+                return ready(False, reason, problem.message)
         return None
 
     def _node_ports(self, service: Service, problem: Condition | None) -> Condition | None:

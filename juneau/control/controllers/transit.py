@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from ipaddress import IPv4Network
+from itertools import chain
 from typing import Literal
 
 from juneau.control.api import naming
@@ -21,8 +22,18 @@ from juneau.control.api.resources import (
     Vpc,
     VpcPeering,
 )
-from juneau.control.controllers.base import Controller, number, pending, ready
+from juneau.control.api.resources.routes import MAX_RESOLVED_ROUTES
+from juneau.control.controllers.base import (
+    WITHIN_LIMITS,
+    Controller,
+    condition,
+    number,
+    pending,
+    ready,
+    shortened,
+)
 from juneau.control.controllers.routes import by_address, not_ready
+from juneau.model.turns import paced
 
 
 class VpcPeeringController(Controller[VpcPeering]):
@@ -117,11 +128,26 @@ class TransitGatewayRouteTableController(Controller[TransitGatewayRouteTable]):
         claim = await self.claim(table, naming.TRANSIT_TABLE_IDS, "status.tableID")
         table_id = number(claim)
         routes: dict[IPv4Network, ResolvedTransitRoute] = {}
-        for route in (*self._static(table), *self._propagated(table)):
+        wanted = [(each, self._subnets(each)) async for each in paced(self._propagating(table))]
+        counts = [len(subnets) for _, subnets in wanted]
+        shares = _shares(counts, MAX_RESOLVED_ROUTES - len(table.spec.routes))
+        propagated = (
+            _route(subnet.spec.cidr, attachment, "propagated", "")
+            for (attachment, subnets), share in zip(wanted, shares, strict=True)
+            for subnet in subnets[:share]
+        )
+        async for route in paced(chain(self._static(table), propagated)):
             routes.setdefault(route.dst, route)
         state = ready(True, "ReconcileSucceeded") if table_id else ready(False, "NotReady", pending(claim))
         state = self.missing(Key("TransitGateway", table.spec.transit_gateway)) or state
-        await self.report(table, state, table_id=table_id, routes=tuple(routes.values()))
+        states = [state]
+        if missing := sum(counts) - sum(shares):
+            text = (
+                f"{MAX_RESOLVED_ROUTES + missing} routes, allowed {MAX_RESOLVED_ROUTES}; the Vpcs with"
+                " the most Subnets lose those with the highest addresses: use several tables"
+            )
+            states.append(condition(WITHIN_LIMITS, False, "TooManyRoutes", text))
+        await self.report(table, *states, table_id=table_id, routes=tuple(routes.values()))
 
     def _static(self, table: TransitGatewayRouteTable) -> Iterator[ResolvedTransitRoute]:
         for route in table.spec.routes:
@@ -139,14 +165,25 @@ class TransitGatewayRouteTableController(Controller[TransitGatewayRouteTable]):
                 missing = not_ready(attachment)
             yield _route(route.dst, attachment, "static", missing)
 
-    def _propagated(self, table: TransitGatewayRouteTable) -> Iterator[ResolvedTransitRoute]:
+    def _propagating(self, table: TransitGatewayRouteTable) -> Iterator[TransitGatewayAttachment]:
         attachments = self.objects.referring(TransitGatewayAttachment, table)
         for attachment in sorted(attachments, key=lambda a: a.name):
             is_attached = attachment.spec.transit_gateway == table.spec.transit_gateway
             if table.name in attachment.propagations and is_attached and not not_ready(attachment):
-                subnets = self.objects.referring(Subnet, Key("Vpc", attachment.spec.vpc))
-                for subnet in by_address(subnet for subnet in subnets if subnet.status.vni):
-                    yield _route(subnet.spec.cidr, attachment, "propagated", "")
+                yield attachment
+
+    def _subnets(self, attachment: TransitGatewayAttachment) -> list[Subnet]:
+        subnets = self.objects.referring(Subnet, Key("Vpc", attachment.spec.vpc))
+        return by_address(subnet for subnet in subnets if subnet.status.vni)
+
+
+def _shares(wanted: list[int], capacity: int) -> list[int]:
+    """Divide `capacity` by max-min fairness: only the largest demands are cut."""
+    shares = wanted.copy()
+    for served, position in enumerate(sorted(range(len(wanted)), key=wanted.__getitem__)):
+        shares[position] = min(wanted[position], capacity // (len(wanted) - served))
+        capacity -= shares[position]
+    return shares
 
 
 def _route(
@@ -156,6 +193,6 @@ def _route(
     missing: str,
 ) -> ResolvedTransitRoute:
     target = {"attachment": attachment.name, "vpc": attachment.spec.vpc} if attachment else {}
-    reason = {"message": missing} if missing else {}
+    reason = {"message": shortened(missing)} if missing else {}
     state: Literal["Active", "Blackhole"] = "Blackhole" if missing else "Active"
     return ResolvedTransitRoute(dst=dst, origin=origin, state=state, **target, **reason)

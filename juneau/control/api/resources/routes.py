@@ -26,6 +26,8 @@ ViaType: TypeAlias = Literal[
 ]
 AUTOMATIC: Final = ("connected", "service", "vpcEndpoint")
 """Routes of these types are added by the controller. In `spec.routes` they are ignored."""
+MAX_RESOLVED_ROUTES: Final = 4096
+"""In the status of one table."""
 _ROUTES: Final = Column("Routes-Active", '.status.conditions[?(@.type=="RoutesActive")].status')
 
 
@@ -72,7 +74,7 @@ class ResolvedRoute(Strict):
 class RouteTableStatus(Status):
     table_id: Annotated[int, Field(alias="tableID", ge=0, le=2**32 - 1)] = 0
     """The number of the table in the data path; 0: none yet."""
-    routes: Annotated[tuple[ResolvedRoute, ...], Field(max_length=4096)] = ()
+    routes: Annotated[tuple[ResolvedRoute, ...], Field(max_length=MAX_RESOLVED_ROUTES)] = ()
     """All routes of the table, with those that the controller added."""
 
 
@@ -214,7 +216,7 @@ class ResolvedTransitRoute(Strict):
 class TransitGatewayRouteTableStatus(Status):
     table_id: Annotated[int, Field(alias="tableID", ge=0, le=2**32 - 1)] = 0
     """The number of the table in the data path; 0: none yet."""
-    routes: Annotated[tuple[ResolvedTransitRoute, ...], Field(max_length=4096)] = ()
+    routes: Annotated[tuple[ResolvedTransitRoute, ...], Field(max_length=MAX_RESOLVED_ROUTES)] = ()
     """All routes of the table."""
 
 
