@@ -191,7 +191,7 @@ class Forwarder:
             async with asyncio.timeout(self._settings.budget_s):
                 for _ in range(ROUNDS):
                     for server in self.health.in_order(source.servers, may_loop=not source.has_rule):
-                        reply = await self._try(query, server, count, tcp=tcp)
+                        reply = await self._try(query, server, source.vpc_id, count, tcp=tcp)
                         if reply is not None and reply.rcode not in TRY_NEXT:
                             return reply
                         last = reply or last
@@ -204,7 +204,9 @@ class Forwarder:
     async def _probe(self, query: Query, server: Upstream) -> object:
         return await _exchange_udp(query, server, _ignore)
 
-    async def _try(self, query: Query, server: Upstream, count: Count, *, tcp: bool) -> Reply | None:
+    async def _try(
+        self, query: Query, server: Upstream, vpc_id: int, count: Count, *, tcp: bool
+    ) -> Reply | None:
         began, reply = self._clock(), None
         try:
             async with asyncio.timeout(self._settings.server_timeout_s):
@@ -213,7 +215,7 @@ class Forwarder:
                 return reply
         except (OSError, EOFError, Malformed) as error:  # TimeoutError is an OSError
             count("dns.forward.timeouts" if isinstance(error, TimeoutError) else "dns.forward.errors")
-            self.health.has_failed(server)
+            self.health.has_failed(server, vpc_id)
             return None
         finally:
             self._times.add(server, reply.rcode if reply else None, self._clock() - began)

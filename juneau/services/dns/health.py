@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import secrets
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Final
@@ -21,6 +22,8 @@ PROBES: Final = 300
 LOOP_S: Final = 60.0
 """How long a server is left out that sends queries back to us."""
 MOST_KNOWN: Final = 4096
+MOST_PROBED: Final = 64
+"""Failed servers for each VPC. Its further ones are not probed, and keep their place in the order."""
 
 Ask = Callable[[Query, Upstream], Awaitable[object]]
 
@@ -30,6 +33,8 @@ class Health:
         """`ask` sends one query and raises OSError, EOFError or Malformed if there is no valid reply."""
         self._ask, self._probe_s, self._finds_loops, self._clock = ask, probe_s, finds_loops, clock
         self._failing: dict[Upstream, asyncio.Task[None]] = {}
+        self._probed: Counter[int] = Counter()
+        """By VPC: how many of those its queries have added."""
         self._known: dict[Upstream, asyncio.Task[None]] = {}
         """Servers that were asked whether they send queries back."""
         self._probes: dict[bytes, Upstream] = {}
@@ -56,9 +61,10 @@ class Health:
                 self._known[server] = asyncio.create_task(self._look_for_loop(server))
         return sorted(found, key=self._failing.__contains__)
 
-    def has_failed(self, server: Upstream) -> None:
-        if server not in self._failing:
-            self._failing[server] = asyncio.create_task(self._watch(server))
+    def has_failed(self, server: Upstream, vpc_id: int = 0) -> None:
+        if server not in self._failing and self._probed[vpc_id] < MOST_PROBED:
+            self._probed[vpc_id] += 1
+            self._failing[server] = asyncio.create_task(self._watch(server, vpc_id))
 
     def is_own(self, query: Query) -> bool:
         """Return whether this query was sent to a server by this class, so that the server sends it back."""
@@ -78,7 +84,7 @@ class Health:
         for task in (*self._failing.values(), *self._known.values()):
             task.cancel()
 
-    async def _watch(self, server: Upstream) -> None:
+    async def _watch(self, server: Upstream, vpc_id: int) -> None:
         try:
             for _ in range(PROBES):
                 await asyncio.sleep(self._probe_s)
@@ -86,6 +92,9 @@ class Health:
                     break
         finally:
             del self._failing[server]
+            self._probed[vpc_id] -= 1
+            if not self._probed[vpc_id]:
+                del self._probed[vpc_id]
 
     async def _look_for_loop(self, server: Upstream) -> None:
         name = names.join(secrets.token_hex(8).encode(), b"loop", b"juneau")

@@ -1,10 +1,16 @@
-"""Names that only one VPC has: those of its VpcEndpoints, and its private zones."""
+"""Names that only one VPC has: those of its VpcEndpoints, and its private zones.
+
+Each change in the VPC drops the tables. They have the names as text, so that building them encodes nothing.
+"""
 
 from __future__ import annotations
 
 import logging
 import random
+from bisect import bisect_left
 from collections.abc import Container, Mapping, Sequence
+from functools import cached_property
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 from juneau.model.cluster import ClusterView, DnsRecord, DnsZone, Vpc, VpcEndpoint
@@ -18,20 +24,69 @@ ENDPOINT_TTL: Final = 30
 """Seconds. The address of a VpcEndpoint never changes."""
 _MINIMUM_TTL: Final = 30
 """How long clients may remember that a name of a private zone does not exist."""
+_APEX: Final = "@"
+_IS_READY: Final = attrgetter("ready")
 
 
-class _Zone(NamedTuple):
-    name: str
-    ready: bool
-    nodes: Mapping[bytes, DnsRecord | None]
-    """By name. None: the name only has others below it."""
+class _Zone:
+    def __init__(self, zone: DnsZone, view: ClusterView) -> None:
+        self.name, self.ready, self._view = zone.name, zone.ready, view
+        self._longest = names.MAX_NAME - len(f".{zone.domain}") - 2
+        """Of a name below the domain. The wire form has two bytes more than the text."""
+
+    @cached_property
+    def records(self) -> Mapping[str, DnsRecord]:
+        """By their names below the domain; "": the domain. A ready one replaces another of the same name."""
+        found = {}
+        for record in sorted(self._view.records_by_zone.get(self.name, {}).values(), key=_IS_READY):
+            if record.hostname == _APEX:
+                found[""] = record
+            elif len(record.hostname) <= self._longest:
+                found[record.hostname] = record
+            else:
+                log.error("DNSRecord %s is left out: its name is too long", record.name)
+        return found
+
+    def has_names_below(self, host: str) -> bool:
+        prefix = f".{host}"[::-1]
+        position = bisect_left(self._backwards, prefix)
+        return position < len(self._backwards) and self._backwards[position].startswith(prefix)
+
+    @cached_property
+    def _backwards(self) -> Sequence[str]:
+        return sorted(host[::-1] for host in self.records if "." in host)
+
+
+class _Endpoints:
+    def __init__(self, by_name: Mapping[str, VpcEndpoint]) -> None:
+        self._by_name = by_name
+        self._lengths = {length + 2 for length in set(map(len, by_name))}
+        """Of the names in wire form. Most queries are ruled out by these."""
+
+    def get(self, name: bytes) -> VpcEndpoint | None:
+        return self._by_name.get(".".join(_labels(name))) if len(name) in self._lengths else None
+
+    def __contains__(self, name: object) -> bool:
+        """`name` may have any bytes."""
+        try:
+            return isinstance(name, bytes) and len(name) in self._lengths and self.get(name) is not None
+        except IndexError:  # a label goes beyond its end
+            return False
 
 
 class _Names(NamedTuple):
-    """What one VPC has, by names in wire form."""
+    """What one VPC has."""
 
-    endpoints: Mapping[bytes, VpcEndpoint]
-    zones: Mapping[bytes, _Zone]
+    endpoints: _Endpoints
+    zones: Mapping[str, _Zone]
+
+    def zone_of(self, name: bytes) -> tuple[_Zone, bytes, str] | None:
+        """Return the zone with the longest domain around `name`, that domain, and the rest of `name`."""
+        labels = _labels(name) if self.zones else []
+        for depth, origin in enumerate(names.suffixes(name) if labels else ()):
+            if zone := self.zones.get(".".join(labels[depth:])):
+                return zone, origin, ".".join(labels[:depth])
+        return None
 
 
 class PrivateNames:
@@ -56,16 +111,16 @@ class PrivateNames:
 
     def of_zone(self, name: bytes, qtype: int, caller: Vpc) -> Answer | None:
         """Answer from the private zone with the longest domain; None: none contains the name."""
-        zones = self._names(caller).zones
-        origin = names.enclosing(name, zones)
-        if origin is None:
+        found = self._names(caller).zone_of(name)
+        if found is None:
             return None
-        zone, soa = zones[origin], soa_of(origin, self._serial, _MINIMUM_TTL)
+        zone, origin, host = found
+        soa = soa_of(origin, self._serial, _MINIMUM_TTL)
         if not zone.ready:
             return Answer(Rcode.SERVFAIL)
-        if name not in zone.nodes:
+        record = zone.records.get(host)
+        if record is None and host and not zone.has_names_below(host):
             return Answer(Rcode.NXDOMAIN, True, (), (soa,))
-        record = zone.nodes[name]
         if record is not None and not record.ready:
             return Answer(Rcode.SERVFAIL)
         node: dict[int, Sequence[Record]] = {Type.SOA: [soa]} if name == origin else {}
@@ -85,11 +140,10 @@ class PrivateNames:
 
     def zone_of(self, name: bytes, vpc: Vpc) -> str:
         """Say which DNSZone has the name, for people; "": none."""
-        zones = self._names(vpc).zones
-        origin = names.enclosing(name, zones)
-        if origin is None:
+        found = self._names(vpc).zone_of(name)
+        if found is None:
             return ""
-        return f"DNSZone {zones[origin].name}" + ("" if zones[origin].ready else ", which is not ready")
+        return f"DNSZone {found[0].name}" + ("" if found[0].ready else ", which is not ready")
 
     def _names(self, vpc: Vpc) -> _Names:
         found = self._known.get(vpc.name)
@@ -99,29 +153,16 @@ class PrivateNames:
 
     def _collect(self, vpc: str) -> _Names:
         endpoints = {
-            names.encode(name): endpoint
+            name: endpoint
             for endpoint in self._view.endpoints_by_vpc.get(vpc, {}).values()
             if endpoint.accepted
             for name in endpoint.dns_names
         }
         # Of two zones with the same domain, the ready one replaces the other.
-        zones = sorted(self._view.zones_by_vpc.get(vpc, {}).values(), key=lambda zone: zone.ready)
-        return _Names(endpoints, {names.encode(zone.domain): self._zone(zone) for zone in zones})
+        zones = sorted(self._view.zones_by_vpc.get(vpc, {}).values(), key=_IS_READY)
+        return _Names(_Endpoints(endpoints), {zone.domain: _Zone(zone, self._view) for zone in zones})
 
-    def _zone(self, zone: DnsZone) -> _Zone:
-        origin = names.encode(zone.domain)
-        nodes: dict[bytes, DnsRecord | None] = {origin: None}
-        records = self._view.records_by_zone.get(zone.name, {}).values()
-        for record in sorted(records, key=lambda record: record.ready):
-            is_apex = record.hostname == "@"
-            try:
-                name = origin if is_apex else names.encode(f"{record.hostname}.{zone.domain}")
-            except ValueError as error:
-                log.error("DNSRecord %s is left out: %s", record.name, error)
-                continue
-            for above in names.suffixes(name):
-                if above == origin:
-                    break
-                nodes.setdefault(above, None)
-            nodes[name] = record
-        return _Zone(zone.name, zone.ready, nodes)
+
+def _labels(name: bytes) -> list[str]:
+    """A label with a dot gets a character instead that no name of an object has."""
+    return [label.decode("latin-1").replace(".", "/") for label in names.labels_of(name)]

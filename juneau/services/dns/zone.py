@@ -9,14 +9,16 @@ from __future__ import annotations
 
 import random
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
 from ipaddress import AddressValueError, IPv4Address
+from itertools import islice
 from typing import Final, NamedTuple, TypeAlias, TypeVar
 
 from juneau.model.cluster import ClusterView, Service, SlicePort, Vpc
 from juneau.model.ids import Protocol
-from juneau.model.policy import may_call, subnet_of
+from juneau.model.index import Groups
+from juneau.model.policy import is_api_server, may_call, subnet_of
 from juneau.services.dns import names
 from juneau.services.dns.message import U16, Answer, Rcode, Record, Type
 
@@ -38,6 +40,16 @@ NAME_OFFSETS: Final[Mapping[int, int]] = {Type.SRV: 6, Type.NS: 0}
 RFC8482: Final = b"\x07RFC8482\x00"
 RFC8482_TTL: Final = 8482
 
+_MOST_SRV: Final = 2048
+"""No message has room for so many records, so the answer is truncated anyway."""
+_MOST_GLUE: Final = 64
+"""Hosts whose addresses are added to an answer. Clients ask for the others."""
+_MOST_SHUFFLED: Final = 256
+"""More addresses are shuffled once, and rotated for each answer."""
+
+_SERVICES: Final = Groups(Service, lambda each: "" if each.shared or is_api_server(each) else each.vpc)
+"""By the only VPC that may call them; "": those that others may call too."""
+
 
 class Endpoint(NamedTuple):
     """An address of a headless Service."""
@@ -52,16 +64,49 @@ class Endpoint(NamedTuple):
         return self.hostname or str(self.ip).replace(".", "-")
 
 
+class _Hosts:
+    """The endpoints of a headless Service, indexed so that no query costs endpoints times ports."""
+
+    def __init__(self, endpoints: tuple[Endpoint, ...], name: bytes) -> None:
+        """`name`: of the Service."""
+        self.endpoints, self._name = endpoints, name
+        self.records: list[Record] | None = None
+        """The A records of the Service."""
+
+    @cached_property
+    def by_label(self) -> Mapping[str, Mapping[IPv4Address, None]]:
+        found: dict[str, dict[IPv4Address, None]] = {}
+        for endpoint in self.endpoints:
+            found.setdefault(endpoint.label, {})[endpoint.ip] = None
+        return found
+
+    def targets(self, port_name: str, proto: Protocol) -> Iterator[tuple[int, bytes]]:
+        """Yield where SRV records lead: the number of the port, and the name of the host."""
+        for ports, hosts in self._slices:
+            if number := ports.get((port_name, proto)):
+                yield from ((number, host) for host in hosts)
+
+    @cached_property
+    def _slices(self) -> list[tuple[dict[tuple[str, Protocol], int], list[bytes]]]:
+        """The endpoints of one EndpointSlice share the tuple of its ports."""
+        found: dict[int, tuple[dict[tuple[str, Protocol], int], list[bytes]]] = {}
+        for endpoint in self.endpoints:
+            if id(endpoint.ports) not in found:
+                found[id(endpoint.ports)] = {(p.name, p.proto): p.port for p in endpoint.ports}, []
+            found[id(endpoint.ports)][1].append(names.join(endpoint.label.encode(), suffix=self._name))
+        return list(found.values())
+
+
 class Zone:
     """Answers from one view. Data derived from the view are cached until `forget` is called."""
 
     def __init__(self, view: ClusterView, *, domain: str, ttl: int, serial: int, rng: random.Random) -> None:
         self.view, self.ttl, self.serial = view, ttl, serial
         self.origin = names.encode(domain.lower())
-        self._shuffle = rng.shuffle
+        self._rng = rng
         self._soas: dict[bytes, Record] = {}
         # By VPC:
-        self._endpoints: dict[str, dict[tuple[str, str], tuple[Endpoint, ...]]] = {}
+        self._endpoints: dict[str, dict[tuple[str, str], _Hosts]] = {}
         self._namespaces: dict[str, frozenset[str]] = {}
         self._pointers: dict[str, Mapping[IPv4Address, Sequence[bytes]]] = {}
 
@@ -101,7 +146,7 @@ class Zone:
             case [b"dns"] | [b"svc"] | [b"pod"]:
                 return {}
             case [namespace, b"svc" | b"pod"]:
-                return {} if _text(namespace) in self._visible_namespaces(caller) else None
+                return {} if self._is_visible(_text(namespace), caller) else None
             case [*left, service, namespace, b"svc"]:
                 found = self._service(service, namespace, caller)
                 return None if found is None else self._service_node(name, left, found, caller)
@@ -153,7 +198,7 @@ class Zone:
             return None  # a headless Service without a ready endpoint
         match left:
             case []:
-                return {Type.A: [self._a(name, ip) for ip in self._service_ips(service)]}
+                return {Type.A: self._addresses(name, service)}
             case [b"_tcp" | b"_udp" as proto]:
                 return {} if any(p.name and p.proto == PROTOCOLS[proto] for p in service.ports) else None
             case [port, b"_tcp" | b"_udp" as proto]:
@@ -170,12 +215,10 @@ class Zone:
         return {Type.CNAME: [self._record(name, Type.CNAME, target)]}
 
     def _srv_node(self, name: bytes, service: Service, port_label: str, proto: Protocol) -> Node | None:
-        targets = {
-            (number, target)
-            for ports, target in self._targets(service)
-            for label, of, number in ports
-            if label and of == proto and f"_{label}" == port_label
-        }
+        port_name = port_label.removeprefix("_")
+        if not port_name or port_name == port_label:
+            return None
+        targets = set(islice(self._targets(service, port_name, proto), _MOST_SRV))
         if not targets:
             return None
         weight = max(1, 100 // len(targets))
@@ -185,26 +228,29 @@ class Zone:
         ]
         return {Type.SRV: self._shuffled(records)}
 
-    def _targets(self, service: Service) -> Iterator[tuple[Iterable[tuple[str, Protocol, int]], bytes]]:
-        """Yield where SRV records lead: ports, each with name and protocol, and the name of the host."""
+    def _targets(self, service: Service, port_name: str, proto: Protocol) -> Iterator[tuple[int, bytes]]:
+        if service.cluster_ip is None:
+            return self._hosts(service).targets(port_name, proto)
         base = self._service_name(service)
-        if service.cluster_ip is not None:
-            yield [(port.name, port.proto, port.port) for port in service.ports], base
-            return
-        for endpoint in self.endpoints(service):
-            ports = [(port.name, port.proto, port.port) for port in endpoint.ports]
-            yield ports, names.join(endpoint.label.encode(), suffix=base)
+        return ((port.port, base) for port in service.ports if port.name == port_name and port.proto == proto)
 
     def _hostname_node(self, name: bytes, service: Service, hostname: str) -> Node | None:
         if service.cluster_ip is not None:
             return None
-        ips = {endpoint.ip: None for endpoint in self.endpoints(service) if endpoint.label == hostname}
+        ips = self._hosts(service).by_label.get(hostname)
         return {Type.A: self._shuffled([self._a(name, ip) for ip in ips])} if ips else None
 
-    def _service_ips(self, service: Service) -> list[IPv4Address]:
+    def _addresses(self, name: bytes, service: Service) -> list[Record]:
         if service.cluster_ip is not None:
-            return [service.cluster_ip]
-        return self._shuffled(list({endpoint.ip: None for endpoint in self.endpoints(service)}))
+            return [self._a(name, service.cluster_ip)]
+        hosts = self._hosts(service)
+        if hosts.records is None:
+            ips = dict.fromkeys(endpoint.ip for endpoint in hosts.endpoints)
+            hosts.records = self._shuffled([self._a(name, ip) for ip in ips])
+        if len(hosts.records) <= _MOST_SHUFFLED:
+            return self._shuffled(hosts.records.copy())
+        first = self._rng.randrange(len(hosts.records))
+        return hosts.records[first:] + hosts.records[:first]
 
     def _may_call(self, service: Service, caller: Vpc) -> bool:
         return may_call(service, caller, self.view.vpcs.get(service.vpc))
@@ -215,15 +261,19 @@ class Zone:
 
     def endpoints(self, service: Service) -> tuple[Endpoint, ...]:
         """Return the addresses of a headless Service that its clients may use."""
+        return self._hosts(service).endpoints
+
+    def _hosts(self, service: Service) -> _Hosts:
         key, cached = (service.namespace, service.name), self._endpoints.setdefault(service.vpc, {})
         if key not in cached:
-            cached[key] = tuple(
+            endpoints = tuple(
                 Endpoint(address.ip, address.hostname, found.ports)
                 for found in self.view.slices_by_service.get(key, {}).values()
                 for address in found.addresses
                 if (address.ready or service.publish_not_ready)
                 and subnet_of(self.view, service.vpc, address) is not None
             )
+            cached[key] = _Hosts(endpoints, self._service_name(service))
         return cached[key]
 
     def _glue(
@@ -233,7 +283,7 @@ class Zone:
         skip = NAME_OFFSETS.get(qtype)
         if node is None or skip is None:
             return ()
-        targets = dict.fromkeys(record.data[skip:] for record in node.get(qtype, ()))
+        targets = dict.fromkeys(record.data[skip:] for record in node.get(qtype, ())[:_MOST_GLUE])
         nodes = [self.node(target, caller, server) or {} for target in targets]
         return tuple(record for found in nodes for record in found.get(Type.A, ()))
 
@@ -250,14 +300,17 @@ class Zone:
             return None
         return {Type.A: [self._a(name, pod.ip)]}
 
-    def _visible_namespaces(self, caller: Vpc) -> frozenset[str]:
+    def _is_visible(self, namespace: str, caller: Vpc) -> bool:
         if caller.name not in self._namespaces:
-            of_services = {s.namespace for s in self.view.services.values() if self._may_call(s, caller)}
-            of_pods = {namespace for vpc, namespace in self.view.pods_by_place if vpc == caller.name}
-            self._namespaces[caller.name] = frozenset(
-                of_services | of_pods | (ALWAYS_THERE & self.view.namespaces)
-            )
-        return self._namespaces[caller.name]
+            of_services = frozenset(service.namespace for service in self._callable(caller))
+            self._namespaces[caller.name] = of_services | (ALWAYS_THERE & self.view.namespaces)
+        return (
+            namespace in self._namespaces[caller.name] or (caller.name, namespace) in self.view.pods_by_place
+        )
+
+    def _callable(self, caller: Vpc) -> Iterator[Service]:
+        groups = (self.view[_SERVICES].get(vpc, {}) for vpc in (caller.name, ""))
+        return (service for group in groups for service in group.values() if self._may_call(service, caller))
 
     # Reverse lookups
 
@@ -270,8 +323,8 @@ class Zone:
     def _build_pointers(self, caller: Vpc) -> Mapping[IPv4Address, Sequence[bytes]]:
         services: defaultdict[IPv4Address, list[bytes]] = defaultdict(list)
         hosts: defaultdict[IPv4Address, list[bytes]] = defaultdict(list)
-        for service in self.view.services.values():
-            if service.external_name or not self._may_call(service, caller):
+        for service in self._callable(caller):
+            if service.external_name:
                 continue
             base = self._service_name(service)
             if service.cluster_ip is not None:
@@ -294,7 +347,7 @@ class Zone:
 
     def _shuffled(self, items: list[Shuffled]) -> list[Shuffled]:
         """Shuffle `items`. Most clients use the first record, so this distributes them over all."""
-        self._shuffle(items)
+        self._rng.shuffle(items)
         return items
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from operator import is_
 from typing import TYPE_CHECKING, Any, Final
 
 from juneau.model.cluster import ClusterView, Subnet
@@ -25,10 +26,14 @@ class SettingsReader:
         self._default: ServiceSettings | None = None
         self._known: dict[int, ServiceSettings] = {}
         """By Subnet id."""
+        self._parsed: dict[int, tuple[tuple[object, ...], ServiceSettings]] = {}
+        """The same, each with what it was read from. So a change of others does not parse them again."""
 
     def forget(self) -> None:
         """The cluster has changed."""
         self._known.clear()
+        if len(self._parsed) > 2 * len(subnets := self._view().subnet_by_vni):
+            self._parsed = {vni: each for vni, each in self._parsed.items() if vni in subnets}
 
     def of(self, tenant: TenantId) -> ServiceSettings:
         """Raises InvalidSettings; KeyError if the Subnet was deleted."""
@@ -38,15 +43,17 @@ class SettingsReader:
     def _at(self, subnet: Subnet) -> ServiceSettings:
         from juneau.model.settings import ServiceSettings, read
 
-        levels = self._levels(subnet)
+        levels, tenancy = self._levels(subnet), self._view().tenancy
         if not any(levels):
             if self._default is None:
                 self._default = (self._model or ServiceSettings)()
             found = self._default
+            self._parsed.pop(subnet.vni, None)
+        elif (earlier := self._parsed.get(subnet.vni)) and all(map(is_, earlier[0], (*levels, tenancy))):
+            found = earlier[1]
         else:
-            found = read(
-                self._model or ServiceSettings, *levels, ignore_unknown=True, tenancy=self._view().tenancy
-            )
+            found = read(self._model or ServiceSettings, *levels, ignore_unknown=True, tenancy=tenancy)
+            self._parsed[subnet.vni] = (*levels, tenancy), found
         self._known[subnet.vni] = found
         return found
 
