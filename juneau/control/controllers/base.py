@@ -254,8 +254,8 @@ def condition(type_: str, status: bool | Literal["Unknown"], reason: str, messag
 
 def shortened(message: str) -> str:
     """Cut the middle out of a long message: its end says what to do."""
-    half = _MESSAGE // 2 - 2
-    return message if len(message) <= _MESSAGE else f"{message[:half]} … {message[-half:]}"
+    half = _MESSAGE // 2 - 1
+    return message if len(message) <= _MESSAGE else f"{message[:half]}… {message[-half:]}"
 
 
 def ready(status: bool, reason: str, message: str = "") -> Condition:
