@@ -115,6 +115,9 @@ async def test_the_worst_objects_are_admitted_and_served(cluster: Cluster):
     await cluster.apply(*NETWORK, HOME)
     place = Place("blue", "a", "large")
     found = {json.dumps(each): each for make in WORST.values() for each in make(place)}
+    for each in found.values():
+        if each["kind"] == "Service" and each["metadata"]["name"] == "large":
+            each["spec"]["clusterIP"] = "10.96.0.77"  # the embedded store assigns none
     written = [resource(each) for each in found.values()]
     await cluster.apply(*written)
     for each in written:
