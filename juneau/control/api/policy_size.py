@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from juneau.control.api.resources.network_policy import EgressRule, IngressRule, NetworkPolicy, PolicySelector
+from juneau.model import list_limits
 
 
 class Size(NamedTuple):
@@ -18,15 +19,20 @@ class Size(NamedTuple):
     """Of a peer and a port, in all rules."""
 
 
-LIMITS: Final = Size(items=5_000, exceptions=1_000, selectors=512, pairs=16_384)
+LIMITS: Final = Size(
+    items=list_limits.POLICY_ITEMS,
+    exceptions=list_limits.POLICY_EXCEPTIONS,
+    selectors=list_limits.POLICY_SELECTORS,
+    pairs=list_limits.POLICY_PAIRS,
+)
 UNITS: Final = {
     "items": "list items (rules, peers, ports, except, selector terms and values)",
     "exceptions": "CIDRs in except",
     "selectors": "selectors",
     "pairs": "pairs of peer and port",
 }
-NAMESPACE_POLICIES: Final = 2_048
-NAMESPACE_ITEMS: Final = 65_536
+NAMESPACE_POLICIES: Final = list_limits.NAMESPACE_POLICIES
+NAMESPACE_ITEMS: Final = list_limits.NAMESPACE_POLICY_ITEMS
 
 
 def rules_of(given: NetworkPolicy) -> tuple[IngressRule | EgressRule, ...]:
