@@ -48,6 +48,8 @@ LIMITS: Final = {
     "pod_attack.memory_unread": Limit(Limits().send_queue_bytes / MIB, "MiB", "the same with unread answers"),
     "pod_attack.user_timeout": Limit(150, "ms", "until a user timeout of 50 ms ends a connection"),
     "pod_attack.undo_prepared": Limit(1_000, "segments", "acknowledged too early; more spoil the attack"),
+    "worst_object.dns": Limit(20, "ms", "p99 of another tenant's DNS beside the largest object of a kind"),
+    "worst_object.change": Limit(1, "s", "until a change of that tenant takes effect"),
     "syn_flood.p99": Limit(50, "ms", "another VPC's handshakes during a SYN flood"),
     "syn_flood.memory": Limit(32, "MiB", "growth of the node meanwhile"),
     "syn_flood.read": Limit(90, "%", "SYNs of the fastest flood that are read; more: it is no overload"),
