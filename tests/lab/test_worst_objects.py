@@ -1,0 +1,98 @@
+"""Beside the most expensive objects that admission accepts, another tenant's DNS and changes go on.
+
+Each kind has a tenant of its own, whose objects stay. The test uses a small part of each limit, and the bench
+all of it.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+import time
+from contextlib import contextmanager
+from pathlib import Path
+from statistics import quantiles
+from subprocess import PIPE
+
+import pytest
+from figures import effort, measure
+from large_objects import WORST, Place
+from manifest_text import ours, pod, service, subnet, vpc
+from own_machine import own_machine
+
+pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.measures]
+
+NEIGHBOUR = str(Path(__file__).with_name("neighbour_tenant.py"))
+SPEC = "{service: {consume: true}, virtualServices: {dns: {upstreams: []}}}"
+OPEN = "{service: {provider: {natSourceSubnet: %s, nodePorts: true}}}"
+BOB = (
+    vpc("bob", SPEC),
+    subnet("bob", "bob"),
+    pod("bob", "bob", "10.80.0.10"),
+    service("bob", "{clusterIP: 10.96.7.7, ports: [{port: 80, protocol: UDP}]}", "bob"),
+    """{apiVersion: discovery.k8s.io/v1, kind: EndpointSlice, addressType: IPv4,
+       metadata: {name: bob, labels: {kubernetes.io/service-name: bob}},
+       ports: [{port: 1, protocol: UDP}], endpoints: [{addresses: [10.80.0.10]}]}\n""",
+    ours("DNSZone", "bob", "{vpc: bob, domain: bob.example}"),
+    ours("DNSRecord", "bob", "{zone: bob, name: www, sources: [{ip: 192.0.2.250}]}"),
+)
+
+
+def place_of(kind):
+    name = kind.replace("_", "-")
+    return Place(name, name, name, scale=effort(test=0.02, bench=1.0))
+
+
+def tenant(kind):
+    name = place_of(kind).vpc
+    yield vpc(name, OPEN % name if kind == "load_balancer" else SPEC)
+    yield subnet(name, name)
+    labels = f"{{juneau.loutres.me/subnet: {name}}}"
+    yield f"{{apiVersion: v1, kind: Namespace, metadata: {{name: {name}, labels: {labels}}}}}\n"
+    if kind == "network_policy":
+        yield f"{{apiVersion: v1, kind: Pod, metadata: {{name: selected, namespace: {name}}}, spec: {{}}}}\n"
+
+
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory):
+    with own_machine(tmp_path_factory.mktemp("worst")) as lab:
+        lab.up("---\n".join([*BOB, *(each for kind in WORST for each in tenant(kind))]))
+        yield lab
+
+
+@contextmanager
+def neighbour(lab, *arguments):
+    """Yield a list that afterwards has the seconds of each step. No step may fail."""
+    took = []
+    with lab.start_in_pod("bob", sys.executable, NEIGHBOUR, *arguments, stdin=PIPE) as process:
+        assert process.stdout.readline() == "ready\n", process.communicate(timeout=60)
+        yield took
+        output, errors = process.communicate(timeout=280)
+    assert process.returncode == 0, errors
+    took += json.loads(output)
+
+
+@contextmanager
+def unharmed(lab, figure, what):
+    with neighbour(lab, "dns") as queries, neighbour(lab, "changes", str(lab.state.api)) as changes:
+        yield
+    p99, slowest = 1000 * quantiles(queries, n=100, method="inclusive")[98], max(changes)
+    measure("worst_object.dns", p99)
+    measure("worst_object.change", slowest)
+    if effort(test=False, bench=True):
+        figure(f"{what}: DNS p99 {p99:.1f} ms, worst {1000 * max(queries):.0f} ms; a change {slowest:.2f} s")
+
+
+@pytest.mark.parametrize("kind", WORST)
+def test_another_tenant_beside_the_worst_objects(shared, figure, kind):
+    manifest = shared.write("\n---\n".join(map(json.dumps, WORST[kind](place_of(kind)))), f"{kind}.yaml")
+    with unharmed(shared, figure, kind):
+        shared.ok("apply", "-f", manifest)
+    assert "Traceback" not in shared.log()
+
+
+def test_another_tenant_beside_the_worst_objects_of_all_kinds_at_rest(shared, figure):
+    """The bench waits for the node's regular comparison of all maps."""
+    with unharmed(shared, figure, "at rest"):
+        time.sleep(effort(test=0, bench=35))
+    assert "Traceback" not in shared.log()
