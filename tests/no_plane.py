@@ -17,5 +17,8 @@ class NoPlane:
     def maps(self) -> NoPlane:
         return self
 
+    def replacing(self, *args: Any, **kwargs: Any) -> tuple[()]:
+        return ()
+
     def __getattr__(self, _: str) -> Any:
         return lambda *args, **kwargs: None
