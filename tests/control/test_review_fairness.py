@@ -18,6 +18,7 @@ from juneau.control.api.admission import Denied, Refusal
 from juneau.control.api.resources import Key, NetworkInterface, OwnerReference, Vpc
 from juneau.control.webhooks.fairness import Scheduler, tenant_of_review
 from juneau.control.webhooks.review import Reviewer
+from juneau.model import turns
 
 
 def body(**request: Any) -> bytes:
@@ -80,6 +81,22 @@ async def test_a_large_object_is_refused_before_it_is_parsed():
     expected = "Pod shop/large: spec.containers[].env: 50000 entries, allowed 10000 (use envFrom)"
     assert answer["response"]["status"]["message"] == expected, "parsing would find no name of the container"
     assert calls.total < 1_000
+
+
+async def test_other_reviews_are_answered_while_an_object_without_limits_is_parsed(
+    monkeypatch: pytest.MonkeyPatch,
+):
+    monkeypatch.setattr(turns, "BUDGET_S", 0)
+    reviewer, order = Reviewer(Webhooks().informer, lambda objects, new, old, warnings: new), []
+
+    async def ask(tenant: str, volumes: int) -> None:
+        found = with_list("Pod", "spec.volumes", volumes, "plain")
+        request = {"uid": "7", "object": found, "oldObject": found}
+        await reviewer.review({"apiVersion": "v1", "request": request}, mutates=False, tenant=tenant)
+        order.append(tenant)
+
+    await asyncio.gather(ask("ada", 1_001), ask("bob", 1))
+    assert order == ["bob", "ada"]
 
 
 async def test_a_refusal_reads_few_objects_again(monkeypatch: pytest.MonkeyPatch):

@@ -39,8 +39,12 @@ class Scheduler:
         self._clock = clock
         self._locks: WeakValueDictionary[Hashable, asyncio.Lock] = WeakValueDictionary()
 
+    def lock(self, tenant: Hashable) -> asyncio.Lock:
+        """Hold it for long work that yields by itself, so that a tenant does only one such at a time."""
+        return self._locks.setdefault(tenant, asyncio.Lock())
+
     async def run(self, tenant: Hashable, step: Callable[[], _T]) -> _T:
-        lock = self._locks.setdefault(tenant, asyncio.Lock())
+        lock = self.lock(tenant)
         await lock.acquire()
         began = self._clock()
         try:

@@ -30,7 +30,7 @@ from juneau.control.api.resources import (
     Subnet,
     is_namespaced,
 )
-from juneau.control.store.client import read
+from juneau.control.store.client import read_in_turns
 from juneau.control.store.embedded import Admit
 from juneau.control.store.informer import Informer
 from juneau.control.store.interface import StoreError
@@ -83,8 +83,8 @@ class Reviewer:
         if found and (cause := await run(tenant, lambda: _too_large(objects, request))):
             return _refusal(cause)
         try:
-            new = await run(tenant, lambda: _resource(request, "object"))
-            old = await run(tenant, lambda: _resource(request, "oldObject"))
+            async with self._scheduler.lock(tenant):
+                new, old = await _resource(request, "object"), await _resource(request, "oldObject")
         except StoreError as error:  # with `mutates`, the API server itself will say what is wrong
             return {"allowed": True} if mutates else _refusal(str(error))
         if new is None and isinstance(old, NetworkInterface | NetworkEndpoint):
@@ -174,11 +174,12 @@ def _too_large(objects: Objects, request: Mapping[str, Any]) -> str:
     return ""
 
 
-def _resource(request: Mapping[str, Any], field: str) -> Resource | None:
+async def _resource(request: Mapping[str, Any], field: str) -> Resource | None:
     found = request.get(field)
     if not found:
         return None
-    return read(KINDS[found["apiVersion"], found["kind"]], found | {"metadata": _metadata(request, field)})
+    kind = KINDS[found["apiVersion"], found["kind"]]
+    return await read_in_turns(kind, found | {"metadata": _metadata(request, field)})
 
 
 def _metadata(request: Mapping[str, Any], field: str) -> dict[str, Any]:
