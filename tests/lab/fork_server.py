@@ -22,7 +22,7 @@ from contextlib import ExitStack, suppress
 from functools import cache, partial
 from pathlib import Path
 from tempfile import TemporaryFile
-from threading import Lock
+from threading import Lock, active_count
 from typing import Final
 
 from juneau.node.linux import podinit
@@ -168,6 +168,18 @@ def _become(request: bytes, netns: int, *fds: int) -> None:
         os.setsid()  # as `juneau lab up --detach` starts its daemon
 
 
+def _run_and_exit() -> None:
+    """Skip the teardown of all modules, which costs more than the command, unless the command has crashed."""
+    try:
+        sys.modules["juneau.cli.main"].main()
+    except SystemExit as end:
+        if not isinstance(end.code, int) or active_count() > 1:
+            raise
+        sys.stdout.flush()
+        sys.stderr.flush()
+        os._exit(end.code)
+
+
 if __name__ == "__main__":
     gc.disable()
     for name in _PRELOADED:
@@ -176,4 +188,4 @@ if __name__ == "__main__":
     gc.enable()
     _request, _fds = _continue_in_child()
     _become(_request, *_fds)
-    sys.modules["juneau.cli.main"].main()
+    _run_and_exit()
