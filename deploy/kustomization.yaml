@@ -24,5 +24,6 @@ resources:
 - control-plane.yaml
 - node.yaml
 - chart/templates/rbac.yaml
+- chart/templates/role-policies.yaml
 - chart/templates/user-roles.yaml
 - chart/templates/webhooks.yaml
