@@ -41,3 +41,92 @@ apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding
 metadata: {name: juneau-tenancy}
 spec: {policyName: juneau-tenancy, validationActions: [Deny]}
+---
+# The API server's proxy dials status.podIP in its own network. For a Pod in a Subnet, that is never the Pod, but
+# whoever else has the address there: a node, an ordinary Pod, or the probe port of another tenant's Pod.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata: {name: juneau-tenancy-proxy}
+spec:
+  matchConstraints:
+    resourceRules:
+    - {apiGroups: [""], apiVersions: [v1], resources: [pods/proxy, services/proxy], operations: [CONNECT]}
+    namespaceSelector:
+      matchExpressions:
+      - {key: juneau.loutres.me/subnet, operator: Exists}
+      - {key: juneau.loutres.me/subnet, operator: NotIn, values: ["", default]}
+      - {key: kubernetes.io/metadata.name, operator: NotIn, values: [kube-system, juneau-system]}
+  validations:
+  - expression: "false"
+    reason: Forbidden
+    message: the API server cannot reach Pods in a Subnet, and with tenancy.strict it does not try (use kubectl port-forward)
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata: {name: juneau-tenancy-proxy}
+spec: {policyName: juneau-tenancy-proxy, validationActions: [Deny]}
+---
+# The same in namespaces that a Vpc selects, or that have lost their label. A request names its Pod but does not
+# contain it, so the namespace's Pods are the parameters. A Service may select any of them.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata: {name: juneau-tenancy-proxy-pods}
+spec:
+  paramKind: {apiVersion: v1, kind: Pod}
+  matchConstraints:
+    resourceRules:
+    - {apiGroups: [""], apiVersions: [v1], resources: [pods/proxy, services/proxy], operations: [CONNECT]}
+    namespaceSelector:
+      matchExpressions:
+      - {key: kubernetes.io/metadata.name, operator: NotIn, values: [kube-system, juneau-system]}
+  validations:
+  - expression: >-  # the request's name is [SCHEME:]NAME[:PORT]
+      params.metadata.?annotations[?'juneau.loutres.me/subnet'].orValue('') in ['', 'default']
+      || request.resource.resource == 'pods' && !(params.metadata.name in request.name.split(':'))
+    reason: Forbidden
+    messageExpression: >-
+      'the API server cannot reach Pods in a Subnet, such as ' + params.metadata.name
+      + ', and with tenancy.strict it does not try (use kubectl port-forward)'
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata: {name: juneau-tenancy-proxy-pods}
+spec:
+  policyName: juneau-tenancy-proxy-pods
+  paramRef: {selector: {}, parameterNotFoundAction: Allow}
+  validationActions: [Deny]
+---
+# The kubelet dials the host of a probe or hook, and the server of an inline volume, as root in the node's network.
+# Pod Security `baseline` admits such volumes, and before Kubernetes 1.34 also the host.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata: {name: juneau-tenancy-kubelet}
+spec:
+  matchConstraints:
+    resourceRules:
+    - {apiGroups: [""], apiVersions: [v1], resources: [pods], operations: [CREATE]}
+    namespaceSelector:
+      matchExpressions:
+      - {key: kubernetes.io/metadata.name, operator: NotIn, values: [kube-system, juneau-system]}
+  matchConditions:
+  - name: is-in-a-subnet
+    expression: "!(object.metadata.?annotations[?'juneau.loutres.me/subnet'].orValue('') in ['', 'default'])"
+  validations:
+  - expression: >-
+      (object.spec.containers + object.spec.?initContainers.orValue([])).all(each,
+      [?each.?livenessProbe, ?each.?readinessProbe, ?each.?startupProbe].all(probe,
+      probe.?httpGet.?host.orValue('') == '' && probe.?tcpSocket.?host.orValue('') == '')
+      && [?each.?lifecycle.?postStart, ?each.?lifecycle.?preStop].all(hook,
+      hook.?httpGet.?host.orValue('') == '' && hook.?tcpSocket.?host.orValue('') == ''))
+    reason: Forbidden
+    message: with tenancy.strict, probes and hooks of a Pod in a Subnet may not name a host (leave it out to call the Pod itself, or use exec)
+  - expression: >-
+      object.spec.?volumes.orValue([]).all(volume, !has(volume.nfs) && !has(volume.iscsi) && !has(volume.gitRepo)
+      && !has(volume.cephfs) && !has(volume.rbd) && !has(volume.glusterfs))
+    reason: Forbidden
+    message: with tenancy.strict, a volume of a Pod in a Subnet may not name a server (use a PersistentVolumeClaim)
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata: {name: juneau-tenancy-kubelet}
+spec: {policyName: juneau-tenancy-kubelet, validationActions: [Deny]}

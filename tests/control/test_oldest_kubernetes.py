@@ -13,6 +13,8 @@ from pathlib import Path
 
 import pytest
 import yaml
+from manifest_text import vpc
+from policy_attempts import check_roles, check_tenants
 from waiting import wait_until
 
 from e2e.control_plane import ControlPlane
@@ -101,6 +103,17 @@ def test_the_api_server_itself_checks_a_cidr(plane, cidr, accepted):
     text = json.dumps(subnet | {"spec": {"vpc": "shop", "cidr": cidr}})
     wait_until(lambda: "failed calling webhook" not in try_to_create(plane, text))
     assert ("created" if accepted else "an IPv4 CIDR without host bits") in try_to_create(plane, text)
+
+
+async def test_its_cel_enforces_our_policies(plane):
+    """No webhook runs here, so their configurations only have to exist."""
+    configurations = list(yaml.safe_load_all((CHART / "templates/webhooks.yaml").read_text()))
+    for hook in (hook for each in configurations for hook in each["webhooks"]):
+        hook["objectSelector"] = {"matchLabels": {"matches": "nothing"}}
+    plane.kubectl("apply", "-f", "-", text=yaml.safe_dump_all(configurations))
+    wait_until(lambda: "created" in try_to_create(plane, vpc("trial")))
+    await check_roles(plane)
+    await check_tenants(plane)
 
 
 def test_pods_are_created_where_critical_priorities_need_a_quota(plane):

@@ -1,0 +1,314 @@
+"""Requests that the chart's ValidatingAdmissionPolicies must admit or refuse, for any API server.
+
+Writes are dry runs. No Pod has an address, so a proxy request that is admitted dials nothing.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import AsyncIterator, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from waiting import until
+
+from e2e.control_plane import ControlPlane
+from juneau.control.api.protection import FINALIZER
+from juneau.control.store.cluster_connection import ClusterConnection
+from juneau.control.store.connection import JSON_PATCH, MERGE, Connection
+from juneau.control.store.interface import StoreError
+
+STRICT: Final = Path(__file__).parents[2] / "deploy/chart/strict-tenancy.yaml"
+J: Final = "juneau.loutres.me/"
+OURS: Final = f"/apis/{J}v1alpha1"
+SERVICES: Final = "/api/v1/namespaces/default/services"
+ADMITTED: Final = "admitted"
+GONE: Final = {"apiVersion": "v1", "kind": "Namespace", "name": "gone", "uid": "0"}
+"""An owner that does not exist: the garbage collector deletes what names it."""
+OWNED: Final = {"metadata": {"ownerReferences": [GONE]}}
+HELD: Final = {"metadata": {"finalizers": [FINALIZER, "example.com/hold"]}}
+LABELLED: Final = {"metadata": {"labels": {"a": "b"}}}
+ANNOTATED: Final = {"metadata": {"annotations": {"a": "b"}}}
+
+
+class Attempt(NamedTuple):
+    expected: str
+    """ADMITTED, or a pattern for the name of the policy that refuses it."""
+    method: str
+    path: str
+    body: Any = None
+
+
+async def outcome(connection: Connection, attempt: Attempt) -> str:
+    _, method, path, body = attempt
+    options: dict[str, Any] = {"query": {"dryRun": "All"}} if body else {}
+    if method == "PATCH":
+        options["content_type"] = JSON_PATCH if isinstance(body, list) else MERGE
+    try:
+        await connection.request(method, path, body, **options)
+    except StoreError as error:
+        text = str(error)
+        if "/proxy" in path and re.search('address not allowed|no endpoints available|"web" not found', text):
+            return ADMITTED
+        refusal = re.search(r"ValidatingAdmissionPolicy '([^']+)'", text)
+        return (
+            refusal[1] if refusal and "resulted in error" not in text and "compilation" not in text else text
+        )
+    return ADMITTED
+
+
+async def _check(connection: Connection, attempts: Iterator[Attempt]) -> None:
+    results = [(each, await outcome(connection, each)) for each in attempts]
+    wrong = [f"{each}: {result}" for each, result in results if not re.fullmatch(each.expected, result)]
+    assert not wrong, "\n".join(wrong)
+
+
+@asynccontextmanager
+async def _stored(admin: Connection, *objects: tuple[str, dict[str, Any]]) -> AsyncIterator[None]:
+    async def remove(path: str) -> None:
+        await admin.request("DELETE", path, {"gracePeriodSeconds": 0})
+        if path.startswith(OURS):
+            await admin.request("PATCH", path, {"metadata": {"finalizers": None}}, content_type=MERGE)
+
+    async with AsyncExitStack() as stack:
+        for path, body in objects:
+            await admin.request("POST", path, body)
+            stack.push_async_callback(remove, f"{path}/{body['metadata']['name']}")
+        yield
+
+
+def _ours(kind: str, name: str, spec: dict[str, Any], **metadata: Any) -> dict[str, Any]:
+    return {"apiVersion": f"{J}v1alpha1", "kind": kind, "metadata": {"name": name, **metadata}, "spec": spec}
+
+
+def _service(name: str, **metadata: Any) -> dict[str, Any]:
+    return {"metadata": {"name": name, **metadata}, "spec": {"clusterIP": "None", "ports": [{"port": 80}]}}
+
+
+def _pod(name: str, subnet: str = "", container: Any = None, **spec: Any) -> dict[str, Any]:
+    metadata = {"name": name, "annotations": {f"{J}subnet": subnet} if subnet else {}}
+    containers = [{"name": "main", "image": "none", **(container or {})}]
+    return {
+        "metadata": metadata,
+        "spec": {"containers": containers, "nodeSelector": {f"{J}ready": "true"}, **spec},
+    }
+
+
+# juneau's own ServiceAccounts
+
+_EVENTS: Final = "/apis/events.k8s.io/v1/namespaces/default/events"
+_EVENT: Final = {
+    "metadata": {"name": "a"},
+    "eventTime": "2026-01-01T00:00:00.000000Z",
+    "type": "Normal",
+    "reportingController": f"{J}controller",
+    **dict.fromkeys(("action", "reason", "reportingInstance"), "a"),
+}
+
+
+async def check_roles(plane: ControlPlane) -> None:
+    """The webhooks must admit everything, and no controller may run."""
+    daemon = _pod("daemon", serviceAccountName="juneau-node", nodeName="own")
+    stored = (
+        ("/api/v1/nodes", {"metadata": {"name": "own"}}),
+        ("/api/v1/namespaces/juneau-system/pods", daemon),
+        (SERVICES, _service("plain")),
+        (SERVICES, _service("waits", annotations={f"{J}vpc": "subnet:late"})),
+        *((f"{OURS}/vpcs", _ours("Vpc", name, {}, finalizers=[FINALIZER])) for name in ("used", "deleted")),
+        (f"{OURS}/routetables", _ours("RouteTable", "table", {"vpc": "used"}, finalizers=[FINALIZER])),
+    )
+    async with ClusterConnection(plane.admin) as admin, _stored(admin, *stored):
+        await admin.request("DELETE", f"{OURS}/vpcs/deleted")
+        vpcs = [await admin.request("GET", f"{OURS}/vpcs/{name}") for name in ("used", "deleted")]
+        secret = await admin.request("GET", _SECRET)
+        bound = "--bound-object-kind=Pod", "--bound-object-name=daemon"
+        for kubeconfig, attempts in (
+            (plane.service_account("juneau-controller"), _of_controller(*vpcs)),
+            (plane.service_account("juneau-node", *bound), _of_node()),
+            (plane.service_account("juneau-webhook"), _of_webhook(secret)),
+        ):
+            async with ClusterConnection(kubeconfig) as connection:
+                await _check(connection, attempts)
+
+
+def _with(stored: dict[str, Any], change: dict[str, Any]) -> dict[str, Any]:
+    return stored | change | {"metadata": stored["metadata"] | change.get("metadata", {})}
+
+
+def _of_controller(used: dict[str, Any], deleted: dict[str, Any]) -> Iterator[Attempt]:
+    def condition(type_: str) -> dict[str, Any]:
+        fields = {
+            "status": "False",
+            "reason": "No",
+            "message": "",
+            "lastTransitionTime": "2026-01-01T00:00:00Z",
+        }
+        return {"status": {"conditions": [{"type": type_, **fields}]}}
+
+    for path in (f"{SERVICES}/plain/status", f"{SERVICES}/waits/status", f"{SERVICES}/waits"):
+        yield Attempt(ADMITTED, "PATCH", path, condition(f"{J}Ready"))
+        yield from (Attempt("juneau-metadata", "PATCH", path, change) for change in (OWNED, HELD))
+        yield from (Attempt("juneau-controller", "PATCH", path, change) for change in (LABELLED, ANNOTATED))
+    yield Attempt("juneau-controller", "PATCH", f"{SERVICES}/plain/status", condition("OfAnother"))
+    placed = {"metadata": {"annotations": {f"{J}vpc": "used"}, "labels": {f"{J}in-vpc": "used"}}}
+    yield Attempt(ADMITTED, "PATCH", f"{SERVICES}/waits", placed)
+    yield Attempt("juneau-controller", "PATCH", f"{SERVICES}/plain/status", placed)
+    yield Attempt("juneau-controller", "PATCH", f"{SERVICES}/plain", placed)
+    yield Attempt("juneau-controller", "PATCH", f"{SERVICES}/waits", {"spec": {"ports": [{"port": 81}]}})
+
+    twin = _service("web-juneau", ownerReferences=[GONE | {"kind": "VpcEndpoint"}])
+    slice_ = _with(twin, {"metadata": {"labels": {"kubernetes.io/service-name": "web-juneau"}}})
+    for path, body in (
+        (SERVICES, twin),
+        (
+            "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices",
+            {"metadata": slice_["metadata"], "addressType": "IPv4", "endpoints": []},
+        ),
+        (_EVENTS, _EVENT),
+        (f"{OURS}/routetables", _ours("RouteTable", "new", {"vpc": "used"})),
+    ):
+        yield Attempt(ADMITTED, "POST", path, body)
+        yield Attempt("juneau-metadata", "POST", path, _with(body, HELD))
+
+    networks = "juneau-controller-networks"
+    yield Attempt(ADMITTED, "PATCH", f"{OURS}/routetables/table", OWNED)
+    yield Attempt("juneau-metadata", "PATCH", f"{OURS}/routetables/table", HELD)
+    yield Attempt(ADMITTED, "POST", f"{OURS}/vpcs", _ours("Vpc", "default", {}))
+    yield Attempt(networks, "POST", f"{OURS}/vpcs", _ours("Vpc", "another", {}))
+    released, opened = {"metadata": {"finalizers": []}}, {"spec": {"apiServer": True}}
+    yield Attempt(f"{networks}|juneau-metadata", "PUT", f"{OURS}/vpcs/used", _with(used, OWNED))
+    for change in (released, opened, LABELLED):
+        yield Attempt(networks, "PUT", f"{OURS}/vpcs/used", _with(used, change))
+    yield Attempt(networks, "PUT", f"{OURS}/vpcs/deleted", _with(deleted, opened))
+    yield Attempt(ADMITTED, "PUT", f"{OURS}/vpcs/deleted", _with(deleted, released))
+
+
+def _of_node() -> Iterator[Attempt]:
+    path = "/api/v1/nodes/own"
+    yield Attempt(ADMITTED, "PATCH", path, {"metadata": {"labels": {f"{J}ready": "true"}}})
+    yield from (Attempt("juneau-metadata", "PATCH", path, change) for change in (OWNED, HELD))
+    yield from (Attempt("juneau-node-taint", "PATCH", path, change) for change in (LABELLED, ANNOTATED))
+    for spec in ({"providerID": "other://1"}, {"podCIDR": "10.9.0.0/24"}, {"unschedulable": True}):
+        yield Attempt("juneau-node-taint", "PATCH", path, {"spec": spec})
+    yield Attempt(ADMITTED, "POST", _EVENTS, _EVENT)
+    yield Attempt("juneau-metadata", "POST", _EVENTS, _with(_EVENT, HELD))
+    spec = {"nodeName": "own", "subnet": "a", "address": "10.80.0.9", "macAddress": "02:00:0a:50:00:09"}
+    endpoint = _ours("NetworkEndpoint", "p.eth0", spec | {"podRef": {"name": "p"}, "hostInterface": "a"})
+    path = f"{OURS}/namespaces/default/networkendpoints"
+    yield Attempt(ADMITTED, "POST", path, _with(endpoint, OWNED))
+    yield Attempt("juneau-metadata", "POST", path, _with(endpoint, HELD))
+    yield Attempt("juneau-metadata", "POST", path, _with(endpoint, {"metadata": {"finalizers": [FINALIZER]}}))
+
+
+_SECRET: Final = "/api/v1/namespaces/juneau-system/secrets/juneau-webhook"
+
+
+def _of_webhook(secret: dict[str, Any]) -> Iterator[Attempt]:
+    def set_(field: str, value: Any) -> list[dict[str, Any]]:
+        return [{"op": "add", "path": f"/webhooks/{field}", "value": value}]
+
+    either = "juneau-metadata|juneau-webhook"
+    yield Attempt(ADMITTED, "PUT", _SECRET, _with(secret, {"data": {"ca.crt": "YQ=="}}))
+    for change in (OWNED, HELD, LABELLED, ANNOTATED, {"immutable": True}):
+        yield Attempt(either, "PUT", _SECRET, _with(secret, change))
+    secrets = {"apiGroups": [""], "apiVersions": ["v1"], "resources": ["secrets"], "operations": ["CREATE"]}
+    for kind in ("mutating", "validating"):
+        path = f"/apis/admissionregistration.k8s.io/v1/{kind}webhookconfigurations/juneau"
+        yield Attempt(ADMITTED, "PATCH", path, set_("1/clientConfig/caBundle", "YQ=="))
+        yield from (Attempt(either, "PATCH", path, change) for change in (OWNED, HELD, LABELLED, ANNOTATED))
+        for patch in (
+            set_("1/rules/-", secrets),
+            set_("1/clientConfig", {"url": "https://127.0.0.1:1/"}),
+            set_("1/failurePolicy", "Ignore"),
+            set_("1/name", "other.example.com"),
+            [{"op": "remove", "path": "/webhooks/1/matchConditions"}],
+            [{"op": "remove", "path": "/webhooks/1"}],
+            [{"op": "remove", "path": "/webhooks"}],
+            [
+                {"op": "copy", "from": "/webhooks/0", "path": "/webhooks/0"},
+                *set_("0/name", "new.example.com"),
+            ],
+        ):
+            yield Attempt("juneau-webhook", "PATCH", path, patch)
+
+
+# Users with the role `edit`, under tenancy.strict
+
+
+async def check_tenants(plane: ControlPlane) -> None:
+    """The webhooks must admit everything. Namespace `selected` has a Pod in a Subnet, but not the label."""
+    places = {"labelled": {f"{J}subnet": "red"}, "selected": {}, "ordinary": {}}
+    async with ClusterConnection(plane.admin) as admin, ClusterConnection(plane.kubeconfig("ada")) as ada:
+        stored = [("/api/v1/namespaces/selected/pods", _pod("inside", "red"))]
+        for name, labels in places.items():
+            await admin.request("POST", "/api/v1/namespaces", {"metadata": {"name": name, "labels": labels}})
+            plane.kubectl("create", "rolebinding", "ada", f"-n={name}", "--clusterrole=edit", "--user=ada")
+            plane.kubectl("wait", "--for=create", "serviceaccount/default", f"-n={name}", "--timeout=2m")
+            stored.append((f"/api/v1/namespaces/{name}/pods", _pod("web", labels.get(f"{J}subnet", ""))))
+            stored.append((f"/api/v1/namespaces/{name}/services", _service("web")))
+        attempts = [*_proxy_requests(), *_volumes(), *_probes()]
+
+        async def follows(expected: str) -> bool:
+            return await outcome(ada, attempts[-1]) == expected
+
+        async with _stored(admin, *stored):
+            await _check(ada, (each._replace(expected=ADMITTED) for each in attempts))
+            plane.kubectl("apply", "-f", str(STRICT))
+            try:
+                await until(lambda: follows(attempts[-1].expected))
+                await _check(ada, iter(attempts))
+            finally:
+                plane.kubectl("delete", "-f", str(STRICT))
+                await until(lambda: follows(ADMITTED))
+
+
+def _proxy_requests() -> Iterator[Attempt]:
+    for method, form in (("GET", "{}"), ("POST", "{}:80"), ("GET", "https:{}:80")):
+        for expected, namespace, kind, name in (
+            ("juneau-tenancy-proxy(-pods)?", "labelled", "pods", "web"),
+            ("juneau-tenancy-proxy(-pods)?", "labelled", "services", "web"),
+            ("juneau-tenancy-proxy-pods", "selected", "pods", "inside"),
+            ("juneau-tenancy-proxy-pods", "selected", "services", "web"),
+            (ADMITTED, "selected", "pods", "web"),
+            (ADMITTED, "ordinary", "pods", "web"),
+            (ADMITTED, "ordinary", "services", "web"),
+        ):
+            yield Attempt(
+                expected, method, f"/api/v1/namespaces/{namespace}/{kind}/{form.format(name)}/proxy/a"
+            )
+
+
+def _volumes() -> Iterator[Attempt]:
+    server = "10.244.0.9"
+    for expected, source in (
+        (ADMITTED, {"persistentVolumeClaim": {"claimName": "a"}}),
+        ("juneau-tenancy-kubelet", {"nfs": {"server": server, "path": "/"}}),
+        (
+            "juneau-tenancy-kubelet",
+            {"iscsi": {"targetPortal": server, "iqn": "iqn.2001-04.com.example:a", "lun": 0}},
+        ),
+        ("juneau-tenancy-kubelet", {"gitRepo": {"repository": f"http://{server}/a"}}),
+        ("juneau-tenancy-kubelet", {"cephfs": {"monitors": [server]}}),
+        ("juneau-tenancy-kubelet", {"rbd": {"monitors": [server], "image": "a"}}),
+        ("juneau-tenancy-kubelet", {"glusterfs": {"endpoints": "a", "path": "a"}}),
+    ):
+        pod = _pod("new", "red", volumes=[{"name": "a", **source}])
+        yield Attempt(expected, "POST", "/api/v1/namespaces/labelled/pods", pod)
+
+
+def _probes() -> Iterator[Attempt]:
+    def containers(call: dict[str, Any]) -> Iterator[dict[str, Any]]:
+        for probe in ("startupProbe", "livenessProbe", "readinessProbe"):
+            yield from ({probe: {kind: call}} for kind in ("httpGet", "tcpSocket"))
+        yield from ({"lifecycle": {hook: {"httpGet": call}}} for hook in ("postStart", "preStop"))
+
+    path, named = "/api/v1/namespaces/{}/pods", {"port": 20570, "host": "10.80.0.9"}
+    yield Attempt(ADMITTED, "POST", path.format("ordinary"), _pod("new", "", next(containers(named))))
+    for expected, call in ((ADMITTED, {"port": 80}), ("juneau-tenancy-kubelet", named)):
+        for container in containers(call):
+            sidecar = {"name": "side", "image": "none", "restartPolicy": "Always", **container}
+            yield Attempt(expected, "POST", path.format("labelled"), _pod("new", "red", container))
+            yield Attempt(
+                expected, "POST", path.format("selected"), _pod("new", "red", initContainers=[sidecar])
+            )
