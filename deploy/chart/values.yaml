@@ -9,12 +9,14 @@ image:
 serviceCIDR: 10.96.0.0/12
 extraServiceCIDRs: []  # if it has more than one ServiceCIDR
 podCIDR: 10.244.0.0/16
+extraPodCIDRs: []  # if ordinary Pods get addresses from several ranges; NAT gateways and the proxy reach none of them
 clusterDomain: cluster.local
 
 # For tenants that must not reach each other: see docs/tenants.md.
 tenancy:
   strict: false
   allowedServers: []  # if strict: the syslog sinks, and servers for DNS and NTP, that Vpcs may name; HOST[:PORT] or CIDR[:PORT]
+  allowSubnetOverlap: false  # if strict: let new Subnets overlap the cluster's Pod and Service ranges, and its nodes
 
 networkPolicy:
   audit: false  # true: only count what NetworkPolicies deny in Subnets; see docs/network-policy.md

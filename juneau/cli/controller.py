@@ -12,8 +12,17 @@ import typer
 
 from juneau.cli.console import FAILED, LogLevel, fail, handled
 from juneau.cli.lab import Services
-from juneau.cli.ranges import SERVICE_CIDR, ExtraServiceCidrs, PodCidr, ServiceCidr, cidr, service_ranges
-from juneau.cli.tenancy import AllowedServers, Strict, tenancy
+from juneau.cli.ranges import (
+    SERVICE_CIDR,
+    ExtraPodCidrs,
+    ExtraServiceCidrs,
+    PodCidr,
+    ServiceCidr,
+    cidr,
+    extra_pod_ranges,
+    service_ranges,
+)
+from juneau.cli.tenancy import AllowedServers, AllowSubnetOverlap, Strict, tenancy
 from juneau.model.cluster import CLUSTER_DOMAIN
 from juneau.node.base import logs
 
@@ -60,6 +69,8 @@ def controller(
     cluster_domain: ClusterDomain = CLUSTER_DOMAIN,
     strict: Strict = False,
     servers: AllowedServers = None,
+    extra_pod_cidr: ExtraPodCidrs = None,
+    overlap: AllowSubnetOverlap = False,
 ) -> None:
     """Run the controllers of a cluster.
 
@@ -70,7 +81,8 @@ def controller(
     from juneau.control.store.cluster_connection import ClusterConnection
 
     installation = _installation(service_cidr, extra_service_cidr, pod_cidr, cluster_domain, services)
-    installation = replace(installation, tenancy=tenancy(strict, servers))
+    installation = replace(installation, extra_pod_cidrs=extra_pod_ranges(extra_pod_cidr))
+    installation = replace(installation, tenancy=tenancy(strict, servers, overlap))
     try:
         _run(run(ClusterConnection(kubeconfig), installation, namespace, health_port=health_port))
     except LeadershipLost as error:
@@ -101,6 +113,8 @@ def webhook(
     cluster_domain: ClusterDomain = CLUSTER_DOMAIN,
     strict: Strict = False,
     servers: AllowedServers = None,
+    extra_pod_cidr: ExtraPodCidrs = None,
+    overlap: AllowSubnetOverlap = False,
 ) -> None:
     """Serve the admission webhooks of a cluster."""
     from juneau.control.store.cluster_connection import ClusterConnection
@@ -108,7 +122,8 @@ def webhook(
     from juneau.control.webhooks.server import run
 
     installation = _installation(service_cidr, extra_service_cidr, pod_cidr, cluster_domain, services)
-    installation = replace(installation, tenancy=tenancy(strict, servers))
+    installation = replace(installation, extra_pod_cidrs=extra_pod_ranges(extra_pod_cidr))
+    installation = replace(installation, tenancy=tenancy(strict, servers, overlap))
     installation = replace(installation, init_image=init_image or installation.init_image)
     hosts = host or [f"{NAME}.{namespace}.svc"]
     _run(run(ClusterConnection(kubeconfig), installation, namespace, (address, port), hosts))

@@ -34,7 +34,8 @@ from juneau.cli.console import (
     warn,
     warnings_to_stderr,
 )
-from juneau.cli.tenancy import AllowedServers, Strict, tenancy
+from juneau.cli.ranges import ExtraPodCidrs, extra_pod_ranges
+from juneau.cli.tenancy import AllowedServers, AllowSubnetOverlap, Strict, tenancy
 
 if TYPE_CHECKING:
     from juneau.lab.lab import Lab
@@ -111,15 +112,19 @@ def up(
     servers: AllowedServers = None,
     audit_policies: AuditPolicies = False,
     uplink: Uplink = False,
+    extra_pod_cidr: ExtraPodCidrs = None,
+    overlap: AllowSubnetOverlap = False,
 ) -> None:
     """Start a lab; Ctrl-C takes it down."""
     need_root("lab up")
     settings = replace(named(name, no_offload, audit_policies), start_timeout_s=seconds(timeout, "--timeout"))
-    settings = replace(settings, tenancy=tenancy(strict, servers), uplink=uplink)
+    settings = replace(settings, tenancy=tenancy(strict, servers, overlap), uplink=uplink)
+    settings = replace(settings, extra_pod_cidrs=extra_pod_ranges(extra_pod_cidr))
     paths, workers = [*files, *(more or [])], worker_settings(settings, allow_read, reload)
     if detach:
         arguments = _up_arguments(paths, services or [], workers, no_offload, name)
         arguments += ["--uplink"] * uplink
+        arguments += [f"--extra-pod-cidr={each}" for each in settings.extra_pod_cidrs]
         arguments += ["--audit-policies"] * audit_policies
         status = _detached([*arguments, "--timeout", timeout, *settings.tenancy.arguments()])
         _show_up(status, output, name)
@@ -159,6 +164,8 @@ def run(
     servers: AllowedServers = None,
     audit_policies: AuditPolicies = False,
     uplink: Uplink = False,
+    extra_pod_cidr: ExtraPodCidrs = None,
+    overlap: AllowSubnetOverlap = False,
 ) -> None:
     """Start a lab, run CMD on the host, take the lab down.
 
@@ -167,7 +174,8 @@ def run(
     need_root("lab run")
     argv = _after_dashes(command)
     settings = replace(named(name, no_offload, audit_policies), start_timeout_s=seconds(timeout, "--timeout"))
-    settings = replace(settings, tenancy=tenancy(strict, servers), uplink=uplink)
+    settings = replace(settings, tenancy=tenancy(strict, servers, overlap), uplink=uplink)
+    settings = replace(settings, extra_pod_cidrs=extra_pod_ranges(extra_pod_cidr))
     progress = _progress()
     lab = _lab(settings, files, services or (), worker_settings(settings, allow_read, reload), progress)
 

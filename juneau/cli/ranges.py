@@ -11,12 +11,16 @@ from juneau.cli.console import USAGE, fail
 
 SERVICE_CIDR: Final = "10.96.0.0/12"
 _LONGEST_PREFIX: Final = 28
+_MAX_EXTRA_POD_CIDRS: Final = 64
 
 ServiceCidr = Annotated[str, typer.Option(help="The range of ClusterIPs.")]
 ExtraServiceCidrs = Annotated[
     list[str] | None, typer.Option(help="A further range of ClusterIPs. May be repeated.")
 ]
 PodCidr = Annotated[str, typer.Option(help="The range of ordinary Pods: Subnet default.")]
+ExtraPodCidrs = Annotated[
+    list[str] | None, typer.Option(help="A further range of ordinary Pods. May be repeated.")
+]
 
 
 def cidr(option: str, text: str) -> IPv4Network:
@@ -28,6 +32,12 @@ def cidr(option: str, text: str) -> IPv4Network:
 
 def service_ranges(first: str, others: list[str] | None) -> list[IPv4Network]:
     return [cidr("--service-cidr", first), *(cidr("--extra-service-cidr", each) for each in others or ())]
+
+
+def extra_pod_ranges(given: list[str] | None) -> tuple[IPv4Network, ...]:
+    if len(given or ()) > _MAX_EXTRA_POD_CIDRS:
+        fail(f"--extra-pod-cidr: at most {_MAX_EXTRA_POD_CIDRS} ranges (join adjacent ones)", USAGE)
+    return tuple(cidr("--extra-pod-cidr", each) for each in given or ())
 
 
 def with_dns(found: IPv4Network) -> IPv4Network:

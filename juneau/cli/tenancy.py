@@ -24,12 +24,21 @@ AllowedServers = Annotated[
         " as a server for DNS or NTP. May be repeated.",
     ),
 ]
+AllowSubnetOverlap = Annotated[
+    bool,
+    typer.Option(
+        "--allow-subnet-overlap",
+        help="With --strict-tenancy: new Subnets may overlap the cluster's own ranges and nodes.",
+    ),
+]
 
 
-def tenancy(strict: bool, servers: list[str] | None) -> Tenancy:
+def tenancy(strict: bool, servers: list[str] | None, overlap: bool = False) -> Tenancy:
+    if overlap and not strict:
+        fail("--allow-subnet-overlap: has no effect without --strict-tenancy", USAGE)
     if servers and not strict:
         fail("--allowed-server: has no effect without --strict-tenancy", USAGE)
     try:
-        return Tenancy(strict, tuple(servers or ()))
+        return Tenancy(strict, tuple(servers or ()), overlap)
     except ValueError as error:
         fail(str(error), USAGE)

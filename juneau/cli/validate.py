@@ -10,8 +10,17 @@ import typer
 
 from juneau.cli.console import USAGE, fail, handled, read_manifests, warn
 from juneau.cli.lab import Files, Services
-from juneau.cli.ranges import SERVICE_CIDR, ExtraServiceCidrs, ServiceCidr, cidr, service_ranges, with_dns
-from juneau.cli.tenancy import AllowedServers, Strict, tenancy
+from juneau.cli.ranges import (
+    SERVICE_CIDR,
+    ExtraPodCidrs,
+    ExtraServiceCidrs,
+    ServiceCidr,
+    cidr,
+    extra_pod_ranges,
+    service_ranges,
+    with_dns,
+)
+from juneau.cli.tenancy import AllowedServers, AllowSubnetOverlap, Strict, tenancy
 
 
 def register(app: typer.Typer) -> None:
@@ -35,6 +44,8 @@ def validate(
     ] = "",
     strict: Strict = False,
     servers: AllowedServers = None,
+    extra_pod_cidr: ExtraPodCidrs = None,
+    overlap: AllowSubnetOverlap = False,
 ) -> None:
     """Check manifests with all rules of admission. It needs neither root, nor a lab, nor a cluster.
 
@@ -54,7 +65,8 @@ def validate(
         extra_service_cidrs=others,
         pod_cidr=pods or usual.pod_cidr,
         allocate_in_default=not cluster,
-        tenancy=tenancy(strict, servers),
+        extra_pod_cidrs=extra_pod_ranges(extra_pod_cidr),
+        tenancy=tenancy(strict, servers, overlap),
     )
     for warning in check(found, wanted, in_lab=not cluster):
         warn(warning)

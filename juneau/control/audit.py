@@ -9,12 +9,14 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from juneau.control.api.objects import Objects
+from juneau.control.api.pod_ranges import EXPOSED, address_outside
 from juneau.control.api.resources import (
     AllocationClaim,
     AllocationLease,
     Key,
     NATGateway,
     NetworkInterface,
+    Pod,
     Resource,
     RouteTable,
     Service,
@@ -24,7 +26,7 @@ from juneau.control.api.resources import (
     Vpc,
     VpcEndpoint,
 )
-from juneau.model.cluster import DEFAULT_VPC
+from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 
 _LISTED: Final = 5
 _FIXED_SERVICE: Final = "status.services."
@@ -58,6 +60,19 @@ def service_ranges(objects: Objects) -> Iterator[str]:
             f"ClusterIP {outside[0].spec.cluster_ip} of {outside[0]} is outside {', '.join(map(str, ranges))}"
             f"{others}: Pods of a Vpc cannot call it"
         )
+
+
+def pod_ranges(objects: Objects) -> Iterator[str]:
+    """Yield a line if ordinary Pods are outside the ranges that nodes close."""
+    subnet = objects.get(Subnet, DEFAULT_SUBNET)
+    if subnet is None:
+        return
+    ranges = subnet.status.pod_cidrs or (subnet.spec.cidr,)
+    outside = [pod for pod in objects.all(Pod) if address_outside(pod, ranges)]
+    if outside:
+        others = f"; the same holds for {len(outside) - 1} more" if len(outside) > 1 else ""
+        listed = ", ".join(map(str, ranges))
+        yield f"{outside[0]} has the address {outside[0].status.pod_ip} outside {listed}, {EXPOSED}{others}"
 
 
 def open_vpcs(objects: Objects) -> Iterator[str]:

@@ -76,7 +76,9 @@ class Lab:
         self.state = StateDir(settings.state_dir)
         self.record = _record(settings, references or ())
         self._installation = replace(
-            installation([*services, *in_workers], manifests), tenancy=settings.tenancy
+            installation([*services, *in_workers], manifests),
+            tenancy=settings.tenancy,
+            extra_pod_cidrs=settings.extra_pod_cidrs,
         )
         self.warnings = [str(each) for each in check(manifests, self._installation)]
         """Lines for the user: what is allowed, but perhaps not meant."""

@@ -11,6 +11,7 @@ import time
 from asyncio.subprocess import DEVNULL, Process
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from ipaddress import IPv4Network
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -90,7 +91,7 @@ class NodeProcess:
         arguments += [part for service in self._services for part in ("--service", service)]
         arguments += self._workers.arguments() if self._workers is not None else []
         arguments += ["--places", json.dumps(self._places)] if self._places else []
-        arguments += self._settings.tenancy.arguments()
+        arguments += replace(self._settings.tenancy, allow_subnet_overlap=False).arguments()
         arguments += [] if plane.offload else ["--no-offload"]
         arguments += ["--audit-policies"] * plane.audit_policies
         with self._log.open("ab") as output:

@@ -7,7 +7,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from hashlib import blake2b
-from ipaddress import IPv4Address
+from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 from typing import Final
 
@@ -40,6 +40,8 @@ class LabSettings:
     tenancy: Tenancy = TRUSTING
     uplink: bool = False
     """The node reaches what this machine reaches."""
+    extra_pod_cidrs: tuple[IPv4Network, ...] = ()
+    """Closed to NAT gateways and the proxy, as on a cluster. The lab's own Pods get no addresses there."""
 
     @property
     def state_dir(self) -> Path:

@@ -61,6 +61,13 @@ class Subnet:
     """Name of the RouteTable that its Pods use."""
     settings: Settings = field(default_factory=dict, hash=False)
     """They replace those of the VPC."""
+    pod_cidrs: tuple[IPv4Network, ...] = ()
+    """Of Subnet `default`: the ranges of the cluster's own Pod network. Earlier controllers report none."""
+
+    @property
+    def ranges(self) -> tuple[IPv4Network, ...]:
+        """Where its Pods have their addresses."""
+        return self.pod_cidrs or (self.cidr,)
 
     def address_of(self, service: str) -> IPv4Address | None:
         return next((address for name, address in self.services if name == service), None)
@@ -420,7 +427,7 @@ class ClusterView:
             case Vpc():
                 self.vpc_addresses.count(item.endpoint_pool, change)
             case Subnet():
-                self.vpc_addresses.count([item.cidr], change)
+                self.vpc_addresses.count(item.ranges, change)
             case RouteTable():
                 self.vpc_addresses.count((each.dst for each in item.routes if each.via == "service"), change)
                 self._uses[item.vpc] += change * any(each.via in TO_OTHER_VPCS for each in item.routes)

@@ -113,7 +113,7 @@ def _before_nodes(view: ClusterView) -> Iterator[Never]:
 
 def _ranges(view: ClusterView) -> Iterator[Never]:
     if subnet := view.subnets.get(DEFAULT_SUBNET):
-        yield Never(subnet.cidr, Owner.PODS)
+        yield from (Never(cidr, Owner.PODS) for cidr in subnet.ranges)
     if view.service_cidr:
         yield Never(view.service_cidr, Owner.SERVICES)
     if table := view.route_tables.get(DEFAULT_VPC):

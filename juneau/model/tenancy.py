@@ -50,6 +50,8 @@ class Tenancy:
     servers: tuple[str, ...] = ()
     """If `strict`: the servers that the settings of services in Vpcs and Subnets may name, and the
     private addresses that NATGateways may open."""
+    allow_subnet_overlap: bool = False
+    """Even if `strict`, new Subnets may overlap the cluster's own ranges. Nodes do not need it."""
 
     def __post_init__(self) -> None:
         for text in self.servers:
@@ -57,7 +59,8 @@ class Tenancy:
 
     def arguments(self) -> list[str]:
         """Return the options with which another juneau command gets the same."""
-        return ["--strict-tenancy"] * self.strict + [f"--allowed-server={text}" for text in self.servers]
+        flags = ["--strict-tenancy"] * self.strict + ["--allow-subnet-overlap"] * self.allow_subnet_overlap
+        return flags + [f"--allowed-server={text}" for text in self.servers]
 
     def allows(self, host: str, port: int) -> bool:
         return not self.strict or any(_entry(text).covers(host, port) for text in self.servers)

@@ -61,6 +61,7 @@ def run(command: str, *changed: dict[str, Any]) -> tuple[int, str]:
 
 DEAD_ROUTE = {"dst": "10.1.0.0/24", "via": {"type": "vpcPeering", "vpcPeering": "x"}, "state": "Blackhole"}
 TABLE = item("RouteTable", "blue", {"vpc": "blue"}, {"routes": [DEAD_ROUTE | {"message": "no x: create it"}]})
+ORDINARY = item("Subnet", "default", {"vpc": "default", "cidr": "10.0.0.0/24"})
 
 
 @pytest.mark.parametrize(
@@ -71,6 +72,7 @@ TABLE = item("RouteTable", "blue", {"vpc": "blue"}, {"routes": [DEAD_ROUTE | {"m
         ("describe pod web", [pod(status={})], "has no network: no sandbox\\x1b[2J"),
         ("audit", [pod(annotations={}), item("Namespace", "default", labels=IN_SUBNET)], "created before"),
         ("audit", [pod("juneau-controller", CRASHING, namespace=SYSTEM)], "no Pod of juneau-controller"),
+        ("audit", [ORDINARY, pod("far", READY | {"podIP": "10.9.0.9"}, annotations={})], "extraPodCIDRs"),
         ("describe service web", [pod(status=CRASHING)], "is ready (web: CrashLoopBackOff)"),
         ("describe service web", [service("http")], "has a port with the name http"),
         ("describe service web", [service(shared_service="True")], 'shared-service is "True"'),

@@ -63,6 +63,13 @@ def test_policies_are_only_audited_on_request() -> None:
     assert "--audit-policies" not in default
 
 
+def test_pod_ranges_and_the_overlap_of_subnets_go_to_both_deployments() -> None:
+    values = "extraPodCIDRs={100.64.0.0/10,10.1.0.0/16},tenancy.strict=true,tenancy.allowSubnetOverlap=true"
+    text = template(f"--set={values}").stdout
+    for flag in ("--extra-pod-cidr=100.64.0.0/10", "--extra-pod-cidr=10.1.0.0/16", "--allow-subnet-overlap"):
+        assert text.count(f"- {flag}\n") == 2
+
+
 def test_the_kustomize_base_is_the_chart_with_its_defaults(tmp_path: Path) -> None:
     subprocess.run([ROOT / "scripts/manifests", tmp_path], check=True)
     made = {file.name: file.read_text() for file in tmp_path.iterdir()}
@@ -74,6 +81,8 @@ def test_the_kustomize_base_is_the_chart_with_its_defaults(tmp_path: Path) -> No
     ("options", "named"),
     [
         ("--set=podCidr=10.0.0.0/8", "podCidr"),
+        ("--set=extraPodCIDRs={fd00::/64}", "extraPodCIDRs"),
+        ("--set=tenancy.allowSubnetOverlap=true", "without tenancy.strict"),
         ("--set=serviceCIDR=fd00::/108", "serviceCIDR"),
         ("--set=image.repository=juneau:1", "repository"),
         ("--set=image.digest=latest", "digest"),

@@ -121,13 +121,13 @@ class World:
 
 
 @contextmanager
-def world_with(folder, manifests=MANIFESTS):
+def world_with(folder, manifests=MANIFESTS, *options):
     with own_machine(folder) as lab, ExitStack() as made:
         world = World(lab)
         for place in ("router", "servers"):
             namespaces.create(world.names[place])
             made.callback(namespaces.remove, world.names[place])
-        world.names |= {row["name"]: row["netns"] for row in lab.up(manifests)["pods"]}
+        world.names |= {row["name"]: row["netns"] for row in lab.up(manifests, *options)["pods"]}
         world.plug_in()
         yield world
 

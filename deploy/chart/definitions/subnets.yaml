@@ -258,6 +258,18 @@ spec:
                   type: object
                 maxItems: 256
                 type: array
+              podCIDRs:
+                description: 'Only in Subnet default: the ranges of ordinary Pods, which NAT gateways and the HTTP
+                  proxy never reach. They come from the chart''s podCIDR and extraPodCIDRs, and take precedence
+                  over spec.cidr.'
+                items:
+                  maxLength: 18
+                  type: string
+                  x-kubernetes-validations:
+                  - message: must be an IPv4 CIDR without host bits, for example 10.80.0.0/24
+                    rule: isCIDR(self) && cidr(self).ip().family() == 4 && string(cidr(self).masked()) == self
+                maxItems: 128
+                type: array
             type: object
         required:
         - metadata

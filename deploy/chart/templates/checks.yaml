@@ -11,3 +11,6 @@
 {{- if and $tenancy.allowedServers (not $tenancy.strict) }}
 {{- fail "tenancy.allowedServers has no effect without tenancy.strict" }}
 {{- end }}
+{{- if and $tenancy.allowSubnetOverlap (not $tenancy.strict) }}
+{{- fail "tenancy.allowSubnetOverlap has no effect without tenancy.strict" }}
+{{- end }}

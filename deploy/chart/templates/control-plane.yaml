@@ -35,7 +35,13 @@ spec:
         - --extra-service-cidr={{ . }}
         {{- end }}
         - --pod-cidr={{ $.Values.podCIDR }}
+        {{- range $.Values.extraPodCIDRs }}
+        - --extra-pod-cidr={{ . }}
+        {{- end }}
         {{- include "juneau.cluster" $ }}
+        {{- if dig "allowSubnetOverlap" false ($.Values.tenancy | default dict) }}
+        - --allow-subnet-overlap
+        {{- end }}
         - --log-level={{ $.Values.logLevel }}
         {{- if eq $part "controller" }}
         - --health-port=8081

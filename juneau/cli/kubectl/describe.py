@@ -15,6 +15,7 @@ from juneau.control.api import resources as res
 from juneau.control.api.admission.tenancy import of_service
 from juneau.control.api.calls import service_of, vpc_of
 from juneau.control.api.installation import SERVICE_CIDR_HINT
+from juneau.control.api.pod_ranges import POD_CIDR_HINT
 from juneau.control.api.resources import Pod, Resource, Service, Subnet, Vpc, VpcEndpoint
 from juneau.control.api.table import rows
 from juneau.model import policy
@@ -93,6 +94,8 @@ def audit(cluster: Cluster) -> Iterator[Finding]:
     yield from (absent := list(system.control_plane(cluster)))
     for text in allocation.service_ranges(cluster.objects):
         yield Finding(text, SERVICE_CIDR_HINT)
+    for text in allocation.pod_ranges(cluster.objects):
+        yield Finding(text, POD_CIDR_HINT)
     found = list(_of_objects(cluster))
     # Each problem once: not for every object that waits for the controller, nor for a Pod and its Service.
     said = {each.advice for each in absent}

@@ -37,6 +37,13 @@ class Installation:
     domain: str = CLUSTER_DOMAIN
     """The cluster's DNS domain."""
     tenancy: Tenancy = TRUSTING
+    extra_pod_cidrs: Sequence[IPv4Network] = ()
+    """Further ranges of ordinary Pods, such as a second IP pool of the cluster's network plugin."""
+
+    @property
+    def pod_cidrs(self) -> list[IPv4Network]:
+        """All ranges of ordinary Pods, each once."""
+        return list(dict.fromkeys((self.pod_cidr, *self.extra_pod_cidrs)))
 
     @property
     def service_cidrs(self) -> list[IPv4Network]:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from ipaddress import IPv4Network
 from typing import Any, Final
 
 from juneau.control.api import naming
 from juneau.control.api.installation import Installation
 from juneau.control.api.resources import (
     BOOTSTRAP_VPC,
+    SUBNET_PREFIX,
     AllocationPool,
     AllocationPoolSpec,
     NumberRange,
@@ -67,7 +69,7 @@ _MAX_VNI: Final = 2**24 - 1
 
 
 def resources(installation: Installation) -> tuple[Resource, ...]:
-    cidr = installation.pod_cidr
+    cidr = _as_subnet(installation.pod_cidr)
     return (
         _numbers(naming.VPC_IDS, _MAX_ID),
         _numbers(naming.VNIS, _MAX_VNI),
@@ -83,6 +85,12 @@ async def bootstrap(store: Store, installation: Installation) -> None:
     for resource in resources(installation):
         with suppress(AlreadyExists):
             await store.create(resource)
+
+
+def _as_subnet(cidr: IPv4Network) -> IPv4Network:
+    """A Pod range may be larger or smaller than any Subnet. `status.podCIDRs` has it as it is."""
+    prefix = min(max(cidr.prefixlen, SUBNET_PREFIX[0]), SUBNET_PREFIX[-1])
+    return IPv4Network((cidr.network_address, prefix), strict=False)
 
 
 def _numbers(name: str, last: int) -> AllocationPool:

@@ -10,6 +10,7 @@ import logging
 from typing import Any, Final
 from uuid import uuid4
 
+from juneau.control.api.pod_ranges import PODS_IN_RANGE
 from juneau.control.api.resources import (
     DEFAULT_NAMESPACE,
     GROUP,
@@ -110,5 +111,5 @@ def _ready(resource: Resource) -> Condition | None:
     status = getattr(resource, "status", None)
     if not isinstance(status, Status):
         return None
-    allowed = status.condition(NAMESPACE_ALLOWED)
-    return allowed if allowed and allowed.status == "False" else status.condition("Ready")
+    warning = status.condition(NAMESPACE_ALLOWED) or status.condition(PODS_IN_RANGE)
+    return warning if warning and warning.status == "False" else status.condition("Ready")

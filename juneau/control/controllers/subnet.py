@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from ipaddress import IPv4Address
+from typing import Any
 
 from juneau.control.api import naming
-from juneau.control.api.admission import networks, overlaps, settings
+from juneau.control.api.admission import cluster_ranges, networks, overlaps, settings
 from juneau.control.api.ranges import Range
 from juneau.control.api.resources import (
     AllocationClaim,
@@ -18,6 +19,7 @@ from juneau.control.api.resources import (
     IpRange,
     Key,
     ObjectMeta,
+    Pod,
     Resource,
     ResourceReference,
     RouteTable,
@@ -26,15 +28,22 @@ from juneau.control.api.resources import (
     Vpc,
 )
 from juneau.control.controllers.base import Controller, number, pending, ready
+from juneau.control.controllers.pod_ranges import PodRanges
 from juneau.model import addressing
 from juneau.model.addressing import InstalledService
-from juneau.model.cluster import DEFAULT_VPC, Settings
+from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC, Settings
 
 
 class SubnetController(Controller[Subnet]):
     kind = Subnet
 
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
+        self._pod_ranges = PodRanges(self.installation)
+
     def related(self, changed: Resource) -> Iterator[Key | Resource]:
+        if isinstance(changed, Pod) and self._pod_ranges.follow(self.objects, changed):
+            yield Key("Subnet", DEFAULT_SUBNET)
         if isinstance(changed, Vpc):
             yield from self.objects.referring(Subnet, changed)
         if isinstance(changed, Subnet):
@@ -65,7 +74,11 @@ class SubnetController(Controller[Subnet]):
             waiting += [f"service {name}: {pending(claim)}" for name, claim in missing.items()]
             fields |= self._services(subnet, enabled, claims)
         await self.release(subnet, vni, *claims.values())
-        await self.report(subnet, self._state(subnet, waiting), **fields)
+        states = [self._state(subnet, waiting)]
+        if subnet.spec.vpc == DEFAULT_VPC:
+            fields["pod_cidrs"] = self._pod_ranges.closed(subnet)
+            states.append(self._pod_ranges.state(subnet))
+        await self.report(subnet, *states, **fields)
 
     async def _pool(self, subnet: Subnet) -> AllocationPool | None:
         cidr = subnet.spec.cidr
@@ -155,6 +168,9 @@ class SubnetController(Controller[Subnet]):
         return (
             self.refusal(subnet, "Overlapping", overlaps.with_others(objects, "spec.cidr", own, came_first))
             or self.refusal(subnet, "Overlapping", overlaps.with_services(objects, own, self.installation))
+            or self.refusal(
+                subnet, "Overlapping", cluster_ranges.of_subnet(objects, subnet, self.installation)
+            )
             or self.refusal(
                 subnet, "InvalidSettings", settings.of_subnet(objects, subnet, None, self.installation)
             )

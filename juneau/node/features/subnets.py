@@ -48,6 +48,7 @@ def _subnet(subnet: res.Subnet, _: Objects, view: ClusterView) -> Subnet | None:
         services=tuple((service.name, IPv4Address(service.address)) for service in status.services),
         route_table=subnet.spec.route_table or subnet.spec.vpc,  # the main table has the name of the Vpc
         settings=subnet.spec.virtual_services,
+        pod_cidrs=status.pod_cidrs,
     )
 
 

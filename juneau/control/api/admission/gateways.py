@@ -33,7 +33,7 @@ def without_effect(new: NATGateway, installation: Installation) -> Iterator[Refu
     """Yield a warning for each listed range that opens nothing."""
     never = [
         *(Never(cidr, Owner.SPECIAL) for cidr in outside.SPECIAL),
-        Never(installation.pod_cidr, Owner.PODS),
+        *(Never(cidr, Owner.PODS) for cidr in installation.pod_cidrs),
         *(Never(cidr, Owner.SERVICES) for cidr in installation.service_cidrs),
     ]
     for cidr in new.spec.allowed_private_cidrs:

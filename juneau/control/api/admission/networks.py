@@ -7,7 +7,15 @@ from ipaddress import IPv4Address, IPv4Network
 from typing import Final
 
 from juneau.control.api import topology
-from juneau.control.api.admission import api_server, gateways, inbound, overlaps, settings, tenancy
+from juneau.control.api.admission import (
+    api_server,
+    cluster_ranges,
+    gateways,
+    inbound,
+    overlaps,
+    settings,
+    tenancy,
+)
 from juneau.control.api.admission.refusal import Refusal
 from juneau.control.api.installation import Installation
 from juneau.control.api.objects import Objects
@@ -120,7 +128,9 @@ def _cidr(objects: Objects, new: Subnet, installation: Installation) -> Iterator
     yield from overlaps.unicast("spec.cidr", cidr)
     found = Range(new.key, new.spec.vpc, cidr)
     yield from overlaps.with_others(objects, "spec.cidr", found)
-    yield from overlaps.with_services(objects, found, installation)
+    # Both may name the Service CIDR, and the operator can allow only the second overlap.
+    hidden_services = list(overlaps.with_services(objects, found, installation))
+    yield from hidden_services or cluster_ranges.of_subnet(objects, new, installation)
     yield from api_server.of_subnet(objects, new, installation)
 
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
-from ipaddress import IPv4Address, IPv4Network
+from ipaddress import IPv4Network
 from typing import Final
 
 from juneau.control.api import pod_probes
-from juneau.control.api.admission import copies, gateways, inbound, services
+from juneau.control.api.admission import cluster_ranges, copies, gateways, inbound, services
 from juneau.control.api.admission.refusal import Refusal, existing
 from juneau.control.api.installation import Installation
 from juneau.control.api.network_policies import shortfalls
@@ -21,7 +21,6 @@ from juneau.control.api.resources import (
     Namespace,
     NATGateway,
     NetworkPolicy,
-    Node,
     Pod,
     Resource,
     Service,
@@ -55,12 +54,12 @@ def find(
         case _, Namespace() if made.subnet != (old.subnet if isinstance(old, Namespace) else ""):
             yield from _namespace(objects, made)
         case _, Subnet() if old is None and made.name != DEFAULT_SUBNET:
-            yield from _in_cluster(objects, "spec.cidr", made.spec.cidr, installation)
+            yield from cluster_ranges.with_hosts(objects, "spec.cidr", made.spec.cidr, installation)
         case _, NATGateway():
             yield from gateways.without_effect(made, installation)
         case _, Vpc() if made.name == DEFAULT_VPC and made.spec.endpoint_pool:
             for cidr in made.spec.endpoint_pool.cidrs:
-                yield from _in_cluster(objects, "endpoint pool", cidr, installation)
+                yield from cluster_ranges.with_hosts(objects, "endpoint pool", cidr, installation)
 
 
 def _label(made: Pod | Service, key: str, place: str, annotation: str = "") -> Iterator[Refusal]:
@@ -128,20 +127,3 @@ def _namespace(objects: Objects, made: Namespace) -> Iterator[Refusal]:
         names = ", ".join(left[:_LISTED]) + ", …" * (len(left) > _LISTED)
         cause = f"its Services stay where they are, and will not reach new Pods in {key}: {names}"
         yield Refusal(cause, f"when you replace the Pods, give the Services the annotation {ANNOTATION}vpc")
-
-
-def _in_cluster(
-    objects: Objects, what: str, cidr: IPv4Network, installation: Installation
-) -> Iterator[Refusal]:
-    """Programs outside a Vpc, such as ingress controllers, know its Pods only by their addresses."""
-    danger = "so a program in the cluster's own network that calls such an address may reach the wrong party"
-    if cidr.overlaps(installation.pod_cidr):
-        cause = f"{what} {cidr} overlaps the cluster's Pod range {installation.pod_cidr}, {danger}"
-        yield Refusal(cause, "choose another range")
-    for node in objects.all(Node):
-        for each in node.status.addresses:
-            with suppress(ValueError):  # a name, or IPv6
-                if IPv4Address(each.address) in cidr:
-                    cause = f"{what} {cidr} has the address {each.address} of {node}, {danger}"
-                    yield Refusal(cause, "choose another range")
-                    return

@@ -171,6 +171,9 @@ class SubnetStatus(Status):
     """The MAC address for NTP."""
     services: Annotated[tuple[ServiceAddressStatus, ...], Field(max_length=256)] = ()
     """The addresses of all installed services in this Subnet."""
+    pod_cidrs: Annotated[tuple[Cidr, ...], Field(alias="podCIDRs", max_length=128)] = ()
+    """Only in Subnet default: the ranges of ordinary Pods, which NAT gateways and the HTTP proxy never reach.
+    They come from the chart's podCIDR and extraPodCIDRs, and take precedence over spec.cidr."""
 
 
 class Subnet(Own):

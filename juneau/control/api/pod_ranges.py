@@ -1,0 +1,26 @@
+"""Whether the configured Pod ranges cover all ordinary Pods. NAT gateways and the proxy rely on it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from ipaddress import IPv4Address, IPv4Network
+from typing import Final
+
+from juneau.control.api.resources import Pod
+from juneau.model.cluster import DEFAULT_SUBNET
+
+PODS_IN_RANGE: Final = "PodsInRange"
+"""The type of a condition of Subnet `default`."""
+POD_CIDR_HINT: Final = "set the chart's podCIDR and extraPodCIDRs to all ranges of the cluster's Pod network"
+EXPOSED: Final = "so NAT gateways and the HTTP proxy do not know that it is in the cluster"
+
+
+def address_outside(pod: Pod, ranges: Iterable[IPv4Network]) -> IPv4Address | None:
+    """Return the address of a running Pod of the cluster's own network, if it is in none of `ranges`."""
+    if pod.subnet != DEFAULT_SUBNET or pod.spec.host_network or pod.status.phase in ("Succeeded", "Failed"):
+        return None
+    try:
+        address = IPv4Address(pod.status.pod_ip)
+    except ValueError:  # none yet, or IPv6
+        return None
+    return None if any(address in each for each in ranges) else address
