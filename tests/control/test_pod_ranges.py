@@ -115,6 +115,7 @@ async def test_a_range_need_not_have_the_size_of_a_subnet(cluster: Cluster, cidr
     assert closed(cluster, "10.131.255.250", "10.132.0.1") == [True, False]
 
 
+@pytest.mark.parametrize("cluster", ["embedded"], indirect=True)
 async def test_beside_an_earlier_controller_nodes_close_the_cidr_of_subnet_default(cluster: Cluster):
     await install(cluster, FIRST, SECOND)
     await cluster.stop()

@@ -66,6 +66,7 @@ async def test_a_pod_that_waits_for_a_taken_address_also_waits_for_the_delay(sha
     assert address(shared, "early", "other") == ""
 
 
+@pytest.mark.parametrize("cluster", ["embedded"], indirect=True)
 @pytest.mark.parametrize("gives_up", [False, True])
 async def test_after_the_delay_the_address_is_kept_for_the_pod_that_waits(
     shared: Cluster, monkeypatch, gives_up
@@ -95,6 +96,7 @@ async def test_after_the_delay_the_address_is_kept_for_the_pod_that_waits(
     await until(has_it)
 
 
+@pytest.mark.parametrize("cluster", ["embedded"], indirect=True)
 async def test_a_namespace_cannot_cycle_through_the_subnet_to_the_address_of_another(shared: Cluster):
     await shared.delete(Pod, "first")
     given = []

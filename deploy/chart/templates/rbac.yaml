@@ -115,9 +115,9 @@ rules:
 - apiGroups: [""]
   resources: [namespaces, pods, services]
   verbs: [get, list, watch]
-- apiGroups: [""]  # to warn about a Subnet that has the address of one
+- apiGroups: [""]  # to find a Subnet that has the address of one
   resources: [nodes]
-  verbs: [list, watch]
+  verbs: [get, list, watch]
 - apiGroups: [networking.k8s.io]  # for the quotas of a namespace
   resources: [networkpolicies]
   verbs: [list, watch]
