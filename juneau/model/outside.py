@@ -56,16 +56,8 @@ class Never(NamedTuple):
 
 
 def is_known(view: ClusterView) -> bool:
-    """Return whether `never` is complete. Until then, nothing may leave."""
+    """Return whether the view has all closed addresses. Until then, nothing may leave."""
     return view.synced and API_SERVER in view.services and DEFAULT_SUBNET in view.subnets
-
-
-def never(view: ClusterView) -> Iterator[Never]:
-    """Yield what no setting can allow. The ranges may overlap."""
-    yield from _before_nodes(view)
-    for machine in view.machines.values():
-        yield from (Never(IPv4Network(ip), Owner.NODE) for ip in machine.addresses)
-    yield from _ranges(view)
 
 
 def ranges(view: ClusterView) -> Iterator[Never]:
@@ -75,7 +67,7 @@ def ranges(view: ClusterView) -> Iterator[Never]:
 
 
 def depends_on(item: object) -> bool:
-    """Return whether a change of an object of the view can change `never`."""
+    """Return whether a change of an object of the view can change what is closed."""
     match item:
         case Vpc() | RouteTable():
             return item.name == DEFAULT_VPC
@@ -89,7 +81,7 @@ def depends_on(item: object) -> bool:
 
 
 def owner_of(view: ClusterView, address: IPv4Address) -> Owner | None:
-    """Return the first owner that `never` has for the address, at a cost that does not grow with nodes."""
+    """Return why no setting can allow the address, at a cost that does not grow with nodes."""
     if found := _first(_before_nodes(view), address):
         return found
     return Owner.NODE if address in view.node_addresses else _first(_ranges(view), address)

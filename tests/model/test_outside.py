@@ -67,7 +67,8 @@ def view_of(items):
 def test_the_list_and_the_lookup_agree(address, owner):
     view = view_of(ITEMS)
     assert outside.owner_of(view, A(address)) == owner
-    assert next((each.owner for each in outside.never(view) if A(address) in each.cidr), None) == owner
+    listed = next((each.owner for each in outside.ranges(view) if A(address) in each.cidr), None)
+    assert listed == (None if owner is Owner.NODE else owner)
 
 
 def test_the_list_is_incomplete_without_the_api_server_or_the_pod_range():
