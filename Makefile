@@ -4,7 +4,7 @@ PY := .venv/bin/python
 JUNEAU := .venv/bin/juneau
 PARALLEL := --dist loadfile --no-loadscope-reorder
 
-.PHONY: help setup setup-test setup-e2e demo test test-newest test-packetdrill test-peers fuzz foreign wheels image release test-compiled test-wheel check check-workflows format bench limits scale e2e e2e-policy e2e-kind kind-engine kind-up kind-down test-kernels e2e-api e2e-api-sample soak clean
+.PHONY: help setup setup-test setup-e2e demo test test-newest test-packetdrill test-peers coverage fuzz foreign wheels image release test-compiled test-wheel check check-workflows format bench limits scale e2e e2e-policy e2e-kind kind-engine kind-up kind-down test-kernels e2e-api e2e-api-sample soak clean
 
 help:
 	@sed -n 's/^## //p' $(MAKEFILE_LIST)
@@ -48,6 +48,10 @@ test-peers: setup-test
 	@bench/prepare
 	@binaries=$$(e2e/binaries) && KUBEBUILDER_ASSETS=$$binaries scripts/pytest-no-skips -m "not soak" --timeout 600 \
 	  tests/bench tests/control/test_coredns.py
+
+## coverage  statement and branch coverage of each package, subprocesses included; options of pytest in ARGS
+coverage: setup-test
+	@$(PY) -m scripts.branch_coverage -n 4 $(PARALLEL) $(ARGS)
 
 ## fuzz    Hypothesis for longer: every property test with many times the examples
 fuzz: setup-test
