@@ -19,9 +19,9 @@ from juneau.model.tenancy import TRUSTING, Tenancy
 from juneau.node.base.tasks import attempt, in_thread
 from juneau.node.cni.service import CniService
 from juneau.node.cni.settings import CniSettings
-from juneau.node.conntrack_quota import ConntrackQuota
 from juneau.node.features.node_ports import NodePorts
 from juneau.node.linux import host_link
+from juneau.node.linux.conntrack_quota import ConntrackQuota
 from juneau.node.linux.host_link import HostLink
 from juneau.node.node import Node
 from juneau.node.observe.control_socket import ControlSocket

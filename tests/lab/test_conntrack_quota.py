@@ -19,8 +19,7 @@ from waiting import wait_until, wait_until_gone
 from juneau.control.api.resources import NetworkPolicy, Pod
 from juneau.lab import namespaces
 from juneau.lab.settings import NODE_ADDRESS
-from juneau.node import conntrack_quota
-from juneau.node.linux import conntrack
+from juneau.node.linux import conntrack, conntrack_quota
 from juneau.node.linux.netns import run_inside
 from juneau.node.observe import client
 from juneau.packetplane.bpf import abi
