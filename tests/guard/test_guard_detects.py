@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 from collections.abc import Callable
 from typing import Any, TypeAlias
@@ -20,6 +21,9 @@ from juneau.services.framework import foreign_service_id
 
 Patch: TypeAlias = Callable[[pytest.MonkeyPatch], None]
 """Makes juneau waste something."""
+
+OBJECTS = 50 if sys.version_info < (3, 14) else 100
+"""The limits are those of Python 3.11. Later versions allocate less, so more waste fits below them."""
 
 _leaked: list[object] = []
 
@@ -99,7 +103,7 @@ WASTE = {
         "c_calls",
         in_settle(call_functions),
     ),
-    "objects": ("datagram echo", "blocks", in_settle(lambda _: [object() for _ in range(50)])),
+    "objects": ("datagram echo", "blocks", in_settle(lambda _: [object() for _ in range(OBJECTS)])),
     "a leak": ("datagram echo", "kept", in_settle(lambda _: _leaked.append(object()))),
     "a copy of received data": ("superframe up, Protocol", "copies", copies_received_frames),
     "a copy of received data, streams": ("superframe up, streams", "copies", copies_received_frames),

@@ -17,7 +17,8 @@ before = set(sys.modules)
 for module in pkgutil.walk_packages(importlib.import_module(package).__path__, package + "."):
     importlib.import_module(module.name)
 imported = {name.partition(".")[0] for name in set(sys.modules) - before}
-known = {name for name in imported if name in sys.stdlib_module_names or name.startswith("_sysconfigdata")}
+generated = ("_sysconfigdata", "_missing_stdlib_info")  # by the build of CPython
+known = {name for name in imported if name in sys.stdlib_module_names or name.startswith(generated)}
 print(*sorted(imported - known - {"__mp_main__"}))  # which multiprocessing adds
 """
 
