@@ -150,7 +150,7 @@ def spec_to_json(spec: ServiceSpec) -> list[Any]:
 
 def spec_from_json(raw: Any) -> ServiceSpec:
     service_id, vpc_id, subnet_id, ip, port, proto, mac = raw
-    if not 0 < port < 1 << 16 or not 0 <= service_id < 1 << 32:
+    if not 1 <= port < 1 << 16 or not 0 <= service_id < 1 << 32:
         raise ValueError(f"port {port}, service {service_id}")
     at = VirtualAddr(IPv4Address(ip), int(port), Protocol(proto))
     return ServiceSpec(int(service_id), TenantId(int(vpc_id), int(subnet_id)), at, Mac(str(mac)))

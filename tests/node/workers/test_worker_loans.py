@@ -158,3 +158,30 @@ def test_of_two_workers_the_first_by_name_gets_an_address(world: World, order: s
     loans["a"].take_back(ECHO)
     assert world.maps.taps == dict.fromkeys((ECHO.ip, port(ord("b")).addr), ord("b"))
     assert not loans["b"].refused
+
+
+def test_a_worker_gives_back_only_its_own_address_and_ports(world: World) -> None:
+    for asked in (ECHO, port(7)):
+        world.loans.lend(asked)
+    other = world.borrower("other", TAP + 1, "echo")
+    for asked in (port(7), ECHO):
+        other.take_back(asked)
+    world.loans.take_back(port(8))
+    assert world.maps.taps == dict.fromkeys((ECHO.ip, port(7).addr), TAP)
+    world.loans.clear()
+    assert world.maps.taps == {}
+
+
+def test_what_a_worker_gives_back_while_it_waits_is_not_lent_later(world: World) -> None:
+    peers: list[Loans] = []
+    peers += (Loans(world.registry, lambda: world.view, name, ord(name), peers) for name in "abc")
+    for loans in peers:
+        loans.services = frozenset({"echo"})
+        for asked in (ECHO, port(7), port(8)):
+            with suppress(BindError):
+                loans.lend(asked)
+    first, second, third = peers
+    second.take_back(ECHO)
+    third.take_back(port(7))
+    first.take_back(ECHO)
+    assert world.maps.taps == dict.fromkeys((ECHO.ip, port(8).addr), ord("c"))

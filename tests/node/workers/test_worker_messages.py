@@ -1,0 +1,130 @@
+"""The node daemon validates each field of a worker's messages, and bounds what a worker can make it keep."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import socket
+from ipaddress import IPv4Address
+from typing import Any
+
+import pytest
+from test_worker_session import sessions
+from waiting import PATIENCE_S
+
+from juneau.model.ids import Mac, Protocol, ServiceSpec, TenantId, Vip, VirtualAddr
+from juneau.node.workers import messages
+from juneau.node.workers import session as session_module
+from juneau.node.workers.session import NoAnswer, Watcher
+
+VIP = Vip(TenantId(7, 9), IPv4Address("10.80.0.20"), Mac("02:00:0a:50:00:14"))
+SPEC = ServiceSpec(1000, VIP.tenant, VirtualAddr(VIP.ip, 7100, Protocol.TCP), VIP.mac)
+FIELDS = ("service", "vpc", "subnet", "ip", "port", "protocol", "mac")
+
+
+def test_addresses_survive_json_but_a_worker_cannot_choose_their_tap():
+    assert messages.vip_from_json(json.loads(json.dumps(messages.vip_to_json(VIP._replace(tap=5))))) == VIP
+    assert (
+        messages.spec_from_json(json.loads(json.dumps(messages.spec_to_json(SPEC._replace(tap=5))))) == SPEC
+    )
+    with pytest.raises(ValueError, match="too many values"):
+        messages.spec_from_json([*messages.spec_to_json(SPEC), 5])
+
+
+@pytest.mark.parametrize(
+    ("field", "value"),
+    [
+        ("service", -1),
+        ("service", 1 << 32),
+        ("vpc", "blue"),
+        ("subnet", None),
+        ("ip", "10.80.0.256"),
+        ("ip", "::1"),
+        ("port", 0),
+        ("port", 0.5),
+        ("port", 1 << 16),
+        ("port", "80"),
+        ("protocol", 47),
+        ("mac", "02:00:0a:50:00"),
+    ],
+)
+def test_an_invalid_field_of_a_port_is_refused(field: str, value: object):
+    raw = dict(zip(FIELDS, messages.spec_to_json(SPEC), strict=True)) | {field: value}
+    with pytest.raises((ValueError, TypeError)):
+        messages.spec_from_json(list(raw.values()))
+
+
+async def watched(*sent: bytes, is_capturing: bool = True) -> list[tuple[Any, ...]]:
+    """Return the calls that a capture gets for these messages."""
+    calls: list[tuple[Any, ...]] = []
+    async with sessions() as (session, _, writer):
+        session.observe(Watcher(lambda *args: calls.append(args), lambda *args: calls.append(args)))
+        if not is_capturing:
+            session.observe(None)
+        writer.writelines(sent)
+        writer.write_eof()
+        await asyncio.wait_for(session.listen(), PATIENCE_S)
+    return calls
+
+
+def missed(count: int) -> bytes:
+    return messages.packed_json({"what": "missed", "ifindex": 3, "count": count})
+
+
+async def test_a_captured_packet_keeps_its_zero_bytes_and_may_be_a_superframe():
+    superframe = bytes(65_535)
+    assert await watched(
+        messages.packed_packet(b"\0a\0", 3, 11, "tcp.no_listener", is_outgoing=False),
+        messages.packed_packet(superframe, 3, 12, "", is_outgoing=True),
+    ) == [("in", (b"\0a\0",), None, 11, "tcp.no_listener"), ("out", (superframe,), None, 12, None)]
+
+
+async def test_the_count_of_missed_packets_is_clamped():
+    assert await watched(missed(-5), missed(5), missed(10**30)) == [(None, 0), (None, 5), (None, 1 << 32)]
+
+
+async def test_nothing_is_shown_after_a_capture_has_ended(caplog: pytest.LogCaptureFixture):
+    packet = messages.packed_packet(b"a", 3, 11, "", is_outgoing=False)
+    assert await watched(packet, missed(5), is_capturing=False) == []
+    assert not caplog.records
+
+
+async def test_rows_above_the_quota_of_an_answer_are_dropped(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(session_module, "_MOST_ROWS", 4)
+    async with sessions() as (session, reader, writer):
+        asking = asyncio.create_task(session.ask("connections"))
+        await reader.readexactly(1)
+        for rows in ([1, 2], [3, 4], [5, 6], None):
+            writer.write(messages.packed_json({"what": "answer", "number": 1, "rows": rows}))
+        writer.write_eof()
+        await session.listen()
+        assert await asking == [1, 2, 3, 4]
+
+
+async def test_a_question_fails_when_the_worker_ends():
+    async with sessions() as (session, reader, _):
+        asking = asyncio.create_task(session.ask("connections"))
+        await reader.readexactly(1)
+        session.close()
+        with pytest.raises(NoAnswer, match="it has just ended"):
+            await asking
+
+
+async def test_a_worker_that_does_not_read_is_disconnected(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+):
+    monkeypatch.setattr(session_module, "_MOST_UNSENT", 1 << 20)
+    async with sessions() as (session, _, _):
+        for _ in range(32):
+            session.write(bytes(1 << 20))
+        await asyncio.wait_for(session.listen(), PATIENCE_S)
+    assert caplog.messages == ["worker test does not read: it is ended"]
+
+
+@pytest.mark.parametrize("length", [0, 2, 6])
+def test_a_worker_gives_up_if_the_daemon_ends_during_its_orders(length: int):
+    ours, theirs = socket.socketpair()
+    with ours:
+        ours.sendall(messages.packed("orders that are cut")[:length])
+    with theirs, pytest.raises(EOFError):
+        messages.read_orders(theirs)
