@@ -6,7 +6,7 @@ import subprocess
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 
-from plane_world import Pod, World, within
+from plane_world import PYTHON, Pod, World, within
 
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps import pinned
@@ -54,7 +54,7 @@ link.send(b"x" * %d); answer = link.recv(65536); print(answer.decode().rstrip("x
 @contextmanager
 def serving(pod: Pod, code: str, *arguments: str) -> Iterator[None]:
     """Run a server in a Pod. It prints a line when it is ready."""
-    command = [*within(pod.netns), "/usr/bin/python3", "-c", code, *arguments]
+    command = [*within(pod.netns), *PYTHON, "-c", code, *arguments]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         try:
             assert process.stdout is not None
@@ -71,7 +71,7 @@ def echo(pod: Pod, name: str) -> AbstractContextManager[None]:
 @contextmanager
 def running(pod: Pod, code: str) -> Iterator[subprocess.Popen[str]]:
     """Run Python in a Pod; it gets lines on stdin and answers with lines."""
-    command = [*within(pod.netns), "/usr/bin/python3", "-u", "-c", code]
+    command = [*within(pod.netns), *PYTHON, "-u", "-c", code]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         try:
             yield process

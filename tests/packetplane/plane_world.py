@@ -26,6 +26,8 @@ from juneau.packetplane.plane import PacketPlane, cleanup
 
 Result = subprocess.CompletedProcess[str]
 VIP_MAC = Mac("02:00:00:00:00:03")
+PYTHON = "/usr/bin/python3", "-S"
+"""For code that needs only the standard library. Importing `site` takes most of an interpreter's start."""
 _ARP_MS = 3_600_000
 """So that no Pod confirms a neighbour while a test counts packets."""
 
@@ -57,7 +59,7 @@ class Pod:
         return run(*within(self.netns), *command, timeout=timeout, check=check)
 
     def python(self, code: str, timeout: float = 90, check: bool = True) -> Result:
-        return self.exec("/usr/bin/python3", "-c", code, timeout=timeout, check=check)
+        return self.exec(*PYTHON, "-c", code, timeout=timeout, check=check)
 
     def emit(self, *frames: bytes) -> None:
         """Send raw frames out of the Pod's interface."""
@@ -67,7 +69,7 @@ class Pod:
             "s.bind(('eth0', 0))\n"
             "for f in sys.argv[1:]: s.send(bytes.fromhex(f))"
         )
-        self.exec("/usr/bin/python3", "-c", code, *(frame.hex() for frame in frames))
+        self.exec(*PYTHON, "-c", code, *(frame.hex() for frame in frames))
 
     def snmp(self, protocol: str, name: str) -> int:
         """Return a counter of the Pod's kernel, such as `Tcp`, `InCsumErrors`."""

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 import pytest
 from frames import BROADCAST, arp, ethernet, ipv4, udp
 from plane_two_vpcs import ONE, OTHER, TwoVpcs
-from plane_world import GATEWAY_MAC, VIP_MAC, Pod, within
+from plane_world import GATEWAY_MAC, PYTHON, VIP_MAC, Pod, within
 
 from juneau.packetplane import RouteType
 from juneau.packetplane.bpf import abi
@@ -29,7 +29,7 @@ c = socket.create_connection(("%s", 7000), timeout=60); c.sendall(b"hello"); pri
 
 
 def tcp_output(server: Pod, client: Pod, serve: str = LISTEN, dial: str = DIAL) -> str:
-    command = [*within(server.netns), "/usr/bin/python3", "-c", serve]
+    command = [*within(server.netns), *PYTHON, "-c", serve]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         try:
             assert process.stdout is not None

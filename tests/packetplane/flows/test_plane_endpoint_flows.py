@@ -16,7 +16,7 @@ from itertools import product
 import plane_objects as objects
 import pytest
 from figures import measure
-from plane_world import Pod, World, within, world
+from plane_world import PYTHON, Pod, World, within, world
 
 from juneau.model.ids import TenantId
 from juneau.netstack.aio import AsyncStack
@@ -143,7 +143,7 @@ def scene(made: Scene) -> Iterator[Scene]:
 @contextmanager
 def running(pod: Pod, code: str) -> Iterator[subprocess.Popen[str]]:
     """Run Python in a Pod until it prints its first line."""
-    command = [*within(pod.netns), "/usr/bin/python3", "-u", "-c", code]
+    command = [*within(pod.netns), *PYTHON, "-u", "-c", code]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         try:
             assert process.stdout is not None
