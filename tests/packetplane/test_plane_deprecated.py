@@ -68,7 +68,9 @@ FAR = old.Neighbour(TWO, OTHER_CIDR[11], Mac("02:00:00:00:00:11"), FAR_NODE)
 
 
 def contents(maps):
-    return {name: each.held for name, each in maps.items() if each.held and name != "plane_config_map"}
+    """A DesiredState has no field for NATGateways."""
+    others = "plane_config_map", "gateway_map"
+    return {name: each.held for name, each in maps.items() if each.held and name not in others}
 
 
 def test_each_field_of_a_desired_state_gives_the_entries_that_a_node_writes():
