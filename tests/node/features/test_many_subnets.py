@@ -288,7 +288,7 @@ async def test_a_subnet_that_found_a_full_map_can_be_put_again(maps: dict[str, D
 async def test_the_registry_remembers_virtual_addresses_and_gateways(maps: dict[str, DictMap]) -> None:
     """`sync` restores emptied maps. No service can take the address of a gateway."""
     async with node_of(new_plane(maps), Three(), 3) as node:
-        held = {name: dict(opened.held) for name, opened in maps.items() if name != "plane_config_map"}
+        held = {spec.name: dict(maps[spec.name].held) for spec in abi.RECONCILED}
         for name in held:
             maps[name].held.clear()
         await node.sync(view_of(3), [])
