@@ -10,6 +10,7 @@ import json
 import sys
 import time
 from contextlib import contextmanager
+from itertools import cycle
 from pathlib import Path
 from statistics import quantiles
 from subprocess import PIPE
@@ -19,6 +20,9 @@ from figures import effort, measure
 from large_objects import WORST, Place
 from manifest_text import ours, pod, service, subnet, vpc
 from own_machine import own_machine
+from waiting import wait_until
+
+from juneau.node.observe import client
 
 pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.measures]
 
@@ -83,16 +87,30 @@ def unharmed(lab, figure, what):
         figure(f"{what}: DNS p99 {p99:.1f} ms, worst {1000 * max(queries):.0f} ms; a change {slowest:.2f} s")
 
 
+def manifest(lab, kind, scale):
+    place = place_of(kind)
+    documents = WORST[kind](place._replace(scale=place.scale * scale))
+    for container in (each for found in documents for each in found.get("spec", {}).get("containers", ())):
+        del container["command"]  # running them is the kubelet's work, which a lab would do in its API server
+    return lab.write("\n---\n".join(map(json.dumps, documents)), f"{kind}-{scale}.yaml")
+
+
 @pytest.mark.parametrize("kind", WORST)
 def test_another_tenant_beside_the_worst_objects(shared, figure, kind):
-    manifest = shared.write("\n---\n".join(map(json.dumps, WORST[kind](place_of(kind)))), f"{kind}.yaml")
+    """In the bench, their tenant changes them again as soon as the node has applied them."""
+    manifests = cycle([manifest(shared, kind, scale) for scale in effort(test=[1], bench=[1, 0.99])])
     with unharmed(shared, figure, kind):
-        shared.ok("apply", "-f", manifest)
-    assert "Traceback" not in shared.log()
+        end = time.monotonic() + effort(test=0, bench=8)
+        while True:
+            shared.ok("apply", "-f", next(manifests))
+            wait_until(lambda: client.get(shared.state.control, "progress")["idle"])
+            if time.monotonic() >= end:
+                break
+    assert "Traceback" not in (log := shared.log()), log
 
 
 def test_another_tenant_beside_the_worst_objects_of_all_kinds_at_rest(shared, figure):
     """The bench waits for the node's regular comparison of all maps."""
     with unharmed(shared, figure, "at rest"):
         time.sleep(effort(test=0, bench=35))
-    assert "Traceback" not in shared.log()
+    assert "Traceback" not in (log := shared.log()), log
