@@ -20,5 +20,7 @@ class NoPlane:
     def replacing(self, *args: Any, **kwargs: Any) -> tuple[()]:
         return ()
 
+    verifying = replacing
+
     def __getattr__(self, _: str) -> Any:
         return lambda *args, **kwargs: None

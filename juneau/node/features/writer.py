@@ -87,6 +87,8 @@ class Writer:
         """
         is_same, self._owners.view = view is self._owners.view, view
         before = set(view.all(Nic).values())
+        for _ in self._plane.maps.verifying() if is_same else ():
+            await self._hand_over()
         keys = [dict.fromkeys(await feature.all_keys(view)) for feature in self.features]
         self._failed.clear()
         self._touched = touched = set(self._owners.busy)

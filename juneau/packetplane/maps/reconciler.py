@@ -13,6 +13,7 @@ import logging
 import threading
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from itertools import islice
 from typing import Any, Final
 
 from juneau.packetplane.bpf import abi
@@ -27,8 +28,9 @@ log = logging.getLogger(__name__)
 _NEARLY_FULL: Final = 0.8
 _FULL: Final = (errno.E2BIG, errno.ENOSPC)
 """The errors of a full hash map and of a full trie."""
-_READ_AT_ONCE: Final = 1_024
-"""Entries. Each system call lets the event loop's thread run."""
+_READ_AT_ONCE: Final = 512
+"""Entries in one step of `verifying`."""
+_LARGE: Final = 4 * _READ_AT_ONCE
 
 
 class _Unchanged(tuple[MapEntry, ...]):
@@ -54,6 +56,10 @@ class Reconciler:
         self._unwritten: set[Place] = set()
         """Where the kernel has refused a write."""
         self._nearly_full: set[abi.MapSpec] = set()
+        self._verified: set[abi.MapSpec] = set()
+        """The next `resync` need not read them."""
+        self._written: dict[abi.MapSpec, set[bytes]] = {}
+        """Of the map that is being verified: the keys that were written meanwhile."""
 
     def replace(
         self,
@@ -116,6 +122,20 @@ class Reconciler:
         with self._lock:
             self._claims.charge(owner, tenant)
 
+    def verifying(self) -> Iterator[None]:
+        """Compare the large maps with their entries in short steps, between which owners may change.
+
+        The next `resync` skips those that are right, so it holds the lock only briefly.
+        """
+        self._verified = set()
+        for spec in [spec for spec, claims in self._claims.by_map.items() if len(claims) > _LARGE]:
+            steps = self._verify(spec)
+            try:
+                while self._step(steps):
+                    yield
+            finally:
+                self._written = {}
+
     def resync(self, owners: Iterable[Owned]) -> None:
         """Replace all owners, compare the maps in the kernel with their entries, and correct the differences.
 
@@ -132,8 +152,10 @@ class Reconciler:
                 self._claims.release(owner)
             for owner, error in too_large.items():
                 self._report(owner, error)
+            self._verified -= {spec for spec, _ in self._unwritten}
             self._unwritten.clear()
             failed = self._write_what_fits(self._differences())
+            self._verified = set()
             self._raise_epoch()
             if failed := failed or next(iter(too_large.values()), None):
                 raise failed
@@ -171,7 +193,9 @@ class Reconciler:
         for owner, new in wanted.items():
             if new is not UNCHANGED and not self._claims.is_unchanged(owner, new):
                 try:
-                    for _ in self._claims.replace(owner, new, lambda place, value: None):
+                    for _ in self._claims.replace(
+                        owner, new, lambda place, _: self._verified.discard(place[0])
+                    ):
                         pass
                 except MapFull as error:
                     too_large[owner] = error
@@ -190,7 +214,7 @@ class Reconciler:
         late: list[Place] = []
         for spec, claims in self._claims.by_map.items():
             self._warn_if_nearly_full(spec)
-            if len(claims) > _READ_AT_ONCE and self._is_written(spec):
+            if spec in self._verified:
                 continue
             actual = self._read(spec)
             old = [(spec, key) for key in actual.keys() - claims.keys()]
@@ -203,16 +227,20 @@ class Reconciler:
         opened = self.opened[spec]
         return dict.fromkeys(opened.keys(), COUNTERS) if spec in abi.PER_CPU else opened.items()
 
-    def _is_written(self, spec: abi.MapSpec) -> bool:
-        """Compare a large map in short steps. The usual result is that it is right."""
-        claims, count = self._claims.by_map[spec], 0
-        for keys, values in self.opened[spec].batches(_READ_AT_ONCE):
-            found = list(map(claims.get, cut(keys, spec.key_size)))
-            written = b"".join(held[-1].value for held in found if held)
-            if None in found or (spec not in abi.PER_CPU and written != values):
-                return False
-            count += len(found)
-        return count == len(claims)
+    def _verify(self, spec: abi.MapSpec) -> Iterator[None]:
+        claims, seen, written = self._claims.by_map[spec], set[bytes](), set[bytes]()
+        self._written = {spec: written}
+        steps = 2 * self.opened[spec].max_entries // _READ_AT_ONCE  # a trie that changes may start again
+        for keys, values in islice(self.opened[spec].batches(_READ_AT_ONCE), steps):
+            read = cut(keys, spec.key_size)
+            found = list(map(claims.get, read))
+            wanted = b"".join(held[-1].value for held in found if held)
+            if None in found or (spec not in abi.PER_CPU and wanted != values):
+                return
+            seen.update(read)
+            yield
+        if len(seen) - len(written & seen) == len(claims) - len(written & claims.keys()):
+            self._verified.add(spec)
 
     def _write_what_fits(self, places: Iterable[Place]) -> PlaneError | None:
         """Return the first error."""
@@ -227,6 +255,8 @@ class Reconciler:
     def _write(self, place: Place, value: bytes | None) -> None:
         spec, key = place
         self._unwritten.add(place)
+        if spec in self._written:
+            self._written[spec].add(key)
         if value is None:
             self._delete(spec, key)
         else:

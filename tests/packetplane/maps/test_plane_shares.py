@@ -108,18 +108,27 @@ def test_a_full_comparison_serves_the_small_tenant_in_any_order(maps):
         assert counts(maps["backend_map"]) == {"a": 40, "b": 20}
 
 
-def test_a_large_map_that_another_program_has_changed_is_repaired(maps):
+@pytest.mark.parametrize("damage", [None, (2999, 2), (5000, 1), (7, None)])
+def test_a_large_map_is_verified_in_steps_while_it_changes(maps, damage):
     spec, reconciler = abi.NODE_MAP, new_plane(maps).maps
-    wanted = [MapEntry(spec, abi.u32(number), abi.u32(1)) for number in range(3000)]
-    reconciler.replace("a", wanted)
-    held = maps[spec.name].held
-    right, dumps = dict(held), maps[spec.name].dumps
-    reconciler.resync([("a", wanted)])
-    assert maps[spec.name].dumps == dumps, "it is compared in batches"
-    for key, value in ((2999, abi.u32(2)), (5000, abi.u32(1)), (7, None)):
-        held.update({abi.u32(key): value}) if value else held.pop(abi.u32(key))
-        reconciler.resync([("a", wanted)])
-        assert held == right
+    opened = maps[spec.name]
+
+    def nodes(first, count):
+        return [MapEntry(spec, abi.u32(first + number), abi.u32(1)) for number in range(count)]
+
+    owners = {"changing": nodes(10_000, 5), "large": nodes(0, 3000)}
+    reconciler.resync(owners.items())
+    if damage and damage[1]:
+        opened.held[abi.u32(damage[0])] = abi.u32(damage[1])
+    elif damage:
+        del opened.held[abi.u32(damage[0])]
+    dumps = opened.dumps
+    for step, _ in enumerate(reconciler.verifying(), 1):
+        owners["changing"] = nodes(10_000 + step, 5 + step)
+        reconciler.replace("changing", owners["changing"])
+    reconciler.resync(owners.items())
+    assert opened.held == {each.key: each.value for found in owners.values() for each in found}
+    assert opened.dumps - dumps == bool(damage), "only a damaged map is read while the maps are locked"
 
 
 @given(st.lists(st.tuples(st.sampled_from("abc"), st.integers(0, 2), st.integers(0, 5), st.integers(0, 70))))
