@@ -70,7 +70,7 @@ async def write_event(
     state: Condition,
     instance: str,
     suffix: str,
-    component: str = "controller",
+    reporter: str = f"{GROUP}/controller",
 ) -> None:
     """`suffix`: of the Event's name. Of several Events with one name, only the first is stored."""
     namespace = resource.namespace or DEFAULT_NAMESPACE
@@ -93,7 +93,7 @@ async def write_event(
         "action": "Reconcile",
         "note": (state.message or f"{resource} is ready")[:_NOTE],
         "regarding": regarding | ({"namespace": resource.namespace} if resource.namespace else {}),
-        "reportingController": f"{GROUP}/{component}",
+        "reportingController": reporter,
         "reportingInstance": instance[:128],
     }
     try:

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Final
 
 from juneau.control.api.objects import Objects
-from juneau.control.api.resources import Condition, Key
+from juneau.control.api.resources import GROUP, Condition, Key
 from juneau.control.api.tenant import tenant_of
 from juneau.control.controllers.events import write_event
 from juneau.control.controllers.queue import WorkQueue
@@ -40,6 +40,6 @@ class EventWriter:
                     what = f"{key} {resource.metadata.uid} {reason} {time.time() // REPEAT_S}"
                     suffix = hashlib.sha256(what.encode()).hexdigest()[:16]
                     state = Condition(type="Ready", status="False", reason=reason, message=message)
-                    await write_event(self._connection, resource, state, self._node, suffix, "node")
+                    await write_event(self._connection, resource, state, self._node, suffix, f"{GROUP}/node")
                     await asyncio.sleep(_PAUSE_S)
             self._queue.done(key)
