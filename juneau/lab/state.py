@@ -250,6 +250,8 @@ class StateDir:
 
     def remove(self) -> None:
         """Remove the folder with the lock file. Call it while holding the lock."""
+        with suppress(OSError):
+            self.remove_contents()  # first: without the lock file, `lab down` takes the lab for ended
         shutil.rmtree(self.path, ignore_errors=True)
         if self.path.parent == DEFAULT_BASE:
             with suppress(OSError):  # the folder of another lab is in it
