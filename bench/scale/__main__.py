@@ -7,6 +7,7 @@ import json
 import os
 import resource
 import sys
+import time
 from pathlib import Path
 
 import uvloop
@@ -23,9 +24,11 @@ def main() -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # each watch is a connection
     described, found = machine.describe(), {}
     for nodes in sorted(set(options.nodes)):
-        print(f"{nodes} nodes", flush=True)
+        print(f"{nodes} nodes: ", end="", flush=True)
+        began = time.monotonic()
         with rare_collections():
             figures = uvloop.run(load.measure(options.binaries, nodes, options.full))
+        print(f"{time.monotonic() - began:.0f} s")
         found[nodes] = {key: round(value, 5) for key, value in figures.items()}
     described["load in the last 15 minutes"] = round(os.getloadavg()[2], 1)
     report.RESULTS.write_text(json.dumps({"machine": described, "nodes": found}, indent=1) + "\n")

@@ -23,6 +23,7 @@ _TRANSACTION: Final = 128
 """Writes that etcd accepts in one request."""
 _FOLDERS: Final = {"Node": "minions", "Service": "services/specs"}
 """Where the API server keeps a kind in etcd, if not under its plural."""
+_EXISTS: Final = res.Key("Namespace", "default")
 
 
 @contextmanager
@@ -49,7 +50,7 @@ def tls(plane: ControlPlane) -> ssl.SSLContext:
 
 def _restore(plane: ControlPlane, objects: Objects) -> None:
     """Write directly into etcd, as from a backup. Through the API server, it would take many minutes."""
-    found = [each for kind in res.ALL if kind is not res.Namespace for each in objects.all(kind)]
+    found = [each for kind in res.ALL for each in objects.all(kind) if each.key != _EXISTS]
     with closing(HTTPSConnection("127.0.0.1", plane.etcd_port, context=tls(plane), timeout=120)) as etcd:
         for first in range(0, len(found), _TRANSACTION):
             writes = [_write(each) for each in found[first : first + _TRANSACTION]]

@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AsyncExitStack, aclosing
+from contextlib import AsyncExitStack, aclosing, suppress
 from pathlib import Path
 from statistics import median
 from typing import Final
@@ -22,6 +22,7 @@ from juneau.control.store import paths
 from juneau.control.store.client import ApiStore
 from juneau.control.store.cluster_connection import ClusterConnection
 from juneau.control.store.connection import JSON_PATCH, MERGE, Connection
+from juneau.control.store.interface import AlreadyExists
 from juneau.node.base.tasks import until
 
 _CHANGES: Final = 10
@@ -38,11 +39,11 @@ async def measure(binaries: Path, nodes: int, full: int) -> dict[str, float]:
     """
     async with asyncio.timeout(_PATIENCE_S), AsyncExitStack() as stack:
         enter = stack.enter_async_context
-        plane = stack.enter_context(api_server.started(binaries, await world.build(nodes)))
+        numbers = [n * nodes // full for n in range(full)]
+        plane = stack.enter_context(api_server.started(binaries, await world.build(nodes, numbers)))
         connection = await enter(ClusterConnection(plane.admin))
         controller = await enter(process.started(plane.admin, process.CONTROLLER))
         await controller.ask()
-        numbers = [n * nodes // full for n in range(full)]
         daemons = {n: await enter(process.started(plane.admin, world.node_name(n))) for n in numbers}
         connector = TCPConnector(limit=0, ssl=api_server.tls(plane))
         session = await enter(ClientSession(connection.where, connector=connector, timeout=ClientTimeout()))
@@ -73,20 +74,26 @@ class _Load:
         await self._step("pod", self._start_backend, spread)
         self._found["pod.all.mean"] = self._found["pod.all.bytes"] / self._nodes
         await self._step("report", self._report, spread)
+        await self._step("policy", self._add_policy, range(_CHANGES))
+        await self._step("port", self._add_node_port, range(_CHANGES))
         await self._step("join", self._join, range(self._nodes, self._nodes + _CHANGES))
         await self._ask_nodes("compare")
         await self._record("compare", 1)
         for node in self._daemons:
             await self._start(world.pod(f"first-{node}", world.UNUSED, node))
         await self._record("first", 1)
+        self._found["barrier"] = median([await self._policy_check() for _ in range(_CHANGES)])
         return self._found | {"delay": median([await self._delay(n) for n in range(5)])}
 
     # Changes
 
     async def _start_backend(self, node: int) -> None:
         vpc = world.vpcs_of(node)[0]
-        interface = await self._start(world.pod(f"new-{node}", f"{vpc}-0", node))
-        path = paths.item(res.EndpointSlice, f"{vpc}-{world.APPS[0]}", world.NAMESPACE)
+        with suppress(AlreadyExists):  # admission refuses Pods without it
+            account = {"metadata": {"name": "default"}}
+            await self._connection.request("POST", f"/api/v1/namespaces/{vpc}/serviceaccounts", account)
+        interface = await self._start(world.pod(f"new-{node}", f"{vpc}-0", node, world.APPS[0], vpc))
+        path = paths.item(res.EndpointSlice, world.APPS[0], vpc)
         added = [{"op": "add", "path": "/endpoints/-", "value": world.backend(interface)}]
         await self._connection.request("PATCH", path, added, content_type=JSON_PATCH)
 
@@ -117,6 +124,13 @@ class _Load:
         await self._set_status(world.node(node), conditions=[{"type": "Ready", "status": "True"}])
         await self._controller.ask()
 
+    async def _add_policy(self, number: int) -> None:
+        """It selects a Pod of the first node."""
+        await self._store.create(world.policy(f"new-{number}", world.vpcs_of(0)[0], 81 + number))
+
+    async def _add_node_port(self, number: int) -> None:
+        await self._store.create(world.node_port(f"new-{number}", world.EXPOSED[0], 10 + number))
+
     async def _join(self, node: int) -> None:
         await self._store.create(world.node(node))
         await self._controller.ask()
@@ -135,6 +149,13 @@ class _Load:
         interface = await self._create(pod)
         await self._ask_nodes(f"await {pod.subnet} {interface.status.address}")
         await until(lambda: len(self._crowd.reached) == self._nodes)
+        return time.monotonic() - began
+
+    async def _policy_check(self) -> float:
+        """Return the seconds of the request that a node makes before it connects a new Pod."""
+        await self._report(0)  # after a write, the API server must ask etcd whether its cache is current
+        began = time.monotonic()
+        await self._store.versions(res.NetworkPolicy, world.vpcs_of(0)[0])
         return time.monotonic() - began
 
     async def _ask_nodes(self, command: str) -> None:
@@ -160,11 +181,14 @@ class _Load:
                 return now
 
     async def _counters(self) -> dict[str, float]:
-        """`node`: the mean of the full nodes. `all`: the sum of all nodes."""
+        """`node`: the mean of the full nodes. `node0`: the first of them. `all`: the sum of all nodes."""
         found: dict[str, float] = {f"all.{key}": value for key, value in self._crowd.counts.items()}
-        for who, processes in (("controller", [self._controller]), ("node", list(self._daemons.values()))):
+        controller, *nodes = await asyncio.gather(
+            *(each.ask() for each in (self._controller, *self._daemons.values()))
+        )
+        for who, answers in (("controller", [controller]), ("node", nodes), ("node0", nodes[:1])):
             total: Counter[str] = Counter()
-            for answer in await asyncio.gather(*(each.ask() for each in processes)):
+            for answer in answers:
                 total.update(answer | {"watches": len(answer["watches"])})
-            found |= {f"{who}.{key}": value / len(processes) for key, value in total.items()}
+            found |= {f"{who}.{key}": value / len(answers) for key, value in total.items()}
         return found

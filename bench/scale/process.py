@@ -89,7 +89,7 @@ class _Metered(ClusterConnection):
 
     async def request(self, *arguments: Any, **options: Any) -> Any:
         answer = await super().request(*arguments, **options)
-        self._counts["objects"] += len(answer.get("items", ()))
+        self._counts["objects"] += len(answer.get("items") or ())
         return answer
 
     async def watch(self, path: str, query: Mapping[str, str]) -> AsyncGenerator[Any, None]:

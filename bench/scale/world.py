@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from ipaddress import IPv4Address
+from itertools import count
 from typing import Any, Final
 
 from juneau.control.api import naming
@@ -25,7 +26,10 @@ PROVIDER: Final = "provider"
 """A Vpc, its Subnet and its Service, to which all VpcEndpoints lead."""
 UNUSED: Final = "unused"
 """A Vpc and its Subnet, without Pods."""
+EXPOSED: Final = tuple(f"exposed-{n}" for n in range(4))
+"""Vpcs with a Subnet, a node port and a NATGateway. The first has a Pod on each full node."""
 NAMESPACE: Final = "default"
+"""Of these Vpcs. Each Vpc of a block has a namespace with its own name."""
 INSTALLATION: Final = Installation(
     [addressing.InstalledService("dns", addressing.DNS), addressing.InstalledService("ntp", addressing.NTP)]
 )
@@ -46,18 +50,31 @@ def node(number: int) -> res.Node:
     return _make(res.Node, node_name(number), status={"addresses": addresses, "images": images})
 
 
-def pod(name: str, subnet: str, node: int, service: str = "") -> res.Pod:
+def pod(name: str, subnet: str, node: int, service: str = "", namespace: str = NAMESPACE) -> res.Pod:
     spec = {"nodeName": node_name(node), "containers": [{"name": "main", "image": "example/app:1"}]}
     annotations = {f"{res.ANNOTATION}subnet": subnet}
-    return _make(res.Pod, name, spec=spec).with_metadata(annotations=annotations, labels={"app": service})
+    made = _make(res.Pod, name, namespace, spec=spec)
+    return made.with_metadata(annotations=annotations, labels={"app": service})
+
+
+def policy(name: str, namespace: str, port: int) -> res.NetworkPolicy:
+    """Return a policy that lets the first app of a namespace call the second."""
+    client, server = ({"podSelector": {"matchLabels": {"app": app}}} for app in APPS)
+    spec = server | {"ingress": [{"from": [client], "ports": [{"port": port}]}]}
+    return _make(res.NetworkPolicy, name, namespace, spec=spec)
+
+
+def node_port(name: str, vpc: str, number: int) -> res.Service:
+    """`number`: one that no other node port has."""
+    ports = [{"port": 80, "nodePort": 30_000 + number}]
+    return _service(name, NAMESPACE, vpc, 100 + number, type="NodePort", ports=ports)
 
 
 def network_endpoint(interface: res.NetworkInterface) -> res.NetworkEndpoint:
     """Return what the node writes when the container runtime starts the Pod."""
     spec = interface.spec.model_dump() | interface.status.model_dump(include={"address", "mac_address"})
-    made = _make(
-        res.NetworkEndpoint, interface.name, spec=spec | {"host_interface": interface.metadata.uid[:13]}
-    )
+    spec["host_interface"] = interface.metadata.uid[:13]
+    made = _make(res.NetworkEndpoint, interface.name, interface.namespace, spec=spec)
     return made.with_metadata(owner_references=interface.owners)
 
 
@@ -68,7 +85,7 @@ def connected(endpoint: res.NetworkEndpoint) -> res.NetworkEndpoint:
 
 def backend(interface: res.NetworkInterface) -> dict[str, Any]:
     """Return the Pod's entry in an EndpointSlice."""
-    target = {"kind": "Pod", "namespace": NAMESPACE, "name": interface.spec.pod_ref.name}
+    target = {"kind": "Pod", "namespace": interface.namespace, "name": interface.spec.pod_ref.name}
     return {
         "addresses": [interface.status.address],
         "nodeName": interface.spec.node_name,
@@ -76,13 +93,16 @@ def backend(interface: res.NetworkInterface) -> dict[str, Any]:
     }
 
 
-async def build(nodes: int) -> Objects:
-    """Return all objects of a running cluster, as admission and the controllers make them."""
+async def build(nodes: int, full: Sequence[int]) -> Objects:
+    """Return all objects of a running cluster, as admission and the controllers make them.
+
+    `full`: the nodes that run juneau's code.
+    """
     store = EmbeddedStore(Admission(INSTALLATION), history=1 << 20)
     await bootstrap(store, INSTALLATION)
     manager = Manager(store, CONTROLLERS, INSTALLATION)
     running = asyncio.create_task(manager.run())
-    for step in (_networks(nodes), _pods(nodes), _slices(store.objects), _endpoints(nodes)):
+    for step in (_networks(nodes), _pods(nodes, full), _slices(store.objects), _endpoints(nodes)):
         for resource in step:
             await store.create(resource)
         await manager.settled(store.latest)
@@ -101,39 +121,53 @@ def _networks(nodes: int) -> Iterator[res.Resource]:
     yield from map(node, range(nodes))
     yield _make(res.Vpc, PROVIDER, spec={"service": {"provider": {"natSourceSubnet": PROVIDER}}})
     yield _make(res.Vpc, UNUSED, spec={})
-    for name in (PROVIDER, UNUSED):
+    for name in EXPOSED:
+        yield _make(
+            res.Vpc, name, spec={"service": {"provider": {"natSourceSubnet": name, "nodePorts": True}}}
+        )
+        yield _make(res.NATGateway, name, spec={"vpc": name})
+    for name in (PROVIDER, UNUSED, *EXPOSED):
         yield _make(res.Subnet, name, spec={"vpc": name, "cidr": "10.70.0.0/16"})
-    services = {PROVIDER: PROVIDER}
+    yield from (node_port(name, name, n) for n, name in enumerate(EXPOSED))
+    numbers = count(256)
+    yield _service(PROVIDER, NAMESPACE, PROVIDER, next(numbers))
     for vpc in _tenants(nodes):
         yield _make(
             res.Vpc, vpc, spec={"service": {"consume": True}, "endpointPool": {"cidrs": ["10.81.0.0/24"]}}
         )
         for n in range(BLOCK):
             yield _make(res.Subnet, f"{vpc}-{n}", spec={"vpc": vpc, "cidr": f"10.80.{n}.0/24"})
-        services |= {f"{vpc}-{app}": vpc for app in APPS}
-    for n, (name, vpc) in enumerate(services.items(), 256):
-        spec = {"clusterIP": str(INSTALLATION.service_cidr[n]), "ports": [{"port": 80}]}
-        yield _make(res.Service, name, spec=spec).with_metadata(annotations={f"{res.ANNOTATION}vpc": vpc})
+        yield from (_service(app, vpc, vpc, next(numbers)) for app in APPS)
+        yield _make(res.NetworkPolicy, "default-deny", vpc, spec={})
+        yield policy("allow", vpc, 80)
 
 
-def _pods(nodes: int) -> Iterator[res.Resource]:
-    yield pod(PROVIDER, PROVIDER, 0, PROVIDER)
+def _service(name: str, namespace: str, vpc: str, number: int, **fields: Any) -> res.Service:
+    spec = {"clusterIP": str(INSTALLATION.service_cidr[number]), "ports": [{"port": 80}]} | fields
+    made = _make(res.Service, name, namespace, spec=spec)
+    return made.with_metadata(annotations={f"{res.ANNOTATION}vpc": vpc})
+
+
+def _pods(nodes: int, full: Sequence[int]) -> Iterator[res.Resource]:
+    yield from (pod(name, name, nodes - 1, name) for name in (PROVIDER, *EXPOSED[1:]))
+    yield from (pod(f"{EXPOSED[0]}-{n}", EXPOSED[0], n, EXPOSED[0]) for n in full)
     for n in range(nodes):
         for vpc in vpcs_of(n):
-            yield from (pod(f"{vpc}-{app}-{n}", f"{vpc}-{n % BLOCK}", n, f"{vpc}-{app}") for app in APPS)
+            yield from (pod(f"{app}-{n}", f"{vpc}-{n % BLOCK}", n, app, vpc) for app in APPS)
 
 
 def _slices(objects: Objects) -> Iterator[res.Resource]:
     """As in Kubernetes, an EndpointSlice has the labels of its Service."""
-    backends: dict[str, list[dict[str, Any]]] = {}
+    backends: dict[tuple[str, str], list[dict[str, Any]]] = {}
     for each in objects.all(res.Pod):
-        interface = objects.get(res.NetworkInterface, naming.interface(each.name), NAMESPACE)
+        interface = objects.get(res.NetworkInterface, naming.interface(each.name), each.namespace)
         assert interface is not None
-        backends.setdefault(each.metadata.labels["app"], []).append(backend(interface))
+        backends.setdefault((each.namespace, each.metadata.labels["app"]), []).append(backend(interface))
     for service in objects.all(res.Service):
-        fields = {"addressType": "IPv4", "endpoints": backends[service.name], "ports": [{"port": 80}]}
+        found = backends[service.namespace, service.name]
+        fields = {"addressType": "IPv4", "endpoints": found, "ports": [{"port": 80}]}
         labels = service.metadata.labels | {res.SERVICE_NAME_LABEL: service.name}
-        yield _make(res.EndpointSlice, service.name, **fields).with_metadata(labels=labels)
+        yield _make(res.EndpointSlice, service.name, service.namespace, **fields).with_metadata(labels=labels)
 
 
 def _endpoints(nodes: int) -> Iterator[res.Resource]:
@@ -142,5 +176,5 @@ def _endpoints(nodes: int) -> Iterator[res.Resource]:
         yield from (_make(res.VpcEndpoint, f"{vpc}-{n}", spec=spec) for n in range(BLOCK))
 
 
-def _make(kind: type[res.R], name: str, **fields: Any) -> res.R:
-    return kind.model_validate({"metadata": {"name": name}, **fields})
+def _make(kind: type[res.R], name: str, namespace: str = NAMESPACE, /, **fields: Any) -> res.R:
+    return kind.model_validate({"metadata": {"name": name, "namespace": namespace}, **fields})
