@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 import large_policies
 
 from juneau.control.api.resources import ANNOTATION, API_VERSION, SERVICE_NAME_LABEL
-from juneau.model.list_limits import DNS_UPSTREAMS, LIMITS, SERVICE_PORTS, SOURCE_RANGES
+from juneau.model.list_limits import CONSUMERS, DNS_UPSTREAMS, LIMITS, SERVICE_PORTS, SOURCE_RANGES
 
 Document: TypeAlias = dict[str, Any]
 
@@ -104,7 +104,7 @@ def pod_with_containers(place: Place) -> list[Document]:
 def service(place: Place, backends: int = 100, name: str = "large", **spec: Any) -> list[Document]:
     """With an EndpointSlice, whose `backends` are the last addresses of the Subnet."""
     ports = [{"name": f"p{number}", "port": 10_000 + number} for number in range(place.part(SERVICE_PORTS))]
-    consumers = ",".join(f"vpc-{number}" for number in range(place.part(10_000)))
+    consumers = ",".join(f"vpc-{number}" for number in range(place.limit("Service", CONSUMERS)))
     found = _core(place, "Service", name, vpc=place.vpc, shared_service_allowed_consumer_vpcs=consumers)
     slice_ = _core(place, "EndpointSlice", name, "discovery.k8s.io/v1")
     slice_["metadata"]["labels"] = {SERVICE_NAME_LABEL: name}
@@ -139,11 +139,12 @@ def network_policy(place: Place) -> list[Document]:
 
 def settings(place: Place) -> Document:
     """For `spec.virtualServices`. All servers are at the loopback address, and in no rule for a real name."""
-    servers = [f"127.0.0.1:{20_000 + number}" for number in range(2_000)]
-    rules = [
-        {"domain": f"d{n}.invalid", "upstreams": servers[2 * n : 2 * n + 2]} for n in range(place.part(1_000))
-    ]
+    servers = [f"127.0.0.1:{20_000 + number}" for number in range(500)]
+    count = place.limit("Vpc", "spec.virtualServices.dns.forward")
+    rules = [{"domain": f"d{n}.invalid", "upstreams": servers[2 * n : 2 * n + 2]} for n in range(count)]
     rules[0]["upstreams"] = servers[: place.part(DNS_UPSTREAMS)]
+    for rule in rules[1 : place.part(DNS_UPSTREAMS)]:  # so that the sum stays within its limit
+        rule["upstreams"] = servers[:1]
     hosts = [f"*.h{number}.invalid" for number in range(place.part(500))]
     return {"dns": {"upstreams": [], "forward": rules}, "proxy": {"allow": hosts, "deny": hosts}}
 

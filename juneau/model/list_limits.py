@@ -13,7 +13,8 @@ from typing import Final, NamedTuple
 class Limit(NamedTuple):
     kinds: tuple[str, ...]
     fields: tuple[str, ...]
-    """JSON paths of lists, whose lengths are added. `[]`: in each item; `**`: all values at any depth."""
+    """JSON paths of lists, whose lengths are added. `[]`: in each item; `**`: all values at any depth.
+    `annotation NAME` counts the items between its commas."""
     most: int
     hint: str
     stored: str = "it is still served"
@@ -33,6 +34,8 @@ POLICY_SELECTORS: Final = 512
 POLICY_PAIRS: Final = 16_384
 NAMESPACE_POLICIES: Final = 2_048
 NAMESPACE_POLICY_ITEMS: Final = 65_536
+
+CONSUMERS: Final = "annotation juneau.loutres.me/shared-service-allowed-consumer-vpcs"
 
 _POD: Final = ("Pod",)
 _NETWORKS: Final = ("Vpc", "Subnet")
@@ -78,6 +81,7 @@ LIMITS: Final = (
         "merge ranges, or filter at the load balancer",
         _WITHIN_QUOTA,
     ),
+    Limit(("Service",), (CONSUMERS,), 1_000, "use several Services"),
     Limit(_POLICY, ("spec.ingress", "spec.egress"), POLICY_ITEMS, _SPLIT),
     Limit(_POLICY, ("spec.ingress[].from", "spec.egress[].to"), POLICY_ITEMS, _SPLIT),
     Limit(_POLICY, ("spec.ingress[].ports", "spec.egress[].ports"), POLICY_ITEMS, _SPLIT),
@@ -85,6 +89,7 @@ LIMITS: Final = (
     Limit(_POLICY, _in_selectors("matchLabels"), POLICY_ITEMS, _SPLIT),
     Limit(_POLICY, _in_selectors("matchExpressions"), POLICY_ITEMS, _SPLIT),
     Limit(_POLICY, _in_selectors("matchExpressions[].values"), POLICY_ITEMS, _SPLIT),
+    Limit(_NETWORKS, (f"{_DNS}.forward",), 250, "use a rule for a common parent domain"),
     Limit(
         _NETWORKS,
         (f"{_DNS}.upstreams", f"{_DNS}.forward[].upstreams"),
@@ -93,7 +98,8 @@ LIMITS: Final = (
         _FIRST_UPSTREAMS,
         per_list=True,
     ),
-    Limit(_NETWORKS, ("spec.virtualServices.**",), 6_500, "remove some settings"),
+    Limit(_NETWORKS, (f"{_DNS}.forward[].upstreams",), 500, "list fewer servers"),
+    Limit(_NETWORKS, ("spec.virtualServices.**",), 4_000, "remove some settings"),
     Limit(
         ("DNSRecord",),
         ("spec.sources[].podSelector.selector.matchExpressions",),

@@ -111,10 +111,14 @@ ITEMS: dict[str, Callable[[int], Any]] = {
 
 def with_list(kind: str, path: str, count: int, namespace: str = "shop") -> Document:
     """Return JSON that has `count` entries at `path`. It need not be valid otherwise."""
+    if path.startswith("annotation "):
+        found = with_list(kind, "spec.ports", 0, namespace)
+        found["metadata"]["annotations"] = {path.partition(" ")[2]: ",".join(["a"] * count)}
+        return found
     *outer, last = path.replace("**", "other.list").split(".")
     count -= 2 * path.endswith("**")
     items = [ITEMS.get(last, lambda _: {})(number) for number in range(count)]
-    found: Any = {last: {f"k{n}": "v" for n in range(count)} if last == "matchLabels" else items}
+    found = {last: {f"k{n}": "v" for n in range(count)} if last == "matchLabels" else items}
     for step in reversed(outer):
         found = {step[:-2]: [found]} if step.endswith("[]") else {step: found}
     version = BY_KIND[kind].model_fields["api_version"].default
@@ -141,7 +145,8 @@ def refusal(new: Document, old: Document | None = None) -> str:
 
 
 @pytest.mark.parametrize("limit", LIMITS, ids=lambda limit: f"{limit.kinds[0]} {limit.fields[0]}")
-def test_only_creation_and_growth_above_a_limit_are_refused(limit: Limit):
+def test_only_creation_and_growth_above_a_limit_are_refused(limit: Limit, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(sizes, "_LIMITS_OF", {kind: [limit] for kind in limit.kinds})
     for kind, field in ((kind, field) for kind in limit.kinds for field in limit.fields):
         lists = (with_list(kind, field, limit.most + more) for more in range(3))
         full, above, far_above = (annotated(each, subnet="a", vpc="blue") for each in lists)
@@ -172,6 +177,7 @@ def test_json_of_any_shape_can_be_counted(nonsense: Any):
 
 def annotated(document: Document, **annotations: str) -> Document:
     notes = {f"juneau.loutres.me/{key.replace('_', '-')}": value for key, value in annotations.items()}
+    notes |= document["metadata"].get("annotations", {})
     return document | {"metadata": document["metadata"] | {"annotations": notes}}
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -17,6 +18,9 @@ from juneau.model.settings import ServiceSettings, SettingsPart
 from juneau.services.dns import names
 
 DNS_PORT = 53
+_OCTET = "(?:25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"
+_PLAIN = re.compile(rf"({_OCTET}(?:\.{_OCTET}){{3}})(?::([1-9][0-9]{{0,3}}|[1-5][0-9]{{4}}))?")
+"""Most IPv4 servers. They need no `ip_address`, which takes several times as long."""
 
 
 class Upstream(NamedTuple):
@@ -29,6 +33,8 @@ class Upstream(NamedTuple):
 
 def parse_upstream(text: object) -> Upstream:
     """Parse `ADDRESS[:PORT]`. An IPv6 address with a port needs brackets. Raises ValueError."""
+    if plain := _PLAIN.fullmatch(str(text)):
+        return Upstream(plain[1], int(plain[2] or DNS_PORT))
     host, port = str(text).strip(), str(DNS_PORT)
     if host.startswith("["):
         host, _, rest = host[1:].partition("]")
@@ -79,7 +85,8 @@ class DnsSettings(ServiceSettings):
     """Servers for names outside the cluster, as ADDRESS or ADDRESS:PORT, tried in this order. If the list is
     empty, such queries get REFUSED. Default: the nameservers of the node."""
     forward: Annotated[tuple[ForwardRule, ...], Field(max_length=1000)] = ()
-    """Other servers for single domains. If several rules match, the one with the longest domain counts."""
+    """Other servers for single domains. If several rules match, the one with the longest domain counts.
+    Admission accepts 250 rules, with 500 servers in all."""
     cache_seconds: Annotated[int, Field(ge=0, le=86_400)] = 3600
     """Longest time that a reply of these servers is cached."""
     negative_cache_seconds: Annotated[int, Field(ge=0, le=86_400)] = 300

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from dataclasses import replace
 from ipaddress import IPv4Address, IPv4Network
 
 import pytest
 from counted_calls import counted_calls
 from dns_world import ALPHA, SUFFIX, TCP, VIEW, World, changed, service, subnet
+from hypothesis import given
+from hypothesis import strategies as st
 
 from juneau.model.cluster import DnsRecord, DnsZone, EndpointSlice, SliceAddress, SlicePort
 from juneau.model.ids import TenantId
@@ -18,7 +21,7 @@ from juneau.model.tenancy import Tenancy
 from juneau.services.dns.health import MOST_PROBED, Health
 from juneau.services.dns.message import Type, build_query
 from juneau.services.dns.names import encode
-from juneau.services.dns.settings import DnsSettings, Upstream
+from juneau.services.dns.settings import DnsSettings, Upstream, parse_upstream
 from juneau.services.runtime.settings import SettingsReader
 
 
@@ -94,6 +97,16 @@ def test_of_a_stored_list_above_the_limit_the_first_servers_are_used():
     assert found.upstreams == found.rules[encode("a")] == first
 
 
+@given(st.from_regex(r"[0-9]{1,3}(\.[0-9]{1,3}){3}(:[0-9]{1,5})?", fullmatch=True))
+def test_the_fast_path_for_servers_agrees_with_the_general_one(text: str):
+    def parsed(given: str) -> Upstream | None:
+        with suppress(ValueError):
+            return parse_upstream(given)
+        return None
+
+    assert parsed(text) == parsed(f" {text}")
+
+
 def test_long_lists_are_checked_like_short_ones():
     strict, long = Tenancy(True, ("192.0.2.1",)), {"upstreams": [*servers(9), "192.0.2.2"]}
     with pytest.raises(ServerNotAllowed, match=r"upstreams\.9: 192\.0\.2\.2"):
@@ -105,7 +118,7 @@ def test_long_lists_are_checked_like_short_ones():
 
 def test_settings_are_parsed_once_for_all_subnets_and_not_after_other_changes():
     def rules(name: str) -> dict[str, object]:
-        return {"forward": [{"domain": f"{name}{number}", "upstreams": servers(2)} for number in range(20)]}
+        return {"forward": [{"domain": f"{name}{number}", "upstreams": servers(2)} for number in range(50)]}
 
     own = [replace(subnet(f"s{n}", "alpha", 1000 + n), settings={"dns": rules(f"s{n}x")}) for n in range(100)]
     inheriting = [

@@ -35,6 +35,7 @@ from juneau.model.list_limits import LIMITS, QUOTAS, ROUTES_PER_VPC, TRANSIT_ROU
 Document: TypeAlias = Resource | Mapping[str, Any]
 """A resource, or JSON that nothing has validated yet."""
 
+_ANNOTATION: Final = f"annotation {ANNOTATION}"
 _LIMITS_OF: Final = {
     kind: [each for each in LIMITS if kind in each.kinds] for limit in LIMITS for kind in limit.kinds
 }
@@ -103,6 +104,9 @@ def is_carried(objects: Objects, new: Document, old: Document | None) -> bool:
 
 
 def _lengths(document: Document, path: str) -> list[int]:
+    if path.startswith(_ANNOTATION):
+        text = _annotation(document, path.removeprefix(_ANNOTATION))
+        return [text.count(",") + 1] if text else []
     found: list[Any] = [document]
     for step in path.split("."):
         if step == "**":
