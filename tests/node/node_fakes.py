@@ -15,6 +15,7 @@ from juneau.model.cluster import ClusterView, Item, RouteTable, Subnet, Vpc
 from juneau.model.ids import Mac, Protocol, ServiceSpec, TenantId, Vip, VirtualAddr
 from juneau.node.node import Node
 from juneau.packetplane import Nic, SubnetEntry
+from juneau.packetplane.bpf import abi
 from juneau.packetplane.plane import PacketPlane
 from juneau.services import VirtualService
 
@@ -39,8 +40,8 @@ def nic(subnet_id: int, host: int = 10) -> Nic:
 
 
 def writes(maps: dict[str, DictMap]) -> int:
-    """Return how many entries were written. Each comparison also writes the configuration."""
-    return sum(opened.writes for name, opened in maps.items() if name != "plane_config_map")
+    """Return how many entries were written. The configuration and the upkeep of flows do not count."""
+    return sum(opened.writes for opened in maps.values() if opened.spec in abi.RECONCILED)
 
 
 def spec_of(vip: Vip, port: int) -> ServiceSpec:

@@ -167,7 +167,7 @@ class Writer:
 
     def _for_resync(self, owner: Owner, entries: Sequence[MapEntry]) -> Sequence[MapEntry]:
         self._plane.maps.charge(owner, self._owners.account_of(owner))
-        known = self._plane.maps.entries_of(owner)
+        known = self._plane.maps.entries_of(owner) if len(entries) < BATCH else ()
         return known if known == entries else entries  # so a full comparison does not hold them all twice
 
     # One change

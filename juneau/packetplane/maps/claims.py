@@ -1,6 +1,9 @@
 """Which owner wants which entries in the BPF maps, within the maps' capacity.
 
 Several owners may claim one key: the entry with the highest rank counts, and of equal ranks the newest.
+
+Entries of large owners are stored as plain tuples of strings, bytes and numbers, which the garbage collector
+does not track. As MapEntry objects, full maps would add half a second to each full collection.
 """
 
 from __future__ import annotations
@@ -10,7 +13,7 @@ from collections import Counter
 from collections.abc import Callable, Generator, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
-from operator import attrgetter
+from operator import attrgetter, itemgetter
 from typing import Final, TypeAlias, TypeVar
 
 from juneau.packetplane.bpf import abi
@@ -18,9 +21,11 @@ from juneau.packetplane.maps.map_entries import MapEntry
 from juneau.packetplane.maps.shares import Shares
 from juneau.packetplane.types import PlaneError
 
-Place: TypeAlias = tuple[abi.MapSpec, bytes]
-"""A map and a key."""
-_Held: TypeAlias = dict[Place, MapEntry]
+Place: TypeAlias = tuple[str, bytes]
+"""The name of a map, and a key."""
+_Claim: TypeAlias = tuple[bytes, int]
+"""A value and its rank."""
+_Held: TypeAlias = dict[Place, _Claim]
 _Write: TypeAlias = Callable[[Place, bytes | None], None]
 _T = TypeVar("_T")
 
@@ -28,14 +33,15 @@ BATCH: Final = 256
 """Entries that are handled without a pause: 2 ms."""
 _COMPACT: Final = 32
 """Up to so many entries of an owner are stored as a tuple, which needs less memory."""
-_PLACE: Final = attrgetter("spec", "key")
-_RANK: Final = attrgetter("rank")
+place_of: Final = attrgetter("spec.name", "key")
+_CLAIM: Final = attrgetter("value", "rank")
+_RANK: Final = itemgetter(1)
 
-_PREFIX_MAPS: Final = (abi.ROUTE_MAP, abi.TRANSIT_MAP, abi.GATEWAY_MAP)
+_PREFIX_MAPS: Final = (abi.ROUTE_MAP.name, abi.TRANSIT_MAP.name, abi.GATEWAY_MAP.name)
 """Without one of its prefixes a table means something else, so an owner's entries are evicted together."""
-_FAIL_CLOSED: Final = (abi.GATEWAY_MAP,)
+_FAIL_CLOSED: Final = (abi.GATEWAY_MAP.name,)
 """Entries here may forbid something, so an update that does not fit keeps none."""
-_INDEXES: Final = (abi.SLOT_MAP, abi.SERVICE_MAP)
+_INDEXES: Final = (abi.SLOT_MAP.name, abi.SERVICE_MAP.name)
 """Entries here permit nothing, and are valid only together. An update that does not fit changes none."""
 
 
@@ -54,9 +60,11 @@ class Claims:
         self, capacity: Mapping[abi.MapSpec, int], on_eviction: Callable[[Hashable, MapFull], None]
     ) -> None:
         self._shares = Shares()
-        self.by_map: dict[abi.MapSpec, dict[bytes, tuple[MapEntry, ...]]] = {spec: {} for spec in capacity}
-        """The entries of all owners, by key. The last one counts."""
-        self._capacity, self._on_eviction = capacity, on_eviction
+        self.specs = {spec.name: spec for spec in capacity}
+        self.by_map: dict[str, dict[bytes, tuple[_Claim, ...]]] = {name: {} for name in self.specs}
+        """The claims of all owners, by key. The last one counts."""
+        self._capacity = {spec.name: count for spec, count in capacity.items()}
+        self._on_eviction = on_eviction
         self._owned: dict[Hashable, tuple[MapEntry, ...] | _Held] = {}
 
     def owners(self) -> Iterable[Hashable]:
@@ -64,7 +72,9 @@ class Claims:
 
     def entries_of(self, owner: Hashable) -> tuple[MapEntry, ...]:
         held = self._owned.get(owner, ())
-        return tuple(held.values()) if isinstance(held, dict) else held
+        if isinstance(held, dict):
+            return tuple(MapEntry(self.specs[name], key, *claim) for (name, key), claim in held.items())
+        return held
 
     def is_large(self, owner: Hashable) -> bool:
         return len(self._owned.get(owner, ())) >= BATCH
@@ -78,13 +88,13 @@ class Claims:
             self.charge(owner, None)
 
     def value_at(self, place: Place) -> bytes | None:
-        spec, key = place
-        held = self.by_map[spec].get(key)
-        return held[-1].value if held else None
+        name, key = place
+        held = self.by_map[name].get(key)
+        return held[-1][0] if held else None
 
-    def has_room(self, owner: Hashable, spec: abi.MapSpec, growth: int) -> bool:
-        missing = growth - self._free(spec)
-        return missing <= 0 or missing <= self._shares.evictable(spec, owner, growth)
+    def has_room(self, owner: Hashable, name: str, growth: int) -> bool:
+        missing = growth - self._free(name)
+        return missing <= 0 or missing <= self._shares.evictable(name, owner, growth)
 
     def is_unchanged(self, owner: Hashable, new: Sequence[MapEntry]) -> bool:
         """A shortcut for small owners. It may be False although it is so."""
@@ -98,9 +108,9 @@ class Claims:
         """
         wanted: _Held = {}
         for batch in batches(new):
-            if others := {entry.spec.name for entry in batch if entry.spec not in self.by_map}:
+            if others := {entry.spec.name for entry in batch} - self.by_map.keys():
                 raise ValueError(f"write {min(others)}: old entries would stay (add it to RECONCILED)")
-            wanted.update(zip(map(_PLACE, batch), batch, strict=True))
+            wanted.update(_as_held(batch))
             yield
         added: list[Place] = []
         try:
@@ -136,20 +146,20 @@ class Claims:
 
     def _plan(
         self, owner: Hashable, different: list[Place], stale: list[Place]
-    ) -> Generator[None, None, tuple[Counter[abi.MapSpec], set[abi.MapSpec]]]:
+    ) -> Generator[None, None, tuple[Counter[str], set[str]]]:
         """Return the new keys in each map, and the maps without room for both old and new. Raises MapFull."""
-        growth: Counter[abi.MapSpec] = Counter()
+        growth: Counter[str] = Counter()
         for batch in batches(different):
-            growth.update(spec for spec, key in batch if key not in self.by_map[spec])
+            growth.update(name for name, key in batch if key not in self.by_map[name])
             yield
-        short = {spec for spec, count in growth.items() if count > self._free(spec)}
+        short = {name for name, count in growth.items() if count > self._free(name)}
         net = growth.copy()
         for batch in batches(stale) if short else ():
-            net.subtract(spec for spec, key in batch if len(self.by_map[spec].get(key, ())) == 1)
+            net.subtract(name for name, key in batch if len(self.by_map[name].get(key, ())) == 1)
             yield
-        for spec, count in net.items():
-            if not self.has_room(owner, spec, count):
-                raise MapFull(spec, self._capacity[spec], count)
+        for name, count in net.items():
+            if not self.has_room(owner, name, count):
+                raise MapFull(self.specs[name], self._capacity[name], count)
         return growth, short
 
     def _keep_wanted(
@@ -175,26 +185,26 @@ class Claims:
 
     def _make_room(self, owner: Hashable, place: Place, needed: int, write: _Write) -> None:
         """`needed`: new keys in this map, this one included. Searching for a victim's entries is not free."""
-        spec, key = place
-        while key not in self.by_map[spec] and self._free(spec) <= 0:
-            full, found = MapFull(spec, self._capacity[spec]), self._shares.victim(spec, owner)
+        name, key = place
+        while key not in self.by_map[name] and self._free(name) <= 0:
+            full, found = MapFull(self.specs[name], self._capacity[name]), self._shares.victim(name, owner)
             if found is None:
                 raise full
             victim, excess = found
-            count = self._shares.held(spec, victim)
-            if spec not in _PREFIX_MAPS:
+            count = self._shares.held(name, victim)
+            if name not in _PREFIX_MAPS:
                 count = max(1, min(count, BATCH, needed, excess // 2))
             held = self._open(victim)
-            for lost in list(islice((each for each in reversed(held) if each[0] == spec), count)):
+            for lost in list(islice((each for each in reversed(held) if each[0] == name), count)):
                 self._set(victim, held, lost, None, write)
             self._on_eviction(victim, full)
 
-    def _set(self, owner: Hashable, held: _Held, place: Place, new: MapEntry | None, write: _Write) -> None:
+    def _set(self, owner: Hashable, held: _Held, place: Place, new: _Claim | None, write: _Write) -> None:
         old = held.get(place)
         if old == new:
             return
-        spec, key = place
-        claims = self.by_map[spec]
+        name, key = place
+        claims = self.by_map[name]
         before = claims.get(key, ())
         rivals = list(before)
         if old is not None:
@@ -204,23 +214,23 @@ class Claims:
         else:
             held[place] = new
             insort(rivals, new, key=_RANK)
-        self._shares.count(spec, owner, (old is None) - (new is None))
+        self._shares.count(name, owner, (old is None) - (new is None))
         if not rivals:
             del claims[key]
             write(place, None)
             return
         claims[key] = tuple(rivals)
-        if not before or before[-1].value != rivals[-1].value:
-            write(place, rivals[-1].value)
+        if not before or before[-1][0] != rivals[-1][0]:
+            write(place, rivals[-1][0])
 
-    def _free(self, spec: abi.MapSpec) -> int:
-        return self._capacity[spec] - len(self.by_map[spec])
+    def _free(self, name: str) -> int:
+        return self._capacity[name] - len(self.by_map[name])
 
     def _open(self, owner: Hashable) -> _Held:
         """Return the owner's entries in the form that can be changed."""
         held = self._owned.get(owner, ())
         if not isinstance(held, dict):
-            held = self._owned[owner] = dict(zip(map(_PLACE, held), held, strict=True))
+            held = self._owned[owner] = dict(_as_held(held))
         return held
 
     def _store(self, owner: Hashable) -> None:
@@ -229,6 +239,10 @@ class Claims:
             self._owned.pop(owner, None)
         elif len(held) <= _COMPACT:
             self._owned[owner] = self.entries_of(owner)
+
+
+def _as_held(entries: Sequence[MapEntry]) -> Iterator[tuple[Place, _Claim]]:
+    return zip(map(place_of, entries), map(_CLAIM, entries), strict=True)
 
 
 def batches(items: Iterable[_T]) -> Iterator[list[_T]]:

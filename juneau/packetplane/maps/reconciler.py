@@ -19,7 +19,7 @@ from typing import Any, Final
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.bpf.maps import BpfMap, cut
 from juneau.packetplane.maps import pinned
-from juneau.packetplane.maps.claims import BATCH, Claims, MapFull, Place
+from juneau.packetplane.maps.claims import BATCH, Claims, MapFull, Place, place_of
 from juneau.packetplane.maps.map_entries import COUNTERS, MapEntry, Owned
 from juneau.packetplane.types import PlaneError, PlaneSettings
 
@@ -56,9 +56,9 @@ class Reconciler:
         self._unwritten: set[Place] = set()
         """Where the kernel has refused a write."""
         self._nearly_full: set[abi.MapSpec] = set()
-        self._verified: set[abi.MapSpec] = set()
+        self._verified: set[str] = set()
         """The next `resync` need not read them."""
-        self._written: dict[abi.MapSpec, set[bytes]] = {}
+        self._written: dict[str, set[bytes]] = {}
         """Of the map that is being verified: the keys that were written meanwhile."""
 
     def replace(
@@ -105,7 +105,7 @@ class Reconciler:
                 if is_large:
                     yield
             with self._lock:
-                for place in (entry[:2] for entry in new) if self._unwritten else ():
+                for place in map(place_of, new) if self._unwritten else ():
                     if place in self._unwritten:
                         write(place, self._claims.value_at(place))
         except MapFull:
@@ -128,7 +128,7 @@ class Reconciler:
         The next `resync` skips those that are right, so it holds the lock only briefly.
         """
         self._verified = set()
-        for spec in [spec for spec, claims in self._claims.by_map.items() if len(claims) > _LARGE]:
+        for spec in [spec for spec in abi.RECONCILED if len(self._claims.by_map[spec.name]) > _LARGE]:
             steps = self._verify(spec)
             try:
                 while self._step(steps):
@@ -152,7 +152,7 @@ class Reconciler:
                 self._claims.release(owner)
             for owner, error in too_large.items():
                 self._report(owner, error)
-            self._verified -= {spec for spec, _ in self._unwritten}
+            self._verified -= {name for name, _ in self._unwritten}
             self._unwritten.clear()
             failed = self._write_what_fits(self._differences())
             self._verified = set()
@@ -170,7 +170,7 @@ class Reconciler:
     def has_room(self, owner: Hashable, shortage: MapFull) -> bool:
         """Return whether the map has room now for the update of an owner that has raised `shortage`."""
         with self._lock:
-            return self._claims.has_room(owner, shortage.spec, shortage.growth)
+            return self._claims.has_room(owner, shortage.spec.name, shortage.growth)
 
     def configure(self, **changes: Any) -> None:
         """Change fields of `config`."""
@@ -212,15 +212,16 @@ class Reconciler:
         stale: list[Place] = []
         wrong: list[Place] = []
         late: list[Place] = []
-        for spec, claims in self._claims.by_map.items():
+        for name, claims in self._claims.by_map.items():
+            spec = self._claims.specs[name]
             self._warn_if_nearly_full(spec)
-            if spec in self._verified:
+            if name in self._verified:
                 continue
             actual = self._read(spec)
-            old = [(spec, key) for key in actual.keys() - claims.keys()]
+            old = [(name, key) for key in actual.keys() - claims.keys()]
             has_room = len(old) + len(claims) <= self.opened[spec].max_entries
             (late if spec in abi.DELETED_LAST and has_room else stale).extend(old)
-            wrong += ((spec, key) for key, held in claims.items() if actual.get(key) != held[-1].value)
+            wrong += ((name, key) for key, held in claims.items() if actual.get(key) != held[-1][0])
         return [*reversed(stale), *wrong, *reversed(late)]
 
     def _read(self, spec: abi.MapSpec) -> dict[bytes, bytes]:
@@ -228,19 +229,19 @@ class Reconciler:
         return dict.fromkeys(opened.keys(), COUNTERS) if spec in abi.PER_CPU else opened.items()
 
     def _verify(self, spec: abi.MapSpec) -> Iterator[None]:
-        claims, seen, written = self._claims.by_map[spec], set[bytes](), set[bytes]()
-        self._written = {spec: written}
+        claims, seen, written = self._claims.by_map[spec.name], set[bytes](), set[bytes]()
+        self._written = {spec.name: written}
         steps = 2 * self.opened[spec].max_entries // _READ_AT_ONCE  # a trie that changes may start again
         for keys, values in islice(self.opened[spec].batches(_READ_AT_ONCE), steps):
             read = cut(keys, spec.key_size)
             found = list(map(claims.get, read))
-            wanted = b"".join(held[-1].value for held in found if held)
+            wanted = b"".join(held[-1][0] for held in found if held)
             if None in found or (spec not in abi.PER_CPU and wanted != values):
                 return
             seen.update(read)
             yield
         if len(seen) - len(written & seen) == len(claims) - len(written & claims.keys()):
-            self._verified.add(spec)
+            self._verified.add(spec.name)
 
     def _write_what_fits(self, places: Iterable[Place]) -> PlaneError | None:
         """Return the first error."""
@@ -253,10 +254,11 @@ class Reconciler:
         return failed
 
     def _write(self, place: Place, value: bytes | None) -> None:
-        spec, key = place
+        name, key = place
+        spec = self._claims.specs[name]
         self._unwritten.add(place)
-        if spec in self._written:
-            self._written[spec].add(key)
+        if name in self._written:
+            self._written[name].add(key)
         if value is None:
             self._delete(spec, key)
         else:
@@ -282,7 +284,7 @@ class Reconciler:
         self.configure(epoch=(self.config.epoch + 1) & 0xFFFF_FFFF)
 
     def _warn_if_nearly_full(self, spec: abi.MapSpec) -> None:
-        needed, room = len(self._claims.by_map[spec]), self.opened[spec].max_entries
+        needed, room = len(self._claims.by_map[spec.name]), self.opened[spec].max_entries
         if needed <= _NEARLY_FULL * room:
             self._nearly_full.discard(spec)
         elif spec not in self._nearly_full:

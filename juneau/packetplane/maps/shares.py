@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Hashable
 
-from juneau.packetplane.bpf import abi
-
 
 class Shares:
     """In a full map, a tenant may evict entries of those that have more than it will have itself.
@@ -18,55 +16,57 @@ class Shares:
     def __init__(self) -> None:
         self._tenants: dict[Hashable, Hashable] = {}
         """By owner."""
-        self._used: defaultdict[abi.MapSpec, Counter[Hashable]] = defaultdict(Counter)
-        self._owners: dict[tuple[abi.MapSpec, Hashable], dict[Hashable, int]] = {}
+        self._used: defaultdict[str, Counter[Hashable]] = defaultdict(Counter)
+        self._owners: dict[tuple[str, Hashable], dict[Hashable, int]] = {}
         """Map and tenant → its owners, the newest last → their entries."""
 
     def charge(self, owner: Hashable, tenant: Hashable, *, has_entries: bool) -> None:
         """Count the present and future entries of an owner for this tenant."""
         if self._tenants.get(owner) == tenant:
             return
-        held = [(spec, self.held(spec, owner)) for spec in self._used] if has_entries else []
-        for spec, count in held:
-            self.count(spec, owner, -count)
+        held = [(map_name, self.held(map_name, owner)) for map_name in self._used] if has_entries else []
+        for map_name, count in held:
+            self.count(map_name, owner, -count)
         if tenant is None:
             del self._tenants[owner]
         else:
             self._tenants[owner] = tenant
-        for spec, count in held:
-            self.count(spec, owner, count)
+        for map_name, count in held:
+            self.count(map_name, owner, count)
 
-    def count(self, spec: abi.MapSpec, owner: Hashable, change: int) -> None:
+    def count(self, map_name: str, owner: Hashable, change: int) -> None:
         if not change:
             return
         tenant = self._tenants.get(owner)
-        used, owners = self._used[spec], self._owners.setdefault((spec, tenant), {})
+        used, owners = self._used[map_name], self._owners.setdefault((map_name, tenant), {})
         used[tenant] += change
         owners[owner] = owners.get(owner, 0) + change
         if not owners[owner]:
             del owners[owner]
         if not owners:
-            del used[tenant], self._owners[spec, tenant]
+            del used[tenant], self._owners[map_name, tenant]
 
-    def held(self, spec: abi.MapSpec, owner: Hashable) -> int:
-        return self._owners.get((spec, self._tenants.get(owner)), {}).get(owner, 0)
+    def held(self, map_name: str, owner: Hashable) -> int:
+        return self._owners.get((map_name, self._tenants.get(owner)), {}).get(owner, 0)
 
-    def evictable(self, spec: abi.MapSpec, owner: Hashable, growth: int) -> int:
+    def evictable(self, map_name: str, owner: Hashable, growth: int) -> int:
         """Return how many entries of other tenants an owner may evict to grow by so many."""
-        level = self._level(spec, owner, growth)
-        return sum(max(0, count - level) for tenant, count in self._used[spec].items() if tenant is not None)
+        level = self._level(map_name, owner, growth)
+        return sum(
+            max(0, count - level) for tenant, count in self._used[map_name].items() if tenant is not None
+        )
 
-    def victim(self, spec: abi.MapSpec, owner: Hashable) -> tuple[Hashable, int] | None:
+    def victim(self, map_name: str, owner: Hashable) -> tuple[Hashable, int] | None:
         """Return the newest owner of the largest tenant, and by how much that exceeds the one of `owner`.
 
         None: nobody must make room for one more entry of `owner`.
         """
-        used, level = self._used[spec], self._level(spec, owner, 1)
+        used, level = self._used[map_name], self._level(map_name, owner, 1)
         largest = max((tenant for tenant in used if tenant is not None), key=used.__getitem__, default=None)
         if largest is None or used[largest] <= level:
             return None
-        return next(reversed(self._owners[spec, largest])), used[largest] - level
+        return next(reversed(self._owners[map_name, largest])), used[largest] - level
 
-    def _level(self, spec: abi.MapSpec, owner: Hashable, growth: int) -> int:
+    def _level(self, map_name: str, owner: Hashable, growth: int) -> int:
         tenant = self._tenants.get(owner)
-        return 0 if tenant is None else self._used[spec][tenant] + growth
+        return 0 if tenant is None else self._used[map_name][tenant] + growth

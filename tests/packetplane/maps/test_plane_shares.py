@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from collections import Counter
 
 import pytest
@@ -150,3 +151,15 @@ def test_a_tenant_within_its_share_gets_and_keeps_all(steps):
                 assert opened.held.keys() >= {entry.key for entry in new}
             for other in set("abc") - {tenant}:
                 assert counts(opened)[other] >= min(before[other], share)
+
+
+def test_entries_of_a_large_owner_do_not_prolong_garbage_collections(maps):
+    def tracked():
+        for _ in range(2):  # the first one untracks the inner tuples
+            gc.collect()
+        return len(gc.get_objects())
+
+    reconciler = new_plane(maps).maps
+    before = tracked()
+    reconciler.replace("a", entries("a", range(5000)), tenant="a")
+    assert tracked() - before < 500
