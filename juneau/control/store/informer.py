@@ -237,8 +237,8 @@ class Informer:
     async def _drop(self, watch: _Watch, part: Selector, is_gone: Callable[[Resource], bool]) -> None:
         """Remove objects of a part of a watch from the copy."""
         async for known in paced(self.objects.all(watch.kind)):
-            is_ours = part.matches(known) and watch.has(known)
-            if is_ours and is_gone(known) and known is self.objects.at(known.key):
+            is_current = self.objects.at(known.key) is known
+            if is_current and part.matches(known) and watch.has(known) and is_gone(known):
                 self._on_change(self.objects.remove(known.key), None)
 
     async def _watch(self, watch: _Watch) -> None:
