@@ -48,11 +48,17 @@ CURVES: Final = (
     Curve("pod.all.mean", "Pod start: sent to a node, on average", "kB"),
     Curve("pod.controller.calls", "Pod start: calls of the controller"),
     Curve("pod.controller.cpu", "Pod start: CPU of the controller", "ms"),
+    Curve("barrier", "Pod start: request for older policies", "ms"),
     Curve("first.node.calls", "first Pod of a VPC: calls of its node"),
     Curve("delay", "Pod of a provider: until the last node", "ms"),
     Curve("report.all.bytes", "Node status: sent to all nodes", "kB"),
     Curve("report.controller.cpu", "Node status: CPU of the controller", "ms"),
+    Curve("report.node.cpu", "Node status: CPU of a node", "ms"),
     Curve("join.controller.cpu", "new node: CPU of the controller", "ms"),
+    Curve("join.node.cpu", "new node: CPU of a node", "ms"),
+    Curve("join.node.events", "new node: events to a node"),
+    Curve("policy.node0.cpu", "new NetworkPolicy: CPU of its Pod's node", "ms"),
+    Curve("port.node.cpu", "new node port: CPU of a node", "ms"),
     Curve("start.node.watches", "one node: watches"),
     Curve("start.node.objects", "one node: objects"),
     Curve("start.node.bytes", "one node: read at its start", "MB"),
@@ -94,7 +100,7 @@ def _table(rows: Iterable[Sequence[str]]) -> str:
 def draw(results: Results) -> None:
     from matplotlib.figure import Figure
 
-    figure = Figure(figsize=(14, 12), layout="constrained")
+    figure = Figure(figsize=(14, 16), layout="constrained")
     for place, curve in enumerate(CURVES, 1):
         axes = figure.add_subplot(math.ceil(len(CURVES) / 4), 4, place)
         label = f"exponent {curve.exponent(results):.2f}"

@@ -23,7 +23,7 @@ def test_exponents_and_figures_on_paper():
 
 
 def test_the_document_has_the_limits_of_the_code():
-    text = report.DOCUMENT.read_text()
+    text = report.DOCUMENT.read_text() + report.DOCUMENT.with_name("quotas.md").read_text()
     sizes = set(re.findall(r"^\| `(\w+)` \| ([\d,]+) \|", text, re.MULTILINE))
     assert set() < sizes <= {(spec.name, f"{spec.max_entries:,}") for spec in abi.MAPS}
     assert f"| {MAX_SUBNETS:,} Subnets in one Vpc |" in text
