@@ -22,7 +22,7 @@ def named(pattern: str) -> set[tuple[str, str]]:
 
 @cache
 def source() -> str:
-    folders = ("juneau", "bench", "e2e", "tests/e2e")
+    folders = ("juneau", "bench", "e2e", "tests/e2e", "tests/testing/packetdrill")
     return "".join(path.read_text() for folder in folders for path in (ROOT / folder).rglob("*.py"))
 
 

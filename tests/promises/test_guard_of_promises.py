@@ -62,6 +62,8 @@ def test_it_fails_for_each_break_and_for_no_addition(copy):
             "commands: juneau conns --listening: removed",
             "chart: values.node.drainSeconds: removed",
             "resources: juneau.loutres.me/v1alpha1 Subnet.spec.virtualServices: maxProperties was 64, is 8",
+            "resources: juneau.loutres.me/v1alpha1 Subnet.spec.allowedNamespaces.matchLabels:"
+            " maxProperties was 64, is 8",
             "names: route /validate: removed",
             "names: metric event_loop_lag_seconds: removed",
             f"{RELEASES}/{RELEASE}/exceptions.txt: remove this line, which matches nothing:"
