@@ -69,7 +69,7 @@ foreign: setup-test
 ## wheels   in dist/: a pure wheel for every Python, and a compiled one for each supported Python, or for those in PYTHONS="3.11 3.13"
 wheels:
 	@scripts/setup compile
-	@scripts/wheels dist $(PYTHONS)
+	@scripts/wheels dist
 
 ## image    dist/juneau-VERSION.tar: the image for Kubernetes, made without Docker
 image:
