@@ -141,3 +141,12 @@ async def test_drained_waits_for_the_present_objects_of_the_named_tenants():
     queue.done(POD)
     await drained
     assert not queue.is_idle
+
+
+async def test_objects_stay_in_order_except_for_a_tenants_backlog():
+    queue, many, few = WorkQueue(tenant_of=by_namespace, in_order=2), pods("many", 100), pods("few", 2)
+    for key in (many[0], few[0], *many[1:], few[1]):
+        queue.add(key)
+    taken = [await queue.take() for _ in range(8)]
+    assert taken[::2] == [many[0], few[0], many[1], few[1]]
+    assert taken[1::2] == many[2:6]

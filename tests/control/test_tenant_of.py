@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from cluster import Cluster
 from manifest_text import pod, service, subnet, vpc
 
 from juneau.control.api import resources as res
@@ -26,3 +27,16 @@ async def test_what_is_made_for_a_tenant_is_charged_to_it(cluster):
     assert {key: tenant_of(objects, key) for key in own} == dict.fromkeys(own, BLUE)
     assert tenant_of(objects, Key("Service", "gone", "shop")) == Key("Namespace", "shop")
     assert tenant_of(objects, Key("Node", "here")) == CLUSTER
+
+
+async def test_ids_follow_the_order_of_creation_although_tenants_take_turns():
+    names = [f"v{number}" for number in range(20)]
+    cluster = Cluster()
+    await cluster.start()
+    subnets = [(f"{name}-{n}", name, f"10.80.{n}.0/24") for name in names for n in range(2)]
+    await cluster.apply(*map(vpc, names), *(subnet(*each) for each in subnets))
+    await cluster.stop()
+    objects = cluster.store.objects
+    vpc_ids = [objects.get(res.Vpc, name).status.vpc_id for name in names]
+    vnis = [objects.get(res.Subnet, name).status.vni for name, *_ in subnets]
+    assert (vpc_ids, vnis) == (sorted(set(vpc_ids)), sorted(set(vnis)))

@@ -25,6 +25,8 @@ log = logging.getLogger(__name__)
 _AT_ONCE: Final = 12
 _PER_TENANT: Final = 8
 """So slow writes of one tenant never occupy all workers."""
+_IN_ORDER: Final = 32
+"""Without a backlog, ids and addresses are allocated in the order of creation, so a lab is reproducible."""
 _BATCH: Final = 64
 """Objects that are added to the queue at once. One change may concern all objects of a Vpc."""
 _KINDS: Final = tuple(kind for kind in ALL if kind is not NetworkPolicy)  # only nodes read these
@@ -44,7 +46,8 @@ class Manager:
         self.controllers = {controller.kind.__name__: controller for controller in made}
         self._watch = watch
         last = {kind for kind, controller in self.controllers.items() if controller.last}
-        self._queue = WorkQueue(last, partial(tenant_of, self.informer.objects), per_tenant=_PER_TENANT)
+        tenant = partial(tenant_of, self.informer.objects)
+        self._queue = WorkQueue(last, tenant, per_tenant=_PER_TENANT, in_order=_IN_ORDER)
         self._backlog: OrderedDict[Key, OrderedDict[Key, None]] = OrderedDict()
         """By tenant: objects that its changes concern, and that are not in the queue yet."""
         self._has_backlog = asyncio.Event()

@@ -24,6 +24,7 @@ table with thousands of routes is not computed again for each new one."""
 _LONGEST_REST_S: Final = 1.0
 _PATIENCE: Final = 6
 """An object that failed so often will not succeed soon."""
+_SHARED: Final = object()
 
 
 class _TenantQueue:
@@ -53,8 +54,17 @@ class WorkQueue:
         tenant_of: Callable[[Key], Hashable] = lambda key: None,
         *,
         per_tenant: int | None = None,
+        in_order: int = 0,
     ) -> None:
-        """`last`: the kinds that come last. `per_tenant`: how many objects of one may be taken at once."""
+        """`last`: the kinds that come last. `per_tenant`: how many objects of one may be taken at once.
+
+        `in_order`: up to so many objects of each tenant without a backlog share one FIFO, which is served
+        like another tenant.
+        """
+        self._in_order = in_order
+        self._shared: dict[Key, Hashable] = {}
+        """The objects in that FIFO, with their tenants."""
+        self._shared_counts: Counter[Hashable] = Counter()
         self._kinds, self._tenant_of, self._per_tenant = last, tenant_of, per_tenant
         self._queues: OrderedDict[Hashable, _TenantQueue] = OrderedDict()
         """Of the tenants that have work; the one that was served last is at the end."""
@@ -76,10 +86,14 @@ class WorkQueue:
         elif (rest := self._rests.get(key, 0) - time.monotonic()) > 0:
             if key not in self._delayed:
                 self._delay(key, rest)
-        else:
+        elif key not in self._shared:
             tenant = self._tenant_of(key)
             if self._tenants.get(key, tenant) != tenant:
                 self._leave(key)
+            if self._may_share(key, tenant):
+                self._shared[key] = tenant
+                self._shared_counts[tenant] += 1
+                tenant = _SHARED
             self._tenants[key] = tenant
             if (queue := self._queues.get(tenant)) is None:
                 queue = self._queues[tenant] = _TenantQueue()
@@ -95,7 +109,7 @@ class WorkQueue:
 
     async def drained(self, tenants: Collection[Hashable] | None = None) -> None:
         """Wait until each object that these tenants (None: all) have in the queue now has been looked at."""
-        queues = self._queues.values() if tenants is None else filter(None, map(self._queues.get, tenants))
+        queues = filter(None, map(self._queues.get, self._queues if tenants is None else (*tenants, _SHARED)))
         pending = Counter({key: 1 + (key in self._again) for queue in queues for key in queue.all()})
         if not pending:
             return
@@ -129,6 +143,12 @@ class WorkQueue:
         soon = (key for key in self._delayed if self._failures.get(key, 0) < _PATIENCE)
         return not (self._queues or any(soon))
 
+    def _may_share(self, key: Key, tenant: Hashable) -> bool:
+        has_backlog = tenant in self._queues and self._queues[tenant].waiting
+        return (
+            not has_backlog and key.kind not in self._kinds and self._shared_counts[tenant] < self._in_order
+        )
+
     def _next(self) -> Key | None:
         """Only tenants with a running object are passed over, so the search is short."""
         for tenant, queue in self._queues.items():
@@ -140,6 +160,11 @@ class WorkQueue:
         return None
 
     def _leave(self, key: Key) -> None:
+        if key in self._shared:
+            owner = self._shared.pop(key)
+            self._shared_counts[owner] -= 1
+            if not self._shared_counts[owner]:
+                del self._shared_counts[owner]
         tenant = self._tenants.pop(key)
         queue = self._queues[tenant]
         for place in (queue.waiting, queue.last, queue.running):
