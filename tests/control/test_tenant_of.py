@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
 from cluster import Cluster
 from manifest_text import pod, service, subnet, vpc
 
 from juneau.control.api import resources as res
 from juneau.control.api.resources import Key
 from juneau.control.api.tenant import CLUSTER, tenant_of
+from juneau.model import turns
 
 BLUE = Key("Vpc", "blue")
 
@@ -29,14 +31,22 @@ async def test_what_is_made_for_a_tenant_is_charged_to_it(cluster):
     assert tenant_of(objects, Key("Node", "here")) == CLUSTER
 
 
-async def test_ids_follow_the_order_of_creation_although_tenants_take_turns():
+@pytest.mark.parametrize("budget_s", [0, 1])
+async def test_ids_and_addresses_follow_the_order_of_creation_on_any_machine(monkeypatch, budget_s):
+    monkeypatch.setattr(turns, "BUDGET_S", budget_s)
     names = [f"v{number}" for number in range(20)]
     cluster = Cluster()
     await cluster.start()
     subnets = [(f"{name}-{n}", name, f"10.80.{n}.0/24") for name in names for n in range(2)]
-    await cluster.apply(*map(vpc, names), *(subnet(*each) for each in subnets))
+    await cluster.apply(
+        *map(vpc, names), *(subnet(*each) for each in subnets), *(pod(name, "v0-0") for name in "pqr")
+    )
     await cluster.stop()
     objects = cluster.store.objects
     vpc_ids = [objects.get(res.Vpc, name).status.vpc_id for name in names]
     vnis = [objects.get(res.Subnet, name).status.vni for name, *_ in subnets]
     assert (vpc_ids, vnis) == (sorted(set(vpc_ids)), sorted(set(vnis)))
+    addresses = [
+        objects.get(res.NetworkInterface, f"{name}.eth0", "default").status.address for name in "pqr"
+    ]
+    assert addresses == ["10.80.0.5", "10.80.0.6", "10.80.0.7"]

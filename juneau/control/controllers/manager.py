@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import nullcontext
 from functools import partial
 from typing import Any, Final
 
@@ -18,7 +19,7 @@ from juneau.control.controllers.base import Controller, TryAgain, ready
 from juneau.control.controllers.queue import WorkQueue
 from juneau.control.store.informer import Informer, OnChange
 from juneau.control.store.interface import Busy, Conflict, NotFound, Store, StoreError, Unavailable
-from juneau.model.turns import checkpoint
+from juneau.model.turns import checkpoint, reproducible
 
 log = logging.getLogger(__name__)
 
@@ -45,6 +46,7 @@ class Manager:
         made = [controller(store, self.informer, installation) for controller in controllers]
         self.controllers = {controller.kind.__name__: controller for controller in made}
         self._watch = watch
+        self._pacing = reproducible if getattr(store, "is_reproducible", False) else nullcontext
         last = {kind for kind, controller in self.controllers.items() if controller.last}
         tenant = partial(tenant_of, self.informer.objects)
         self._queue = WorkQueue(last, tenant, per_tenant=_PER_TENANT, in_order=_IN_ORDER)
@@ -54,12 +56,13 @@ class Manager:
 
     async def run(self) -> None:
         """Work until cancelled."""
-        async with asyncio.TaskGroup() as group:
-            group.create_task(self.informer.run())
-            group.create_task(self._feed())
-            await self.informer.wait_synced()
-            for _ in range(_AT_ONCE):
-                group.create_task(self._work())
+        with self._pacing():
+            async with asyncio.TaskGroup() as group:
+                group.create_task(self.informer.run())
+                group.create_task(self._feed())
+                await self.informer.wait_synced()
+                for _ in range(_AT_ONCE):
+                    group.create_task(self._work())
 
     @property
     def is_idle(self) -> bool:

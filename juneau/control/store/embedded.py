@@ -55,6 +55,9 @@ list for warnings. Returns the new version, perhaps changed. Raises ValueError t
 
 
 class EmbeddedStore:
+    is_reproducible = True
+    """Its answers take no time, so the same requests give the same ids and addresses."""
+
     def __init__(
         self, admit: Admit = lambda objects, new, old, warnings: new, *, history: int = _HISTORY
     ) -> None:
