@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from juneau.node.linux import netlink, nfnetlink
-from juneau.node.linux.nfnetlink import NESTED, attribute
+from juneau.node.linux.netlink import attribute
+from juneau.node.linux.nfnetlink import NESTED
 
 # From linux/netfilter/nfnetlink_conntrack.h
 _GET, _DELETE = 0x101, 0x102

@@ -56,7 +56,9 @@ class Table(NamedTuple):
         return bytes([_FAMILIES[self.family], 0, 0, 0])
 
     def dump(self, request: int, filters: dict[int, bytes]) -> Iterator[netlink.Message]:
-        return netlink.dump(netlink.NETFILTER, request, self.header, {_TABLE: _text(self.name)} | filters)
+        return netlink.dump(
+            netlink.NETFILTER, request, self.header, {_TABLE: netlink.text(self.name)} | filters
+        )
 
     def remove(self) -> None:
         """Idempotent. Raises PlaneError. It does not use nft, which would read other tables for this."""
@@ -118,10 +120,10 @@ class Rules:
     def are_there(self) -> bool:
         """Return False if a chain has lost rules, or a set was emptied. Raises OSError."""
         found = Counter(rule.attributes()[_CHAIN_OR_SET] for rule in self.table.dump(_GET_RULES, {}))
-        return all(found[_text(chain.name)] >= len(chain.rules) for chain in self.chains) and all(
+        return all(found[netlink.text(chain.name)] >= len(chain.rules) for chain in self.chains) and all(
             any(
                 part.attributes()[_ELEMENTS]
-                for part in self.table.dump(_GET_ELEMENTS, {_CHAIN_OR_SET: _text(name)})
+                for part in self.table.dump(_GET_ELEMENTS, {_CHAIN_OR_SET: netlink.text(name)})
             )
             for name, addresses in {**self.sets, **self.ranges}.items()
             if addresses
@@ -171,7 +173,3 @@ def _cause(done: subprocess.CompletedProcess[str]) -> str:
     if done.returncode < 0:
         return f"nft was ended by signal {-done.returncode}, {signal.strsignal(-done.returncode)}"
     return done.stderr.strip().partition("\n")[0] or f"nft ended with status {done.returncode}"
-
-
-def _text(name: str) -> bytes:
-    return name.encode() + b"\0"

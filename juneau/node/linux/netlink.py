@@ -40,12 +40,21 @@ def nested(data: bytes) -> dict[int, bytes]:
     return {kind & _TYPE_BITS: value for kind, value in _parts(data, _ATTRIBUTE)}
 
 
+def listed(data: bytes) -> Iterator[bytes]:
+    """Yield the values of attributes that all have one type."""
+    return (value for _, value in _parts(data, _ATTRIBUTE))
+
+
+def text(name: str) -> bytes:
+    return name.encode() + b"\0"
+
+
 def dump(protocol: int, request: int, header: bytes, filters: Mapping[int, bytes]) -> Iterator[Message]:
     """Yield the entries of a list; none if a filter names something that does not exist. Raises OSError.
 
     `header`: that of this type of `request`. The entries have one of the same size.
     """
-    body = header + b"".join(_packed(*each) for each in filters.items())
+    body = header + b"".join(attribute(*each) for each in filters.items())
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, protocol) as kernel:
         kernel.setsockopt(_SOL_NETLINK, _GET_STRICT_CHK, 1)
         kernel.send(_HEADER.pack(_HEADER.size + len(body), request, _REQUEST_DUMP, 0, 0) + body)
@@ -59,7 +68,7 @@ def dump(protocol: int, request: int, header: bytes, filters: Mapping[int, bytes
                 yield Message(message[: len(header)], message[len(header) :])
 
 
-def _packed(kind: int, value: bytes) -> bytes:
+def attribute(kind: int, value: bytes) -> bytes:
     return _ATTRIBUTE.pack(_ATTRIBUTE.size + len(value), kind) + value + bytes(-len(value) % 4)
 
 

@@ -21,12 +21,7 @@ CREATE: Final = 0x400
 _REQUEST: Final = 0x1
 _ERROR: Final = 2
 _HEADER: Final = struct.Struct("=IHHII")  # length, type, flags, sequence number, port
-_ATTRIBUTE: Final = struct.Struct("=HH")  # length, type
 _T = TypeVar("_T")
-
-
-def attribute(kind: int, value: bytes) -> bytes:
-    return _ATTRIBUTE.pack(_ATTRIBUTE.size + len(value), kind) + value + bytes(-len(value) % 4)
 
 
 def message(kind: int, body: bytes, flags: int = 0) -> bytes:

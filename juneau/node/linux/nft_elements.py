@@ -6,7 +6,6 @@ Everything here blocks and works in the current network namespace. Functions rai
 
 from __future__ import annotations
 
-import struct
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
@@ -14,7 +13,8 @@ from typing import Final, NamedTuple
 
 from juneau.node.linux import netlink, nfnetlink
 from juneau.node.linux.firewall import Table
-from juneau.node.linux.nfnetlink import NESTED, attribute
+from juneau.node.linux.netlink import attribute
+from juneau.node.linux.nfnetlink import NESTED
 
 AT_ONCE: Final = 256
 """The most elements for a `commit`. Packing them holds the GIL for half a millisecond."""
@@ -58,21 +58,13 @@ def has(table: Table, element: Element) -> bool:
 def read(table: Table, name: str) -> dict[Element, bytes]:
     """Return the elements of a set or map, with values. It pauses, so that the event loop gets the GIL."""
     found = {}
-    for message in table.dump(_GET, {_SET: _text(name)}):
-        for element in map(netlink.nested, _listed(message.attributes()[_ELEMENTS])):
+    for message in table.dump(_GET, {_SET: netlink.text(name)}):
+        for element in map(netlink.nested, netlink.listed(message.attributes()[_ELEMENTS])):
             key, value = (netlink.nested(element.get(part, b"")).get(_VALUE, b"") for part in (_KEY, _DATA))
             found[Element(name, key)] = value
             if len(found) % _READ_AT_ONCE == 0:
                 time.sleep(_PAUSE_S)
     return found
-
-
-def _listed(data: bytes) -> Iterator[bytes]:
-    at = 0
-    while at < len(data):
-        [length] = struct.unpack_from("=H", data, at)
-        yield data[at + 4 : at + length]
-        at += length
 
 
 def _messages(table: Table, kind: int, elements: Mapping[Element, bytes], flags: int = 0) -> Iterator[bytes]:
@@ -83,10 +75,6 @@ def _messages(table: Table, kind: int, elements: Mapping[Element, bytes], flags:
             attribute(_ELEMENT | NESTED, attribute(_KEY | NESTED, attribute(_VALUE, key)) + data)
         )
     for name, packed in by_set.items():
-        place = attribute(_TABLE, _text(table.name)) + attribute(_SET, _text(name))
+        place = attribute(_TABLE, netlink.text(table.name)) + attribute(_SET, netlink.text(name))
         listed = attribute(_ELEMENTS | NESTED, b"".join(packed))
         yield nfnetlink.message(kind, table.header + place + listed, flags)
-
-
-def _text(name: str) -> bytes:
-    return name.encode() + b"\0"
