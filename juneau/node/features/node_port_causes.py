@@ -116,7 +116,7 @@ def _not_in_range(journey: Journey, found: _Dialled) -> Cause | None:
 def entrance(
     view: ClusterView, address: IPv4Address, port: int, proto: int
 ) -> tuple[IPv4Address, int] | Cause | None:
-    """Return what a node's kernel makes of a call from its own network; None: no door of a Vpc is there."""
+    """Return what a node's kernel makes of a call from its own network; None: it is no port of a Vpc."""
     own = machine.addresses if (machine := view.machines.get(view.node)) else ()
     for name, exposure in view.all(Exposure).items():
         if (service := view.services.get(name)) is None:
