@@ -85,7 +85,7 @@ def test_an_upgrade_interrupts_no_traffic_and_keeps_what_was_stored(
         _wait_for_rollouts(earlier)
     assert "timed out" in traffic.call_back(earlier)
     logs = earlier.kubectl("logs", "-n=juneau-system", "-l=app=juneau-node", "--tail=-1").splitlines()
-    assert sum("converted" in line and "endpoint_flow_map" in line for line in logs) == len(earlier.nodes)
+    assert sum("converted" in line and "plane_config_map" in line for line in logs) == len(earlier.nodes)
     _wait_for_new_controllers(earlier)
     assert not list(lost(by_name(objects), by_name(_objects(earlier, "juneau"))))
     assert _records(earlier) == records
