@@ -117,7 +117,7 @@ def pytest_collection() -> Generator[None, object, object]:
 
 @pytest.fixture(scope="module", autouse=True)
 def _freeze_older_objects() -> None:
-    """Otherwise each full garbage collection would traverse the million objects of all modules and tests."""
+    """Otherwise each full garbage collection would traverse the objects of all modules and tests."""
     gc.collect()
     gc.freeze()
 
