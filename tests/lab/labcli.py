@@ -138,6 +138,12 @@ class LabCli:
         """Return the status, once the node daemon answers. Before, its pid is 0: for `kill`, our group."""
         return wait_until(lambda: (found := self.json("lab", "status"))["nodePid"] and found)
 
+    def tenant(self, vpc: str, subnet: str) -> str:
+        """Return `VPC id/VNI`, as `handlers.who` answers. The order of their allocation varies."""
+        status = self.status()
+        vpc_id = next(row["vpcID"] for row in status["vpcs"] if row["name"] == vpc)
+        return f"{vpc_id}/{next(row['vni'] for row in status['subnets'] if row['name'] == subnet)}"
+
     def in_pod(self, name: str, *command: str, **kwargs: Any) -> subprocess.CompletedProcess[str]:
         """Run a command in a Pod as `juneau lab exec` does, but without starting Python for it."""
         options = {"timeout": TIMEOUT_S, "capture_output": True, "text": True}

@@ -160,7 +160,7 @@ def test_syn_flood(warm_lab: LabCli):
     events = {name: count - before.get(name, 0) for name, count in counted(warm_lab).items()}
     assert events["tcp.syn_cookies_sent"] >= (sent[0] - Limits().half_open) * 0.9
     assert len(green) == count
-    assert [h.answer for h in blue] == ["2/3"] * 20
+    assert [h.answer for h in blue] == [warm_lab.tenant("blue", "blue")] * 20
     assert events["tcp.syn_cookies_accepted"] == 20, "each client connected by a cookie"
 
 
@@ -191,5 +191,5 @@ def test_no_cookies_are_needed_after_a_flood(warm_lab: LabCli):
         wait_until(lambda: half_open(warm_lab) == Limits().half_open)
     wait_until(lambda: half_open(warm_lab) == 0, SYN_RECEIVED_S + PATIENCE_S)
     sent = counted(warm_lab)["tcp.syn_cookies_sent"]
-    assert finish(start_clients(warm_lab, "blue", 1, 0))[0].answer == "2/3"
+    assert finish(start_clients(warm_lab, "blue", 1, 0))[0].answer == warm_lab.tenant("blue", "blue")
     assert counted(warm_lab)["tcp.syn_cookies_sent"] == sent

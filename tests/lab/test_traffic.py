@@ -54,12 +54,6 @@ def curl(shared: LabCli, where: str, url: str, *options: str, timeout_s: int = 6
     return str(done.stdout)
 
 
-def tenant(shared: LabCli, vpc: str, subnet: str) -> str:
-    status = shared.status()
-    vpc_id = next(row["vpcID"] for row in status["vpcs"] if row["name"] == vpc)
-    return f"{vpc_id}/{next(row['vni'] for row in status['subnets'] if row['name'] == subnet)}"
-
-
 def drops(shared: LabCli) -> dict[str, int]:
     found: dict[str, int] = shared.json("drops")["plane"]
     return found
@@ -73,8 +67,8 @@ def service_events(shared: LabCli, vpc: str) -> dict[str, int]:
 
 def test_a_handler_sees_the_tenant_of_each_client(shared: LabCli):
     for where in ("blue", "green"):
-        assert curl(shared, where, f"http://{VIP}:{WHO}/").strip() == tenant(shared, where, where)
-    assert curl(shared, "far", f"http://10.80.1.3:{WHO}/").strip() == tenant(shared, "blue", "blue2")
+        assert curl(shared, where, f"http://{VIP}:{WHO}/").strip() == shared.tenant(where, where)
+    assert curl(shared, "far", f"http://10.80.1.3:{WHO}/").strip() == shared.tenant("blue", "blue2")
 
 
 def test_different_handlers_on_the_same_vip_and_port(shared: LabCli):
@@ -221,7 +215,7 @@ def test_faulty_handlers_do_not_disturb_others(shared: LabCli):
         for client in faulty:
             client.communicate(timeout=60)
     assert service_events(shared, "blue")["tcp.handler_errors"] - before.get("tcp.handler_errors", 0) == 3
-    vpc_id, vni = tenant(shared, "blue", "blue").split("/")
+    vpc_id, vni = shared.tenant("blue", "blue").split("/")
     assert f"vpc={vpc_id} subnet={vni} client=10.80.0.10" in shared.log()
     assert "RuntimeError: on purpose" in shared.log()
 
