@@ -7,6 +7,8 @@
 #include "maps.h"
 #include "routes.h"
 
+#define GOLDEN_RATIO 0x9e3779b97f4a7c15ull
+
 /* Return the address of the endpoint that a flow dials: for a load balancer, that of its node port. */
 static __always_inline __be32 endpoint_address(const struct endpoint_flow_key *key)
 {
@@ -50,12 +52,14 @@ static __always_inline struct service_value *find_service(const struct endpoint_
 	return service_map.lookup(&port);
 }
 
-/* Multiplicative hashing with the golden ratio. */
+/* Multiplicative hashing. With a single round, neighbouring ports and VPCs would get related backends. */
 static __always_inline __u32 hash_of_client(const struct affinity_key *client)
 {
 	__u64 addresses = (__u64)client->service.cluster_ip << 32 | bpf_ntohl(client->client_ip);
+	__u64 rest = (__u64)client->vpc_id << 32 | client->service.proto << 16 | client->service.port;
+	__u64 hash = (addresses * GOLDEN_RATIO + rest) * GOLDEN_RATIO;
 
-	return (addresses + client->vpc_id) * 0x9e3779b97f4a7c15ull >> 32;
+	return (hash ^ hash >> 32) * GOLDEN_RATIO >> 32;
 }
 
 /* Set `key->at` to the client's last backend if the Service has affinity, or else to any ready one.
