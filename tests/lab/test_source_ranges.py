@@ -43,12 +43,17 @@ def lab(tmp_path_factory):
     folder = tmp_path_factory.mktemp("ranges")
     with EndpointLab(folder, *network, *pods, web([]), has_process=False).running() as lab:
         lab.admits = False
-        found = lab.get(Service, "web")
-        status = found.status.model_copy(
-            update={"load_balancer": BalancerStatus(ingress=(BalancerAddress(ip=BALANCER),))}
-        )
-        lab.do(lab.lab.cluster.store.update_status(found.model_copy(update={"status": status})))
         yield lab
+
+
+def allow(lab, ranges):
+    """Set the ranges, and then the status, as the controller of a load balancer does."""
+    lab.apply(web(ranges))
+    found = lab.get(Service, "web")
+    balancer = BalancerStatus(ingress=(BalancerAddress(ip=BALANCER),))
+    status = found.status.model_copy(update={"load_balancer": balancer})
+    lab.do(lab.lab.cluster.store.update_status(found.model_copy(update={"status": status})))
+    lab.apply()
 
 
 def only(lab, name):
@@ -64,9 +69,9 @@ def test_five_thousand_ranges_are_matched_without_any_nftables_rule_or_element(l
         return lab.run("node", "nft", "list", "table", "ip", "juneau_in").stdout
 
     with lab.listen("web"):
-        lab.apply(web(only(lab, "inside")))
+        allow(lab, only(lab, "inside"))
         with_one = table()
-        lab.apply(web(MANY + only(lab, "inside")))
+        allow(lab, MANY + only(lab, "inside"))
         assert BALANCER in table() == with_one
         assert answers(lab) == ["answered", "bpf.no_endpoint"]
         assert lab.ask("outside", NODE, NODE_PORT) == "answered", "the ranges are not about the node port"
@@ -74,14 +79,14 @@ def test_five_thousand_ranges_are_matched_without_any_nftables_rule_or_element(l
 
 @pytest.mark.parametrize("ranges", [["2001:db8::/32"], ["no range"], ["11.0.0.0/8"]])
 def test_a_list_without_a_matching_range_allows_nobody(lab, ranges):
-    lab.apply(web(ranges))
+    allow(lab, ranges)
     with lab.listen("web"):
         assert answers(lab) == ["bpf.no_endpoint"] * 2
 
 
 @pytest.mark.parametrize("spec", [abi.SOURCE_RANGE_MAP, abi.BALANCER_MAP], ids=lambda spec: spec.name)
 def test_a_missing_entry_fails_closed(lab, spec):
-    lab.apply(web(only(lab, "inside")))
+    allow(lab, only(lab, "inside"))
     opened = pinned.open_map(lab.cli.settings.plane, spec)
     with lab.listen("web"):
         [(key, value)] = opened.items().items()
@@ -95,7 +100,7 @@ def test_a_missing_entry_fails_closed(lab, spec):
 
 
 def test_the_first_ranges_end_the_flows_of_other_clients_only(lab):
-    lab.apply(web([]))
+    allow(lab, [])
     with (
         lab.listen("web") as listener,
         lab.receive("web", 8080) as backend,
@@ -106,14 +111,14 @@ def test_the_first_ranges_end_the_flows_of_other_clients_only(lab):
         caller.connect((BALANCER, 80))
         caller.send(b"x")
         assert wait_until(lambda: received(backend)) == "x"
-        lab.apply(web(only(lab, "inside")))
+        allow(lab, only(lab, "inside"))
         assert lab.carries(stays) == "both ways"
         assert lab.send(caller, backend) == lab.send(ends.client, ends.server) == "bpf.no_endpoint"
 
 
 def test_connections_continue_when_the_ranges_go(lab):
-    lab.apply(web(only(lab, "inside")))
+    allow(lab, only(lab, "inside"))
     with lab.listen("web") as listener, lab.connection("inside", BALANCER, listener) as stays:
-        lab.apply(web([]))
+        allow(lab, [])
         assert lab.carries(stays) == "both ways"
         assert answers(lab) == ["answered"] * 2
