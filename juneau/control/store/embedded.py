@@ -29,6 +29,7 @@ from juneau.control.api.resources import (
     OwnerReference,
     R,
     Resource,
+    Service,
     is_namespaced,
     now,
 )
@@ -168,6 +169,11 @@ class EmbeddedStore:
         return await self.update(merged.model_copy(update={"spec": old.spec.model_copy(update=fields)}))
 
     async def apply_status(self, resource: R, manager: str) -> R:
+        old: Resource = self._current(resource)
+        if isinstance(resource, Service) and isinstance(old, Service) and not resource.status.load_balancer:
+            # As with server-side apply, the field of another manager stays.
+            status = resource.status.model_copy(update={"load_balancer": old.status.load_balancer})
+            return await self.update_status(resource.model_copy(update={"status": status}))
         return await self.update_status(resource)
 
     async def annotate(self, resource: R) -> R:

@@ -24,6 +24,7 @@ from juneau.control.api.resources import (
     VpcSpec,
     VpcStatus,
 )
+from juneau.control.api.resources.core import Service, ServiceStatus
 from juneau.control.store import embedded as embedded_module
 from juneau.control.store.interface import AlreadyExists, Conflict, Expired, NotFound, Refused
 
@@ -163,6 +164,19 @@ async def test_applying_a_status_leaves_the_spec_as_it_is(store):
     assert (applied.status, applied.spec) == (status, created.spec)
     with pytest.raises(Conflict, match="blue has changed"):
         await store.apply_status(created, "controller")
+
+
+async def test_applying_the_conditions_of_a_service_keeps_its_load_balancer(store):
+    def with_status(service, **fields):
+        return service.model_copy(update={"status": ServiceStatus.model_validate(fields)})
+
+    created = await store.create(Service(metadata=ObjectMeta(name="web", namespace="default")))
+    served = await store.update_status(with_status(created, loadBalancer={"ingress": [{"ip": "192.0.2.80"}]}))
+    applied = await store.apply_status(
+        with_status(served, conditions=[{"type": "A", "status": "True"}]), "us"
+    )
+    assert [each.type for each in applied.status.conditions] == ["A"]
+    assert [each.ip for each in applied.status.load_balancer.ingress] == ["192.0.2.80"]
 
 
 async def test_a_node_is_created_with_its_status(store):
