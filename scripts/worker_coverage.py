@@ -29,6 +29,7 @@ def coverage_init(_registry: object, _options: Mapping[str, str]) -> None:
     def save_and_close(runner: asyncio.Runner) -> None:
         """Saving at exit is too late: the daemon kills a worker once its loop has closed the channel."""
         if running := Coverage.current():
+            data.parent.mkdir(parents=True, exist_ok=True)
             running.save()
             os.pwrite(outside, Path(running.get_data().data_filename()).read_bytes(), 0)
         close(runner)
