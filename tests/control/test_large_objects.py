@@ -119,7 +119,8 @@ async def test_the_worst_objects_are_admitted_and_served(cluster: Cluster):
         if each["kind"] == "Service" and each["metadata"]["name"] == "large":
             each["spec"]["clusterIP"] = "10.96.0.77"  # the embedded store assigns none
     written = [resource(each) for each in found.values()]
-    await cluster.apply(*written)
+    await cluster.store.create(written[0])  # the Pod is too large for the annotation that `apply` adds
+    await cluster.apply(*written[1:])
     for each in written:
         conditions = getattr(getattr(cluster.objects.at(each.key), "status", None), "conditions", ())
         problems = [
