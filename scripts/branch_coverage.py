@@ -18,6 +18,11 @@ from typing import Any, Final
 
 ROOT: Final = Path(__file__).parents[1]
 OUTPUT: Final = ROOT / "build" / "coverage"
+_DISTURBED: Final = (
+    "--deselect=tests/guard/test_guard.py::test_the_cost_is_within_the_limits",
+    "--deselect=tests/cli/test_errors.py::test_help_imports_little",
+)
+"""They count allocations and imports, and coverage.py adds its own."""
 _COVERAGE: Final = (sys.executable, "-m", "coverage")
 
 
@@ -27,7 +32,9 @@ def measure(arguments: Sequence[str]) -> int:
     combined = os.environ | {"COVERAGE_FILE": str(OUTPUT / "data")}
     with TemporaryDirectory(prefix="juneau-coverage-", dir="/tmp") as folder:  # a worker can write to /tmp
         env = os.environ | {"COVERAGE_FILE": f"{folder}/data"}
-        status = subprocess.call([*_COVERAGE, "run", "-m", "pytest", *arguments], cwd=ROOT, env=env)
+        status = subprocess.call(
+            [*_COVERAGE, "run", "-m", "pytest", *_DISTURBED, *arguments], cwd=ROOT, env=env
+        )
         for path in Path(folder).iterdir():
             if not path.stat().st_size:  # of a worker that was killed
                 path.unlink()
@@ -41,6 +48,8 @@ def table(files: Mapping[str, Any]) -> list[str]:
     """Return a line for each package, and one for all. `files`: as in coverage.py's JSON report."""
     sums: defaultdict[str, Counter[str]] = defaultdict(Counter)
     for path, found in files.items():
+        if Path(path).parts[0] != "juneau":  # a copy that a test has made
+            continue
         counts = {name: n for name, n in found["summary"].items() if isinstance(n, int)}
         sums[".".join(Path(path).parent.parts[:2])].update(counts)
     rows = [*sorted(sums.items()), ("all", sum(sums.values(), Counter[str]()))]
