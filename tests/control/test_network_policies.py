@@ -55,6 +55,7 @@ async def shop(cluster):
         ("{egress: [{to: [{ipBlock: {cidr: 10.0.0.1}}]}]}", "'10.0.0.1' is not a CIDR"),
         ("{egress: [{to: [{ipBlock: {cidr: 10.0.0.0/8, except: [10.0.0.0/8]}}]}]}", "is not a part of"),
         ("{egress: [{to: [{ipBlock: {cidr: 10.0.0.0/8, except: ['::/64']}}]}]}", "is not a part of"),
+        ("{egress: [{to: [{ipBlock: {cidr: 10.0.0.0/8, except: [10.300/32]}}]}]}", "except: .* not a CIDR"),
         ("{ingress: [{ports: [{protocol: ICMP}]}]}", "protocol: 'ICMP' is unknown"),
         ("{ingress: [{ports: [{port: 0}]}]}", "0 is not between 1 and 65535"),
         ("{ingress: [{ports: [{port: '80'}]}]}", "'80' is not the name of a port"),
