@@ -21,7 +21,7 @@ from bench import cpus
 from bench.model import MTU, ROOT, BenchError, Settings, ip, namespace, run, within
 from bench.peers.juneau import lab
 from bench.peers.process import installed, serving
-from juneau.lab.plan import node_netns
+from juneau.lab.pods.plan import node_netns
 from juneau.lab.settings import LabSettings
 from juneau.lab.state import find_pod
 

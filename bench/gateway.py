@@ -12,7 +12,7 @@ from contextlib import ExitStack, contextmanager
 from bench.endpoint import Pair, Route, attached, compare
 from bench.model import ROOT, Settings, namespace, run, within
 from bench.peers.juneau import lab
-from juneau.lab.plan import node_netns
+from juneau.lab.pods.plan import node_netns
 from juneau.lab.state import find_pod
 
 _MASQUERADE = (

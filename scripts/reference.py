@@ -8,8 +8,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
-from juneau.control.api.crds import schema, settings_schema
-from juneau.control.api.references import REFERENCES, Reference
+from juneau.control.api.discovery.crds import schema, settings_schema
+from juneau.control.api.graph.references import REFERENCES, Reference
 from juneau.control.api.resources import ALL, API_VERSION, WRITTEN, Own, Resource
 from juneau.node.observe.counter_help import SERVICE, explain
 from juneau.node.observe.metrics import _SUMS

@@ -15,9 +15,9 @@ from typing import Any, Final
 
 from bench.model import BenchError
 from e2e.control_plane import ControlPlane
-from juneau.control.api import crds
 from juneau.control.api import resources as res
-from juneau.control.api.objects import Objects
+from juneau.control.api.discovery import crds
+from juneau.control.api.graph.objects import Objects
 
 _TRANSACTION: Final = 128
 """Writes that etcd accepts in one request."""

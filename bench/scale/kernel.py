@@ -9,7 +9,7 @@ from itertools import islice
 from typing import Any
 from unittest.mock import patch
 
-from juneau.packetplane import PlaneSettings, filters
+from juneau.packetplane import PlaneSettings, tc_filters
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps import pinned
 from juneau.packetplane.plane import PacketPlane
@@ -86,7 +86,7 @@ def fake_kernel() -> Iterator[dict[str, DictMap]]:
 
     with (
         patch.object(pinned, "open_map", open_map),
-        patch.multiple(filters, attached=lambda _: set(), attach=lambda *_: {}, detach=lambda _: None),
+        patch.multiple(tc_filters, attached=lambda _: set(), attach=lambda *_: {}, detach=lambda _: None),
     ):
         yield opened
 

@@ -16,7 +16,7 @@ from aiohttp import ClientSession, ClientTimeout, TCPConnector
 from bench.model import BenchError
 from bench.scale import api_server, process, world
 from bench.scale.crowd import Crowd
-from juneau.control.api import naming
+from juneau.control.api import generated_names
 from juneau.control.api import resources as res
 from juneau.control.store import paths
 from juneau.control.store.client import ApiStore
@@ -115,7 +115,7 @@ class _Load:
         async with aclosing(self._store.watch(res.NetworkInterface, version)) as events:
             async for event in events:
                 found = event.resource
-                if found and found.name == naming.interface(pod.name) and found.status.address:
+                if found and found.name == generated_names.interface(pod.name) and found.status.address:
                     return found
         raise BenchError(f"{pod} got no address (see the errors of the controllers above)")
 

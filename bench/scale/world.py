@@ -8,11 +8,11 @@ from ipaddress import IPv4Address
 from itertools import count
 from typing import Any, Final
 
-from juneau.control.api import naming
+from juneau.control.api import generated_names
 from juneau.control.api import resources as res
 from juneau.control.api.admission import Admission
+from juneau.control.api.graph.objects import Objects
 from juneau.control.api.installation import Installation
-from juneau.control.api.objects import Objects
 from juneau.control.controllers.bootstrap import CONTROLLERS, bootstrap
 from juneau.control.controllers.manager import Manager
 from juneau.control.store.embedded import EmbeddedStore
@@ -160,7 +160,7 @@ def _slices(objects: Objects) -> Iterator[res.Resource]:
     """As in Kubernetes, an EndpointSlice has the labels of its Service."""
     backends: dict[tuple[str, str], list[dict[str, Any]]] = {}
     for each in objects.all(res.Pod):
-        interface = objects.get(res.NetworkInterface, naming.interface(each.name), each.namespace)
+        interface = objects.get(res.NetworkInterface, generated_names.interface(each.name), each.namespace)
         assert interface is not None
         backends.setdefault((each.namespace, each.metadata.labels["app"]), []).append(backend(interface))
     for service in objects.all(res.Service):

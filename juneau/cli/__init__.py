@@ -1,1 +1,5 @@
 """The `juneau` command: a module per sub-command. Functions import slow modules only when they need them."""
+
+from juneau.deprecated import forward
+
+forward(globals())

@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from juneau.cli import complete
+from juneau.cli import completion
 from juneau.cli.console import handled, need_root
 from juneau.cli.lab import Name, control_socket, named
 
@@ -23,7 +23,8 @@ def capture(
         Path, typer.Option("--write", "-w", metavar="FILE", help="The pcapng file to write; '-' is stdout.")
     ],
     pod: Annotated[
-        str, typer.Option(autocompletion=complete.pods, help="Capture only this Pod: NAME or NAMESPACE/NAME.")
+        str,
+        typer.Option(autocompletion=completion.pods, help="Capture only this Pod: NAME or NAMESPACE/NAME."),
     ] = "",
     vpc: Annotated[str, typer.Option(help="Capture only this VPC.")] = "",
     duration: Annotated[float, typer.Option(min=0, help="Stop after this many seconds; 0: no limit.")] = 0,

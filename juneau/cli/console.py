@@ -20,7 +20,7 @@ from juneau.node.base import logs
 if TYPE_CHECKING:
     from rich.status import Status
 
-    from juneau.control.api.problems import Manifest
+    from juneau.control.api.manifest.problems import Manifest
 
 FAILED: Final = 1
 """Exit status: the command was tried and failed."""
@@ -91,8 +91,8 @@ def fail(text: str, status: int, *, cause: BaseException | None = None) -> NoRet
 
 def _status(error: Exception) -> int:
     """Return the exit status for an expected error. Raises others again: a defect shows its traceback."""
-    from juneau.control.api.kinds import UnknownKind
-    from juneau.control.api.problems import ManifestError
+    from juneau.control.api.discovery.kind_names import UnknownKind
+    from juneau.control.api.manifest.problems import ManifestError
     from juneau.control.store.interface import StoreError
     from juneau.lab.state import LabError
     from juneau.node.observe.client import NodeError

@@ -10,9 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from juneau.cli.console import FAILED, LogLevel, fail, handled
-from juneau.cli.lab import Services
-from juneau.cli.ranges import (
+from juneau.cli.cidr_options import (
     SERVICE_CIDR,
     ExtraPodCidrs,
     ExtraServiceCidrs,
@@ -22,7 +20,9 @@ from juneau.cli.ranges import (
     extra_pod_ranges,
     service_ranges,
 )
-from juneau.cli.tenancy import AllowedServers, AllowSubnetOverlap, Strict, tenancy
+from juneau.cli.console import FAILED, LogLevel, fail, handled
+from juneau.cli.lab import Services
+from juneau.cli.tenancy_options import AllowedServers, AllowSubnetOverlap, Strict, tenancy
 from juneau.model.cluster import CLUSTER_DOMAIN
 from juneau.node.base import logs
 
@@ -76,7 +76,7 @@ def controller(
 
     Of several such processes one works, and the others wait until it ends.
     """
-    from juneau.control.controllers.election import LeadershipLost
+    from juneau.control.controllers.leader_election import LeadershipLost
     from juneau.control.controllers.process import run
     from juneau.control.store.cluster_connection import ClusterConnection
 
@@ -118,7 +118,7 @@ def webhook(
 ) -> None:
     """Serve the admission webhooks of a cluster."""
     from juneau.control.store.cluster_connection import ClusterConnection
-    from juneau.control.webhooks.rotation import NAME
+    from juneau.control.webhooks.certificate_rotation import NAME
     from juneau.control.webhooks.server import run
 
     installation = _installation(service_cidr, extra_service_cidr, pod_cidr, cluster_domain, services)

@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from juneau.cli import complete
+from juneau.cli import completion
 from juneau.cli.console import FAILED, USAGE, fail, handled
 from juneau.cli.lab import Name, Services, named
 
@@ -27,7 +27,7 @@ def crds(
 
     A cluster takes them from `kubectl apply -f -`.
     """
-    from juneau.control.api.crds import files
+    from juneau.control.api.discovery.crds import files
 
     if output_dir is None:
         print("---\n".join(files().values()), end="")
@@ -45,7 +45,7 @@ def explain(
         str,
         typer.Argument(
             metavar="KIND[.FIELD]...",
-            autocompletion=complete.kinds,
+            autocompletion=completion.kinds,
             help="For example vpcendpoint.spec.service.",
         ),
     ],
@@ -57,7 +57,7 @@ def explain(
     vpc.spec.virtualServices has the settings of services: of the installed ones, and of those that --service
     names, here or when the running lab was started.
     """
-    from juneau.control.api.explain import explain as describe
+    from juneau.control.api.discovery.explain import explain as describe
     from juneau.lab.state import StateDir
     from juneau.services.load import load_services
 

@@ -9,7 +9,7 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from juneau.cli import complete
+from juneau.cli import completion
 from juneau.cli.console import (
     USAGE,
     Format,
@@ -47,7 +47,7 @@ def query(
     domain: Annotated[str, typer.Argument(metavar="NAME", help="The full name; no search list is used.")],
     record_type: Annotated[str, typer.Argument(metavar="[TYPE]", help="For example AAAA or SRV.")] = "A",
     pod: Annotated[
-        str, typer.Option(autocompletion=complete.pods, help="The Pod that asks: NAME or NAMESPACE/NAME.")
+        str, typer.Option(autocompletion=completion.pods, help="The Pod that asks: NAME or NAMESPACE/NAME.")
     ] = "",
     subnet: Annotated[str, typer.Option(help="Ask like the Pods of this Subnet.")] = "",
     name: Name = "lab",

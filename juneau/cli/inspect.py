@@ -8,7 +8,7 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from juneau.cli import complete
+from juneau.cli import completion
 from juneau.cli.console import (
     FAILED,
     Format,
@@ -73,7 +73,7 @@ def services(
 def _only(rows: list[dict[str, Any]], key: str, wanted: str) -> list[dict[str, Any]]:
     known = sorted({row[key] for row in rows})
     if wanted and wanted not in known:
-        from juneau.control.api.problems import did_you_mean
+        from juneau.control.api.manifest.problems import did_you_mean
 
         fail(f"{key} {wanted}: not among the services of this node ({did_you_mean(wanted, known)})", FAILED)
     return [row for row in rows if wanted in ("", row[key])]
@@ -286,7 +286,7 @@ def trace(
     source: Annotated[
         str,
         typer.Option(
-            "--from", autocompletion=complete.pods, help="The Pod that sends: NAME or NAMESPACE/NAME."
+            "--from", autocompletion=completion.pods, help="The Pod that sends: NAME or NAMESPACE/NAME."
         ),
     ],
     target: Annotated[

@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from juneau.cli import complete
+from juneau.cli import completion
+from juneau.cli.cidr_options import ExtraPodCidrs, extra_pod_ranges
 from juneau.cli.console import (
     FAILED,
     USAGE,
@@ -34,8 +35,7 @@ from juneau.cli.console import (
     warn,
     warnings_to_stderr,
 )
-from juneau.cli.ranges import ExtraPodCidrs, extra_pod_ranges
-from juneau.cli.tenancy import AllowedServers, AllowSubnetOverlap, Strict, tenancy
+from juneau.cli.tenancy_options import AllowedServers, AllowSubnetOverlap, Strict, tenancy
 
 if TYPE_CHECKING:
     from juneau.lab.lab import Lab
@@ -61,7 +61,7 @@ Name = Annotated[
     typer.Option(
         "--name",
         envvar="JUNEAU_LAB",
-        autocompletion=complete.labs,
+        autocompletion=completion.labs,
         help="Name of the lab. Several labs can be up at once.",
     ),
 ]
@@ -192,7 +192,7 @@ def run(
 @handled
 def exec_(
     pod: Annotated[
-        str, typer.Argument(autocompletion=complete.pods, help="The Pod: NAME or NAMESPACE/NAME.")
+        str, typer.Argument(autocompletion=completion.pods, help="The Pod: NAME or NAMESPACE/NAME.")
     ],
     command: Annotated[list[str], typer.Argument(metavar="-- CMD...", help="The command to run.")],
     name: Name = "lab",
@@ -322,7 +322,7 @@ class _PipeProgress(Progress):
     """Until the lab is up, SIGTERM takes it down if the process that reads the pipe ends."""
 
     def __init__(self, fd: int, terminal: logging.Handler) -> None:
-        from juneau.node.base.parent import signal_at_end
+        from juneau.node.base.parent_death import signal_at_end
 
         super().__init__()
         self._pipe, self._terminal = os.fdopen(fd, "w"), terminal
@@ -334,7 +334,7 @@ class _PipeProgress(Progress):
 
     def ready(self, status: dict[str, Any], path: Path) -> None:
         """Report the status and close the pipe. From now on, output goes to the log at `path`."""
-        from juneau.node.base.parent import signal_at_end
+        from juneau.node.base.parent_death import signal_at_end
 
         signal_at_end(0)  # first, because the reader ends as soon as it has the status
         self._tell({"ready": status})

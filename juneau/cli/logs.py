@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from juneau.cli import complete
+from juneau.cli import completion
 from juneau.cli.console import USAGE, fail, handled, need_root, seconds
 from juneau.cli.lab import Name, named
 
@@ -39,7 +39,8 @@ def logs(
     pod: Annotated[
         str,
         typer.Option(
-            autocompletion=complete.pods, help="Show the output of this Pod instead: NAME or NAMESPACE/NAME."
+            autocompletion=completion.pods,
+            help="Show the output of this Pod instead: NAME or NAMESPACE/NAME.",
         ),
     ] = "",
     container: Annotated[

@@ -8,7 +8,7 @@ import gc
 import sys
 from typing import Annotated
 
-from juneau.cli.extras import explain, version
+from juneau.cli.missing_extras import explain, version
 
 try:
     import typer

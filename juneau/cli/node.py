@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from juneau.cli.cidr_options import cidr, with_dns
 from juneau.cli.console import USAGE, LogLevel, fail, handled, need_root
 from juneau.cli.controller import ClusterDomain, Kubeconfig
 from juneau.cli.lab import AuditPolicies, NoOffload, Readable, Reload, Services
-from juneau.cli.ranges import cidr, with_dns
-from juneau.cli.tenancy import AllowedServers, Strict, tenancy
+from juneau.cli.tenancy_options import AllowedServers, Strict, tenancy
 from juneau.model.cluster import CLUSTER_DOMAIN
 from juneau.node import CONTROL, TUNNEL
 from juneau.node.base import logs
@@ -125,7 +125,7 @@ def node(
     from juneau.node.base.memory import no_collections
 
     with no_collections():
-        from juneau.node.base.parent import end_with
+        from juneau.node.base.parent_death import end_with
         from juneau.node.cni.settings import CniSettings
         from juneau.packetplane.plane import PacketPlane
         from juneau.packetplane.types import PlaneSettings

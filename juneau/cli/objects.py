@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeAlias, TypeVar
 
 import typer
 
-from juneau.cli import complete
+from juneau.cli import completion
 from juneau.cli.console import FAILED, USAGE, fail, handled, need_root, read_manifests, seconds, warn
 from juneau.cli.lab import Files, Name, named
-from juneau.cli.show import Output, description, short, show, traffic
+from juneau.cli.printers import Output, description, short, show, traffic
 
 if TYPE_CHECKING:
     from juneau.control.api.resources import Resource
@@ -27,7 +27,7 @@ Objects = Annotated[
     list[str],
     typer.Argument(
         metavar="KIND [NAME]",
-        autocompletion=complete.objects,
+        autocompletion=completion.objects,
         help="For example: vpcendpoint nginx, or pod/web.",
     ),
 ]
@@ -49,11 +49,11 @@ def apply(files: Files, lab: Name = "lab") -> None:
 
     A changed Pod or Job is replaced by a new one.
     """
-    from juneau.control.api.exports import as_written
+    from juneau.control.api.manifest.exports import as_written
     from juneau.control.apply import apply as apply_one
     from juneau.control.store.interface import StoreError, Unavailable
-    from juneau.lab.check import in_order
-    from juneau.lab.rules import limits
+    from juneau.lab.kube.validation import limits
+    from juneau.lab.preflight import in_order
 
     found = read_manifests(files)
 
@@ -150,7 +150,7 @@ def traffic_of(resource: Resource, lab: str) -> str:
 @handled
 def delete(
     objects: Annotated[
-        list[str] | None, typer.Argument(metavar="KIND NAME", autocompletion=complete.objects)
+        list[str] | None, typer.Argument(metavar="KIND NAME", autocompletion=completion.objects)
     ] = None,
     files: OptionalFiles = None,
     namespace: Namespace = "default",
@@ -230,7 +230,7 @@ def audit(lab: Name = "lab") -> None:
 
     Other numbers, such as VNIs, too. If there are any, the exit status is 1: this is a defect of juneau.
     """
-    from juneau.control.api.objects import Objects
+    from juneau.control.api.graph.objects import Objects
     from juneau.control.api.resources import ALL
     from juneau.control.audit import audit as findings
     from juneau.control.audit import open_vpcs
@@ -270,7 +270,7 @@ def _with_store(lab: str, what: str, run: Callable[[ApiStore], Awaitable[T]]) ->
 
 def _select(words: Sequence[str]) -> Selection:
     """Read the arguments: `KIND`, `KIND NAME…` or `KIND/NAME…`. KIND can be several kinds with commas."""
-    from juneau.control.api.kinds import find_kind
+    from juneau.control.api.discovery.kind_names import find_kind
     from juneau.control.api.resources import IN_A_LAB
 
     if any("/" in word for word in words):
@@ -317,7 +317,7 @@ async def _listed(store: ApiStore, kind: type[Resource], namespace: str) -> list
 
 async def _hint(store: ApiStore, kind: type[Resource], name: str, namespace: str) -> str:
     """Say where there is an object with this name, or which names there are."""
-    from juneau.control.api.problems import did_you_mean
+    from juneau.control.api.manifest.problems import did_you_mean
 
     elsewhere = [r.namespace for r in await _listed(store, kind, "") if r.name == name]
     if elsewhere:
@@ -345,7 +345,7 @@ async def _wait_condition(store: ApiStore, resource: Resource, wanted: str) -> N
 
 async def _state(store: ApiStore, resource: Resource, wanted: str) -> str:
     """Say why it has not happened."""
-    from juneau.control.api.problems import did_you_mean
+    from juneau.control.api.manifest.problems import did_you_mean
 
     current = await store.get(type(resource), resource.name, resource.namespace)
     if not wanted:

@@ -8,9 +8,7 @@ from typing import Annotated
 
 import typer
 
-from juneau.cli.console import USAGE, fail, handled, read_manifests, warn
-from juneau.cli.lab import Files, Services
-from juneau.cli.ranges import (
+from juneau.cli.cidr_options import (
     SERVICE_CIDR,
     ExtraPodCidrs,
     ExtraServiceCidrs,
@@ -20,7 +18,9 @@ from juneau.cli.ranges import (
     service_ranges,
     with_dns,
 )
-from juneau.cli.tenancy import AllowedServers, AllowSubnetOverlap, Strict, tenancy
+from juneau.cli.console import USAGE, fail, handled, read_manifests, warn
+from juneau.cli.lab import Files, Services
+from juneau.cli.tenancy_options import AllowedServers, AllowSubnetOverlap, Strict, tenancy
 
 
 def register(app: typer.Typer) -> None:
@@ -51,8 +51,8 @@ def validate(
 
     The files must contain all that they refer to. The exit status is 2 if anything would be refused.
     """
-    from juneau.lab.check import check, installation
-    from juneau.lab.sharing import of_packages
+    from juneau.lab.preflight import check, installation
+    from juneau.lab.service_placement import of_packages
     from juneau.services.load import Reference, load_services, packages
 
     first, *others = service_ranges(service_cidr, extra_service_cidr)

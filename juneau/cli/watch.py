@@ -10,8 +10,8 @@ from itertools import groupby
 from typing import TYPE_CHECKING, Final
 
 from juneau.cli.console import aligned
-from juneau.cli.show import Output, show
-from juneau.control.api.table import rows
+from juneau.cli.printers import Output, show
+from juneau.control.api.discovery.printer_columns import rows
 from juneau.control.store.informer import Informer
 
 if TYPE_CHECKING:

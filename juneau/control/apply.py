@@ -11,7 +11,7 @@ import json
 from collections.abc import Mapping
 from typing import Any, Final, Literal, TypeAlias
 
-from juneau.control.api import exports
+from juneau.control.api.manifest import exports
 from juneau.control.api.resources import Job, Pod, Resource
 from juneau.control.store.interface import AlreadyExists, Conflict, NotFound, Refused, Store, StoreError
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from juneau.control.api.objects import Objects
-from juneau.control.api.pod_ranges import EXPOSED, address_outside
+from juneau.control.api.graph.objects import Objects
+from juneau.control.api.ipam.pod_cidrs import EXPOSED, address_outside
 from juneau.control.api.resources import (
     AllocationClaim,
     AllocationLease,

@@ -12,13 +12,13 @@ from typing import Any, Final
 from pydantic import ValidationError
 from pydantic_core import ErrorDetails
 
-from juneau.control import documents
-from juneau.control.api.corrections import corrections
-from juneau.control.api.exports import is_made_anew
-from juneau.control.api.other_kinds import READ, mistake
-from juneau.control.api.problems import Manifest, ManifestError, Problem, did_you_mean, printable
+from juneau.control import yaml_reader
+from juneau.control.api.discovery.unsupported_kinds import READ, mistake
+from juneau.control.api.manifest.cidr_normalization import corrections
+from juneau.control.api.manifest.exports import is_made_anew
+from juneau.control.api.manifest.problems import Manifest, ManifestError, Problem, did_you_mean, printable
 from juneau.control.api.resources import Own, Resource
-from juneau.control.documents import Document, Unreadable
+from juneau.control.yaml_reader import Document, Unreadable
 
 log = logging.getLogger(__name__)
 
@@ -119,7 +119,7 @@ class _Reader:
         try:
             with (_STDIN if str(path) == "-" else path).open("rb") as file:
                 raw = file.read(_MAX_BYTES + 1)
-            if len(raw) > _MAX_BYTES or len(text := documents.decode(raw, self._doubt)) > _MAX_CHARACTERS:
+            if len(raw) > _MAX_BYTES or len(text := yaml_reader.decode(raw, self._doubt)) > _MAX_CHARACTERS:
                 raise Unreadable(0, f"more than {_MAX_CHARACTERS} characters", "split the file")
         except OSError as error:
             self._refuse(0, "", (error.strerror or str(error)).lower())
@@ -131,7 +131,7 @@ class _Reader:
     def read_text(self, text: str, path: str) -> None:
         self._path = path
         try:
-            for whole in documents.read(text, self._doubt):
+            for whole in yaml_reader.read(text, self._doubt):
                 self._has_documents = True
                 for document in _items(whole):
                     if len(self.problems) >= _MOST_PROBLEMS:

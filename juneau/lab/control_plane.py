@@ -13,20 +13,20 @@ from aiohttp import web
 
 from juneau.control.api import resources as res
 from juneau.control.api.installation import Installation
-from juneau.control.api.problems import Manifest
+from juneau.control.api.manifest.problems import Manifest
 from juneau.control.apply import apply
 from juneau.control.controllers.bootstrap import CONTROLLERS, bootstrap
 from juneau.control.controllers.manager import Manager
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.control.store.server import ApiServer
-from juneau.lab import node_network
-from juneau.lab.check import in_order
-from juneau.lab.kubernetes import API_PORT, NODE, EndpointSliceController, LabAdmission, api_service
-from juneau.lab.runtime import PodRuntime
+from juneau.lab.kube.core_kinds import API_PORT, NODE, EndpointSliceController, LabAdmission, api_service
+from juneau.lab.kube.workloads import Workloads
+from juneau.lab.kubelet.runtime import PodRuntime
+from juneau.lab.network import node_network
+from juneau.lab.network.uplink import ClosedAdmission
+from juneau.lab.preflight import in_order
 from juneau.lab.settings import LabSettings
 from juneau.lab.state import StateDir
-from juneau.lab.uplink import ClosedAdmission
-from juneau.lab.workloads import Workloads
 from juneau.node.base.tasks import in_thread, until
 
 log = logging.getLogger(__name__)

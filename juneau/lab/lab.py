@@ -17,17 +17,18 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from juneau.control.api import resources as res
-from juneau.control.api.problems import Manifest
-from juneau.control.api.resources.applications import Workload
-from juneau.lab import namespaces, node_network, sharing, uplink
-from juneau.lab.check import check, installation
-from juneau.lab.kubernetes import NODE
+from juneau.control.api.manifest.problems import Manifest
+from juneau.control.api.resources.workloads import Workload
+from juneau.lab import service_placement
+from juneau.lab.kube.core_kinds import NODE
+from juneau.lab.kube.workloads import numbers
+from juneau.lab.network import namespaces, node_network, uplink
 from juneau.lab.node_process import NodeProcess, follows
-from juneau.lab.plan import node_netns
+from juneau.lab.pods.plan import node_netns
+from juneau.lab.preflight import check, installation
 from juneau.lab.settings import LabSettings
 from juneau.lab.state import LabError, PodRecord, Record, StateDir, started_at
 from juneau.lab.teardown import sweep
-from juneau.lab.workloads import numbers
 from juneau.node.base.tasks import Report, attempt, in_thread, silent, until
 from juneau.node.observe import client
 from juneau.node.workers.settings import WorkerSettings
@@ -83,7 +84,7 @@ class Lab:
         self.warnings = [str(each) for each in check(manifests, self._installation)]
         """Lines for the user: what is allowed, but perhaps not meant."""
         others = packages if references is None else load.packages([*map(Reference, references)])
-        places, warnings, _ = sharing.of_packages(others, self._installation, manifests)
+        places, warnings, _ = service_placement.of_packages(others, self._installation, manifests)
         self.warnings += warnings
         self.warnings += () if settings.uplink else uplink.unconnected(manifests)
         self._uplink = uplink.Uplink()

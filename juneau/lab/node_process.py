@@ -17,9 +17,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from juneau.control.api.resources import BY_KIND
-from juneau.lab import namespaces
-from juneau.lab.kubernetes import NODE
-from juneau.lab.plan import node_netns
+from juneau.lab.kube.core_kinds import NODE
+from juneau.lab.network import namespaces
+from juneau.lab.pods.plan import node_netns
 from juneau.lab.settings import LabSettings
 from juneau.lab.state import LabError, StateDir
 from juneau.model.backoff import RESTARTS

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final, TextIO
 
 from juneau.lab.settings import DEFAULT_BASE, DEFAULT_LAB, LabSettings
-from juneau.packetplane import folders
+from juneau.packetplane import private_directories
 from juneau.packetplane.io import tap
 
 log = logging.getLogger(__name__)
@@ -166,7 +166,7 @@ class StateDir:
     def _open_lock(self, tries: int = _LOCK_TRIES) -> TextIO:
         """Open the lock file. Tries again if a lab that ends removes the folder meanwhile."""
         try:
-            folders.make(self.path, 0o755)
+            private_directories.make(self.path, 0o755)
             # Whoever can read the file can lock it.
             return open(self.path / "lock", "a", opener=partial(os.open, mode=0o600))
         except OSError as error:
@@ -183,9 +183,12 @@ class StateDir:
     @property
     def busy(self) -> bool:
         try:
-            folders.check(self.path)
+            private_directories.check(self.path)
             lock = (self.path / "lock").open("r")
-        except (FileNotFoundError, folders.NotOurs):  # the latter also for a socket of the node daemon
+        except (
+            FileNotFoundError,
+            private_directories.NotOurs,
+        ):  # the latter also for a socket of the node daemon
             return False
         with lock:
             try:
@@ -197,9 +200,9 @@ class StateDir:
     def read(self) -> Record | None:
         """Return the record; None if there is none, or if another user or version of juneau wrote it."""
         try:
-            folders.check(self.path)
+            private_directories.check(self.path)
             return Record(**json.loads((self.path / "state.json").read_text()))
-        except (FileNotFoundError, folders.NotOurs):
+        except (FileNotFoundError, private_directories.NotOurs):
             return None
         except (ValueError, TypeError, KeyError) as error:
             log.warning("read %s: %s", self.path / "state.json", error)

@@ -7,12 +7,12 @@ import os
 import signal
 import time
 
-from juneau.lab import namespaces
-from juneau.lab.plan import netns_prefix
+from juneau.lab.network import namespaces
+from juneau.lab.pods.plan import netns_prefix
 from juneau.lab.settings import LabSettings
 from juneau.lab.state import Busy, LabError, StateDir
 from juneau.node.base.tasks import Report, silent
-from juneau.node.linux import host_link, links
+from juneau.node.linux import host_link, veth
 from juneau.node.workers import cleanup as workers
 
 log = logging.getLogger(__name__)
@@ -52,7 +52,7 @@ def sweep(settings: LabSettings) -> list[str]:
 
     ended = namespaces.end_processes(find, grace_s=settings.stop_grace_s)
     removed = [f"{ended} processes in pods"] if ended else []
-    removed += [f"veth {ifname}" for ifname in links.remove(ifnames)]
+    removed += [f"veth {ifname}" for ifname in veth.remove(ifnames)]
     removed += [f"network namespace {name}" for name in sorted(names) if namespaces.remove(name)]
     namespaces.release_folder()
     removed += cleanup(settings.plane)

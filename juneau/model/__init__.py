@@ -3,3 +3,7 @@
 Nothing here does I/O or depends on a wire format. Addresses are `ipaddress` objects here, but integers or
 bytes in the netstack and in BPF maps.
 """
+
+from juneau.deprecated import forward
+
+forward(globals())

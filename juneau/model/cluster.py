@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple, TypeAlias, TypeVar, get_args
 from juneau.deprecated import forward
 from juneau.model.ids import Mac, Protocol, TenantId
 from juneau.model.index import Groups, Index, Named, name_of
-from juneau.model.ranges import AddressRanges
+from juneau.model.ip_ranges import AddressRanges
 from juneau.model.tenancy import TRUSTING, Tenancy
 
 CLUSTER_DOMAIN: Final = "cluster.local"

@@ -1,6 +1,6 @@
 """The limits on the lists and maps that tenants write, and on the objects of one Vpc.
 
-Admission refuses creation and growth above them (`control/api/admission/sizes.py`). They are not in the
+Admission refuses creation and growth above them (`control/api/admission/size_limits.py`). They are not in the
 schemas, so a stored object above a limit stays editable. A list without a limit, here or in its schema, must
 have linear cost everywhere; `tests/control/test_list_limits.py` names each of those.
 """
@@ -28,7 +28,7 @@ SERVICE_PORTS: Final = 2_000
 SOURCE_RANGES: Final = 1_000
 
 POLICY_ITEMS: Final = 5_000
-"""In all lists and maps of a NetworkPolicy together. See `control/api/policy_size.py`."""
+"""In all lists and maps of a NetworkPolicy together. See `control/api/conversion/policy_size.py`."""
 POLICY_EXCEPTIONS: Final = 1_000
 POLICY_SELECTORS: Final = 512
 POLICY_PAIRS: Final = 16_384

@@ -11,7 +11,7 @@ from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Any
 
-from juneau.control.api.objects import Objects
+from juneau.control.api.graph.objects import Objects
 from juneau.control.store.interface import Store
 from juneau.model.cluster import CLUSTER_DOMAIN
 from juneau.model.ids import Protocol

@@ -17,14 +17,14 @@ from ipaddress import IPv4Address
 from typing import Final
 
 from juneau.deprecated import forward
-from juneau.model.counts import Counts
+from juneau.model.event_counter import Counts
 from juneau.model.ids import Bound, ServiceSpec, Vip
 from juneau.netstack.observer import Observer
 from juneau.netstack.types import Endpoint, Link, TxPacket
-from juneau.packetplane import filters, tunnel
+from juneau.packetplane import tc_filters, tunnel
 from juneau.packetplane.background import Background
 from juneau.packetplane.bpf import abi, bpffs, loader
-from juneau.packetplane.flows import endpoint_clients, expiry, wake
+from juneau.packetplane.flows import endpoint_clients, expiry, wakeup_segment
 from juneau.packetplane.flows.endpoint_clients import Wakeups
 from juneau.packetplane.flows.endpoint_flows import Upkeep
 from juneau.packetplane.flows.policy_flows import PolicyUpkeep
@@ -177,7 +177,7 @@ class PacketPlane:
             self._add_path(nic)
         for path in self._paths.values():
             path.ether.clear()
-        self._filtered &= filters.attached(self.settings)
+        self._filtered &= tc_filters.attached(self.settings)
         missing = [nic for nic in nics if nic.ifindex not in self._filtered]
         try:
             self._attach(missing)
@@ -256,11 +256,11 @@ class PacketPlane:
 
         Blocking. Raises PlaneError.
         """
-        filters.remove_link(name)  # a process that a killed daemon has left would share the new one
+        tc_filters.remove_link(name)  # a process that a killed daemon has left would share the new one
         tap = Tap.open(replace(self.settings, tap_name=name), persistent=False)
         try:
             tap.steer(self._program.steering_fd)
-            filters.attach_program(tap.ifindex, self._program.worker_fd, f"{name}:worker_ingress")
+            tc_filters.attach_program(tap.ifindex, self._program.worker_fd, f"{name}:worker_ingress")
         except BaseException:
             tap.close()
             raise
@@ -270,7 +270,7 @@ class PacketPlane:
         """Let Pods with connections to these TCP `services` find out that they are forgotten."""
         for flows in pinned.clients_of(self.maps.opened[abi.FLOW_MAP], services) if services else ():
             segments = [
-                wake.segment(path, *ends, random.getrandbits(32))
+                wakeup_segment.segment(path, *ends, random.getrandbits(32))
                 for flow in flows
                 if (path := self._paths.get(flow.ifindex)) is not None
                 for ends in [(Endpoint(int(flow.dst), flow.dst_port), Endpoint(int(flow.src), flow.src_port))]
@@ -381,10 +381,10 @@ class PacketPlane:
         self._sender.close()
         self.maps.configure(tap_ifindex=0)  # BPF drops packets for services
         if not keep_pins:
-            filters.detach(filters.attached(self.settings))
+            tc_filters.detach(tc_filters.attached(self.settings))
             self._reader.tap.destroy()
             if self.settings.tunnel_name:
-                filters.remove_link(self.settings.tunnel_name)
+                tc_filters.remove_link(self.settings.tunnel_name)
             bpffs.remove_pins(self.settings.pin_path)
         self._reader.tap.close()
         self._program.close()
@@ -399,7 +399,7 @@ class PacketPlane:
         self.maps.configure(tap_ifindex=tap.ifindex)
 
     def _attach(self, nics: Sequence[Nic]) -> None:
-        failed = filters.attach(self.settings, nics, self._program.fd)
+        failed = tc_filters.attach(self.settings, nics, self._program.fd)
         self._filtered |= {nic.ifindex for nic in nics if nic not in failed}
         if failed:
             text = "; ".join(f"{nic.ifname}: {cause}" for nic, cause in failed.items())
@@ -461,8 +461,8 @@ def _no_stacks(_vpc_id: int) -> None:
 
 def _switch(settings: PlaneSettings, program: loader.LoadedProgram) -> None:
     """Replace the programs of an earlier process on all interfaces. This does not need the API server."""
-    filters.replace_all(
-        {filters.filter_name(settings): program.fd, tunnel.filter_name(settings): program.tunnel_fd}
+    tc_filters.replace_all(
+        {tc_filters.filter_name(settings): program.fd, tunnel.filter_name(settings): program.tunnel_fd}
     )
 
 
@@ -472,12 +472,12 @@ def cleanup(settings: PlaneSettings) -> list[str]:
     Blocking. Raises PlaneError.
     """
     removed = []
-    for ifindex in sorted(filters.attached(settings)):
-        filters.detach([ifindex])
+    for ifindex in sorted(tc_filters.attached(settings)):
+        tc_filters.detach([ifindex])
         removed.append(f"filter of ifindex {ifindex}")
-    if filters.remove_link(settings.tap_name):
+    if tc_filters.remove_link(settings.tap_name):
         removed.append(f"tap {settings.tap_name}")
-    if settings.tunnel_name and filters.remove_link(settings.tunnel_name):
+    if settings.tunnel_name and tc_filters.remove_link(settings.tunnel_name):
         removed.append(f"tunnel {settings.tunnel_name}")
     return removed + [f"pin {path}" for path in bpffs.remove_pins(settings.pin_path)]
 

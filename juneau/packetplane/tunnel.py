@@ -2,14 +2,14 @@
 
 BPF chooses the other node for each packet, so the kernel keeps no table of addresses, and floods nothing.
 
-All functions block, as those of `filters`.
+All functions block, as those of `tc_filters`.
 """
 
 from __future__ import annotations
 
 from typing import Any
 
-from juneau.packetplane import filters
+from juneau.packetplane import tc_filters
 from juneau.packetplane.types import PlaneError, PlaneSettings
 
 HEADER_BYTES = 50
@@ -34,7 +34,7 @@ def open_tunnel(settings: PlaneSettings, program_fd: int) -> int:
         raise PlaneError(f"make interface {settings.tunnel_name}: {err} ({hint})") from err
 
 
-@filters.off_loop
+@tc_filters.off_loop
 def _open(settings: PlaneSettings, program_fd: int) -> int:
     from pyroute2 import IPRoute
 
@@ -48,7 +48,7 @@ def _open(settings: PlaneSettings, program_fd: int) -> int:
             ipr.link("add", ifname=name, kind="vxlan", **own)
             found = ipr.link_lookup(ifname=name)
         ipr.link("set", index=found[0], mtu=settings.mtu, state="up")
-    filters.attach_program(found[0], program_fd, filter_name(settings))
+    tc_filters.attach_program(found[0], program_fd, filter_name(settings))
     return int(found[0])
 
 

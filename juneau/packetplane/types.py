@@ -82,7 +82,7 @@ class Nic(NamedTuple):
     peer: int = 0
     """The ifindex of the other end of that link, if it is in the same network namespace."""
     probes: tuple[tuple[int, int], ...] = ()
-    """The Pod's probe ports, each with the port that it stands for (juneau/model/probes.py)."""
+    """The Pod's probe ports, each with the port that it stands for (juneau/model/probe_ports.py)."""
 
     @property
     def name(self) -> str:

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from juneau.model.counts import Counts
+from juneau.model.event_counter import Counts
 from juneau.model.ids import TenantId
 
 MAX_LABELS: Final = 8192

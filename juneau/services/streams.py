@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, TypeAlias
 
-from juneau.model.counts import Counts
+from juneau.model.event_counter import Counts
 from juneau.netstack.aio.streams import StreamProtocol, StreamReader
 from juneau.services.jobs import cancel_and_wait
 from juneau.services.limits import TcpLimits

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from juneau.netstack.aio.streams import StreamReader, StreamWriter
-from juneau.testing.network.loop import CURRENT_BOOT
+from juneau.testing.network.scheduler.loop import CURRENT_BOOT
 
 UNDRAINED_BYTES: Final = 4096
 """Most bytes that a handler may write without `await writer.drain()`, not counting its latest writes: those

@@ -36,14 +36,14 @@ from juneau.services import (
     StreamHandler,
     VirtualService,
 )
-from juneau.services.runtime import host, programs, registry
+from juneau.services.runtime import host, registry, serve_tasks
 from juneau.services.runtime.servers import ServiceLoop
 from juneau.testing.handlers import OUTLIVED_S, ServiceDefect, defect, watch
 from juneau.testing.network import Host, Network
-from juneau.testing.network.calls import NetworkLoop
-from juneau.testing.network.loop import CURRENT_BOOT
-from juneau.testing.network.names import Names
-from juneau.testing.network.tasks import describe
+from juneau.testing.network.aio.loop_methods import NetworkLoop
+from juneau.testing.network.hosts.resolver import Names
+from juneau.testing.network.scheduler.loop import CURRENT_BOOT
+from juneau.testing.network.scheduler.tasks import describe
 
 __all__ = ["ServiceDefect", "ServiceNetwork"]
 
@@ -52,7 +52,7 @@ CIDR: Final = "10.80.0.0/24"
 FIRST_POD: Final = 10
 """Position of the first Pod's address in its Subnet."""
 FIRST_VNI: Final = 100
-LOGS: Final = host.log, programs.log, registry.log
+LOGS: Final = host.log, serve_tasks.log, registry.log
 """Here a node reports what goes wrong in a service."""
 
 

@@ -7,10 +7,10 @@ from ipaddress import IPv4Address
 
 from bench.policy import PORT, objects
 from juneau.control import manifests
-from juneau.control.api.network_policies import policy_of
+from juneau.control.api.conversion.network_policies import policy_of
 from juneau.control.api.resources import NetworkPolicy
 from juneau.model.ids import Protocol
-from juneau.model.network_policy import Call, Direction, Member
+from juneau.model.netpol.semantics import Call, Direction, Member
 from juneau.model.steps import finish
 
 

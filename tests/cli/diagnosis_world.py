@@ -19,23 +19,23 @@ from typer.testing import CliRunner
 
 from bench.scale.kernel import DictMap, NoProgram, NoTap, fake_kernel
 from juneau.cli.kubectl import tunnel
+from juneau.cli.kubectl.cluster_client import SYSTEM, Cluster, ClusterError
 from juneau.cli.kubectl.commands import app
-from juneau.cli.kubectl.queries import SYSTEM, Cluster, ClusterError
 from juneau.control import manifests
 from juneau.control.api import resources as res
 from juneau.control.api.admission import Admission
+from juneau.control.api.graph.objects import Objects
 from juneau.control.api.installation import Installation
-from juneau.control.api.objects import Objects
 from juneau.control.apply import apply
 from juneau.control.controllers.bootstrap import CONTROLLERS, bootstrap
 from juneau.control.controllers.manager import Manager
 from juneau.control.store.embedded import EmbeddedStore
-from juneau.lab.kubernetes import EndpointSliceController
+from juneau.lab.kube.core_kinds import EndpointSliceController
 from juneau.model.addressing import InstalledService
 from juneau.node.node import Node
 from juneau.node.observe.trace import Untraceable, trace
 from juneau.node.sync import views
-from juneau.node.sync.scope import Need, Scope
+from juneau.node.sync.watch_scope import Need, Scope
 from juneau.packetplane import Nic, PlaneSettings
 from juneau.packetplane.plane import PacketPlane
 from juneau.services.dns.service import DnsService

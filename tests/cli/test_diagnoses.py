@@ -10,7 +10,7 @@ from diagnosis_world import READY, Item, World, core, network, ours, pod, routes
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from juneau.cli.kubectl.queries import ClusterError
+from juneau.cli.kubectl.cluster_client import ClusterError
 from juneau.control.api import resources as res
 from juneau.control.store.interface import StoreError
 

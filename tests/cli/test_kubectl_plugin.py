@@ -14,8 +14,8 @@ from doc_blocks import ROOT
 from typer.testing import CliRunner
 
 from juneau.cli.kubectl import sysdump
+from juneau.cli.kubectl.cluster_client import SYSTEM, Cluster
 from juneau.cli.kubectl.commands import app
-from juneau.cli.kubectl.queries import SYSTEM, Cluster
 from juneau.control.api.resources import ANNOTATION
 
 READY = {"phase": "Running", "podIP": "10.0.0.9", "conditions": [{"type": "Ready", "status": "True"}]}

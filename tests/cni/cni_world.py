@@ -24,8 +24,8 @@ from juneau.control.apply import apply
 from juneau.control.controllers.bootstrap import CONTROLLERS, bootstrap
 from juneau.control.controllers.manager import Manager
 from juneau.control.store.embedded import EmbeddedStore
-from juneau.lab import namespaces, node_network
-from juneau.lab.plan import netns_prefix, node_netns
+from juneau.lab.network import namespaces, node_network
+from juneau.lab.pods.plan import netns_prefix, node_netns
 from juneau.node.base.tasks import in_thread
 from juneau.node.cni.settings import CniSettings
 from juneau.node.daemon import Daemon, DaemonSettings

@@ -24,8 +24,8 @@ from juneau.control.store.embedded import EmbeddedStore
 from juneau.node.cni.attachments import Attachments
 from juneau.node.cni.messages import Request
 from juneau.node.cni.records import Records
-from juneau.node.linux import links
-from juneau.node.linux.links import PodLink
+from juneau.node.linux import veth
+from juneau.node.linux.veth import PodLink
 from juneau.node.node import Node
 from juneau.node.sync.follower import Follower
 
@@ -88,8 +88,8 @@ class World:
 @pytest.fixture
 async def world(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> AsyncIterator[World]:
     interfaces = Interfaces()
-    monkeypatch.setattr(links, "make", interfaces.make)
-    monkeypatch.setattr(links, "remove", interfaces.remove)
+    monkeypatch.setattr(veth, "make", interfaces.make)
+    monkeypatch.setattr(veth, "remove", interfaces.remove)
     monkeypatch.setattr(socket, "if_nametoindex", interfaces.index)
     monkeypatch.setattr(socket, "if_nameindex", interfaces.all)
     world = World(interfaces, tmp_path)

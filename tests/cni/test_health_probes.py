@@ -17,7 +17,7 @@ from waiting import until
 
 from juneau.control.store.interface import Unavailable
 from juneau.node.observe import health
-from juneau.packetplane import PlaneError, filters
+from juneau.packetplane import PlaneError, tc_filters
 from juneau.packetplane.io.tap import Tap
 
 pytestmark = [pytest.mark.root, pytest.mark.parametrize("program", ["static"], indirect=True)]
@@ -79,14 +79,14 @@ async def test_what_fails_is_named(node: FakeNode, monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(health, "_TICK_S", 0.3)
     async with cni_world(node) as world:
         with monkeypatch.context() as broken:
-            broken.setattr(filters, "attach", lambda _, nics, __: dict.fromkeys(nics, "refused"))
+            broken.setattr(tc_filters, "attach", lambda _, nics, __: dict.fromkeys(nics, "refused"))
             await restart(world)
             await becomes(world, "readyz", "503 bpf: the program could not be attached to j")
         await restart(world)
         await becomes(world, "readyz", OK)
         with monkeypatch.context() as broken:
             broken.setattr(Tap, "open", refuse)
-            await asyncio.to_thread(filters.remove_link, world.settings.plane.tap_name)
+            await asyncio.to_thread(tc_filters.remove_link, world.settings.plane.tap_name)
             await becomes(world, "readyz", "503 tap: ")
         await becomes(world, "readyz", OK)
 

@@ -11,8 +11,8 @@ from waiting import PATIENCE_S
 
 from juneau.control import manifests
 from juneau.control.api.admission import Admission, Refusal, Warnings
+from juneau.control.api.graph.objects import Objects
 from juneau.control.api.installation import Installation
-from juneau.control.api.objects import Objects
 from juneau.control.api.resources import Condition, Node, NodeAddress, NodeStatus, ObjectMeta, R, Resource
 from juneau.control.apply import apply
 from juneau.control.controllers.bootstrap import CONTROLLERS, bootstrap

@@ -12,7 +12,7 @@ from cluster import SERVICES, Cluster, parse
 from installed import Installed
 from waiting import until
 
-from juneau.control.api.objects import Objects
+from juneau.control.api.graph.objects import Objects
 from juneau.control.api.resources import (
     ALL,
     BY_KIND,
@@ -33,7 +33,7 @@ from juneau.control.store.cluster_connection import ClusterConnection
 from juneau.control.store.connection import MERGE
 from juneau.control.store.informer import Informer
 from juneau.control.store.interface import AlreadyExists, NotFound, StoreError
-from juneau.control.webhooks.rotation import Rotation
+from juneau.control.webhooks.certificate_rotation import Rotation
 from juneau.control.webhooks.server import KINDS, serving
 from juneau.model.addressing import InstalledService
 

@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 from waiting import until
 
 from e2e.control_plane import ControlPlane
-from juneau.control.api.protection import FINALIZER
+from juneau.control.api.graph.deletion_protection import FINALIZER
 from juneau.control.store.cluster_connection import ClusterConnection
 from juneau.control.store.connection import JSON_PATCH, MERGE, Connection
 from juneau.control.store.interface import StoreError

@@ -18,10 +18,10 @@ from pydantic import Field, model_validator
 from juneau.control import manifests
 from juneau.control.api import admission
 from juneau.control.api.admission import Admission
+from juneau.control.api.graph.cidr_index import Range, Ranges
+from juneau.control.api.graph.objects import Objects
 from juneau.control.api.installation import Installation
-from juneau.control.api.objects import Objects
-from juneau.control.api.problems import ManifestError
-from juneau.control.api.ranges import Range, Ranges
+from juneau.control.api.manifest.problems import ManifestError
 from juneau.control.api.resources import (
     BY_KIND,
     Key,

@@ -10,6 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from manifest_text import endpoint, ours, pod, service, subnet, vpc
 
+from juneau.control.api.mutation.service_labels import PROXY_NAME
 from juneau.control.api.resources import (
     ALL,
     WRITTEN,
@@ -26,7 +27,6 @@ from juneau.control.api.resources import (
     VpcPeering,
     creation_order,
 )
-from juneau.control.api.service_mutation import PROXY_NAME
 from juneau.control.audit import audit
 from juneau.control.store.interface import NotFound, Refused
 from juneau.node.sync import views as node

@@ -14,7 +14,7 @@ from processes import Processes
 from waiting import wait_until
 
 from juneau.control import manifests
-from juneau.lab.check import check, installation
+from juneau.lab.preflight import check, installation
 
 pytestmark = [pytest.mark.api, pytest.mark.slow]
 

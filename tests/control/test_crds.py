@@ -12,9 +12,9 @@ import yaml
 from typer.testing import CliRunner
 
 from juneau.cli.main import app
-from juneau.control.api.crds import OWN, crd, files, schema
+from juneau.control.api.discovery.crds import OWN, crd, files, schema
+from juneau.control.api.discovery.printer_columns import STEP
 from juneau.control.api.resources import Own, Subnet, Vpc, VpcEndpoint
-from juneau.control.api.table import STEP
 
 DEPLOYED = Path(__file__).parents[2] / "deploy/chart/definitions"
 UPDATE = "juneau crds --output-dir deploy/chart/definitions"

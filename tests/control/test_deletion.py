@@ -14,8 +14,8 @@ from manifest_text import OURS, endpoint, ours, pod, service, subnet, vpc
 from test_conditions import GUEST, with_ip
 
 from juneau.control import manifests
-from juneau.control.api.protection import FINALIZER, staying
-from juneau.control.api.references import REFERENCES, Reference
+from juneau.control.api.graph.deletion_protection import FINALIZER, staying
+from juneau.control.api.graph.references import REFERENCES, Reference
 from juneau.control.api.resources import (
     ALL,
     BY_KIND,

@@ -10,8 +10,8 @@ import pytest
 from kubectl_forms import FORMS, SCALARS
 from manifest_text import OURS, vpc
 
-from juneau.control import documents, manifests
-from juneau.control.api.problems import ManifestError
+from juneau.control import manifests, yaml_reader
+from juneau.control.api.manifest.problems import ManifestError
 
 CONFIG = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: a}\n"
 
@@ -38,7 +38,7 @@ def test_forms_of_files(tmp_path: Path, content: bytes, expected: dict):
 
 @pytest.mark.parametrize(("text", "value"), SCALARS.items())
 def test_types_of_scalars(text: str, value: object):
-    (document,) = documents.read(f"a: {text}\n", lambda *_: None)
+    (document,) = yaml_reader.read(f"a: {text}\n", lambda *_: None)
     assert (document.data["a"], type(document.data["a"])) == (value, type(value))
 
 
@@ -137,7 +137,7 @@ def test_a_value_needs_few_bytes():
     text = "x: [" + "1," * count + "]"
     tracemalloc.start()
     try:
-        (document,) = documents.read(text, lambda *_: None)
+        (document,) = yaml_reader.read(text, lambda *_: None)
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()

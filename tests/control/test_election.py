@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from json_api import Client, JsonApi, Trouble
 
-from juneau.control.controllers.election import Election, LeadershipLost, Terms
+from juneau.control.controllers.leader_election import Election, LeadershipLost, Terms
 from juneau.testing.network import Network
 
 LEASE = "/apis/coordination.k8s.io/v1/namespaces/juneau-system/leases/juneau-controller"

@@ -9,8 +9,8 @@ import pytest
 from typer.testing import CliRunner
 
 from juneau.cli.main import app
-from juneau.control.api.crds import OWN
-from juneau.control.api.explain import explain
+from juneau.control.api.discovery.crds import OWN
+from juneau.control.api.discovery.explain import explain
 
 SERVICE = """\
 GROUP:      juneau.loutres.me

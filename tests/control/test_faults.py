@@ -117,7 +117,7 @@ QUICK = """
 import asyncio, sys
 from pathlib import Path
 from juneau.control.api.installation import Installation
-from juneau.control.controllers.election import Terms
+from juneau.control.controllers.leader_election import Terms
 from juneau.control.controllers.process import run
 from juneau.control.store.cluster_connection import ClusterConnection
 from juneau.model.addressing import InstalledService

@@ -11,13 +11,13 @@ from test_admission import existing, refusal
 from test_warnings import warnings
 from waiting import until
 
-from juneau.control.api.objects import Objects
+from juneau.control.api.graph.objects import Objects
 from juneau.control.api.resources import EndpointSlice, RouteTable, Service, Vpc, VpcEndpoint
 from juneau.control.api.resources.core import NODE_PORTS
-from juneau.control.controllers.endpoint import VpcEndpointController
+from juneau.control.controllers.vpc_endpoint import VpcEndpointController
 from juneau.control.store.interface import Refused
 from juneau.control.webhooks import ingresses
-from juneau.lab import node_ports
+from juneau.lab.kube import node_port_allocator
 
 PROVIDER = "{service: {provider: {natSourceSubnet: a}}}"
 OPEN = "{service: {provider: {natSourceSubnet: a, nodePorts: true}}}"
@@ -124,7 +124,7 @@ def test_a_lab_chooses_node_ports_and_keeps_them():
 
     def admit(text):
         (new,) = parse(text)
-        objects.put(made := node_ports.assign(objects, new, objects.at(new.key)))
+        objects.put(made := node_port_allocator.assign(objects, new, objects.at(new.key)))
         return [port.node_port for port in made.spec.ports]
 
     assert admit(exposed(port="{port: 80, nodePort: 30000}", name="first")) == [30000]

@@ -11,9 +11,9 @@ from cluster import Cluster
 from large_objects import Document, Place, ours
 from manifest_text import subnet, vpc
 
-from juneau.control.api.admission import Admission, Denied, sizes
+from juneau.control.api.admission import Admission, Denied, size_limits
+from juneau.control.api.graph.objects import Objects
 from juneau.control.api.installation import Installation
-from juneau.control.api.objects import Objects
 from juneau.control.api.resources import BY_KIND, WRITTEN, EndpointSlice, Resource, Service, Vpc
 from juneau.control.store.interface import Refused
 from juneau.model.list_limits import LIMITS, QUOTAS, ROUTES_PER_VPC, TRANSIT_ROUTES_PER_VPC, Limit
@@ -141,12 +141,12 @@ def having(*documents: Document) -> Objects:
 
 
 def refusal(new: Document, old: Document | None = None) -> str:
-    return "; ".join(map(str, sizes.growth(having(NAMESPACE), new, old)))
+    return "; ".join(map(str, size_limits.growth(having(NAMESPACE), new, old)))
 
 
 @pytest.mark.parametrize("limit", LIMITS, ids=lambda limit: f"{limit.kinds[0]} {limit.fields[0]}")
 def test_only_creation_and_growth_above_a_limit_are_refused(limit: Limit, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(sizes, "_LIMITS_OF", {kind: [limit] for kind in limit.kinds})
+    monkeypatch.setattr(size_limits, "_LIMITS_OF", {kind: [limit] for kind in limit.kinds})
     for kind, field in ((kind, field) for kind in limit.kinds for field in limit.fields):
         lists = (with_list(kind, field, limit.most + more) for more in range(3))
         full, above, far_above = (annotated(each, subnet="a", vpc="blue") for each in lists)
@@ -161,7 +161,7 @@ def test_only_creation_and_growth_above_a_limit_are_refused(limit: Limit, monkey
 def test_a_resource_counts_like_its_json(name: str):
     for document in large_objects.WORST[name](Place("blue", "a", scale=0.02)):
         for limit in (each for each in LIMITS if document["kind"] in each.kinds):
-            assert sizes.count(limit, resource(document)) == sizes.count(limit, document)
+            assert size_limits.count(limit, resource(document)) == size_limits.count(limit, document)
 
 
 @pytest.mark.parametrize(
@@ -230,7 +230,7 @@ async def test_a_stored_object_above_a_limit_stays_editable(
     ):
         await cluster.write(network(33))
     with monkeypatch.context() as earlier_release:
-        earlier_release.setattr(sizes, "growth", lambda *_: iter(()))
+        earlier_release.setattr(size_limits, "growth", lambda *_: iter(()))
         cluster.admits = False
         await cluster.apply(service(2_002), network(34))
     cluster.admits = True
@@ -266,7 +266,7 @@ async def test_policies_have_limits_only_in_namespaces_of_a_vpc(cluster: Cluster
 
 def quota(objects: Objects, new: Document) -> str:
     found = resource(new)
-    return "; ".join(each.cause for each in sizes.quotas(objects, found, objects.at(found.key)))
+    return "; ".join(each.cause for each in size_limits.quotas(objects, found, objects.at(found.key)))
 
 
 SPECS = {

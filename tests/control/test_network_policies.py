@@ -6,16 +6,16 @@ import pytest
 from cluster import Cluster, parse
 
 from juneau.control.api.admission import Admission
+from juneau.control.api.conversion.network_policies import policy_of
+from juneau.control.api.discovery.printer_columns import rows
+from juneau.control.api.graph.objects import Objects
 from juneau.control.api.installation import Installation
-from juneau.control.api.network_policies import policy_of
-from juneau.control.api.objects import Objects
 from juneau.control.api.resources import NetworkInterface, NetworkPolicy, Pod
-from juneau.control.api.table import rows
-from juneau.control.controllers import allocation
+from juneau.control.controllers import ipam
 from juneau.control.manifests import ManifestError
 from juneau.control.store.client import read
 from juneau.control.store.interface import Refused
-from juneau.model.network_policy import Direction
+from juneau.model.netpol.semantics import Direction
 from juneau.model.steps import finish
 
 NETWORK = """
@@ -150,7 +150,7 @@ async def test_a_free_address_is_given_out_last(shop):
 
 
 async def test_a_free_address_comes_back_after_its_rest(shop, monkeypatch):
-    monkeypatch.setattr(allocation, "REST_S", 0.01)
+    monkeypatch.setattr(ipam, "REST_S", 0.01)
     first, _ = [await address_of_new(shop, name) for name in "ab"]
     await shop.delete(Pod, "a")
     await asyncio.sleep(0.02)

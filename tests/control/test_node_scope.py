@@ -17,7 +17,7 @@ from waiting import until
 from bench.scale import world
 from bench.scale.kernel import fake_kernel, new_plane
 from juneau.control.api import resources as res
-from juneau.control.api.selectors import VPC_LABEL, Selector
+from juneau.control.api.watch_selectors import VPC_LABEL, Selector
 from juneau.control.store.interface import Refused
 from juneau.node.node import Node
 from juneau.node.sync import follower

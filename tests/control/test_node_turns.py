@@ -17,11 +17,11 @@ from test_node_scope import watching, web
 from waiting import until
 
 from juneau.control.api import resources as res
-from juneau.control.api.objects import Objects
-from juneau.model import turns
+from juneau.control.api.graph.objects import Objects
+from juneau.model import time_slices
 from juneau.model.cluster import ClusterView
-from juneau.node.sync import scope
-from juneau.node.sync.programming import TimedQueue
+from juneau.node.sync import watch_scope
+from juneau.node.sync.programming_latency import TimedQueue
 
 COUNT = 40
 FEW = 5
@@ -36,7 +36,7 @@ async def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     await made.apply(namespace(team="blue"), vpc("blue", selector), subnet("blue", "blue"))
     await made.apply(*(web(f"s{n}", 10 + n, vpc="blue") for n in range(COUNT)))
     await made.stop()
-    monkeypatch.setattr(turns, "BUDGET_S", 0)
+    monkeypatch.setattr(time_slices, "BUDGET_S", 0)
     return made
 
 
@@ -94,7 +94,10 @@ async def test_the_backends_of_a_shared_service_are_read_in_turns_and_once(clust
     shared = shared.with_metadata(annotations={f"{res.ANNOTATION}shared-service": "true"})
     assert shared.shared
     cluster.admits = False
-    async with watching(cluster) as node, calls_by_turn(scope, "_pod_addresses", "EndpointSlice") as counts:
+    async with (
+        watching(cluster) as node,
+        calls_by_turn(watch_scope, "_pod_addresses", "EndpointSlice") as counts,
+    ):
         await cluster.write(shared)
         await node.until(lambda: ("default", "web") in node.node.view.services)
         await node.follower._selection.review()

@@ -17,8 +17,8 @@ from manifest_text import subnet, vpc
 from typer.testing import CliRunner
 from waiting import wait_until
 
+from juneau.cli.kubectl.cluster_client import Cluster, ClusterError, Forbidden
 from juneau.cli.kubectl.commands import app
-from juneau.cli.kubectl.queries import Cluster, ClusterError, Forbidden
 from juneau.control.api.resources import BY_KIND, NetworkInterface, Resource
 
 pytestmark = [pytest.mark.api, pytest.mark.asyncio(loop_scope="module")]

@@ -15,7 +15,7 @@ from juneau.control import audit
 from juneau.control.api.installation import Installation
 from juneau.control.api.resources import Pod, Subnet
 from juneau.control.controllers.events import Events
-from juneau.model import outside
+from juneau.model import external_addresses
 from juneau.node.sync import views
 from juneau.testing.network import Network
 
@@ -59,7 +59,10 @@ async def run_pod(
 def closed(cluster: Cluster, *addresses: str) -> list[bool]:
     """Return whether a node keeps gateways and the proxy away from each address."""
     view = views.view(cluster.objects)
-    found = [outside.owner_of(view, IPv4Address(each)) == outside.Owner.PODS for each in addresses]
+    found = [
+        external_addresses.owner_of(view, IPv4Address(each)) == external_addresses.Owner.PODS
+        for each in addresses
+    ]
     assert found == [IPv4Address(each) in view.vpc_addresses for each in addresses]
     return found
 

@@ -19,7 +19,7 @@ from juneau.control.api.resources import ALL
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.control.store.informer import Informer
 from juneau.control.webhooks.review import Reviewer
-from juneau.model import probes
+from juneau.model import probe_ports
 from juneau.model.addressing import InstalledService, PodFile
 
 SERVICES = (
@@ -118,7 +118,7 @@ def containers(pod):
 
 def effect(pod):
     """Return what matters to the programs in a Pod."""
-    own = probes.read(pod["metadata"].get("annotations", {}).get(PROBE_PORTS, ""))
+    own = probe_ports.read(pod["metadata"].get("annotations", {}).get(PROBE_PORTS, ""))
     found = {field: pod["spec"].get(field) or None for field in ("dnsPolicy", "dnsConfig")}
     found["volumes"] = sorted(each["name"] for each in pod["spec"].get("volumes", []))
     for each in containers(pod):

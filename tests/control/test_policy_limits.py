@@ -4,8 +4,8 @@ import pytest
 from large_policies import exceptions, nested_blocks, ports, resource, selectors
 
 from juneau.control.api.admission.network_policies import network_policy, within_limits
-from juneau.control.api.objects import Objects
-from juneau.control.api.policy_size import NAMESPACE_POLICIES
+from juneau.control.api.conversion.policy_size import NAMESPACE_POLICIES
+from juneau.control.api.graph.objects import Objects
 
 
 def refusals(new, old=None, others=()):

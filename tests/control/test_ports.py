@@ -18,12 +18,12 @@ from ports import reserved_port
 from scraped import total
 from waiting import until
 
-from juneau.control.api.objects import Objects
+from juneau.control.api.graph.objects import Objects
 from juneau.control.api.resources import Pod
 from juneau.control.controllers import process
-from juneau.control.webhooks import rooms, server
+from juneau.control.webhooks import connection_quotas, server
 from juneau.control.webhooks.certificates import Authority
-from juneau.control.webhooks.rooms import Rooms
+from juneau.control.webhooks.connection_quotas import Rooms
 
 API_SERVER, POD, UNKNOWN = "127.0.0.1", "127.0.1.1", "127.0.2.1"
 PODS = [f"127.0.1.{number}" for number in range(1, 41)]
@@ -121,13 +121,15 @@ async def test_pods_take_nothing_from_an_api_server_with_many_requests(port: Por
     waiting = await asyncio.gather(*(port.send(API_SERVER, post(REVIEW)) for _ in range(300)))
     for address in PODS * 10:
         await port.send(address, b"\x16\x03\x01", tls=False)  # the beginning of a handshake
-    await until(lambda: port.rooms.pods.evicted == 400 - rooms.POD_CONNECTIONS and port.reviews == 300)
+    await until(
+        lambda: port.rooms.pods.evicted == 400 - connection_quotas.POD_CONNECTIONS and port.reviews == 300
+    )
     assert await status(await port.send(API_SERVER, PROBE)) == 200
     port.answers.set()
     assert {await status(each) for each in waiting} == {200}
     metrics = await (await port.send(POD, PROBE.replace(b"healthz", b"metrics"))).read()
     text = metrics.partition(b"\r\n\r\n")[2].decode()
-    assert total(text, "webhook_evictions_total") == 401 - rooms.POD_CONNECTIONS
+    assert total(text, "webhook_evictions_total") == 401 - connection_quotas.POD_CONNECTIONS
 
 
 async def test_an_unknown_client_with_many_connections_loses_only_its_own(port: Port):
@@ -143,11 +145,11 @@ async def test_an_unknown_client_with_many_connections_loses_only_its_own(port: 
 @pytest.mark.parametrize("source", [POD, UNKNOWN])
 async def test_unfinished_bodies_have_a_common_limit(port: Port, source: str):
     room = port.rooms.of(source)
-    room.max_bytes = rooms.POD_BYTES
+    room.max_bytes = connection_quotas.POD_BYTES
     waiting = await port.send(API_SERVER, post(REVIEW))
     for _ in range(6):
         await port.send(source, post(bytes(3 << 20), 8 << 20))
-    await until(lambda: room.evicted >= 4 and room.held <= rooms.POD_BYTES)
+    await until(lambda: room.evicted >= 4 and room.held <= connection_quotas.POD_BYTES)
     port.answers.set()
     assert await status(waiting) == 200
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from juneau.control.api.resources import Key
-from juneau.control.controllers.queue import WorkQueue
+from juneau.control.controllers.fair_queue import WorkQueue
 from juneau.testing.network import Network
 
 SUBNET, POD, TABLE = Key("Subnet", "a"), Key("Pod", "p", "default"), Key("RouteTable", "t")

@@ -8,7 +8,7 @@ from manifest_text import pod, subnet, vpc
 from waiting import until
 
 from juneau.control.api.resources import NetworkInterface, Pod
-from juneau.control.controllers import allocation
+from juneau.control.controllers import ipam
 from juneau.control.controllers.reuse_delay import ReuseDelay
 
 PINNED = "10.80.0.5"
@@ -73,16 +73,16 @@ async def test_after_the_delay_the_address_is_kept_for_the_pod_that_waits(
 ):
     await shared.delete(Pod, "first")
     assert await start(shared, "early", "other", PINNED) == ""
-    expire, take = ReuseDelay.expire, allocation.ClaimController._take
+    expire, take = ReuseDelay.expire, ipam.ClaimController._take
 
     async def not_yet(self, claim):
         if claim.spec.requested_ip:
-            raise allocation.TryAgain
+            raise ipam.TryAgain
         return await take(self, claim)
 
-    monkeypatch.setattr(ReuseDelay, "expire", lambda self, now: expire(self, now + allocation.REST_S))
+    monkeypatch.setattr(ReuseDelay, "expire", lambda self, now: expire(self, now + ipam.REST_S))
     with monkeypatch.context() as patch:  # the other Pod comes before the next attempt
-        patch.setattr(allocation.ClaimController, "_take", not_yet)
+        patch.setattr(ipam.ClaimController, "_take", not_yet)
         assert await start(shared, "unpinned") not in ("", PINNED)
         if gives_up:
             await shared.delete(Pod, "early", "other")

@@ -18,7 +18,7 @@ from juneau.control.api.admission import Denied, Refusal
 from juneau.control.api.resources import Key, NetworkInterface, OwnerReference, Vpc
 from juneau.control.webhooks.fairness import Scheduler, tenant_of_review
 from juneau.control.webhooks.review import Reviewer
-from juneau.model import turns
+from juneau.model import time_slices
 
 
 def body(**request: Any) -> bytes:
@@ -86,7 +86,7 @@ async def test_a_large_object_is_refused_before_it_is_parsed():
 async def test_other_reviews_are_answered_while_an_object_without_limits_is_parsed(
     monkeypatch: pytest.MonkeyPatch,
 ):
-    monkeypatch.setattr(turns, "BUDGET_S", 0)
+    monkeypatch.setattr(time_slices, "BUDGET_S", 0)
     reviewer, order = Reviewer(Webhooks().informer, lambda objects, new, old, warnings: new), []
 
     async def ask(tenant: str, volumes: int) -> None:

@@ -18,15 +18,15 @@ from test_deletion import NETWORK_ENDPOINT
 from waiting import wait_until
 
 from juneau.control.api.resources import NetworkEndpoint
-from juneau.control.api.selectors import EVERYTHING
+from juneau.control.api.watch_selectors import EVERYTHING
 from juneau.control.store.client import ApiStore
 from juneau.control.store.cluster_connection import ClusterConnection
 from juneau.control.store.interface import StoreError
 from juneau.node.cni.install import CONFIGURATION
-from juneau.node.cni.new_node import admit_pods
 from juneau.node.cni.settings import CniSettings
+from juneau.node.cni.startup_taint import admit_pods
 from juneau.node.process.run import check_rights
-from juneau.node.sync import scope, views
+from juneau.node.sync import views, watch_scope
 
 pytestmark = pytest.mark.api
 
@@ -83,7 +83,7 @@ def test_nobody_may_read_secrets_or_do_everything():
 async def test_a_node_reads_what_it_needs(installed: Installed):
     async with ApiStore(ClusterConnection(installed.node), lean=True) as node:
         for kind in (*views.KINDS, NetworkEndpoint):
-            for selector in scope.selectors("n1").get(kind, [EVERYTHING]):
+            for selector in watch_scope.selectors("n1").get(kind, [EVERYTHING]):
                 assert (await node.list(kind, selector)).resource_version
 
 

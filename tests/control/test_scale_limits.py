@@ -9,8 +9,8 @@ from cluster import Cluster, parse
 from manifest_text import subnet, vpc
 
 from bench.scale import world
-from juneau.control.api import crds
 from juneau.control.api.admission.networks import MAX_SUBNETS
+from juneau.control.api.discovery import crds
 from juneau.control.api.resources import Node, RouteTable, Vpc
 from juneau.control.store.interface import Refused
 

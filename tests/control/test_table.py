@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from juneau.control.api.discovery.printer_columns import rows, values
 from juneau.control.api.resources import (
     BY_KIND,
     AllocationClaim,
@@ -18,7 +19,6 @@ from juneau.control.api.resources import (
     VpcPeering,
     now,
 )
-from juneau.control.api.table import rows, values
 
 
 def make(
@@ -95,7 +95,7 @@ def test_cells(resource: Resource, cells: tuple[str, ...]):
 )
 def test_ages(monkeypatch: pytest.MonkeyPatch, seconds: int, text: str):
     moment = now()
-    monkeypatch.setattr("juneau.control.api.table.now", lambda: moment)
+    monkeypatch.setattr("juneau.control.api.discovery.printer_columns.now", lambda: moment)
     pod = make(Pod, metadata={"creationTimestamp": moment - timedelta(seconds=seconds)})
     assert rows(Pod, [pod])[1][3] == text
 

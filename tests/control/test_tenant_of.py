@@ -7,9 +7,9 @@ from cluster import Cluster
 from manifest_text import pod, service, subnet, vpc
 
 from juneau.control.api import resources as res
+from juneau.control.api.graph.tenant import CLUSTER, tenant_of
 from juneau.control.api.resources import Key
-from juneau.control.api.tenant import CLUSTER, tenant_of
-from juneau.model import turns
+from juneau.model import time_slices
 
 BLUE = Key("Vpc", "blue")
 
@@ -33,7 +33,7 @@ async def test_what_is_made_for_a_tenant_is_charged_to_it(cluster):
 
 @pytest.mark.parametrize("budget_s", [0, 1])
 async def test_ids_and_addresses_follow_the_order_of_creation_on_any_machine(monkeypatch, budget_s):
-    monkeypatch.setattr(turns, "BUDGET_S", budget_s)
+    monkeypatch.setattr(time_slices, "BUDGET_S", budget_s)
     names = [f"v{number}" for number in range(20)]
     cluster = Cluster()
     await cluster.start()

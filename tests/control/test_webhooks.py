@@ -22,8 +22,8 @@ from waiting import until
 
 from juneau.control import manifests
 from juneau.control.api.admission import RULES, Admission
+from juneau.control.api.graph.references import PROTECTED
 from juneau.control.api.installation import Installation
-from juneau.control.api.references import PROTECTED
 from juneau.control.api.resources import (
     ALL,
     BY_KIND,
@@ -39,10 +39,10 @@ from juneau.control.api.resources import (
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.control.store.informer import Informer
 from juneau.control.store.interface import Unavailable
-from juneau.control.webhooks import rotation
+from juneau.control.webhooks import certificate_rotation
+from juneau.control.webhooks.certificate_rotation import Rotation
 from juneau.control.webhooks.certificates import hosts_of
 from juneau.control.webhooks.review import Reviewer
-from juneau.control.webhooks.rotation import Rotation
 from juneau.model.addressing import InstalledService
 
 INSTALLATION = Installation(services=(InstalledService("dns", 2),))
@@ -374,7 +374,7 @@ async def test_connections_work_at_every_moment_of_a_rotation(monkeypatch: pytes
 
     for look in range(10):
         before = trusted()  # an API server may be one look behind
-        monkeypatch.setattr(rotation, "_RENEW", 2 if look in (0, 5) else 0)
+        monkeypatch.setattr(certificate_rotation, "_RENEW", 2 if look in (0, 5) else 0)
         await replicas[look % 2]._attempt()
         for context, server in product((before, trusted()), servers):
             _, writer = await asyncio.open_connection(*server.sockets[0].getsockname(), ssl=context)
@@ -392,9 +392,9 @@ async def test_a_running_replica_replaces_its_certificate(monkeypatch: pytest.Mo
     first = replica._served
     running = asyncio.create_task(replica.run())
     async with asyncio.timeout(60):
-        monkeypatch.setattr(rotation, "_RENEW", 2)
+        monkeypatch.setattr(certificate_rotation, "_RENEW", 2)
         await until(lambda: replica._seen != first)
-        monkeypatch.setattr(rotation, "_RENEW", 0)
+        monkeypatch.setattr(certificate_rotation, "_RENEW", 0)
         await until(lambda: replica._served != first)
     running.cancel()
 

@@ -26,7 +26,7 @@ from stored_data import by_name, lost
 from waiting import wait_until, wait_until_gone
 
 from e2e.cluster.client import Client
-from juneau.control.api import naming
+from juneau.control.api import generated_names
 
 pytestmark = pytest.mark.cluster
 
@@ -97,7 +97,9 @@ def test_an_upgrade_interrupts_no_traffic_and_keeps_what_was_stored(
 
 
 def _nat_attachments(cluster: Client) -> list[str]:
-    return [f"servicenatattachment/{naming.nat_attachment(node.name, 'shop')}" for node in cluster.nodes]
+    return [
+        f"servicenatattachment/{generated_names.nat_attachment(node.name, 'shop')}" for node in cluster.nodes
+    ]
 
 
 def _wait_for_new_controllers(cluster: Client) -> None:

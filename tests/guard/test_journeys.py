@@ -25,7 +25,7 @@ from juneau.control.apply import apply
 from juneau.control.controllers.bootstrap import CONTROLLERS, bootstrap
 from juneau.control.controllers.manager import Manager
 from juneau.control.store.embedded import EmbeddedStore
-from juneau.lab.kubernetes import LabAdmission
+from juneau.lab.kube.core_kinds import LabAdmission
 from juneau.model.ids import Protocol
 from juneau.node.node import Node
 from juneau.node.sync.follower import Follower

@@ -28,12 +28,12 @@ from manifest_text import ours
 from waiting import wait_until
 
 from juneau.control import manifests
-from juneau.control.api.objects import Objects
-from juneau.control.api.problems import Manifest
+from juneau.control.api.graph.objects import Objects
+from juneau.control.api.manifest.problems import Manifest
 from juneau.control.api.resources import R, Resource, VpcEndpoint
 from juneau.control.apply import apply, wait_gone
-from juneau.lab import namespaces
 from juneau.lab.lab import Lab
+from juneau.lab.network import namespaces
 from juneau.lab.state import find_pod
 from juneau.node.linux.netns import run_inside
 from juneau.node.observe import client

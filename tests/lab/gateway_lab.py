@@ -17,8 +17,8 @@ from labcli import TWO_VPCS, pod
 from manifest_text import ours
 from own_machine import own_machine
 
-from juneau.lab import namespaces
-from juneau.lab.plan import node_netns
+from juneau.lab.network import namespaces
+from juneau.lab.pods.plan import node_netns
 from juneau.lab.settings import NODE_ADDRESS
 from juneau.node.linux.netns import run_inside
 

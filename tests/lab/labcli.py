@@ -15,8 +15,8 @@ from typing import Any, TypeVar
 import fork_server
 from waiting import wait_until
 
-from juneau.lab import namespaces
-from juneau.lab.plan import netns_prefix
+from juneau.lab.network import namespaces
+from juneau.lab.pods.plan import netns_prefix
 from juneau.lab.settings import lab_settings
 from juneau.lab.state import StateDir, find, find_pod
 from juneau.node.linux import host_link, podinit

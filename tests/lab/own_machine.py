@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 from labcli import LabCli
 
-from juneau.lab import namespaces
+from juneau.lab.network import namespaces
 from juneau.node.linux.netns import run_inside
 
 T = TypeVar("T")

@@ -15,7 +15,7 @@ from manifest_text import pod, subnet
 from test_probe_ports import ADDRESS, SERVE, SLEEP, call
 from waiting import wait_until
 
-from juneau.node.workers import upstreams
+from juneau.node.workers import egress_rules
 
 pytestmark = pytest.mark.root
 
@@ -115,7 +115,7 @@ def test_what_another_program_removes_is_restored(shared: LabCli, damage: str):
 
 
 def test_the_rules_for_workers_are_restored(shared: LabCli):
-    rules = upstreams.rules(shared.settings.plane.tap_name, shared.settings.plane.tunnel_port)
+    rules = egress_rules.rules(shared.settings.plane.tap_name, shared.settings.plane.tunnel_port)
     listing = ["nft", f"list table {rules.table}"]
     before = subprocess.check_output(listing)
     rules.table.remove()

@@ -8,9 +8,9 @@ import pytest
 from workload_text import manifest, pod_spec
 
 from juneau.control import manifests
-from juneau.control.api.objects import Objects
-from juneau.lab.configuration import File, Invalid, expand
-from juneau.lab.plan import PodPlan, make_plan
+from juneau.control.api.graph.objects import Objects
+from juneau.lab.pods.env_and_files import File, Invalid, expand
+from juneau.lab.pods.plan import PodPlan, make_plan
 
 SOURCES = (
     manifest("ConfigMap", "c", data={"A": "1", "B": "$(A)"}, binaryData={"zero": "AA=="})

@@ -17,7 +17,7 @@ from manifest_text import subnet, vpc
 from waiting import wait_until, wait_until_gone
 
 from juneau.control.api.resources import NetworkPolicy, Pod
-from juneau.lab import namespaces
+from juneau.lab.network import namespaces
 from juneau.lab.settings import NODE_ADDRESS
 from juneau.node.linux import conntrack, conntrack_quota
 from juneau.node.linux.netns import run_inside

@@ -11,15 +11,15 @@ from manifest_text import pod, service, subnet, vpc
 from juneau.control import manifests
 from juneau.control.api import resources as res
 from juneau.control.api.installation import Installation
-from juneau.control.api.problems import ManifestError
+from juneau.control.api.manifest.problems import ManifestError
 from juneau.control.api.resources import EndpointSlice, Pod, Service
 from juneau.control.controllers.bootstrap import CONTROLLERS, bootstrap
 from juneau.control.controllers.manager import Manager
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.control.store.interface import Refused
-from juneau.lab.check import check, installation
 from juneau.lab.control_plane import keep_running
-from juneau.lab.kubernetes import RUNTIME_FINALIZER, EndpointSliceController, LabAdmission
+from juneau.lab.kube.core_kinds import RUNTIME_FINALIZER, EndpointSliceController, LabAdmission
+from juneau.lab.preflight import check, installation
 from juneau.node.sync import views as node_cluster
 
 

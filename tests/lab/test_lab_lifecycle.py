@@ -17,7 +17,7 @@ import pytest
 from labcli import TWO_VPCS, LabCli, pod
 from waiting import wait_until
 
-from juneau.lab import namespaces
+from juneau.lab.network import namespaces
 
 pytestmark = pytest.mark.root
 

@@ -17,7 +17,7 @@ from labcli import TWO_VPCS, LabCli, pod, resident
 from pyroute2 import IPRoute
 from waiting import wait_until, wait_until_gone
 
-from juneau.lab import namespaces
+from juneau.lab.network import namespaces
 from juneau.lab.state import find_pod
 from juneau.node.linux.netns import run_inside
 from juneau.packetplane.bpf import headers

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 
-from juneau.lab import namespaces
+from juneau.lab.network import namespaces
 
 pytestmark = pytest.mark.root
 

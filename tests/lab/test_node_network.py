@@ -15,7 +15,7 @@ from manifest_text import ours, subnet, vpc
 from own_machine import own_machine
 from waiting import wait_until
 
-from juneau.lab import namespaces
+from juneau.lab.network import namespaces
 
 pytestmark = pytest.mark.root
 

@@ -26,7 +26,7 @@ from labcli import JUNEAU, LabCli, resident
 from manifest_text import ours, pod, subnet, vpc
 from waiting import wait_until
 
-from juneau.lab import namespaces
+from juneau.lab.network import namespaces
 from juneau.node.linux.netns import run_inside
 
 pytestmark = pytest.mark.root

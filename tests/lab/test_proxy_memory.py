@@ -20,7 +20,7 @@ from labcli import pod
 from manifest_text import subnet, vpc
 from own_machine import OwnMachine, own_machine
 
-from juneau.lab import namespaces
+from juneau.lab.network import namespaces
 from juneau.lab.state import find_pod
 from juneau.netstack.limits import MIB, Limits
 from juneau.node.linux.netns import run_inside

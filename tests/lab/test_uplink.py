@@ -9,8 +9,8 @@ from labcli import read_if_there
 from own_machine import own_machine
 
 from juneau.control import manifests
-from juneau.lab import namespaces, uplink
 from juneau.lab.lab import Lab
+from juneau.lab.network import namespaces, uplink
 from juneau.lab.settings import LabSettings
 from juneau.lab.state import LabError, find_pod
 from juneau.node.linux.netns import run_inside

@@ -13,7 +13,7 @@ from juneau.control import manifests
 from juneau.control.api import resources as res
 from juneau.control.apply import apply
 from juneau.control.store.embedded import EmbeddedStore
-from juneau.lab import workloads
+from juneau.lab.kube import workloads
 
 ONCE = pod_spec(spec={"restartPolicy": "Never"})
 

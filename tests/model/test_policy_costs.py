@@ -10,14 +10,14 @@ from hypothesis import strategies as st
 from large_policies import exceptions, nested_blocks, ports, resource, selectors
 
 from juneau.control.api.admission.network_policies import network_policy
-from juneau.control.api.network_policies import policy_of
-from juneau.control.api.policy_size import size_of
-from juneau.model import class_grants, vpc_rules
+from juneau.control.api.conversion.network_policies import policy_of
+from juneau.control.api.conversion.policy_size import size_of
 from juneau.model.ids import Protocol
-from juneau.model.network_policy import NAME_LABEL, Direction, Member, PortName
-from juneau.model.peer_classes import place_of
-from juneau.model.policy_parts import Layer
-from juneau.model.rule_sets import RuleSets
+from juneau.model.netpol import class_grants, vpc_rules
+from juneau.model.netpol.peer_classes import place_of
+from juneau.model.netpol.policy_parts import Layer
+from juneau.model.netpol.rule_sets import RuleSets
+from juneau.model.netpol.semantics import NAME_LABEL, Direction, Member, PortName
 from juneau.model.steps import finish
 from juneau.packetplane.maps.policy import entries_of
 

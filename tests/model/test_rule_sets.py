@@ -7,13 +7,13 @@ import yaml
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from juneau.control.api.network_policies import policy_of
+from juneau.control.api.conversion.network_policies import policy_of
 from juneau.control.api.resources import NetworkPolicy
 from juneau.model.ids import Protocol
-from juneau.model.network_policy import NAME_LABEL, Call, Direction, Member, PortName, Selector, dns_server
-from juneau.model.peer_classes import place_of
-from juneau.model.policy_parts import Layer, Part
-from juneau.model.rule_sets import RuleSets
+from juneau.model.netpol.peer_classes import place_of
+from juneau.model.netpol.policy_parts import Layer, Part
+from juneau.model.netpol.rule_sets import RuleSets
+from juneau.model.netpol.semantics import NAME_LABEL, Call, Direction, Member, PortName, Selector, dns_server
 from juneau.model.steps import finish
 
 TCP, UDP, ICMP = Protocol.TCP, Protocol.UDP, Protocol.ICMP

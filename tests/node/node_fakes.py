@@ -12,7 +12,7 @@ from types import FrameType
 from typing import Any, Final
 
 from bench.scale.kernel import DictMap
-from juneau.model import turns
+from juneau.model import time_slices
 from juneau.model.cluster import ClusterView, Item, RouteTable, Subnet, Vpc
 from juneau.model.ids import Mac, Protocol, ServiceSpec, TenantId, Vip, VirtualAddr
 from juneau.node.node import Node
@@ -67,13 +67,16 @@ def counting() -> Iterator[Callable[[], int]]:
         calls += event in ("call", "c_call") and module.partition(".")[0] not in _LOOP
 
     gc.disable()  # a collection would add calls that depend on earlier tests
-    budget, turns.BUDGET_S = turns.BUDGET_S, turns.BUDGET_S and inf  # as would a turn that ends by the clock
+    budget, time_slices.BUDGET_S = (
+        time_slices.BUDGET_S,
+        time_slices.BUDGET_S and inf,
+    )  # as would a turn that ends by the clock
     sys.setprofile(on_event)
     try:
         yield lambda: calls
     finally:
         sys.setprofile(None)
-        turns.BUDGET_S = budget
+        time_slices.BUDGET_S = budget
         gc.enable()
 
 

@@ -32,7 +32,7 @@ from juneau.node.node import Node
 from juneau.node.observe import client, connections, metrics, overview
 from juneau.node.observe.control_socket import ControlSocket
 from juneau.node.observe.health import Health
-from juneau.packetplane import Nic, PlaneError, RouteType, filters
+from juneau.packetplane import Nic, PlaneError, RouteType, tc_filters
 from juneau.packetplane.bpf import abi
 
 Maps = dict[str, DictMap]
@@ -116,7 +116,7 @@ async def test_an_interface_that_vanished_is_reported_and_all_services_run(
     view = view_of(3)
     present, vanished = pod_nic(view, "s0", 5), pod_nic(view, "s1", 6)
     monkeypatch.setattr(
-        filters, "attach", lambda _, nics, fd: {n: "No such device" for n in nics if n == vanished}
+        tc_filters, "attach", lambda _, nics, fd: {n: "No such device" for n in nics if n == vanished}
     )
     node = Node(new_plane(maps), [Three()])
     try:
@@ -156,7 +156,7 @@ async def test_a_pod_whose_filter_failed_leaves_no_entries(
 ) -> None:
     async with node_of(new_plane(maps), Three(), 3) as node:
         pod = pod_nic(node.view, "s0")
-        monkeypatch.setattr(filters, "attach", lambda _, nics, fd: dict.fromkeys(nics, "No such device"))
+        monkeypatch.setattr(tc_filters, "attach", lambda _, nics, fd: dict.fromkeys(nics, "No such device"))
         with pytest.raises(PlaneError, match="No such device"):
             await node.attach(pod)
         assert abi.u32(pod.ifindex) not in maps["nic_map"].held
@@ -273,7 +273,7 @@ async def test_the_connections_of_a_pod_end_with_its_interface(
     maps: Maps, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Another Pod may get its address."""
-    monkeypatch.setattr(filters, "attach", lambda *_: {})
+    monkeypatch.setattr(tc_filters, "attach", lambda *_: {})
     async with node_of(new_plane(maps), Three(), 1) as node:
         interface, gateway = pod_nic(node.view, "s0"), node.view.subnets["s0"].gateway
         await node.attach(interface)

@@ -12,11 +12,11 @@ import yaml
 from frames import ethernet, ipv4
 from plane_world import GATEWAY_MAC, Pod, World
 
-from juneau.control.api.network_policies import member_of, policy_of
+from juneau.control.api.conversion.network_policies import member_of, policy_of
 from juneau.control.api.resources import NetworkPolicy
-from juneau.control.api.resources.interface import NamedPort
+from juneau.control.api.resources.network_interface import NamedPort
 from juneau.model.ids import Protocol
-from juneau.model.network_policy import Policy
+from juneau.model.netpol.semantics import Policy
 from juneau.node.features.policies import NamespaceLabels, Peer
 from juneau.packetplane.bpf import abi, programs
 

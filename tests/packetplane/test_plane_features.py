@@ -12,7 +12,7 @@ from plane_world import World, world
 
 from juneau.model.cluster import Machine, Pod
 from juneau.model.ids import Mac, TenantId
-from juneau.node.features import endpoints, neighbours, policies, routes, services, subnets
+from juneau.node.features import policies, remote_nodes, routes, services, subnets, vpc_endpoints
 
 pytestmark = pytest.mark.root
 
@@ -51,8 +51,8 @@ def made() -> Iterator[World]:
         (routes.ConnectedRoutes, SERVER, "routed", "no_route"),
         (routes.RouteTables, OF_PEER, "to_peer", "no_route"),
         (services.Services, ENDPOINT, "to_backend", "to_service"),
-        (endpoints.Endpoints, ENDPOINT, "to_backend", "to_service"),
-        (neighbours.Neighbours, FAR, "routed", "foreign_vip"),
+        (vpc_endpoints.Endpoints, ENDPOINT, "to_backend", "to_service"),
+        (remote_nodes.Neighbours, FAR, "routed", "foreign_vip"),
         (policies.Policies, ISOLATED, "policy_ingress", "routed"),
     ],
     ids=lambda value: getattr(value, "__name__", ""),

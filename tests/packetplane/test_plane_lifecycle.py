@@ -20,7 +20,7 @@ from plane_world import VIP_MAC, World, delete_pod, new_settings, run
 from waiting import PATIENCE_S, until
 
 from juneau.model.ids import Protocol, ServiceSpec, TenantId, VirtualAddr
-from juneau.packetplane import Nic, PlaneError, PlaneSettings, filters
+from juneau.packetplane import Nic, PlaneError, PlaneSettings, tc_filters
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.bpf.maps import open_pin
 from juneau.packetplane.io.tap import claim
@@ -212,7 +212,7 @@ async def test_the_reader_recovers_if_the_tap_is_removed() -> None:
         stack = MiniTcp(plane.send, plane.link)
         plane.start(asyncio.get_running_loop(), {7: stack}.get)
         old = plane.tap_ifindex
-        await asyncio.to_thread(filters.remove_link, made.settings.tap_name)
+        await asyncio.to_thread(tc_filters.remove_link, made.settings.tap_name)
         await until(lambda: plane.counters["rx.reopened"])
         assert plane.tap_ifindex != old
         await asyncio.to_thread(made.pods[0].pings, "10.80.0.3", "-W", "0.1")
@@ -307,7 +307,7 @@ def test_apply_repairs_maps_and_filters_that_others_changed(shared: World) -> No
         services.delete(key)
     services.set(abi.VirtualServiceKey(9, bytes(4), 1, 6).pack(), bytes(abi.VIRTUAL_SERVICE_MAP.value_size))
     services.close()
-    filters.detach([shared.pods[0].nic.ifindex])
+    tc_filters.detach([shared.pods[0].nic.ifindex])
     shared.apply()
     assert map_keys(shared.settings, abi.VIRTUAL_SERVICE_MAP) == wanted
     assert shared.pods[0].pings(shared.pods[1].ip)

@@ -22,8 +22,8 @@ from juneau.control import manifests
 from juneau.control.api.resources import Pod
 from juneau.control.store.client import ApiStore
 from juneau.control.store.connection import SocketConnection
-from juneau.lab import namespaces
-from juneau.lab.plan import _netns_name
+from juneau.lab.network import namespaces
+from juneau.lab.pods.plan import _netns_name
 from juneau.node.linux.netns import run_inside
 from juneau.node.observe.client import get
 from juneau.services.metrics import Histogram

@@ -1,6 +1,6 @@
 """`kubectl juneau`: finds the causes of problems in a cluster. It needs neither root nor Linux."""
 
-from juneau.cli.extras import explain
+from juneau.cli.missing_extras import explain
 from juneau.deprecated import forward
 
 

@@ -6,8 +6,8 @@ from collections.abc import Iterator, Mapping
 from ipaddress import IPv4Address
 from typing import Any, Final
 
-from juneau.cli.kubectl import conditions, pods, services, system
-from juneau.cli.kubectl.queries import Cluster
+from juneau.cli.kubectl import conditions, pods, services, system_pods
+from juneau.cli.kubectl.cluster_client import Cluster
 from juneau.cli.kubectl.report import Finding
 from juneau.control.api import resources as res
 from juneau.control.api.resources import Pod, Resource, Service
@@ -31,7 +31,7 @@ def check(cluster: Cluster, resource: Resource) -> Iterator[Finding]:
         case Service():
             yield from services.check(cluster, resource)
         case res.Node():
-            yield from system.daemon(cluster, resource.name)
+            yield from system_pods.daemon(cluster, resource.name)
         case res.VpcEndpoint():
             yield from services.of_endpoint(cluster, resource)
         case res.RouteTable() | res.TransitGatewayRouteTable():

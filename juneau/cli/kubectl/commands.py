@@ -16,12 +16,12 @@ import typer
 from juneau.cli.console import FAILED, USAGE, Format, OutputOption, emit_json, fail
 from juneau.cli.dns import VpcOption, type_number
 from juneau.cli.kubectl import describe as objects
-from juneau.cli.kubectl import names, pods, system, tenant
-from juneau.cli.kubectl.queries import SYSTEM, Cluster, ClusterError, Forbidden, for_each
+from juneau.cli.kubectl import describe_as_tenant, dns_query, pods, system_pods
+from juneau.cli.kubectl.cluster_client import SYSTEM, Cluster, ClusterError, Forbidden, for_each
 from juneau.cli.kubectl.report import report
 from juneau.cli.kubectl.sysdump import write
 from juneau.cli.kubectl.trace import Trace, cannot_send
-from juneau.control.api.kinds import UnknownKind, find_kind
+from juneau.control.api.discovery.kind_names import UnknownKind, find_kind
 from juneau.control.api.resources import Node, Pod, Subnet, Vpc
 from juneau.control.audit import open_vpcs
 
@@ -91,9 +91,9 @@ def describe(
         facts = [*objects.facts(cluster, found), *objects.notes(cluster)]
         problems = list(objects.problems(cluster, found))
     except Forbidden:
-        if wanted not in tenant.KINDS:
+        if wanted not in describe_as_tenant.KINDS:
             raise
-        facts, problems = tenant.look(cluster, wanted, name)
+        facts, problems = describe_as_tenant.look(cluster, wanted, name)
     report(facts, problems, output)
 
 
@@ -135,9 +135,9 @@ def query(
     facts = [("from", f"{client}, {objects.place(cluster, client)}")]
     found = cannot_send(cluster, client) or list(pods.other_server(cluster, client))
     if not found:
-        answer = names.resolve(cluster, client, name, number)
+        answer = dns_query.resolve(cluster, client, name, number)
         facts += answer.facts()
-        found = [] if answer.has(number) else names.why_not(cluster, client, answer)
+        found = [] if answer.has(number) else dns_query.why_not(cluster, client, answer)
     report(facts, found, output)
 
 
@@ -235,7 +235,7 @@ def _on_nodes(cluster: Cluster, nodes: list[str] | None, output: Format, *comman
     else:
         print("\n".join(f"node {node}\n{text}" for node, text in answers.items()), end="", flush=True)
     errors = [
-        next((each.cause for each in system.daemon(cluster, node)), f"node {node}: {error}")
+        next((each.cause for each in system_pods.daemon(cluster, node)), f"node {node}: {error}")
         for node, error in found.items()
         if node not in answers
     ]

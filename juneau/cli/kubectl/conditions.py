@@ -6,12 +6,12 @@ import re
 from collections.abc import Iterator
 from typing import Final
 
-from juneau.cli.kubectl import system
-from juneau.cli.kubectl.queries import Cluster, Forbidden
+from juneau.cli.kubectl import system_pods
+from juneau.cli.kubectl.cluster_client import Cluster, Forbidden
 from juneau.cli.kubectl.report import Finding
 from juneau.control.api import resources as res
 from juneau.control.api.resources import Resource
-from juneau.control.api.resources.interface import NAMESPACE_ALLOWED
+from juneau.control.api.resources.network_interface import NAMESPACE_ALLOWED
 
 _OTHER: Final = re.compile(r"\b([A-Z]\w+) (\S+) (?:is not ready|has no number yet)")
 """In a message whose advice is `_SEE`."""
@@ -23,9 +23,9 @@ def not_ready(cluster: Cluster, resource: Resource, what: str = "") -> Iterator[
     """Yield why an object is not ready. `what`: how that shows."""
     what, ready = what or f"{resource} is not ready", _ready(resource)
     if ready is None or is_outdated(resource):  # an older report may not be true any more
-        yield from system.waits_for_controller(cluster, f"the latest change of {resource} has no effect")
+        yield from system_pods.waits_for_controller(cluster, f"the latest change of {resource} has no effect")
     elif ready.reason == "ReconcileFailed":  # its message is that of any error
-        yield Finding(f"{what}: {ready.message}", system.CONTROLLER_LOG)
+        yield Finding(f"{what}: {ready.message}", system_pods.CONTROLLER_LOG)
     elif ready.status != "True":
         yield from_message(cluster, what, ready.message or ready.reason)
 

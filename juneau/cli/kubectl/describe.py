@@ -5,19 +5,19 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from juneau.cli.kubectl import checks, pods, policies, services, system
-from juneau.cli.kubectl.queries import Cluster, Forbidden
+from juneau.cli.kubectl import checks, pods, policies, services, system_pods
+from juneau.cli.kubectl.cluster_client import Cluster, Forbidden
+from juneau.cli.kubectl.pod_status import has_ended, state
 from juneau.cli.kubectl.report import Fact, Finding
-from juneau.cli.kubectl.states import has_ended, state
 from juneau.control import audit as allocation
-from juneau.control.api import naming
+from juneau.control.api import generated_names
 from juneau.control.api import resources as res
 from juneau.control.api.admission.tenancy import of_service
-from juneau.control.api.calls import service_of, vpc_of
+from juneau.control.api.conversion.service_access import service_of, vpc_of
+from juneau.control.api.discovery.printer_columns import rows
 from juneau.control.api.installation import SERVICE_CIDR_HINT
-from juneau.control.api.pod_ranges import POD_CIDR_HINT
+from juneau.control.api.ipam.pod_cidrs import POD_CIDR_HINT
 from juneau.control.api.resources import Pod, Resource, Service, Subnet, Vpc, VpcEndpoint
-from juneau.control.api.table import rows
 from juneau.model import policy
 from juneau.model.cluster import DEFAULT_VPC
 from juneau.model.tenancy import TRUSTING
@@ -71,7 +71,7 @@ def sections(cluster: Cluster, resource: Resource) -> Iterator[Iterable[Fact]]:
 
 def notes(cluster: Cluster) -> Iterator[Fact]:
     """What is worth knowing, but need not be the cause of anything that the user has asked about."""
-    for each in system.control_plane(cluster):
+    for each in system_pods.control_plane(cluster):
         yield "note", each.cause
 
 
@@ -91,7 +91,7 @@ def audit(cluster: Cluster) -> Iterator[Finding]:
     if contradictions:  # a controller may have been between two steps
         cluster.read_all()
         contradictions &= set(allocation.audit(cluster.objects))
-    yield from (absent := list(system.control_plane(cluster)))
+    yield from (absent := list(system_pods.control_plane(cluster)))
     for text in allocation.service_ranges(cluster.objects):
         yield Finding(text, SERVICE_CIDR_HINT)
     for text in allocation.pod_ranges(cluster.objects):
@@ -246,7 +246,7 @@ def _routes(cluster: Cluster, subnet: Subnet) -> Iterator[Fact]:
 
 
 def _pool(cluster: Cluster, subnet: Subnet) -> res.AllocationPool | None:
-    return cluster.get(res.AllocationPool, naming.subnet_pool(subnet.name))
+    return cluster.get(res.AllocationPool, generated_names.subnet_pool(subnet.name))
 
 
 def _table(cluster: Cluster, subnet: Subnet) -> res.RouteTable | None:

@@ -7,15 +7,15 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Final
 
-from juneau.cli.kubectl import conditions, system
-from juneau.cli.kubectl.queries import SYSTEM, Cluster, Forbidden
+from juneau.cli.kubectl import conditions, system_pods
+from juneau.cli.kubectl.cluster_client import SYSTEM, Cluster, Forbidden
+from juneau.cli.kubectl.pod_status import has_ended, state
 from juneau.cli.kubectl.report import Finding
-from juneau.cli.kubectl.spelling import mistakes
-from juneau.cli.kubectl.states import has_ended, state
-from juneau.control.api import naming
+from juneau.cli.kubectl.suggestions import mistakes
+from juneau.control.api import generated_names
 from juneau.control.api import resources as res
 from juneau.control.api.resources import ANNOTATION, Pod, Service
-from juneau.model import probes
+from juneau.model import probe_ports as probes
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 
 _LEFT_ALONE: Final = ("kube-system", SYSTEM)
@@ -38,12 +38,12 @@ def inside(cluster: Cluster, pod: Pod) -> Iterator[Finding]:
         yield from conditions.not_allowed(cluster, interface, str(pod))
     yield from no_address(cluster, pod)
     if cluster.vpc_of(pod) != DEFAULT_VPC and pod.spec.node_name:
-        yield from system.daemon(cluster, pod.spec.node_name)
+        yield from system_pods.daemon(cluster, pod.spec.node_name)
 
 
 def interface_of(cluster: Cluster, pod: Pod) -> res.NetworkInterface | None:
     """That of an earlier Pod with the same name does not count."""
-    found = cluster.get(res.NetworkInterface, naming.interface(pod.name), pod.namespace)
+    found = cluster.get(res.NetworkInterface, generated_names.interface(pod.name), pod.namespace)
     return found if found is not None and found.spec.pod_ref.uid == pod.metadata.uid else None
 
 
@@ -103,11 +103,11 @@ def no_address(cluster: Cluster, pod: Pod) -> Iterator[Finding]:
     what = f"{pod} has no address in Subnet {pod.subnet}"
     interface = interface_of(cluster, pod)
     if interface is None:
-        yield from () if pod.status.pod_ip else system.waits_for_controller(cluster, what)
+        yield from () if pod.status.pod_ip else system_pods.waits_for_controller(cluster, what)
     elif interface.status.address and pod.status.pod_ip not in ("", interface.status.address):
         is_there = False
         with suppress(Forbidden):
-            is_there = not list(system.daemon(cluster, pod.spec.node_name))
+            is_there = not list(system_pods.daemon(cluster, pod.spec.node_name))
         advice = renew(pod) if is_there else f"when juneau's daemon on its node is ready, {renew(pod)}"
         yield Finding(f"{what}: it has got {pod.status.pod_ip} from another network", advice)
     elif not pod.status.pod_ip:
@@ -121,7 +121,7 @@ def not_started(cluster: Cluster, pod: Pod) -> Iterator[Finding]:
     elif not pod.status.pod_ip:
         found = list(no_address(cluster, pod))
         if not found and cluster.vpc_of(pod) != DEFAULT_VPC and pod.spec.node_name:
-            found = list(system.daemon(cluster, pod.spec.node_name))
+            found = list(system_pods.daemon(cluster, pod.spec.node_name))
         yield from found or [last_words(cluster, pod)]
 
 

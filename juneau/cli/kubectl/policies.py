@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from juneau.cli.kubectl.queries import Cluster
+from juneau.cli.kubectl.cluster_client import Cluster
+from juneau.cli.kubectl.pod_status import has_ended
 from juneau.cli.kubectl.report import Fact
-from juneau.cli.kubectl.states import has_ended
-from juneau.control.api.network_policies import policy_of, shortfalls
+from juneau.control.api.conversion.network_policies import policy_of, shortfalls
 from juneau.control.api.resources import NetworkPolicy, Pod
 from juneau.model.cluster import DEFAULT_SUBNET
-from juneau.model.network_policy import Direction
+from juneau.model.netpol.semantics import Direction
 from juneau.model.steps import finish
 
 

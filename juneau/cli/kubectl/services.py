@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Final
 
-from juneau.cli.kubectl import conditions, pods, system
-from juneau.cli.kubectl.queries import Cluster
+from juneau.cli.kubectl import conditions, pods, system_pods
+from juneau.cli.kubectl.cluster_client import Cluster
+from juneau.cli.kubectl.pod_status import containers, has_ended, state
 from juneau.cli.kubectl.report import Finding
-from juneau.cli.kubectl.spelling import SIMILAR, mistakes, similarity
-from juneau.cli.kubectl.states import containers, has_ended, state
+from juneau.cli.kubectl.suggestions import SIMILAR, mistakes, similarity
 from juneau.control.api import resources as res
-from juneau.control.api.admission import inbound
-from juneau.control.api.problems import did_you_mean
+from juneau.control.api.admission import ingress
+from juneau.control.api.manifest.problems import did_you_mean
 from juneau.control.api.resources import ANNOTATION, Pod, Service
 from juneau.model import policy
 from juneau.model.cluster import DEFAULT_VPC
@@ -33,7 +33,7 @@ def check(cluster: Cluster, service: Service) -> Iterator[Finding]:
     if not policy.has_service_routing(owner.spec) and (owner.name != DEFAULT_VPC or service.shared):
         cause = f"{service} belongs to {owner}, which has no Service routing"
         yield Finding(cause, f"set spec.service.consume: true in {owner}")
-    if closed := inbound.closed(cluster.objects, service):
+    if closed := ingress.closed(cluster.objects, service):
         yield Finding(f"{service}: {closed.cause}", closed.hint)
     yield from backends(cluster, service)
 
@@ -82,7 +82,7 @@ def _no_owner(cluster: Cluster, service: Service) -> Iterator[Finding]:
         cause = f"{service} waits for Subnet {awaited}, which its namespace names and which does not exist"
         yield Finding(cause, "create it")
     else:
-        yield from system.waits_for_controller(cluster, f"{service} has no Vpc yet")
+        yield from system_pods.waits_for_controller(cluster, f"{service} has no Vpc yet")
 
 
 def _unknown_vpc(cluster: Cluster, service: Service, name: str) -> Iterator[Finding]:

@@ -14,9 +14,9 @@ from zipfile import ZIP_DEFLATED, ZipFile
 
 from juneau import __version__
 from juneau.cli.kubectl import describe
-from juneau.cli.kubectl.queries import DAEMON, SYSTEM, Cluster, ClusterError, for_each, full_name
+from juneau.cli.kubectl.cluster_client import DAEMON, SYSTEM, Cluster, ClusterError, for_each, full_name
+from juneau.control.api.discovery.printer_columns import values
 from juneau.control.api.resources import ALL, ANNOTATION, API_VERSION, Pod, Resource
-from juneau.control.api.table import values
 
 _LEFT_OUT: Final = "<left out>"
 _METADATA: Final = (

@@ -6,11 +6,11 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
-from juneau.cli.kubectl import checks, names, pods, system, tunnel
+from juneau.cli.kubectl import checks, dns_query, pods, system_pods, tunnel
+from juneau.cli.kubectl.cluster_client import Cluster, ClusterError
 from juneau.cli.kubectl.describe import place
-from juneau.cli.kubectl.queries import Cluster, ClusterError
+from juneau.cli.kubectl.pod_status import has_ended
 from juneau.cli.kubectl.report import Fact, Finding
-from juneau.cli.kubectl.states import has_ended
 from juneau.control.api.resources import ANNOTATION, Pod, Service
 from juneau.model.cluster import DEFAULT_VPC
 from juneau.node.features.causes import BY_SERVICE
@@ -34,7 +34,7 @@ def cannot_send(cluster: Cluster, pod: Pod) -> list[Finding]:
     advice = "from there, a VpcEndpoint in Vpc default leads to a Service of a VPC"
     if pods.may_join(pod):
         advice += f"; to be in a VPC, the Pod or its template needs the annotation {ANNOTATION}subnet"
-    return not_connected(cluster, pod, advice) or list(system.daemon(cluster, pod.spec.node_name))
+    return not_connected(cluster, pod, advice) or list(system_pods.daemon(cluster, pod.spec.node_name))
 
 
 class Trace:
@@ -57,10 +57,10 @@ class Trace:
             if found := list(pods.other_server(cluster, source)):
                 self.facts.append(("result", "not traced: give the address instead of the name"))
                 return found
-            answer = names.resolve(cluster, source, host)
+            answer = dns_query.resolve(cluster, source, host)
             if not (host := answer.address):
                 self.facts.append(("result", "the name has no address"))
-                return names.why_not(cluster, source, answer)
+                return dns_query.why_not(cluster, source, answer)
             self.facts.append(("dns", f"{answer.name} is {host}"))
         query = {"source": f"{source.namespace}/{source.name}", "target": host + colon + port}
         query |= {"vpc": cluster.vpc_of(pod)} if pod else {}
@@ -102,7 +102,7 @@ class Trace:
         cluster, here = self._cluster, self._source.spec.node_name
         for node in nodes[:_MOST_TUNNELS]:
             try:
-                if list(system.daemon(cluster, node)):  # the tunnel works without it, but not the test
+                if list(system_pods.daemon(cluster, node)):  # the tunnel works without it, but not the test
                     raise ClusterError("juneau's daemon there is not ready")
                 found = list(tunnel.check(cluster, here, node))
             except ClusterError as error:

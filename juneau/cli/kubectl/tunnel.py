@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 from ipaddress import IPv4Address
 from threading import Timer
 
-from juneau.cli.kubectl.queries import DAEMON, PATIENCE_S, SYSTEM, Cluster, ClusterError, last_error
+from juneau.cli.kubectl.cluster_client import DAEMON, PATIENCE_S, SYSTEM, Cluster, ClusterError, last_error
 from juneau.cli.kubectl.report import Finding
 from juneau.control.api.resources import Node
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Any, ClassVar, Final, Generic, Literal, TypeVar
 
-from juneau.control.api import naming
-from juneau.control.api.admission import Refusal, sizes, tenancy
+from juneau.control.api import generated_names
+from juneau.control.api.admission import Refusal, size_limits, tenancy
+from juneau.control.api.graph.deletion_protection import FINALIZER, users
+from juneau.control.api.graph.objects import Objects
 from juneau.control.api.installation import Installation
-from juneau.control.api.objects import Objects
-from juneau.control.api.protection import FINALIZER, users
 from juneau.control.api.resources import (
     AllocationClaim,
     AllocationClaimSpec,
@@ -106,7 +106,7 @@ class Controller(Generic[R]):
 
     def above_limits(self, resource: R) -> Condition | None:
         """Return a condition for an object that was stored above a limit, before or without admission."""
-        for found in sizes.excess(self.objects, resource, resource):
+        for found in size_limits.excess(self.objects, resource, resource):
             text = f"{found}; {found.limit.stored}, but it cannot grow: {found.limit.hint}"
             return condition(WITHIN_LIMITS, False, "TooLarge", text)
         return None
@@ -213,7 +213,7 @@ class Controller(Generic[R]):
             requested_number=requested.number if requested else 0,
             requested_ip=requested.ip if requested else "",
         )
-        name = naming.claim(pool, owner.key, attribute)
+        name = generated_names.claim(pool, owner.key, attribute)
         return await self.own(owner, AllocationClaim(metadata=ObjectMeta(name=name), spec=spec))
 
     async def release(self, owner: Resource, *kept: AllocationClaim | None) -> None:

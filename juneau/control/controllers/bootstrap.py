@@ -6,7 +6,7 @@ from contextlib import suppress
 from ipaddress import IPv4Network
 from typing import Any, Final
 
-from juneau.control.api import naming
+from juneau.control.api import generated_names
 from juneau.control.api.installation import Installation
 from juneau.control.api.resources import (
     BOOTSTRAP_VPC,
@@ -19,12 +19,11 @@ from juneau.control.api.resources import (
     Subnet,
     SubnetSpec,
 )
-from juneau.control.controllers.allocation import ClaimController, PoolController
 from juneau.control.controllers.base import Controller
 from juneau.control.controllers.dns import DNSRecordController, DNSZoneController
-from juneau.control.controllers.endpoint import VpcEndpointController
-from juneau.control.controllers.gateway import NATGatewayController
-from juneau.control.controllers.interface import (
+from juneau.control.controllers.ipam import ClaimController, PoolController
+from juneau.control.controllers.nat_gateway import NATGatewayController
+from juneau.control.controllers.network_interface import (
     NetworkInterfaceController,
     NodeController,
     PodController,
@@ -40,6 +39,7 @@ from juneau.control.controllers.transit import (
     VpcPeeringController,
 )
 from juneau.control.controllers.vpc import VpcController
+from juneau.control.controllers.vpc_endpoint import VpcEndpointController
 from juneau.control.store.interface import AlreadyExists, Store
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 
@@ -71,10 +71,10 @@ _MAX_VNI: Final = 2**24 - 1
 def resources(installation: Installation) -> tuple[Resource, ...]:
     cidr = _as_subnet(installation.pod_cidr)
     return (
-        _numbers(naming.VPC_IDS, _MAX_ID),
-        _numbers(naming.VNIS, _MAX_VNI),
-        _numbers(naming.ROUTE_TABLE_IDS, _MAX_ID),
-        _numbers(naming.TRANSIT_TABLE_IDS, _MAX_ID),
+        _numbers(generated_names.VPC_IDS, _MAX_ID),
+        _numbers(generated_names.VNIS, _MAX_VNI),
+        _numbers(generated_names.ROUTE_TABLE_IDS, _MAX_ID),
+        _numbers(generated_names.TRANSIT_TABLE_IDS, _MAX_ID),
         BOOTSTRAP_VPC,
         Subnet(metadata=ObjectMeta(name=DEFAULT_SUBNET), spec=SubnetSpec(vpc=DEFAULT_VPC, cidr=cidr)),
     )

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from juneau.control.api import private_names
-from juneau.control.api.admission import names
+from juneau.control.api.admission import private_dns as names
+from juneau.control.api.conversion import private_dns
 from juneau.control.api.resources import (
     Condition,
     DNSRecord,
@@ -36,7 +36,7 @@ class DNSZoneController(Controller[DNSZone]):
     def _state(self, zone: DNSZone) -> Condition:
         if missing := self.missing(Key("Vpc", zone.spec.vpc)):
             return missing
-        if older := private_names.older_zone(self.objects, zone):
+        if older := private_dns.older_zone(self.objects, zone):
             text = f"{older} has the domain {zone.spec.domain} too and is older: delete one of the two"
             return ready(False, "DuplicateZone", text)
         return ready(True, "Ready")
@@ -61,8 +61,8 @@ class DNSRecordController(Controller[DNSRecord]):
 
     async def reconcile(self, record: DNSRecord) -> None:
         try:
-            found = await private_names.addresses(self.objects, record, self._vpc(record))
-        except private_names.Unusable as error:
+            found = await private_dns.addresses(self.objects, record, self._vpc(record))
+        except private_dns.Unusable as error:
             await self.report(record, ready(False, error.reason, str(error)), addresses=())
         else:
             await self.report(record, ready(True, "Ready"), addresses=tuple(map(str, found)))
@@ -72,12 +72,12 @@ class DNSRecordController(Controller[DNSRecord]):
         name = record.spec.zone
         zone = self.objects.get(DNSZone, name)
         if zone is None:
-            raise private_names.Unusable("ZoneNotFound", f"DNSZone {name} does not exist: create it")
+            raise private_dns.Unusable("ZoneNotFound", f"DNSZone {name} does not exist: create it")
         if zone.is_deleted or not zone.status.is_true("Ready"):
-            raise private_names.Unusable("ZoneNotReady", f"DNSZone {name} is not ready: see its conditions")
+            raise private_dns.Unusable("ZoneNotReady", f"DNSZone {name} is not ready: see its conditions")
         for refusal in names.full_name(self.objects, record, self.installation):  # its zone may be younger
-            raise private_names.Unusable("InvalidName", refusal.message)
-        if older := private_names.older_record(self.objects, record):
+            raise private_dns.Unusable("InvalidName", refusal.message)
+        if older := private_dns.older_record(self.objects, record):
             text = f"{older} has the name {record.spec.name} too and is older: delete one of the two"
-            raise private_names.Unusable("DuplicateRecord", text)
+            raise private_dns.Unusable("DuplicateRecord", text)
         return zone.spec.vpc

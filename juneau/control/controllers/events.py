@@ -10,7 +10,7 @@ import logging
 from typing import Any, Final
 from uuid import uuid4
 
-from juneau.control.api.pod_ranges import PODS_IN_RANGE
+from juneau.control.api.ipam.pod_cidrs import PODS_IN_RANGE
 from juneau.control.api.resources import (
     DEFAULT_NAMESPACE,
     GROUP,
@@ -22,7 +22,7 @@ from juneau.control.api.resources import (
     Status,
 )
 from juneau.control.api.resources.core import NODE_PORTS
-from juneau.control.api.resources.interface import NAMESPACE_ALLOWED
+from juneau.control.api.resources.network_interface import NAMESPACE_ALLOWED
 from juneau.control.store.connection import Connection, timestamp
 from juneau.control.store.interface import AlreadyExists, StoreError
 

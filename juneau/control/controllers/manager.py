@@ -10,16 +10,16 @@ from contextlib import nullcontext
 from functools import partial
 from typing import Any, Final
 
+from juneau.control.api.graph.objects import only_status_differs
+from juneau.control.api.graph.references import targets
+from juneau.control.api.graph.tenant import tenant_of
 from juneau.control.api.installation import Installation
-from juneau.control.api.objects import only_status_differs
-from juneau.control.api.references import targets
 from juneau.control.api.resources import ALL, Key, NetworkPolicy, Own, Resource, is_namespaced
-from juneau.control.api.tenant import tenant_of
 from juneau.control.controllers.base import Controller, TryAgain, ready
-from juneau.control.controllers.queue import WorkQueue
+from juneau.control.controllers.fair_queue import WorkQueue
 from juneau.control.store.informer import Informer, OnChange
 from juneau.control.store.interface import Busy, Conflict, NotFound, Store, StoreError, Unavailable
-from juneau.model.turns import checkpoint, reproducible
+from juneau.model.time_slices import checkpoint, reproducible
 
 log = logging.getLogger(__name__)
 

@@ -13,11 +13,11 @@ from uuid import uuid4
 from aiohttp import web
 
 from juneau.control.api.installation import Installation
+from juneau.control.connection_quota import RUNNER_OPTIONS, PublicPort, Room
 from juneau.control.controllers.bootstrap import CONTROLLERS, bootstrap
-from juneau.control.controllers.election import Election, Terms
 from juneau.control.controllers.events import Events
+from juneau.control.controllers.leader_election import Election, Terms
 from juneau.control.controllers.manager import Manager
-from juneau.control.public_port import RUNNER_OPTIONS, PublicPort, Room
 from juneau.control.store.client import ApiStore
 from juneau.control.store.connection import Connection
 from juneau.control.store.interface import StoreError

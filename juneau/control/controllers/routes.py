@@ -9,8 +9,9 @@ from ipaddress import IPv4Network
 from itertools import accumulate, chain
 from typing import Final
 
-from juneau.control.api import naming, topology
-from juneau.control.api.admission import api_server, gateways
+from juneau.control.api import generated_names
+from juneau.control.api.admission import api_server, nat_gateways
+from juneau.control.api.graph import topology
 from juneau.control.api.resources import (
     AUTOMATIC,
     Condition,
@@ -30,7 +31,7 @@ from juneau.control.api.resources import (
 )
 from juneau.control.controllers.base import Controller, absent, condition, number, pending, ready, shortened
 from juneau.model import policy
-from juneau.model.turns import paced
+from juneau.model.time_slices import paced
 
 _CONNECTED: Final = Via(type="connected")
 
@@ -82,7 +83,7 @@ class RouteTableController(Controller[RouteTable]):
         return self.objects.referring(RouteTable, Key("Vpc", vpc))
 
     async def reconcile(self, table: RouteTable) -> None:
-        claim = await self.claim(table, naming.ROUTE_TABLE_IDS, "status.tableID")
+        claim = await self.claim(table, generated_names.ROUTE_TABLE_IDS, "status.tableID")
         table_id = number(claim)
         vpc = self.objects.get(Vpc, table.spec.vpc)
         if vpc is None:
@@ -161,7 +162,7 @@ class RouteTableController(Controller[RouteTable]):
         gateway = self.objects.get(NATGateway, route.via.nat_gateway)
         if gateway is None:
             return f"NATGateway {route.via.nat_gateway} does not exist: create it"
-        if cause := gateways.foreign(table, gateway):
+        if cause := nat_gateways.foreign(table, gateway):
             return f"{cause}: name another"
         return not_ready(gateway)
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from juneau.control.api.admission import inbound, services, tenancy
+from juneau.control.api.admission import ingress, services, tenancy
+from juneau.control.api.mutation.service_labels import with_vpc
 from juneau.control.api.resources import (
     ANNOTATION,
     Condition,
@@ -18,10 +19,9 @@ from juneau.control.api.resources import (
     now,
 )
 from juneau.control.api.resources.core import NODE_PORTS, SERVICE_READY, ServiceStatus
-from juneau.control.api.service_mutation import with_vpc
 from juneau.control.controllers.base import WITHIN_LIMITS, Controller, condition, ready
 from juneau.model.cluster import DEFAULT_VPC
-from juneau.model.turns import paced
+from juneau.model.time_slices import paced
 
 _LEFT_OUT: Final = ("SubnetNotFound", "VpcNotFound", "NamespaceNotAllowed")
 """With these problems, nodes do not serve a Service at all."""
@@ -68,11 +68,11 @@ class ServiceController(Controller[Service]):
     def _node_ports(self, service: Service, problem: Condition | None) -> Condition | None:
         if service.vpc == DEFAULT_VPC or not service.has_node_ports:
             return None
-        if closed := inbound.closed(self.objects, service):
+        if closed := ingress.closed(self.objects, service):
             return condition(NODE_PORTS, False, "NodePortsNotAllowed", closed.message)
         if problem is not None and problem.reason in _LEFT_OUT:
             return problem
-        return condition(NODE_PORTS, True, "Open", "; ".join(map(str, inbound.ignored(service))))
+        return condition(NODE_PORTS, True, "Open", "; ".join(map(str, ingress.ignored(service))))
 
 
 def _text(state: Condition | CoreCondition | None) -> tuple[str, str] | None:

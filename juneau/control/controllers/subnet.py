@@ -6,9 +6,9 @@ from collections.abc import Iterator, Sequence
 from ipaddress import IPv4Address
 from typing import Any
 
-from juneau.control.api import naming
-from juneau.control.api.admission import cluster_ranges, networks, overlaps, settings
-from juneau.control.api.ranges import Range
+from juneau.control.api import generated_names
+from juneau.control.api.admission import cidr_overlaps, cluster_cidrs, networks, service_settings
+from juneau.control.api.graph.cidr_index import Range
 from juneau.control.api.resources import (
     AllocationClaim,
     AllocationLease,
@@ -28,7 +28,7 @@ from juneau.control.api.resources import (
     Vpc,
 )
 from juneau.control.controllers.base import Controller, number, pending, ready
-from juneau.control.controllers.pod_ranges import PodRanges
+from juneau.control.controllers.pod_cidrs import PodRanges
 from juneau.model import addressing
 from juneau.model.addressing import InstalledService
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC, Settings
@@ -58,7 +58,7 @@ class SubnetController(Controller[Subnet]):
             await self.release(subnet)
             await self.report(subnet, obstacle)  # without a number, nodes and routes leave it out
             return
-        vni = await self.claim(subnet, naming.VNIS, "status.vni")
+        vni = await self.claim(subnet, generated_names.VNIS, "status.vni")
         waiting = [] if number(vni) else [pending(vni)]
         claims: dict[str, AllocationClaim | None] = {}
         fields: dict[str, object] = {"vni": number(vni)}
@@ -85,7 +85,7 @@ class SubnetController(Controller[Subnet]):
         kept = addressing.reserved(cidr, self.installation.services)
         usable = sorted(ip for ip in kept if ip not in (cidr.network_address, cidr.broadcast_address))
         spec = AllocationPoolSpec(type="ip", ip=IpRange(cidrs=(cidr,), excluded=tuple(map(str, usable))))
-        name = naming.subnet_pool(subnet.name)
+        name = generated_names.subnet_pool(subnet.name)
         return await self.own(subnet, AllocationPool(metadata=ObjectMeta(name=name), spec=spec))
 
     def _levels(self, subnet: Subnet) -> list[Settings]:
@@ -99,11 +99,11 @@ class SubnetController(Controller[Subnet]):
 
         A service that is disabled keeps the address that it had, because running Pods know it.
         """
-        pool, running = naming.subnet_pool(subnet.name), {service.name for service in enabled}
+        pool, running = generated_names.subnet_pool(subnet.name), {service.name for service in enabled}
         found = {}
         for service in self.installation.services:
             field = f"status.services.{service.name}"
-            had = self.objects.get(AllocationClaim, naming.claim(pool, subnet.key, field))
+            had = self.objects.get(AllocationClaim, generated_names.claim(pool, subnet.key, field))
             if service.offset is None and (service.name in running or (had and had.is_owned_by(subnet))):
                 found[service.name] = await self.claim(subnet, pool, field)
         return found
@@ -129,7 +129,9 @@ class SubnetController(Controller[Subnet]):
     def _user(self, subnet: Subnet, address: IPv4Address) -> ResourceReference | None:
         """Return the object that had `address` before the service was installed."""
         value = AllocationValue(ip=str(address))
-        lease = self.objects.get(AllocationLease, naming.lease(naming.subnet_pool(subnet.name), value))
+        lease = self.objects.get(
+            AllocationLease, generated_names.lease(generated_names.subnet_pool(subnet.name), value)
+        )
         claim = self.objects.get(AllocationClaim, lease.spec.claim_ref.name) if lease else None
         user = claim.spec.resource_ref if claim else None
         return user if user and user.kind != "Subnet" else None
@@ -166,13 +168,19 @@ class SubnetController(Controller[Subnet]):
 
         objects, own = self.objects, Range(subnet.key, subnet.spec.vpc, subnet.spec.cidr)
         return (
-            self.refusal(subnet, "Overlapping", overlaps.with_others(objects, "spec.cidr", own, came_first))
-            or self.refusal(subnet, "Overlapping", overlaps.with_services(objects, own, self.installation))
-            or self.refusal(
-                subnet, "Overlapping", cluster_ranges.of_subnet(objects, subnet, self.installation)
+            self.refusal(
+                subnet, "Overlapping", cidr_overlaps.with_others(objects, "spec.cidr", own, came_first)
             )
             or self.refusal(
-                subnet, "InvalidSettings", settings.of_subnet(objects, subnet, None, self.installation)
+                subnet, "Overlapping", cidr_overlaps.with_services(objects, own, self.installation)
+            )
+            or self.refusal(
+                subnet, "Overlapping", cluster_cidrs.of_subnet(objects, subnet, self.installation)
+            )
+            or self.refusal(
+                subnet,
+                "InvalidSettings",
+                service_settings.of_subnet(objects, subnet, None, self.installation),
             )
         )
 

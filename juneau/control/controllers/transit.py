@@ -7,8 +7,8 @@ from ipaddress import IPv4Network
 from itertools import chain
 from typing import Literal
 
-from juneau.control.api import naming
-from juneau.control.api.admission import connections, overlaps
+from juneau.control.api import generated_names
+from juneau.control.api.admission import cidr_overlaps, inter_vpc
 from juneau.control.api.resources import (
     Key,
     ObjectMeta,
@@ -33,7 +33,7 @@ from juneau.control.controllers.base import (
     shortened,
 )
 from juneau.control.controllers.routes import by_address, not_ready
-from juneau.model.turns import paced
+from juneau.model.time_slices import paced
 
 
 class VpcPeeringController(Controller[VpcPeering]):
@@ -47,7 +47,7 @@ class VpcPeeringController(Controller[VpcPeering]):
         one, other = (Key("Vpc", name) for name in peering.spec.vpcs)
         problem = self.missing(one, other)
         if problem is None and not _was_checked(peering):
-            refusals = overlaps.between(self.objects, one.name, [other], self.installation)
+            refusals = cidr_overlaps.between(self.objects, one.name, [other], self.installation)
             problem = self.refusal(peering, "Overlapping", refusals)
         await self.report(peering, problem or ready(True, "ReconcileSucceeded"))
 
@@ -97,10 +97,10 @@ class TransitGatewayAttachmentController(Controller[TransitGatewayAttachment]):
         tables = dict.fromkeys((attachment.association, *attachment.propagations))
         needed += [Key("TransitGatewayRouteTable", name) for name in tables]
         spec, used = attachment.spec, sorted(attachment.tables)
-        foreign = connections.foreign_tables(self.objects, spec.transit_gateway, used)
+        foreign = inter_vpc.foreign_tables(self.objects, spec.transit_gateway, used)
         problem = self.missing(*needed) or self.refusal(attachment, "RouteTableForeign", foreign)
         if problem is None and not _was_checked(attachment):
-            refusals = overlaps.between(self.objects, spec.vpc, used, self.installation)
+            refusals = cidr_overlaps.between(self.objects, spec.vpc, used, self.installation)
             problem = self.refusal(attachment, "Overlapping", refusals)
         await self.report(attachment, problem or ready(True, "ReconcileSucceeded"))
 
@@ -125,7 +125,7 @@ class TransitGatewayRouteTableController(Controller[TransitGatewayRouteTable]):
         return (Key("TransitGatewayRouteTable", name) for name in attachment.propagations)
 
     async def reconcile(self, table: TransitGatewayRouteTable) -> None:
-        claim = await self.claim(table, naming.TRANSIT_TABLE_IDS, "status.tableID")
+        claim = await self.claim(table, generated_names.TRANSIT_TABLE_IDS, "status.tableID")
         table_id = number(claim)
         routes: dict[IPv4Network, ResolvedTransitRoute] = {}
         wanted = [(each, self._subnets(each)) async for each in paced(self._propagating(table))]

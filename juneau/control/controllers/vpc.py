@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from juneau.control.api import naming
+from juneau.control.api import generated_names
 from juneau.control.api.admission import api_server, tenancy
-from juneau.control.api.pools import Values, endpoint_range
-from juneau.control.api.protection import users
+from juneau.control.api.graph.deletion_protection import users
+from juneau.control.api.ipam.pools import Values, endpoint_range
 from juneau.control.api.resources import (
     AllocationPool,
     AllocationPoolSpec,
@@ -48,7 +48,11 @@ class VpcController(Controller[Vpc]):
                     yield vpc
 
     async def reconcile(self, vpc: Vpc) -> None:
-        claim = None if vpc.name == DEFAULT_VPC else await self.claim(vpc, naming.VPC_IDS, "status.vpcID")
+        claim = (
+            None
+            if vpc.name == DEFAULT_VPC
+            else await self.claim(vpc, generated_names.VPC_IDS, "status.vpcID")
+        )
         vpc_id = DEFAULT_VPC_ID if vpc.name == DEFAULT_VPC else number(claim)
         table = await self._main_table(vpc)
         await self._endpoint_pool(vpc)
@@ -83,7 +87,7 @@ class VpcController(Controller[Vpc]):
         return await self.own(vpc, RouteTable(metadata=ObjectMeta(name=vpc.name), spec=spec))
 
     async def _endpoint_pool(self, vpc: Vpc) -> None:
-        name, pool = naming.endpoint_pool(vpc.name), vpc.spec.endpoint_pool
+        name, pool = generated_names.endpoint_pool(vpc.name), vpc.spec.endpoint_pool
         if pool is not None:
             spec = AllocationPoolSpec(type="ip", ip=endpoint_range(pool.cidrs))
             await self.own(vpc, AllocationPool(metadata=ObjectMeta(name=name), spec=spec))
@@ -93,7 +97,7 @@ class VpcController(Controller[Vpc]):
     def _too_many_nodes(self, vpc: Vpc) -> str:
         """Return a message if a provider cannot give each node a source address; otherwise ""."""
         source = vpc.spec.nat_source_subnet
-        pool = self.objects.get(AllocationPool, naming.subnet_pool(source)) if source else None
+        pool = self.objects.get(AllocationPool, generated_names.subnet_pool(source)) if source else None
         nodes = self.objects.count_referring(ServiceNATAttachment, vpc)
         if pool is None or vpc.name == DEFAULT_VPC or nodes <= (room := Values(pool.spec).capacity):
             return ""

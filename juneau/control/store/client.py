@@ -10,11 +10,11 @@ from typing import Any, Final, Literal, Self
 from pydantic import ValidationError
 
 from juneau.control.api.resources import Core, R, Resource
-from juneau.control.api.selectors import EVERYTHING, Selector
+from juneau.control.api.watch_selectors import EVERYTHING, Selector
 from juneau.control.store import decoding, paths
+from juneau.control.store.api_errors import to_error
 from juneau.control.store.connection import APPLY, JSON, MERGE, ONLY_METADATA, Connection
 from juneau.control.store.interface import Event, Expired, Listing, StoreError, Versions
-from juneau.control.store.status import to_error
 
 log = logging.getLogger(__name__)
 

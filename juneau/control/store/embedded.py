@@ -17,7 +17,7 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias
 from uuid import uuid4
 
 from juneau.control.api.admission import Refusal, Warnings
-from juneau.control.api.objects import Objects
+from juneau.control.api.graph.objects import Objects
 from juneau.control.api.resources import (
     BY_KIND,
     IN_A_LAB,
@@ -33,7 +33,7 @@ from juneau.control.api.resources import (
     is_namespaced,
     now,
 )
-from juneau.control.api.selectors import EVERYTHING, Selector
+from juneau.control.api.watch_selectors import EVERYTHING, Selector
 from juneau.control.store.interface import (
     AlreadyExists,
     Conflict,

@@ -12,12 +12,12 @@ from functools import partial
 from math import inf
 from typing import Any, Final, TypeAlias
 
-from juneau.control.api.objects import Objects
+from juneau.control.api.graph.objects import Objects
 from juneau.control.api.resources import BY_KIND, Key, NetworkPolicy, Resource
-from juneau.control.api.selectors import EVERYTHING, Selector
+from juneau.control.api.watch_selectors import EVERYTHING, Selector
 from juneau.control.store.interface import Expired, NotFound, Refused, Store, StoreError, on_watch_open
 from juneau.model.backoff import Backoff
-from juneau.model.turns import checkpoint, paced
+from juneau.model.time_slices import checkpoint, paced
 
 log = logging.getLogger(__name__)
 

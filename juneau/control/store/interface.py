@@ -7,7 +7,7 @@ from contextvars import ContextVar
 from typing import Generic, Literal, NamedTuple, Protocol
 
 from juneau.control.api.resources import R
-from juneau.control.api.selectors import EVERYTHING, Selector
+from juneau.control.api.watch_selectors import EVERYTHING, Selector
 
 on_watch_open: ContextVar[Callable[[], None]] = ContextVar("on_watch_open", default=lambda: None)
 """Called in the task of a watch when a server has accepted it. Its first event may come a minute later."""

@@ -19,12 +19,12 @@ from pydantic import ValidationError
 from juneau.control.api.admission import Refusal
 from juneau.control.api.resources import IN_A_LAB, R, Resource, Secret
 from juneau.control.store import paths
+from juneau.control.store.api_errors import from_error, status
 from juneau.control.store.connection import APPLY
+from juneau.control.store.discovery import discovery, table
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.control.store.interface import Conflict, Event, Refused, StoreError
-from juneau.control.store.kubectl import discovery, table
-from juneau.control.store.sockets import listen
-from juneau.control.store.status import from_error, status
+from juneau.control.store.unix_sockets import listen
 
 _MAX_BODY: Final = 3 << 20
 _ENCODED: Final = 2048

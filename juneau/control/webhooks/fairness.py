@@ -9,9 +9,9 @@ from collections.abc import Callable, Hashable
 from typing import Final, TypeVar
 from weakref import WeakValueDictionary
 
-from juneau.control.api.objects import Objects
+from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.tenant import tenant_of
 from juneau.control.api.resources import Key
-from juneau.control.api.tenant import tenant_of
 
 _LONG_S: Final = 0.01
 _LONGEST_PAUSE_S: Final = 0.05

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from juneau.control.api.admission import Denied, Refusal, sizes
+from juneau.control.api.admission import Denied, Refusal, size_limits
 from juneau.control.api.admission.refusal import first_of
-from juneau.control.api.network_policies import shortfalls
-from juneau.control.api.objects import Objects
+from juneau.control.api.conversion.network_policies import shortfalls
+from juneau.control.api.graph.objects import Objects
 from juneau.control.api.resources import NetworkPolicy, Resource
 
 
 def review(objects: Objects, new: NetworkPolicy, old: Resource | None) -> list[Refusal]:
     """Return the warnings. Raises Denied."""
-    if refusals := first_of(sizes.quotas(objects, new, old)):
+    if refusals := first_of(size_limits.quotas(objects, new, old)):
         raise Denied(new, refusals)
     return first_of(map(Refusal, shortfalls(new)))

@@ -13,9 +13,9 @@ from collections.abc import Hashable, Iterator, Mapping, Set
 from functools import partial
 from typing import Any, Final
 
-from juneau.control.api.admission import Denied, Refusal, sizes
-from juneau.control.api.corrections import corrections
-from juneau.control.api.objects import Objects
+from juneau.control.api.admission import Denied, Refusal, size_limits
+from juneau.control.api.graph.objects import Objects
+from juneau.control.api.manifest.cidr_normalization import corrections
 from juneau.control.api.resources import (
     KINDS,
     Key,
@@ -34,7 +34,7 @@ from juneau.control.store.client import read_in_turns
 from juneau.control.store.embedded import Admit
 from juneau.control.store.informer import Informer
 from juneau.control.store.interface import StoreError
-from juneau.control.webhooks import ingresses, policies, probes
+from juneau.control.webhooks import ingresses, policies, probe_mutation
 from juneau.control.webhooks.fairness import Scheduler
 
 TIMEOUT_S: Final = 5
@@ -78,7 +78,11 @@ class Reviewer:
         if ingresses.is_ingress(request):
             notes = await run(tenant, lambda: ingresses.warnings(objects, request))
             return {"allowed": True, "warnings": list(map(str, notes))}
-        if found and found.get("kind") == "NetworkPolicy" and not sizes.is_carried(objects, found, None):
+        if (
+            found
+            and found.get("kind") == "NetworkPolicy"
+            and not size_limits.is_carried(objects, found, None)
+        ):
             return {"allowed": True}
         if found and (cause := await run(tenant, lambda: _too_large(objects, request))):
             return _refusal(cause)
@@ -106,10 +110,10 @@ class Reviewer:
                 tenant, partial(policies.review, self._informer.objects, new, old)
             )
         if mutates and isinstance(new, Pod) and isinstance(old, Pod):
-            new = await self._scheduler.run(tenant, partial(probes.keep, new, old))
+            new = await self._scheduler.run(tenant, partial(probe_mutation.keep, new, old))
         admitted, notes = await self._decide(new, old, deadline, tenant)
         if mutates and isinstance(admitted, Pod) and old is None:
-            admitted = await probes.choose(self._informer, admitted, deadline)
+            admitted = await probe_mutation.choose(self._informer, admitted, deadline)
         return admitted, notes
 
     async def _collection(self, part: NetworkInterface | NetworkEndpoint) -> dict[str, Any]:
@@ -168,7 +172,9 @@ class Reviewer:
 def _too_large(objects: Objects, request: Mapping[str, Any]) -> str:
     """Return why the object is refused without being parsed; "": it is not."""
     found, metadata = request["object"], _metadata(request, "object")
-    for refusal in sizes.growth(objects, found | {"metadata": metadata}, request.get("oldObject") or None):
+    for refusal in size_limits.growth(
+        objects, found | {"metadata": metadata}, request.get("oldObject") or None
+    ):
         namespace = metadata.get("namespace", "") if is_namespaced(found["kind"]) else ""
         return f"{Key(found['kind'], metadata['name'], namespace)}: {refusal}"
     return ""

@@ -16,15 +16,15 @@ from aiohttp import web
 from juneau.control.api.admission import Admission
 from juneau.control.api.installation import Installation
 from juneau.control.api.resources import ALL, EndpointSlice, ServiceNATAttachment
-from juneau.control.public_port import RUNNER_OPTIONS, PublicPort
+from juneau.control.connection_quota import RUNNER_OPTIONS, PublicPort
 from juneau.control.store.client import ApiStore
 from juneau.control.store.connection import Connection
 from juneau.control.store.embedded import Admit
 from juneau.control.store.informer import Informer
+from juneau.control.webhooks.certificate_rotation import Rotation
+from juneau.control.webhooks.connection_quotas import Rooms
 from juneau.control.webhooks.fairness import Scheduler, tenant_of_review
 from juneau.control.webhooks.review import TIMEOUT_S, Reviewer
-from juneau.control.webhooks.rooms import Rooms
-from juneau.control.webhooks.rotation import Rotation
 
 log = logging.getLogger(__name__)
 

@@ -2,3 +2,7 @@
 
 The plugin, `cni/juneau-cni.c`, hands all other Pods to the cluster's own network.
 """
+
+from juneau.deprecated import forward
+
+forward(globals())

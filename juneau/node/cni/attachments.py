@@ -18,7 +18,7 @@ from weakref import WeakValueDictionary
 
 from pyroute2.netlink.exceptions import NetlinkError
 
-from juneau.control.api import naming
+from juneau.control.api import generated_names
 from juneau.control.api import resources as res
 from juneau.control.api.admission import Refusal, tenancy
 from juneau.control.api.resources import NetworkEndpoint, NetworkInterface, Subnet
@@ -29,8 +29,8 @@ from juneau.node.base.tasks import in_thread
 from juneau.node.cni import messages
 from juneau.node.cni.messages import CniError, PodName, Request
 from juneau.node.cni.records import IFNAME_PREFIX, Record, Records
-from juneau.node.linux import links
-from juneau.node.linux.links import POD_IFNAME, PodLink
+from juneau.node.linux import veth
+from juneau.node.linux.veth import POD_IFNAME, PodLink
 from juneau.node.sync.follower import Follower
 
 log = logging.getLogger(__name__)
@@ -105,7 +105,7 @@ class Attachments:
             elif self._endpoint(record) is None and self._has_address(record):
                 await self._publish(record)
         lost = found - self._ifnames()  # a record is older than its interface
-        await in_thread(partial(links.remove, lost))
+        await in_thread(partial(veth.remove, lost))
         known = self._ifnames()  # more Pods may have started meanwhile
         for endpoint in self._objects.all(NetworkEndpoint):
             if endpoint.spec.node_name == self._node and endpoint.spec.host_interface not in known:
@@ -138,7 +138,7 @@ class Attachments:
         """Make the interface; blocking."""
         self._records.write(record)  # first, so that the next daemon finds what this one did not finish
         cidr = subnet.spec.cidr
-        links.make(
+        veth.make(
             PodLink(
                 netns=netns,
                 host_ifname=record.host_ifname,
@@ -169,7 +169,7 @@ class Attachments:
         record = self._records.get(container)
         if record is None:
             return
-        await in_thread(partial(links.remove, [record.host_ifname]))
+        await in_thread(partial(veth.remove, [record.host_ifname]))
         try:
             async with asyncio.timeout(_PUBLISH_S):
                 if not self._follower.informer.has_synced:
@@ -279,7 +279,7 @@ def _exists(ifname: str) -> bool:
 
 
 def _interface_name(pod: PodName) -> str:
-    return naming.interface(pod.name, POD_IFNAME)
+    return generated_names.interface(pod.name, POD_IFNAME)
 
 
 def _record(container: str, pod: PodName, interface: NetworkInterface) -> Record:

@@ -1,1 +1,5 @@
-"""The features of the data path, one module each; `table.py` lists them. See docs/extending.md."""
+"""The features of the data path, one module each; `registry.py` lists them. See docs/extending.md."""
+
+from juneau.deprecated import forward
+
+forward(globals())

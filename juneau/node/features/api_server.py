@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator
 
 from juneau.model.cluster import ClusterView, Service, Vpc
 from juneau.model.policy import API_SERVER
-from juneau.node.features import traffic
+from juneau.node.features import flow_metrics
 from juneau.node.features.backends import ports_of
 from juneau.node.features.base import Feature, Parts
 from juneau.node.features.lookup import Lookup
@@ -22,7 +22,7 @@ class ApiServer(Feature[str]):
 
     def __init__(self, parts: Parts) -> None:
         super().__init__(parts)
-        self._traffic = traffic.Traffic(self.plane, "api_server", "the API server", ("vpc",))
+        self._traffic = flow_metrics.Traffic(self.plane, "api_server", "the API server", ("vpc",))
         self.registry.metrics.collectors["api server"] = self._traffic.families
 
     def keys(self, view: ClusterView, item: Vpc) -> Iterator[str]:

@@ -6,13 +6,13 @@ from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, NamedTuple, Protocol, TypeVar
 
-from juneau.control.api.objects import Objects
+from juneau.control.api.graph.objects import Objects
 from juneau.control.api.resources import Key, Resource
 from juneau.model.cluster import ClusterView, Route, Vpc
 from juneau.model.index import Named
 from juneau.node.base.events import NodeEvents
 from juneau.node.features.causes import Cause
-from juneau.node.features.causes.journey import Journey, Step
+from juneau.node.features.causes.traced_packet import Journey, Step
 from juneau.node.features.lookup import Lookup
 from juneau.packetplane import RouteEntry
 from juneau.packetplane.maps.map_entries import MapEntry

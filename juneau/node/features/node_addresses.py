@@ -1,4 +1,4 @@
-"""Closes the addresses of all nodes to NATGateways. `gateway.py` writes the rest of this table."""
+"""Closes the addresses of all nodes to NATGateways. `nat_gateways.py` writes the rest of this table."""
 
 from __future__ import annotations
 

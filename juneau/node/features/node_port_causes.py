@@ -11,12 +11,12 @@ from juneau.model import policy
 from juneau.model.cluster import DEFAULT_VPC, ClusterView, Service, ServicePort
 from juneau.node.features.base import Feature
 from juneau.node.features.causes import WRONG_MAPS, Cause, Reason
-from juneau.node.features.causes.journey import Journey, Stage, Step
 from juneau.node.features.causes.services import key_of, no_backend
+from juneau.node.features.causes.traced_packet import Journey, Stage, Step
 from juneau.node.features.lookup import Lookup
 from juneau.node.features.node_ports import Exposure, OpenVpc, node_ports_of
 from juneau.node.features.services import missing_backend, missing_source
-from juneau.node.linux import entrances
+from juneau.node.linux import node_port_rules
 from juneau.packetplane.bpf.abi import PlaneCounter
 
 
@@ -78,7 +78,7 @@ def _with_node_port(view: ClusterView, number: int, proto: int) -> _Dialled | No
 
 def _dialled(journey: Journey) -> _Dialled | None:
     view, probe = journey.view, journey.probe
-    is_node = probe.dst in entrances.RANGE or probe.dst in view.node_addresses
+    is_node = probe.dst in node_port_rules.RANGE or probe.dst in view.node_addresses
     return _with_node_port(view, probe.port, probe.proto) if is_node else None
 
 
@@ -105,7 +105,7 @@ def _closed(view: ClusterView, service: Service) -> Cause | None:
 
 def _not_in_range(journey: Journey, found: _Dialled) -> Cause | None:
     if (
-        journey.probe.dst != entrances.RESTRICTED
+        journey.probe.dst != node_port_rules.RESTRICTED
         or journey.predicted.counter != PlaneCounter.DROP_NO_ENDPOINT
     ):
         return None
@@ -126,8 +126,8 @@ def entrance(
             (each for each in exposure.ports if each.proto == proto) if is_node or is_balancer else ()
         ):
             if is_node and each.node_port == port:
-                return _closed(view, service) or (entrances.RANGE[port], port)
+                return _closed(view, service) or (node_port_rules.RANGE[port], port)
             if is_balancer and each.port == port:
-                to = entrances.RESTRICTED if exposure.clients else entrances.RANGE[each.node_port]
+                to = node_port_rules.RESTRICTED if exposure.clients else node_port_rules.RANGE[each.node_port]
                 return _closed(view, service) or (to, each.node_port)
     return None

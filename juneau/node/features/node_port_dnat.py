@@ -13,9 +13,9 @@ from functools import partial
 from itertools import islice
 from typing import Final, TypeAlias, TypeVar
 
-from juneau.model.turns import paced
+from juneau.model.time_slices import paced
 from juneau.node.features.base import Inside
-from juneau.node.linux import entrances, nft_elements
+from juneau.node.linux import nft_elements, node_port_rules
 from juneau.node.linux.host_link import failing
 from juneau.node.linux.nfnetlink import chunks
 from juneau.node.linux.nft_elements import AT_ONCE, Element
@@ -48,7 +48,7 @@ class Dnat:
         self._lock = asyncio.Lock()
         self._backlog: dict[Element, None] = {}
         self._writing: asyncio.Task[None] | None = None
-        self._to_flush: set[entrances.Port] = set()
+        self._to_flush: set[node_port_rules.Port] = set()
         self._flushing: asyncio.Task[None] | None = None
         self._next_flush_at = 0.0
 
@@ -130,15 +130,15 @@ class Dnat:
             self._is_known = True
 
     async def _write_table(self, only: Sequence[Element] | None) -> None:
-        self._written, self._samples = await self._inside(entrances.declare), {}
+        self._written, self._samples = await self._inside(node_port_rules.declare), {}
         async for some in _in_steps([*self._written, *(self._claims if only is None else only)]):
             await self._commit(some)
-        await self._inside(entrances.RULES.write)
+        await self._inside(node_port_rules.RULES.write)
         await self._flush_all(self._written)  # packets may have come while the rules were missing
 
     async def _remove_table(self) -> None:
         self._backlog.clear()
-        await self._inside(entrances.remove)
+        await self._inside(node_port_rules.remove)
         await self._flush_all(self._written)
         self._written, self._samples = {}, {}
 
@@ -148,7 +148,7 @@ class Dnat:
 
     def _flush(self, elements: Iterable[Element]) -> None:
         """Delete the conntrack entries that these have outdated, in the background."""
-        self._to_flush.update(filter(None, map(entrances.port_to_flush, elements)))
+        self._to_flush.update(filter(None, map(node_port_rules.port_to_flush, elements)))
         if self._to_flush and self._flushing is None:
             self._flushing = asyncio.create_task(self._keep_flushing(), name="flush conntrack entries")
 
@@ -168,7 +168,7 @@ class Dnat:
                 if self._is_known and self._written:
                     await self._commit(elements)
             except OSError as error:  # mostly, another program has removed something
-                log.debug("write elements of %s: %s", entrances.TABLE, error)
+                log.debug("write elements of %s: %s", node_port_rules.TABLE, error)
                 self._is_known = False
 
     async def _commit(self, elements: Iterable[Element]) -> None:
@@ -178,7 +178,7 @@ class Dnat:
         deleted = [each for each in changed if each in self._written]
         added = {each: value for each, value in changed.items() if value is not None}
         if changed:
-            await self._inside(partial(nft_elements.commit, entrances.TABLE, deleted, added))
+            await self._inside(partial(nft_elements.commit, node_port_rules.TABLE, deleted, added))
         for each in deleted:
             del self._written[each]
             self._samples.get(each.set, {}).pop(each, None)
@@ -196,7 +196,7 @@ class Dnat:
                     ports, self._to_flush, written = self._to_flush, set(), self._written
                 started = time.monotonic()
                 try:
-                    await self._inside(partial(entrances.flush_outdated, ports, written, self._admits))
+                    await self._inside(partial(node_port_rules.flush_outdated, ports, written, self._admits))
                     self._next_flush_at = started + (time.monotonic() - started) / _FLUSH_SHARE
                 except OSError as error:
                     log.warning("delete outdated conntrack entries of node ports: %s", error)
@@ -211,4 +211,6 @@ def _in_steps(items: Iterable[_T]) -> AsyncIterator[list[_T]]:
 
 
 def _is_there(samples: Iterable[Element]) -> bool:
-    return entrances.RULES.are_there() and all(nft_elements.has(entrances.TABLE, each) for each in samples)
+    return node_port_rules.RULES.are_there() and all(
+        nft_elements.has(node_port_rules.TABLE, each) for each in samples
+    )

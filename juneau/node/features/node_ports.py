@@ -1,7 +1,8 @@
 """Node ports and load balancers for the Services of Vpcs that allow them. See decision 0034.
 
 For the packet plane, all node ports of a VPC are the ports of one Service. Two kinds of endpoints lead there:
-for the node's own network, the addresses of `linux/entrances.py`; for Pods of the VPC, those of the nodes.
+for the node's own network, the addresses of `linux/node_port_rules.py`; for Pods of the VPC, those of the
+nodes.
 """
 
 from __future__ import annotations
@@ -14,22 +15,22 @@ from ipaddress import IPv4Address, IPv4Network
 from typing import Final, NamedTuple, TypeAlias
 
 from juneau.control.api import resources as res
-from juneau.control.api.objects import Objects
+from juneau.control.api.graph.objects import Objects
 from juneau.control.api.resources import Key
 from juneau.model import policy
 from juneau.model.cluster import DEFAULT_VPC, ClusterView, Machine, RouteTable, Service, Vpc
 from juneau.model.ids import DEFAULT_VPC_ID, Protocol
 from juneau.model.index import Groups
-from juneau.model.turns import paced
+from juneau.model.time_slices import paced
 from juneau.node import affected
-from juneau.node.features import traffic
+from juneau.node.features import flow_metrics
 from juneau.node.features.backends import ports_in_steps
 from juneau.node.features.base import Feature, Kind, Parts
 from juneau.node.features.causes.routes import longest
 from juneau.node.features.lookup import Lookup
 from juneau.node.features.node_port_dnat import NODE, Dnat
 from juneau.node.features.routes import TABLES_BY_VPC
-from juneau.node.linux import entrances
+from juneau.node.linux import node_port_rules
 from juneau.node.linux.host_network import Repair
 from juneau.node.linux.nft_elements import Element
 from juneau.packetplane import EndpointEntry, Nic, RouteEntry, RouteType, ServiceEntry, ServicePortEntry
@@ -73,9 +74,11 @@ class Exposure:
     def elements(self, own: Collection[IPv4Address]) -> Iterator[tuple[Element, bytes]]:
         balancers = self.served_balancers(own)
         for port, proto, number in self.ports:
-            yield entrances.node_port(proto, number)
+            yield node_port_rules.node_port(proto, number)
             for address in balancers:
-                yield entrances.balancer(address, (proto, port), number, is_restricted=bool(self.clients))
+                yield node_port_rules.balancer(
+                    address, (proto, port), number, is_restricted=bool(self.clients)
+                )
 
 
 class Served(NamedTuple):
@@ -173,7 +176,7 @@ class NodePorts(ByService):
         self._own: tuple[IPv4Address, ...] = ()
         self._dnat = Dnat(self.inside, self._admits) if self.inside else None
         labels = ("vpc", "namespace", "service", "node_port")
-        self._traffic = traffic.Traffic(self.plane, "node_port", "a node port of a Vpc", labels)
+        self._traffic = flow_metrics.Traffic(self.plane, "node_port", "a node port of a Vpc", labels)
         self.registry.metrics.collectors["node ports"] = self._traffic.families
 
     def entries(self, cluster: Lookup, key: Name) -> Iterator[MapEntry | None]:
@@ -192,14 +195,14 @@ class NodePorts(ByService):
             yield from map_entries.of_endpoint(EndpointEntry(DEFAULT_VPC_ID, address, _all_ports(vpc)))
             yield from _route(table.table_id, address)
         if exposure.balancers:
-            yield from _route(table.table_id, entrances.RESTRICTED)
+            yield from _route(table.table_id, node_port_rules.RESTRICTED)
 
     async def follow(self, view: ClusterView, keys: Collection[Name], *, is_all: bool) -> None:
         changed, narrowed = list[Element](), []
         own = _addresses_of(view.machines.get(view.node))
         if self._dnat and own != self._own:
             self._own = own
-            changed += await self._dnat.put(NODE, map(entrances.node_address, own))
+            changed += await self._dnat.put(NODE, map(node_port_rules.node_address, own))
         async for key in paced({*keys, *self._followed} if is_all else keys):
             found, old = served(Lookup(view), key), self._followed.get(key)
             new = _Followed(found.exposure, found.vpc.name, own) if found else None
@@ -240,7 +243,7 @@ class NodePorts(ByService):
     async def missing(self) -> list[Repair]:
         if self._dnat is None or await self._dnat.is_there():
             return []
-        return [Repair(f"rules of the nftables table {entrances.TABLE}", self._dnat.restore)]
+        return [Repair(f"rules of the nftables table {node_port_rules.TABLE}", self._dnat.restore)]
 
     @property
     def is_idle(self) -> bool:

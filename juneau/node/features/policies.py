@@ -1,4 +1,4 @@
-"""NetworkPolicies: keeps `model.rule_sets` up to date, and writes its parts into the maps."""
+"""NetworkPolicies: keeps `model.netpol.rule_sets` up to date, and writes its parts into the maps."""
 
 from __future__ import annotations
 
@@ -10,22 +10,22 @@ from time import perf_counter
 from typing import Final, NamedTuple, TypeAlias
 
 from juneau.control.api import resources as res
-from juneau.control.api.network_policies import member_of, policy_of
-from juneau.control.api.objects import Objects
+from juneau.control.api.conversion.network_policies import member_of, policy_of
+from juneau.control.api.graph.objects import Objects
 from juneau.control.api.resources.network_policy import NetworkPolicySpec
 from juneau.model import cluster as model
 from juneau.model.cluster import DEFAULT_VPC, ClusterView, EndpointSlice, Service, Subnet, VpcEndpoint
 from juneau.model.index import Groups, Named
-from juneau.model.network_policy import Direction, Member, Policy, dns_server
-from juneau.model.peer_classes import address_at, place_of
-from juneau.model.policy_parts import Changes, Layer, Part
-from juneau.model.rule_sets import RuleSets
+from juneau.model.netpol.peer_classes import address_at, place_of
+from juneau.model.netpol.policy_parts import Changes, Layer, Part
+from juneau.model.netpol.rule_sets import RuleSets
+from juneau.model.netpol.semantics import Direction, Member, Policy, dns_server
 from juneau.model.steps import Steps
-from juneau.model.turns import checkpoint
+from juneau.model.time_slices import checkpoint
 from juneau.node.features.base import Feature, Kind, Parts
 from juneau.node.features.causes import Cause
 from juneau.node.features.causes import policies as words
-from juneau.node.features.causes.journey import Journey, Step
+from juneau.node.features.causes.traced_packet import Journey, Step
 from juneau.node.features.lookup import Lookup
 from juneau.node.features.policy_peers import Backends, Reach
 from juneau.packetplane import Nic, PlaneError

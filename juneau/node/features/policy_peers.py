@@ -8,7 +8,7 @@ from typing import Final
 
 from juneau.model.cluster import DEFAULT_VPC, ClusterView, EndpointSlice, Service, TransitTable, VpcEndpoint
 from juneau.model.index import Groups, Named, name_of
-from juneau.model.peer_classes import Group
+from juneau.model.netpol.peer_classes import Group
 from juneau.model.policy import may_call
 from juneau.model.steps import Steps
 from juneau.node.features.lookup import Lookup, Note, notes_about

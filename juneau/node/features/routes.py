@@ -20,9 +20,9 @@ from juneau.model.index import Groups
 from juneau.node import affected
 from juneau.node.features.base import Feature, Kind
 from juneau.node.features.causes import WRONG_MAPS, Cause
-from juneau.node.features.causes.journey import Journey, Stage, Step
 from juneau.node.features.causes.routes import obstacle, service_ranges
 from juneau.node.features.causes.services import denied, key_of
+from juneau.node.features.causes.traced_packet import Journey, Stage, Step
 from juneau.node.features.lookup import Lookup
 from juneau.packetplane import (
     RouteEntry,

@@ -9,8 +9,8 @@ from typing import Final
 
 from juneau.control.api import resources as res
 from juneau.control.api.admission.tenancy import of_service
-from juneau.control.api.calls import service_of
-from juneau.control.api.objects import Objects
+from juneau.control.api.conversion.service_access import service_of
+from juneau.control.api.graph.objects import Objects
 from juneau.control.api.resources import Key
 from juneau.model.cluster import (
     DEFAULT_VPC,
@@ -26,10 +26,10 @@ from juneau.node import affected
 from juneau.node.features.backends import ports_in_steps, ports_of, slice_of
 from juneau.node.features.base import Feature, Kind, Parts
 from juneau.node.features.causes import WRONG_MAPS, Cause, Reason
-from juneau.node.features.causes.journey import Journey, Stage, Step
 from juneau.node.features.causes.services import key_of, no_backend
+from juneau.node.features.causes.traced_packet import Journey, Stage, Step
 from juneau.node.features.lookup import Lookup
-from juneau.node.features.neighbours import not_connected
+from juneau.node.features.remote_nodes import not_connected
 from juneau.packetplane import (
     Backend,
     RouteEntry,

@@ -16,8 +16,8 @@ from juneau.model.cluster import (
     Vpc,
 )
 from juneau.node.features.base import Feature, Kind, is_outdated
-from juneau.node.features.causes.journey import Journey, Stage, Step
 from juneau.node.features.causes.routes import longest, transit_table
+from juneau.node.features.causes.traced_packet import Journey, Stage, Step
 from juneau.node.features.lookup import Lookup
 from juneau.packetplane import (
     RouteEntry,

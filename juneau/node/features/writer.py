@@ -23,13 +23,13 @@ from juneau.node.base.events import NodeEvents
 from juneau.node.base.tasks import postponed
 from juneau.node.features.base import Feature, Inside, Parts
 from juneau.node.features.dependencies import Owner
+from juneau.node.features.entry_owners import HandOver, Owners, Pace
 from juneau.node.features.lookup import notes_about, use_of
-from juneau.node.features.owners import HandOver, Owners, Pace
-from juneau.node.features.table import FEATURES
+from juneau.node.features.registry import FEATURES
 from juneau.packetplane import Nic, PlaneError
 from juneau.packetplane.bpf import abi
-from juneau.packetplane.maps.claims import BATCH, MapFull
 from juneau.packetplane.maps.map_entries import MapEntry, Owned
+from juneau.packetplane.maps.ownership import BATCH, MapFull
 from juneau.packetplane.maps.reconciler import UNCHANGED
 from juneau.packetplane.plane import PacketPlane
 from juneau.services.runtime.registry import Registry
@@ -53,7 +53,7 @@ class Writer:
         inside: Inside | None,
         hand_over: HandOver = lambda: asyncio.sleep(0),
     ) -> None:
-        """`hand_over`: lets other changes run, see `owners.py`."""
+        """`hand_over`: lets other changes run, see `entry_owners.py`."""
         self._plane, self._registry, self._hand_over = plane, registry, hand_over
         self.events = NodeEvents()
         self.features: list[Feature[Any]] = []

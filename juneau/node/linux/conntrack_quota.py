@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from juneau.node.base.tasks import in_thread
-from juneau.node.linux import conntrack, entrances
+from juneau.node.linux import conntrack, node_port_rules
 from juneau.node.linux.host_link import GATEWAY_SOURCE
 from juneau.node.linux.netns import run_inside
 from juneau.node.linux.nfnetlink import chunks
@@ -27,7 +27,7 @@ _EVERY_S: Final = 2.0
 _SHARE: Final = 0.1
 """How much of one CPU the passes may take."""
 _SOURCES: Final = frozenset({GATEWAY_SOURCE.packed, HOST_NAT_SOURCE.packed})
-_NODE_PORTS: Final = entrances.RANGE.network_address.packed[:2]
+_NODE_PORTS: Final = node_port_rules.RANGE.network_address.packed[:2]
 
 
 class ConntrackQuota:

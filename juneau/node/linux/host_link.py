@@ -3,7 +3,7 @@
 It is a veth pair. The packet plane has one end, like that of a Pod. The other end is `juneau0`, in the node's
 network namespace: in a cluster that of the machine, in a lab one of its own. Translated packets come out of
 `juneau0` with the source HOST_NAT_SOURCE, which the kernel replaces by the address of the node. Those
-of NATGateways have the source GATEWAY_SOURCE, and rules of their own (`gateway_rules`).
+of NATGateways have the source GATEWAY_SOURCE, and rules of their own (`nat_gateway_rules`).
 
 Everything here blocks: call it in a thread, never on the event loop.
 """
@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from juneau.model.ids import Mac
-from juneau.node.linux import firewall, link_rules, links, netlink
+from juneau.node.linux import ip_rules, netlink, nftables, veth
 from juneau.node.linux.netns import run_inside
 from juneau.packetplane import PlaneError
 from juneau.packetplane.bpf import abi
@@ -33,11 +33,11 @@ IFNAME: Final = "juneau0"
 GATEWAY_SOURCE: Final = IPv4Address(abi.GATEWAY_SOURCE)
 _MAC: Final = Mac("02:00:a9:fe:4d:01")
 """Of `juneau0`. Chosen by us, because udev replaces random ones."""
-TABLE: Final = firewall.Table("ip", "juneau")
-RULES: Final = firewall.Rules(
+TABLE: Final = nftables.Table("ip", "juneau")
+RULES: Final = nftables.Rules(
     TABLE,
     (
-        firewall.Chain(
+        nftables.Chain(
             "postrouting",
             # Before the rules of other network plugins, which would also replace the source of probes.
             "nat hook postrouting priority srcnat - 1",
@@ -46,7 +46,7 @@ RULES: Final = firewall.Rules(
                 f"iifname {IFNAME} oifname != {IFNAME} ip saddr {HOST_NAT_SOURCE} masquerade",
             ),
         ),
-        firewall.Chain(
+        nftables.Chain(
             "answers",
             "filter hook input priority filter",
             (f"iifname {IFNAME} ip daddr {HOST_LINK_ADDRESS.ip} ct state new,invalid drop",),
@@ -111,7 +111,7 @@ def connect(name: str, netns: Path | None, mtu: int) -> HostLink:
 
     with failing(f"connect {IFNAME} to the packet plane"):
         index = _take_over(name, run_inside(netns, partial(_find, IFNAME))) or _make(name, netns, mtu)
-        links.disable_ipv6(name)
+        veth.disable_ipv6(name)
         with IPRoute() as ipr:
             ipr.link("set", index=index, mtu=mtu, state="up", ifalias=f"juneau: peer of {IFNAME}")
         run_inside(netns, partial(_configure, mtu))
@@ -131,7 +131,7 @@ def set_routes(netns: Path | None, cidrs: Iterable[IPv4Network]) -> bool:
 def remove(name: str, netns: Path | None = None) -> None:
     """Remove the link, its routes and its rules, if they exist. Arguments as for `connect`."""
     with failing(f"remove {IFNAME}"):
-        links.remove([name])
+        veth.remove([name])
         run_inside(netns, _remove_rules)
 
 
@@ -153,7 +153,7 @@ def is_configured() -> bool:
 def has_routes(cidrs: Iterable[IPv4Network]) -> bool:
     """Return whether what `set_routes` made is there, in the current namespace. Raises OSError."""
     wanted, routed = set(cidrs), {route.cidr for route in routes()}
-    return {*_OWN, *wanted} <= routed and {*_SOURCES, *wanted} <= set(link_rules.present())
+    return {*_OWN, *wanted} <= routed and {*_SOURCES, *wanted} <= set(ip_rules.present())
 
 
 def routes(table: int = _MAIN) -> list[KernelRoute]:
@@ -181,7 +181,7 @@ def _take_over(name: str, peer: Any) -> int | None:
         return int(found["index"])
     if peer is not None:
         raise PlaneError(f"connect {IFNAME}: it is connected elsewhere (try: ip link delete {IFNAME})")
-    links.remove([name])  # the namespace of its other end is not the node's any more
+    veth.remove([name])  # the namespace of its other end is not the node's any more
     return None
 
 
@@ -203,7 +203,7 @@ def _configure(mtu: int) -> None:
     """Runs in the node's namespace. Changes nothing there but `juneau0` and our table of rules."""
     from pyroute2 import IPRoute
 
-    links.disable_ipv6(IFNAME)
+    veth.disable_ipv6(IFNAME)
     for name, value in _SETTINGS.items():
         (_SETTINGS_FOLDER / name).write_text(value)
     # Scope "link": the kernel never uses this address as the source on another interface.
@@ -232,13 +232,13 @@ def _set_routes(wanted: set[IPv4Network]) -> bool:
             for cidr in cidrs:  # adding fails if the node has another route to the same range
                 with failing(f"{verb} route {cidr} dev {IFNAME}", f"ip route show {cidr}"):
                     ipr.route(verb, dst=str(cidr), oif=index, scope=_LINK, proto=_STATIC)
-    return link_rules.keep({*_SOURCES, *wanted}) or not wanted <= found
+    return ip_rules.keep({*_SOURCES, *wanted}) or not wanted <= found
 
 
 def _remove_rules() -> None:
     if _find(IFNAME) is None:  # otherwise it belongs to another packet plane, which needs them
         TABLE.remove()
-        link_rules.keep(())
+        ip_rules.keep(())
 
 
 def _find(name: str) -> Any:

@@ -10,13 +10,20 @@ from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Final, NamedTuple, TypeVar
 
-from juneau.model import outside
+from juneau.model import external_addresses
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC, ClusterView, Item, Machine
-from juneau.node.linux import entrances, gateway_rules, host_link, node_sets, probe_routes, underlay
-from juneau.node.linux.firewall import Rules
+from juneau.node.linux import (
+    host_link,
+    nat_gateway_rules,
+    node_address_sets,
+    node_port_rules,
+    probe_routes,
+    underlay,
+)
 from juneau.node.linux.host_link import HostLink
 from juneau.node.linux.netns import run_inside
-from juneau.node.linux.node_sets import NodeSets
+from juneau.node.linux.nftables import Rules
+from juneau.node.linux.node_address_sets import NodeSets
 from juneau.node.linux.probe_routes import Target
 from juneau.packetplane import Nic
 from juneau.packetplane.plane import PacketPlane
@@ -71,7 +78,7 @@ class HostNetwork:
     @staticmethod
     def depends_on(item: Item) -> bool:
         """Return whether `follow` must be called after a change of `item`."""
-        return outside.depends_on(item)  # nodes, and Vpc and Subnet `default` are among these
+        return external_addresses.depends_on(item)  # nodes, and Vpc and Subnet `default` are among these
 
     async def follow(
         self, view: ClusterView, *, changed: Iterable[object] | None = None, is_applied: bool = False
@@ -100,7 +107,7 @@ class HostNetwork:
             self._nic = nic
         vpc = view.vpcs.get(DEFAULT_VPC)
         routes = (vpc.endpoint_pool if vpc else ()) + ((view.service_cidr,) if view.service_cidr else ())
-        routes += (entrances.RANGE,)
+        routes += (node_port_rules.RANGE,)
         if routes != self._routed:
             self._routed = None  # after a failure, the earlier ones must not be restored
             if await asyncio.to_thread(host_link.set_routes, self._netns, routes) and routes == routed:
@@ -108,7 +115,7 @@ class HostNetwork:
             self._routed = routes
 
     async def _follow_firewall(self, view: ClusterView, changed: Iterable[object] | None) -> None:
-        never = frozenset(each.cidr for each in outside.ranges(view))
+        never = frozenset(each.cidr for each in external_addresses.ranges(view))
         is_current, self._has_rules = self._has_rules and never == self._never, False
         self._never = never
         if changed is None or self._nodes is None:
@@ -119,13 +126,13 @@ class HostNetwork:
             await self._write_firewall()
         self._has_rules = True
 
-    async def _write_nodes(self, changes: list[node_sets.Change]) -> bool:
+    async def _write_nodes(self, changes: list[node_address_sets.Change]) -> bool:
         """Return False if that fails, as it does after another program has changed the sets."""
         if not self._plane.settings.tunnel_name:
             changes = [each for each in changes if each.element.set != underlay.NODES]
         try:
             if changes:
-                await self._inside(partial(node_sets.write, changes))
+                await self._inside(partial(node_address_sets.write, changes))
         except OSError as error:
             log.info("update the nodes in the nftables table %s: %s", host_link.TABLE, error)
             return False
@@ -225,7 +232,7 @@ class HostNetwork:
         settings = self._plane.settings
         if self._nodes is None:
             return host_link.RULES
-        rules = host_link.RULES + gateway_rules.rules(self._never, self._nodes.all)
+        rules = host_link.RULES + nat_gateway_rules.rules(self._never, self._nodes.all)
         if settings.tunnel_name:
             rules += underlay.rules(settings.tunnel_port, self._nodes.tunnel)
         return rules

@@ -12,9 +12,9 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
 from juneau.node.linux import netlink, nfnetlink
-from juneau.node.linux.firewall import Table
 from juneau.node.linux.netlink import attribute
 from juneau.node.linux.nfnetlink import NESTED
+from juneau.node.linux.nftables import Table
 
 AT_ONCE: Final = 256
 """The most elements for a `commit`. Packing them holds the GIL for half a millisecond."""

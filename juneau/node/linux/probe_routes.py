@@ -1,4 +1,4 @@
-"""How the node itself reaches the Pods of VPCs that have probes or hooks: see juneau/model/probes.py.
+"""How the node itself reaches the Pods of VPCs that have probes or hooks: see juneau/model/probe_ports.py.
 
 The routes are in a table of their own. A rule for each address and probe port leads root's TCP connections
 there. So everything else on the node still reaches the ordinary Pod or the machine that has such an address.
@@ -18,7 +18,7 @@ from functools import lru_cache
 from ipaddress import IPv4Address
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from juneau.model import probes
+from juneau.model import probe_ports
 from juneau.node.linux import host_link, netlink
 from juneau.packetplane.types import HOST_LINK_ADDRESS
 
@@ -114,7 +114,7 @@ def _rule(entry: netlink.Message) -> _Rule | None:
         for each in (_FRA_TABLE, _FRA_PRIORITY, _FRA_PROTOCOL)
     )
     first, last = struct.unpack("=HH", found.get(_FRA_DPORT_RANGE, bytes(4)))
-    if (table, priority) == (_TABLE, _PRIORITY) and first in probes.ALL and last in probes.ALL:
+    if (table, priority) == (_TABLE, _PRIORITY) and first in probe_ports.ALL and last in probe_ports.ALL:
         pod = found.get(_FRA_DST)
         return _Rule(IPv4Address(pod) if pod else None, (first, last), origin == _KERNEL)
     if (table, priority) == (_TABLE, _PRIORITY + 1) and found.get(_FRA_SRC) == HOST_LINK_ADDRESS.ip.packed:

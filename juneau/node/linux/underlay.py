@@ -10,7 +10,7 @@ from ipaddress import IPv4Address
 from socket import AF_INET
 from typing import Final
 
-from juneau.node.linux import firewall, host_link
+from juneau.node.linux import host_link, nftables
 from juneau.packetplane import PlaneError
 
 NODES: Final = "nodes"
@@ -27,7 +27,7 @@ def mtu_at(address: IPv4Address) -> int:
     raise PlaneError(f"find the interface of {address}: no interface has it (is it this node's address?)")
 
 
-def rules(port: int, nodes: Iterable[IPv4Address]) -> firewall.Rules:
+def rules(port: int, nodes: Iterable[IPv4Address]) -> nftables.Rules:
     """Return the rules that close the UDP port of the tunnel to ordinary Pods.
 
     Nodes accept packets from the addresses of `nodes`. A Pod's packet to another node gets the address of its
@@ -44,9 +44,9 @@ def rules(port: int, nodes: Iterable[IPv4Address]) -> firewall.Rules:
         f"udp dport {port} fib saddr . iif oif missing drop",
     )
     chains = (
-        firewall.Chain("forward", "filter hook forward priority filter", forward),
-        firewall.Chain("input", "filter hook input priority filter", arriving),
-        firewall.Chain("tunnel_prerouting", "filter hook prerouting priority raw", untracked),
-        firewall.Chain("tunnel_output", "filter hook output priority raw", untracked),
+        nftables.Chain("forward", "filter hook forward priority filter", forward),
+        nftables.Chain("input", "filter hook input priority filter", arriving),
+        nftables.Chain("tunnel_prerouting", "filter hook prerouting priority raw", untracked),
+        nftables.Chain("tunnel_output", "filter hook output priority raw", untracked),
     )
-    return firewall.Rules(host_link.TABLE, chains, {NODES: frozenset(nodes)})
+    return nftables.Rules(host_link.TABLE, chains, {NODES: frozenset(nodes)})

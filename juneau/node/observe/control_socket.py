@@ -13,15 +13,15 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from juneau.control.public_port import RUNNER_OPTIONS, PublicPort
-from juneau.control.store.sockets import listen
+from juneau.control.connection_quota import RUNNER_OPTIONS, PublicPort
+from juneau.control.store.unix_sockets import listen
 from juneau.deprecated.lab_status import with_lab
 from juneau.model.ids import protocol_name
 from juneau.node.base import memory
 from juneau.node.node import Node
 from juneau.node.observe import connections, denials, endpoint_traffic, metrics, overview
 from juneau.node.observe.capture import Captures
-from juneau.node.observe.counted import count
+from juneau.node.observe.counters import count
 from juneau.node.observe.endpoint_traffic import UnknownEndpoint
 from juneau.node.observe.health import Checks, Health
 from juneau.node.observe.trace import Untraceable, trace

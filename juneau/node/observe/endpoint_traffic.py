@@ -7,11 +7,11 @@ from collections.abc import Iterator
 from ipaddress import IPv4Address
 from typing import Any, Final, TypeAlias
 
-from juneau.control.api.problems import did_you_mean
+from juneau.control.api.manifest.problems import did_you_mean
 from juneau.model.cluster import ClusterView, VpcEndpoint
 from juneau.model.ids import Protocol
+from juneau.node.features.flow_metrics import DROPS
 from juneau.node.features.services import Services
-from juneau.node.features.traffic import DROPS
 from juneau.node.node import Node
 from juneau.packetplane import Backend, EndpointFlow, EndpointStatus
 from juneau.services.metrics import Family

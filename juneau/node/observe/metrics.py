@@ -16,7 +16,7 @@ from juneau import __version__
 from juneau.model.cluster import ClusterView
 from juneau.node.node import Node
 from juneau.node.observe import endpoint_traffic, overview
-from juneau.node.observe.counted import Counted, count
+from juneau.node.observe.counters import Counted, count
 from juneau.node.observe.health import Health
 from juneau.services.metrics import Family, Histogram
 from juneau.services.runtime.host import in_turns

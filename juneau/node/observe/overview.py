@@ -14,8 +14,8 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from juneau.model.cluster import ClusterView
 from juneau.node.node import Node
 from juneau.node.observe import connections, denials
-from juneau.node.observe.counted import Counted, count
 from juneau.node.observe.counter_help import PLANE, SERVICE, STACK, explain, meaning
+from juneau.node.observe.counters import Counted, count
 from juneau.node.observe.health import Health
 from juneau.services.metrics import Labels
 from juneau.services.runtime.host import Status, in_turns

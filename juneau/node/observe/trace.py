@@ -12,14 +12,14 @@ from ipaddress import AddressValueError, IPv4Address
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
-from juneau.control.api.problems import did_you_mean
+from juneau.control.api.manifest.problems import did_you_mean
 from juneau.control.api.resources import Key
 from juneau.model.cluster import DEFAULT_VPC, ClusterView, Pod
 from juneau.model.ids import Protocol as IpProtocol
 from juneau.node.features.base import Feature
 from juneau.node.features.causes import BY_SERVICE, Cause, Reason
-from juneau.node.features.causes.journey import Journey
-from juneau.node.features.causes.names import Names
+from juneau.node.features.causes.dns import Names
+from juneau.node.features.causes.traced_packet import Journey
 from juneau.node.features.node_port_causes import entrance
 from juneau.node.features.services import ready_backends
 from juneau.node.node import Node

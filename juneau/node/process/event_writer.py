@@ -8,11 +8,11 @@ import time
 from functools import partial
 from typing import Final
 
-from juneau.control.api.objects import Objects
+from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.tenant import tenant_of
 from juneau.control.api.resources import GROUP, Condition, Key
-from juneau.control.api.tenant import tenant_of
 from juneau.control.controllers.events import write_event
-from juneau.control.controllers.queue import WorkQueue
+from juneau.control.controllers.fair_queue import WorkQueue
 from juneau.control.store.connection import Connection
 from juneau.node.base.events import REPEAT_S
 

@@ -12,7 +12,7 @@ import signal
 import time
 from typing import Final
 
-from juneau.node.base.parent import end_with
+from juneau.node.base.parent_death import end_with
 
 log = logging.getLogger(__name__)
 

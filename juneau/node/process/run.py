@@ -17,7 +17,7 @@ from juneau.control.store.connection import Connection, SocketConnection
 from juneau.control.store.interface import Refused, StoreError
 from juneau.node.base import memory
 from juneau.node.base.tasks import contain_exits
-from juneau.node.cni.new_node import admit_pods
+from juneau.node.cni.startup_taint import admit_pods
 from juneau.node.daemon import Daemon, DaemonSettings
 from juneau.node.process.drain import drain
 from juneau.node.process.event_writer import EventWriter

@@ -10,7 +10,7 @@ from pathlib import Path
 from juneau.node.cni import install
 from juneau.node.cni.records import IFNAME_PREFIX
 from juneau.node.cni.settings import CniSettings
-from juneau.node.linux import entrances, host_link, links, probe_routes
+from juneau.node.linux import host_link, node_port_rules, probe_routes, veth
 from juneau.node.observe.client import NodeError
 from juneau.node.workers import cleanup as workers
 from juneau.packetplane.io import tap
@@ -28,10 +28,10 @@ def remove(plane: PlaneSettings, cni: CniSettings | None, control: Path) -> list
     control.unlink(missing_ok=True)
     removed = install.uninstall(cni) if cni else []
     ifnames = [name for _, name in socket.if_nameindex() if cni and name.startswith(IFNAME_PREFIX)]
-    removed += [f"interface {name}" for name in links.remove(ifnames)]
+    removed += [f"interface {name}" for name in veth.remove(ifnames)]
     host_link.remove(host_link.ifname(plane.tap_name))
     probe_routes.remove()
-    entrances.TABLE.remove()
+    node_port_rules.TABLE.remove()
     removed += cleanup(plane)
     workers.cleanup(plane.tap_name)
     return removed

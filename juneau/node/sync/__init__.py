@@ -1,1 +1,5 @@
 """Follows the store: what a node watches, and how resources become its view of the cluster."""
+
+from juneau.deprecated import forward
+
+forward(globals())

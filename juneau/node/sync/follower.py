@@ -14,26 +14,26 @@ from contextlib import suppress
 from ipaddress import IPv4Address, IPv4Network
 from typing import Any, Final
 
-from juneau.control.api import pod_probes
 from juneau.control.api import resources as res
+from juneau.control.api.mutation import pod_probes
 from juneau.control.api.resources import Key, NetworkEndpoint, Resource
-from juneau.control.api.selectors import VPC_LABEL
+from juneau.control.api.watch_selectors import VPC_LABEL
 from juneau.control.store.informer import Informer, OnChange
 from juneau.control.store.interface import NotFound, Store, StoreError
-from juneau.model import probes
+from juneau.model import probe_ports
 from juneau.model.cluster import CLUSTER_DOMAIN, DEFAULT_SUBNET, ClusterView
 from juneau.model.ids import Mac
 from juneau.model.tenancy import TRUSTING, Tenancy
-from juneau.model.turns import checkpoint
+from juneau.model.time_slices import checkpoint
 from juneau.node.base.tasks import postponed
 from juneau.node.features.base import is_outdated
-from juneau.node.features.table import KINDS
+from juneau.node.features.registry import KINDS
 from juneau.node.node import Node
-from juneau.node.sync import scope, views
+from juneau.node.sync import views, watch_scope
 from juneau.node.sync.policy_barrier import PolicyBarrier
-from juneau.node.sync.programming import TimedQueue
-from juneau.node.sync.rights import Rights
-from juneau.node.sync.selection import Selection
+from juneau.node.sync.programming_latency import TimedQueue
+from juneau.node.sync.tenancy_changes import Rights
+from juneau.node.sync.watch_updates import Selection
 from juneau.packetplane import Nic, PlaneError
 from juneau.services.metrics import Family
 
@@ -68,9 +68,11 @@ class Follower:
         self._store, self._node, self._name = store, node, name
         self._service_cidr, self._only_used, self._domain = service_cidr, only_used, domain
         self.tenancy = tenancy
-        selectors = scope.selectors(name) if only_used else None
+        selectors = watch_scope.selectors(name) if only_used else None
         self._informer = Informer(store, (*views.KINDS, NetworkEndpoint), self._on_change, selectors)
-        self._scope = scope.Scope(self._informer.objects, name, carries_default=service_cidr is not None)
+        self._scope = watch_scope.Scope(
+            self._informer.objects, name, carries_default=service_cidr is not None
+        )
         self._queue = TimedQueue(self._informer.objects)
         self._is_queueing = False
         """Earlier changes are part of the first view."""
@@ -329,7 +331,9 @@ class Follower:
         if pod is None or pod.metadata.uid != spec.pod_ref.uid:
             raise _NotYet(f"Pod {endpoint.namespace}/{spec.pod_ref.name} is not known yet")
         tenant = view.tenant(subnet)
-        ports = probes.read(pod.metadata.annotation(probes.ANNOTATION), probes.ports_of(tenant.vpc_id))
+        ports = probe_ports.read(
+            pod.metadata.annotation(probe_ports.ANNOTATION), probe_ports.ports_of(tenant.vpc_id)
+        )
         return Nic(ifindex, spec.host_interface, tenant, ip, mac, probes=tuple(sorted(ports.items())))
 
 
@@ -339,7 +343,7 @@ def _is_connected(endpoint: NetworkEndpoint) -> bool:
 
 
 def _without_conflicts(nics: Iterable[Nic]) -> Iterator[Nic]:
-    """Leave out interfaces with an address and a probe port that an earlier one has: see model/probes.py."""
+    """Skip interfaces whose address and probe port an earlier one has: see model/probe_ports.py."""
     taken: set[tuple[IPv4Address, int]] = set()
     for nic in nics:
         probed = {(nic.ip, port) for port, _ in nic.probes}
@@ -357,7 +361,7 @@ def _own_ports(pod: res.Pod) -> set[tuple[IPv4Address, int]]:
     ports = {port.container_port for each in containers for port in each.ports if port.protocol == "TCP"}
     ports |= {port for _, port in pod_probes.calls(pod.to_json().get("spec", {}))}
     try:
-        return {(IPv4Address(pod.status.pod_ip), port) for port in ports if port in probes.ALL}
+        return {(IPv4Address(pod.status.pod_ip), port) for port in ports if port in probe_ports.ALL}
     except ValueError:  # it has no address yet, or one of IPv6
         return set()
 

@@ -8,16 +8,16 @@ from ipaddress import IPv4Network
 from typing import Final
 
 from juneau.control.api import resources as res
-from juneau.control.api.objects import Objects
+from juneau.control.api.graph.objects import Objects
 from juneau.model.cluster import CLUSTER_DOMAIN, ClusterView
 from juneau.model.tenancy import TRUSTING, Tenancy
-from juneau.model.turns import checkpoint
-from juneau.node.features import table
+from juneau.model.time_slices import checkpoint
+from juneau.node.features import registry
 
 log = logging.getLogger(__name__)
 
 KINDS: Final[tuple[type[res.Resource], ...]] = tuple(
-    dict.fromkeys([*(kind.resource for kind in table.KINDS), res.Pod, res.Namespace])
+    dict.fromkeys([*(kind.resource for kind in registry.KINDS), res.Pod, res.Namespace])
 )
 """The kinds of resources that a view is made of."""
 
@@ -49,7 +49,7 @@ async def fill(empty: ClusterView, objects: Objects) -> None:
 def _fill(found: ClusterView, objects: Objects) -> Iterator[None]:
     """Yield after each object. One that causes an error is left out: it must not take the others away."""
     found.namespaces = namespaces(objects)
-    for kind in table.KINDS:
+    for kind in registry.KINDS:
         for resource in objects.all(kind.resource):
             try:
                 made = kind.make(resource, objects, found)

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from juneau.node.workers import cgroup, names, upstreams
+from juneau.node.workers import cgroup, egress_rules, kernel_names
 
 
 def cleanup(tap: str) -> None:
     """`tap`: of the packet plane. Blocking; raises PlaneError."""
-    upstreams.unprotect(tap)
-    cgroup.remove(names.prefix(tap))
+    egress_rules.unprotect(tap)
+    cgroup.remove(kernel_names.prefix(tap))

@@ -19,7 +19,7 @@ from ipaddress import IPv4Address
 from typing import Any, Final
 
 from juneau.model.cluster import ClusterView
-from juneau.model.counts import Counts
+from juneau.model.event_counter import Counts
 from juneau.model.ids import Mac, ServiceSpec, Vip
 from juneau.netstack.observer import Direction
 from juneau.netstack.types import Buffer, Link, Micros, Path
@@ -28,9 +28,9 @@ from juneau.node.base.tasks import contain_exits
 from juneau.node.observe import connections
 from juneau.node.stacks import Stacks
 from juneau.node.workers import messages, sandbox
-from juneau.node.workers.follower import ViewFollower
 from juneau.node.workers.messages import Orders
-from juneau.node.workers.printed import Printed
+from juneau.node.workers.output_log import Printed
+from juneau.node.workers.view_replica import ViewFollower
 from juneau.packetplane import Nic, ReturnPath
 from juneau.packetplane.io.dispatcher import Dispatcher
 from juneau.packetplane.io.reader import WorkerTapReader

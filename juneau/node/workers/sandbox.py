@@ -17,9 +17,9 @@ from pathlib import Path
 from typing import Final
 
 from juneau.libc import checked, libc
-from juneau.node.base.parent import signal_at_end
+from juneau.node.base.parent_death import signal_at_end
 from juneau.node.linux import podinit
-from juneau.node.workers import syscalls
+from juneau.node.workers import seccomp
 from juneau.node.workers.messages import Sandbox
 
 _CLONE_NEWIPC: Final = 0x0800_0000
@@ -62,7 +62,7 @@ def enter(sandbox: Sandbox) -> None:
     os.environ["HOME"] = "/var/tmp"
     _drop_privileges(sandbox.uid)
     _set_limits(sandbox.memory_bytes)
-    syscalls.restrict()
+    seccomp.restrict()
 
 
 def _shown(more: Iterable[Path]) -> list[Path]:
@@ -128,7 +128,7 @@ def _drop_privileges(uid: int) -> None:
     """Become an ordinary user, who can read all that `_build` shows, and change none of it.
 
     The folder of a service is often closed for other users. So one capability stays; it also permits
-    open_by_handle_at, which `syscalls` refuses.
+    open_by_handle_at, which `seccomp` refuses.
     """
     os.setgroups([])
     os.setresgid(uid, uid, uid)

@@ -10,9 +10,9 @@ from typing import Any
 
 from juneau.model.cluster import ClusterView, Item, Subnet
 from juneau.node.base.tasks import attempt, in_thread
-from juneau.node.linux.firewall import Rules
-from juneau.node.workers import messages, names, upstreams
-from juneau.node.workers.loans import Loans
+from juneau.node.linux.nftables import Rules
+from juneau.node.workers import egress_rules, kernel_names, messages
+from juneau.node.workers.address_assignments import Loans
 from juneau.node.workers.messages import Orders, Sandbox
 from juneau.node.workers.session import NoAnswer, Watcher
 from juneau.node.workers.settings import WorkerSettings
@@ -48,7 +48,7 @@ class Workers:
         if not packages:
             return
         name = self._plane.settings.tap_name
-        rules = upstreams.rules(name, self._plane.settings.tunnel_port)
+        rules = egress_rules.rules(name, self._plane.settings.tunnel_port)
         try:
             await in_thread(rules.write)
             self.rules = rules
@@ -56,14 +56,14 @@ class Workers:
             log.error("%s: services of others reach nothing outside their VPCs", error)
         all_loans: list[Loans] = []
         for package in packages:
-            tap_name = names.of(name, package.name)
+            tap_name = kernel_names.of(name, package.name)
             try:
                 tap = await in_thread(lambda tap_name=tap_name: self._plane.open_worker_tap(tap_name))  # type: ignore[misc]
             except PlaneError as error:
                 log.error("start worker %s: %s", package.name, error)
                 continue
             folders = {source.parent for each in package.references if (source := each.source)}
-            uid = upstreams.uid_of(tap.ifindex)
+            uid = egress_rules.uid_of(tap.ifindex)
             sandbox = Sandbox(
                 uid,
                 settings.place,
@@ -98,7 +98,7 @@ class Workers:
         if self._workers:
             await asyncio.gather(*(attempt("stop a worker", worker.stop()) for worker in self._workers))
             name, self.rules = self._plane.settings.tap_name, None
-            await attempt("remove the rules for workers", in_thread(lambda: upstreams.unprotect(name)))
+            await attempt("remove the rules for workers", in_thread(lambda: egress_rules.unprotect(name)))
             self._workers = []
 
     @property

@@ -17,12 +17,12 @@ from juneau.model.backoff import HEALTHY_S, RESTARTS
 from juneau.model.cluster import ClusterView, Subnet
 from juneau.model.ids import Protocol, ServiceSpec, Vip
 from juneau.node.workers import messages
+from juneau.node.workers.address_assignments import Loans
 from juneau.node.workers.cgroup import ControlGroup
-from juneau.node.workers.child import Child
-from juneau.node.workers.loans import Loans
+from juneau.node.workers.child_process import Child
 from juneau.node.workers.messages import BEAT_S, BLOCKED_S, PAUSED, Orders
-from juneau.node.workers.patience import Silence
 from juneau.node.workers.session import NoAnswer, Session, Watcher
+from juneau.node.workers.timeouts import Silence
 from juneau.packetplane.io.tap import Tap
 from juneau.packetplane.plane import PacketPlane
 from juneau.services.load import Package

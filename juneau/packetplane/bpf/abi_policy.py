@@ -5,7 +5,7 @@ from __future__ import annotations
 from struct import Struct
 from typing import Final, NamedTuple
 
-from juneau.model.network_policy import Direction
+from juneau.model.netpol.semantics import Direction
 
 NUMBER: Final = Struct("=Q")
 """The number of a rule set, a class or a list of ports."""

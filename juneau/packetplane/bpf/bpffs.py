@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from juneau.libc import checked, libc
-from juneau.packetplane import folders
+from juneau.packetplane import private_directories
 from juneau.packetplane.bpf import abi, maps
 from juneau.packetplane.bpf.maps import MapInfo
 from juneau.packetplane.bpf.migration import Migration
@@ -33,8 +33,8 @@ def ensure_folder(pin_path: str) -> None:
             )
         _mount()
     try:
-        folders.make(Path(pin_path), 0o700)
-    except folders.NotOurs as err:
+        private_directories.make(Path(pin_path), 0o700)
+    except private_directories.NotOurs as err:
         raise PlaneError(f"pin maps in {err.filename}: {err.strerror} (remove it)") from err
     except OSError as err:
         raise PlaneError(f"make folder {pin_path}: {err.strerror} (needs root)") from err

@@ -1,1 +1,5 @@
 """Upkeep of the flows that BPF tracks."""
+
+from juneau.deprecated import forward
+
+forward(globals())

@@ -12,7 +12,7 @@ from typing import Final, TypeAlias
 
 from juneau.packetplane.bpf import abi, programs
 from juneau.packetplane.bpf.loader import LoadedProgram
-from juneau.packetplane.flows import loads
+from juneau.packetplane.flows import flow_counts
 from juneau.packetplane.maps.reconciler import Reconciler
 
 TABLE_SHARE: Final = 0.5
@@ -45,15 +45,15 @@ class ConntrackSweep:
         """Go through all charged entries once, and correct the numbers of the accounts."""
         opened = self._maps.opened
         accounts, found = opened[abi.CONNTRACK_LOAD_MAP], Counter[int]()
-        before = loads.read(accounts)
+        before = flow_counts.read(accounts)
         if not before:  # an account stays until a pass has found none of its entries
             return
         for keys, values in opened[abi.CONNTRACK_MAP].batches(AT_ONCE):
             found.update(_ACCOUNT(values))
             self._sweep(keys.tobytes())
-        for _ in loads.correct(accounts, before, found):
+        for _ in flow_counts.correct(accounts, before, found):
             pass
-        loads.correct_total(opened[abi.TOTAL_LOAD_MAP], abi.LoadTable.CONNTRACK, accounts)
+        flow_counts.correct_total(opened[abi.TOTAL_LOAD_MAP], abi.LoadTable.CONNTRACK, accounts)
 
     def adopt(self, tuples: Sequence[abi.ConntrackKey]) -> None:
         """Charge up to AT_ONCE entries that may be older than the quota. Delete those without a flow."""

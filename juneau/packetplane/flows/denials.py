@@ -7,7 +7,7 @@ from contextlib import closing
 from ipaddress import IPv4Address
 from typing import NamedTuple
 
-from juneau.model.network_policy import Direction
+from juneau.model.netpol.semantics import Direction
 from juneau.packetplane.bpf import abi, abi_policy
 from juneau.packetplane.maps import pinned
 from juneau.packetplane.types import PlaneSettings

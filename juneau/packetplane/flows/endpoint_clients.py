@@ -1,8 +1,8 @@
 """Wakes clients that wait for an answer of a backend that is gone.
 
 BPF ends a connection to a VpcEndpoint at its next packet. A client that has sent its request sends none, and
-would wait for ever. So after a change, it gets a segment from the endpoint's address (`wake`): its kernel
-answers, and that is the next packet.
+would wait for ever. So after a change, it gets a segment from the endpoint's address (`wakeup_segment`):
+its kernel answers, and that is the next packet.
 
 If the endpoint itself is not permitted any more, its clients get nothing.
 """
@@ -19,7 +19,7 @@ from juneau.model.ids import DEFAULT_VPC_ID, Protocol
 from juneau.netstack.types import Endpoint, TxPacket
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.bpf.maps import element
-from juneau.packetplane.flows import wake
+from juneau.packetplane.flows import wakeup_segment
 from juneau.packetplane.maps import pinned
 from juneau.packetplane.types import PlaneSettings, ReturnPath
 
@@ -169,5 +169,5 @@ class Wakeups:
         endpoint = Endpoint(int.from_bytes(key.endpoint_ip, "big"), key.endpoint_port)
         client = Endpoint(int.from_bytes(key.client_ip, "big"), key.client_port)
         # One of two sequence numbers so far apart is outside any window.
-        self._send([wake.segment(path, endpoint, client, self._seq + tries * _HALF_OF_SEQ)])
+        self._send([wakeup_segment.segment(path, endpoint, client, self._seq + tries * _HALF_OF_SEQ)])
         self._counters["flows.woken"] += 1

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.bpf.maps import cut
-from juneau.packetplane.flows import expiry, loads
+from juneau.packetplane.flows import expiry, flow_counts
 from juneau.packetplane.maps import pinned
 from juneau.packetplane.types import PlaneSettings
 
@@ -66,7 +66,7 @@ class Upkeep:
 
     def run(self) -> Iterator[None]:
         """Go through all flows once, in short steps."""
-        loaded = loads.read(self._loads)
+        loaded = flow_counts.read(self._loads)
         before = self._read_totals()
         found: Counter[_Group] = Counter()
         removed: Counter[_Group] = Counter()
@@ -113,8 +113,8 @@ class Upkeep:
                 gone.add(ifindex)
             yield
         self._source_ports, self._gone = ports, gone
-        yield from loads.correct(self._loads, loaded, flows)
-        loads.correct_total(self._total_loads, abi.LoadTable.ENDPOINT, self._loads)
+        yield from flow_counts.correct(self._loads, loaded, flows)
+        flow_counts.correct_total(self._total_loads, abi.LoadTable.ENDPOINT, self._loads)
 
 
 class _Totals(NamedTuple):

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from juneau.packetplane.bpf import abi
-from juneau.packetplane.flows import expiry, loads
+from juneau.packetplane.flows import expiry, flow_counts
 from juneau.packetplane.maps import pinned
 from juneau.packetplane.types import PlaneSettings
 
@@ -47,7 +47,7 @@ class PolicyUpkeep:
         """Go through all flows once, in short steps. A node without isolated Pods has nothing to do."""
         if next(self._loads.keys(), None) is None and next(self._isolated.keys(), None) is None:
             return
-        before = loads.read(self._loads)
+        before = flow_counts.read(self._loads)
         found: Counter[int] = Counter()
         seen: set[int] = set()
         gone: set[int] = set()
@@ -60,5 +60,5 @@ class PolicyUpkeep:
             gone |= {ifindex for ifindex in new if self._isolated.get(abi.u32(ifindex)) is None}
             for _ in expiry.remove(self._removal_fd, self._flows, keys, _OVER(keys, values, gone)):
                 yield
-        yield from loads.correct(self._loads, before, found)
-        loads.correct_total(self._total_loads, abi.LoadTable.POLICY, self._loads)
+        yield from flow_counts.correct(self._loads, before, found)
+        flow_counts.correct_total(self._total_loads, abi.LoadTable.POLICY, self._loads)

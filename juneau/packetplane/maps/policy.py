@@ -8,12 +8,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from juneau.model.grants import Addresses
-from juneau.model.network_policy import Direction
-from juneau.model.peer_classes import address_at
-from juneau.model.policy_parts import Layer, Part
-from juneau.model.port_sets import ALL_PORTS, PortSet, cut
-from juneau.model.rule_sets import RuleSets
+from juneau.model.netpol.grants import Addresses
+from juneau.model.netpol.peer_classes import address_at
+from juneau.model.netpol.policy_parts import Layer, Part
+from juneau.model.netpol.port_sets import ALL_PORTS, PortSet, cut
+from juneau.model.netpol.rule_sets import RuleSets
+from juneau.model.netpol.semantics import Direction
 from juneau.packetplane.bpf import abi, abi_policy
 from juneau.packetplane.maps.map_entries import MapEntry
 

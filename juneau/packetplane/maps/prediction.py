@@ -16,7 +16,7 @@ from struct import Struct
 from typing import Final, NamedTuple
 
 from juneau.model.ids import Protocol, ServiceId
-from juneau.model.network_policy import Direction
+from juneau.model.netpol.semantics import Direction
 from juneau.packetplane.bpf import abi, abi_policy, programs
 from juneau.packetplane.bpf.abi import PlaneCounter
 from juneau.packetplane.bpf.maps import BpfMap, create_map, cut, possible_cpus

@@ -1,7 +1,7 @@
 """Keeps the BPF maps equal to the entries that their owners want. It knows nothing of what entries mean.
 
-An owner is any name for entries that come and go together, such as those of one Service. `claims.py` decides
-between owners, and which entries fit.
+An owner is any name for entries that come and go together, such as those of one Service. `ownership.py`
+decides between owners, and which entries fit.
 
 All methods may be called from any thread: one lock covers the maps.
 """
@@ -19,8 +19,8 @@ from typing import Any, Final
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.bpf.maps import BpfMap, cut
 from juneau.packetplane.maps import pinned
-from juneau.packetplane.maps.claims import BATCH, Claims, MapFull, Place, place_of
 from juneau.packetplane.maps.map_entries import COUNTERS, MapEntry, Owned
+from juneau.packetplane.maps.ownership import BATCH, Claims, MapFull, Place, place_of
 from juneau.packetplane.types import PlaneError, PlaneSettings
 
 log = logging.getLogger(__name__)

@@ -1,1 +1,5 @@
 """DNS for every Subnet: cluster names are answered as the caller's VPC may see them, others are forwarded."""
+
+from juneau.deprecated import forward
+
+forward(globals())

@@ -14,11 +14,11 @@ from typing import Any, Final, TypeAlias
 
 from juneau.netstack.types import Malformed
 from juneau.services.dns.cache import Cache, CachedReply, Key, Known, Source
-from juneau.services.dns.health import Health
 from juneau.services.dns.message import CD, U16, Query, Rcode
 from juneau.services.dns.reply import Reply, build_upstream_query, matches, parse_reply, stale
 from juneau.services.dns.settings import ResolverSettings, Upstream
 from juneau.services.dns.statistics import UpstreamTimes
+from juneau.services.dns.upstream_health import Health
 from juneau.services.metrics import Family
 
 PREFETCH_ASKED: Final = 3

@@ -19,9 +19,16 @@ from juneau.model.cluster import CLUSTER_DOMAIN, ClusterView, Subnet, Vpc
 from juneau.model.ids import TenantId
 from juneau.netstack.types import Malformed
 from juneau.services.dns import names
+from juneau.services.dns.answer_cache import (
+    HOT_MAX_QUERY,
+    NEVER,
+    Hot,
+    HotAnswers,
+    MissingNames,
+    TenantAnswers,
+)
 from juneau.services.dns.cache import Known, Source
 from juneau.services.dns.forwarder import Count, Forwarder, with_qname
-from juneau.services.dns.hot import HOT_MAX_QUERY, NEVER, Hot, HotAnswers, MissingNames, TenantAnswers
 from juneau.services.dns.message import (
     CLASS_IN,
     TC,
@@ -37,7 +44,7 @@ from juneau.services.dns.message import (
     parse_query,
     type_text,
 )
-from juneau.services.dns.private import PrivateNames
+from juneau.services.dns.private_zones import PrivateNames
 from juneau.services.dns.querylog import QueryLog
 from juneau.services.dns.reply import Reply, build_from_reply, records_of
 from juneau.services.dns.reverse import answer_reverse

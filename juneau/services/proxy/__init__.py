@@ -1,1 +1,5 @@
 """The HTTP forward proxy of each VPC."""
+
+from juneau.deprecated import forward
+
+forward(globals())

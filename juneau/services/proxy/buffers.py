@@ -27,7 +27,7 @@ from socket import IPPROTO_TCP, SO_RCVBUF, SO_SNDBUF, SOL_SOCKET, TCP_INFO, TCP_
 from typing import Any, Final, NamedTuple
 
 from juneau.services.proxy.errors import Failure, Reason
-from juneau.services.proxy.shares import Client, Memory
+from juneau.services.proxy.quotas import Client, Memory
 
 KIB: Final = 1024
 CONNECTION_BYTES: Final = 448 * KIB

@@ -8,9 +8,9 @@ from __future__ import annotations
 from ipaddress import IPv4Address, IPv4Network
 from typing import Final
 
-from juneau.model import outside
+from juneau.model import external_addresses
 from juneau.model.cluster import ClusterView
-from juneau.model.outside import Owner
+from juneau.model.external_addresses import Owner
 from juneau.services.proxy.errors import Failure, Reason
 from juneau.services.proxy.settings import Host, ProxySettings, Rule
 
@@ -30,14 +30,14 @@ def check_host(settings: ProxySettings, host: Host, port: int) -> None:
 
 def check_address(settings: ProxySettings, view: ClusterView, address: IPv4Address, port: int) -> None:
     """Check the address of an allowed host."""
-    if not outside.is_known(view):
+    if not external_addresses.is_known(view):
         raise Failure(Reason.NOT_READY, "the node does not know the cluster's addresses yet (try again)")
     if reason := _never(view, address):
         raise forbidden(reason, address)
     if _is_denied(settings, address, port):
         raise forbidden(Reason.NOT_ALLOWED, address)
     listed = (rule for rule in settings.allow if isinstance(rule.hosts, IPv4Network))
-    if outside.is_private(address) and not any(_allows(rule, address, port) for rule in listed):
+    if external_addresses.is_private(address) and not any(_allows(rule, address, port) for rule in listed):
         raise forbidden(Reason.PRIVATE, address)
 
 
@@ -52,7 +52,7 @@ def _never(view: ClusterView, address: IPv4Address) -> Reason | None:
 
     A Pod that sends an address of a VPC here has forgotten `no_proxy`: it does not mean a stranger outside.
     """
-    if owner := outside.owner_of(view, address):
+    if owner := external_addresses.owner_of(view, address):
         return _REASONS.get(owner, Reason.TENANT)
     return Reason.TENANT if address in view.service_by_ip or address in view.vpc_addresses else None
 

@@ -10,8 +10,8 @@ from juneau.model import addressing
 from juneau.model.ids import ServiceId
 from juneau.services.framework import VirtualService
 from juneau.services.limits import TcpLimits
+from juneau.services.proxy.quotas import Shares
 from juneau.services.proxy.settings import MAX_IDLE_S, ProxySettings
-from juneau.services.proxy.shares import Shares
 
 PORT: Final = 3128
 _ENV: Final = {

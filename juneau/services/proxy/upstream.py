@@ -20,8 +20,8 @@ from juneau.services.proxy.buffers import SMALL, Buffers, SizedReads, set_option
 from juneau.services.proxy.errors import Failure, Reason
 from juneau.services.proxy.message import Target
 from juneau.services.proxy.peer import SERVER, Peer
+from juneau.services.proxy.quotas import Client, Shares
 from juneau.services.proxy.settings import Host, ProxySettings
-from juneau.services.proxy.shares import Client, Shares
 
 CONNECT_S: Final = 10.0
 """For all addresses of a name together."""

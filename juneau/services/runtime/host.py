@@ -31,8 +31,8 @@ from juneau.services.framework import (
     ServiceContext,
     VirtualService,
 )
-from juneau.services.runtime.programs import Program
 from juneau.services.runtime.registry import Binding, Registry, ServerBinding
+from juneau.services.runtime.serve_tasks import Program
 from juneau.services.runtime.servers import Servers
 from juneau.services.runtime.settings import SettingsReader
 

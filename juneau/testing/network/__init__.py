@@ -8,9 +8,10 @@
 See docs/network-in-a-process.md.
 """
 
+from juneau.deprecated import forward
 from juneau.testing.network.errors import Deadlock, Livelock, OutOfTime, Stuck
 from juneau.testing.network.faults import Crash, Delay, Loss, Partition, Schedule
-from juneau.testing.network.host import Host
+from juneau.testing.network.hosts.host import Host
 from juneau.testing.network.network import Network
 from juneau.testing.network.schedules import fault_schedules
 
@@ -28,3 +29,5 @@ __all__ = [
     "Stuck",
     "fault_schedules",
 ]
+
+forward(globals())

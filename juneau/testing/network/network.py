@@ -17,16 +17,16 @@ from juneau.netstack.limits import Limits
 from juneau.netstack.tcp import TcpSettings
 from juneau.netstack.types import MILLISECOND, SECOND, Link, Micros, Misuse, format_ip, parse_ip
 from juneau.testing.clock import Timer
-from juneau.testing.network.calls import NetworkLoop
-from juneau.testing.network.capture import Capture
-from juneau.testing.network.environment import Environment
+from juneau.testing.network.aio.loop_methods import NetworkLoop
 from juneau.testing.network.errors import Stuck
 from juneau.testing.network.faults import Crash, Fault, LinkFault, Schedule
-from juneau.testing.network.host import Host
-from juneau.testing.network.interpreter import warn_if_untested
-from juneau.testing.network.loop import CURRENT_BOOT, real_loop
-from juneau.testing.network.names import Names
-from juneau.testing.network.world import World
+from juneau.testing.network.hosts.capture import Capture
+from juneau.testing.network.hosts.host import Host
+from juneau.testing.network.hosts.resolver import Names
+from juneau.testing.network.hosts.simulation import World
+from juneau.testing.network.patching.python_versions import warn_if_untested
+from juneau.testing.network.scheduler.loop import CURRENT_BOOT, real_loop
+from juneau.testing.network.stdlib.install import Environment
 from juneau.testing.wire import Impairment
 
 T = TypeVar("T")

@@ -21,8 +21,8 @@ from typing import Any, Final, cast
 
 import pytest
 
-from juneau.testing.network.capture import RECORDER
-from juneau.testing.network.host import Host
+from juneau.testing.network.hosts.capture import RECORDER
+from juneau.testing.network.hosts.host import Host
 from juneau.testing.network.network import Network
 
 HOST: Final = "juneau_host"

@@ -11,7 +11,7 @@ from juneau.control.api import resources as res
 from juneau.control.store import decoding
 from juneau.control.store.client import read, read_in_turns
 from juneau.control.store.interface import StoreError
-from juneau.model import turns
+from juneau.model import time_slices
 
 METADATA = {"name": "large", "labels": {"a": "b"}, "managedFields": [{"manager": "x"}]}
 PEER = {"podSelector": {"matchExpressions": [{"key": "a", "operator": "Exists"}]}}
@@ -46,7 +46,7 @@ async def test_a_large_object_is_validated_in_small_steps(monkeypatch, kind, lea
         return validate(cls, data, **options)
 
     monkeypatch.setattr(BaseModel, "model_validate", classmethod(counted))
-    monkeypatch.setattr(turns, "BUDGET_S", 0)
+    monkeypatch.setattr(time_slices, "BUDGET_S", 0)
     reading = asyncio.create_task(read_in_turns(kind, found, lean=lean))
     while not reading.done():
         await asyncio.sleep(0)

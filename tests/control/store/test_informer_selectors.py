@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from test_informer import Connection
 
 from juneau.control.api.resources import Namespace, ObjectMeta
-from juneau.control.api.selectors import UNLABELLED, VPC_LABEL, Selector, label_of
+from juneau.control.api.watch_selectors import UNLABELLED, VPC_LABEL, Selector, label_of
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.control.store.informer import Informer
 from juneau.testing.network import Network

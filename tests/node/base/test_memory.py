@@ -23,7 +23,7 @@ from juneau.node.base.memory import (
     ClosedConnections,
     rare_collections,
 )
-from juneau.packetplane import filters
+from juneau.packetplane import tc_filters
 
 
 class Loop:
@@ -164,7 +164,7 @@ async def test_cycles_that_a_comparison_leaves_do_not_pile_up(maps, monkeypatch)
 
     left = []
     async with node_of(new_plane(maps), Three(), 1) as node:
-        monkeypatch.setattr(filters, "attached", attached)
+        monkeypatch.setattr(tc_filters, "attached", attached)
         with rare_collections():
             await node.sync(view_of(1), [])
             assert [message() for message in left] == [None]

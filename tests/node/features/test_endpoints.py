@@ -53,7 +53,7 @@ from juneau.model.cluster import (
 from juneau.model.ids import Mac, Protocol, TenantId
 from juneau.node.features.lookup import Lookup
 from juneau.node.features.services import service_entry
-from juneau.node.linux import entrances, host_link, host_network
+from juneau.node.linux import host_link, host_network, node_port_rules
 from juneau.node.linux.host_link import HostLink
 from juneau.node.node import Node
 from juneau.node.observe import endpoint_traffic
@@ -294,20 +294,20 @@ async def test_vpc_default_is_connected_when_it_is_known(monkeypatch: pytest.Mon
     nic = Nic(7, "jh0", IN_DEFAULT, HOST_LINK_ADDRESS.ip, link.mac, is_host=True)
     async with node_of(network=(), host=link, host_netns=netns) as (node, plane):
         await node.put(DEFAULT)
-        assert calls == [(netns, (entrances.RANGE,))]
+        assert calls == [(netns, (node_port_rules.RANGE,))]
         await node.put(replace(VPCS[0], endpoint_pool=(pool,)))
-        assert calls[1:] == [nic, (netns, (pool, entrances.RANGE))]
+        assert calls[1:] == [nic, (netns, (pool, node_port_rules.RANGE))]
         await node.put(SHOP)
         await node.put(VPCS[1])
         assert calls[3:] == []
         await node.sync(node.view, [])
         assert plane.nics == (nic,)
-        assert calls[3:] == [(netns, (pool, entrances.RANGE))], "compared with the kernel again"
+        assert calls[3:] == [(netns, (pool, node_port_rules.RANGE))], "compared with the kernel again"
 
 
 async def test_a_pool_without_a_route_concerns_only_vpc_default(monkeypatch: pytest.MonkeyPatch) -> None:
     def set_routes(_: Path | None, pool: tuple[IPv4Network, ...]) -> None:
-        if pool != (entrances.RANGE,):
+        if pool != (node_port_rules.RANGE,):
             raise PlaneError("the node has another route to it")
 
     monkeypatch.setattr(host_link, "set_routes", set_routes)

@@ -8,7 +8,7 @@ from node_fakes import view_of
 from told_plane import ToldPlane
 
 from juneau.control.api import resources as res
-from juneau.control.api.objects import Objects
+from juneau.control.api.graph.objects import Objects
 from juneau.model.cluster import (
     ClusterView,
     EndpointSlice,
@@ -22,7 +22,7 @@ from juneau.model.cluster import (
 from juneau.model.policy import API_SERVER
 from juneau.model.tenancy import Tenancy
 from juneau.node.features.causes.routes import longest
-from juneau.node.features.gateway import Gateway, Gateways
+from juneau.node.features.nat_gateways import Gateway, Gateways
 from juneau.node.node import Node
 from juneau.packetplane import RouteType
 from juneau.packetplane.bpf import abi

@@ -11,10 +11,10 @@ from juneau.model.cluster import Machine, Service
 from juneau.model.ids import Mac
 from juneau.model.policy import API_SERVER
 from juneau.node import node as node_module
-from juneau.node.features.gateway import Gateway
+from juneau.node.features.nat_gateways import Gateway
 from juneau.node.features.node_ports import OpenVpc
-from juneau.node.linux import host_link, host_network, node_sets
-from juneau.node.linux.firewall import Rules
+from juneau.node.linux import host_link, host_network, node_address_sets
+from juneau.node.linux.nftables import Rules
 from juneau.node.node import Node
 from juneau.packetplane.bpf import abi
 
@@ -28,7 +28,7 @@ def firewall(monkeypatch):
     """What is written to nftables: "all rules", or the number of changed elements."""
     written = []
     monkeypatch.setattr(Rules, "write", lambda _: written.append("all rules"))
-    monkeypatch.setattr(node_sets, "write", lambda changes: written.append(len(changes)))
+    monkeypatch.setattr(node_address_sets, "write", lambda changes: written.append(len(changes)))
     monkeypatch.setattr(host_link, "set_routes", lambda *_: False)
     monkeypatch.setattr(host_network.probe_routes, "keep", lambda *_: False)
     monkeypatch.setattr(host_network, "run_inside", lambda _, work: work())

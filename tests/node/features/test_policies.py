@@ -12,10 +12,11 @@ from node_fakes import calls_of_changes, entry, nic, view_of
 from told_plane import ToldPlane
 
 from juneau.control.api import resources as res
-from juneau.control.api.network_policies import policy_of
-from juneau.control.api.objects import Objects
-from juneau.model import class_grants, turns
-from juneau.model.network_policy import Member
+from juneau.control.api.conversion.network_policies import policy_of
+from juneau.control.api.graph.objects import Objects
+from juneau.model import time_slices
+from juneau.model.netpol import class_grants
+from juneau.model.netpol.semantics import Member
 from juneau.node.features import policies
 from juneau.node.features.policies import Peer
 from juneau.node.node import Node
@@ -117,7 +118,7 @@ async def test_a_namespace_cannot_use_up_the_map(monkeypatch):
 
 async def test_the_loop_runs_while_a_large_policy_is_compiled(monkeypatch):
     monkeypatch.setattr(policies, "_CHECK_EVERY_S", 0)
-    monkeypatch.setattr(turns, "BUDGET_S", 0)
+    monkeypatch.setattr(time_slices, "BUDGET_S", 0)
     async with node_with(peer("web", 10), nics=[WEB]) as node:
         node.view.put(large := policy_of(resource(exceptions(10, 200))))
         change, passed = (

@@ -10,8 +10,7 @@ from node_fakes import entry, nic, view_of
 from told_plane import ToldPlane
 from waiting import until
 
-from juneau.control.api.network_policies import policy_of
-from juneau.model import class_grants
+from juneau.control.api.conversion.network_policies import policy_of
 from juneau.model.cluster import (
     Attachment,
     EndpointSlice,
@@ -25,7 +24,8 @@ from juneau.model.cluster import (
     VpcEndpoint,
 )
 from juneau.model.ids import TenantId
-from juneau.model.network_policy import Member
+from juneau.model.netpol import class_grants
+from juneau.model.netpol.semantics import Member
 from juneau.node.features.policies import Peer
 from juneau.node.node import Node
 from juneau.packetplane import PlaneError

@@ -18,10 +18,10 @@ from juneau.control.api.resources import Key
 from juneau.model.cluster import EndpointSlice, ServicePort, SliceAddress, SlicePort, Vpc
 from juneau.model.ids import Protocol
 from juneau.node.base.tasks import until
-from juneau.node.features import backends, owners, writer
+from juneau.node.features import backends, entry_owners, writer
 from juneau.node.node import Node
 from juneau.packetplane import PlaneError
-from juneau.packetplane.maps import claims, reconciler
+from juneau.packetplane.maps import ownership, reconciler
 
 OPEN_GUEST = Vpc("guest", 6, consume=True)
 LARGE, SMALL = ip("10.96.0.1"), ip("10.96.0.2")
@@ -215,7 +215,7 @@ ITEMS = [
 @given(st.lists(st.tuples(st.sampled_from("+++-s"), st.sampled_from(ITEMS), st.integers(0, 12)), max_size=25))
 async def test_changes_that_overtake_each_other_end_where_a_sync_ends(maps, steps):
     with ExitStack() as patches:
-        for module in (claims, reconciler, owners, writer):
+        for module in (ownership, reconciler, entry_owners, writer):
             patches.enter_context(patch.object(module, "BATCH", 4))
         async with node_with(maps, *ITEMS[:-4]) as node, asyncio.TaskGroup() as group:
             tasks = []

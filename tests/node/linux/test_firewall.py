@@ -13,11 +13,11 @@ from pathlib import Path
 
 import pytest
 
-from juneau.lab import namespaces
-from juneau.model.outside import SPECIAL
-from juneau.node.linux import entrances, gateway_rules, host_link, nft_elements, underlay
+from juneau.lab.network import namespaces
+from juneau.model.external_addresses import SPECIAL
+from juneau.node.linux import host_link, nat_gateway_rules, nft_elements, node_port_rules, underlay
 from juneau.node.linux.netns import run_inside
-from juneau.node.workers import upstreams
+from juneau.node.workers import egress_rules
 from juneau.packetplane import PlaneError
 
 pytestmark = pytest.mark.root
@@ -27,9 +27,9 @@ SUITES = {OLD: "bookworm", NEW: "trixie"}
 SCRIPT = Path(__file__).parents[3] / "scripts/nft-of"
 NODES = [IPv4Address("192.0.2.1"), IPv4Address("192.0.2.2")]
 ALL = (
-    host_link.RULES + gateway_rules.rules(SPECIAL),
+    host_link.RULES + nat_gateway_rules.rules(SPECIAL),
     underlay.rules(14_789, NODES),
-    upstreams.rules("juneau-svc0", 14_789),
+    egress_rules.rules("juneau-svc0", 14_789),
 )
 OF_ANOTHER = "table ip other { set s { type ipv4_addr; }; }; table inet other { set s { type ifname; }; }"
 OF_AN_EARLIER_JUNEAU = """table ip juneau {
@@ -90,15 +90,15 @@ def test_an_old_nft_reads_what_our_new_one_writes(machine: Machine):
 @pytest.mark.parametrize("earlier", [OLD, NEW])
 @pytest.mark.parametrize("ours", [OLD, NEW])
 def test_each_nft_reads_the_maps_for_node_ports(machine: Machine, earlier: str, ours: str):
-    balancer = entrances.balancer(NODES[1], (6, 80), 30_080, is_restricted=True)
-    elements = dict([entrances.node_address(NODES[0]), entrances.node_port(17, 30_053), balancer])
+    balancer = node_port_rules.balancer(NODES[1], (6, 80), 30_080, is_restricted=True)
+    elements = dict([node_port_rules.node_address(NODES[0]), node_port_rules.node_port(17, 30_053), balancer])
     machine.use(earlier)
-    assert run_inside(machine.netns, entrances.declare) == {}
-    run_inside(machine.netns, lambda: nft_elements.commit(entrances.TABLE, [], elements))
-    run_inside(machine.netns, entrances.RULES.write)
+    assert run_inside(machine.netns, node_port_rules.declare) == {}
+    run_inside(machine.netns, lambda: nft_elements.commit(node_port_rules.TABLE, [], elements))
+    run_inside(machine.netns, node_port_rules.RULES.write)
     machine.use(ours)
-    assert run_inside(machine.netns, entrances.declare) == elements
-    run_inside(machine.netns, entrances.RULES.write)
+    assert run_inside(machine.netns, node_port_rules.declare) == elements
+    run_inside(machine.netns, node_port_rules.RULES.write)
     listed = machine.nft(ours, "list ruleset").stdout
     assert "udp . 30053 : 0.77.117.101 . 30053" in listed
     assert "192.0.2.2 . tcp . 80 : 0.77.0.0 . 30080" in listed

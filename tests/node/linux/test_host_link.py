@@ -16,7 +16,7 @@ from typing import Any, cast
 import pytest
 from waiting import PATIENCE_S
 
-from juneau.lab import namespaces
+from juneau.lab.network import namespaces
 from juneau.model.cluster import ClusterView, Machine
 from juneau.model.ids import Mac
 from juneau.node.linux import host_link, underlay

@@ -15,7 +15,7 @@ from waiting import PATIENCE_S, until
 from juneau.node.features import node_port_dnat
 from juneau.node.features.node_port_dnat import Dnat
 from juneau.node.features.node_ports import BALANCER_PORTS, Exposure, Port
-from juneau.node.linux import conntrack, entrances, firewall, host_link, netlink, nft_elements, underlay
+from juneau.node.linux import conntrack, host_link, netlink, nft_elements, nftables, node_port_rules, underlay
 from juneau.node.linux.netns import run_inside
 
 pytestmark = pytest.mark.root
@@ -23,10 +23,10 @@ pytestmark = pytest.mark.root
 TCP, UDP = 6, 17
 BALANCER = IPv4Address("198.51.100.80")
 OWN = [IPv4Address(NODE)]
-EARLIER_RULES = firewall.Rules(
-    entrances.TABLE,
+EARLIER_RULES = nftables.Rules(
+    node_port_rules.TABLE,
     [
-        firewall.Chain(
+        nftables.Chain(
             hook,
             f"nat hook {hook} priority -99",
             [f"ip daddr {BALANCER} tcp dport 80 ip saddr {SERVER[0]} dnat to 0.77.117.48:30000"],
@@ -55,7 +55,7 @@ class Scene:
         return await asyncio.to_thread(run_inside, self.places.node, work)
 
     async def put(self, *exposures):
-        changed = await self.dnat.put(node_port_dnat.NODE, map(entrances.node_address, OWN))
+        changed = await self.dnat.put(node_port_dnat.NODE, map(node_port_rules.node_address, OWN))
         for each in exposures:
             changed += await self.dnat.put((each.namespace, each.name), each.elements(OWN))
         await self.dnat.write(changed)
@@ -84,7 +84,7 @@ class Scene:
 
 @pytest.fixture
 async def scene(connected):  # noqa: F811
-    host_link.set_routes(connected.node, [entrances.RANGE])
+    host_link.set_routes(connected.node, [node_port_rules.RANGE])
     made = Scene(connected)
     yield made
     await made.dnat.close()
@@ -104,7 +104,7 @@ def work(monkeypatch):
 
         monkeypatch.setattr(owner, name, counting)
 
-    count(firewall.Rules, "write", lambda _: 1)
+    count(nftables.Rules, "write", lambda _: 1)
     count(nft_elements, "commit", lambda _, deleted, added: len(deleted) + len(added))
     count(conntrack, "entries", lambda *_: 1)
     count(netlink, "nested", lambda _: 1)

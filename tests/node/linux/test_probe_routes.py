@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from juneau.lab import namespaces
+from juneau.lab.network import namespaces
 from juneau.node.linux import host_link, probe_routes
 from juneau.node.linux.netns import run_inside
 

@@ -12,7 +12,7 @@ import pytest
 from ports import reserved_port
 from waiting import PATIENCE_S
 
-from juneau.control.public_port import CONNECTIONS
+from juneau.control.connection_quota import CONNECTIONS
 from juneau.node.observe.control_socket import ControlSocket
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from juneau.control.api.objects import Objects
+from juneau.control.api.graph.objects import Objects
 from juneau.control.api.resources import Key, ObjectMeta, Service
 from juneau.control.store.interface import AlreadyExists
 from juneau.node.base.events import REPEAT_S, NodeEvents

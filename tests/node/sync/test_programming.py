@@ -7,17 +7,17 @@ from types import SimpleNamespace
 import pytest
 from scraped import total
 
-from juneau.control.api.objects import Objects
+from juneau.control.api.graph.objects import Objects
 from juneau.control.api.resources import EndpointSlice, Key, Service
 from juneau.node.observe.metrics import written
-from juneau.node.sync import programming
-from juneau.node.sync.programming import TRIGGER_TIME, TimedQueue
+from juneau.node.sync import programming_latency
+from juneau.node.sync.programming_latency import TRIGGER_TIME, TimedQueue
 
 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     made = SimpleNamespace(now=0, time=lambda: made.now, monotonic=lambda: made.now)
-    monkeypatch.setattr(programming, "time", made)
+    monkeypatch.setattr(programming_latency, "time", made)
     return made
 
 

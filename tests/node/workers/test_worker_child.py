@@ -10,7 +10,7 @@ import pytest
 from waiting import until
 
 from juneau.node.linux import podinit
-from juneau.node.workers.child import Child
+from juneau.node.workers.child_process import Child
 
 pytestmark = pytest.mark.root
 

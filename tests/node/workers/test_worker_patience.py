@@ -13,13 +13,13 @@ from types import SimpleNamespace
 import pytest
 from waiting import PATIENCE_S, wait_until
 
-from juneau.node.workers import patience
+from juneau.node.workers import timeouts
 
 
 @pytest.fixture
 def short_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(patience, "ANSWER_S", 0.05)
-    monkeypatch.setattr(patience, "_STEP_S", 0.01)
+    monkeypatch.setattr(timeouts, "ANSWER_S", 0.05)
+    monkeypatch.setattr(timeouts, "_STEP_S", 0.01)
 
 
 @pytest.mark.parametrize("blocks", ["import time; time.sleep(600)", "while True: pass"])
@@ -27,7 +27,7 @@ async def test_a_blocked_process_uses_up_its_time(short_steps: None, blocks: str
     never = asyncio.get_running_loop().create_future()
     with subprocess.Popen([sys.executable, "-IS", "-c", blocks]) as process:  # noqa: ASYNC220
         try:
-            assert not await asyncio.wait_for(patience.in_time(never, process.pid, float("inf")), PATIENCE_S)
+            assert not await asyncio.wait_for(timeouts.in_time(never, process.pid, float("inf")), PATIENCE_S)
         finally:
             process.kill()
 
@@ -40,22 +40,22 @@ async def test_a_starved_process_keeps_its_time(short_steps: None, monkeypatch: 
             answer.set_result(None)
         return True, 7.0
 
-    monkeypatch.setattr(patience, "_state", starved)
-    assert await patience.in_time(answer, 0, PATIENCE_S)
+    monkeypatch.setattr(timeouts, "_state", starved)
+    assert await timeouts.in_time(answer, 0, PATIENCE_S)
 
 
 async def test_nobody_waits_for_ever(short_steps: None, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(patience, "_state", lambda _: (True, 7.0))
-    assert not await patience.in_time(asyncio.get_running_loop().create_future(), 0, 0.1)
+    monkeypatch.setattr(timeouts, "_state", lambda _: (True, 7.0))
+    assert not await timeouts.in_time(asyncio.get_running_loop().create_future(), 0, 0.1)
 
 
 def test_a_stopped_process_counts_as_starved():
     with subprocess.Popen(["sleep", "600"]) as process:
         try:
-            wait_until(lambda: not patience._state(process.pid)[0])
+            wait_until(lambda: not timeouts._state(process.pid)[0])
             process.send_signal(signal.SIGSTOP)
             os.waitpid(process.pid, os.WUNTRACED)
-            assert patience._state(process.pid)[0]
+            assert timeouts._state(process.pid)[0]
         finally:
             process.kill()
 
@@ -71,8 +71,8 @@ def test_a_stopped_process_counts_as_starved():
 )
 def test_how_long_a_worker_may_be_silent(monkeypatch: pytest.MonkeyPatch, state, seconds):
     now = 0
-    monkeypatch.setattr(patience, "time", SimpleNamespace(monotonic=lambda: now))
-    monkeypatch.setattr(patience, "_state", lambda _: state(now))
-    silence = patience.Silence(0, allowed_s=10)
+    monkeypatch.setattr(timeouts, "time", SimpleNamespace(monotonic=lambda: now))
+    monkeypatch.setattr(timeouts, "_state", lambda _: state(now))
+    silence = timeouts.Silence(0, allowed_s=10)
     for now in range(1, seconds + 2):
         assert silence.is_too_long(1) == (now > seconds)

@@ -7,7 +7,7 @@ import socket
 
 import pytest
 
-from juneau.node.workers import syscalls
+from juneau.node.workers import seccomp
 
 ALLOWED = 0x7FFF_0000
 ARM, X86 = "aarch64", "x86_64"
@@ -15,31 +15,31 @@ ARM, X86 = "aarch64", "x86_64"
 
 def result(machine: str, number: int, *arguments: int, audit: int = 0) -> int:
     """Return what the filter says: 0 for allowed, else the errno."""
-    found = syscalls._MACHINES[machine]
+    found = seccomp._MACHINES[machine]
     data = {0: number, 4: audit or found.audit}
     data |= {16 + 8 * place: value & 0xFFFF_FFFF for place, value in enumerate((*arguments, 0, 0, 0))}
-    program, place, accumulator = syscalls._program(found), 0, 0
+    program, place, accumulator = seccomp._program(found), 0, 0
     while True:
         code, if_true, if_false, operand = program[place]
         place += 1
         match code:
-            case syscalls._LOAD:
+            case seccomp._LOAD:
                 accumulator = data[operand]
-            case syscalls._AND:
+            case seccomp._AND:
                 accumulator &= operand
-            case syscalls._IS:
+            case seccomp._IS:
                 place += if_true if accumulator == operand else if_false
-            case syscalls._IS_AT_LEAST:
+            case seccomp._IS_AT_LEAST:
                 place += if_true if accumulator >= operand else if_false
-            case syscalls._HAS_BITS:
+            case seccomp._HAS_BITS:
                 place += if_true if accumulator & operand else if_false
-            case syscalls._RETURN:
+            case seccomp._RETURN:
                 return 0 if operand == ALLOWED else operand & 0xFFFF
 
 
 @pytest.mark.parametrize("machine", [X86, ARM])
 def test_what_a_service_needs_is_allowed(machine: str) -> None:
-    calls = syscalls._MACHINES[machine]
+    calls = seccomp._MACHINES[machine]
     assert result(machine, 0) == 0
     for family in (socket.AF_INET, socket.AF_INET6, socket.AF_NETLINK):
         assert result(machine, calls.socket, family, socket.SOCK_STREAM) == 0
@@ -52,7 +52,7 @@ def test_what_a_service_needs_is_allowed(machine: str) -> None:
 
 @pytest.mark.parametrize("machine", [X86, ARM])
 def test_the_rest_is_refused(machine: str) -> None:
-    calls = syscalls._MACHINES[machine]
+    calls = seccomp._MACHINES[machine]
     for number in calls.refused:
         assert result(machine, number) == errno.EPERM
     for number in calls.missing:

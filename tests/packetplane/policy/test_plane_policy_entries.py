@@ -8,10 +8,10 @@ from ipaddress import IPv4Address, IPv4Network
 from hypothesis import given
 from hypothesis import strategies as st
 
-from juneau.model.grants import compile_addresses
 from juneau.model.ids import Protocol
-from juneau.model.network_policy import block
-from juneau.model.port_sets import ALL_PORTS, Unions, count_prefixes, cut, pack, port_set
+from juneau.model.netpol.grants import compile_addresses
+from juneau.model.netpol.port_sets import ALL_PORTS, Unions, count_prefixes, cut, pack, port_set
+from juneau.model.netpol.semantics import block
 from juneau.model.steps import Budget, finish
 from juneau.packetplane.bpf import abi, abi_policy
 from juneau.packetplane.maps import policy

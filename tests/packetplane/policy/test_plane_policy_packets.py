@@ -33,8 +33,8 @@ from waiting import wait_until
 
 from juneau.model import policy
 from juneau.model.ids import DEFAULT_VPC_ID, ServiceSpec, TenantId, VirtualAddr
-from juneau.model.network_policy import Direction
-from juneau.node.features.gateway import Gateway
+from juneau.model.netpol.semantics import Direction
+from juneau.node.features.nat_gateways import Gateway
 from juneau.packetplane import (
     PlaneError,
 )

@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 
 from juneau.model.ids import TenantId
 from juneau.services.dns import resolver
-from juneau.services.dns.hot import HOT_MAX_QUERY, HOT_PER_TENANT
+from juneau.services.dns.answer_cache import HOT_MAX_QUERY, HOT_PER_TENANT
 
 TENANTS: Final = [ALPHA, BETA, BARE, TenantId(9, 900)]
 NAMES: Final = [

@@ -18,10 +18,10 @@ from juneau.model.ids import TenantId
 from juneau.model.list_limits import DNS_UPSTREAMS
 from juneau.model.settings import InvalidSettings, ServerNotAllowed, read
 from juneau.model.tenancy import Tenancy
-from juneau.services.dns.health import MOST_PROBED, Health
 from juneau.services.dns.message import Type, build_query
 from juneau.services.dns.names import encode
 from juneau.services.dns.settings import DnsSettings, Upstream, parse_upstream
+from juneau.services.dns.upstream_health import MOST_PROBED, Health
 from juneau.services.runtime.settings import SettingsReader
 
 

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from juneau.model.cluster import VpcEndpoint
 from juneau.model.ids import TenantId
-from juneau.services.dns import hot, names, resolver
+from juneau.services.dns import answer_cache, names, resolver
 from juneau.services.dns.message import CD, HEADER, QUESTION, RD, Type, build_opt, build_query
 
 ZONE: Final = names.encode("cluster.local")
@@ -133,14 +133,14 @@ def test_the_query_log_gets_every_missing_name() -> None:
 
 def test_patterns_are_bounded() -> None:
     world = World()
-    for qtype in range(300, 310 + hot.MAX_PATTERNS):
+    for qtype in range(300, 310 + answer_cache.MAX_PATTERNS):
         world.raw(build_query(missing_of_length(40), qtype))
-    assert len(world.resolver._hot.tenants[ALPHA].missing._patterns) <= hot.MAX_PATTERNS
+    assert len(world.resolver._hot.tenants[ALPHA].missing._patterns) <= answer_cache.MAX_PATTERNS
 
 
 def test_a_flood_leaves_the_answers_of_other_subnets(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(hot, "HOT_PER_TENANT", 10)
-    monkeypatch.setattr(hot, "HOT_IN_ALL", 30)
+    monkeypatch.setattr(answer_cache, "HOT_PER_TENANT", 10)
+    monkeypatch.setattr(answer_cache, "HOT_IN_ALL", 30)
     world = World()
     world.ask(f"given.default.{SUFFIX}", tenant=BETA)
     for number in range(100):

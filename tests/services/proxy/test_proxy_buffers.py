@@ -10,7 +10,7 @@ from contextlib import AsyncExitStack
 import pytest
 from proxy_world import World, connect, get, opened, talk
 
-from juneau.services.proxy import shares
+from juneau.services.proxy import quotas
 from juneau.services.proxy.buffers import CONNECTION_BYTES, LOAN_BYTES, QUIET_S
 
 BODY = 4_000_000
@@ -24,15 +24,15 @@ def response(size: int) -> bytes:
 @pytest.fixture
 def held(monkeypatch: pytest.MonkeyPatch) -> Counter:
     """By Pod and by VPC."""
-    memory = shares.Memory()
-    monkeypatch.setattr(shares, "Memory", lambda: memory)
+    memory = quotas.Memory()
+    monkeypatch.setattr(quotas, "Memory", lambda: memory)
     return memory._held
 
 
 @pytest.fixture
 def net(held: Counter, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
     """A Pod has room for one loan."""
-    monkeypatch.setattr(shares, "POD_BYTES", 2 * (LOAN_BYTES + 2 * CONNECTION_BYTES))
+    monkeypatch.setattr(quotas, "POD_BYTES", 2 * (LOAN_BYTES + 2 * CONNECTION_BYTES))
     with World() as made:
         yield made
         made.run(asyncio.sleep(400), on=made.blue, timeout=1000)
@@ -88,8 +88,8 @@ def test_connections_beyond_the_memory_of_a_pod_or_a_vpc_get_503(net: World, mon
         async with AsyncExitStack() as stack:
             return [await pod.run(tunnels(stack)) for pod in (net.blue, net.pod("blue"), net.green)]
 
-    monkeypatch.setattr(shares, "POD_BYTES", 2 * CONNECTION_BYTES)
-    monkeypatch.setattr(shares, "VPC_BYTES", 3 * CONNECTION_BYTES)
+    monkeypatch.setattr(quotas, "POD_BYTES", 2 * CONNECTION_BYTES)
+    monkeypatch.setattr(quotas, "VPC_BYTES", 3 * CONNECTION_BYTES)
     assert net.run(main(), on=net.blue) == [[200, 200, 503], [200, 503, 503], [200, 200, 503]]
     assert net.count("no_memory") == 4
 

@@ -12,7 +12,7 @@ from proxy_world import WEB, World, connect, get, opened, talk
 
 from juneau.model.cluster import EndpointSlice, Machine, Route, RouteTable, Service, SliceAddress
 from juneau.model.settings import InvalidSettings, read
-from juneau.services.proxy import shares
+from juneau.services.proxy import quotas
 from juneau.services.proxy.service import ProxyService
 from juneau.services.proxy.settings import ProxySettings
 from juneau.testing.services import ServiceNetwork
@@ -142,7 +142,7 @@ def test_invalid_rules_are_explained(rule: str):
 
 
 def test_the_access_log(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(shares, "LOG_LINES", 4)
+    monkeypatch.setattr(quotas, "LOG_LINES", 4)
     caplog.set_level(logging.INFO, "juneau.services.proxy")
     with World() as net:
         net.configure("blue", accessLog=True)

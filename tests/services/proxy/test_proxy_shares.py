@@ -9,8 +9,8 @@ import pytest
 from proxy_world import World, connect, get, opened, talk
 
 from juneau.model.ids import TenantId
-from juneau.services.proxy import shares
-from juneau.services.proxy.shares import STEPS, WINDOW_S, Client, Turns
+from juneau.services.proxy import quotas
+from juneau.services.proxy.quotas import STEPS, WINDOW_S, Client, Turns
 
 
 async def test_vpcs_and_pods_take_turns_and_the_loop_goes_on():
@@ -42,7 +42,7 @@ def test_a_pod_leaves_sockets_to_others_and_gets_its_own_back(monkeypatch: pytes
         await asyncio.sleep(1)
         return found
 
-    monkeypatch.setattr(shares, "SOCKETS", 12)
+    monkeypatch.setattr(quotas, "SOCKETS", 12)
     with World() as net:
         neighbour = net.pod("blue")
         for failing in ("nobody.example", "127.0.0.1", "11.0.0.9"):
@@ -52,7 +52,7 @@ def test_a_pod_leaves_sockets_to_others_and_gets_its_own_back(monkeypatch: pytes
 
 
 def test_new_connections_have_a_rate_for_each_pod_and_vpc(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(shares, "CONNECTS", 2)
+    monkeypatch.setattr(quotas, "CONNECTS", 2)
     with World() as net:
         pods = (net.blue, net.blue, net.pod("blue"), net.pod("blue"), net.green)
         assert [int(net.run(talk(get()), on=pod)[9:12]) for pod in pods] == [200, 429, 200, 429, 200]

@@ -16,7 +16,7 @@ from juneau.model.ids import TenantId
 from juneau.services.proxy.buffers import LARGE, SMALL, Buffers, unsent
 from juneau.services.proxy.errors import Failure
 from juneau.services.proxy.peer import SERVER, Peer
-from juneau.services.proxy.shares import Client, Memory
+from juneau.services.proxy.quotas import Client, Memory
 from juneau.services.proxy.upstream import _open_streams
 
 

@@ -7,7 +7,7 @@ from types import ModuleType
 
 import pytest
 
-from juneau.testing.network.aliases import Aliases
+from juneau.testing.network.patching.aliases import Aliases
 
 
 def module(**names: object) -> ModuleType:

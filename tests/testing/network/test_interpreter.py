@@ -7,13 +7,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from juneau.testing.network import Network, interpreter
+from juneau.testing.network import Network
+from juneau.testing.network.patching import python_versions
 
-MAJOR, MINOR = interpreter.NEWEST
+MAJOR, MINOR = python_versions.NEWEST
 
 
 def test_a_later_python_gets_a_warning_at_the_line_of_the_test(monkeypatch):
-    monkeypatch.setattr(interpreter, "sys", SimpleNamespace(version_info=(MAJOR, MINOR + 1, 0)))
+    monkeypatch.setattr(python_versions, "sys", SimpleNamespace(version_info=(MAJOR, MINOR + 1, 0)))
     with pytest.warns(
         RuntimeWarning, match=rf"up to Python 3\.{MINOR},.* on Python 3\.{MINOR + 1},"
     ) as caught:
@@ -22,7 +23,7 @@ def test_a_later_python_gets_a_warning_at_the_line_of_the_test(monkeypatch):
 
 
 def test_a_patch_release_of_the_newest_python_gets_none(monkeypatch):
-    monkeypatch.setattr(interpreter, "sys", SimpleNamespace(version_info=(MAJOR, MINOR, 99)))
+    monkeypatch.setattr(python_versions, "sys", SimpleNamespace(version_info=(MAJOR, MINOR, 99)))
     with warnings.catch_warnings(record=True, action="always") as caught:
         Network().close()
     assert caught == []

@@ -11,15 +11,15 @@ from itertools import tee
 from typing import Any, Final
 
 from juneau.control.api.admission import (
-    connections,
-    gateways,
-    names,
+    inter_vpc,
+    nat_gateways,
     networks,
     pods,
-    sizes,
-    surprises,
+    private_dns,
+    size_limits,
     tenancy,
 )
+from juneau.control.api.admission import warnings as surprises
 from juneau.control.api.admission.network_policies import network_policy
 from juneau.control.api.admission.refusal import (
     Denied,
@@ -30,13 +30,14 @@ from juneau.control.api.admission.refusal import (
     unknown,
     unusable,
 )
+from juneau.control.api.graph.deletion_protection import FINALIZER, staying, users
+from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.references import PROTECTED
 from juneau.control.api.installation import Installation
-from juneau.control.api.objects import Objects
-from juneau.control.api.pod_mutation import mutate_pod
-from juneau.control.api.pod_updates import keep_additions
-from juneau.control.api.problems import Manifest, ManifestError, Problem
-from juneau.control.api.protection import FINALIZER, staying, users
-from juneau.control.api.references import PROTECTED
+from juneau.control.api.manifest.problems import Manifest, ManifestError, Problem
+from juneau.control.api.mutation.pod_creation import mutate_pod
+from juneau.control.api.mutation.pod_updates import keep_additions
+from juneau.control.api.mutation.service_labels import mutate_service
 from juneau.control.api.resources import (
     Key,
     Namespace,
@@ -47,7 +48,7 @@ from juneau.control.api.resources import (
     Service,
     creation_order,
 )
-from juneau.control.api.service_mutation import mutate_service
+from juneau.deprecated import forward
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 
 __all__ = ["RULES", "Admission", "Denied", "Refusal", "Warnings", "check"]
@@ -57,14 +58,14 @@ RULES: Final[dict[str, Callable[[Objects, Any, Any, Installation], Iterator[Refu
     "Vpc": networks.vpc,
     "Subnet": networks.subnet,
     "RouteTable": networks.route_table,
-    "NATGateway": gateways.gateway,
-    "VpcEndpoint": connections.endpoint,
-    "DNSZone": names.zone,
-    "DNSRecord": names.record,
-    "VpcPeering": connections.peering,
-    "TransitGateway": connections.gateway,
-    "TransitGatewayAttachment": connections.attachment,
-    "TransitGatewayRouteTable": connections.transit_table,
+    "NATGateway": nat_gateways.gateway,
+    "VpcEndpoint": inter_vpc.endpoint,
+    "DNSZone": private_dns.zone,
+    "DNSRecord": private_dns.record,
+    "VpcPeering": inter_vpc.peering,
+    "TransitGateway": inter_vpc.gateway,
+    "TransitGatewayAttachment": inter_vpc.attachment,
+    "TransitGatewayRouteTable": inter_vpc.transit_table,
     "Pod": pods.pod,
     "Service": tenancy.service,
 }
@@ -88,7 +89,7 @@ class Admission:
             assert old is not None
             _judge(old, _deletion(objects, old), warnings)
             return None
-        _judge(new, sizes.growth(objects, new, old), warnings)
+        _judge(new, size_limits.growth(objects, new, old), warnings)
         made = self._mutated(objects, new, old)
         found = (refusal for _, refusal in _review(objects, made, old, self._installation))
         _judge(made, (each.as_warning() if each.waits else each for each in found), warnings)
@@ -159,8 +160,8 @@ def _review(
 
     If an object is missing, its key comes with the reason.
     """
-    if too_large := next(sizes.growth(objects, new, old), None) or next(
-        sizes.quotas(objects, new, old), None
+    if too_large := next(size_limits.growth(objects, new, old), None) or next(
+        size_limits.quotas(objects, new, old), None
     ):
         yield None, too_large
         return
@@ -214,3 +215,6 @@ def _may_go_with(user: Resource, used: Resource) -> bool:
     """
     release, its = ([each.metadata.annotations.get(key) for key in _RELEASE] for each in (used, user))
     return all(release) and (user.namespaced or its == release)
+
+
+forward(globals())

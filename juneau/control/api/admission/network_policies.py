@@ -12,8 +12,14 @@ from itertools import accumulate
 from typing import Final
 
 from juneau.control.api.admission.refusal import Refusal
-from juneau.control.api.objects import Objects
-from juneau.control.api.policy_size import NAMESPACE_ITEMS, NAMESPACE_POLICIES, Size, excess, size_of
+from juneau.control.api.conversion.policy_size import (
+    NAMESPACE_ITEMS,
+    NAMESPACE_POLICIES,
+    Size,
+    excess,
+    size_of,
+)
+from juneau.control.api.graph.objects import Objects
 from juneau.control.api.resources.meta import DNS_NAME
 from juneau.control.api.resources.network_policy import (
     EgressRule,

@@ -6,20 +6,20 @@ from collections.abc import Iterator
 from ipaddress import IPv4Address, IPv4Network
 from typing import Final
 
-from juneau.control.api import topology
 from juneau.control.api.admission import (
     api_server,
-    cluster_ranges,
-    gateways,
-    inbound,
-    overlaps,
-    settings,
+    cidr_overlaps,
+    cluster_cidrs,
+    ingress,
+    nat_gateways,
+    service_settings,
     tenancy,
 )
 from juneau.control.api.admission.refusal import Refusal
+from juneau.control.api.graph import topology
+from juneau.control.api.graph.cidr_index import Range
+from juneau.control.api.graph.objects import Objects
 from juneau.control.api.installation import Installation
-from juneau.control.api.objects import Objects
-from juneau.control.api.ranges import Range
 from juneau.control.api.resources import POOL_PREFIX, SUBNET_PREFIX, Key, RouteTable, Subnet, Vpc, VpcEndpoint
 from juneau.model import policy
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
@@ -37,7 +37,7 @@ def vpc(objects: Objects, new: Vpc, old: Vpc | None, installation: Installation)
         yield Refusal(cause, "choose another name for the Vpc", (table.key,))
     if policy.has_service_routing(new.spec) and not (old and policy.has_service_routing(old.spec)):
         places = topology.places(objects, new.name)
-        if found := overlaps.subnet_in_services(objects, places, installation):
+        if found := cidr_overlaps.subnet_in_services(objects, places, installation):
             cause = (
                 f"spec.service: {found} overlaps the Service CIDR {installation.service_cidr_at(found.cidr)}"
             )
@@ -49,9 +49,9 @@ def vpc(objects: Objects, new: Vpc, old: Vpc | None, installation: Installation)
         if old is not None:  # VpcEndpoints that came before their Vpc have no address
             yield from _endpoints(objects, new, cidrs)
     yield from api_server.of_vpc(objects, new, old, installation)
-    yield from inbound.of_vpc(new)
+    yield from ingress.of_vpc(new)
     yield from tenancy.selector(new)
-    yield from settings.of_vpc(objects, new, old, installation)
+    yield from service_settings.of_vpc(objects, new, old, installation)
 
 
 def _pool(
@@ -62,12 +62,12 @@ def _pool(
             cause = f"endpoint pool {cidr}: prefix /{cidr.prefixlen}, allowed /16 to /32"
             yield Refusal(cause, "choose a smaller range, such as a /24")
             continue
-        yield from overlaps.unicast("endpoint pool", cidr)
+        yield from cidr_overlaps.unicast("endpoint pool", cidr)
         if services := installation.service_cidr_at(cidr):
             yield Refusal(
                 f"endpoint pool {cidr} overlaps the Service CIDR {services}", "choose another range"
             )
-        yield from overlaps.with_others(objects, "endpoint pool", Range(new.key, new.name, cidr))
+        yield from cidr_overlaps.with_others(objects, "endpoint pool", Range(new.key, new.name, cidr))
         if other := next(filter(cidr.overlaps, cidrs[:position]), None):
             yield Refusal(f"endpoint pool {cidr} overlaps {other} of the same pool", "remove one of the two")
 
@@ -108,7 +108,7 @@ def subnet(
     if new.spec.network_acl:
         yield Refusal("spec.networkACL: network ACLs are not supported", "leave it out")
     yield from tenancy.selector(new)
-    yield from settings.of_subnet(objects, new, old, installation)
+    yield from service_settings.of_subnet(objects, new, old, installation)
 
 
 def foreign_table(objects: Objects, new: Subnet) -> Iterator[Refusal]:
@@ -125,12 +125,12 @@ def _cidr(objects: Objects, new: Subnet, installation: Installation) -> Iterator
         hint = "gateway, DNS and a service need addresses too" if small else "use several Subnets"
         yield Refusal(f"spec.cidr {cidr}: prefix /{cidr.prefixlen}, allowed /16 to /28", hint)
         return
-    yield from overlaps.unicast("spec.cidr", cidr)
+    yield from cidr_overlaps.unicast("spec.cidr", cidr)
     found = Range(new.key, new.spec.vpc, cidr)
-    yield from overlaps.with_others(objects, "spec.cidr", found)
+    yield from cidr_overlaps.with_others(objects, "spec.cidr", found)
     # Both may name the Service CIDR, and the operator can allow only the second overlap.
-    hidden_services = list(overlaps.with_services(objects, found, installation))
-    yield from hidden_services or cluster_ranges.of_subnet(objects, new, installation)
+    hidden_services = list(cidr_overlaps.with_services(objects, found, installation))
+    yield from hidden_services or cluster_cidrs.of_subnet(objects, new, installation)
     yield from api_server.of_subnet(objects, new, installation)
 
 
@@ -148,4 +148,4 @@ def route_table(
         if route.via.type in needed and not needed[route.via.type]:
             cause = f"spec.routes: {route.dst}: via.{route.via.type} is missing"
             yield Refusal(cause, f"name one, because via.type is {route.via.type}")
-    yield from gateways.routes(objects, new, old)
+    yield from nat_gateways.routes(objects, new, old)

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from ipaddress import AddressValueError, IPv4Address
 
-from juneau.control.api import naming
+from juneau.control.api import generated_names
 from juneau.control.api.admission import tenancy
 from juneau.control.api.admission.refusal import Refusal
+from juneau.control.api.graph.deletion_protection import staying
+from juneau.control.api.graph.objects import Objects
 from juneau.control.api.installation import Installation
-from juneau.control.api.objects import Objects
-from juneau.control.api.protection import staying
 from juneau.control.api.resources import (
     ANNOTATION,
     AllocationLease,
@@ -21,7 +21,7 @@ from juneau.control.api.resources import (
     Resource,
     Subnet,
 )
-from juneau.model import addressing, probes
+from juneau.model import addressing, probe_ports
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 
 _UNSUPPORTED = {
@@ -33,7 +33,7 @@ _UNSUPPORTED = {
 
 def pod(objects: Objects, new: Pod, old: Pod | None, installation: Installation) -> Iterator[Refusal]:
     if old is not None:
-        for key in ("subnet", "address", probes.ANNOTATION):
+        for key in ("subnet", "address", probe_ports.ANNOTATION):
             before, after = old.metadata.annotation(key), new.metadata.annotation(key)
             if before != after:
                 change = f"from {before or 'none'} to {after or 'none'}"
@@ -97,7 +97,9 @@ def _holder(objects: Objects, new: Pod, subnet: Subnet) -> Resource | None:
         if pod.key != new.key and not pod.is_deleted:
             return pod
     value = AllocationValue(ip=new.pinned_address)
-    lease = objects.get(AllocationLease, naming.lease(naming.subnet_pool(subnet.name), value))
+    lease = objects.get(
+        AllocationLease, generated_names.lease(generated_names.subnet_pool(subnet.name), value)
+    )
     holder = staying(objects, lease) if lease else None
-    own = Key(NetworkInterface.__name__, naming.interface(new.name), new.namespace)
+    own = Key(NetworkInterface.__name__, generated_names.interface(new.name), new.namespace)
     return holder if holder is None or holder.key != own else None  # a StatefulSet keeps it for this Pod

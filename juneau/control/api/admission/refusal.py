@@ -7,9 +7,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from juneau.control.api.objects import Objects
-from juneau.control.api.problems import did_you_mean
-from juneau.control.api.references import targets
+from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.references import targets
+from juneau.control.api.manifest.problems import did_you_mean
 from juneau.control.api.resources import (
     ANNOTATION,
     ANNOTATIONS,

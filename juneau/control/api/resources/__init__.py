@@ -23,7 +23,6 @@ from juneau.control.api.resources.allocation import (
     PoolReference,
     ResourceReference,
 )
-from juneau.control.api.resources.applications import ConfigMap, Deployment, Job, Secret, StatefulSet
 from juneau.control.api.resources.core import (
     SERVICE_NAME_LABEL,
     Container,
@@ -63,25 +62,7 @@ from juneau.control.api.resources.dns import (
     PodSource,
     RecordSource,
 )
-from juneau.control.api.resources.endpoint import (
-    ServiceReference,
-    VpcEndpoint,
-    VpcEndpointSpec,
-    VpcEndpointStatus,
-)
-from juneau.control.api.resources.gateway import NATGateway, NATGatewaySpec, NATGatewayStatus
-from juneau.control.api.resources.interface import (
-    NetworkEndpoint,
-    NetworkEndpointSpec,
-    NetworkInterface,
-    NetworkInterfaceSpec,
-    NetworkInterfaceStatus,
-    PodReference,
-    ServiceNATAttachment,
-    ServiceNATAttachmentSpec,
-    ServiceNATAttachmentStatus,
-)
-from juneau.control.api.resources.labels import LabelRequirement, LabelSelector
+from juneau.control.api.resources.label_selectors import LabelRequirement, LabelSelector
 from juneau.control.api.resources.meta import (
     ANNOTATION,
     API_VERSION,
@@ -97,6 +78,18 @@ from juneau.control.api.resources.meta import (
     Resource,
     Status,
     now,
+)
+from juneau.control.api.resources.nat_gateway import NATGateway, NATGatewaySpec, NATGatewayStatus
+from juneau.control.api.resources.network_interface import (
+    NetworkEndpoint,
+    NetworkEndpointSpec,
+    NetworkInterface,
+    NetworkInterfaceSpec,
+    NetworkInterfaceStatus,
+    PodReference,
+    ServiceNATAttachment,
+    ServiceNATAttachmentSpec,
+    ServiceNATAttachmentStatus,
 )
 from juneau.control.api.resources.network_policy import NetworkPolicy
 from juneau.control.api.resources.routes import (
@@ -135,7 +128,15 @@ from juneau.control.api.resources.vpc import (
     VpcSpec,
     VpcStatus,
 )
-from juneau.model import probes
+from juneau.control.api.resources.vpc_endpoint import (
+    ServiceReference,
+    VpcEndpoint,
+    VpcEndpointSpec,
+    VpcEndpointStatus,
+)
+from juneau.control.api.resources.workloads import ConfigMap, Deployment, Job, Secret, StatefulSet
+from juneau.deprecated import forward
+from juneau.model import probe_ports
 
 R = TypeVar("R", bound=Resource)
 
@@ -144,7 +145,7 @@ ANNOTATIONS: Final = {
         "subnet",
         "address",
         "dns-inject-skip",
-        probes.ANNOTATION,
+        probe_ports.ANNOTATION,
         "security-groups",
         "networks",
         "elastic-ip",
@@ -349,3 +350,5 @@ __all__ = [
     "is_namespaced",
     "now",
 ]
+
+forward(globals())

@@ -8,7 +8,6 @@ from typing import Annotated, Any, ClassVar, Final, Literal, Self
 
 from pydantic import Field
 
-from juneau.control.api.resources.interface import MAX_NAMED_PORTS, NamedPort
 from juneau.control.api.resources.meta import (
     AGE,
     ANNOTATION,
@@ -20,9 +19,10 @@ from juneau.control.api.resources.meta import (
     ObjectMeta,
     OwnerReference,
 )
+from juneau.control.api.resources.network_interface import MAX_NAMED_PORTS, NamedPort
 from juneau.model import policy
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
-from juneau.model.network_policy import NAME_LABEL
+from juneau.model.netpol.semantics import NAME_LABEL
 
 VPC_OF_SUBNET: Final = "subnet:"
 """In a Service's annotation `vpc`, this stands before the name of a Subnet."""

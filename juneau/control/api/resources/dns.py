@@ -8,7 +8,7 @@ from typing import Annotated, ClassVar, Final, Literal, TypeAlias
 from pydantic import AfterValidator, BeforeValidator, Field, WithJsonSchema
 
 from juneau.control.api.resources.core import Pod
-from juneau.control.api.resources.labels import LabelSelector
+from juneau.control.api.resources.label_selectors import LabelSelector
 from juneau.control.api.resources.meta import (
     DNS_NAME,
     IMMUTABLE,

@@ -6,7 +6,7 @@ from typing import Annotated, ClassVar, Final, Literal, TypeAlias
 
 from pydantic import Field, JsonValue, WithJsonSchema
 
-from juneau.control.api.resources.labels import LabelSelector
+from juneau.control.api.resources.label_selectors import LabelSelector
 from juneau.control.api.resources.meta import (
     IMMUTABLE,
     LIST_WITHOUT_DUPLICATES,

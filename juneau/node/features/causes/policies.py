@@ -6,11 +6,11 @@ from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from juneau.control.api.resources import Key
-from juneau.model.network_policy import Call, Direction, Member, Policy
-from juneau.model.peer_classes import place_of
-from juneau.model.rule_sets import RuleSets
+from juneau.model.netpol.peer_classes import place_of
+from juneau.model.netpol.rule_sets import RuleSets
+from juneau.model.netpol.semantics import Call, Direction, Member, Policy
 from juneau.node.features.causes import WRONG_MAPS, Cause, Reason
-from juneau.node.features.causes.journey import Journey, Stage, Step
+from juneau.node.features.causes.traced_packet import Journey, Stage, Step
 from juneau.node.features.services import ready_backends
 
 _LISTED: Final = 5

@@ -1,0 +1,167 @@
+"""`kubectl juneau describe` for a user who may read only some objects, such as those of the own namespace.
+
+A check that needs a forbidden object is left out, and the report names the object. What controllers have
+written into the objects of the namespace takes its place.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from typing import Any, Final, TypeVar
+
+from juneau.cli.kubectl import conditions, describe, pods, services
+from juneau.cli.kubectl.cluster_client import Cluster, Forbidden, full_name
+from juneau.cli.kubectl.pod_status import has_ended
+from juneau.cli.kubectl.report import UNSEEN, Fact, Finding
+from juneau.control.api import resources as res
+from juneau.control.api.resources import ANNOTATION, Pod, R, Resource, Service
+from juneau.control.api.resources.core import NODE_PORTS
+from juneau.control.api.watch_selectors import VPC_LABEL, label_of
+from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
+
+KINDS: Final = (Pod, Service, res.EndpointSlice, res.NetworkInterface, res.NetworkEndpoint, res.NetworkPolicy)
+
+_T = TypeVar("_T")
+
+
+class Limited(Cluster):
+    """Reads one kind at a time. `get` and `all` raise Forbidden, so None still means that there is none."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        super().__init__(namespace=cluster.namespace)
+        self.program = cluster.program
+        self.unseen: dict[str, None] = {}
+        """What was needed and is forbidden."""
+        self._answers: dict[tuple[str, ...], Forbidden | None] = {}
+
+    def read(self, namespace: str = "") -> None:
+        """`get` and `all` read what they need."""
+
+    def items(self, *arguments: str) -> list[dict[str, Any]]:
+        try:
+            return super().items(*arguments)
+        except Forbidden:
+            self.unseen[arguments[0]] = None
+            raise
+
+    def all(self, kind: type[R], namespace: str = "") -> list[R]:
+        if refusal := self._ask(kind, namespace):
+            self.unseen[f"{kind.__name__}s" + (f" of {namespace}" if namespace else "")] = None
+            raise refusal
+        return super().all(kind, namespace)
+
+    def get(self, kind: type[R], name: str, namespace: str = "") -> R | None:
+        # The role `view` lets a user get the own Namespace, but not list it.
+        if name and self._ask(kind, namespace) and (refusal := self._ask(kind, namespace, name)):
+            self.unseen[str(res.Key(kind.__name__, name, namespace))] = None
+            raise refusal
+        return super().get(kind, name, namespace)
+
+    def vpc_of(self, pod: Pod) -> str:
+        if pod.subnet == DEFAULT_SUBNET:
+            return DEFAULT_VPC
+        interface = pods.interface_of(self, pod)
+        if not (label := interface and interface.metadata.labels.get(VPC_LABEL)):
+            return super().vpc_of(pod)
+        known = (each.vpc for each in self.all(Service, pod.namespace))  # a label may have a part of the name
+        return next((vpc for vpc in known if label_of(vpc) == label), label)
+
+    def _ask(self, kind: type[Resource], namespace: str, *name: str) -> Forbidden | None:
+        question = (full_name(kind), f"--namespace={namespace}", "-o=json", "--ignore-not-found", "--", *name)
+        if question not in self._answers:
+            try:
+                found = json.loads(self.kubectl("get", *question) or '{"items": []}')
+            except Forbidden as error:
+                self._answers[question] = error
+            else:
+                self._put(found.get("items", [found]))
+                self._answers[question] = None
+        return self._answers[question]
+
+
+def look(cluster: Cluster, kind: type[Resource], name: str) -> tuple[list[Fact], list[Finding]]:
+    """Return facts and problems of an object of `KINDS`. Raises ClusterError."""
+    own = Limited(cluster)
+    found = own.find(kind, name)
+    facts = _allowed(*describe.sections(own, found), _reported(own, found), describe.notes(own))
+    match found:
+        case Pod():
+            problems = _pod(own, found)
+        case Service():
+            problems = _service(own, found)
+        case _:
+            problems = _allowed(describe.problems(own, found))
+    if own.unseen:
+        facts.append((UNSEEN, f"{', '.join(own.unseen)}: you may not read these (ask an administrator)"))
+    return facts, problems
+
+
+def _allowed(*checks: Iterable[_T]) -> list[_T]:
+    """Return what each check finds until it needs a forbidden object."""
+    found: list[_T] = []
+    for check in checks:
+        with suppress(Forbidden):
+            for each in check:
+                found.append(each)
+    return found
+
+
+def _reported(own: Limited, resource: Resource) -> Iterator[Fact]:
+    """What nodes and Kubernetes have written into the namespace."""
+    if isinstance(resource, Pod):
+        for endpoint in own.all(res.NetworkEndpoint, resource.namespace):
+            if endpoint.spec.pod_ref.uid == resource.metadata.uid:
+                yield "connected", f"to Subnet {endpoint.spec.subnet}, by node {endpoint.spec.node_name}"
+    elif isinstance(resource, Service):
+        for found in own.all(res.EndpointSlice, resource.namespace):
+            for each in (found.endpoints or ()) if found.service == resource.name else ():
+                yield "backend", f"{', '.join(each.addresses)}, {'ready' if each.is_ready else 'not ready'}"
+
+
+def _pod(own: Limited, pod: Pod) -> list[Finding]:
+    if has_ended(pod):
+        return []
+    found = []
+    if not pod.is_deleted:
+        found = _allowed(pods.outside(own, pod)) or _allowed(_left_behind(own, pod))
+        found += _allowed(pods.inside(own, pod))
+    if not found and not pod.status.pod_ip:
+        found = _allowed(pods.not_started(own, pod)) or _allowed(_no_interface(own, pod))
+        found = found or [pods.last_words(own, pod)]
+    return found + _allowed(_name_server(pod), pods.redirected_probe(own, pod))
+
+
+def _no_interface(own: Limited, pod: Pod) -> Iterator[Finding]:
+    if pod.subnet != DEFAULT_SUBNET and pods.interface_of(own, pod) is None:
+        cause = f"{pod} has no address: juneau's controller has given it no NetworkInterface"
+        yield Finding(
+            cause, f"ask an administrator whether Subnet {pod.subnet} exists, and the controller runs"
+        )
+
+
+def _left_behind(own: Limited, pod: Pod) -> Iterator[Finding]:
+    if pod.metadata.annotation("subnet") or not pods.may_join(pod):
+        return
+    namespace = own.get(res.Namespace, pod.namespace)
+    if namespace is not None and namespace.subnet not in ("", DEFAULT_SUBNET):
+        cause = f"{pod} is in the cluster's own network, but its namespace names Subnet {namespace.subnet}"
+        advice = f"only if it should move: {pods.renew(pod)}, and annotate its Services with {ANNOTATION}vpc"
+        yield Finding(cause, advice)
+
+
+def _name_server(pod: Pod) -> Iterator[Finding]:
+    if pod.subnet != DEFAULT_SUBNET and pods.has_no_server(pod):
+        yield pods.asks_another(pod)
+
+
+def _service(own: Limited, service: Service) -> list[Finding]:
+    found = _allowed(services.misspelt_annotations(service), services.unknown_consumers(own, service))
+    if problem := service.problem:
+        found.append(conditions.of_service(own, service, problem))
+    elif (node_ports := service.condition(NODE_PORTS)) and node_ports.status == "False":
+        found.append(conditions.of_service(own, service, node_ports))
+    if problem is None or not problem.reason.endswith("NotFound"):  # otherwise it has no Vpc for its Pods
+        found += _allowed(services.backends(own, service))
+    return found

@@ -1,0 +1,172 @@
+"""`kubectl juneau dns query`: resolves a name as a Pod does, and says why that fails."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Any, Final, NamedTuple
+
+from dnslib import QTYPE, DNSRecord
+
+from juneau.cli.kubectl import checks, conditions
+from juneau.cli.kubectl.cluster_client import Cluster
+from juneau.cli.kubectl.report import Fact, Finding
+from juneau.control.api import resources as res
+from juneau.control.api.manifest.problems import did_you_mean
+from juneau.control.api.resources import Pod
+
+_ZONE: Final = re.compile(r"DNSZone ([^\s,;]+)")
+_OF_CLUSTER: Final = "the cluster's"
+"""How the source of an answer begins if the name is in the cluster's domain."""
+
+
+class Answer(NamedTuple):
+    name: str
+    rcode: str
+    source: str
+    records: list[Any]
+
+    def facts(self) -> Iterator[Fact]:
+        yield "result", f"{self.rcode} for {self.name}"
+        yield "source", self.source
+        for record in self.records:
+            yield "answer", " ".join(record.toZone().split())
+
+    def has(self, qtype: int) -> bool:
+        """An alias alone is not what was asked for."""
+        return self.rcode == "NOERROR" and any(qtype in (each.rtype, QTYPE.ANY) for each in self.records)
+
+    @property
+    def address(self) -> str:
+        return next((str(record.rdata) for record in self.records if record.rtype == QTYPE.A), "")
+
+
+def resolve(cluster: Cluster, pod: Pod, name: str, qtype: int = QTYPE.A) -> Answer:
+    """Ask the resolver of the Pod's node. Like glibc, go on after a name without records of this type.
+
+    If nothing is found, return the answer for a name that exists, or else that for `name`.
+    """
+    answers = {}
+    query = {"name": "dns", "what": "query", "qtype": str(qtype), "pod": f"{pod.namespace}/{pod.name}"}
+    for group in filter(None, _candidates(pod, name)):
+        replies = cluster.ask_many(pod.spec.node_name, "service", [query | {"qname": full} for full in group])
+        for full, found in zip(group, replies, strict=True):
+            records = DNSRecord.parse(bytes.fromhex(found["message"])).rr
+            answers[full] = Answer(full, found["rcode"], found["source"], records)
+            if answers[full].has(qtype):
+                return answers[full]
+    existing = (each for each in answers.values() if each.records or each.rcode == "NOERROR")
+    return next((each for each in existing if not _is_namespace(each)), answers[name])
+
+
+def _is_namespace(answer: Answer) -> bool:
+    """Its name exists without records. So `shop` is found, although the Service of this name is missing."""
+    return answer.source.startswith(_OF_CLUSTER) and "svc" in answer.name.split(".")[:2]
+
+
+def _candidates(pod: Pod, name: str) -> list[list[str]]:
+    """Return the full names in the order of resolv.conf(5), in groups that are asked for together."""
+    config = pod.spec.dns_config
+    longer = [] if name.endswith(".") else [f"{name}.{domain}" for domain in config.searches]
+    ndots = next((o.value for o in config.options if o.name == "ndots" and o.value), "")
+    return (
+        [longer, [name]] if name.count(".") < (int(ndots) if ndots.isdecimal() else 1) else [[name], longer]
+    )
+
+
+def why_not(cluster: Cluster, pod: Pod, answer: Answer) -> list[Finding]:
+    """Return why a name has no records of the type that was asked for."""
+    if aliases := [str(each.rdata) for each in answer.records if each.rtype == QTYPE.CNAME]:
+        source = answer.source.rpartition("; for ")[2].removeprefix(f"{aliases[-1]}: ")
+        found = why_not(cluster, pod, Answer(aliases[-1], answer.rcode, source, []))
+        return [
+            each._replace(cause=f"{answer.name} is an alias of {aliases[-1]}: {each.cause}") for each in found
+        ]
+    if answer.rcode == "NOERROR":
+        return [Finding(f"{answer.name} exists, but has no record of this type")]
+    name = answer.name.lower()
+    if "has not read all objects" in answer.source:
+        return [
+            Finding(f"the daemon of node {pod.spec.node_name} has not read all objects yet", "see its log")
+        ]
+    if found := [*_private(cluster, pod, answer)] or [*_of_service(cluster, pod, answer)]:
+        return found
+    similar = cluster.get(res.Service, name.partition(".")[0], pod.namespace)
+    hint = f"; for {similar}, write {similar.name}" if similar else ""
+    if answer.rcode == "NXDOMAIN":
+        return [Finding(f"{name} does not exist (source: {answer.source})", f"check its spelling{hint}")]
+    cause = f"{name}: {answer.source.removeprefix('none: ')}"
+    return [Finding(cause, (_about_servers(cluster, pod, answer.source) + hint).removeprefix("; "))]
+
+
+def _about_servers(cluster: Cluster, pod: Pod, source: str) -> str:
+    settings = f"spec.virtualServices.dns of Vpc {cluster.vpc_of(pod)} or Subnet {pod.subnet}"
+    if "too many queries" in source:
+        return f"kubectl juneau dns cache --node {pod.spec.node_name} shows whether a server does not reply"
+    if "no upstream server" in source:
+        return f"name servers in {settings}"
+    if "upstream server" in source:
+        return f"check the servers from node {pod.spec.node_name}, or name others in {settings}"
+    return ""
+
+
+def _private(cluster: Cluster, pod: Pod, answer: Answer) -> Iterator[Finding]:
+    """Yield the problems of the objects that should give this name. Of duplicates, the older one answers."""
+    name, objects = answer.name.lower().rstrip("."), cluster.objects
+    for endpoint in objects.named(res.VpcEndpoint, cluster.vpc_of(pod), name):
+        if not (endpoint.status.address and endpoint.status.is_true("ServiceAccepted")):
+            yield from conditions.not_ready(cluster, endpoint)
+    answered = _ZONE.match(answer.source)
+    if answered and (zone := cluster.get(res.DNSZone, answered[1])):
+        host = name.removesuffix(zone.spec.domain).rstrip(".") or res.APEX
+        records = objects.named(res.DNSRecord, zone.name, host)
+        oldest = [each for each in records if not any(other.is_older_than(each) for other in records)]
+        problems = (list(conditions.not_ready(cluster, each)) for each in (zone, *oldest))
+        yield from next(filter(None, problems), ())
+
+
+def _of_service(cluster: Cluster, pod: Pod, answer: Answer) -> Iterator[Finding]:
+    """DNS answers as if a Service did not exist if the VPC may not call it. A trace has the rule."""
+    name = answer.name.lower()
+    is_local = answer.source.startswith(_OF_CLUSTER)
+    short = _short(name, is_local=is_local)
+    if short is None or _ZONE.match(answer.source):
+        return
+    places = list(_places(short, pod.namespace if short == name else ""))
+    known = [(ns, each) for ns, each in places if cluster.get(res.Namespace, ns)]
+    if not any(cluster.get(res.Service, each, ns) for ns, each in known):
+        # web.dev may be a name outside, although there is a namespace dev
+        is_certain = short != name or "." not in name or answer.rcode == "NXDOMAIN"
+        if is_certain and places and places[0] in known and short.count(".") < 2:
+            namespace, wanted = places[0]
+            hint = did_you_mean(wanted, [each.name for each in cluster.all(res.Service, namespace)])
+            cause = f"there is no Service {namespace}/{wanted} ({hint})"
+            yield Finding(cause, "for a Service of another namespace, write NAME.NAMESPACE")
+        return
+    traced = cluster.ask(pod.spec.node_name, "trace", source=f"{pod.namespace}/{pod.name}", target=name)
+    if traced["result"] == "unknown name":
+        yield from checks.behind(cluster, pod, traced) or [checks.of_node(cluster, traced)]
+    elif not is_local:  # the node has used the usual search list
+        searches = " ".join(pod.spec.dns_config.searches) or "empty"
+        cause = f"the search list of {pod} ({searches}) does not lead from {name} to the Service"
+        yield Finding(cause, "write its whole name, or add the cluster's domains to dnsConfig.searches")
+
+
+def _short(name: str, *, is_local: bool) -> str | None:
+    """Return a name without `svc` and the cluster's domain; None: it cannot be that of a Service."""
+    if is_local:
+        left, found, _ = name.partition(".svc.")
+        return left if found else None
+    return None if name.endswith(".") else name.removesuffix(".svc")
+
+
+def _places(short: str, own: str) -> Iterator[tuple[str, str]]:
+    """Yield namespace and name of the Services that may be meant. A Pod's name may stand before them.
+
+    `own`: the namespace that the search list adds; "": none.
+    """
+    labels = short.split(".")
+    if len(labels) in (2, 3):
+        yield labels[-1], labels[-2]
+    if len(labels) in (1, 2) and own:
+        yield own, labels[-1]

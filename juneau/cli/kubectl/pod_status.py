@@ -1,0 +1,58 @@
+"""What a Pod is doing, as far as its object shows."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Final
+
+from juneau.control.api.discovery.printer_columns import values
+from juneau.control.api.resources import Pod
+
+_REASONS: Final = (
+    '.conditions[?(@.type=="PodScheduled")].reason',
+    ".initContainerStatuses[*].state.waiting.reason",
+    ".containerStatuses[*].state.waiting.reason",
+    ".containerStatuses[*].state.terminated.reason",
+)
+
+
+def has_ended(pod: Pod) -> bool:
+    """A Pod that is being deleted has not: it keeps its network until its containers stop."""
+    return pod.status.phase in ("Succeeded", "Failed")
+
+
+def state(pod: Pod) -> str:
+    """Say it in a few words."""
+    if pod.is_deleted and not has_ended(pod):
+        return "terminating"
+    if pod.is_ready:
+        return "ready"
+    status = pod.status.model_dump(by_alias=True)
+    reasons = (str(reason) for path in _REASONS for reason in values(status, path) if reason)
+    others = _not_ready(pod, status) if pod.status.phase == "Running" else iter(())
+    return next(reasons, "") or next(others, pod.status.phase)
+
+
+def containers(pod: Pod) -> list[dict[str, Any]]:
+    """Return those that run as long as the Pod does, sidecars too, as Kubernetes writes them."""
+    spec = pod.spec.model_dump(by_alias=True)
+    return [*spec["containers"], *(c for c in spec["initContainers"] if c.get("restartPolicy") == "Always")]
+
+
+def _not_ready(pod: Pod, status: dict[str, Any]) -> Iterator[str]:
+    found = {
+        each["name"]: each
+        for each in (*_list(status, "containerStatuses"), *_list(status, "initContainerStatuses"))
+    }
+    for container in containers(pod):
+        name, seen = container["name"], found.get(container["name"], {})
+        if seen.get("started") is False and container.get("startupProbe"):
+            yield f"container {name} has not passed its startup probe"
+        elif seen.get("ready") is False and container.get("readinessProbe"):
+            yield f"container {name} does not pass its readiness probe"
+    ready = next((each for each in pod.status.conditions if each.type == "Ready"), None)
+    yield (ready and (ready.message or ready.reason)) or "not ready"
+
+
+def _list(status: dict[str, Any], field: str) -> list[dict[str, Any]]:
+    return list(status.get(field) or ())

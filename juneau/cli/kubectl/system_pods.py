@@ -1,0 +1,47 @@
+"""Problems of juneau's own Pods."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from juneau.cli.kubectl.cluster_client import DAEMON, SYSTEM, Cluster
+from juneau.cli.kubectl.pod_status import state
+from juneau.cli.kubectl.report import Finding
+
+_CONTROLLER: Final = "juneau-controller"
+_WITHOUT: Final = {
+    _CONTROLLER: "new Pods of VPCs get no address, and changes of objects have no effect",
+    "juneau-webhook": "Pods of VPCs and objects of juneau cannot be created or changed",
+}
+CONTROLLER_LOG: Final = f"kubectl logs -n {SYSTEM} -l app={_CONTROLLER}"
+
+
+def control_plane(cluster: Cluster) -> Iterator[Finding]:
+    """These stop no packet, so they are the cause only of what waits for them."""
+    for app, effect in _WITHOUT.items():
+        yield from _absent(cluster, app, f"no Pod of {app} is ready: {effect}")
+
+
+def waits_for_controller(cluster: Cluster, what: str) -> Iterator[Finding]:
+    """Yield a finding if no controller runs. One that does needs only a moment."""
+    return _absent(cluster, _CONTROLLER, f"{what}: no Pod of {_CONTROLLER} is ready")
+
+
+def _absent(cluster: Cluster, app: str, cause: str) -> Iterator[Finding]:
+    if not any(pod.is_ready for pod in cluster.own_pods(app)):
+        yield Finding(cause, f"kubectl describe -n {SYSTEM} deployment/{app}, and its Pods")
+
+
+def daemon(cluster: Cluster, node: str) -> Iterator[Finding]:
+    """Pods that are connected reach each other without it."""
+    pod = cluster.daemon(node)
+    if pod is not None and pod.is_ready:
+        return
+    why = state(pod) if pod else "it has no Pod"
+    effect = "Pods of VPCs there need it to start, and for DNS and other services"
+    where = f"pod/{pod.name}, and its log" if pod else f"daemonset/{DAEMON}: does it select this node?"
+    yield Finding(
+        f"juneau's daemon on node {node} is not ready ({why}): {effect}",
+        f"kubectl describe -n {SYSTEM} {where}",
+    )

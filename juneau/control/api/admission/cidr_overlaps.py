@@ -1,0 +1,110 @@
+"""Addresses that must not overlap: within a Vpc, and between connected Vpcs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from ipaddress import IPv4Network
+from itertools import product
+from typing import Final
+
+from juneau.control.api.admission.refusal import Refusal
+from juneau.control.api.graph import topology
+from juneau.control.api.graph.cidr_index import Range
+from juneau.control.api.graph.objects import Objects
+from juneau.control.api.installation import Installation
+from juneau.control.api.resources import Key, Vpc
+from juneau.model import policy
+
+_NOT_UNICAST: Final = tuple(map(IPv4Network, ("0.0.0.0/8", "127.0.0.0/8", "224.0.0.0/3")))
+"""No host can have an address in these ranges (RFC 1122 section 3.2.1.3)."""
+
+
+def unicast(what: str, cidr: IPv4Network) -> Iterator[Refusal]:
+    if any(map(cidr.overlaps, _NOT_UNICAST)):
+        yield Refusal(f"{what} {cidr}: no unicast addresses", "choose a range in 10.0.0.0/8")
+
+
+def with_others(
+    objects: Objects, what: str, new: Range, counts: Callable[[Range], bool] | None = None
+) -> Iterator[Refusal]:
+    """Refuse the new CIDR of a Subnet or pool if it overlaps another that can be reached from there.
+
+    `counts`: which of the others matter; None: all.
+    """
+    found = next(filter(counts, _conflicts(objects, new, topology.places(objects, new.vpc))), None)
+    if found is not None and found.vpc == new.vpc:
+        cause = f"{what} {new.cidr} overlaps {found} of the same Vpc"
+        yield Refusal(cause, "choose another range", (found.owner,))
+    elif found is not None:
+        where = f"of Vpc {found.vpc}, which is connected to Vpc {new.vpc}"
+        because = (found.owner, *topology.links(objects, new.vpc))
+        yield Refusal(f"{what} {new.cidr} overlaps {found} {where}", "choose another range", because)
+
+
+def between(
+    objects: Objects, vpc: str, places: Iterable[Key], installation: Installation
+) -> Iterator[Refusal]:
+    """Refuse to connect `vpc` to the Vpcs at `places` if their addresses overlap."""
+    places = tuple(places)
+    for own in objects.ranges.at(Key("Vpc", vpc)):
+        for found in _conflicts(objects, own, places):
+            if found.vpc != vpc:
+                cause = f"{own} of Vpc {vpc} overlaps {found} of Vpc {found.vpc}"
+                because = (own.owner, found.owner, *topology.links(objects, found.vpc))
+                yield Refusal(cause, "Vpcs with the same addresses cannot be connected", because)
+                return
+    yield from _hidden_services(objects, vpc, places, installation)
+
+
+def with_services(objects: Objects, new: Range, installation: Installation) -> Iterator[Refusal]:
+    """Refuse a new Subnet in the Service CIDR if Pods that can reach it also call Services."""
+    services = installation.service_cidr_at(new.cidr)
+    if services is None:
+        return
+    for place in topology.places(objects, new.vpc):
+        for vpc in topology.vpcs_at(objects, place):
+            if _calls_services(objects, vpc):
+                cause = f"spec.cidr {new.cidr} overlaps the Service CIDR {services}"
+                hint = f"Pods of Vpc {vpc} call Services there; take a range such as 10.80.0.0/24"
+                yield Refusal(cause, hint, (Key("Vpc", vpc), *topology.links(objects, new.vpc)))
+                return
+
+
+def subnet_in_services(
+    objects: Objects, places: Iterable[Key], installation: Installation, *, but: str = ""
+) -> Range | None:
+    """Return a Subnet that overlaps a Service CIDR, of a Vpc other than `but`."""
+    for place, services in product(places, installation.service_cidrs):
+        for found in objects.ranges.overlapping(place, services):
+            if not found.is_pool and found.vpc != but:
+                return found
+    return None
+
+
+def _conflicts(objects: Objects, new: Range, places: Iterable[Key]) -> Iterator[Range]:
+    for place in places:
+        for found in objects.ranges.overlapping(place, new.cidr):
+            if found.owner != new.owner and not (found.is_pool and new.is_pool):
+                yield found
+
+
+def _hidden_services(
+    objects: Objects, vpc: str, places: tuple[Key, ...], installation: Installation
+) -> Iterator[Refusal]:
+    hint = "Vpcs whose Subnets overlap the Service CIDR cannot be connected to Vpcs that call Services"
+    found = (
+        subnet_in_services(objects, places, installation, but=vpc) if _calls_services(objects, vpc) else None
+    )
+    if found is not None:
+        cause = f"{found} of Vpc {found.vpc} would hide Services from Pods of Vpc {vpc}"
+        yield Refusal(cause, hint, (found.owner, Key("Vpc", vpc), *topology.links(objects, found.vpc)))
+    elif own := subnet_in_services(objects, [Key("Vpc", vpc)], installation):
+        others = (other for place in places for other in topology.vpcs_at(objects, place) if other != vpc)
+        if other := next((other for other in others if _calls_services(objects, other)), None):
+            cause = f"{own} of Vpc {vpc} would hide Services from Pods of Vpc {other}"
+            yield Refusal(cause, hint, (own.owner, Key("Vpc", other), *topology.links(objects, other)))
+
+
+def _calls_services(objects: Objects, vpc: str) -> bool:
+    found = objects.get(Vpc, vpc)
+    return found is not None and policy.has_service_routing(found.spec)

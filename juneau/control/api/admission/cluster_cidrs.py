@@ -1,0 +1,63 @@
+"""Ranges of Vpcs that overlap the cluster's own network.
+
+The kubelet, the API server and ingress controllers dial a Pod's address in the node's network. If somebody
+else has that address there, they reach the wrong party, and a tenant can choose whom by pinning an address.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from ipaddress import IPv4Address, IPv4Network
+from itertools import chain, islice
+from typing import Final
+
+from juneau.control.api.admission.refusal import Refusal
+from juneau.control.api.graph.objects import Objects
+from juneau.control.api.installation import Installation
+from juneau.control.api.resources import Key, Node, Subnet
+from juneau.model.addressing import METADATA
+from juneau.model.cluster import DEFAULT_VPC
+
+_DANGER: Final = (
+    "so a program in the cluster's own network that calls such an address may reach the wrong party"
+)
+_ANOTHER: Final = "choose another range"
+
+
+def with_hosts(
+    objects: Objects, what: str, cidr: IPv4Network, installation: Installation
+) -> Iterator[Refusal]:
+    """Yield a warning if ordinary Pods have addresses in `cidr`, and one if a node has."""
+    if pods := next(filter(cidr.overlaps, installation.pod_cidrs), None):
+        yield Refusal(f"{what} {cidr} overlaps the cluster's Pod range {pods}, {_DANGER}", _ANOTHER)
+    for node in objects.all(Node):
+        for each in node.status.addresses:
+            with suppress(ValueError):  # a name, or IPv6
+                if IPv4Address(each.address) in cidr:
+                    cause = f"{what} {cidr} has the address {each.address} of {node}, {_DANGER}"
+                    yield Refusal(cause, _ANOTHER, (node.key,))
+                    return
+
+
+def of_subnet(objects: Objects, new: Subnet, installation: Installation) -> Iterator[Refusal]:
+    """With strict tenancy, refuse a new Subnet that overlaps any range of the cluster."""
+    tenancy, cidr = installation.tenancy, new.spec.cidr
+    if not tenancy.strict or tenancy.allow_subnet_overlap or new.spec.vpc == DEFAULT_VPC:
+        return
+    found = chain(with_hosts(objects, "spec.cidr", cidr, installation), _others(objects, cidr, installation))
+    for refusal in islice(found, 1):
+        yield refusal._replace(hint=f"{_ANOTHER}, or have the operator set tenancy.allowSubnetOverlap")
+
+
+def _others(objects: Objects, cidr: IPv4Network, installation: Installation) -> Iterator[Refusal]:
+    if services := installation.service_cidr_at(cidr):
+        yield Refusal(f"spec.cidr {cidr} overlaps the Service CIDR {services}, {_DANGER}")
+    if special := next(filter(cidr.overlaps, METADATA), None):
+        yield Refusal(f"spec.cidr {cidr} overlaps the link-local or metadata range {special}, {_DANGER}")
+    for found in objects.ranges.overlapping(Key("Vpc", DEFAULT_VPC), cidr):
+        if found.is_pool:
+            cause = (
+                f"spec.cidr {cidr} overlaps the endpoint pool {found.cidr} of Vpc {DEFAULT_VPC}, {_DANGER}"
+            )
+            yield Refusal(cause, because=(found.owner,))

@@ -1,0 +1,104 @@
+"""Finds what juneau gave to another Pod, of which a new one is a copy.
+
+A copy may lack the annotations, and an author may have written the same values by hand. So they are not
+changed; admission warns if they cannot work in the new place.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import cache
+from ipaddress import IPv4Address
+from itertools import islice
+from typing import Final
+
+from juneau.control.api.admission import tenancy
+from juneau.control.api.admission.refusal import Refusal
+from juneau.control.api.graph.objects import Objects
+from juneau.control.api.installation import Installation
+from juneau.control.api.mutation import pod_config_files, pod_creation, pod_probes
+from juneau.control.api.resources import Pod, Subnet, Vpc
+from juneau.model import probe_ports
+from juneau.model.cluster import DEFAULT_VPC
+
+_HINT: Final = "if this is a copy of a running Pod, use its original manifest"
+_ADDRESS: Final = re.compile(r"[0-9]{1,3}(?:\.[0-9]{1,3}){3}")
+_VALUES: Final = 16
+"""Different values of the variables of one service, that are compared."""
+_ADDRESSES: Final = 4
+"""Of one value, that are looked up."""
+_SAME_CIDR: Final = 4
+"""Subnets with one CIDR that are compared. Most services have the same address in all of them."""
+
+
+def traces(objects: Objects, given: Pod, made: Pod, installation: Installation) -> Iterator[Refusal]:
+    """`given`: the Pod as its author wrote it; `made`: as admission has completed it."""
+    subnet = pod_creation.subnet_of(objects, made)
+    causes = [
+        *_dns(objects, given, subnet, installation),
+        *_variables(objects, given, subnet, installation),
+        *_probes(objects, given),
+    ]
+    if subnet is None and pod_config_files.writer_of(given.spec):
+        causes.append(
+            f"init container {pod_config_files.WRITER} writes files for a Subnet, but the Pod is in none"
+        )
+    return (Refusal(cause, _HINT) for cause in causes)
+
+
+def _subnets(objects: Objects, own: Subnet | None, text: str) -> Iterator[Subnet]:
+    """Yield the Subnet of the Pod, then Subnets of Vpcs that contain an address in `text`."""
+    yield from filter(None, [own])
+    for address in islice(_ADDRESS.finditer(text), _ADDRESSES):
+        with suppress(ValueError):
+            for same in objects.subnets_with(IPv4Address(address[0])):
+                yield from (each for each in islice(same, _SAME_CIDR) if each.spec.vpc != DEFAULT_VPC)
+
+
+def _dns(objects: Objects, pod: Pod, own: Subnet | None, installation: Installation) -> Iterator[str]:
+    config, domain = pod.spec.dns_config, installation.domain
+    if pod.spec.dns_policy != "None" or not config.nameservers:
+        return
+    server = config.nameservers[0]
+    subnets = _subnets(objects, own, server)
+    source = next((each for each in subnets if pod_creation.dns_server(each) == server), None)
+    if source is None:
+        return
+    if source is not own:
+        home = tenancy.namespace_of(objects, pod)
+        is_foreign = tenancy.into_subnet(objects, home, source.name, installation.tenancy)
+        place = "a Subnet of another tenant" if is_foreign else source
+        yield f"dnsConfig.nameservers: {server} answers only in {place}, and the Pod is not there"
+    namespace = next(iter(config.searches), "").partition(".")[0]
+    if namespace != pod.namespace and config.searches[:3] == pod_creation.searches(namespace, domain):
+        yield f"dnsConfig.searches: short names lead to namespace {namespace}, not to {pod.namespace}"
+
+
+def _variables(objects: Objects, pod: Pod, own: Subnet | None, installation: Installation) -> Iterator[str]:
+    env = [each for container in (*pod.spec.init_containers, *pod.spec.containers) for each in container.env]
+    running = cache(lambda: pod_creation.services_of(objects, own, installation) if own else [])
+    for service in installation.services:
+        named = {(e.name, e.value) for e in env if "{" in service.pod_env.get(e.name, "")}
+        for _, text in sorted(named)[:_VALUES]:
+            for subnet in _subnets(objects, own, text):
+                if found := named & pod_creation.variables(service, subnet, installation.domain).items():
+                    named -= found
+                    if subnet is not own or service not in running():
+                        name, value = min(found)
+                        yield f"variable {name}: {value} is for a service {service.name} that the Pod lacks"
+
+
+def _probes(objects: Objects, pod: Pod) -> Iterator[str]:
+    if pod.metadata.annotation(probe_ports.ANNOTATION):  # it says what the ports stand for
+        return
+    containers = (*pod.spec.init_containers, *pod.spec.containers)
+    declared = {port.container_port for container in containers for port in container.ports}
+    called = {port for _, port in pod_probes.calls(pod.to_json().get("spec", {})) if port in probe_ports.ALL}
+    if not (called := called - declared):
+        return
+    vpcs = (vpc for vpc in objects.all(Vpc) if vpc.status.vpc_id and vpc.name != DEFAULT_VPC)
+    if found := called.intersection(port for vpc in vpcs for port in probe_ports.ports_of(vpc.status.vpc_id)):
+        port = min(found)
+        yield f"a probe or hook calls port {port}, which looks like one that juneau chose for another Pod"

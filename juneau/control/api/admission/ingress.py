@@ -1,0 +1,93 @@
+"""The ways into a Vpc: node ports and ingress controllers. Admission warns, and controllers report."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from juneau.control.api.admission.refusal import Refusal
+from juneau.control.api.graph.objects import Objects
+from juneau.control.api.resources import Key, Namespace, Service, Vpc, VpcEndpoint
+from juneau.model import policy
+from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
+
+TWIN_SUFFIX: Final = "-juneau"
+"""Ends the name of the Service that `spec.ingress` makes. The controller may create no others."""
+_LONGEST_NAME: Final = 63
+
+
+# Node ports
+
+
+def closed(objects: Objects, service: Service) -> Refusal | None:
+    """Return why the node ports of a Service do not answer. A missing Vpc is left to another rule."""
+    vpc = objects.get(Vpc, service.vpc)
+    if vpc is None or vpc.name == DEFAULT_VPC or vpc.spec.node_ports or not service.has_node_ports:
+        return None
+    cause = f"{vpc} does not allow node ports, so type {service.spec.type} answers only at its ClusterIP"
+    return Refusal(cause, f"set {policy.node_ports_fields(vpc.spec)} in {vpc}", (vpc.key,))
+
+
+def ignored(service: Service) -> Iterator[Refusal]:
+    """Yield the fields for calls from outside that have no effect in a Vpc, or another one."""
+    spec = service.spec
+    if service.vpc == DEFAULT_VPC:
+        return
+    if spec.external_ips:
+        yield Refusal("spec.externalIPs are not served in a Vpc", "use type LoadBalancer or NodePort")
+    if not service.has_node_ports:
+        return
+    if spec.external_traffic_policy == "Local":
+        cause = "externalTrafficPolicy Local works like Cluster in a Vpc: Pods see an address of the node"
+        if spec.type == "LoadBalancer":
+            cause += ", and healthCheckNodePort does not answer, so a load balancer may send nothing"
+        yield Refusal(cause, "use Cluster")
+    if spec.allocate_load_balancer_node_ports is False and not all(port.node_port for port in spec.ports):
+        cause = "allocateLoadBalancerNodePorts is false, but a load balancer needs node ports to enter a Vpc"
+        yield Refusal(cause, "leave it out, and let the load balancer call nodes, not Pods")
+    if others := [f"{p.port}/{p.protocol}" for p in spec.ports if not policy.is_carried(p.protocol)]:
+        yield Refusal(f"{', '.join(others)} gets no node port in a Vpc: only TCP and UDP are carried")
+
+
+def of_vpc(new: Vpc) -> Iterator[Refusal]:
+    if new.name == DEFAULT_VPC and new.spec.node_ports:
+        cause = "spec.service.provider.nodePorts: the cluster's own network has them anyway"
+        yield Refusal(cause, "leave it out")
+
+
+# Ingress controllers
+
+
+def twin_of(endpoint: VpcEndpoint) -> Key:
+    service = endpoint.spec.service
+    return Key("Service", service.name + TWIN_SUFFIX, service.namespace)
+
+
+def of_endpoint(new: VpcEndpoint, old: VpcEndpoint | None) -> Iterator[Refusal]:
+    if old is not None and old.spec.ingress and old.spec.service != new.spec.service:
+        cause = "spec.service cannot be changed with spec.ingress: requests for one would reach the other"
+        yield Refusal(cause, "create another VpcEndpoint instead")
+    if not new.spec.ingress:
+        return
+    if new.spec.vpc != DEFAULT_VPC:
+        cause = f"spec.ingress needs vpc: {DEFAULT_VPC}, the network of the ingress controller"
+        yield Refusal(cause, "spec.service names the Service of the other Vpc")
+    if len(name := twin_of(new).name) > _LONGEST_NAME:
+        cause = f"spec.ingress: the name {name} would have more than {_LONGEST_NAME} characters"
+        yield Refusal(cause, "give the Service a shorter name")
+
+
+def of_backend(objects: Objects, key: Key) -> Refusal | None:
+    """Return why an Ingress should not name this Service, which may still be to come."""
+    service, namespace = objects.at(key), objects.get(Namespace, key.namespace)
+    if isinstance(service, Service):
+        is_in_vpc = service.vpc != DEFAULT_VPC and service.spec.type != "ExternalName"
+    else:
+        is_in_vpc = namespace is not None and namespace.subnet not in ("", DEFAULT_SUBNET)
+    if not is_in_vpc or key.name.endswith(TWIN_SUFFIX):
+        return None
+    cause = (
+        f"{key} is in a Vpc, so a controller outside it reaches nobody, or a stranger with a Pod's address"
+    )
+    hint = f"name {key.name}{TWIN_SUFFIX}, which a VpcEndpoint with vpc: default and ingress: true makes"
+    return Refusal(cause, hint, (key,))

@@ -1,0 +1,101 @@
+"""Rules for VpcEndpoint, VpcPeering and the parts of a TransitGateway."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from juneau.control.api.admission import cidr_overlaps, ingress, private_dns
+from juneau.control.api.admission.refusal import Refusal, existing
+from juneau.control.api.graph.objects import Objects
+from juneau.control.api.installation import Installation
+from juneau.control.api.resources import (
+    Key,
+    TransitGateway,
+    TransitGatewayAttachment,
+    TransitGatewayRouteTable,
+    Vpc,
+    VpcEndpoint,
+    VpcPeering,
+)
+from juneau.model.cluster import DEFAULT_VPC
+
+
+def endpoint(
+    objects: Objects, new: VpcEndpoint, old: VpcEndpoint | None, _: Installation
+) -> Iterator[Refusal]:
+    vpc = objects.get(Vpc, new.spec.vpc) if old is None else None
+    if vpc is not None and vpc.spec.endpoint_pool is None:
+        hint = "add one with its cidrs to the Vpc first"
+        yield Refusal(f"{vpc} has no spec.endpointPool", hint, (vpc.key,))
+    yield from private_dns.endpoint(objects, new, old)
+    yield from ingress.of_endpoint(new, old)
+
+
+def peering(
+    objects: Objects, new: VpcPeering, old: VpcPeering | None, installation: Installation
+) -> Iterator[Refusal]:
+    if old is not None:
+        return
+    one, other = new.spec.vpcs
+    yield from _on_node(*new.spec.vpcs)
+    if one == other:
+        yield Refusal(f"spec.vpcs: both are Vpc {one}", "name two different Vpcs")
+    elif same := next(
+        (p for p in objects.referring(VpcPeering, Key("Vpc", one)) if p.spec.peer_of(one) == other), None
+    ):
+        yield Refusal(f"{same} connects Vpc {one} and Vpc {other} already", f"use {same}", (same.key,))
+    else:
+        yield from cidr_overlaps.between(objects, one, [Key("Vpc", other)], installation)
+
+
+def _on_node(*vpcs: str) -> Iterator[Refusal]:
+    if DEFAULT_VPC in vpcs:
+        cause = f"Vpc {DEFAULT_VPC} is the cluster's own network, which juneau cannot connect to others"
+        yield Refusal(cause, "share a Service, or create a VpcEndpoint")
+
+
+def attachment(
+    objects: Objects,
+    new: TransitGatewayAttachment,
+    old: TransitGatewayAttachment | None,
+    installation: Installation,
+) -> Iterator[Refusal]:
+    gateway = new.spec.transit_gateway
+    yield from _on_node(new.spec.vpc)
+    for other in objects.referring(TransitGatewayAttachment, Key("Vpc", new.spec.vpc)) if old is None else ():
+        if other.spec.transit_gateway == gateway:
+            cause = f"{other} connects Vpc {new.spec.vpc} to TransitGateway {gateway} already"
+            yield Refusal(cause, f"change {other} instead", (other.key,))
+    added = sorted(new.tables - (old.tables if old else frozenset()))
+    yield from foreign_tables(objects, gateway, added)
+    for key in added:
+        if key.name != gateway:  # the gateway makes a table of its own name
+            field = "spec.association" if key.name == new.association else "spec.propagations"
+            yield from filter(None, [existing(objects, field, key)])
+    yield from cidr_overlaps.between(objects, new.spec.vpc, added, installation)
+
+
+def foreign_tables(objects: Objects, gateway: str, tables: Iterable[Key]) -> Iterator[Refusal]:
+    for key in tables:
+        table = objects.get(TransitGatewayRouteTable, key.name)
+        if table is not None and table.spec.transit_gateway != gateway:
+            cause = f"{table} belongs to TransitGateway {table.spec.transit_gateway}, not to {gateway}"
+            yield Refusal(cause, "name a table of the same gateway", (table.key,))
+
+
+def gateway(
+    objects: Objects, new: TransitGateway, old: TransitGateway | None, _: Installation
+) -> Iterator[Refusal]:
+    table = objects.get(TransitGatewayRouteTable, new.name) if old is None else None
+    if table is not None and table.spec.transit_gateway != new.name:
+        owner = table.spec.transit_gateway
+        cause = f"{table} of TransitGateway {owner} has the name that the default table needs"
+        yield Refusal(cause, "choose another name for the gateway", (table.key,))
+
+
+def transit_table(
+    objects: Objects, new: TransitGatewayRouteTable, old: TransitGatewayRouteTable | None, _: Installation
+) -> Iterator[Refusal]:
+    other = objects.get(TransitGateway, new.name) if old is None else None
+    if other is not None and other.name != new.spec.transit_gateway:
+        yield Refusal(f"the default table of {other} has this name", "choose another name", (other.key,))

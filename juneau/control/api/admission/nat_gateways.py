@@ -1,0 +1,64 @@
+"""Rules for NATGateway, and for the routes that lead to one."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from ipaddress import IPv4Network
+from typing import Final
+
+from juneau.control.api.admission.refusal import Refusal
+from juneau.control.api.graph.objects import Objects
+from juneau.control.api.installation import Installation
+from juneau.control.api.resources import NATGateway, RouteTable
+from juneau.model import external_addresses
+from juneau.model.cluster import DEFAULT_VPC
+from juneau.model.external_addresses import Never, Owner
+
+_FIELD: Final = "spec.allowedPrivateCIDRs"
+
+
+def gateway(
+    _objects: Objects, new: NATGateway, _old: NATGateway | None, installation: Installation
+) -> Iterator[Refusal]:
+    if new.spec.vpc == DEFAULT_VPC:
+        cause = f"Vpc {DEFAULT_VPC} is the cluster's own network, whose Pods leave it without juneau"
+        yield Refusal(cause, "name another Vpc")
+    for cidr in new.spec.allowed_private_cidrs:
+        if not installation.tenancy.allows_range(cidr):
+            cause = f"{_FIELD}: {cidr} is not in the operator's list tenancy.allowedServers"
+            yield Refusal(cause, "leave it out, or have it listed there without a port")
+
+
+def without_effect(new: NATGateway, installation: Installation) -> Iterator[Refusal]:
+    """Yield a warning for each listed range that opens nothing."""
+    never = [
+        *(Never(cidr, Owner.SPECIAL) for cidr in external_addresses.SPECIAL),
+        *(Never(cidr, Owner.PODS) for cidr in installation.pod_cidrs),
+        *(Never(cidr, Owner.SERVICES) for cidr in installation.service_cidrs),
+    ]
+    for cidr in new.spec.allowed_private_cidrs:
+        if owner := _owner(never, cidr):
+            yield Refusal(f"{_FIELD}: {cidr} stays closed, because it is {owner.value}", "leave it out")
+        elif not any(map(cidr.overlaps, external_addresses.PRIVATE)):
+            hint = "to limit what Pods reach, narrow the dst of the route"
+            yield Refusal(f"{_FIELD}: {cidr} is public, and public addresses are open anyway", hint)
+
+
+def _owner(never: list[Never], cidr: IPv4Network) -> Owner | None:
+    return next((each.owner for each in never if cidr.subnet_of(each.cidr)), None)
+
+
+def foreign(table: RouteTable, found: NATGateway) -> str:
+    """Return why the routes of `table` cannot use a gateway; "" if it is one of their Vpc."""
+    if found.spec.vpc == table.spec.vpc:
+        return ""
+    return f"{found} belongs to Vpc {found.spec.vpc}, not to Vpc {table.spec.vpc}"
+
+
+def routes(objects: Objects, new: RouteTable, old: RouteTable | None) -> Iterator[Refusal]:
+    known = set(old.spec.routes if old else ())
+    for route in new.spec.routes:
+        is_new = route.via.type == "natGateway" and route not in known
+        found = objects.get(NATGateway, route.via.nat_gateway) if is_new else None
+        if found is not None and (cause := foreign(new, found)):
+            yield Refusal(f"spec.routes: {route.dst}: {cause}", "name one of the same Vpc", (found.key,))

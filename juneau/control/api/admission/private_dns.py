@@ -1,0 +1,96 @@
+"""Rules for DNSZone and DNSRecord, and for the names of VpcEndpoints."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from juneau.control.api.admission.refusal import Refusal, expressions
+from juneau.control.api.conversion import private_dns
+from juneau.control.api.graph.objects import Objects
+from juneau.control.api.installation import Installation
+from juneau.control.api.resources import (
+    DNSRecord,
+    DNSZone,
+    PodSource,
+    VpcEndpoint,
+)
+from juneau.model.cluster import DEFAULT_VPC
+
+_MAX_NAME: Final = 253
+_OWN_DNS: Final = f"Pods of Vpc {DEFAULT_VPC} use the cluster's DNS server, which does not know private names"
+
+
+def _reserved(installation: Installation) -> str:
+    return f"names in {', '.join(private_dns.reserved_domains(installation.domain))} belong to the cluster"
+
+
+def zone(
+    objects: Objects, new: DNSZone, old: DNSZone | None, installation: Installation
+) -> Iterator[Refusal]:
+    if old is not None:
+        return
+    vpc, domain = new.spec.vpc, new.spec.domain
+    if vpc == DEFAULT_VPC:
+        yield Refusal(f"spec.vpc: {_OWN_DNS}", "name another Vpc")
+    if private_dns.is_reserved(domain, installation.domain):
+        hint = "choose another domain, such as shop.internal"
+        yield Refusal(f"spec.domain {domain}: {_reserved(installation)}", hint)
+    for other in objects.named(DNSZone, vpc, domain):
+        if other.name != new.name:
+            hint = f"add records to {other}, or choose another domain"
+            yield Refusal(f"{other} has the domain {domain} in Vpc {vpc} already", hint, (other.key,))
+
+
+def record(
+    objects: Objects, new: DNSRecord, old: DNSRecord | None, installation: Installation
+) -> Iterator[Refusal]:
+    for position, source in enumerate(new.spec.sources):
+        where = f"spec.sources.{position}"
+        if len(source.given) != 1:
+            cause = f"{where}: has {' and '.join(source.given) or 'no field'}, but needs exactly one field"
+            yield Refusal(cause, "write each source as an item of its own")
+        elif source.pod_selector:
+            yield from _selector(f"{where}.podSelector.selector", source.pod_selector)
+    if old is None:
+        yield from full_name(objects, new, installation)
+        yield from _same_name(objects, new)
+
+
+def _selector(where: str, source: PodSource) -> Iterator[Refusal]:
+    if source.selector.is_empty:
+        yield Refusal(f"{where}: it would select all Pods", "add matchLabels or matchExpressions")
+    yield from expressions(where, source.selector)
+
+
+def full_name(objects: Objects, new: DNSRecord, installation: Installation) -> Iterator[Refusal]:
+    """Check the name together with the domain of its zone, if the zone exists."""
+    found = objects.get(DNSZone, new.spec.zone)
+    name = new.full_name(found) if found else ""
+    if found and len(name) > _MAX_NAME:
+        cause = (
+            f"spec.name: with the domain of {found}, it has {len(name)} characters, allowed 1..{_MAX_NAME}"
+        )
+        yield Refusal(cause, "choose a shorter name", (found.key,))
+    if found and private_dns.is_reserved(name, installation.domain):
+        yield Refusal(f"{name}: {_reserved(installation)}", "choose another name", (found.key,))
+
+
+def _same_name(objects: Objects, new: DNSRecord) -> Iterator[Refusal]:
+    for other in objects.named(DNSRecord, new.spec.zone, new.spec.name):
+        if other.name != new.name:
+            cause = f"{other} has the name {new.spec.name} in DNSZone {new.spec.zone} already"
+            yield Refusal(cause, f"add the sources to {other}", (other.key,))
+
+
+def endpoint(objects: Objects, new: VpcEndpoint, old: VpcEndpoint | None) -> Iterator[Refusal]:
+    """Check the names that `new` has and `old` does not have."""
+    before = old.spec.dns_names if old else ()
+    added = [name for name in new.spec.dns_names if name not in before]
+    if added and new.spec.vpc == DEFAULT_VPC:
+        yield Refusal(f"spec.dnsNames: {_OWN_DNS}", "leave them out")
+    for name in added:
+        for other in objects.named(VpcEndpoint, new.spec.vpc, name):
+            if other.name != new.name:
+                cause = f"spec.dnsNames: {other} of the same Vpc has the name {name} already"
+                yield Refusal(cause, "choose another name", (other.key,))

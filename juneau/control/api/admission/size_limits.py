@@ -1,0 +1,197 @@
+"""Enforces the limits of `model/list_limits.py`: creation and growth above them are refused.
+
+These rules run before all others. They take a resource or its JSON, so a webhook refuses before it parses.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from functools import cache
+from typing import Any, Final, NamedTuple, TypeAlias
+
+from pydantic import BaseModel
+
+from juneau.control.api.admission.network_policies import within_limits
+from juneau.control.api.admission.refusal import Refusal
+from juneau.control.api.graph.objects import Objects
+from juneau.control.api.resources import (
+    ANNOTATION,
+    DEFAULT_NAMESPACE,
+    DNSRecord,
+    DNSZone,
+    Key,
+    Namespace,
+    NetworkInterface,
+    NetworkPolicy,
+    Resource,
+    RouteTable,
+    Subnet,
+    TransitGatewayAttachment,
+)
+from juneau.model import policy
+from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
+from juneau.model.list_limits import LIMITS, QUOTAS, ROUTES_PER_VPC, TRANSIT_ROUTES_PER_VPC, Limit
+
+Document: TypeAlias = Resource | Mapping[str, Any]
+"""A resource, or JSON that nothing has validated yet."""
+
+_ANNOTATION: Final = f"annotation {ANNOTATION}"
+_LIMITS_OF: Final = {
+    kind: [each for each in LIMITS if kind in each.kinds] for limit in LIMITS for kind in limit.kinds
+}
+
+
+class Excess(NamedTuple):
+    limit: Limit
+    fields: tuple[str, ...]
+    """Those that have entries."""
+    entries: int
+
+    def __str__(self) -> str:
+        fields = " and ".join(field.removesuffix(".**") for field in self.fields)
+        return f"{fields}: {self.entries} entries, allowed {self.limit.most}"
+
+
+# The lists of one object
+
+
+def growth(objects: Objects, new: Document, old: Document | None) -> Iterator[Refusal]:
+    """Yield a refusal for the first limit that `new` exceeds by more than `old` did."""
+    for found in excess(objects, new, old):
+        if (
+            old is None
+            or not is_carried(objects, old, old)
+            or found.entries > count(found.limit, old).entries
+        ):
+            yield Refusal(str(found), found.limit.hint)
+            return
+
+
+def excess(objects: Objects, new: Document, old: Document | None) -> Iterator[Excess]:
+    """Yield the limits that an object exceeds. For a stored one, `old` is the object itself."""
+    limits = _LIMITS_OF.get(_text(new, "kind"), ())
+    for limit in limits if limits and is_carried(objects, new, old) else ():
+        if (found := count(limit, new)).entries > limit.most:
+            yield found
+
+
+def count(limit: Limit, document: Document) -> Excess:
+    total = max if limit.per_list else sum
+    counts = {field: total([0, *_lengths(document, field)]) for field in limit.fields}
+    least = limit.most if limit.per_list else 0
+    return Excess(limit, tuple(field for field, n in counts.items() if n > least), total(counts.values()))
+
+
+def is_carried(objects: Objects, new: Document, old: Document | None) -> bool:
+    """Return False for objects of the cluster's own network, to which no limit applies."""
+    metadata = _field(new, "metadata")
+    name, namespace = _text(metadata, "name"), _text(metadata, "namespace") or DEFAULT_NAMESPACE
+    found = objects.get(Namespace, namespace)
+    home = found.subnet if found else ""
+    match _text(new, "kind"):
+        case "Pod":
+            subnet = _annotation(new, "subnet") or (home if old is None else _annotation(old, "subnet"))
+            return subnet not in ("", DEFAULT_SUBNET) and not _field(_field(new, "spec"), "hostNetwork")
+        case "Service":
+            inherited = home if old is None else home and _annotation(old, "vpc")
+            vpc = _annotation(new, "vpc") or inherited
+            return vpc not in ("", DEFAULT_VPC) or policy.is_shared(_annotation(new, "shared-service"))
+        case "NetworkPolicy":
+            return home not in ("", DEFAULT_SUBNET) or objects.has_inside(NetworkInterface, namespace)
+        case "Vpc" | "Subnet":
+            return name != DEFAULT_VPC
+    return True
+
+
+def _lengths(document: Document, path: str) -> list[int]:
+    if path.startswith(_ANNOTATION):
+        text = _annotation(document, path.removeprefix(_ANNOTATION))
+        return [text.count(",") + 1] if text else []
+    found: list[Any] = [document]
+    for step in path.split("."):
+        if step == "**":
+            return list(map(_values_in, found))
+        found = [inner for each in found if (inner := _field(each, step.removesuffix("[]")))]
+        if step.endswith("[]"):
+            found = [item for each in found if isinstance(each, list | tuple) for item in each]
+    return [len(each) for each in found if isinstance(each, list | tuple | dict)]
+
+
+def _values_in(value: object) -> int:
+    """Count the items of lists and the values of maps, at any depth."""
+    total, level = 0, [value]
+    while level:
+        parts = (
+            each.values() if isinstance(each, dict) else each
+            for each in level
+            if isinstance(each, list | dict)
+        )
+        level = [item for part in parts for item in part]
+        total += len(level)
+    return total
+
+
+def _field(parent: object, name: str) -> Any:
+    if isinstance(parent, dict):
+        return parent.get(name)
+    return getattr(parent, _attributes(type(parent))[name]) if isinstance(parent, BaseModel) else None
+
+
+@cache
+def _attributes(model: type[BaseModel]) -> dict[str, str]:
+    """Return the Python names of the fields, by their names in JSON."""
+    return {field.alias or name: name for name, field in model.model_fields.items()}
+
+
+def _text(parent: object, name: str) -> str:
+    found = _field(parent, name)
+    return found if isinstance(found, str) else ""
+
+
+def _annotation(document: Document, key: str) -> str:
+    return _text(_field(_field(document, "metadata"), "annotations"), ANNOTATION + key)
+
+
+# The objects of one Vpc or namespace
+
+
+def quotas(objects: Objects, new: Resource, old: Resource | None) -> Iterator[Refusal]:
+    match new:
+        case NetworkPolicy() if is_carried(objects, new, old):
+            yield from within_limits(objects, new, old if isinstance(old, NetworkPolicy) else None)
+        case DNSRecord() if old is None:
+            yield from _siblings(objects, new, Key("DNSZone", new.spec.zone))
+        case DNSZone() | TransitGatewayAttachment() if old is None:
+            yield from _siblings(objects, new, Key("Vpc", new.spec.vpc))
+    if isinstance(new, Subnet | RouteTable | TransitGatewayAttachment):
+        yield from _routes(objects, new, old)
+
+
+def _siblings(objects: Objects, new: Resource, parent: Key) -> Iterator[Refusal]:
+    (most,) = (each.most for each in QUOTAS if (each.kind, each.parent) == (new.kind, parent.kind))
+    if (found := objects.count_referring(type(new), parent)) >= most:
+        yield Refusal(f"{parent} would have {found + 1} {new.kind}s, allowed {most}", "delete one")
+
+
+def _routes(
+    objects: Objects, new: Subnet | RouteTable | TransitGatewayAttachment, old: Resource | None
+) -> Iterator[Refusal]:
+    """The controller must always be able to create the main table, which has the name of the Vpc."""
+    vpc = Key("Vpc", new.spec.vpc)
+    is_subnet = old is None and isinstance(new, Subnet)
+    is_table = old is None and isinstance(new, RouteTable) and new.name != vpc.name
+    subnets = objects.count_referring(Subnet, vpc) + is_subnet
+    tables = objects.count_referring(RouteTable, vpc) + is_table
+    if (is_subnet or is_table) and subnets * tables > ROUTES_PER_VPC:
+        cause = f"{vpc} would have {subnets} Subnets in {tables} RouteTables"
+        hint = "let Subnets share RouteTables"
+        yield Refusal(f"{cause}: {subnets * tables} routes, allowed {ROUTES_PER_VPC}", hint)
+    attachments = {each.name: each.tables for each in objects.referring(TransitGatewayAttachment, vpc)}
+    before = len(frozenset().union(*attachments.values()))
+    if isinstance(new, TransitGatewayAttachment):
+        attachments[new.name] = new.tables
+    tables = len(frozenset().union(*attachments.values()))
+    if (is_subnet or tables > before) and subnets * tables > TRANSIT_ROUTES_PER_VPC:
+        cause = f"{vpc} would have {subnets} Subnets in {tables} TransitGatewayRouteTables"
+        hint = "propagate to fewer tables"
+        yield Refusal(f"{cause}: {subnets * tables} routes, allowed {TRANSIT_ROUTES_PER_VPC}", hint)

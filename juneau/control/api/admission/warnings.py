@@ -1,0 +1,129 @@
+"""Changes that are allowed, but may not do what their author expects. Admission warns of them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from ipaddress import IPv4Network
+from typing import Final
+
+from juneau.control.api.admission import cluster_cidrs, copied_pods, ingress, nat_gateways, services
+from juneau.control.api.admission.refusal import Refusal, existing
+from juneau.control.api.conversion.network_policies import shortfalls
+from juneau.control.api.graph.objects import Objects
+from juneau.control.api.installation import Installation
+from juneau.control.api.mutation import pod_probes
+from juneau.control.api.mutation.pod_creation import subnet_of
+from juneau.control.api.resources import (
+    ANNOTATION,
+    Container,
+    Key,
+    Namespace,
+    NATGateway,
+    NetworkPolicy,
+    Pod,
+    Resource,
+    Service,
+    Subnet,
+    Vpc,
+)
+from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
+
+_BANDWIDTH: Final = ("kubernetes.io/ingress-bandwidth", "kubernetes.io/egress-bandwidth")
+_LISTED: Final = 3
+
+
+def find(
+    objects: Objects, given: Resource, made: Resource, old: Resource | None, installation: Installation
+) -> Iterator[Refusal]:
+    """`given`: the object as its author wrote it; `made`: as admission has completed it."""
+    match given, made:
+        case Pod(), Pod() if old is None:
+            yield from _label(made, "subnet", made.subnet)
+            yield from _pod(objects, given, made)
+            yield from copied_pods.traces(objects, given, made, installation)
+        case Service(), Service():
+            yield from _label(made, "vpc", made.vpc)
+            yield from _label(made, "subnet", made.vpc, annotation="vpc")
+            yield from _move(objects, given, made, old) if isinstance(old, Service) else ()
+            yield from (problem for _, problem in services.problems(objects, made, installation))
+            yield from filter(None, [ingress.closed(objects, made)])
+            yield from ingress.ignored(made)
+        case _, NetworkPolicy():
+            yield from map(Refusal, shortfalls(made))
+        case _, Namespace() if made.subnet != (old.subnet if isinstance(old, Namespace) else ""):
+            yield from _namespace(objects, made)
+        case _, Subnet() if old is None and made.name != DEFAULT_SUBNET:
+            yield from cluster_cidrs.with_hosts(objects, "spec.cidr", made.spec.cidr, installation)
+        case _, NATGateway():
+            yield from nat_gateways.without_effect(made, installation)
+        case _, Vpc() if made.name == DEFAULT_VPC and made.spec.endpoint_pool:
+            for cidr in made.spec.endpoint_pool.cidrs:
+                yield from cluster_cidrs.with_hosts(objects, "endpoint pool", cidr, installation)
+
+
+def _label(made: Pod | Service, key: str, place: str, annotation: str = "") -> Iterator[Refusal]:
+    """Only a namespace chooses by a label. For selectors, others may have the label beside the annotation."""
+    value = made.metadata.labels.get(ANNOTATION + key)
+    is_placed = place != DEFAULT_VPC if annotation else value == place
+    if value is not None and not is_placed:
+        where = f"{'Subnet' if isinstance(made, Pod) else 'Vpc'} {place}"
+        cause = f"label {ANNOTATION}{key} has no effect on a {made.kind}, so it is in {where}"
+        yield Refusal(cause, f"write the annotation {ANNOTATION}{annotation or key}")
+
+
+def _pod(objects: Objects, given: Pod, made: Pod) -> Iterator[Refusal]:
+    subnet = subnet_of(objects, made)
+    if subnet is None:
+        return
+    for key in _BANDWIDTH:
+        if key in made.metadata.annotations:
+            cause = f"annotation {key} is not supported in {subnet}, and stops the Pod from starting"
+            yield Refusal(cause, "leave it out")
+    servers, domains = set(made.spec.dns_config.nameservers), set(made.spec.dns_config.searches)
+    if lost := [s for s in given.spec.dns_config.nameservers if s not in servers]:
+        yield Refusal(f"dnsConfig.nameservers: {', '.join(lost)} left out, because a Pod can have only three")
+    if lost := [s for s in given.spec.dns_config.searches if s not in domains]:
+        yield Refusal(f"dnsConfig.searches: {', '.join(lost)} left out, because the list would be too long")
+    for host in pod_probes.hosts(made.to_json().get("spec", {})):
+        with suppress(ValueError):  # a name, which the node resolves
+            for found in objects.ranges.overlapping(Key("Vpc", subnet.spec.vpc), IPv4Network(host)):
+                cause = f"a probe or hook names host {host}, but the kubelet cannot call addresses of {found}"
+                yield Refusal(cause, "leave host out to call the Pod itself, or use exec")
+    completed = _containers(made)
+    for name, container in _containers(given).items():
+        own = {each.name for each in container.env}
+        added = [each.name for each in completed.get(name, container).env if each.name not in own]
+        if added and (container.model_extra or {}).get("envFrom"):
+            cause = f"container {name}: juneau sets {', '.join(added)}, which wins over envFrom"
+            yield Refusal(cause, "to keep another value, name the variable in env")
+
+
+def _containers(pod: Pod) -> dict[str, Container]:
+    return {each.name: each for each in (*pod.spec.init_containers, *pod.spec.containers)}
+
+
+def _move(objects: Objects, given: Service, made: Service, old: Service) -> Iterator[Refusal]:
+    """A manifest that is applied again lacks the annotation that juneau has added."""
+    if given.metadata.annotation("vpc") or old.vpc == DEFAULT_VPC or old.awaited_subnet:
+        return
+    hint = f"to choose its Vpc, write the annotation {ANNOTATION}vpc"
+    namespace = objects.get(Namespace, made.namespace)
+    subnet = objects.get(Subnet, namespace.subnet) if namespace else None
+    if made.vpc != old.vpc:
+        yield Refusal(f"it moves from Vpc {old.vpc} to the cluster's own network", hint)
+    elif subnet is None or subnet.spec.vpc != made.vpc:
+        yield Refusal(f"it stays in Vpc {old.vpc}, which is not that of its namespace", hint)
+
+
+def _namespace(objects: Objects, made: Namespace) -> Iterator[Refusal]:
+    key = Key("Subnet", made.subnet or DEFAULT_SUBNET)
+    if key.name != DEFAULT_SUBNET and (missing := existing(objects, f"label {ANNOTATION}subnet", key)):
+        yield Refusal(f"{missing.cause}, so new Pods are refused", missing.hint, missing.because)
+    subnet = objects.get(Subnet, key.name)
+    vpc = subnet.spec.vpc if subnet else None
+    here = objects.inside(Service, made.name)
+    if left := [each.name for each in here if each.spec.selector and each.vpc != vpc]:
+        names = ", ".join(left[:_LISTED]) + ", …" * (len(left) > _LISTED)
+        cause = f"its Services stay where they are, and will not reach new Pods in {key}: {names}"
+        yield Refusal(cause, f"when you replace the Pods, give the Services the annotation {ANNOTATION}vpc")

@@ -1,0 +1,165 @@
+"""NetworkPolicies and Pods as `model.netpol.semantics` knows them.
+
+What juneau does not carry, such as SCTP and IPv6, and what it cannot read permits nothing.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import cached_property
+from ipaddress import IPv4Address
+from typing import Final
+
+from juneau.control.api.conversion.policy_size import Size, excess, rules_of, size_of
+from juneau.control.api.resources import NetworkPolicy
+from juneau.control.api.resources.network_interface import NamedPort
+from juneau.control.api.resources.network_policy import (
+    EgressRule,
+    IngressRule,
+    IpBlock,
+    PolicyPeer,
+    PolicySelector,
+)
+from juneau.model.ids import Protocol
+from juneau.model.netpol.port_sets import ALL_PORTS, pack, port_set
+from juneau.model.netpol.semantics import (
+    ANYWHERE,
+    EVERYTHING,
+    Block,
+    Direction,
+    Member,
+    Pods,
+    Policy,
+    PortName,
+    Requirement,
+    Rule,
+    Selector,
+    block,
+)
+from juneau.model.policy import is_carried
+from juneau.model.steps import Steps
+
+_NEVER_SERVED: Final = ("selectors", "pairs")
+"""Above these limits, a stored policy allows nothing. Above the others, it is served if the quotas allow."""
+_CIDR: Final = re.compile(r"0*(\d{1,3})\.0*(\d{1,3})\.0*(\d{1,3})\.0*(\d{1,3})/0*(\d{1,2})")
+"""API servers have accepted host bits and leading zeros, which do not mean octal."""
+
+
+def shortfalls(given: NetworkPolicy) -> Iterator[str]:
+    """Yield what juneau does not honour of a policy."""
+    if any(port.protocol == "SCTP" for rule in rules_of(given) for port in rule.ports):
+        yield "in a Subnet, a port with protocol SCTP allows nothing (only a rule without ports allows SCTP)"
+    if problem := _Body(given).problem:
+        yield problem
+
+
+def policy_of(given: NetworkPolicy) -> Policy:
+    """It reads only `podSelector` and `policyTypes` at once."""
+    spec = given.spec
+    directions = frozenset(each for each in Direction if each.title() in spec.directions)
+    return Policy(given.namespace, given.name, _selector(spec.pod_selector), directions, _Body(given))
+
+
+def member_of(
+    namespace: str,
+    address: IPv4Address,
+    labels: Mapping[str, str] | None,
+    ports: Iterable[NamedPort],
+    name: str = "",
+) -> Member:
+    carried = (each for each in ports if is_carried(each.protocol))
+    named = tuple((PortName(Protocol[each.protocol], each.name), each.port) for each in carried)
+    return Member(namespace, address, labels, named, name)
+
+
+class _Body:
+    def __init__(self, given: NetworkPolicy) -> None:
+        self._given = given
+        self._read: dict[Direction, list[Rule]] = {}
+
+    @cached_property
+    def _size(self) -> Size:
+        return size_of(self._given)
+
+    @property
+    def size(self) -> int:
+        return self._size.items
+
+    @cached_property
+    def problem(self) -> str:
+        found = (text for field, text in excess(self._size) if field in _NEVER_SERVED)
+        return next((f"in a Subnet it allows nothing, because {text}" for text in found), "")
+
+    def rules(self, direction: Direction) -> Steps[Sequence[Rule]]:
+        if direction not in self._read:
+            spec, made = self._given.spec, []
+            for given in (
+                () if self.problem else spec.ingress if direction is Direction.INGRESS else spec.egress
+            ):
+                rule = yield from _rule(given, self._given.namespace)
+                if rule.peers and (rule.ports.entries or rule.names):
+                    made.append(rule)
+                yield
+            self._read[direction] = made
+        return self._read[direction]
+
+
+def _rule(given: IngressRule | EgressRule, namespace: str) -> Steps[Rule]:
+    peers: list[Pods | Block] = [] if given.peers else [ANYWHERE]
+    for peer in given.peers:
+        found = _pods(peer, namespace) if peer.ip_block is None else (yield from _block(peer.ip_block))
+        if found is not None:
+            peers.append(found)
+        yield
+    if not given.ports:
+        return Rule(tuple(peers), ALL_PORTS)
+    ranges, names = [], set()
+    for each in given.ports:
+        if is_carried(each.protocol):
+            protocol, port = Protocol[each.protocol], each.port
+            if isinstance(port, str):
+                names.add(PortName(protocol, port))
+            else:
+                ranges.append(pack(protocol) if port is None else pack(protocol, port, each.end_port or port))
+        yield
+    return Rule(tuple(peers), (yield from port_set(ranges)), frozenset(names))
+
+
+def _pods(peer: PolicyPeer, namespace: str) -> Pods | None:
+    """None: it matches nobody."""
+    if peer.namespace_selector is None and peer.pod_selector is None:
+        return None
+    namespaces = namespace if peer.namespace_selector is None else _selector(peer.namespace_selector)
+    return Pods(namespaces, _selector(peer.pod_selector) if peer.pod_selector else EVERYTHING)
+
+
+def _block(given: IpBlock) -> Steps[Block | None]:
+    """None: it matches nobody."""
+    ranges = []
+    for text in (given.cidr, *given.without):
+        found = _range(text)
+        if found is None:
+            return None
+        ranges.append(found)
+        yield
+    return (yield from block(ranges[0], ranges[1:]))
+
+
+def _range(cidr: str) -> tuple[int, int] | None:
+    """Return the first and the last address; None: it is no CIDR of IPv4."""
+    found = _CIDR.fullmatch(cidr)
+    if found is None:
+        return None
+    *octets, length = map(int, found.groups())
+    if max(octets) > 255 or length > 32:
+        return None
+    address, hosts = int.from_bytes(bytes(octets), "big"), (1 << 32 - length) - 1
+    return address & ~hosts, address | hosts
+
+
+def _selector(given: PolicySelector) -> Selector:
+    """Selectors that differ only in their order are equal."""
+    found = {Requirement(key, "In", (value,)) for key, value in given.match_labels.items()}
+    found |= {Requirement(r.key, r.operator, tuple(sorted(r.values))) for r in given.match_expressions}
+    return Selector(tuple(sorted(found)))

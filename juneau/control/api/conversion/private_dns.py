@@ -1,0 +1,132 @@
+"""Private DNS: which object has a name that several ask for, and which addresses a DNSRecord has."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterator
+from ipaddress import AddressValueError, IPv4Address
+
+from juneau.control.api.graph.objects import Objects
+from juneau.control.api.resources import (
+    MAX_ADDRESSES,
+    RESERVED_DOMAINS,
+    DNSRecord,
+    DNSZone,
+    Key,
+    NetworkInterface,
+    Pod,
+    PodSource,
+    RecordSource,
+    Subnet,
+    VpcEndpoint,
+)
+from juneau.model.cluster import CLUSTER_DOMAIN
+from juneau.model.time_slices import paced
+
+
+class Unusable(Exception):
+    """The addresses of a DNSRecord are not known."""
+
+    def __init__(self, reason: str, message: str) -> None:
+        super().__init__(message)
+        self.reason = reason
+
+
+def reserved_domains(cluster_domain: str) -> list[str]:
+    return list(dict.fromkeys((cluster_domain, *RESERVED_DOMAINS)))
+
+
+def is_reserved(name: str, cluster_domain: str = CLUSTER_DOMAIN) -> bool:
+    return any(name == domain or name.endswith(f".{domain}") for domain in reserved_domains(cluster_domain))
+
+
+def older_zone(objects: Objects, zone: DNSZone) -> DNSZone | None:
+    """Return an older zone of the same Vpc with the same domain."""
+    found = objects.named(DNSZone, zone.spec.vpc, zone.spec.domain)
+    return next((other for other in found if other.is_older_than(zone)), None)
+
+
+def older_record(objects: Objects, record: DNSRecord) -> DNSRecord | None:
+    """Return an older record of the same zone with the same name."""
+    found = objects.named(DNSRecord, record.spec.zone, record.spec.name)
+    return next((other for other in found if other.is_older_than(record)), None)
+
+
+def older_endpoints(objects: Objects, endpoint: VpcEndpoint) -> dict[str, VpcEndpoint]:
+    """Return those `dnsNames` that an older VpcEndpoint of the same Vpc has too, with that endpoint."""
+    found = {}
+    for name in endpoint.spec.dns_names:
+        for other in objects.named(VpcEndpoint, endpoint.spec.vpc, name):
+            if other.is_older_than(endpoint):
+                found[name] = other
+    return found
+
+
+async def addresses(objects: Objects, record: DNSRecord, vpc: str) -> list[IPv4Address]:
+    """Return the addresses of a record in a zone of `vpc`, sorted. Raises Unusable.
+
+    If one source is wrong, the others do not count either: otherwise nobody would notice missing addresses.
+    """
+    found = {address for source in record.spec.sources for address in _addresses(objects, source, vpc)}
+    found |= {address async for address in _of_pods(objects, record.pod_selectors, vpc)}
+    if len(found) > MAX_ADDRESSES:
+        hint = "use several records, or select fewer Pods"
+        raise Unusable("TooManyAddresses", f"{len(found)} addresses, allowed 1..{MAX_ADDRESSES}: {hint}")
+    return sorted(found)
+
+
+def _addresses(objects: Objects, source: RecordSource, vpc: str) -> Iterator[IPv4Address]:
+    if source.ip:
+        yield source.ip
+    elif source.network_interface:
+        key = Key("NetworkInterface", source.network_interface.name, source.network_interface.namespace)
+        interface = objects.get(NetworkInterface, key.name, key.namespace)
+        if interface is None:
+            raise _missing(key, "networkInterface")
+        subnet = objects.get(Subnet, interface.spec.subnet)
+        if subnet is None:
+            text = f"{key} is in Subnet {interface.spec.subnet}, which does not exist: create it"
+            raise Unusable("InvalidSource", text)
+        _check_vpc(key, subnet.spec.vpc, vpc)
+        yield from _of_interface(interface)
+    elif source.vpc_endpoint:
+        endpoint = objects.get(VpcEndpoint, source.vpc_endpoint.name)
+        if endpoint is None:
+            raise _missing(Key("VpcEndpoint", source.vpc_endpoint.name), "vpcEndpoint")
+        _check_vpc(endpoint.key, endpoint.spec.vpc, vpc)
+        is_usable = endpoint.status.is_true("AddressAllocated") and endpoint.status.is_true("ServiceAccepted")
+        if is_usable and not endpoint.is_deleted:
+            yield _parsed(endpoint.key, endpoint.status.address)
+
+
+async def _of_pods(objects: Objects, sources: list[PodSource], vpc: str) -> AsyncIterator[IPv4Address]:
+    for namespace in dict.fromkeys(source.namespace for source in sources):
+        async for interface in paced(objects.inside(NetworkInterface, namespace)):
+            reference, subnet = interface.spec.pod_ref, objects.get(Subnet, interface.spec.subnet)
+            pod = objects.get(Pod, reference.name, namespace) if subnet and subnet.spec.vpc == vpc else None
+            is_present = pod is not None and pod.metadata.uid == reference.uid and not pod.is_deleted
+            if pod and is_present and pod.is_ready and any(source.selects(pod) for source in sources):
+                for address in _of_interface(interface):
+                    yield address
+
+
+def _of_interface(interface: NetworkInterface) -> Iterator[IPv4Address]:
+    if interface.status.is_true("Ready") and not interface.is_deleted:
+        yield _parsed(interface.key, interface.status.address)
+
+
+def _parsed(key: Key, address: str) -> IPv4Address:
+    try:
+        return IPv4Address(address)
+    except AddressValueError:
+        text = f"status.address of {key} is {address!r}, which is not an IPv4 address: delete {key}"
+        raise Unusable("InvalidAddress", text) from None
+
+
+def _missing(key: Key, field: str) -> Unusable:
+    return Unusable("SourceNotFound", f"{key} does not exist: create it, or name another in {field}")
+
+
+def _check_vpc(key: Key, found: str, wanted: str) -> None:
+    if found != wanted:
+        text = f"{key} is in Vpc {found}, but the zone is in Vpc {wanted}: name another"
+        raise Unusable("SourceVpcMismatch", text)

@@ -1,0 +1,1 @@
+"""What describes the kinds to clients: CRDs, names, printer columns, and `explain`."""

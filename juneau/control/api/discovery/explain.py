@@ -1,0 +1,112 @@
+"""Describes a kind or one of its fields, as `kubectl explain` does."""
+
+from __future__ import annotations
+
+import json
+import textwrap
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
+
+from pydantic import PydanticUserError
+
+from juneau.control.api.discovery.crds import schema, settings_schema
+from juneau.control.api.discovery.kind_names import find_kind
+from juneau.control.api.resources import API_VERSION, GROUP, Own
+from juneau.model.addressing import InstalledService
+from juneau.model.settings import ServiceSettings
+
+_WIDTH: Final = 80
+_METADATA: Final = "Name, labels and annotations, as in all objects of Kubernetes."
+
+
+def explain(path: str, services: Sequence[InstalledService] = ()) -> str:
+    """Describe a kind, such as `vpcendpoint`, or a field, such as `vpcendpoint.spec.service`.
+
+    `services`: those whose settings are described too. Raises ValueError if there is no such kind or field.
+    """
+    name, *fields = path.split(".")
+    kind = find_kind(name)
+    if not issubclass(kind, Own):
+        raise ValueError(f"{kind.__name__} is a kind of Kubernetes (try: kubectl explain {path})")
+    part = schema(kind)
+    part["properties"]["metadata"]["description"] = _METADATA
+    if settings := _properties(_properties(part)["spec"]).get("virtualServices"):
+        wanted = fields[2:3]
+        settings["properties"] = {service.name: _settings(service, wanted) for service in services}
+    for depth, field in enumerate(fields):
+        known = _properties(part)
+        if field not in known:
+            raise ValueError(_unknown(kind, fields[:depth], field, list(known)))
+        part = known[field]
+    return "\n".join(_lines(kind, fields, part))
+
+
+def _settings(service: InstalledService, wanted: Sequence[str]) -> dict[str, Any]:
+    """Describe the settings. The fields are left out, unless the service is `wanted`."""
+    found: dict[str, Any] = {"type": "object", "description": f"Settings of the service {service.name}."}
+    if service.name not in wanted:
+        return found
+    try:
+        return settings_schema(service.settings or ServiceSettings) | found
+    except (PydanticUserError, RecursionError) as error:
+        raise ValueError(f"the settings of {service.name} cannot be described: {error}") from None
+
+
+def _unknown(kind: type[Own], parents: list[str], field: str, known: list[str]) -> str:
+    parent = ".".join((kind.__name__, *parents))
+    return f"{parent} has no field {field} (known: {', '.join(known) or 'none'})"
+
+
+def _lines(kind: type[Own], fields: list[str], part: dict[str, Any]) -> Iterator[str]:
+    yield f"GROUP:      {GROUP}"
+    yield f"KIND:       {kind.__name__}"
+    yield f"VERSION:    {API_VERSION.removeprefix(f'{GROUP}/')}"
+    if fields:
+        yield f"\nFIELD: {fields[-1]} {_type(part)}"
+    yield "\nDESCRIPTION:"
+    yield from _described(part)
+    if known := _properties(part):
+        yield "\nFIELDS:"
+        required = _object(part).get("required", ())
+        for name, field in known.items():
+            yield f"  {name}  {_type(field)}{' -required-' if name in required else ''}"
+            yield from _described(field)
+            yield ""
+
+
+def _described(part: dict[str, Any]) -> Iterator[str]:
+    if "enum" in part:
+        yield f"    One of: {', '.join(map(str, part['enum']))}."
+    text = part.get("description", "")
+    limits = [
+        f"{word} {part[key]}"
+        for key, word in (("minimum", "at least"), ("maximum", "at most"))
+        if key in part
+    ]
+    if limits:
+        text = f"{text} {' and '.join(limits).capitalize()}."
+    if part.get("default") is not None:
+        text = f"{text} Default: {json.dumps(part['default'])}.".lstrip()
+    yield from textwrap.wrap(text, _WIDTH, initial_indent="    ", subsequent_indent="    ")
+
+
+def _type(part: dict[str, Any]) -> str:
+    kinds = {each["type"]: None for each in _alternatives(_object(part)) if each.get("type") != "null"}
+    names = " or ".join("Object" if kind == "object" else kind for kind in kinds)
+    return f"<{'[]' if 'items' in part else ''}{names}>"
+
+
+def _alternatives(part: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    for each in part.get("anyOf", [part]):
+        yield {"type": "value"} | each
+
+
+def _object(part: dict[str, Any]) -> dict[str, Any]:
+    """Return the schema of a field or, if it is a list, of its items."""
+    found: dict[str, Any] = part.get("items", part)
+    return found
+
+
+def _properties(part: dict[str, Any]) -> dict[str, Any]:
+    found: dict[str, Any] = _object(part).get("properties", {})
+    return found

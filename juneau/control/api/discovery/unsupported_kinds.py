@@ -1,0 +1,54 @@
+"""Tells kinds that juneau does not read, such as Ingress, from typing mistakes."""
+
+from __future__ import annotations
+
+import difflib
+import re
+from typing import Final
+
+from juneau.control.api.manifest.problems import did_you_mean
+from juneau.control.api.resources import API_VERSION, GROUP, IN_A_LAB, Resource
+
+READ: Final[dict[tuple[str, str], type[Resource]]] = {
+    (model.model_fields["api_version"].default, model.__name__): model for model in IN_A_LAB
+}
+"""The kinds that juneau reads from manifests, by apiVersion and kind."""
+
+_OF_KUBERNETES: Final = {
+    "": "Binding ComponentStatus Endpoints Event LimitRange PersistentVolume PersistentVolumeClaim"
+    " PodTemplate ReplicationController ResourceQuota ServiceAccount",
+    "apps": "ControllerRevision DaemonSet ReplicaSet",
+    "autoscaling": "HorizontalPodAutoscaler",
+    "batch": "CronJob",
+    "discovery.k8s.io": "",
+    "extensions": "DaemonSet Ingress PodSecurityPolicy ReplicaSet",
+    "networking.k8s.io": "IPAddress Ingress IngressClass ServiceCIDR",
+    "policy": "Eviction PodDisruptionBudget PodSecurityPolicy",
+    "rbac.authorization.k8s.io": "ClusterRole ClusterRoleBinding Role RoleBinding",
+}
+"""The other kinds of common API groups. Any kind is possible in further groups, whose names have a dot."""
+_VERSION: Final = re.compile(r"v[0-9]+((alpha|beta)[0-9]+)?")
+
+
+def mistake(version: object, kind: object) -> tuple[str, str] | None:
+    """For what is not in `READ`: return the cause and a hint, or None if a cluster may have this kind."""
+    if not kind or not version:
+        return f"no {'kind' if not kind else 'apiVersion'}", "every resource needs apiVersion and kind"
+    group, _, number = str(version).rpartition("/")
+    if _VERSION.fullmatch(number) and (kind in _OF_KUBERNETES.get(group, "").split() or _is_foreign(group)):
+        return None
+    if right := [v for v, k in READ if k == kind]:
+        return f"apiVersion {version} has no kind {kind}", f"write apiVersion: {right[0]}"
+    if groups := [name for name, kinds in _OF_KUBERNETES.items() if kind in kinds.split()]:
+        wanted = f"{groups[-1]}/v1".removeprefix("/")
+        return f"apiVersion {version} has no kind {kind}", f"write apiVersion: {wanted}"
+    near = [k for v, k in READ if v == version or (v == API_VERSION and "juneau" in group)]
+    known = [*near, *_OF_KUBERNETES.get(group, "").split()] or [k for _, k in READ]
+    return f"unknown kind {kind} of {version}", did_you_mean(str(kind).capitalize(), known)
+
+
+def _is_foreign(group: str) -> bool:
+    """Return whether it is the group of an extension, and not a known one that is misspelt."""
+    if "." not in group or "juneau" in group.lower():
+        return False
+    return not difflib.get_close_matches(group, [GROUP, *_OF_KUBERNETES], cutoff=0.9)

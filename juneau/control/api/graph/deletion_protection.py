@@ -1,0 +1,44 @@
+"""What is in use cannot be deleted."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.references import PROTECTED, REFERENCES, Reference
+from juneau.control.api.resources import BY_KIND, GROUP, AllocationClaim, Key, Resource, is_namespaced
+
+FINALIZER: Final = f"{GROUP}/in-use"
+"""On each object of a protected kind. It stays until nobody uses the object."""
+_DEEPEST: Final = 8
+"""Owners that are followed. juneau's own chains have 4; tenants can write longer ones, and cycles."""
+
+
+def users(objects: Objects, target: Resource) -> Iterator[tuple[Reference, Resource]]:
+    """Yield the objects that need `target`, and how they refer to it."""
+    if type(target) not in PROTECTED:
+        return
+    for reference in REFERENCES:
+        if reference.effect == "refuse" and isinstance(target, reference.target):
+            for user in objects.referring(reference.kind, target):
+                if not user.is_owned_by(target):
+                    yield reference, user
+
+
+def staying(objects: Objects, resource: Resource) -> Resource | None:
+    """Return the object that `resource` was made for, or itself. None: it is being deleted, so both go."""
+    for _ in range(_DEEPEST):
+        if resource.is_deleted:
+            return None
+        owner = next((o for o in resource.owners if o.controller), None)
+        if owner is None or owner.kind not in BY_KIND:
+            return resource
+        namespace = resource.namespace
+        if isinstance(resource, AllocationClaim):
+            namespace = resource.spec.resource_ref.namespace
+        found = objects.at(Key(owner.kind, owner.name, namespace if is_namespaced(owner.kind) else ""))
+        if found is None or found.metadata.uid != owner.uid:
+            return None
+        resource = found
+    return resource

@@ -1,0 +1,227 @@
+"""A set of objects with indexes: who refers to whom, who owns whom, and which addresses are in use.
+
+Controllers and admission read it. Each query costs as much as its answer is long, however many objects there
+are.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from ipaddress import IPv4Address
+from typing import Final, TypeVar, cast
+
+from juneau.control.api.graph.cidr_index import Range, Ranges
+from juneau.control.api.graph.references import targets
+from juneau.control.api.resources import (
+    IN_A_LAB,
+    SUBNET_PREFIX,
+    DNSRecord,
+    DNSZone,
+    Key,
+    NetworkInterface,
+    NetworkPolicy,
+    Pod,
+    PodSource,
+    R,
+    Resource,
+    Service,
+    Subnet,
+    TransitGatewayAttachment,
+    Vpc,
+    VpcEndpoint,
+)
+
+_K = TypeVar("_K")
+_KINDS = {kind.__name__: kind for kind in IN_A_LAB}
+_Inside = TypeVar("_Inside", Service, NetworkInterface, NetworkPolicy)
+_EVALUATED: Final = 32
+"""DNSRecords whose selectors are evaluated for one change of a Pod."""
+
+
+class Objects:
+    def __init__(self) -> None:
+        self._objects: dict[type[Resource], dict[Key, Resource]] = {kind: {} for kind in IN_A_LAB}
+        self._referring: dict[tuple[Key, type[Resource]], dict[Key, None]] = {}
+        self._owned: dict[str, dict[Key, None]] = {}
+        self._pinned: dict[tuple[str, str], dict[Key, None]] = {}
+        """Subnet and address → the Pods that ask for it."""
+        self._named: dict[tuple[type[Resource], str, str], dict[Key, None]] = {}
+        """Kind, place and DNS name → the objects that ask for the name."""
+        self._selecting: dict[tuple[str, ...], dict[Key, None]] = {}
+        """Namespace, and a label that its selector needs, if any → the DNSRecords that select Pods there."""
+        self._subnets: dict[tuple[int, int], dict[Key, None]] = {}
+        """Network address and prefix length → the Subnets of all Vpcs that have this CIDR."""
+        self._inside: dict[tuple[type[Resource], str], dict[Key, None]] = {}
+        """Kind and namespace → its Services, NetworkInterfaces or NetworkPolicies."""
+        self.ranges = Ranges()
+        """The CIDRs of Subnets and endpoint pools. For reading."""
+
+    def get(self, kind: type[R], name: str, namespace: str = "") -> R | None:
+        return cast("R | None", self._objects[kind].get(Key(kind.__name__, name, namespace)))
+
+    def at(self, key: Key) -> Resource | None:
+        return self._objects[_KINDS[key.kind]].get(key)
+
+    def all(self, kind: type[R]) -> list[R]:
+        """Return the objects of a kind, the oldest first."""
+        return cast("list[R]", list(self._objects[kind].values()))
+
+    def keys(self, kind: type[Resource]) -> Iterable[Key]:
+        return self._objects[kind].keys()
+
+    def referring(self, kind: type[R], target: Resource | Key) -> list[R]:
+        """Return the objects of `kind` that refer to `target`, whether it exists or not."""
+        key = target if isinstance(target, Key) else target.key
+        return cast("list[R]", [self._objects[kind][k] for k in self._referring.get((key, kind), ())])
+
+    def count_referring(self, kind: type[Resource], target: Resource | Key) -> int:
+        return len(self._referring.get((target if isinstance(target, Key) else target.key, kind), ()))
+
+    def inside(self, kind: type[_Inside], namespace: str) -> list[_Inside]:
+        return cast(
+            "list[_Inside]", [self._objects[kind][k] for k in self._inside.get((kind, namespace), ())]
+        )
+
+    def has_inside(self, kind: type[_Inside], namespace: str) -> bool:
+        return (kind, namespace) in self._inside
+
+    def subnets_with(self, address: IPv4Address) -> Iterator[Iterator[Subnet]]:
+        """Yield the Subnets of all Vpcs that contain `address`, in groups with the same CIDR."""
+        for length in SUBNET_PREFIX:
+            if keys := self._subnets.get((int(address) >> (32 - length) << (32 - length), length)):
+                yield (cast("Subnet", self._objects[Subnet][key]) for key in keys)
+
+    def owned(self, uid: str) -> list[Resource]:
+        """Return the objects that were made for the one with this uid."""
+        return [self._objects[_KINDS[key.kind]][key] for key in self._owned.get(uid, ())]
+
+    def pinned(self, subnet: str, address: str) -> list[Pod]:
+        """Return the Pods whose annotation asks for this address."""
+        return [cast("Pod", self._objects[Pod][key]) for key in self._pinned.get((subnet, address), ())]
+
+    def named(self, kind: type[R], place: str, name: str) -> list[R]:
+        """Return the DNSZones or VpcEndpoints of a Vpc, or the DNSRecords of a zone, that have a DNS name."""
+        return cast("list[R]", [self._objects[kind][key] for key in self._named.get((kind, place, name), ())])
+
+    def selecting(self, pod: Pod) -> Iterator[DNSRecord]:
+        """Yield the DNSRecords whose `podSelector` selects `pod`.
+
+        If many may select it, all of these are yielded. Their reconciles then evaluate the selectors, at the
+        cost of their own tenant.
+        """
+        keys: dict[Key, None] = {}
+        for label in ((), *pod.metadata.labels.items()) if self._selecting else ():
+            keys |= self._selecting.get((pod.namespace, *label), {})
+        for key in keys:
+            record = cast("DNSRecord", self._objects[DNSRecord][key])
+            if len(keys) > _EVALUATED or any(source.selects(pod) for source in record.pod_selectors):
+                yield record
+
+    def put(self, resource: Resource) -> Resource | None:
+        """Add an object, or replace the one with the same key. Return the replaced one."""
+        key = resource.key
+        old = self._objects[type(resource)].get(key)
+        self._objects[type(resource)][key] = resource
+        if old is not None:
+            if only_status_differs(old, resource):
+                return old
+            self._unindex(old)
+        self._index(resource)
+        return old
+
+    def remove(self, key: Key) -> Resource | None:
+        old = self._objects[_KINDS[key.kind]].pop(key, None)
+        if old is not None:
+            self._unindex(old)
+        return old
+
+    def _index(self, new: Resource) -> None:
+        for _, target in targets(new):
+            self._referring.setdefault((target, type(new)), {})[new.key] = None
+        for owner in new.owners:
+            self._owned.setdefault(owner.uid, {})[new.key] = None
+        if isinstance(new, Service | NetworkInterface | NetworkPolicy):
+            self._inside.setdefault((type(new), new.namespace), {})[new.key] = None
+        if isinstance(new, Pod) and new.pinned_address:
+            self._pinned.setdefault((new.subnet, new.pinned_address), {})[new.key] = None
+        for place, name in _names(new):
+            self._named.setdefault((type(new), place, name), {})[new.key] = None
+        if isinstance(new, DNSRecord):
+            for source in new.pod_selectors:
+                self._selecting.setdefault(_needed_by(source), {})[new.key] = None
+        if isinstance(new, Subnet):
+            self._subnets.setdefault(_cidr(new), {})[new.key] = None
+        if isinstance(new, TransitGatewayAttachment):
+            self._share_ranges(new.spec.vpc)
+        for found in _ranges(new):
+            self.ranges.add(found)
+
+    def _unindex(self, old: Resource) -> None:
+        for _, target in targets(old):
+            _discard(self._referring, (target, type(old)), old.key)
+        for owner in old.owners:
+            _discard(self._owned, owner.uid, old.key)
+        _discard(self._inside, (type(old), old.namespace), old.key)
+        if isinstance(old, Pod):
+            _discard(self._pinned, (old.subnet, old.pinned_address), old.key)
+        for place, name in _names(old):
+            _discard(self._named, (type(old), place, name), old.key)
+        if isinstance(old, DNSRecord):
+            for source in old.pod_selectors:
+                _discard(self._selecting, _needed_by(source), old.key)
+        if isinstance(old, Subnet):
+            _discard(self._subnets, _cidr(old), old.key)
+        if isinstance(old, TransitGatewayAttachment):
+            self._share_ranges(old.spec.vpc)
+        for found in _ranges(old):
+            self.ranges.remove(found)
+
+    def _share_ranges(self, vpc: str) -> None:
+        attachments = self.referring(TransitGatewayAttachment, Key("Vpc", vpc))
+        self.ranges.share(vpc, frozenset().union(*(attachment.tables for attachment in attachments)))
+
+
+def only_status_differs(old: Resource, new: Resource) -> bool:
+    """May return False although it is so."""
+    one, other = old.metadata, new.metadata
+    return (
+        getattr(old, "spec", None) is getattr(new, "spec", None)
+        and one.annotations == other.annotations
+        and one.labels == other.labels
+        and one.owner_references == other.owner_references
+    )
+
+
+def _needed_by(source: PodSource) -> tuple[str, ...]:
+    return source.namespace, *next(iter(source.selector.match_labels.items()), ())
+
+
+def _cidr(subnet: Subnet) -> tuple[int, int]:
+    return int(subnet.spec.cidr.network_address), subnet.spec.cidr.prefixlen
+
+
+def _ranges(resource: Resource) -> Iterator[Range]:
+    if isinstance(resource, Subnet):
+        yield Range(resource.key, resource.spec.vpc, resource.spec.cidr)
+    elif isinstance(resource, Vpc) and resource.spec.endpoint_pool is not None:
+        for cidr in resource.spec.endpoint_pool.cidrs:
+            yield Range(resource.key, resource.name, cidr)
+
+
+def _names(resource: Resource) -> Iterator[tuple[str, str]]:
+    """Yield the DNS names of an object, each with the Vpc or zone where only one object can have it."""
+    match resource:
+        case DNSZone():
+            yield resource.spec.vpc, resource.spec.domain
+        case DNSRecord():
+            yield resource.spec.zone, resource.spec.name
+        case VpcEndpoint():
+            for name in resource.spec.dns_names:
+                yield resource.spec.vpc, name
+
+
+def _discard(index: dict[_K, dict[Key, None]], group: _K, key: Key) -> None:
+    members = index.get(group, {})
+    members.pop(key, None)
+    if not members:
+        index.pop(group, None)

@@ -1,0 +1,71 @@
+"""Which tenant is charged for the work on an object: its Vpc, or else its namespace."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from juneau.control.api import resources as res
+from juneau.control.api.graph.objects import Objects
+from juneau.control.api.resources import Key, Resource
+from juneau.model.cluster import DEFAULT_VPC
+
+CLUSTER: Final = Key("", "")
+"""The tenant of what only operators write, such as Nodes."""
+_MAX_DEPTH: Final = 6
+"""Users choose owner references, which may form a cycle."""
+_KINDS: Final = frozenset(kind.__name__ for kind in res.IN_A_LAB)
+
+
+def tenant_of(objects: Objects, key: Key) -> Key:
+    """Return the key of a Vpc, a Namespace or a TransitGateway, or CLUSTER. The object may be gone.
+
+    Namespaces in Vpc `default` are tenants of their own.
+    """
+    namespace = key.name if key.kind == "Namespace" else key.namespace
+    found = _follow(objects, key)
+    if found is None and namespace:
+        found = _follow(objects, Key("Namespace", namespace))
+    if namespace and found in (None, Key("Vpc", DEFAULT_VPC)):
+        return Key("Namespace", namespace)
+    return found or CLUSTER
+
+
+def _follow(objects: Objects, key: Key) -> Key | None:
+    for _ in range(_MAX_DEPTH):
+        if key.kind in ("Vpc", "TransitGateway"):
+            return key
+        resource = objects.at(key) if key.kind in _KINDS else None
+        if resource is None and key.kind == "Pod":  # of other nodes' Pods, a node has only the interfaces
+            resource = next(iter(objects.referring(res.NetworkInterface, key)), None)
+        parent = _parent(resource) if resource else None
+        if parent is None:
+            return None
+        key = parent
+    return None
+
+
+def _parent(resource: Resource) -> Key | None:
+    match resource:
+        case res.Pod() | res.Namespace():
+            return Key("Subnet", resource.subnet)
+        case res.NetworkInterface() | res.NetworkEndpoint():
+            return Key("Subnet", resource.spec.subnet)
+        case res.Service():
+            return None if resource.awaited_subnet else Key("Vpc", resource.vpc)
+        case res.EndpointSlice():
+            return Key("Service", resource.service, resource.namespace)
+        case res.DNSRecord():
+            return Key("DNSZone", resource.spec.zone)
+        case res.AllocationClaim():
+            user = resource.spec.resource_ref
+            return Key(user.kind, user.name, user.namespace)
+        case res.VpcPeering():
+            return Key("Vpc", resource.spec.vpcs[0])
+        case res.TransitGatewayRouteTable():
+            return Key("TransitGateway", resource.spec.transit_gateway)
+    if vpc := getattr(getattr(resource, "spec", None), "vpc", ""):
+        return Key("Vpc", vpc)
+    owner = next(iter(resource.owners), None)
+    if owner is None or not isinstance(resource, res.Own):
+        return None
+    return Key(owner.kind, owner.name, resource.namespace if res.is_namespaced(owner.kind) else "")

@@ -1,0 +1,36 @@
+"""Which Vpcs can reach which: by a VpcPeering, or through a TransitGateway."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from juneau.control.api.graph.objects import Objects
+from juneau.control.api.resources import Key, TransitGatewayAttachment, VpcPeering
+
+
+def peers(objects: Objects, vpc: str) -> set[str]:
+    """Return the Vpcs that a VpcPeering connects to `vpc`."""
+    return {peering.spec.peer_of(vpc) for peering in objects.referring(VpcPeering, Key("Vpc", vpc))} - {""}
+
+
+def links(objects: Objects, vpc: str) -> list[Key]:
+    """Return the objects that connect `vpc` to others."""
+    key = Key("Vpc", vpc)
+    return [
+        found.key for kind in (VpcPeering, TransitGatewayAttachment) for found in objects.referring(kind, key)
+    ]
+
+
+def places(objects: Objects, vpc: str) -> list[Key]:
+    """Return where in `Objects.ranges` to find the addresses that those of `vpc` must not overlap."""
+    key = Key("Vpc", vpc)
+    tables = (attachment.tables for attachment in objects.referring(TransitGatewayAttachment, key))
+    return [key, *(Key("Vpc", peer) for peer in sorted(peers(objects, vpc))), *sorted(set().union(*tables))]
+
+
+def vpcs_at(objects: Objects, place: Key) -> Iterator[str]:
+    """Yield the Vpcs whose addresses are at one of the `places`."""
+    if place.kind == "Vpc":
+        yield place.name
+    for attachment in objects.referring(TransitGatewayAttachment, place):
+        yield attachment.spec.vpc

@@ -1,0 +1,1 @@
+"""Address and number ranges: the values of a pool, and the Pod CIDRs of the cluster. Controllers allocate."""

@@ -1,0 +1,1 @@
+"""Resources as people write them: source locations, exported objects, and normalized CIDRs."""

@@ -1,0 +1,163 @@
+"""What a new Pod of a Vpc gets: its Subnet, the DNS there, and what services need their clients to know.
+
+That is an environment variable, or a configuration file. All of it adds to what the author wrote, and adding
+it again changes nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from ipaddress import IPv4Address
+from typing import Final
+
+from juneau.control.api.graph.objects import Objects
+from juneau.control.api.installation import Installation
+from juneau.control.api.mutation import pod_config_files
+from juneau.control.api.resources import (
+    ANNOTATION,
+    Container,
+    DnsConfig,
+    DnsOption,
+    EnvVar,
+    Namespace,
+    Pod,
+    PodSpec,
+    Subnet,
+    Vpc,
+)
+from juneau.model import addressing
+from juneau.model.addressing import InstalledService
+from juneau.model.cluster import CLUSTER_DOMAIN, DEFAULT_SUBNET, DEFAULT_VPC
+
+_MAX_NAMESERVERS: Final = 3
+_MAX_SEARCHES, _MAX_SEARCH_CHARACTERS = 32, 2048
+"""The API server refuses more, and the kubelet cuts a longer list."""
+CLUSTER_FIRST: Final = ("", "ClusterFirst", "ClusterFirstWithHostNet")
+_MIRROR: Final = "kubernetes.io/config.mirror"
+
+
+def mutate_pod(objects: Objects, pod: Pod, installation: Installation) -> Pod:
+    """Return the Pod as it should be created. A Pod outside juneau's Vpcs stays as it is."""
+    if pod.spec.host_network or _MIRROR in pod.metadata.annotations:
+        return pod
+    pod = _with_subnet(objects, pod)
+    subnet = subnet_of(objects, pod)
+    if subnet is None:
+        return pod
+    env: dict[str, str] = {}
+    files: dict[str, str] = {}
+    for service in services_of(objects, subnet, installation):
+        env |= variables(service, subnet, installation.domain)
+        if service.pod_file is not None:
+            files[service.pod_file.path] = service.pod_file.text.replace(
+                "{address}", _address(subnet, service)
+            )
+    spec = _with_env(_with_dns(pod, subnet, installation.domain), env)
+    spec = pod_config_files.with_files(spec, files, installation.init_image)
+    if installation.tenancy.strict and not installation.allocate_in_default:
+        # A node without our CNI plugin would start it outside its Subnet. The kubelet checks this too.
+        spec = spec.on_ready_node()
+    return pod if spec == pod.spec else pod.model_copy(update={"spec": spec})
+
+
+def subnet_of(objects: Objects, pod: Pod) -> Subnet | None:
+    """Return the Subnet that a Pod names; None if it is missing, or the cluster's own network."""
+    subnet = None if pod.spec.host_network else objects.get(Subnet, pod.subnet)
+    return subnet if subnet and subnet.spec.vpc != DEFAULT_VPC else None
+
+
+def _with_subnet(objects: Objects, pod: Pod) -> Pod:
+    """Write the Subnet that the namespace names into the Pod, which stays there if the namespace changes."""
+    namespace = objects.get(Namespace, pod.namespace)
+    if namespace is None or not namespace.subnet or pod.metadata.annotation("subnet"):
+        return pod
+    return pod.with_metadata(annotations=pod.metadata.annotations | {f"{ANNOTATION}subnet": namespace.subnet})
+
+
+def _with_dns(pod: Pod, subnet: Subnet, domain: str) -> PodSpec:
+    spec, server = pod.spec, dns_server(subnet)
+    skip = pod.metadata.annotation("dns-inject-skip") == "true" or spec.dns_policy not in CLUSTER_FIRST
+    if skip or not server:
+        return spec
+    return spec.model_copy(update={"dns_policy": "None", "dns_config": cluster_first(pod, server, domain)})
+
+
+def dns_server(subnet: Subnet) -> str:
+    return str(addressing.service_address(subnet.spec.cidr, addressing.DNS) or "")
+
+
+def searches(namespace: str, domain: str) -> list[str]:
+    """Return the search list that the kubelet gives to each Pod of a namespace."""
+    return [f"{namespace}.svc.{domain}", f"svc.{domain}", domain]
+
+
+def cluster_first(pod: Pod, server: str, domain: str) -> DnsConfig:
+    """Return what dnsPolicy ClusterFirst means with this DNS server. The Pod's own settings follow."""
+    config = pod.spec.dns_config
+    servers = list(dict.fromkeys([server, *config.nameservers]))[:_MAX_NAMESERVERS]
+    domains = list(dict.fromkeys([*searches(pod.namespace, domain), *config.searches]))[:_MAX_SEARCHES]
+    while len(" ".join(domains)) > _MAX_SEARCH_CHARACTERS:
+        domains.pop()
+    options = list(config.options)
+    if not any(option.name == "ndots" for option in options):
+        options.append(DnsOption(name="ndots", value="5"))
+    return DnsConfig(nameservers=servers, searches=domains, options=options)
+
+
+def services_of(objects: Objects, subnet: Subnet, installation: Installation) -> list[InstalledService]:
+    """Return the services that run in a Subnet, and whose addresses are known."""
+    vpc = objects.get(Vpc, subnet.spec.vpc)
+    enabled = installation.enabled(*(each.spec.virtual_services for each in (vpc, subnet) if each))
+    return [service for service in enabled if _address(subnet, service)]
+
+
+def variables(service: InstalledService, subnet: Subnet, domain: str) -> dict[str, str]:
+    """Return the environment variables that a service gives to Pods of a Subnet."""
+    address = _address(subnet, service)
+    return {
+        name: value.replace("{address}", address).replace("{domain}", domain)
+        for name, value in service.pod_env.items()
+    }
+
+
+def _with_env(spec: PodSpec, env: Mapping[str, str]) -> PodSpec:
+    """Add environment variables, except where a container has one of the same name.
+
+    Case does not matter, because our `no_proxy` would win over the author's `NO_PROXY` in most programs.
+    """
+
+    def extended(container: Container) -> Container:
+        own = {variable.name.lower() for variable in container.env}
+        added = [EnvVar(name=name, value=value) for name, value in env.items() if name.lower() not in own]
+        if not added or container.name == pod_config_files.WRITER:
+            return container
+        return container.model_copy(update={"env": [*added, *container.env]})
+
+    changed = {
+        field: list(map(extended, getattr(spec, field))) for field in ("init_containers", "containers")
+    }
+    return spec.model_copy(update={field: found for field, found in changed.items() if found})
+
+
+def _address(subnet: Subnet, service: InstalledService) -> str:
+    """Return the address of a service, "" if it has none. Only a fixed one is known at once."""
+    if service.offset is None:
+        return next((s.address for s in subnet.status.services if s.name == service.name), "")
+    return str(addressing.service_address(subnet.spec.cidr, service.offset) or "")
+
+
+def resolv_conf(pod: Pod, cluster_dns: IPv4Address) -> str:
+    """Return the text of the Pod's /etc/resolv.conf; "" if it uses the node's.
+
+    `cluster_dns`: the DNS server for Pods that mutate_pod has not changed.
+    """
+    config, policy = pod.spec.dns_config, pod.spec.dns_policy
+    if policy != "None":
+        if pod.subnet != DEFAULT_SUBNET or pod.spec.host_network or policy not in CLUSTER_FIRST:
+            return ""
+        config = cluster_first(pod, str(cluster_dns), CLUSTER_DOMAIN)
+    options = [o.name if o.value is None else f"{o.name}:{o.value}" for o in config.options]
+    lines = [f"nameserver {server}" for server in config.nameservers[:_MAX_NAMESERVERS]]
+    lines += [f"search {' '.join(config.searches)}"] if config.searches else []
+    lines += [f"options {' '.join(options)}"] if options else []
+    return "\n".join(lines) + "\n"

@@ -1,0 +1,85 @@
+"""Keeps what juneau has added to a Pod when its manifest is applied again.
+
+The manifest would take it away, and Kubernetes allows almost no change of a Pod's spec. The additions come
+from the running Pod, because the settings of its Subnet may have changed since it was created. What the
+author has changed stays changed, so the API server judges it as it would without juneau.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from pydantic import BaseModel
+
+from juneau.control.api.graph.objects import Objects
+from juneau.control.api.installation import Installation
+from juneau.control.api.mutation import pod_config_files, pod_creation
+from juneau.control.api.resources import ANNOTATION, Container, Pod
+from juneau.control.api.resources.core import NODE_READY
+
+_T = TypeVar("_T")
+_M = TypeVar("_M", bound=BaseModel)
+
+
+def keep_additions(objects: Objects, pod: Pod, old: Pod, installation: Installation) -> Pod:
+    """Return `pod`, which is to replace `old`, with juneau's additions to `old`."""
+    subnet = pod_creation.subnet_of(objects, old)
+    if subnet is None or pod.spec == old.spec:
+        return pod
+    ours = {
+        variable
+        for service in installation.services
+        for variable in pod_creation.variables(service, subnet, installation.domain).items()
+    }
+    before = {each.name: each for each in (*old.spec.init_containers, *old.spec.containers)}
+
+    def restored(container: Container) -> Container:
+        earlier = before.pop(container.name, container)  # once: nothing has refused duplicate names yet
+        env = _kept(container.env, earlier.env, lambda each: (each.name, each.value) in ours)
+        mounts = _kept(container.volume_mounts, earlier.volume_mounts, pod_config_files.is_ours)
+        return _with(container, env=env, volume_mounts=mounts)
+
+    first = list(map(restored, pod.spec.init_containers))
+    if writer := pod_config_files.writer_of(old.spec):
+        given = next((each for each in first if each.name == writer.name), writer)  # its image may change
+        first = [each for each in first if each is not given]
+        first.insert(old.spec.init_containers.index(writer), given)
+    spec = _with(
+        pod.spec,
+        init_containers=first,
+        containers=list(map(restored, pod.spec.containers)),
+        volumes=_kept(pod.spec.volumes, old.spec.volumes, pod_config_files.is_ours),
+        **_dns(pod, old, pod_creation.dns_server(subnet), installation.domain),
+    )
+    if NODE_READY in old.spec.node_labels:
+        spec = spec.on_ready_node()
+    annotations = {f"{ANNOTATION}subnet": subnet.name} | pod.metadata.annotations
+    return pod.with_metadata(annotations=annotations).model_copy(update={"spec": spec})
+
+
+def _dns(pod: Pod, old: Pod, server: str, domain: str) -> dict[str, Any]:
+    """Return the fields for DNS. A patch may have put back only some of those that the author wrote."""
+    given, earlier = pod.spec.dns_config, old.spec.dns_config
+    was_added = old.spec.dns_policy == "None" and earlier.nameservers[:1] == [server]
+    if not was_added or pod.spec.dns_policy not in ("None", *pod_creation.CLUSTER_FIRST):
+        return {}
+    completed = pod_creation.cluster_first(pod, server, domain)
+    fields = ("nameservers", "searches", "options")
+    same = {
+        name: getattr(earlier, name) for name in fields if getattr(completed, name) == getattr(earlier, name)
+    }
+    return {"dns_policy": "None", "dns_config": _with(given, **same)}
+
+
+def _kept(new: list[_T], old: list[_T], is_ours: Callable[[_T], bool]) -> list[_T]:
+    """Return `old` if the lists differ only in our items, and else `new`."""
+    theirs = ([each for each in items if not is_ours(each)] for items in (new, old))
+    return old if next(theirs) == next(theirs) else new
+
+
+def _with(model: _M, **fields: Any) -> _M:
+    """Only fields that differ are set, so that the others stay out of the JSON."""
+    return model.model_copy(
+        update={key: value for key, value in fields.items() if getattr(model, key) != value}
+    )

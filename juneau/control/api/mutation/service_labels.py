@@ -1,0 +1,70 @@
+"""What a Service of a Vpc gets: a label that keeps kube-proxy away from it, and one that names the Vpc.
+
+kube-proxy would send its packets to whoever has the addresses of its Pods in the cluster's own network. So a
+new Service in a namespace whose Pods are in a Vpc belongs to that Vpc too, unless it names another.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from juneau.control.api.graph.objects import Objects
+from juneau.control.api.resources import ANNOTATION, Namespace, Resource, Service, Subnet
+from juneau.control.api.resources.core import VPC_OF_SUBNET
+from juneau.control.api.watch_selectors import VPC_LABEL, label_of
+from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
+from juneau.model.tenancy import TRUSTING, Tenancy
+
+PROXY_NAME: Final = "service.kubernetes.io/service-proxy-name"
+"""kube-proxy leaves out Services with this label."""
+_OURS: Final = "juneau"
+
+
+def mutate_service(
+    objects: Objects, service: Service, old: Resource | None, tenancy: Tenancy = TRUSTING
+) -> Service:
+    """Return the Service with the labels if it belongs to a Vpc other than `default`, and else without."""
+    before = old if isinstance(old, Service) else None
+    service = with_vpc(objects, _annotated(service, _unwritten_vpc(objects, service, before)))
+    labels = service.metadata.labels
+    if service.vpc != DEFAULT_VPC:
+        # Another proxy would carry it in the cluster's own network.
+        wanted = labels | {PROXY_NAME: _OURS} if tenancy.strict else {PROXY_NAME: _OURS, **labels}
+        if service.awaited_subnet:
+            wanted.pop(VPC_LABEL, None)
+        # When an EndpointSlice gets the label later, nodes may lose its backends for a moment.
+        elif before is None or before.awaited_subnet or VPC_LABEL in before.metadata.labels | labels:
+            wanted[VPC_LABEL] = label_of(service.vpc)
+    else:
+        wanted = {key: value for key, value in labels.items() if (key, value) != (PROXY_NAME, _OURS)}
+        wanted.pop(VPC_LABEL, None)
+    return service if wanted == labels else service.with_metadata(labels=wanted)
+
+
+def with_vpc(objects: Objects, service: Service) -> Service:
+    """Return the Service with the name of its Vpc, if it waits for a Subnet that exists now."""
+    subnet = objects.get(Subnet, service.awaited_subnet)
+    return _annotated(service, subnet.spec.vpc) if subnet else service
+
+
+def _annotated(service: Service, vpc: str) -> Service:
+    annotations = service.metadata.annotations | {f"{ANNOTATION}vpc": vpc}
+    return service.with_metadata(annotations=annotations) if vpc else service
+
+
+def _unwritten_vpc(objects: Objects, service: Service, old: Service | None) -> str:
+    """Return the annotation for a Service that comes without one; "": none.
+
+    Only a new Service follows its namespace. An older one stays where it is, because its Pods do.
+    """
+    namespace = objects.get(Namespace, service.namespace)
+    if (
+        service.metadata.annotation("vpc")
+        or namespace is None
+        or not namespace.subnet
+        or service.is_api_server
+    ):
+        return ""
+    if old is not None:
+        return old.metadata.annotation("vpc")
+    return VPC_OF_SUBNET + namespace.subnet if namespace.subnet != DEFAULT_SUBNET else ""

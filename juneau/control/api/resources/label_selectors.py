@@ -1,0 +1,67 @@
+"""Label selectors, as in Kubernetes."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Annotated, Literal, TypeAlias
+
+from pydantic import Field, WithJsonSchema
+
+from juneau.control.api.resources.meta import Rule, Strict
+from juneau.model.netpol.semantics import Requirement
+
+LabelKey: TypeAlias = Annotated[str, Field(min_length=1, max_length=317)]
+LabelValue: TypeAlias = Annotated[str, Field(max_length=63)]
+Labels: TypeAlias = Annotated[
+    dict[str, str],
+    WithJsonSchema(
+        {
+            "type": "object",
+            "maxProperties": 64,
+            "additionalProperties": {"type": "string", "maxLength": 63},
+        }
+    ),
+]
+
+
+class LabelRequirement(Strict):
+    key: LabelKey
+    """The name of a label."""
+    operator: Literal["In", "NotIn", "Exists", "DoesNotExist"]
+    """What must be true of the label. NotIn also selects objects without it."""
+    values: Annotated[tuple[LabelValue, ...], Field(max_length=100)] = ()
+    """Values for In and NotIn."""
+
+    def matches(self, labels: Mapping[str, str]) -> bool:
+        return Requirement(self.key, self.operator, self.values).holds(labels)
+
+    @property
+    def is_valid(self) -> bool:
+        return bool(self.values) == (self.operator in ("In", "NotIn"))
+
+
+class LabelSelector(Strict):
+    match_labels: Labels = Field(default_factory=dict)
+    """Labels that the objects have."""
+    match_expressions: Annotated[
+        tuple[
+            Annotated[
+                LabelRequirement,
+                Rule(
+                    "(self.operator in ['In', 'NotIn']) == (has(self.values) && size(self.values) > 0)",
+                    "needs values with In and NotIn, and none with Exists and DoesNotExist",
+                ),
+            ],
+            ...,
+        ],
+        Field(max_length=16),
+    ] = ()
+    """Further conditions. All must be true."""
+
+    def matches(self, labels: Mapping[str, str]) -> bool:
+        has_labels = self.match_labels.items() <= labels.items()
+        return has_labels and all(each.matches(labels) for each in self.match_expressions)
+
+    @property
+    def is_empty(self) -> bool:
+        return not self.match_labels and not self.match_expressions

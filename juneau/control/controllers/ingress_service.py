@@ -1,0 +1,78 @@
+"""`spec.ingress` of a VpcEndpoint: a twin of its Service, whose only address is that of the endpoint.
+
+Ingress controllers call the addresses in a Service's EndpointSlices. Those of a Vpc's Pods mean something
+else in the cluster's own network; that of the endpoint is routed to juneau on every node.
+"""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+from typing import Final
+
+from juneau.control.api.admission.ingress import twin_of
+from juneau.control.api.resources import (
+    ANNOTATION,
+    GROUP,
+    SERVICE_NAME_LABEL,
+    Endpoint,
+    EndpointConditions,
+    EndpointPort,
+    EndpointSlice,
+    ObjectMeta,
+    Resource,
+    Service,
+    ServicePort,
+    ServiceSpec,
+    VpcEndpoint,
+)
+from juneau.model import policy
+
+_MANAGED_BY: Final = "endpointslice.kubernetes.io/managed-by"
+
+
+def objects(endpoint: VpcEndpoint, service: Service, address: str) -> tuple[Service, EndpointSlice]:
+    """Return the twin and its EndpointSlice.
+
+    The twin is headless and belongs to the Vpc of `service`, so it gives its namespace nothing in the
+    cluster's own network that tenancy.strict would forbid.
+    """
+    key = twin_of(endpoint)
+    metadata = ObjectMeta(
+        name=key.name, namespace=key.namespace, owner_references=(endpoint.owner_reference(),)
+    )
+    ports = _ports(service)
+    spec = ServiceSpec(cluster_ip="None", ports=[ServicePort.model_validate(port) for port in ports])
+    # With a name of its own for each content, the new slice is there before the old one goes.
+    digest = blake2b(repr((endpoint.metadata.uid, address, ports)).encode(), digest_size=4).hexdigest()
+    labels = {SERVICE_NAME_LABEL: key.name, _MANAGED_BY: GROUP}
+    return (
+        Service(
+            metadata=metadata.model_copy(update={"annotations": {f"{ANNOTATION}vpc": service.vpc}}), spec=spec
+        ),
+        EndpointSlice(
+            metadata=metadata.model_copy(update={"name": f"{key.name}-{digest}", "labels": labels}),
+            address_type="IPv4",
+            endpoints=[Endpoint(addresses=[address], conditions=EndpointConditions(ready=True))],
+            ports=[EndpointPort.model_validate(port) for port in ports],
+        ),
+    )
+
+
+def content(resource: Resource) -> object:
+    """Return what must be as `objects` makes it. Others may add labels and annotations."""
+    match resource:
+        case Service(spec=spec):
+            return resource.key, resource.vpc, spec.cluster_ip, spec.selector, _ports(resource)
+        case EndpointSlice():
+            addresses = [(each.addresses, each.is_ready) for each in resource.endpoints or ()]
+            ports = [(each.name, each.port, each.protocol) for each in resource.ports or ()]
+            return resource.key, resource.service, addresses, ports
+    return None
+
+
+def _ports(service: Service) -> list[dict[str, object]]:
+    return [
+        port.model_dump(include={"name", "port", "protocol", "app_protocol"}, exclude_none=True)
+        for port in service.spec.ports
+        if policy.is_carried(port.protocol)
+    ]

@@ -1,0 +1,305 @@
+"""Gives numbers and addresses out.
+
+A lease marks a value as used. Its name contains the value, so the store refuses a second lease for it, even
+if two controllers run by mistake. The lease belongs to its claim, and the claim to its object: they are
+deleted together, and the value is free again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from typing import Any, Final
+
+from juneau.control.api import generated_names
+from juneau.control.api.ipam.pools import Values
+from juneau.control.api.resources import (
+    BY_KIND,
+    AllocationClaim,
+    AllocationLease,
+    AllocationLeaseSpec,
+    AllocationPool,
+    AllocationValue,
+    ClaimReference,
+    Key,
+    ObjectMeta,
+    PoolReference,
+    Resource,
+)
+from juneau.control.controllers.base import Controller, TryAgain, ready
+from juneau.control.controllers.reuse_delay import ReuseDelay
+from juneau.model.cluster import DEFAULT_VPC
+
+REST_S: Final = 600.0
+"""How long a free address is passed over, unless no other is free. A node that has missed the end of a Pod
+would give the next Pod with this address what NetworkPolicies allowed the first. An ingress controller that
+has missed the end of a VpcEndpoint of Vpc `default` would send its requests to another tenant.
+
+A pinned address skips this delay only in the namespace that had it last."""
+_FOREIGN: Final = (
+    f"was in use outside this namespace less than {REST_S / 60:.0f} minutes ago: wait, or ask for another"
+)
+
+
+class PoolController(Controller[AllocationPool]):
+    kind = AllocationPool
+    last = True
+
+    def related(self, changed: Resource) -> Iterator[Key | Resource]:
+        if isinstance(changed, AllocationLease):
+            yield Key("AllocationPool", changed.spec.pool_ref.name)
+
+    async def reconcile(self, pool: AllocationPool) -> None:
+        used = self.objects.count_referring(AllocationLease, pool)
+        capacity = Values(pool.spec).capacity
+        free = (
+            ready(True, "ReconcileSucceeded")
+            if used < capacity
+            else ready(False, "Exhausted", _exhausted(pool))
+        )
+        await self.report(pool, free, capacity=capacity, allocated=used)
+
+
+class ClaimController(Controller[AllocationClaim]):
+    kind = AllocationClaim
+
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
+        self._start: dict[str, tuple[str, int]] = {}
+        """Pool → its uid and generation, and a position: all values before it are in use."""
+        self._pending: dict[str, dict[Key, None]] = {}
+        """Pool → claims that wait for a value of it."""
+        self._delays: dict[str, ReuseDelay] = {}
+        """By pool."""
+        self._namespaces: dict[str, str] = {}
+        """Uid of a lease that has outlived its claim → the claim's namespace, which leases do not record."""
+        self._awaited: dict[tuple[str, str], set[Key]] = {}
+        """Pool and pinned address → claims that wait for the end of its delay. No other claim gets it."""
+        self._creating: set[str] = set()
+        """Names of the leases that are being written."""
+
+    def related(self, changed: Resource) -> Iterator[Key | Resource]:
+        match changed:
+            case AllocationClaim() if self.objects.at(changed.key) is not changed:
+                yield from self._after_claim(changed)
+            case AllocationPool():
+                yield from self._pending.pop(changed.name, ())
+                yield from self._stranded(changed)
+                if self.objects.at(changed.key) is None:
+                    self._delays.pop(changed.name, None)
+            case AllocationLease() if self.objects.at(changed.key) is None:  # its value is free now
+                if not self._rest(changed):
+                    self._restart(changed.spec.pool_ref.name, changed.spec.value)
+                yield from self._pending.pop(changed.spec.pool_ref.name, ())
+            case _ if self._is_gone(changed.key, changed.metadata.uid):
+                owned = self.objects.owned(changed.metadata.uid)
+                yield from (each for each in owned if isinstance(each, AllocationClaim))
+
+    def _after_claim(self, old: AllocationClaim) -> Iterator[Key]:
+        """`old` was deleted, or is an earlier version."""
+        claim = self.objects.get(AllocationClaim, old.name)
+        if claim is None or claim.spec != old.spec:
+            yield from self._stop_awaiting(old)
+        if claim is None:
+            for lease in self.objects.owned(old.metadata.uid):
+                self._namespaces[lease.metadata.uid] = old.spec.resource_ref.namespace
+
+    def _stranded(self, pool: AllocationPool) -> Iterator[Key]:
+        """Yield the claims whose value the pool has lost, if its ranges may have changed."""
+        seen, _ = self._start.get(pool.name, ("", 0))
+        if seen != _version(pool):
+            self._start[pool.name] = _version(pool), 0
+            values = Values(pool.spec)
+            for lease in self.objects.referring(AllocationLease, pool):
+                if lease.spec.value not in values:
+                    yield Key("AllocationClaim", lease.spec.claim_ref.name)
+
+    async def reconcile(self, claim: AllocationClaim) -> None:
+        if self._is_abandoned(claim):
+            await self.disown(claim)
+            return
+        referring = list(self.objects.referring(AllocationLease, claim))
+        leases = [lease for lease in referring if lease.is_owned_by(claim)]
+        for lease in referring:
+            if not lease.is_owned_by(claim):
+                await self.collect(claim, lease)
+        valid = [lease for lease in leases if self._is_valid(lease)]
+        kept = next((lease for lease in valid if lease.spec.value == claim.status.value), None)
+        kept = kept or next(iter(valid), None)  # there may be one that was made just before a crash
+        for lease in leases:
+            if lease is not kept:
+                await self.disown(lease)
+        if kept is None:
+            kept = await self._take(claim)
+        if kept is not None:
+            await self.report(claim, ready(True, "Allocated"), phase="Allocated", value=kept.spec.value)
+
+    def _is_abandoned(self, claim: AllocationClaim) -> bool:
+        """Return whether the object that owns it is gone.
+
+        Kubernetes does not delete the claim if that object has a namespace, because claims have none. It also
+        overlooks an object that is deleted and created again while its garbage collector is disconnected.
+        """
+        used_by = claim.spec.resource_ref
+        key = Key(used_by.kind, used_by.name, used_by.namespace)
+        if used_by.namespace:
+            return self._is_gone(key, used_by.uid)
+        is_owned = used_by.kind in BY_KIND and any(owner.uid == used_by.uid for owner in claim.owners)
+        return is_owned and self._is_gone(key, used_by.uid)
+
+    def _is_gone(self, key: Key, uid: str) -> bool:
+        found = self.objects.at(key)
+        return found is None or found.metadata.uid != uid
+
+    def _is_valid(self, lease: AllocationLease) -> bool:
+        """Return False if the pool has lost the range of this value."""
+        pool = self.objects.get(AllocationPool, lease.spec.pool_ref.name)
+        return pool is None or lease.spec.value in Values(pool.spec)
+
+    async def _take(self, claim: AllocationClaim) -> AllocationLease | None:
+        """Take a value, or report why there is none."""
+        wanted, namespace = _requested(claim), claim.spec.resource_ref.namespace
+        reasons, is_delayed = [], False
+        for name in (reference.name for reference in claim.spec.pool_refs):
+            pool = self.objects.get(AllocationPool, name)
+            if pool is None:
+                reasons.append(f"AllocationPool {name} does not exist yet")
+            elif self._delay(pool).is_foreign(wanted.ip, namespace):
+                reasons.append(f"{wanted} {_FOREIGN}")
+                self._awaited.setdefault((name, wanted.ip), set()).add(claim.key)
+                is_delayed = True
+            elif value := self._if_free(pool, wanted) if wanted else self._first_free(pool, namespace):
+                return await self._lease(claim, pool, value)
+            else:
+                reasons.append(self._why_taken(pool, wanted, namespace) if wanted else _exhausted(pool))
+            self._pending.setdefault(name, {})[claim.key] = None
+        state = ready(False, "AllocationFailed" if wanted else "Pending", "; ".join(reasons))
+        await self.report(claim, state, phase="Pending", value=AllocationValue())
+        if is_delayed:
+            raise TryAgain(state.message)
+        return None
+
+    def _if_free(self, pool: AllocationPool, value: AllocationValue) -> AllocationValue | None:
+        values = Values(pool.spec)
+        position = values.position(value)
+        can_use = position is not None and values.at(position) is not None and not self._holder(pool, value)
+        return value if can_use else None
+
+    def _first_free(self, pool: AllocationPool, namespace: str) -> AllocationValue | None:
+        values, version, delay = Values(pool.spec), _version(pool), self._delay(pool)
+        seen, start = self._start.get(pool.name, (version, 0))
+        for position in range(start if seen == version else 0, len(values)):
+            value = values.at(position)
+            if value is None or value.ip in delay or (pool.name, value.ip) in self._awaited:
+                continue
+            if not self._holder(pool, value):
+                self._start[pool.name] = version, position + 1
+                return value
+        self._start[pool.name] = version, len(values)
+        for value in (AllocationValue(ip=ip) for ip in delay.fallbacks(namespace)):
+            is_reserved = (pool.name, value.ip) in self._awaited or generated_names.lease(
+                pool.name, value
+            ) in self._creating
+            if not is_reserved and self._if_free(pool, value):
+                return value
+        return None
+
+    def _rest(self, lease: AllocationLease) -> bool:
+        """Delay the reuse of a deleted lease's value. Return False if its pool has no such delay."""
+        namespace = self._namespaces.pop(lease.metadata.uid, None)
+        claim = self.objects.get(AllocationClaim, lease.spec.claim_ref.name)
+        if claim is not None and lease.is_owned_by(claim):
+            namespace = claim.spec.resource_ref.namespace
+        pool = self.objects.get(AllocationPool, lease.spec.pool_ref.name)
+        if pool is None or not _has_rests(pool):
+            return False
+        self._delay(pool).add(lease.spec.value.ip, namespace, asyncio.get_running_loop().time() + REST_S)
+        return True
+
+    def _delay(self, pool: AllocationPool) -> ReuseDelay:
+        """Return the addresses of a pool that are still delayed."""
+        delay = self._delays.setdefault(pool.name, ReuseDelay())
+        for address in delay.expire(asyncio.get_running_loop().time()):
+            self._restart(pool.name, AllocationValue(ip=address))
+        return delay
+
+    def _stop_awaiting(self, claim: AllocationClaim) -> Iterator[Key]:
+        """Free the address that a claim has waited for. Yield the claims that may get it now."""
+        wanted = _requested(claim)
+        for name in (reference.name for reference in claim.spec.pool_refs):
+            waiting = self._awaited.get((name, wanted.ip), set())
+            waiting.discard(claim.key)
+            if not waiting and self._awaited.pop((name, wanted.ip), None) is not None:
+                self._restart(name, wanted)
+                yield from self._pending.pop(name, ())
+
+    def _restart(self, name: str, value: AllocationValue) -> None:
+        """Continue at this value of a pool, if it comes first."""
+        pool = self.objects.get(AllocationPool, name)
+        position = Values(pool.spec).position(value) if pool else None
+        if pool is None or position is None:
+            self._start.pop(name, None)
+        elif pool.name in self._start:
+            seen, start = self._start[pool.name]
+            self._start[pool.name] = seen, min(start, position)
+
+    async def _lease(
+        self, claim: AllocationClaim, pool: AllocationPool, value: AllocationValue
+    ) -> AllocationLease:
+        reference = ClaimReference(name=claim.name, uid=claim.metadata.uid)
+        lease = AllocationLease(
+            metadata=ObjectMeta(
+                name=generated_names.lease(pool.name, value), owner_references=(claim.owner_reference(),)
+            ),
+            spec=AllocationLeaseSpec(
+                pool_ref=PoolReference(name=pool.name), value=value, claim_ref=reference
+            ),
+        )
+        self._creating.add(lease.name)
+        try:
+            created = await self._create(lease)
+        except BaseException:
+            self._start.pop(pool.name, None)  # the value may still be free
+            raise
+        finally:
+            self._creating.discard(lease.name)
+        self._delay(pool).discard(value.ip)
+        self._awaited.pop((pool.name, value.ip), None)
+        return created
+
+    def _holder(self, pool: AllocationPool, value: AllocationValue) -> AllocationLease | None:
+        return self.objects.get(AllocationLease, generated_names.lease(pool.name, value))
+
+    def _why_taken(self, pool: AllocationPool, value: AllocationValue, namespace: str) -> str:
+        lease = self._holder(pool, value)
+        if lease is None:
+            return f"{value} is not in AllocationPool {pool.name}, or is reserved there: ask for another"
+        claim = self.objects.get(AllocationClaim, lease.spec.claim_ref.name)
+        if claim is not None and claim.spec.resource_ref.namespace not in ("", namespace):
+            return f"{value} is taken in another namespace: ask for another"
+        user = f" by {claim.spec.resource_ref}" if claim else ""
+        return f"{value} is taken{user}: delete it, or ask for another"
+
+
+def _requested(claim: AllocationClaim) -> AllocationValue:
+    return AllocationValue(number=claim.spec.requested_number, ip=claim.spec.requested_ip)
+
+
+def _has_rests(pool: AllocationPool) -> bool:
+    is_of_subnet = any(owner.kind == "Subnet" for owner in pool.owners)
+    return is_of_subnet or pool.name == generated_names.endpoint_pool(DEFAULT_VPC)
+
+
+def _exhausted(pool: AllocationPool) -> str:
+    what = "numbers" if pool.spec.type == "number" else "addresses"
+    values = f"all {Values(pool.spec).capacity} {what} of AllocationPool {pool.name} are in use"
+    owner = next((f"{owner.kind} {owner.name}" for owner in pool.metadata.owner_references), "")
+    if owner.startswith("Vpc "):
+        return f"{values}: add a CIDR to spec.endpointPool of {owner}, or delete a VpcEndpoint"
+    if owner:
+        return f"{values}: delete Pods in {owner}, or use another Subnet"
+    return f"{values}: raise its spec.number.max, or delete objects that have one"
+
+
+def _version(pool: AllocationPool) -> str:
+    return f"{pool.metadata.uid} {pool.metadata.generation}"

@@ -1,0 +1,50 @@
+"""NATGateway: its number, and whether a route leads to it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import takewhile
+
+from juneau.control.api import generated_names
+from juneau.control.api.admission import nat_gateways
+from juneau.control.api.resources import AUTOMATIC, Condition, Key, NATGateway, Resource, RouteTable, Via, Vpc
+from juneau.control.controllers.base import Controller, condition, number, pending, ready
+
+
+class NATGatewayController(Controller[NATGateway]):
+    kind = NATGateway
+
+    def related(self, changed: Resource) -> Iterator[Key | Resource]:
+        match changed:
+            case Vpc():
+                yield from self.objects.referring(NATGateway, changed)
+            case RouteTable():
+                yield from self.objects.referring(NATGateway, Key("Vpc", changed.spec.vpc))
+
+    async def reconcile(self, gateway: NATGateway) -> None:
+        claim = await self.claim(gateway, generated_names.ROUTE_TABLE_IDS, "status.tableID")
+        table_id = number(claim)
+        refusals = nat_gateways.gateway(self.objects, gateway, None, self.installation)
+        state = (
+            self.missing(Key("Vpc", gateway.spec.vpc))
+            or self.refusal(gateway, "NotAllowed", refusals)
+            or (ready(True, "ReconcileSucceeded") if table_id else ready(False, "NotReady", pending(claim)))
+        )
+        await self.report(gateway, state, self._routed(gateway), table_id=table_id)
+
+    def _routed(self, gateway: NATGateway) -> Condition:
+        tables = (
+            t for t in self.objects.referring(RouteTable, gateway) if not nat_gateways.foreign(t, gateway)
+        )
+        vias = (via for table in tables for via in _written_routes(table))
+        if any(via.type == "natGateway" and via.nat_gateway == gateway.name for via in vias):
+            return condition("Routed", True, "RouteFound")
+        route = f"{{dst: 0.0.0.0/0, via: {{type: natGateway, natGateway: {gateway.name}}}}}"
+        hint = f"add {route} to spec.routes of RouteTable {gateway.spec.vpc}"
+        return condition("Routed", False, "NoRoute", f"no route leads to it: {hint}")
+
+
+def _written_routes(table: RouteTable) -> Iterator[Via]:
+    """In the status, those of `spec.routes` come after the automatic ones, which may be thousands."""
+    vias = (route.via for route in reversed(table.status.routes))
+    return takewhile(lambda via: via.type not in AUTOMATIC, vias)

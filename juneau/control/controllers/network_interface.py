@@ -1,0 +1,236 @@
+"""The interfaces of Pods, and the nodes' source addresses in provider Vpcs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from ipaddress import IPv4Address
+from typing import Any
+
+from juneau.control.api import generated_names
+from juneau.control.api.admission import Refusal
+from juneau.control.api.resources import (
+    AllocationClaim,
+    AllocationValue,
+    Condition,
+    Key,
+    Namespace,
+    NetworkInterface,
+    NetworkInterfaceSpec,
+    Node,
+    ObjectMeta,
+    Pod,
+    PodReference,
+    Resource,
+    ServiceNATAttachment,
+    ServiceNATAttachmentSpec,
+    Subnet,
+    Vpc,
+)
+from juneau.control.api.resources.network_interface import NAMESPACE_ALLOWED
+from juneau.control.api.watch_selectors import VPC_LABEL, label_of
+from juneau.control.controllers.base import Controller, condition, owners_of_old_pool, pending, ready
+from juneau.control.store.interface import Conflict
+from juneau.model import addressing
+from juneau.model.cluster import DEFAULT_VPC
+
+
+class PodController(Controller[Pod]):
+    """Gives each Pod of a Vpc a NetworkInterface."""
+
+    kind = Pod
+
+    def related(self, changed: Resource) -> Iterator[Key | Resource]:
+        if isinstance(changed, Subnet):
+            yield from self.objects.referring(Pod, changed)
+
+    async def reconcile(self, pod: Pod) -> None:
+        name = generated_names.interface(pod.name)
+        found = self.objects.get(NetworkInterface, name, pod.namespace)
+        if pod.status.phase in ("Succeeded", "Failed"):  # it will not run again: give its address back
+            if found is not None and not pod.stateful_set:
+                await self.disown(found)
+            return
+        subnet = self.objects.get(Subnet, pod.subnet)
+        if pod.spec.host_network or subnet is None:
+            return
+        if subnet.spec.vpc == DEFAULT_VPC and not self.installation.allocate_in_default:
+            return
+        reference = PodReference(name=pod.name, uid=pod.metadata.uid, interface=generated_names.POD_INTERFACE)
+        spec = NetworkInterfaceSpec(
+            pod_ref=reference, node_name=pod.spec.node_name, subnet=subnet.name, address=pod.pinned_address
+        )
+        label = label_of(subnet.spec.vpc)
+        if found is not None and _is_for_another(found, spec, label):
+            await self.disown(found)
+            raise Conflict(f"{found} is replaced, because {pod} asks for another address")
+        is_inherited = found is not None and found.spec.pod_ref.uid != reference.uid
+        if found is not None and is_inherited and self.not_allowed(pod, subnet.name):
+            await self.disown(found)
+            raise Conflict(f"{found} is replaced, because {pod} may not have its address")
+        metadata = ObjectMeta(name=name, namespace=pod.namespace, labels={VPC_LABEL: label})
+        # That of a StatefulSet's Pod stays until the next Pod of this name comes, which gets its address.
+        await self.own(pod, NetworkInterface(metadata=metadata, spec=spec), pod.stateful_set)
+
+
+def _is_for_another(found: NetworkInterface, new: NetworkInterfaceSpec, label: str) -> bool:
+    """Return whether it belonged to another Vpc, or to an earlier Pod with this name in another place."""
+    old = found.spec
+    has_moved = old.pod_ref.uid != new.pod_ref.uid and (old.subnet, old.address) != (new.subnet, new.address)
+    return has_moved or found.metadata.labels.get(VPC_LABEL, label) != label
+
+
+def _is_about_to_get(new: NetworkInterface | ServiceNATAttachment, claim: AllocationClaim | None) -> bool:
+    """Return whether both are new. To report that they wait would send one more event to many nodes."""
+    return claim is not None and not claim.status.conditions and not new.status.conditions
+
+
+class NetworkInterfaceController(Controller[NetworkInterface]):
+    kind = NetworkInterface
+
+    def related(self, changed: Resource) -> Iterator[Key | Resource]:
+        for subnet in owners_of_old_pool(changed):
+            yield from self.objects.referring(NetworkInterface, subnet)
+        match changed:
+            case Subnet() | Pod():
+                yield from self.objects.referring(NetworkInterface, changed)
+            case Namespace():
+                yield from self.objects.inside(NetworkInterface, changed.name)
+            case Vpc() if changed.spec.allowed_namespaces is not None:
+                for each in self.objects.referring(Subnet, changed):
+                    yield from self.objects.referring(NetworkInterface, each)
+            case AllocationClaim() if changed.spec.resource_ref.kind == NetworkInterface.__name__:
+                user = changed.spec.resource_ref  # an owner reference does not name the namespace
+                yield Key(user.kind, user.name, user.namespace)
+
+    async def reconcile(self, interface: NetworkInterface) -> None:
+        name = interface.spec.subnet
+        subnet = self.objects.get(Subnet, name)
+        if subnet is None:
+            await self.release(interface)
+            text = f"Subnet {name} does not exist: create it, or delete the Pod"
+            state = ready(False, "SubnetNotFound", text)
+            await self.report(interface, state, address="", mac_address="")
+            return
+        if not interface.status.address and not subnet.status.is_true("Ready"):
+            state = ready(False, "SubnetNotReady", f"Subnet {name} is not ready: see its conditions")
+            await self.report(interface, state)
+            return
+        refusal = self.not_allowed(interface, name)
+        refusals = [refusal] if refusal and not self._has_address(interface) else []
+        if denied := self.refusal(interface, "NamespaceNotAllowed", refusals):
+            await self.release(interface)
+            await self.report(interface, denied, address="", mac_address="")
+            return
+        wanted = AllocationValue(ip=interface.spec.address)
+        claim = await self.claim(interface, generated_names.subnet_pool(name), "status.address", wanted)
+        await self.release(interface, claim)
+        if _is_about_to_get(interface, claim):
+            return
+        address = claim.status.value.ip if claim else ""
+        pod = self.objects.get(Pod, interface.spec.pod_ref.name, interface.namespace)
+        state = ready(True, "ReconcileSucceeded")
+        if not address:
+            state = ready(False, "AddressPending", pending(claim))
+        elif pod is not None and pod.status.pod_ip not in ("", address):  # juneau's CNI plugin was not there
+            text = f"{pod} has {pod.status.pod_ip} of another network, and is not in Subnet {name}"
+            state = ready(False, "PodNotInSubnet", f"{text}: delete it, and the next one will be")
+        mac = str(addressing.pod_mac(IPv4Address(address))) if address else ""
+        fields: dict[str, Any] = {"address": address, "mac_address": mac}
+        if pod is not None and pod.metadata.uid == interface.spec.pod_ref.uid:
+            fields |= {"pod_labels": pod.metadata.labels, "named_ports": pod.named_ports}
+        await self.report(interface, state, *_allowed(interface, refusal), **fields)
+
+    def _has_address(self, interface: NetworkInterface) -> bool:
+        """Return whether it has one of the Subnet that it names now."""
+        name = generated_names.claim(
+            generated_names.subnet_pool(interface.spec.subnet), interface.key, "status.address"
+        )
+        claim = self.objects.get(AllocationClaim, name)
+        return bool(interface.status.address) and claim is not None and claim.is_owned_by(interface)
+
+
+def _allowed(interface: NetworkInterface, refusal: Refusal | None) -> Iterator[Condition]:
+    """A running Pod stays when its namespace loses the right. Only then does it get this condition."""
+    if refusal is not None:
+        text = f"{refusal.cause} any more, and the Pod stays only while it runs: delete it, or {refusal.hint}"
+        yield condition(NAMESPACE_ALLOWED, False, "NamespaceNotAllowed", text)
+    elif interface.status.condition(NAMESPACE_ALLOWED):
+        yield condition(NAMESPACE_ALLOWED, True, "Allowed")
+
+
+class NodeController(Controller[Node]):
+    """Gives each Node a ServiceNATAttachment for each provider Vpc."""
+
+    kind = Node
+
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
+        self._providers: dict[str, Vpc] = {}
+
+    def related(self, changed: Resource) -> Iterator[Key | Resource]:
+        match changed:
+            case Vpc():
+                known = self._providers.pop(changed.name, None)
+                vpc = self.objects.get(Vpc, changed.name)
+                if vpc is not None and vpc.spec.nat_source_subnet and not vpc.is_deleted:
+                    self._providers[vpc.name] = vpc
+                    if known is None or known.metadata.uid != vpc.metadata.uid:
+                        yield from self.objects.all(Node)
+            case ServiceNATAttachment() if not self._is_made(changed.name, changed.spec.vpc):
+                yield Key("Node", changed.spec.node_name)
+
+    def _is_made(self, name: str, vpc: str) -> bool:
+        """Return whether this attachment exists for the provider."""
+        found, provider = self.objects.get(ServiceNATAttachment, name), self._providers.get(vpc)
+        return found is not None and provider is not None and found.is_owned_by(provider)
+
+    async def reconcile(self, node: Node) -> None:
+        for vpc in list(self._providers.values()):
+            name = generated_names.nat_attachment(node.name, vpc.name)
+            if not self._is_made(name, vpc.name):
+                metadata = ObjectMeta(name=name, labels={VPC_LABEL: label_of(vpc.name)})
+                spec = ServiceNATAttachmentSpec(node_name=node.name, vpc=vpc.name)
+                await self.own(vpc, ServiceNATAttachment(metadata=metadata, spec=spec))
+
+
+class ServiceNATAttachmentController(Controller[ServiceNATAttachment]):
+    kind = ServiceNATAttachment
+
+    def related(self, changed: Resource) -> Iterator[Key | Resource]:
+        for subnet in owners_of_old_pool(changed):
+            for vpc in self.objects.referring(Vpc, subnet):
+                yield from self.objects.referring(ServiceNATAttachment, vpc)
+        match changed:
+            case Vpc() | Node():
+                yield from self.objects.referring(ServiceNATAttachment, changed)
+            case Subnet():
+                yield from self.objects.referring(ServiceNATAttachment, Key("Vpc", changed.spec.vpc))
+
+    async def reconcile(self, attachment: ServiceNATAttachment) -> None:
+        vpc = self.objects.get(Vpc, attachment.spec.vpc)
+        node = self.objects.get(Node, attachment.spec.node_name)
+        is_ours = attachment.name == generated_names.nat_attachment(
+            attachment.spec.node_name, attachment.spec.vpc
+        )
+        if vpc is None or node is None or not vpc.spec.nat_source_subnet or not is_ours:
+            await self.disown(attachment)
+            return
+        label = label_of(vpc.name)
+        if attachment.metadata.labels.get(VPC_LABEL) != label:  # an earlier release made it
+            attachment = await self.store.label(attachment.with_metadata(labels={VPC_LABEL: label}))
+            self._informer.learn(attachment)
+        claim, source = None, vpc.spec.nat_source_subnet
+        subnet = self.objects.get(Subnet, source)
+        if vpc.name == DEFAULT_VPC:
+            address = node.internal_ip
+            problem = f"Node {node.name} has no InternalIP: see its status.addresses"
+        elif subnet is None or subnet.spec.vpc != vpc.name:
+            address, problem = "", f"Vpc {vpc.name} has no Subnet {source}: see the conditions of the Vpc"
+        else:
+            claim = await self.claim(attachment, generated_names.subnet_pool(source), "status.assignedIP")
+            address, problem = claim.status.value.ip if claim else "", pending(claim)
+        await self.release(attachment, claim)
+        if _is_about_to_get(attachment, claim):
+            return
+        state = ready(True, "ReconcileSucceeded") if address else ready(False, "AddressPending", problem)
+        await self.report(attachment, state, assigned_ip=address)

@@ -1,0 +1,223 @@
+"""VpcEndpoint: its address, whether its Service may be reached, and whether the Service has backends."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from juneau.control.api import generated_names
+from juneau.control.api.admission import ingress as inbound
+from juneau.control.api.admission import tenancy
+from juneau.control.api.conversion import private_dns
+from juneau.control.api.resources import (
+    ANNOTATION,
+    Condition,
+    Endpoint,
+    EndpointSlice,
+    Key,
+    Pod,
+    Resource,
+    Service,
+    Subnet,
+    Vpc,
+    VpcEndpoint,
+)
+from juneau.control.controllers import ingress_service
+from juneau.control.controllers.base import (
+    Controller,
+    TryAgain,
+    absent,
+    condition,
+    owners_of_old_pool,
+    pending,
+)
+from juneau.control.store.interface import Refused
+from juneau.model import policy
+from juneau.model.cluster import DEFAULT_VPC
+from juneau.model.time_slices import paced
+
+_INGRESS: Final = "IngressServiceCreated"
+
+
+class VpcEndpointController(Controller[VpcEndpoint]):
+    kind = VpcEndpoint
+
+    def related(self, changed: Resource) -> Iterator[Key | Resource]:
+        for vpc in owners_of_old_pool(changed):
+            yield from self.objects.referring(VpcEndpoint, vpc)
+        for service in tenancy.services_concerned(self.objects, changed, self.installation.tenancy):
+            yield from self.objects.referring(VpcEndpoint, service)
+        match changed:
+            case Vpc():
+                yield from self.objects.referring(VpcEndpoint, changed)
+                for service in (
+                    self.objects.referring(Service, changed) if changed.name == DEFAULT_VPC else ()
+                ):
+                    yield from self.objects.referring(VpcEndpoint, service)
+            case Service():
+                yield from self.objects.referring(VpcEndpoint, changed)
+                if (name := changed.name.removesuffix(inbound.TWIN_SUFFIX)) != changed.name:
+                    yield from self.objects.referring(VpcEndpoint, Key("Service", name, changed.namespace))
+            case VpcEndpoint():
+                for name in changed.spec.dns_names:
+                    yield from self.objects.named(VpcEndpoint, changed.spec.vpc, name)
+            case EndpointSlice():
+                yield from self.objects.referring(
+                    VpcEndpoint, Key("Service", changed.service, changed.namespace)
+                )
+
+    async def reconcile(self, endpoint: VpcEndpoint) -> None:
+        vpc = self.objects.get(Vpc, endpoint.spec.vpc)
+        if vpc is None:
+            text = absent(Key("Vpc", endpoint.spec.vpc)).message
+            names = ("AddressAllocated", "ServiceAccepted", "Ready")
+            unavailable = [condition(name, False, "VpcUnavailable", text) for name in names]
+            await self.release(endpoint)
+            await self.report(endpoint, *unavailable, address="", allocation_claim="")
+            return
+        claim = None
+        if vpc.spec.endpoint_pool is None:
+            text = f"Vpc {vpc.name} has no spec.endpointPool: add one with its cidrs"
+            allocated = condition("AddressAllocated", False, "EndpointPoolNotConfigured", text)
+        else:
+            claim = await self.claim(endpoint, generated_names.endpoint_pool(vpc.name), "status.address")
+            allocated = condition("AddressAllocated", False, "Allocating", pending(claim))
+        if claim and claim.status.value:
+            allocated = condition("AddressAllocated", True, "Allocated", self._taken_names(endpoint))
+        accepted = self._accepted(endpoint)
+        address = claim.status.value.ip if claim else ""
+        state = await self._ready(endpoint, allocated, accepted)
+        ingress = await self._twin(endpoint, address if accepted.status == "True" else "", state)
+        await self.release(endpoint, claim)
+        await self.report(
+            endpoint,
+            allocated,
+            accepted,
+            *filter(None, [ingress]),
+            ingress.model_copy(update={"type": "Ready"}) if ingress and ingress.status != "True" else state,
+            conditions=tuple(each for each in endpoint.status.conditions if ingress or each.type != _INGRESS),
+            address=address,
+            allocation_claim=claim.name if claim else "",
+        )
+        if ingress and ingress.reason == "Refused":
+            raise TryAgain(ingress.message)
+
+    async def _twin(self, endpoint: VpcEndpoint, address: str, state: Condition) -> Condition | None:
+        """Make or remove what `spec.ingress` asks for. `address` "": there is none, as `state` says."""
+        if not endpoint.spec.ingress or endpoint.spec.vpc != DEFAULT_VPC:
+            await self._keep(endpoint)
+            return None
+        key, service = inbound.twin_of(endpoint), self.objects.at(_service(endpoint))
+        if not address or not isinstance(service, Service):
+            await self._keep(endpoint)
+            return condition(_INGRESS, False, state.reason, state.message)
+        if (found := self.objects.at(key)) is not None and not found.is_owned_by(endpoint):
+            await self._keep(endpoint)
+            await self.collect(endpoint, found)
+            whose = "".join(f" of {owner.kind} {owner.name}" for owner in found.owners[:1])
+            return condition(_INGRESS, False, "NameTaken", f"{key}{whose} exists already: delete one of them")
+        try:
+            await self._keep(endpoint, *ingress_service.objects(endpoint, service, address))
+        except Refused as error:  # by a quota, for example; the endpoint itself works
+            await self._keep(endpoint)
+            return condition(_INGRESS, False, "Refused", str(error))
+        return condition(_INGRESS, True, "Created", f"Ingresses can name {key}")
+
+    async def _keep(self, endpoint: VpcEndpoint, *wanted: Service | EndpointSlice) -> None:
+        """Let the endpoint own exactly these Services and EndpointSlices. One that differs is replaced."""
+        for each in wanted:
+            if self.objects.at(each.key) is None:
+                await self._create(each)
+        contents = [ingress_service.content(each) for each in wanted]
+        for found in self.objects.owned(endpoint.metadata.uid):
+            if isinstance(found, Service | EndpointSlice) and ingress_service.content(found) not in contents:
+                await self.disown(found)
+
+    def _taken_names(self, endpoint: VpcEndpoint) -> str:
+        """Return a message about `dnsNames` that do not lead here; "" if there are none.
+
+        Nodes compute `dnsNames` again when this message changes.
+        """
+        found = private_dns.older_endpoints(self.objects, endpoint)
+        texts = (
+            f"{name} resolves to the address of {other}, which is older" for name, other in found.items()
+        )
+        return "; ".join(texts)
+
+    def _accepted(self, endpoint: VpcEndpoint) -> Condition:
+        """Return whether the owner of the Service lets this Vpc reach it."""
+        key = _service(endpoint)
+        service = self.objects.get(Service, key.name, key.namespace)
+        if service is None:
+            return _refused(
+                "ServiceNotFound", f"{key} does not exist: create it, or name another in spec.service"
+            )
+        if not service.has_cluster_ip:
+            hint = "name a Service that is neither headless nor ExternalName"
+            return _refused("ClusterIPUnavailable", f"{key} has no ClusterIP: {hint}")
+        owner = self.objects.get(Vpc, service.vpc)
+        whose = f"{key} belongs to Vpc {service.vpc}, which"
+        if owner is None:
+            hint = f"create it, or correct the annotation {ANNOTATION}vpc"
+            return _refused("ServiceVpcNotFound", f"{whose} does not exist: {hint}")
+        if refusal := tenancy.of_service(self.objects, service, self.installation.tenancy):
+            return _refused("NamespaceNotAllowed", f"{key}: {refusal.message}")
+        if not policy.has_service_routing(owner.spec):
+            return _refused(
+                "ServiceRoutingDisabled", f"{whose} has no Service routing: set spec.service there"
+            )
+        if owner.name != endpoint.spec.vpc and not owner.spec.nat_source_subnet:
+            return _refused("NotAServiceProvider", f"{whose} is no provider: set spec.service.provider there")
+        return condition("ServiceAccepted", True, "Accepted", _unreachable_ports(service))
+
+    async def _ready(self, endpoint: VpcEndpoint, allocated: Condition, accepted: Condition) -> Condition:
+        if allocated.status != "True":
+            reason = "AddressPending" if allocated.reason == "Allocating" else allocated.reason
+            return condition("Ready", False, reason, allocated.message)
+        key = _service(endpoint)
+        service = self.objects.get(Service, key.name, key.namespace)
+        if accepted.status != "True" or service is None:  # it may have gone a moment ago
+            return condition("Ready", False, "ServiceNotAccepted", accepted.message)
+        if service.spec.ports and not any(policy.is_carried(port.protocol) for port in service.spec.ports):
+            return condition("Ready", False, "BackendUnavailable", accepted.message)
+        if not await self._has_backend(service):
+            text = f"no ready Pod of Vpc {service.vpc} is behind {key}: check its selector, and those Pods"
+            return condition("Ready", False, "BackendUnavailable", text)
+        return condition(
+            "Ready", True, "Ready", "; ".join(filter(None, (allocated.message, accepted.message)))
+        )
+
+    async def _has_backend(self, service: Service) -> bool:
+        async for found in paced(self.objects.referring(EndpointSlice, service)):
+            if any(each.is_ready and self._is_in(service.vpc, each) for each in found.endpoints or ()):
+                return True
+        return False
+
+    def _is_in(self, vpc: str, backend: Endpoint) -> bool:
+        """Return whether a backend is in the Vpc that owns the Service.
+
+        Kubernetes lists all Pods that the Service selects, whatever their Vpc.
+        """
+        target = backend.target_ref
+        is_pod = target is not None and target.kind == "Pod"
+        pod = self.objects.get(Pod, target.name, target.namespace) if target and is_pod else None
+        subnet = self.objects.get(Subnet, pod.subnet) if pod else None
+        return subnet is None or subnet.spec.vpc == vpc
+
+
+def _unreachable_ports(service: Service) -> str:
+    """Return a message about the ports of a protocol that is not carried; "" if there are none."""
+    ports = [
+        f"{port.port}/{port.protocol}" for port in service.spec.ports if not policy.is_carried(port.protocol)
+    ]
+    if not ports:
+        return ""
+    return f"{service} cannot be reached at {', '.join(ports)}: only TCP and UDP are carried"
+
+
+def _refused(reason: str, message: str) -> Condition:
+    return condition("ServiceAccepted", False, reason, message)
+
+
+def _service(endpoint: VpcEndpoint) -> Key:
+    return Key("Service", endpoint.spec.service.name, endpoint.spec.service.namespace)

@@ -1,0 +1,55 @@
+"""How the webhooks' port is shared. Pods have a room of their own, so they take nothing from API servers.
+
+An API server shows no certificate, and its address depends on the network. But we know those of the Pods.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from juneau.control.api.resources import Key, Pod, Resource
+from juneau.control.connection_quota import Room
+from juneau.model.cluster import DEFAULT_SUBNET
+
+POD_CONNECTIONS: Final = 256
+POD_BYTES: Final = 8 << 20
+CONNECTIONS: Final = 2048
+"""An API server has up to 600 requests in flight by default, each on a connection of its own."""
+BYTES: Final = 128 << 20
+
+
+class Rooms:
+    def __init__(self) -> None:
+        self.pods = Room(POD_CONNECTIONS, POD_BYTES, keep_alive=False)
+        self.others = Room(CONNECTIONS, BYTES)
+        self._pods_at: dict[str, set[Key]] = {}
+
+    def of(self, address: str) -> Room:
+        return self.pods if address.removeprefix("::ffff:") in self._pods_at else self.others
+
+    def on_change(self, old: Resource | None, new: Resource | None) -> None:
+        if old is not None and (address := _address(old)):
+            self._pods_at[address].discard(old.key)
+            if not self._pods_at[address]:
+                del self._pods_at[address]
+        if new is not None and (address := _address(new)):
+            self._pods_at.setdefault(address, set()).add(new.key)
+
+    def metrics(self) -> str:
+        """In the text format of Prometheus."""
+        name = "juneau_webhook_evictions_total"
+        return (
+            f"# HELP {name} Connections ended to make room.\n# TYPE {name} counter\n"
+            f'{name}{{clients="pods"}} {self.pods.evicted}\n'
+            f'{name}{{clients="others"}} {self.others.evicted}\n'
+        )
+
+
+def _address(pod: Resource) -> str:
+    """Return the address of a Pod, unless an API server or a kubelet may use it too.
+
+    A VPC may have any addresses. Some clusters lead the API server's calls through Pods in kube-system.
+    """
+    if not isinstance(pod, Pod) or pod.spec.host_network or pod.status.phase in ("Succeeded", "Failed"):
+        return ""
+    return pod.status.pod_ip if pod.subnet == DEFAULT_SUBNET and pod.namespace != "kube-system" else ""

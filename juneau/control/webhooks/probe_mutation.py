@@ -1,0 +1,74 @@
+"""Rewrites the ports of a Pod's probes and lifecycle hooks to probe ports (see model/probe_ports.py)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from typing import Any, Final
+
+from juneau.control.api.mutation.pod_creation import subnet_of
+from juneau.control.api.mutation.pod_probes import calls
+from juneau.control.api.resources import ANNOTATION, Key, Pod, Vpc
+from juneau.control.store.client import read
+from juneau.control.store.informer import Informer
+from juneau.model import probe_ports
+
+_KEY: Final = ANNOTATION + probe_ports.ANNOTATION
+_PAUSE_S: Final = 0.05
+
+
+async def choose(informer: Informer, pod: Pod, deadline: float) -> Pod:
+    """Return a new Pod with probe ports. A copy that needs none gets its own ports back.
+
+    `deadline`: until when to wait for the number of a new Vpc, in the loop's time. Raises ValueError.
+    """
+    subnet = subnet_of(informer.objects, pod)
+    own = probe_ports.read(
+        pod.metadata.annotation(probe_ports.ANNOTATION)
+    )  # of a Pod that the manifest is a copy of
+    if subnet is None and not own:
+        return pod
+    found = pod.to_json()
+    ports = dict.fromkeys(own.get(port, port) for _, port in calls(found.get("spec", {})))
+    if subnet is None or not ports:
+        return _replaced(found, own, {}) if own else pod
+    if len(ports) > probe_ports.PER_VPC:
+        cause = (
+            f"{pod}: probes and hooks name {len(ports)} ports, and at most {probe_ports.PER_VPC} are possible"
+        )
+        raise ValueError(f"{cause} (use exec for some of them)")
+    chosen = probe_ports.ports_of(await _number(informer, subnet.spec.vpc, deadline))
+    return _replaced(found, own, dict(zip(ports, chosen, strict=False)))
+
+
+def keep(pod: Pod, old: Pod) -> Pod:
+    """Return a Pod that is being changed with the probe ports that it has. Kubernetes allows no others."""
+    known = probe_ports.read(old.metadata.annotation(probe_ports.ANNOTATION))
+    if not known or pod.is_deleted:
+        return pod
+    return _replaced(pod.to_json(), known, {port: probe for probe, port in known.items()})
+
+
+async def _number(informer: Informer, name: str, deadline: float) -> int:
+    """Return the Vpc's number. A new one gets it after some milliseconds."""
+    pause = _PAUSE_S
+    while True:
+        vpc = informer.objects.get(Vpc, name)
+        if vpc is not None and vpc.status.vpc_id:
+            return vpc.status.vpc_id
+        if asyncio.get_running_loop().time() + pause > deadline:
+            cause = f"Vpc {name} has no number yet, which the ports of probes and hooks need"
+            raise ValueError(f"{cause} (try again; do juneau's controllers run?)")
+        await asyncio.sleep(pause)
+        pause *= 2
+        await informer.refresh(Key("Vpc", name))
+
+
+def _replaced(pod: dict[str, Any], own: Mapping[int, int], chosen: Mapping[int, int]) -> Pod:
+    """Return the Pod with other ports. `own`: probe port → its own port; `chosen`: the other way round."""
+    for call, port in calls(pod.get("spec", {})):
+        wanted = own.get(port, port)
+        call["port"] = chosen.get(wanted, wanted)
+    annotations = pod["metadata"].setdefault("annotations", {})
+    annotations[_KEY] = probe_ports.write({probe: port for port, probe in chosen.items()})
+    return read(Pod, pod)

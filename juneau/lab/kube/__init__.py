@@ -1,0 +1,1 @@
+"""A lab's emulation of the Kubernetes control plane: validation, allocation and workload controllers."""

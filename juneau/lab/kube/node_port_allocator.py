@@ -1,0 +1,51 @@
+"""Chooses and checks the node ports of Services, as Kubernetes' API server does."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from juneau.control.api.graph.objects import Objects
+from juneau.control.api.resources import Resource, Service, ServicePort
+
+RANGE: Final = range(30000, 32768)
+
+
+def assign(objects: Objects, service: Service, old: Resource | None) -> Service:
+    """Return the Service with a node port for each port. It keeps those that it had. Raises ValueError."""
+    spec = service.spec
+    before = {port.name: port.node_port for port in old.spec.ports} if isinstance(old, Service) else {}
+    if not service.has_node_ports:
+        if any(port.node_port not in (0, before.get(port.name)) for port in spec.ports):
+            raise ValueError(f"spec.ports: nodePort needs type NodePort or LoadBalancer, not {spec.type}")
+        return _with(service, [0] * len(spec.ports))
+    if spec.cluster_ip == "None":
+        raise ValueError(f"spec.clusterIP: type {spec.type} cannot be headless")
+    others = (each for each in objects.all(Service) if each.key != service.key)
+    taken = {port.node_port: each for each in others for port in each.spec.ports}
+    chosen = [(port.node_port, port.protocol) for port in spec.ports if port.node_port]
+    for number, protocol in chosen:
+        if number not in RANGE:
+            raise ValueError(f"spec.ports: nodePort {number}: not between {RANGE[0]} and {RANGE[-1]}")
+        if number in taken or chosen.count((number, protocol)) > 1:
+            raise ValueError(f"spec.ports: nodePort {number}: taken by {taken.get(number, 'another port')}")
+    if spec.allocate_load_balancer_node_ports is False:
+        return service
+    own = {number for number, _ in chosen}
+    kept = {name: number for name, number in before.items() if number not in own}
+    free = (number for number in RANGE if number not in taken and number not in {*own, *kept.values()})
+    numbers = [port.node_port or kept.get(port.name) or next(free, 0) for port in spec.ports]
+    if not all(numbers):
+        raise ValueError(f"spec.ports: all node ports from {RANGE[0]} to {RANGE[-1]} are taken")
+    return _with(service, numbers)
+
+
+def _with(service: Service, numbers: list[int]) -> Service:
+    if numbers == [port.node_port for port in service.spec.ports]:
+        return service
+    ports = [_port(port, number) for port, number in zip(service.spec.ports, numbers, strict=True)]
+    return service.model_copy(update={"spec": service.spec.model_copy(update={"ports": ports})})
+
+
+def _port(port: ServicePort, number: int) -> ServicePort:
+    fields = port.model_dump(by_alias=True, exclude_unset=True, exclude={"node_port"})
+    return ServicePort.model_validate(fields | ({"nodePort": number} if number else {}))

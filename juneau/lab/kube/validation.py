@@ -1,0 +1,149 @@
+"""What Kubernetes refuses in its own kinds, and what a lab does differently from a cluster."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from ipaddress import AddressValueError, IPv4Address
+from typing import Final
+
+from pydantic import ValidationError
+
+from juneau.control.api.admission import Refusal
+from juneau.control.api.mutation.pod_config_files import WRITER
+from juneau.control.api.resources import ANNOTATION, ConfigMap, Job, Pod, PodSpec, Resource, Secret, Service
+from juneau.control.api.resources.workloads import Workload
+from juneau.lab.kube.workloads import numbers, pod_of
+from juneau.lab.pods import unsupported_fields
+from juneau.lab.pods.pod_spec import Container, Spec, is_inside
+
+_KEY: Final = re.compile(r"(?!\.\.|\.$)[-._a-zA-Z0-9]{1,253}")
+_MOST_REPLICAS: Final = 1_000
+_LONGEST_NAME: Final = 240
+"""Of a workload, so that those of its Pods are valid."""
+
+
+def refusals(resource: Resource, *, in_lab: bool = True) -> Iterator[Refusal]:
+    """Yield what Kubernetes would refuse, and with `in_lab` what is too much for a lab."""
+    try:
+        yield from unsupported_fields.misspelt(resource)
+        if isinstance(resource, Service):
+            yield from _service(resource)
+        elif isinstance(resource, Pod):
+            yield from _pod(Spec.of(resource.spec))
+        elif isinstance(resource, ConfigMap | Secret):
+            wrong = (key for key in resource.content if not _KEY.fullmatch(key))
+            yield from (Refusal(f"key {key!r}: not allowed", "use letters, digits and -._") for key in wrong)
+        elif isinstance(resource, Workload):
+            yield from _workload(resource, in_lab=in_lab)
+    except ValidationError as error:
+        for each in error.errors(include_url=False)[:10]:
+            cause = each["msg"].removeprefix("Value error, ")
+            path = ".".join((_path(resource), *map(str, each["loc"])))
+            yield Refusal(f"{path}: {cause[0].lower()}{cause[1:]}")
+
+
+def limits(resource: Resource) -> Iterator[str]:
+    """Yield what a lab does differently, for an object that is not refused."""
+    if not isinstance(resource, Pod | Workload):
+        if names := list(unsupported_fields.ignored(resource)):
+            yield f"a lab ignores {', '.join(names)}"
+        return
+    spec, path = Spec.of(_spec(resource)), _path(resource)
+    ignored = [
+        *unsupported_fields.ignored(resource),
+        *(f"{path}.{name}" for name in _ignored(spec, resource)),
+    ]
+    if names := [name.removeprefix(f"{path}.") for name in ignored if f".{WRITER}." not in name]:
+        yield f"a lab ignores {', '.join(names)}"
+    if empty := [volume.name for volume in spec.mounted_volumes if not volume.is_supported]:
+        yield f"a lab has no volumes of this type, and mounts an empty folder: {', '.join(empty)}"
+    if idle := [c.name for c in spec.all_containers if not c.command and c.image not in ("", "none")]:
+        yield f"a lab has no images, so a container without a command runs nothing: {', '.join(idle)}"
+
+
+def _ignored(spec: Spec, resource: Resource) -> Iterator[str]:
+    """Yield the fields that a lab honours only with some values."""
+    for group, containers in (("initContainers", spec.init_containers), ("containers", spec.containers)):
+        yield from (f"{group}.{c.name}.resources.limits" for c in containers if c.resources.get("limits"))
+    metadata = resource.spec.template.metadata if isinstance(resource, Workload) else resource.metadata
+    keeps_own = metadata.annotations.get(f"{ANNOTATION}dns-inject-skip") == "true"
+    if spec.dns_policy == "ClusterFirstWithHostNet" and spec.host_network:
+        yield "dnsPolicy"
+    uses_machine = spec.dns_policy == "Default" or spec.host_network or keeps_own
+    if uses_machine and spec.dns_policy != "None" and spec.dns_config.model_fields_set:
+        yield "dnsConfig"
+
+
+def _spec(resource: Pod | Workload) -> PodSpec:
+    return resource.spec if isinstance(resource, Pod) else resource.spec.template.spec
+
+
+def _path(resource: Resource) -> str:
+    return "spec.template.spec" if isinstance(resource, Workload) else "spec"
+
+
+def _workload(workload: Workload, *, in_lab: bool) -> Iterator[Refusal]:
+    if len(workload.name) > _LONGEST_NAME:
+        yield Refusal(f"metadata.name: longer than {_LONGEST_NAME} characters")
+        return
+    if in_lab and numbers(workload)[_MOST_REPLICAS:]:
+        yield Refusal(f"a lab runs at most {_MOST_REPLICAS} Pods of a {workload.kind}")
+    spec = Spec.of(pod_of(workload, 0).spec)
+    yield from _pod(spec)
+    if not spec.containers:
+        yield Refusal("spec.template.spec.containers: required")
+    allowed = ("OnFailure", "Never") if isinstance(workload, Job) else ("Always",)
+    if spec.restart_policy not in allowed:
+        yield Refusal(f"spec.template.spec.restartPolicy: a {workload.kind} needs {' or '.join(allowed)}")
+    if not isinstance(workload, Job):
+        selector, labels = workload.spec.selector, workload.spec.template.metadata.labels
+        if not selector.match_labels and not selector.match_expressions:
+            yield Refusal("spec.selector: it is empty")
+        elif not selector.match_labels.items() <= labels.items():
+            yield Refusal("spec.selector: does not match spec.template.metadata.labels")
+
+
+def _service(service: Service) -> Iterator[Refusal]:
+    spec, ports = service.spec, service.spec.ports
+    if spec.type == "ExternalName":
+        if not spec.external_name:
+            yield Refusal("spec.externalName: required with type ExternalName")
+        return
+    if not ports and spec.cluster_ip != "None":
+        yield Refusal("spec.ports: required")
+    if len(ports) > 1 and (not all(p.name for p in ports) or len({p.name for p in ports}) < len(ports)):
+        yield Refusal("spec.ports: if there are several, each needs its own name")
+    if len({(p.port, p.protocol) for p in ports}) < len(ports):
+        yield Refusal("spec.ports: the same port and protocol twice")
+    if spec.cluster_ip not in ("", "None"):
+        try:
+            IPv4Address(spec.cluster_ip)
+        except AddressValueError:
+            yield Refusal(f"spec.clusterIP {spec.cluster_ip}: not an IPv4 address")
+
+
+def _pod(spec: Spec) -> Iterator[Refusal]:
+    for what, named in (("containers", list(spec.all_containers)), ("volumes", spec.volumes)):
+        if len({each.name for each in named}) < len(named):
+            yield Refusal(f"two {what} have the same name")
+    volumes = {volume.name for volume in spec.volumes}
+    for container in spec.all_containers:
+        for refusal in _container(container, volumes):
+            yield refusal._replace(cause=f"container {container.name}: {refusal.cause}")
+
+
+def _container(container: Container, volumes: set[str]) -> Iterator[Refusal]:
+    for mount in container.volume_mounts:
+        if mount.name not in volumes:
+            yield Refusal(f"there is no volume {mount.name}")
+        if not mount.mount_path.startswith("/"):
+            yield Refusal(f"mountPath {mount.mount_path}: not an absolute path", "begin it with /")
+        if not is_inside(path := mount.sub_path or mount.sub_path_expr):
+            yield Refusal(
+                f"subPath {path}: not inside the volume", "write a path below the volume, without .."
+            )
+    for probe in (container.startup_probe, container.readiness_probe, container.liveness_probe):
+        call = probe and (probe.http_get or probe.tcp_socket)
+        if call and not container.port_of(call.port):
+            yield Refusal(f"a probe names the port {call.port}, which the container does not have")

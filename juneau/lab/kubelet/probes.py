@@ -1,0 +1,131 @@
+"""Startup, readiness and liveness probes of a container, as the kubelet runs them."""
+
+from __future__ import annotations
+
+import asyncio
+import http.client
+import socket
+import ssl
+from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+from typing import Final, TypeAlias
+from urllib.parse import quote
+
+from juneau.lab.pods.plan import ContainerPlan
+from juneau.lab.pods.pod_spec import HttpCall, Probe, TcpCall
+from juneau.model.backoff import Backoff
+from juneau.node.linux import podinit
+
+_PERIOD_S, _TIMEOUT_S, _FAILURES = 10, 1, 3
+"""Kubernetes' defaults."""
+_ENTER_S: Final = 2
+"""A command gets so much more time, because Python must start and enter the Pod before it."""
+_PAUSES: Final = Backoff(0.1, 1.0)
+"""While a container starts, it is probed more often than its period says."""
+
+Attempt: TypeAlias = Callable[[Probe, float], Awaitable[str]]
+"""Runs a probe once, with a timeout in seconds. Returns why it failed; "": it succeeded."""
+
+
+async def watch(
+    container: ContainerPlan, attempt: Attempt, report: Callable[[str], None], on_started: Callable[[], None]
+) -> str:
+    """Probe a running container. Return why it must be ended; if there is no such probe, never.
+
+    `report` gets why the container is not ready; "": it is. `on_started` is called after the startup probe.
+    """
+    if container.startup is not None and (failure := await _start(container.startup, attempt, report)):
+        return f"its startup probe failed: {failure}"
+    on_started()
+    async with asyncio.TaskGroup() as group:
+        readiness = group.create_task(_readiness(container.readiness, attempt, report))
+        if container.liveness is None:
+            await asyncio.Event().wait()
+        assert container.liveness is not None
+        await asyncio.sleep(container.liveness.initial_delay_seconds)
+        failure = await _until_failed(container.liveness, attempt)
+        readiness.cancel()
+    return f"its liveness probe failed: {failure}"
+
+
+async def _start(probe: Probe, attempt: Attempt, report: Callable[[str], None]) -> str:
+    await asyncio.sleep(probe.initial_delay_seconds)
+    clock, pause = asyncio.get_running_loop().time, _PAUSES.first_s
+    end = clock() + (probe.failure_threshold or _FAILURES) * (probe.period_seconds or _PERIOD_S)
+    while (failure := await _once(probe, attempt)) and clock() < end:
+        report(f"startup probe: {failure}")
+        await asyncio.sleep(pause := _PAUSES.after(pause))
+    return failure
+
+
+async def _readiness(probe: Probe | None, attempt: Attempt, report: Callable[[str], None]) -> None:
+    if probe is None:
+        report("")
+        return
+    await asyncio.sleep(probe.initial_delay_seconds)
+    while True:
+        successes, pause = 0, _PAUSES.first_s
+        while successes < (probe.success_threshold or 1):
+            await asyncio.sleep(pause)
+            pause = _PAUSES.after(pause)
+            if failure := await _once(probe, attempt):
+                report(f"readiness probe: {failure}")
+            successes = 0 if failure else successes + 1
+        report("")
+        await asyncio.sleep(probe.period_seconds or _PERIOD_S)
+        report(f"readiness probe: {await _until_failed(probe, attempt)}")
+
+
+async def _until_failed(probe: Probe, attempt: Attempt) -> str:
+    failures = 0
+    while True:
+        failure = await _once(probe, attempt)
+        failures = failures + 1 if failure else 0
+        if failures >= (probe.failure_threshold or _FAILURES):
+            return failure
+        await asyncio.sleep(probe.period_seconds or _PERIOD_S)
+
+
+async def _once(probe: Probe, attempt: Attempt) -> str:
+    timeout_s = probe.timeout_seconds or _TIMEOUT_S
+    try:
+        async with asyncio.timeout(timeout_s + (_ENTER_S if probe.exec else 0)):
+            return await attempt(probe, timeout_s)
+    except TimeoutError:
+        return f"no answer within {timeout_s} s"
+    except (OSError, ValueError, OverflowError, http.client.HTTPException) as error:
+        return str(error) or type(error).__name__
+
+
+async def call(wanted: TcpCall, netns: Path, address: str, timeout_s: float) -> str:
+    """Connect to the Pod from its own network namespace. Returns as `Attempt` does, or raises."""
+
+    def work() -> str:
+        podinit.set_netns(str(netns))
+        host, port = wanted.host or address, int(wanted.port)
+        if isinstance(wanted, HttpCall):
+            return _get(wanted, host, port, timeout_s)
+        socket.create_connection((host, port), timeout_s).close()
+        return ""
+
+    pool = ThreadPoolExecutor(1, "probe")  # a thread of a shared pool would keep the namespace
+    try:
+        return await asyncio.get_running_loop().run_in_executor(pool, work)
+    finally:
+        pool.shutdown(wait=False)
+
+
+def _get(wanted: HttpCall, host: str, port: int, timeout_s: float) -> str:
+    connection = http.client.HTTPConnection(host, port, timeout_s)
+    if wanted.scheme == "HTTPS":
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # as the kubelet
+        connection = http.client.HTTPSConnection(host, port, timeout=timeout_s, context=context)
+    headers = {"User-Agent": "kube-probe/lab"} | {each.name: each.value for each in wanted.http_headers}
+    path = quote("/" + wanted.path.removeprefix("/"), safe="/?&=%:@+,;")
+    with closing(connection):
+        connection.request("GET", path, headers=headers)
+        with connection.getresponse() as response:
+            return "" if 200 <= response.status < 400 else f"GET {path}: status {response.status}"

@@ -1,0 +1,339 @@
+"""Makes Pods real on this machine: what kubelet, the container runtime and the CNI plugin do on a node."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import shutil
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
+from functools import partial
+from ipaddress import IPv4Address
+from pathlib import Path
+from typing import Any, Final
+
+from pyroute2.netlink.exceptions import NetlinkError
+
+from juneau.control.api import resources as res
+from juneau.control.api.graph.objects import Objects
+from juneau.control.api.resources import (
+    Key,
+    NetworkEndpoint,
+    NetworkEndpointSpec,
+    NetworkInterface,
+    ObjectMeta,
+    Pod,
+    Resource,
+    Subnet,
+)
+from juneau.control.controllers.base import Controller
+from juneau.control.store.interface import Conflict, StoreError
+from juneau.lab.kube.core_kinds import NODE, RUNTIME_FINALIZER
+from juneau.lab.kubelet import volumes
+from juneau.lab.kubelet.containers import PodContainers, mounts, stop
+from juneau.lab.network import namespaces, node_network
+from juneau.lab.pods.env_and_files import Invalid
+from juneau.lab.pods.plan import PodPlan, make_plan
+from juneau.lab.settings import LabSettings
+from juneau.lab.state import PodRecord, StateDir
+from juneau.model import addressing
+from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
+from juneau.model.ids import Mac
+from juneau.node.base.tasks import in_thread
+from juneau.node.linux import podinit, veth
+from juneau.node.linux.veth import PodLink
+
+log = logging.getLogger(__name__)
+
+_NOT_CONFIGURED: Final = "CreateContainerConfigError"
+
+
+class PodRuntime(Controller[Pod]):
+    kind = Pod
+
+    def __init__(self, *args: Any, settings: LabSettings, state: StateDir, stored: Objects) -> None:
+        """`stored`: the objects of the store itself, with the ConfigMaps and Secrets."""
+        super().__init__(*args)
+        self._settings, self._state, self._stored = settings, state, stored
+        self._sandboxes: dict[str, _Sandbox] = {}
+        """By the Pod's uid."""
+
+    def related(self, changed: Resource) -> Iterator[Key | Resource]:
+        yield from ()  # the Pod owns its NetworkInterface and its NetworkEndpoint
+
+    async def reconcile(self, pod: Pod) -> None:
+        try:
+            if pod.spec.host_network:
+                self._run_once(pod, self._sandboxes.get(pod.metadata.uid) or await self._make_on_node(pod))
+            else:
+                await self._reconcile_in_subnet(pod)
+        except Invalid as error:
+            await self._report(pod, "Pending", reason=_NOT_CONFIGURED, message=str(error))
+
+    async def follow_configuration(self, namespace: str) -> None:
+        """A ConfigMap or Secret has changed: write the Pods' files, and let those try again that wait."""
+        for pod in self._stored.all(Pod):
+            if pod.namespace != namespace or pod.is_deleted:
+                continue
+            sandbox = self._sandboxes.get(pod.metadata.uid)
+            if sandbox is None:
+                if any(state.reason == _NOT_CONFIGURED for state in pod.status.conditions):
+                    await self._report(pod, "Pending")  # after each change, `reconcile` is called
+            elif pod.spec.volumes:
+                with suppress(Invalid, FileNotFoundError):  # the Pod keeps its files, or has just gone
+                    await self._write_files(pod, sandbox)
+
+    async def _write_files(self, pod: Pod, sandbox: _Sandbox) -> None:
+        plan = self._plan(pod, sandbox.containers.address)
+        if plan.files != sandbox.files:
+            folder = self._state.pod_folder(pod.namespace, pod.name)
+            await in_thread(partial(volumes.write, folder, plan, sandbox.files))
+            sandbox.files = plan.files
+
+    async def _reconcile_in_subnet(self, pod: Pod) -> None:
+        interface = next(iter(self.objects.referring(NetworkInterface, pod)), None)
+        state = interface.status.condition("Ready") if interface else None
+        if interface is None or state is None or not interface.is_owned_by(pod):
+            return
+        sandbox = self._sandboxes.get(pod.metadata.uid)
+        if sandbox is None:
+            if state.status != "True":
+                await self._report(pod, "Pending", reason=state.reason, message=state.message)
+                return
+            subnet = self.objects.get(Subnet, interface.spec.subnet)
+            if subnet is None:
+                raise Conflict(f"{pod}: Subnet {interface.spec.subnet} is not known yet")
+            sandbox = await self._make_in_subnet(pod, interface, subnet)
+        if sandbox.has_ended:
+            return
+        if interface.spec.subnet == DEFAULT_SUBNET or await self._is_connected(pod, interface, sandbox.plan):
+            self._run_once(pod, sandbox)
+
+    async def finalize(self, pod: Pod) -> None:
+        if RUNTIME_FINALIZER not in pod.metadata.finalizers:
+            return
+        sandbox = self._sandboxes.get(pod.metadata.uid)
+        if sandbox is not None:
+            await self._stop([sandbox])
+            await self._disconnect(pod, sandbox.plan)
+            await in_thread(lambda: self._remove(sandbox.plan))
+            del self._sandboxes[pod.metadata.uid]
+        await self.store.update(pod.without_finalizer(RUNTIME_FINALIZER))
+
+    async def stop(self) -> None:
+        """End all commands; the namespaces stay."""
+        await self._stop(self._sandboxes.values())
+
+    def states(self, uid: str) -> dict[str, str]:
+        """Return the states of a Pod's containers by name."""
+        sandbox = self._sandboxes.get(uid)
+        return sandbox.containers.states() if sandbox else {}
+
+    def is_probed(self, pod: Pod) -> bool:
+        """Return whether the Pod runs, and has a probe that may yet make it ready."""
+        sandbox = self._sandboxes.get(pod.metadata.uid)
+        if sandbox is None or pod.status.phase != "Running" or pod.is_deleted:
+            return False
+        containers = (*sandbox.plan.init_containers, *sandbox.plan.containers)
+        return any(each.argv and (each.startup or each.readiness) for each in containers)
+
+    # Network
+
+    async def _make_in_subnet(self, pod: Pod, interface: NetworkInterface, subnet: Subnet) -> _Sandbox:
+        plan, found = self._plan(pod, interface.status.address), interface.status
+        record = self._record(plan, subnet.spec.vpc, subnet.name, found.address, found.mac_address)
+        return await self._make(pod, plan, record, self._link(plan, interface, subnet))
+
+    async def _make_on_node(self, pod: Pod) -> _Sandbox:
+        plan = self._plan(pod, str(node_network.ADDRESS))
+        return await self._make(pod, plan, self._record(plan, DEFAULT_VPC, "", str(node_network.ADDRESS)))
+
+    def _plan(self, pod: Pod, address: str) -> PodPlan:
+        dns = addressing.cluster_dns(self.installation.service_cidr)
+        return make_plan(pod, self._settings.name, dns, self._stored, address)
+
+    async def _make(
+        self, pod: Pod, plan: PodPlan, record: PodRecord, link: PodLink | None = None
+    ) -> _Sandbox:
+        folder = self._state.pod_folder(plan.namespace, plan.name)
+
+        def make() -> None:
+            self._state.write_pod(record, plan.resolv_conf, plan.volumes, is_secret=plan.has_secrets)
+            volumes.make(plan, folder, self._state.path / "claims" / plan.namespace)
+            if link is not None:
+                namespaces.create(plan.netns)
+                veth.make(link)
+
+        try:
+            await in_thread(make)
+        except (OSError, NetlinkError) as error:
+            await in_thread(lambda: self._remove(plan))
+            text = f"make its files, network namespace and interface: {error} (try: juneau doctor)"
+            await self._report(pod, "Pending", reason="SandboxFailed", message=text)
+            raise StoreError(text) from error
+        containers = PodContainers(plan, folder, record.ip)
+        sandbox = self._sandboxes[pod.metadata.uid] = _Sandbox(plan, containers)
+        await self._report(pod, "Pending", record.ip)
+        if pod.spec.volumes:
+            with suppress(Invalid):
+                await self._write_files(pod, sandbox)  # they may have changed meanwhile
+        return sandbox
+
+    async def _is_connected(self, pod: Pod, interface: NetworkInterface, plan: PodPlan) -> bool:
+        """Ask the node daemon to connect the Pod, and return whether it has."""
+        endpoint: Any = await self.own(pod, _endpoint(pod, interface, plan))
+        state = endpoint.status.condition("Ready") if endpoint else None
+        if state is not None and state.status != "True":
+            await self._report(pod, "Pending", reason=state.reason, message=state.message)
+        return state is not None and state.status == "True"
+
+    async def _disconnect(self, pod: Pod, plan: PodPlan) -> None:
+        """Afterwards another Pod may get the address."""
+        for endpoint in self.objects.referring(NetworkEndpoint, pod):
+            await self.disown(endpoint)
+        if plan.host_netns:  # no node daemon disconnects it
+            await in_thread(lambda: _remove_link(plan))
+
+    def _remove(self, plan: PodPlan) -> None:
+        _remove_link(plan)
+        if not plan.on_node:
+            namespaces.remove(plan.netns)
+        shutil.rmtree(self._state.pod_folder(plan.namespace, plan.name), ignore_errors=True)
+
+    def _link(self, plan: PodPlan, interface: NetworkInterface, subnet: Subnet) -> PodLink:
+        cidr = subnet.spec.cidr
+        return PodLink(
+            netns=namespaces.path(plan.netns),
+            host_ifname=plan.host_ifname,
+            alias=f"juneau {self._settings.name} {plan.key}",
+            ip=IPv4Address(interface.status.address),
+            prefix_len=cidr.prefixlen,
+            mac=Mac(interface.status.mac_address),
+            gateway=cidr[addressing.GATEWAY],
+            mtu=node_network.MTU if plan.host_netns else self._settings.plane.mtu,
+            host_netns=_netns(plan.host_netns),
+            bridge=node_network.BRIDGE if plan.host_netns else "",
+        )
+
+    def _record(self, plan: PodPlan, vpc: str, subnet: str, ip: str, mac: str = "") -> PodRecord:
+        folder = self._state.pod_folder(plan.namespace, plan.name)
+        return PodRecord(
+            namespace=plan.namespace,
+            name=plan.name,
+            vpc=vpc,
+            subnet=subnet,
+            ip=ip,
+            mac=mac,
+            hostname=plan.hostname,
+            netns=plan.netns,
+            host_ifname=plan.host_ifname,
+            resolv_conf=str(folder / "resolv.conf") if plan.resolv_conf else "",
+            logs={c.name: str(folder / f"{c.name}.log") for c in (*plan.init_containers, *plan.containers)},
+            container=plan.containers[0].name if plan.containers else "",
+            volumes=mounts(plan.containers[0], folder) if plan.containers else (),
+            container_env=dict(plan.containers[0].env) if plan.containers else {},
+        )
+
+    # Containers
+
+    def _run_once(self, pod: Pod, sandbox: _Sandbox) -> None:
+        if sandbox.running is None:
+            sandbox.running = asyncio.create_task(self._run(pod, sandbox), name=f"run {pod}")
+
+    async def _run(self, pod: Pod, sandbox: _Sandbox) -> None:
+        """Run the containers to their end. Then another Pod may get the address."""
+        try:
+            code = await self._run_containers(pod, sandbox)
+        except Exception:
+            log.exception("pod %s: run its containers", sandbox.plan.key)
+            code = podinit.CANNOT_RUN
+        sandbox.has_ended = True
+        await self._disconnect(pod, sandbox.plan)
+        await self._report(pod, "Failed" if code else "Succeeded")
+
+    async def _run_containers(self, pod: Pod, sandbox: _Sandbox) -> int:
+        """Run them, and keep the Pod's status true meanwhile. Return an exit status."""
+        containers = sandbox.containers
+
+        async def report() -> None:
+            while True:
+                await containers.changed.wait()
+                containers.changed.clear()
+                await self._report_containers(pod, containers)
+
+        async with asyncio.TaskGroup() as group:
+            reporting = group.create_task(report())
+            code = await containers.run()
+            reporting.cancel()
+        if containers.running():  # sidecars
+            await stop([containers], grace_s=self._settings.stop_grace_s)
+        return code
+
+    async def _report_containers(self, pod: Pod, containers: PodContainers) -> None:
+        phase, why = ("Running", containers.unready) if containers.has_started else ("Pending", "")
+        await self._report(
+            pod,
+            phase,
+            containers.address,
+            ready=containers.has_started and not why,
+            reason="ContainersNotReady" if why else "",
+            message=why,
+            restarts=containers.restarts,
+        )
+
+    async def _stop(self, sandboxes: Collection[_Sandbox]) -> None:
+        running = [sandbox.running for sandbox in sandboxes if sandbox.running is not None]
+        for task in running:
+            task.cancel()  # first, because it would start the next container
+        await asyncio.gather(*running, return_exceptions=True)
+        await stop([sandbox.containers for sandbox in sandboxes], grace_s=self._settings.stop_grace_s)
+
+    async def _report(
+        self,
+        pod: Pod,
+        phase: str,
+        address: str = "",
+        *,
+        ready: bool = False,
+        reason: str = "",
+        message: str = "",
+        restarts: Mapping[str, int] | None = None,
+    ) -> None:
+        condition = res.CoreCondition(type="Ready", status=str(ready), reason=reason, message=message)
+        counts = [{"name": name, "restartCount": count} for name, count in (restarts or {}).items()]
+        more: dict[str, Any] = {"containerStatuses": counts} if counts else {}
+        status = res.PodStatus(phase=phase, pod_ip=address, conditions=[condition], **more)
+        current = self._stored.get(Pod, pod.name, pod.namespace)
+        if current is not None and current.metadata.uid == pod.metadata.uid:
+            await self.store.update_status(current.model_copy(update={"status": status}))
+
+
+def _remove_link(plan: PodPlan) -> None:
+    if not plan.on_node:
+        veth.remove([plan.host_ifname], _netns(plan.host_netns))
+
+
+def _netns(name: str) -> Path | None:
+    return namespaces.path(name) if name else None
+
+
+class _Sandbox:
+    def __init__(self, plan: PodPlan, containers: PodContainers) -> None:
+        self.plan, self.containers = plan, containers
+        self.files = plan.files
+        """What is in its volumes now."""
+        self.running: asyncio.Task[None] | None = None
+        self.has_ended = False
+        """All containers have ended, and none is started again."""
+
+
+def _endpoint(pod: Pod, interface: NetworkInterface, plan: PodPlan) -> NetworkEndpoint:
+    spec = NetworkEndpointSpec(
+        node_name=NODE,
+        subnet=interface.spec.subnet,
+        address=interface.status.address,
+        mac_address=interface.status.mac_address,
+        pod_ref=interface.spec.pod_ref,
+        host_interface=plan.host_ifname,
+    )
+    return NetworkEndpoint(metadata=ObjectMeta(name=interface.name, namespace=pod.namespace), spec=spec)

@@ -1,0 +1,37 @@
+"""The folders of a Pod's volumes. Everything here blocks: call it in a thread."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from tempfile import NamedTemporaryFile
+
+from juneau.lab.pods.env_and_files import File
+from juneau.lab.pods.plan import PodPlan
+
+
+def make(plan: PodPlan, folder: Path, claims: Path) -> None:
+    """`folder`: of the Pod; `claims`: for the volumes that outlive it. Raises OSError."""
+    (folder / "volumes").mkdir(exist_ok=True)
+    for volume, claim in plan.claims.items():
+        (claims / claim).mkdir(parents=True, exist_ok=True)
+        (folder / "volumes" / volume).symlink_to((claims / claim).absolute())
+    write(folder, plan, {})
+
+
+def write(folder: Path, plan: PodPlan, old: Mapping[str, Mapping[str, File]]) -> None:
+    """Replace the `old` files of volumes by those of `plan`. A reader sees each one whole. Raises OSError."""
+    if plan.has_secrets:
+        folder.chmod(0o700)
+    for volume in plan.files.keys() | old.keys():
+        root, files, before = folder / "volumes" / volume, plan.files.get(volume, {}), old.get(volume, {})
+        for path in before.keys() - files.keys():
+            (root / path).unlink(missing_ok=True)
+        for path, file in files.items():
+            if file != before.get(path):
+                with NamedTemporaryFile(dir=folder, delete=False) as temporary:
+                    temporary.write(file.content)
+                    os.fchmod(temporary.fileno(), file.mode)
+                (root / path).parent.mkdir(parents=True, exist_ok=True)
+                os.replace(temporary.name, root / path)

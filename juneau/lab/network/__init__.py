@@ -1,0 +1,1 @@
+"""The kernel networking of a lab: namespaces, the node's network, and its uplink."""

@@ -1,0 +1,191 @@
+"""A Pod's manifest → names of its kernel objects, and commands. Pure: it touches nothing on the machine."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from hashlib import blake2b
+from ipaddress import IPv4Address
+from typing import Final
+
+from juneau.control.api.graph.objects import Objects
+from juneau.control.api.mutation.pod_creation import resolv_conf
+from juneau.control.api.resources import Pod
+from juneau.lab.pods import pod_spec
+from juneau.lab.pods.env_and_files import Configuration, File, Invalid, expand
+from juneau.lab.pods.pod_spec import Container, Probe, Spec
+from juneau.model import probe_ports
+from juneau.model.cluster import DEFAULT_SUBNET
+
+_NETNS_NAME_MAX: Final = 200
+"""File names have at most 255 bytes; the names of a Pod and its namespace together may have 317."""
+_HOSTNAME_MAX: Final = 63
+
+
+@dataclass(frozen=True, slots=True)
+class Mount:
+    volume: str
+    target: str
+    sub_path: str = ""
+    read_only: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class ContainerPlan:
+    name: str
+    argv: tuple[str, ...]
+    """Empty: the manifest has no command. A lab has no images, so it cannot take the command from there."""
+    env: tuple[tuple[str, str], ...] = ()
+    cwd: str = ""
+    mounts: tuple[Mount, ...] = ()
+    shown: str = ""
+    """The command for the log: its variables are not replaced, because they may be secret."""
+    restart: str = "Never"
+    """Always | OnFailure | Never. An init container with Always runs beside the others."""
+    startup: Probe | None = None
+    readiness: Probe | None = None
+    liveness: Probe | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class PodPlan:
+    namespace: str
+    name: str
+    hostname: str
+    netns: str
+    """Name under /run/netns."""
+    host_netns: str
+    """Name of the namespace with the host end of the Pod's interface; "": this machine's."""
+    host_ifname: str
+    """"": the Pod has no interface of its own, because it runs in the network of the node."""
+    init_containers: tuple[ContainerPlan, ...]
+    containers: tuple[ContainerPlan, ...]
+    volumes: tuple[str, ...]
+    resolv_conf: str
+    """Text of the Pod's /etc/resolv.conf; "": the Pod uses the machine's."""
+    files: Mapping[str, Mapping[str, File]] = field(default_factory=dict)
+    """By volume, and by their path in it."""
+    claims: Mapping[str, str] = field(default_factory=dict)
+    """The PersistentVolumeClaim of each volume that has one."""
+    has_secrets: bool = False
+
+    @property
+    def key(self) -> str:
+        return f"{self.namespace}/{self.name}"
+
+    @property
+    def on_node(self) -> bool:
+        """Whether the Pod runs in the network of the node (`hostNetwork`)."""
+        return not self.host_ifname
+
+
+def make_plan(
+    pod: Pod, lab: str, cluster_dns: IPv4Address, objects: Objects | None = None, address: str = ""
+) -> PodPlan:
+    """Plan a Pod of the lab named `lab`. `cluster_dns`: the DNS server of ordinary Pods.
+
+    `objects`: with the ConfigMaps, Secrets and Services; `address`: the Pod's. Raises Invalid.
+    """
+    spec = Spec.of(pod.spec)
+    configuration = Configuration(pod, spec, objects or Objects(), address)
+    init = tuple(_container(each, pod, spec, configuration, is_init=True) for each in spec.init_containers)
+    containers = tuple(_container(each, pod, spec, configuration) for each in spec.containers)
+    files = {volume.name: configuration.files(volume) for volume in spec.mounted_volumes}
+    claims = {v.name: v.persistent_volume_claim.claim_name for v in spec.volumes if v.persistent_volume_claim}
+    namespace, name = pod.namespace, pod.name
+    on_node = pod.spec.host_network
+    return PodPlan(
+        namespace=namespace,
+        name=name,
+        hostname=(pod.spec.hostname or name.split(".")[0])[:_HOSTNAME_MAX],
+        netns=node_netns(lab) if on_node else _netns_name(lab, namespace, name),
+        host_netns=node_netns(lab) if pod.subnet == DEFAULT_SUBNET else "",
+        host_ifname="" if on_node else _host_ifname(lab, namespace, name),
+        init_containers=init,
+        containers=containers,
+        volumes=tuple(volume.name for volume in spec.volumes if volume.name not in claims),
+        resolv_conf=resolv_conf(pod, cluster_dns),
+        files={name: found for name, found in files.items() if found},
+        claims=claims,
+        has_secrets=configuration.has_secrets,
+    )
+
+
+def netns_prefix(lab: str) -> str:
+    return f"juneau.{lab}."
+
+
+def node_netns(lab: str) -> str:
+    """Return the name of the node's network namespace. Those of Pods have a part more, or a hash."""
+    return f"{netns_prefix(lab)}node"
+
+
+def _container(
+    container: Container, pod: Pod, spec: Spec, configuration: Configuration, *, is_init: bool = False
+) -> ContainerPlan:
+    env = configuration.variables(container)
+    words = (*container.command, *container.args) if container.command else ()
+    restart = spec.restart_policy or ("Always" if container.liveness_probe else "Never")
+    if is_init and restart == "Always":
+        restart = "OnFailure"
+    own_ports = probe_ports.read(pod.metadata.annotation(probe_ports.ANNOTATION))  # of a Pod from a cluster
+    volumes = {volume.name: volume for volume in spec.volumes}
+    mounts = (_mount(each, volumes[each.name], env) for each in container.volume_mounts)
+    return ContainerPlan(
+        name=container.name,
+        argv=tuple(expand(word, env) for word in words),
+        env=tuple(env.items()),
+        cwd=container.working_dir,
+        mounts=tuple(sorted(mounts, key=lambda mount: len(mount.target))),  # outer ones first
+        shown=" ".join(words),
+        restart=container.restart_policy or restart,
+        startup=_probe(container.startup_probe, container, env, own_ports),
+        readiness=_probe(container.readiness_probe, container, env, own_ports),
+        liveness=_probe(container.liveness_probe, container, env, own_ports),
+    )
+
+
+def _mount(mount: pod_spec.Mount, volume: pod_spec.Volume, env: Mapping[str, str]) -> Mount:
+    sub_path = mount.sub_path or expand(mount.sub_path_expr, env)
+    if not pod_spec.is_inside(sub_path):
+        raise Invalid(f"subPathExpr {mount.sub_path_expr}: not inside the volume")
+    has_files = any((volume.config_map, volume.secret, volume.downward_api, volume.projected))
+    claim = volume.persistent_volume_claim
+    return Mount(
+        mount.name,
+        mount.mount_path,
+        sub_path,
+        mount.read_only or has_files or bool(claim and claim.read_only),
+    )
+
+
+def _probe(
+    probe: Probe | None, container: Container, env: Mapping[str, str], own_ports: Mapping[int, int]
+) -> Probe | None:
+    """Return it with the number of its port, or its command expanded. None: a lab cannot run it."""
+    if probe is None:
+        return None
+    if probe.exec is not None:
+        command = pod_spec.Command(command=[expand(word, env) for word in probe.exec.command])
+        return probe.model_copy(update={"exec": command})
+    for name, call in (("http_get", probe.http_get), ("tcp_socket", probe.tcp_socket)):
+        if call is not None:
+            port = container.port_of(call.port)
+            return probe.model_copy(
+                update={name: call.model_copy(update={"port": own_ports.get(port, port)})}
+            )
+    return None
+
+
+def _host_ifname(lab: str, namespace: str, name: str) -> str:
+    """A hash, because interface names have at most 15 bytes. The interface's alias has the Pod's name."""
+    return "jv" + _hash(lab, namespace, name, size=6)
+
+
+def _netns_name(lab: str, namespace: str, name: str) -> str:
+    full = f"{netns_prefix(lab)}{namespace}.{name}"
+    return full if len(full) <= _NETNS_NAME_MAX else netns_prefix(lab) + _hash(namespace, name, size=16)
+
+
+def _hash(*name: str, size: int) -> str:
+    return blake2b("\0".join(name).encode(), digest_size=size).hexdigest()

@@ -1,0 +1,122 @@
+"""Finds the fields of Kubernetes' kinds that a lab does not honour, and those that are misspelt."""
+
+from __future__ import annotations
+
+import difflib
+from collections.abc import Iterator
+from typing import Any, Final, NamedTuple
+
+from pydantic import BaseModel
+
+from juneau.control.api import resources as res
+from juneau.control.api.admission import Refusal
+from juneau.control.api.resources import core, workloads
+from juneau.lab.pods import pod_spec
+
+
+class _Others(NamedTuple):
+    """The fields that Kubernetes has beside those of our model, separated by spaces."""
+
+    harmless: str = ""
+    """They do not change what a Pod does on a single machine without images."""
+    ignored: str = ""
+
+
+_REPLICAS: Final = "revisionHistoryLimit progressDeadlineSeconds"
+_OTHERS: Final[dict[type[BaseModel], _Others]] = {
+    res.ObjectMeta: _Others("generateName managedFields selfLink deletionGracePeriodSeconds"),
+    res.Namespace: _Others("spec"),
+    res.ConfigMap: _Others("immutable"),
+    res.Secret: _Others("immutable"),
+    core.ServiceSpec: _Others(
+        "clusterIPs ipFamilies ipFamilyPolicy healthCheckNodePort loadBalancerIP loadBalancerClass"
+        " trafficDistribution"
+    ),
+    core.ContainerPort: _Others(ignored="hostPort hostIP"),
+    workloads.TemplateMeta: _Others("name namespace generateName creationTimestamp", "finalizers"),
+    workloads.ClaimTemplate: _Others("apiVersion kind spec status"),
+    workloads.ReplicasSpec: _Others(f"{_REPLICAS} strategy", "minReadySeconds paused"),
+    workloads.StatefulSetSpec: _Others(
+        f"{_REPLICAS} updateStrategy persistentVolumeClaimRetentionPolicy", "minReadySeconds"
+    ),
+    workloads.JobSpec: _Others(
+        "selector manualSelector podReplacementPolicy ttlSecondsAfterFinished",
+        "activeDeadlineSeconds completionMode podFailurePolicy successPolicy backoffLimitPerIndex"
+        " maxFailedIndexes managedBy scheduling",
+    ),
+    pod_spec.Spec: _Others(
+        "nodeName tolerations schedulerName priority priorityClassName preemptionPolicy imagePullSecrets os"
+        " overhead",
+        "activeDeadlineSeconds affinity automountServiceAccountToken ephemeralContainers evictionResponders"
+        " hostAliases hostIPC hostPID hostUsers hostnameOverride nodeSelector readinessGates resourceClaims"
+        " resources runtimeClassName schedulingGates schedulingGroup securityContext serviceAccount"
+        " serviceAccountName setHostnameAsFQDN shareProcessNamespace terminationGracePeriodSeconds"
+        " topologySpreadConstraints workloadRef",
+    ),
+    pod_spec.Container: _Others(
+        "imagePullPolicy terminationMessagePath terminationMessagePolicy resizePolicy",
+        "lifecycle restartPolicyRules securityContext stdin stdinOnce tty volumeDevices",
+    ),
+    pod_spec.Volume: _Others(  # `rules.limits` has a warning of its own for them
+        "awsElasticBlockStore azureDisk azureFile cephfs cinder csi ephemeral fc flexVolume flocker"
+        " gcePersistentDisk gitRepo glusterfs hostPath image iscsi nfs photonPersistentDisk portworxVolume"
+        " quobyte rbd scaleIO storageos vsphereVolume"
+    ),
+    pod_spec.Mount: _Others(ignored="mountPropagation recursiveReadOnly bindMountOptions"),
+    pod_spec.Probe: _Others(ignored="grpc terminationGracePeriodSeconds"),
+    pod_spec.HttpCall: _Others(ignored="protocol"),
+    pod_spec.FieldSource: _Others("apiVersion"),
+    pod_spec.ValueSource: _Others(ignored="fileKeyRef"),
+    pod_spec.Files: _Others(ignored="defaultUser"),
+    pod_spec.FieldFiles: _Others(ignored="defaultUser"),
+    pod_spec.Projected: _Others(ignored="defaultUser"),
+    pod_spec.EmptyDir: _Others("medium", "sizeLimit mode"),
+}
+_DEFAULTS: Final = {
+    "terminationGracePeriodSeconds": 30,
+    "serviceAccount": "default",
+    "serviceAccountName": "default",
+    "completionMode": "NonIndexed",
+    "mountPropagation": "None",
+    "hostUsers": True,
+}
+"""What Kubernetes fills in, where it is not empty."""
+_SIMILAR: Final = 0.75
+
+
+def misspelt(resource: res.Resource) -> Iterator[Refusal]:
+    """Yield unknown fields that resemble known ones. Raises ValidationError."""
+    for path, model, name, _ in _extras(resource):
+        known = [field.alias or own for own, field in model.model_fields.items()]
+        known += " ".join(_OTHERS.get(model, _Others())).split()
+        if name not in known and (close := difflib.get_close_matches(name, known, 1, _SIMILAR)):
+            yield Refusal(f"{path}{name}: unknown field", f"did you mean {close[0]}?")
+
+
+def ignored(resource: res.Resource) -> Iterator[str]:
+    """Yield the paths of the fields that would have an effect on a cluster. Raises ValidationError."""
+    for path, model, name, value in _extras(resource):
+        is_default = value == _DEFAULTS[name] if name in _DEFAULTS else not value
+        if not is_default and name not in _OTHERS.get(model, _Others()).harmless.split():
+            yield f"{path}{name}"
+
+
+def _extras(resource: res.Resource) -> Iterator[tuple[str, type[BaseModel], str, Any]]:
+    if isinstance(resource, res.Core) and type(resource) not in (res.Node, res.EndpointSlice):
+        yield from _walk(resource, "")
+
+
+def _walk(found: BaseModel, path: str) -> Iterator[tuple[str, type[BaseModel], str, Any]]:
+    """Yield the fields that the models do not have: the path to each, its model, name and value."""
+    if isinstance(found, core.PodSpec):
+        found = pod_spec.Spec.of(found)
+    for name, value in (found.model_extra or {}).items():
+        yield path, type(found), name, value
+    for name, field in type(found).model_fields.items():
+        value, inner = getattr(found, name), f"{path}{field.alias or name}."
+        if isinstance(value, BaseModel) and name != "status":
+            yield from _walk(value, inner)
+        elif isinstance(value, list):
+            for index, item in enumerate(value):
+                if isinstance(item, BaseModel):
+                    yield from _walk(item, f"{inner}{getattr(item, 'name', '') or index}.")

@@ -1,0 +1,78 @@
+"""Which packages of services run in one process of a lab: an address leads to one process only."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from juneau.control.api.installation import Installation
+from juneau.control.api.manifest.problems import Manifest
+from juneau.control.api.resources import Subnet, Vpc
+from juneau.services.framework import VirtualService
+from juneau.services.load import NODE_DAEMON, Package, load_package, own_services
+
+
+class Sharing(NamedTuple):
+    places: dict[str, int]
+    """As `load.placed` takes them."""
+    warnings: list[str]
+    clashes: list[str]
+    """What the warnings begin with."""
+
+
+def of_packages(packages: Sequence[Package], found: Installation, manifests: Sequence[Manifest]) -> Sharing:
+    """Raises LoadError."""
+    enabled = _enabled(found, manifests) if packages else set()
+    own = [service for service in own_services() if service.name in enabled] if enabled else []
+    return share({each.name: load_package(each) for each in packages}, own)
+
+
+def share(packages: Mapping[str, Sequence[VirtualService]], own: Sequence[VirtualService]) -> Sharing:
+    """`packages`: the services of others, by package. `own`: the built-in ones that are enabled."""
+    groups: list[list[str]] = []
+    for name in packages:
+        offsets = _offsets(packages[name])
+        near = [group for group in groups if any(offsets & _offsets(packages[other]) for other in group)]
+        groups = [group for group in groups if group not in near] + [[*(n for g in near for n in g), name]]
+    found = Sharing({}, [], [])
+    for number, group in enumerate(groups, NODE_DAEMON + 1):
+        services = [service for name in group for service in packages[name]]
+        built_in = [service for service in own if service.offset in _offsets(services)]
+        if built_in and all(map(_has_only_handlers, services)):
+            place, result = NODE_DAEMON, "they run in the node daemon, without a sandbox and without --reload"
+        elif built_in:
+            place, result = number, "the built-in one keeps the address"
+        elif len(group) > 1:
+            place, result = number, "their packages share a worker"
+        else:
+            continue
+        found.places.update(dict.fromkeys(group, place))
+        clashes = "; ".join(_clashes([*services, *built_in]))
+        found.clashes.append(clashes)
+        found.warnings.append(f"{clashes}, so {result} (a cluster refuses this: choose another offset)")
+    return found
+
+
+def _enabled(found: Installation, manifests: Sequence[Manifest]) -> set[str]:
+    """Return the names of the services that run in at least one of the Subnets of these manifests."""
+    resources = [manifest.resource for manifest in manifests]
+    vpcs = {each.name: each.spec.virtual_services for each in resources if isinstance(each, Vpc)}
+    levels = ((vpcs.get(s.spec.vpc, {}), s.spec.virtual_services) for s in resources if isinstance(s, Subnet))
+    distinct = {repr(each): each for each in levels}
+    return {service.name for each in distinct.values() for service in found.enabled(*each)}
+
+
+def _offsets(services: Sequence[VirtualService]) -> set[int]:
+    return {service.offset for service in services if service.offset is not None}
+
+
+def _has_only_handlers(service: VirtualService) -> bool:
+    """Servers that a service opens itself get its virtual address in a worker only."""
+    return bool(service.listeners()) and type(service).serve is VirtualService.serve
+
+
+def _clashes(services: Sequence[VirtualService]) -> Iterator[str]:
+    for offset in sorted(_offsets(services)):
+        names = [service.name for service in services if service.offset == offset]
+        if len(names) > 1:
+            yield f"services {' and '.join(names)} have the offset {offset}"

@@ -1,0 +1,302 @@
+"""What the rule sets of one Vpc grant to classes of Pods, within quotas. Pure.
+
+The Pods of each other Vpc that it can reach have classes apart from its own, and quotas apart from those.
+However many they are, traffic inside the Vpc is not affected.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterator, Mapping
+from typing import Final, TypeAlias
+
+from juneau.model.netpol.peer_classes import Classes, Group, LabelsOf, Moves, Peers, Questions
+from juneau.model.netpol.policy_parts import (
+    COMPARISONS,
+    NAMESPACE_ENTRIES,
+    REMOTE_ENTRIES,
+    VPC_ENTRIES,
+    VPC_SELECTORS,
+    Changes,
+    Layer,
+    Part,
+    RuleSet,
+)
+from juneau.model.netpol.port_sets import PortSet, Unions, pack, port_set
+from juneau.model.netpol.semantics import Member, Pods
+from juneau.model.steps import Budget, OverQuota, Steps, largest_beyond
+
+_Account: TypeAlias = tuple[Group, str]
+"""Stands for what the rule sets of a namespace grant to the classes of a Group."""
+TOO_MANY_ENTRIES: Final = f"more than {NAMESPACE_ENTRIES} map entries"
+
+
+class _Scope:
+    def __init__(self, group: Group, classes: Classes, *, is_own: bool) -> None:
+        self.group, self.classes = group, classes
+        self.remote = None if is_own else group
+        self.granted: dict[int, dict[int, PortSet]] = {}
+        """By rule set and class."""
+        self.counted: dict[RuleSet, int] = {}
+        """An upper bound of the entries that each needs."""
+        self.outdated: set[RuleSet] = set()
+        """Those that ask for a class that has come or gone."""
+
+
+class ClassGrants:
+    """After `link` and `unlink`, run `classify`, `count` and `grant`."""
+
+    def __init__(self, vpc: str, labels_of: LabelsOf) -> None:
+        self._vpc, self._own, self._labels_of = vpc, Group(vpc), labels_of
+        self.askers: dict[int, set[RuleSet]] = {}
+        """By `Pods.number`."""
+        self._questions = Questions()
+        """One without askers still tells classes apart for a while, so that fewer classes change."""
+        self._fresh: list[Pods] = []
+        self._changed: set[RuleSet] = set()
+        self._scopes: dict[Group, _Scope] = {}
+        self._needed: Counter[_Account] = Counter()
+        self._recount: set[_Account] = set()
+        self._own_loads: dict[_Account, int] = {}
+        self._remote_loads: dict[_Account, int] = {}
+        self._too_large: set[_Account] = set()
+        """Above the quota of a namespace. The others are in the loads."""
+        self._denied: set[_Account] = set()
+        self._flipped: set[_Account] = set()
+
+    # Results
+
+    def granted(self, part: Part) -> PortSet | None:
+        scope = self._scopes.get(part.remote or self._own)
+        return scope.granted.get(part.id[0], {}).get(part.id[1]) if scope else None
+
+    def class_at(self, part: Part) -> int:
+        scope = self._scopes.get(part.remote or self._own)
+        return scope.classes.at.get(part.id[0], 0) if scope else 0
+
+    def example(self, number: int) -> Member | None:
+        return next(filter(None, (each.classes.example(number) for each in self._scopes.values())), None)
+
+    def parts(self) -> Iterator[Part]:
+        for scope in self._scopes.values():
+            yield from self._parts(scope)
+
+    def own_parts(self, number: int) -> Iterator[Part]:
+        """Yield those of a rule set for the Vpc's own Pods."""
+        own = self._scopes.get(self._own)
+        for each in own.granted.get(number, ()) if own else ():
+            yield Part(Layer.GRANTS, self._vpc, (number, each))
+
+    def refusal(self, found: RuleSet, *, remote: bool) -> str:
+        """Return what a rule set needs beyond a quota, for own Pods or for others. It names no other Vpc."""
+        for scope in self._scopes.values() if found.grants.pods else ():
+            if bool(scope.remote) != remote:
+                continue
+            whose = "Pods of other Vpcs" if remote else "Pods"
+            shared = f"with the other policies in Vpc {self._vpc}, more than"
+            if scope.classes.is_closed:
+                return f"{shared} {COMPARISONS} comparisons of selectors with {whose}"
+            if (scope.group, found.namespace) in self._too_large:
+                return f"{TOO_MANY_ENTRIES} for {whose}" if remote else TOO_MANY_ENTRIES
+            if (scope.group, found.namespace) in self._denied:
+                return f"{shared} {REMOTE_ENTRIES if remote else VPC_ENTRIES} map entries for {whose}"
+        return ""
+
+    @property
+    def is_over_quota(self) -> bool:
+        return bool(self._denied) or any(each.classes.is_closed for each in self._scopes.values())
+
+    # Changes
+
+    def link(self, found: RuleSet) -> Steps[None]:
+        """Raises OverQuota."""
+        asked = found.grants.pods
+        if len(self.askers) + len(asked.keys() - self.askers.keys()) > VPC_SELECTORS:
+            raise OverQuota(
+                f"with the other policies in Vpc {self._vpc}, more than {VPC_SELECTORS} selectors"
+            )
+        self._changed.add(found)
+        for number, (pods, _) in asked.items():
+            self.askers.setdefault(number, set()).add(found)
+            if number not in self._questions.all:
+                self._questions.add(pods)
+                self._fresh.append(pods)
+            yield
+
+    def unlink(self, found: RuleSet) -> Steps[None]:
+        """The caller then empties or replaces its grants."""
+        self._changed.add(found)
+        for number in found.grants.pods:
+            self.askers[number].remove(found)
+            if not self.askers[number]:
+                del self.askers[number]
+            yield
+
+    def relabel(self, name: str, old: Mapping[str, str] | None, new: Mapping[str, str] | None) -> Steps[bool]:
+        """The labels of a namespace have changed. Return whether classes may change."""
+        concerned = [each.classes for each in self._scopes.values() if name in each.classes.peers.namespaces]
+        for pods in self._questions.by_namespace.get("", ()) if concerned else ():
+            if pods.covers(name, old) != pods.covers(name, new):
+                for classes in concerned:
+                    classes.outdated |= classes.peers.namespaces[name]
+                return True
+            yield
+        return False
+
+    def watch(self, groups: Mapping[Group, Peers], changes: Changes) -> Steps[None]:
+        """Classify the Pods of these groups from now on."""
+        for group in self._scopes.keys() - groups.keys():
+            scope = self._scopes.pop(group)
+            del scope.classes.peers.watchers[self._vpc]
+            for part in self._parts(scope):
+                changes.add(part)
+                yield
+            for found in list(scope.counted):
+                self._charge(scope, found, 0)
+        for group in groups.keys() - self._scopes.keys():
+            classes = groups[group].watchers[self._vpc] = Classes(groups[group], self._labels_of)
+            self._scopes[group] = _Scope(group, classes, is_own=group == self._own)
+
+    def classify(self, *, retry: bool, forget: bool) -> Steps[bool]:
+        """Return whether a Pod has changed its class.
+
+        `retry`: also in groups that were over quota. `forget`: the questions without askers.
+        """
+        unused = len(self._questions.all) - len(self.askers)
+        if unused and (forget or unused > VPC_SELECTORS or not self.askers):
+            yield from self._forget()
+        for scope in self._scopes.values() if retry else ():
+            scope.classes.is_new |= scope.classes.is_closed
+        if not (yield from self._update()) and len(self._questions.all) > len(self.askers):
+            yield from self._forget()
+            yield from self._update()
+        return any(scope.classes.moves.places for scope in self._scopes.values())
+
+    def count(self, address_entries: Mapping[str, int], namespaces: Collection[str]) -> Steps[bool]:
+        """Decide what fits, before any entry is made. Return whether something no longer does.
+
+        `address_entries`: what each namespace needs besides; it may have changed for `namespaces`.
+        """
+        for scope in self._scopes.values():
+            classes = scope.classes
+            for question in classes.moves.questions:
+                scope.outdated.update(self.askers.get(question, ()))
+                yield
+            for found in scope.outdated | self._changed:
+                needed, asked = 0, found.grants.pods
+                for question in asked.keys() & classes.of_question.keys():
+                    pods, ports = asked[question]
+                    members = len(classes.of_question[question])
+                    needed += classes.named_ports[question] if pods.port else members * ports.entries
+                    yield
+                self._charge(scope, found, needed)
+                yield
+        self._recount.update((self._own, each) for each in namespaces)
+        return (yield from self._decide(address_entries))
+
+    def grant(self, sets_in: Mapping[str, Mapping[int, RuleSet]], changes: Changes) -> Steps[None]:
+        flipped: defaultdict[Group, set[RuleSet]] = defaultdict(set)
+        for group, namespace in self._flipped:
+            flipped[group].update(sets_in.get(namespace, {}).values())
+        for group, scope in self._scopes.items():
+            moves, scope.classes.moves = scope.classes.moves, Moves()
+            whole, unions = self._changed | flipped[group], Unions()
+            for found in whole | scope.outdated:
+                yield from self._grant(
+                    scope, found, None if found in whole else moves.classes, unions, changes
+                )
+            scope.outdated = set()
+            for place in moves.places:
+                changes.add(Part(Layer.CLASS, self._vpc, (place,), scope.remote))
+                yield
+        self._changed, self._flipped = set(), set()
+
+    def _parts(self, scope: _Scope) -> Iterator[Part]:
+        for number, classes in scope.granted.items():
+            yield from (Part(Layer.GRANTS, self._vpc, (number, each), scope.remote) for each in classes)
+        yield from (Part(Layer.CLASS, self._vpc, (place,), scope.remote) for place in scope.classes.at)
+
+    def _forget(self) -> Steps[None]:
+        known, self._questions, self._fresh = self._questions.all, Questions(), []
+        for number in self.askers:
+            self._questions.add(known[number])
+            yield
+        for scope in self._scopes.values():
+            scope.classes.is_new = True
+
+    def _update(self) -> Steps[bool]:
+        """Return False if a group has gone over quota. Of other Vpcs, the largest ones do."""
+        fresh, self._fresh = self._fresh, []
+        own, remote = Budget(COMPARISONS, ""), Budget(COMPARISONS, "")
+        over: set[Group] = set()
+        for scope in sorted(self._scopes.values(), key=lambda each: len(each.classes.peers.members)):
+            try:
+                yield from scope.classes.update(self._questions, fresh, remote if scope.remote else own)
+            except OverQuota:
+                over.add(scope.group)
+        matches = {group: each.classes.matches for group, each in self._scopes.items() if group not in over}
+        if matches.pop(self._own, 0) > COMPARISONS:
+            over.add(self._own)
+        over |= largest_beyond(matches, COMPARISONS)
+        for group in over:
+            yield from self._scopes[group].classes.close()
+        return not over
+
+    def _charge(self, scope: _Scope, found: RuleSet, needed: int) -> None:
+        if change := needed - scope.counted.pop(found, 0):
+            self._needed[scope.group, found.namespace] += change
+            self._recount.add((scope.group, found.namespace))
+        if needed:
+            scope.counted[found] = needed
+
+    def _decide(self, address_entries: Mapping[str, int]) -> Steps[bool]:
+        if not self._recount:
+            return False
+        while self._recount:
+            group, namespace = account = self._recount.pop()
+            loads = self._own_loads if group == self._own else self._remote_loads
+            besides = address_entries.get(namespace, 0) if group == self._own else 0
+            loads.pop(account, None)
+            self._too_large.discard(account)
+            if not self._needed[account]:
+                del self._needed[account]
+            elif self._needed[account] + besides > NAMESPACE_ENTRIES:
+                self._too_large.add(account)
+            else:
+                loads[account] = self._needed[account]
+            yield
+        before = self._denied
+        self._denied = self._too_large | largest_beyond(self._own_loads, VPC_ENTRIES)
+        self._denied |= largest_beyond(self._remote_loads, REMOTE_ENTRIES)
+        self._flipped |= before ^ self._denied
+        return not self._denied <= before
+
+    def _grant(
+        self, scope: _Scope, found: RuleSet, only: set[int] | None, unions: Unions, changes: Changes
+    ) -> Steps[None]:
+        """`only`: the other classes keep what they have."""
+        asked, of_question = found.grants.pods, scope.classes.of_question
+        wanted: defaultdict[int, set[PortSet]] = defaultdict(set)
+        is_denied = (scope.group, found.namespace) in self._denied
+        for question in () if is_denied else asked.keys() & of_question.keys():
+            (pods, ports), classes = asked[question], of_question[question]
+            for number in classes if only is None else classes.keys() & only:
+                if name := pods.port:
+                    ports = yield from port_set(pack(name.protocol, each, each) for each in classes[number])
+                wanted[number].add(ports)
+                yield
+            yield
+        granted = scope.granted.setdefault(found.number, {})
+        for number in (granted.keys() if only is None else granted.keys() & only) - wanted.keys():
+            del granted[number]
+            changes.add(Part(Layer.GRANTS, self._vpc, (found.number, number), scope.remote))
+            yield
+        for number, sets in wanted.items():
+            ports = yield from unions.of(sets)
+            if granted.get(number) != ports:
+                granted[number] = ports
+                changes.add(Part(Layer.GRANTS, self._vpc, (found.number, number), scope.remote))
+            yield
+        if not granted:
+            del scope.granted[found.number]
+        yield

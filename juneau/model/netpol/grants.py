@@ -1,0 +1,104 @@
+"""Compiles the rules of some policies into what they grant to addresses and to Pods. Pure.
+
+The cost is linear in the rules and in the result, and is charged to a budget before it arises.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final, NamedTuple
+
+from juneau.model.netpol.port_sets import ALL_PORTS, PortSet, Unions, cut, number_of, pack, port_set
+from juneau.model.netpol.semantics import Block, Direction, Member, Pods, Policy, PortName, with_port
+from juneau.model.steps import Budget, Steps
+
+_PREFIX_COST: Final = 2
+_NAME_COST: Final = 4
+
+
+class Addresses(NamedTuple):
+    """The longest prefix that has an address counts, so each also has the ports of those around it.
+
+    An exception is no entry, but a gap between entries.
+    """
+
+    prefixes: Mapping[int, PortSet] = {}
+    """By `first address << 8 | length`."""
+    port_sets: Sequence[PortSet] = ()
+    """The different ones."""
+    entries: int = 0
+    number: int = 0
+    """It differs if the prefixes or their ports do."""
+
+
+class Grants(NamedTuple):
+    addresses: Addresses = Addresses()
+    pods: Mapping[int, tuple[Pods, PortSet]] = {}
+    """By `Pods.number`. With `Pods.port`, each Pod has its own ports instead."""
+
+
+def compile_grants(
+    policies: Iterable[Policy], direction: Direction, pod: Member, work: Budget, entries: Budget
+) -> Steps[Grants]:
+    """`pod`: one that the policies select. `entries` is charged for the addresses. Raises OverQuota."""
+    unions = Unions(work)
+    own: defaultdict[PortName, list[int]] = defaultdict(list)
+    for name, number in pod.ports if direction is Direction.INGRESS else ():
+        own[name].append(pack(name.protocol, number, number))
+    granted: defaultdict[Pods | Block, set[PortSet]] = defaultdict(set)
+    for policy in policies:
+        for peers, ports, names in (yield from policy.body.rules(direction)):
+            if direction is Direction.EGRESS:
+                work.spend(_NAME_COST * len(peers) * len(names))
+                for named in (with_port(peer, name) for name in names for peer in peers):
+                    granted[named].add(ALL_PORTS)
+                    yield
+            elif found := [own[name] for name in names if name in own]:
+                work.spend(sum(map(len, found)) + len(ports.packed))
+                ports = yield from port_set([*ports.packed, *(n for each in found for n in each)])
+            for peer in peers if ports.entries else ():
+                granted[peer].add(ports)
+                yield
+        yield
+    blocks, pods = {}, {}
+    for peer, sets in granted.items():
+        if isinstance(peer, Block):
+            blocks[peer] = yield from unions.of(sets)
+        else:
+            pods[peer.number] = peer, (yield from unions.of(sets))
+        yield
+    return Grants((yield from compile_addresses(blocks, work, entries)), pods)
+
+
+def compile_addresses(blocks: Mapping[Block, PortSet], work: Budget, entries: Budget) -> Steps[Addresses]:
+    """Raises OverQuota."""
+    work.spend(_PREFIX_COST * sum(each.prefixes for each in blocks))
+    own: dict[int, PortSet] = {}
+    shared: defaultdict[int, set[PortSet]] = defaultdict(set)  # the prefixes of several blocks
+    for each, ports in blocks.items():
+        for first, last in each.ranges():
+            for start, length in cut(first, last, 32):
+                if own.setdefault(start << 8 | length, ports) is not ports:
+                    shared[start << 8 | length].add(ports)
+            yield
+    unions, left, meaning = Unions(work), entries.left, array("Q")
+    prefixes: dict[int, PortSet] = {}
+    port_sets: dict[int, PortSet] = {}
+    around: list[tuple[int, PortSet]] = []  # the last address and the ports of each
+    for key in sorted(own):
+        yield
+        first, length, ports = key >> 8, key & 0xFF, own[key]
+        while around and around[-1][0] < first:
+            around.pop()
+        if around or key in shared:
+            ports = yield from unions.of({ports, *shared.get(key, ()), *(each for _, each in around[-1:])})
+            if around and ports == around[-1][1]:
+                continue
+        entries.spend(1 if ports.number in port_sets else 1 + ports.entries)
+        prefixes[key] = port_sets.setdefault(ports.number, ports)
+        meaning.extend((key, ports.number))
+        around.append((first + (1 << 32 - length) - 1, ports))
+    number = number_of(meaning.tobytes()) if prefixes else 0
+    return Addresses(prefixes, tuple(port_sets.values()), left - entries.left, number)

@@ -1,0 +1,78 @@
+"""What NetworkPolicies become on a node, in parts that are written separately, and the quotas for it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from enum import IntEnum
+from typing import Final, NamedTuple
+
+from juneau.model.netpol.grants import Grants
+from juneau.model.netpol.peer_classes import Group
+from juneau.model.netpol.semantics import Direction, Member, Policy
+
+NAMESPACE_ENTRIES: Final = 32_768
+NAMESPACE_WORK: Final = 131_072
+"""To compile the rule sets of a namespace: about one for each list item, prefix and merged range of ports."""
+VPC_SELECTORS: Final = 8_192
+VPC_ENTRIES: Final = 131_072
+"""For classes of the Vpc's own Pods."""
+REMOTE_ENTRIES: Final = 32_768
+"""For classes of the Pods of all other Vpcs."""
+COMPARISONS: Final = 262_144
+"""Of a selector and a Pod: in one change, and those that match. Once for own Pods, once for all others."""
+
+
+class Layer(IntEnum):
+    """In the order of writing."""
+
+    ADDRESSES = 1
+    """What a rule set grants to addresses. `Part.id` has its number."""
+    GRANTS = 2
+    """What it grants to a class: both numbers."""
+    CLASS = 3
+    """Of a place."""
+    GUARD = 4
+    """The rule sets of an interface: its ifindex."""
+
+
+class Part(NamedTuple):
+    layer: Layer
+    vpc: str
+    """Whose policies need it."""
+    id: tuple[int, ...]
+    remote: Group | None = None
+    """The Pods of another Vpc that it is about."""
+
+
+@dataclass(slots=True, eq=False)
+class RuleSet:
+    number: int
+    namespace: str
+    direction: Direction
+    selectors: frozenset[int]
+    """The numbers of the `podSelector`s of its policies."""
+    pod: Member
+    """One that uses it. All have the same named ports."""
+    users: int = 0
+    policies: Sequence[Policy] = ()
+    grants: Grants = field(default_factory=Grants)
+    work: int = 0
+    refusal: str = ""
+    """Not empty: it grants nothing, because it needs this."""
+
+
+class Changes:
+    """The result of a change."""
+
+    def __init__(self) -> None:
+        self._parts: dict[Layer, dict[Part, None]] = {layer: {} for layer in Layer}
+        self.problems: dict[Policy, str] = {}
+        """Policies that allow less than they say, and why. They may have been reported before."""
+
+    def add(self, part: Part) -> None:
+        self._parts[part.layer][part] = None
+
+    def parts(self) -> list[Part]:
+        """In the order of writing."""
+        return [part for of_layer in self._parts.values() for part in of_layer]

@@ -1,0 +1,353 @@
+"""Turns NetworkPolicies into what a node's data path looks up: classes of peers, and rule sets. Pure.
+
+A *rule set* is what the policies permit in one direction, for the Pods of this node that the same
+`podSelector`s select. A *class* stands for the peers that the same selectors match. Only the selectors count
+that one Vpc's Pods on this node need, so most peers have no class. The numbers of both follow from their
+meaning: a new daemon finds the same ones, and a number never gets another meaning.
+
+The `set_` methods only note a change. `settle` does the work, in short steps, and returns the parts that have
+changed. Write them in their order, and remove the empty ones afterwards: then no packet is denied on the way
+that is allowed both before and after. Results may be read between the steps, but nothing may be set.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from ipaddress import IPv4Address
+from typing import Final
+
+from juneau.model.netpol.grants import Addresses
+from juneau.model.netpol.peer_classes import Group, Peers
+from juneau.model.netpol.policy_parts import Changes, Layer, Part, RuleSet
+from juneau.model.netpol.port_sets import PortSet, number_of
+from juneau.model.netpol.semantics import NAME_LABEL, Call, Direction, Member, Policy, Selector
+from juneau.model.netpol.vpc_rules import Context, VpcRules
+from juneau.model.steps import Steps
+
+_SYSTEM: Final = {"kube-system": {NAME_LABEL: "kube-system"}}
+"""A lab need not have the namespace of `dns_server`."""
+
+
+class _Selecting:
+    """The policies of a namespace that have the same `podSelector`."""
+
+    def __init__(self, selector: Selector) -> None:
+        self.selector, self.text = selector, repr(selector)
+        self.policies: dict[Direction, dict[str, Policy]] = {direction: {} for direction in Direction}
+
+
+@dataclass(slots=True)
+class _Guarded:
+    vpc: str
+    pod: Member
+    selectors: set[int] = field(default_factory=set)
+    sets: dict[Direction, RuleSet] = field(default_factory=dict)
+
+
+class RuleSets:
+    def __init__(self, reach: Callable[[str], Collection[Group]]) -> None:
+        """`reach` returns the Pods of other Vpcs that a Vpc can reach. See `reach_changed`."""
+        self._reach = reach
+        self._context = Context(self._policies_of, self._reachable, self.labels_of)
+        self.policies: dict[tuple[str, str], Policy] = {}
+        self.namespaces: dict[str, Mapping[str, str]] = {}
+        self.vpc_at: dict[int, str] = {}
+        """By the place of a peer."""
+        self._selecting: dict[str, dict[int, _Selecting]] = {}
+        """By namespace and `Selector.number`."""
+        self._peers: defaultdict[Group, Peers] = defaultdict(Peers)
+        self._places: dict[tuple[str, IPv4Address], int] = {}
+        self._backends: Counter[tuple[str, IPv4Address]] = Counter()
+        self._guarded: dict[int, _Guarded] = {}
+        self._guarded_in: dict[str, set[int]] = {}
+        self._vpcs: dict[str, VpcRules] = {}
+        # What `settle` has to do
+        self._new_selectors: defaultdict[str, dict[int, Selector]] = defaultdict(dict)
+        self._new_guarded: dict[int, tuple[str, Member] | None] = {}
+        self._old_labels: dict[str, Mapping[str, str] | None] = {}
+        self._unsettled: set[str] = set()
+
+    # Changes. None removes.
+
+    def set_policy(self, namespace: str, name: str, policy: Policy | None) -> None:
+        old = self.policies.get((namespace, name))
+        if policy is old:
+            return
+        selecting = self._selecting.setdefault(namespace, {})
+        if old is not None:
+            del self.policies[namespace, name]
+            by_direction = selecting[old.selector.number].policies if old.directions else {}
+            for direction in old.directions:
+                del by_direction[direction][name]
+            if old.directions and not any(by_direction.values()):
+                del selecting[old.selector.number]
+        if policy is not None:
+            self.policies[namespace, name] = policy
+            for direction in policy.directions:
+                if policy.selector.number not in selecting:
+                    selecting[policy.selector.number] = _Selecting(policy.selector)
+                selecting[policy.selector.number].policies[direction][name] = policy
+        if not selecting:
+            del self._selecting[namespace]
+        self._new_selectors[namespace] |= {p.selector.number: p.selector for p in (old, policy) if p}
+
+    def set_namespace(self, name: str, labels: Mapping[str, str] | None) -> None:
+        if labels != self.namespaces.get(name):
+            self._old_labels.setdefault(name, self.labels_of(name))
+            self.namespaces.pop(name, None)
+            if labels is not None:
+                self.namespaces[name] = labels
+
+    def set_peer(self, place: int, vpc: str, pod: Member | None) -> None:
+        """Say who has an address, on this node or another. `place`: from `place_of`."""
+        old, old_vpc = self.peer(place), self.vpc_at.get(place, "")
+        if pod == old and (pod is None or vpc == old_vpc):
+            return
+        if old is not None:
+            del self.vpc_at[place]
+            if self._places.get((old_vpc, old.address)) == place:
+                del self._places[old_vpc, old.address]
+            self._put(Group(old_vpc), place, None)
+            self._put(Group(old_vpc, only_backends=True), place, None)
+        if pod is not None:
+            self.vpc_at[place], self._places[vpc, pod.address] = vpc, place
+            self._put(Group(vpc), place, pod)
+            if (vpc, pod.address) in self._backends:
+                self._put(Group(vpc, only_backends=True), place, pod)
+
+    def count_backend(self, vpc: str, address: IPv4Address, change: int) -> None:
+        """Count how often an address is a backend of a Service that other Vpcs may call."""
+        self._backends[vpc, address] += change
+        count = self._backends[vpc, address]
+        if not count:
+            del self._backends[vpc, address]
+        if count in (0, change) and (place := self._places.get((vpc, address))) is not None:
+            self._put(Group(vpc, only_backends=True), place, self.peer(place) if count else None)
+
+    def set_guarded(self, ifindex: int, vpc: str, pod: Member | None) -> None:
+        """Say who has an interface of this node."""
+        old = self._guarded.get(ifindex)
+        self._new_guarded[ifindex] = wanted = (vpc, pod) if pod else None
+        if wanted == (old and (old.vpc, old.pod)):
+            del self._new_guarded[ifindex]
+
+    def reach_changed(self, vpc: str) -> None:
+        if vpc in self._vpcs:
+            self._vpcs[vpc].is_reach_outdated = True
+            self._unsettled.add(vpc)
+
+    def review(self) -> None:
+        """Forget the selectors that are no longer used, and try again what is over quota."""
+        for name, rules in self._vpcs.items():
+            rules.needs_review = True
+            self.reach_changed(name)
+        for group in [group for group, each in self._peers.items() if not each.members and not each.watchers]:
+            del self._peers[group]
+
+    def settle(self) -> Steps[Changes]:
+        changes = Changes()
+        known: dict[object, int] = {}
+        while self._new_selectors:
+            yield from self._follow_selectors(*self._new_selectors.popitem(), known, changes)
+        while self._new_guarded:
+            yield from self._follow_guarded(*self._new_guarded.popitem(), known, changes)
+        while self._old_labels:
+            name, old = self._old_labels.popitem()
+            for rules in self._vpcs.values():
+                if (yield from rules.classes.relabel(name, old, self.labels_of(name))):
+                    self._unsettled.add(rules.name)
+        while self._unsettled:
+            rules = self._vpcs[self._unsettled.pop()]
+            yield from rules.settle(changes)
+            if not rules.sets:
+                del self._vpcs[rules.name]
+        return changes
+
+    # Results
+
+    def parts(self) -> Iterator[Part]:
+        """Yield all that are not empty."""
+        for rules in self._vpcs.values():
+            yield from rules.parts()
+        yield from (Part(Layer.GUARD, each.vpc, (n,)) for n, each in self._guarded.items() if each.sets)
+
+    def needed_by(self, ifindex: int) -> Iterator[Part]:
+        """Yield the parts that must be written before an interface is connected."""
+        if (guarded := self._guarded.get(ifindex)) and guarded.sets:
+            for each in guarded.sets.values():
+                yield from self._vpcs[guarded.vpc].parts_of(each.number)
+            yield Part(Layer.GUARD, guarded.vpc, (ifindex,))
+
+    def addresses(self, part: Part) -> Addresses:
+        found = self._vpcs[part.vpc].sets.get(part.id[0]) if part.vpc in self._vpcs else None
+        return found.grants.addresses if found else Addresses()
+
+    def granted(self, part: Part) -> PortSet | None:
+        return self._vpcs[part.vpc].classes.granted(part) if part.vpc in self._vpcs else None
+
+    def class_at(self, part: Part) -> int:
+        """0: it has none."""
+        return self._vpcs[part.vpc].classes.class_at(part) if part.vpc in self._vpcs else 0
+
+    def guard(self, ifindex: int, vpc: str | None = None) -> Mapping[Direction, int]:
+        """Return the rule set for each direction in which an interface is isolated, if it is in `vpc`."""
+        guarded = self._guarded.get(ifindex)
+        if guarded is None or vpc not in (None, guarded.vpc):
+            return {}
+        return {direction: each.number for direction, each in guarded.sets.items()}
+
+    def problem(self, ifindex: int, direction: Direction, *, remote: bool = False) -> str:
+        """Return the quota because of which an interface is allowed less; `remote`: also to other Vpcs."""
+        guarded = self._guarded.get(ifindex)
+        if guarded is None or direction not in guarded.sets:
+            return ""
+        rules, found = self._vpcs[guarded.vpc], guarded.sets[direction]
+        return rules.problem(found) or (rules.problem(found, remote=True) if remote else "")
+
+    @property
+    def has_rules(self) -> bool:
+        """Whether any interface is isolated."""
+        return bool(self._vpcs)
+
+    @property
+    def interfaces(self) -> Collection[int]:
+        return self._guarded.keys()
+
+    def count_isolated(self, direction: Direction) -> int:
+        return sum(direction in each.sets for each in self._guarded.values())
+
+    def peer(self, place: int) -> Member | None:
+        return self._peers[Group(self.vpc_at[place])].members[place] if place in self.vpc_at else None
+
+    def example(self, ifindex: int, peer_class: int) -> Member | None:
+        """Return one of the members of a class, as the Vpc of an interface has it."""
+        rules = self._vpcs.get(self._guarded[ifindex].vpc) if ifindex in self._guarded else None
+        return rules.classes.example(peer_class) if rules else None
+
+    def guarded(self, ifindex: int) -> Member | None:
+        return self._guarded[ifindex].pod if ifindex in self._guarded else None
+
+    def isolating(self, pod: Member, direction: Direction) -> list[Policy]:
+        """Return the policies that isolate a Pod of any node, sorted by name."""
+        selecting = self._selecting.get(pod.namespace, {}).values()
+        matching = (each for each in selecting if each.selector.matches(pod.labels))
+        return sorted(_policies(matching, direction), key=lambda policy: policy.name)
+
+    def allowing(self, pod: Member, direction: Direction, call: Call) -> list[Policy]:
+        """Return those of `isolating` that permit a call."""
+        labels = self.labels_of(call.peer.namespace) if call.peer else None
+        return [each for each in self.isolating(pod, direction) if each.allows(direction, pod, call, labels)]
+
+    def labels_of(self, namespace: str) -> Mapping[str, str] | None:
+        return self.namespaces.get(namespace, _SYSTEM.get(namespace))
+
+    # Peers
+
+    def _put(self, group: Group, place: int, pod: Member | None) -> None:
+        peers = self._peers[group]
+        if pod is not None or place in peers.members:
+            peers.put(place, pod)
+            for vpc, classes in peers.watchers.items():
+                classes.outdated.add(place)
+                self._unsettled.add(vpc)
+        if not peers.members and not peers.watchers:
+            del self._peers[group]
+
+    def _reachable(self, vpc: str) -> dict[Group, Peers]:
+        return {group: self._peers[group] for group in (Group(vpc), *self._reach(vpc))}
+
+    # Rule sets
+
+    def _policies_of(self, found: RuleSet) -> list[Policy]:
+        selecting = self._selecting[found.namespace]
+        return list(_policies((selecting[each] for each in found.selectors), found.direction))
+
+    def _follow_selectors(
+        self, namespace: str, selectors: Mapping[int, Selector], known: dict[object, int], changes: Changes
+    ) -> Steps[None]:
+        """Policies with these `podSelector`s have come, changed or gone."""
+        selecting = self._selecting.get(namespace, {})
+        for rules in self._vpcs.values():
+            for found in rules.sets_in[namespace].values() if namespace in rules.sets_in else ():
+                if not found.selectors.isdisjoint(selectors):
+                    rules.outdated.add(found)
+                    self._unsettled.add(rules.name)
+                yield
+        for ifindex in self._guarded_in.get(namespace, ()):
+            guarded = self._guarded[ifindex]
+            if matching := (yield from _matching(selectors.values(), guarded.pod)):
+                guarded.selectors = (guarded.selectors - matching) | (matching & selecting.keys())
+                yield from self._guard(ifindex, guarded, guarded, known, changes)
+
+    def _follow_guarded(
+        self, ifindex: int, wanted: tuple[str, Member] | None, known: dict[object, int], changes: Changes
+    ) -> Steps[None]:
+        old, new = self._guarded.get(ifindex), _Guarded(*wanted) if wanted else None
+        if old is not None:
+            self._guarded_in[old.pod.namespace].remove(ifindex)
+            if not self._guarded_in[old.pod.namespace]:
+                del self._guarded_in[old.pod.namespace]
+        if new is None:
+            self._switch(ifindex, old, None, changes)
+            return
+        selectors = (each.selector for each in self._selecting.get(new.pod.namespace, {}).values())
+        new.selectors = yield from _matching(selectors, new.pod)
+        self._guarded_in.setdefault(new.pod.namespace, set()).add(ifindex)
+        yield from self._guard(ifindex, old, new, known, changes)
+
+    def _guard(
+        self, ifindex: int, old: _Guarded | None, new: _Guarded, known: dict[object, int], changes: Changes
+    ) -> Steps[None]:
+        """`known`: the numbers of rule sets that this change has computed."""
+        pod, sets = new.pod, {}
+        selecting = self._selecting.get(pod.namespace, {})
+        for direction in Direction:
+            yield
+            selectors = frozenset(each for each in new.selectors if selecting[each].policies[direction])
+            if not selectors:
+                continue
+            ports = pod.ports if direction is Direction.INGRESS else ()
+            key = direction, pod.namespace, selectors, ports
+            if old is new and direction in new.sets and new.sets[direction].selectors == selectors:
+                known[key] = new.sets[direction].number
+            elif key not in known:
+                ordered = sorted(
+                    (selecting[each] for each in selectors), key=lambda s: s.selector.requirements
+                )
+                texts = ", ".join(each.text for each in ordered)
+                known[key] = number_of(f"{direction} {pod.namespace} [{texts}] {sorted(ports)}")
+            found = self._vpcs[new.vpc].sets.get(known[key]) if new.vpc in self._vpcs else None
+            sets[direction] = found or RuleSet(known[key], pod.namespace, direction, selectors, pod)
+        self._switch(ifindex, old, _Guarded(new.vpc, pod, new.selectors, sets), changes)
+
+    def _switch(self, ifindex: int, old: _Guarded | None, new: _Guarded | None, changes: Changes) -> None:
+        """In one step, so that nobody sees an isolated interface without its rule sets."""
+        if new is None:
+            self._guarded.pop(ifindex, None)
+        else:
+            self._guarded[ifindex] = new
+        if old and new and old.sets == new.sets:
+            return
+        for guarded, change in ((new, 1), (old, -1)):
+            if guarded is not None and guarded.sets:
+                if guarded.vpc not in self._vpcs:
+                    self._vpcs[guarded.vpc] = VpcRules(guarded.vpc, self._context)
+                for found in guarded.sets.values():
+                    self._vpcs[guarded.vpc].use(found, change)
+                self._unsettled.add(guarded.vpc)
+                changes.add(Part(Layer.GUARD, guarded.vpc, (ifindex,)))
+
+
+def _policies(selecting: Iterable[_Selecting], direction: Direction) -> Iterator[Policy]:
+    return (policy for each in selecting for policy in each.policies[direction].values())
+
+
+def _matching(selectors: Iterable[Selector], pod: Member) -> Steps[set[int]]:
+    found = set()
+    for selector in selectors:
+        if selector.matches(pod.labels):
+            found.add(selector.number)
+        yield
+    return found

@@ -1,0 +1,158 @@
+"""The rule sets of one Vpc on a node. Nothing here is shared with another Vpc. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Mapping
+from typing import NamedTuple
+
+from juneau.model.netpol.class_grants import TOO_MANY_ENTRIES, ClassGrants
+from juneau.model.netpol.grants import Grants, compile_grants
+from juneau.model.netpol.peer_classes import Group, LabelsOf, Peers
+from juneau.model.netpol.policy_parts import NAMESPACE_ENTRIES, NAMESPACE_WORK, Changes, Layer, Part, RuleSet
+from juneau.model.netpol.semantics import Policy
+from juneau.model.steps import Budget, OverQuota, Steps
+
+
+class Context(NamedTuple):
+    """What a Vpc's rules need to know of the node."""
+
+    policies: Callable[[RuleSet], list[Policy]]
+    reach: Callable[[str], Mapping[Group, Peers]]
+    """Returns the Pods that a Vpc can reach, with its own."""
+    labels_of: LabelsOf
+
+
+class VpcRules:
+    """Say what has changed, then run `settle`."""
+
+    def __init__(self, name: str, context: Context) -> None:
+        self.name, self._context = name, context
+        self.sets: dict[int, RuleSet] = {}
+        self.sets_in: dict[str, dict[int, RuleSet]] = {}
+        """By namespace."""
+        self.classes = ClassGrants(name, context.labels_of)
+        self.outdated: set[RuleSet] = set()
+        """Their policies have changed."""
+        self.is_reach_outdated = True
+        self.needs_review = False
+        """Forget what is unused, and try again what is over quota."""
+        self._unused: set[RuleSet] = set()
+        self._kept: set[RuleSet] = set()
+        """Unused since the last change, in which Pods changed their classes. Until an interface had its new
+        rule set, the old one needed grants for the new classes."""
+        self._address_entries: dict[str, int] = {}
+
+    def use(self, found: RuleSet, change: int) -> None:
+        """Count the interfaces that have a rule set."""
+        if not found.users:
+            self.sets[found.number] = self.sets_in.setdefault(found.namespace, {})[found.number] = found
+            self.outdated.add(found)
+        found.users += change
+        (self._unused.discard if found.users else self._unused.add)(found)
+
+    def parts(self) -> Iterator[Part]:
+        for found in self.sets.values():
+            yield from self._address_part(found)
+        yield from self.classes.parts()
+
+    def parts_of(self, number: int) -> Iterator[Part]:
+        """Yield those of a rule set, except for Pods of other Vpcs."""
+        yield from self._address_part(self.sets[number])
+        yield from self.classes.own_parts(number)
+
+    def problem(self, found: RuleSet, *, remote: bool = False) -> str:
+        """Return why a rule set allows less than its policies say; `remote`: to Pods of other Vpcs."""
+        need = found.refusal or self.classes.refusal(found, remote=remote)
+        return need and f"the NetworkPolicies of namespace {found.namespace} need, on this node, {need}"
+
+    def settle(self, changes: Changes) -> Steps[None]:
+        review, self.needs_review = self.needs_review, False
+        namespaces = (
+            set(self.sets_in) if review else {each.namespace for each in self.outdated | self._unused}
+        )
+        outdated, self.outdated = self.outdated, set()
+        yield from self._drop(self._unused if review else self._unused & (self._kept | outdated), changes)
+        for namespace in namespaces:
+            yield from self._compile(namespace, outdated, changes)
+        yield from self._watch(changes)
+        classes = self.classes
+        forget = review or (bool(namespaces) and classes.is_over_quota)
+        if not (yield from classes.classify(retry=bool(namespaces), forget=forget)):
+            yield from self._drop(self._unused, changes)
+        if (yield from classes.count(self._address_entries, namespaces)):  # it may fit without what is unused
+            yield from self._drop(self._unused, changes)
+            yield from classes.classify(retry=False, forget=True)
+            yield from classes.count(self._address_entries, ())
+        yield from classes.grant(self.sets_in, changes)
+        self._kept = set(self._unused)
+        yield from self._watch(changes)
+        yield from self._report(self.sets_in if self.classes.is_over_quota else namespaces, changes)
+
+    def _watch(self, changes: Changes) -> Steps[None]:
+        """Without selectors, no Pod needs a class."""
+        if not self.classes.askers:
+            self.is_reach_outdated = True
+            yield from self.classes.watch({}, changes)
+        elif self.is_reach_outdated:
+            self.is_reach_outdated = False
+            yield from self.classes.watch(self._context.reach(self.name), changes)
+
+    def _address_part(self, found: RuleSet) -> Iterator[Part]:
+        if found.grants.addresses.entries:
+            yield Part(Layer.ADDRESSES, self.name, (found.number,))
+
+    def _drop(self, sets: Collection[RuleSet], changes: Changes) -> Steps[None]:
+        for found in list(sets):
+            self._unused.remove(found)
+            del self.sets[found.number], self.sets_in[found.namespace][found.number]
+            if not self.sets_in[found.namespace]:
+                del self.sets_in[found.namespace]
+            yield from self.classes.unlink(found)
+            for part in self._address_part(found):
+                changes.add(part)
+            found.grants = Grants()
+
+    def _compile(self, namespace: str, outdated: set[RuleSet], changes: Changes) -> Steps[None]:
+        """Compile the outdated and the refused rule sets of a namespace, the smallest first."""
+        used = [each for each in self.sets_in.get(namespace, {}).values() if each.users]
+        sizes = {each: 0 for each in used if each in outdated or each.refusal}
+        others = [each for each in used if each not in sizes]
+        need = f"more than {NAMESPACE_WORK} list items and prefixes"
+        work = Budget(NAMESPACE_WORK - sum(each.work for each in others), need)
+        left = NAMESPACE_ENTRIES - sum(each.grants.addresses.entries for each in others)
+        for found in sizes:
+            found.policies = self._context.policies(found)
+            for policy in found.policies:
+                if policy.body.problem:
+                    changes.problems[policy] = policy.body.problem
+                sizes[found] += 1 if policy.body.problem else 1 + policy.body.size
+                yield
+            yield from self.classes.unlink(found)
+        for found in sorted(sizes, key=lambda each: (sizes[each], each.number)):
+            before, available = found.grants.addresses, work.left
+            try:
+                work.spend(sizes[found])
+                entries = Budget(left, TOO_MANY_ENTRIES)
+                found.grants = yield from compile_grants(
+                    found.policies, found.direction, found.pod, work, entries
+                )
+                yield from self.classes.link(found)
+            except OverQuota as error:
+                found.grants, found.work, found.refusal = Grants(), 0, str(error)
+            else:
+                found.work, found.refusal, left = available - work.left, "", entries.left
+            if found.grants.addresses.number != before.number:
+                changes.add(Part(Layer.ADDRESSES, self.name, (found.number,)))
+        self._address_entries[namespace] = NAMESPACE_ENTRIES - left
+        if not used:
+            del self._address_entries[namespace]
+
+    def _report(self, namespaces: Collection[str], changes: Changes) -> Steps[None]:
+        """Of the policies of a rule set that is over quota, the largest is the one to look at."""
+        for namespace in namespaces:
+            for found in self.sets_in.get(namespace, {}).values():
+                problem = found.users and (self.problem(found) or self.problem(found, remote=True))
+                if problem:
+                    largest = max(found.policies, key=lambda each: (each.body.size, each.name))
+                    changes.problems.setdefault(largest, f"it allows less than it says, because {problem}")
+                yield

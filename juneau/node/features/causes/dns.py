@@ -1,0 +1,127 @@
+"""Resolves a name with the data from which DNS answers, or says why it has no address. No server is asked."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from ipaddress import IPv4Address
+from random import Random
+from typing import Final
+
+from juneau.control.api.manifest.problems import did_you_mean
+from juneau.control.api.resources import Key
+from juneau.model.cluster import ClusterView, Pod, Service
+from juneau.node.features.causes import Cause, Reason, services
+from juneau.services.dns import names
+from juneau.services.dns.message import Answer, Rcode, Type
+from juneau.services.dns.private_zones import PrivateNames
+from juneau.services.dns.zone import Zone
+
+_NDOTS: Final = 5
+_MOST_ALIASES: Final = 8
+_ASK: Final = "trace asks no DNS server: give the address that juneau dns query finds"
+
+
+class Names:
+    """As a Pod with the usual search list sees them."""
+
+    def __init__(self, view: ClusterView, pod: Pod) -> None:
+        self._view, self._pod, self._vpc = view, pod, view.vpcs[pod.vpc]
+        self._zone = Zone(view, domain=view.domain, ttl=0, serial=0, rng=Random())
+        self._private = PrivateNames(view, serial=0, rng=Random())
+
+    def resolve(self, name: str) -> IPv4Address | Cause:
+        """Raises ValueError if it is no name."""
+        name = name.lower()
+        names.encode(name)
+        for full in self._candidates(name):
+            if found := self._address(full):
+                return found
+        return self._why_not(name)
+
+    def _candidates(self, name: str) -> Iterator[str]:
+        domain = self._view.domain
+        searches = (
+            () if name.endswith(".") else (f"{self._pod.namespace}.svc.{domain}", f"svc.{domain}", domain)
+        )
+        longer = [f"{name}.{each}" for each in searches]
+        for full in [*longer, name] if name.count(".") < _NDOTS else [name, *longer]:
+            try:
+                names.encode(full)
+            except ValueError:  # too long with this suffix
+                continue
+            yield full.rstrip(".")
+
+    def _answer(self, name: str) -> Answer | None:
+        """In the order of the resolver. None: it would ask a server outside."""
+        wire, vpc = names.encode(name), self._vpc
+        if found := self._private.of_endpoint(wire, Type.A, vpc):
+            return found
+        if self._zone.contains(wire):
+            return self._zone.answer(wire, Type.A, vpc, self._view.subnets[self._pod.subnet].dns)
+        return self._private.of_zone(wire, Type.A, vpc)
+
+    def _address(self, name: str) -> IPv4Address | Cause | None:
+        """A Cause: the name is an alias that leads to no address."""
+        target = name
+        for _ in range(_MOST_ALIASES):
+            answer = self._answer(target)
+            if answer is None or not answer.answers:
+                if target == name:
+                    return None
+                cause = self._why_not(f"{target}.")
+                return cause._replace(text=f"{name} is an alias of {target}: {cause.text}")
+            if answer.answers[0].rtype == Type.A:
+                return IPv4Address(answer.answers[0].data)
+            target = names.text(answer.answers[0].data).rstrip(".")
+        return Cause(f"{name} leads through too many aliases", "correct the Services of type ExternalName")
+
+    def _why_not(self, written: str) -> Cause:
+        name, view = written.rstrip("."), self._view
+        for endpoint in view.endpoints_by_vpc.get(self._vpc.name, {}).values():
+            if name in endpoint.dns_names:
+                return services.not_accepted(endpoint)
+        of_services = [found for full in self._candidates(written) if (found := self._labels(full))]
+        for *host, service_name, namespace in of_services:
+            if service := view.services.get((namespace, service_name)):
+                return self._of_service(service, ".".join(host))
+        answer = self._answer(name)
+        if answer is not None and not self._zone.contains(names.encode(name)):
+            return self._of_zone(name, answer)
+        for *host, service_name, namespace in of_services:
+            is_local = answer is not None or "." not in written or name.endswith(".svc")
+            if is_local and not host and (service_name == name.partition(".")[0]):
+                advice = "for a Service of another namespace, write NAME.NAMESPACE"
+                return Cause(f"there is no Service {namespace}/{service_name}", advice)
+        if answer is not None:
+            return Cause(f"{name} has no address", "check its spelling")
+        return Cause(f"no Service, VpcEndpoint or DNSZone has the name {name}", _ASK)
+
+    def _labels(self, full: str) -> list[str]:
+        """Return those in front of `svc`, if there are enough for a Service and its namespace."""
+        left = full.removesuffix(f".svc.{self._view.domain}")
+        return left.split(".") if left != full and "." in left else []
+
+    def _of_zone(self, name: str, answer: Answer) -> Cause:
+        zones = self._view.zones_by_vpc[self._vpc.name].values()
+        found = (zone for zone in zones if f".{name}".endswith(f".{zone.domain}"))
+        key = Key("DNSZone", max(found, key=lambda zone: (len(zone.domain), zone.ready)).name)
+        if answer.rcode == Rcode.SERVFAIL:
+            text = f"{key}, or its DNSRecord for {name}, is not ready"
+            return Cause(text, "juneau get dnszones,dnsrecords shows which one")
+        return Cause(f"{key} has no address for {name}", "juneau get dnsrecords shows its names")
+
+    def _of_service(self, service: Service, host: str) -> Cause:
+        key, vpc = services.key_of(service), self._vpc.name
+        is_headless = service.cluster_ip is None and not service.external_name
+        if host and not is_headless:
+            return Cause(f"{key} is not headless, so it has no names for its Pods", f"leave out {host}")
+        if is_headless and service.vpc != vpc:
+            text = f"{key} is headless and belongs to Vpc {service.vpc}, so only Pods there can resolve it"
+            return Cause(text, "use a Service with a ClusterIP", Reason.DENIED, key)
+        if found := services.denied(self._view, service, vpc):
+            return found
+        if service.external_name:
+            return Cause(f"the externalName of {key} is no valid name", "correct it")
+        if known := sorted({each.label for each in self._zone.endpoints(service)}):
+            return Cause(f"no ready Pod of {key} has the name {host}", did_you_mean(host, known))
+        return services.no_backend(self._view, service)

@@ -1,0 +1,212 @@
+"""NATGateways: which addresses outside the cluster each one leads to. bpf/lib/gateway.h reads the entries."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator
+from dataclasses import dataclass
+from ipaddress import IPv4Network
+from typing import Final
+
+from juneau.control.api import resources as res
+from juneau.control.api.graph.objects import Objects
+from juneau.control.api.resources import Key
+from juneau.model import external_addresses
+from juneau.model.cluster import ClusterView, EndpointSlice, Route, RouteTable, Service, Subnet, Vpc
+from juneau.model.external_addresses import Owner
+from juneau.model.index import Groups, Index, Named
+from juneau.node import affected
+from juneau.node.features import flow_metrics
+from juneau.node.features.base import Feature, Kind, Parts
+from juneau.node.features.causes import BY_SERVICE, WRONG_MAPS, Cause, Reason
+from juneau.node.features.causes.services import denied
+from juneau.node.features.causes.traced_packet import Journey, Stage, Step
+from juneau.node.features.lookup import Lookup
+from juneau.packetplane import RouteEntry, RouteType
+from juneau.packetplane.bpf import abi
+from juneau.packetplane.bpf.abi import PlaneCounter
+from juneau.packetplane.maps import map_entries
+from juneau.packetplane.maps.map_entries import COUNTERS, MapEntry
+from juneau.services.metrics import Family
+
+_EVERYWHERE: Final = IPv4Network("0.0.0.0/0")
+
+
+@dataclass(frozen=True, slots=True)
+class Gateway:
+    name: str
+    vpc: str
+    table_id: int
+    private: tuple[IPv4Network, ...] = ()
+    """The private ranges that it opens."""
+
+    @property
+    def key(self) -> Key:
+        return Key("NATGateway", self.name)
+
+
+_BY_ID: Final = Index(Gateway, lambda gateway: gateway.table_id)
+_BY_VPC: Final = Groups(Gateway, lambda gateway: gateway.vpc)
+
+
+def _gateway(gateway: res.NATGateway, _: Objects, view: ClusterView) -> Gateway | None:
+    """A range that the operator forbids is closed here at once, before the controller has refused it."""
+    if gateway.is_deleted or not gateway.status.table_id:
+        return None
+    private = tuple(filter(view.tenancy.allows_range, gateway.spec.allowed_private_cidrs))
+    return Gateway(gateway.name, gateway.spec.vpc, gateway.status.table_id, private)
+
+
+class Gateways(Feature[int]):
+    """The key is the id of a table in gateway_map: a gateway's, or GATEWAY_NEVER, without the nodes."""
+
+    kinds = (Kind(res.NATGateway, Gateway, _gateway),)
+    follows = (Gateway, Vpc, Subnet, RouteTable, Service, EndpointSlice)
+    via = ("natGateway",)
+
+    def __init__(self, parts: Parts) -> None:
+        super().__init__(parts)
+        self._gateways: Collection[Gateway] = ()
+        self.registry.metrics.collectors["gateways"] = self._families
+
+    def keys(self, view: ClusterView, item: Named) -> Iterator[int]:
+        if isinstance(item, Gateway) or external_addresses.depends_on(item):
+            yield abi.GATEWAY_NEVER
+        if isinstance(item, Gateway):
+            yield item.table_id
+
+    def tenant(self, view: ClusterView, key: int) -> str:
+        return affected.tenant(view, view[_BY_ID].get(key))
+
+    def entries(self, cluster: Lookup, key: int) -> Iterable[MapEntry]:
+        view = cluster.view
+        if key == abi.GATEWAY_NEVER:
+            is_needed = view.all(Gateway) and external_addresses.is_known(view)
+            return (
+                _table(key, [], [each.cidr for each in external_addresses.ranges(view)]) if is_needed else ()
+            )
+        gateway = view[_BY_ID].get(key)
+        if gateway is None or not cluster.used_vpc(gateway.vpc):
+            return ()
+        closed = [
+            cidr for cidr in external_addresses.PRIVATE if not any(map(cidr.subnet_of, gateway.private))
+        ]
+        return MapEntry(abi.GATEWAY_STATS_MAP, abi.u32(key), COUNTERS), *_table(key, gateway.private, closed)
+
+    def route(self, cluster: Lookup, vpc: Vpc, route: Route) -> RouteEntry | None:
+        gateway = cluster.find(Gateway, route.target)
+        if gateway is None or gateway.vpc != vpc.name:  # another Vpc may have made one of this name by now
+            return None
+        return RouteEntry(route.dst, RouteType.GATEWAY, gateway.table_id)
+
+    # Metrics
+
+    async def follow(self, view: ClusterView, keys: Collection[int], *, is_all: bool) -> None:
+        self._gateways = view.all(Gateway).values()
+
+    def _families(self) -> Iterator[Family]:
+        counters = self.plane.maps.opened[abi.GATEWAY_STATS_MAP]
+        found = {(each.vpc, each.name): counters.get(abi.u32(each.table_id)) for each in self._gateways}
+        stats: dict[tuple[str, ...], abi.EndpointStats] = {
+            place: abi.EndpointStats.sum(raw) for place, raw in found.items() if raw
+        }
+        return flow_metrics.families("gateway", "servers outside", ("vpc", "gateway"), stats)
+
+    # juneau trace
+
+    def path(self, journey: Journey) -> Iterator[Step]:
+        if gateway := _on_route(journey):
+            yield Step(
+                Stage.GATEWAY, f"{gateway.key}: from the address of node {journey.view.node}", gateway.key
+            )
+
+    def cause(self, journey: Journey) -> Cause | None:
+        gateway, address = _on_route(journey), journey.probe.dst
+        if gateway is None:
+            return _not_routed(journey)
+        if journey.vpc:
+            text = f"the target is in Vpc {journey.vpc}, but the route to {address} leads to {gateway.key}"
+            return Cause(text, f"add a route by a VpcPeering or a TransitGateway, or {BY_SERVICE}")
+        match journey.predicted.counter:
+            case PlaneCounter.DROP_GATEWAY_FORBIDDEN:
+                return _forbidden(journey)
+            case PlaneCounter.DROP_GATEWAY_PRIVATE:
+                return _private(journey, gateway)
+            case PlaneCounter.DROP_GATEWAY_NOT_READY if not external_addresses.is_known(journey.view):
+                text = (
+                    "the node does not know the cluster's own addresses, so no NATGateway lets anything out"
+                )
+                return Cause(text, "it needs Service default/kubernetes, and a ready Subnet default")
+            case PlaneCounter.DROP_GATEWAY_NOT_READY:
+                return WRONG_MAPS
+        return None
+
+
+def _table(table_id: int, opened: Iterable[IPv4Network], closed: Iterable[IPv4Network]) -> Iterator[MapEntry]:
+    """All other addresses are opened last, so a table that is half written opens too little."""
+    routes = [
+        *(RouteEntry(cidr, RouteType.GATEWAY) for cidr in opened),
+        *(RouteEntry(cidr, RouteType.BLACKHOLE) for cidr in closed),
+    ]
+    if all(route.dst != _EVERYWHERE for route in routes):
+        routes.append(RouteEntry(_EVERYWHERE, RouteType.GATEWAY))
+    return map_entries.of_routes(abi.GATEWAY_MAP, table_id, routes)
+
+
+def _on_route(journey: Journey) -> Gateway | None:
+    route = journey.route
+    return journey.view.all(Gateway).get(route.target) if route and route.via == "natGateway" else None
+
+
+def _not_routed(journey: Journey) -> Cause | None:
+    """Return a cause if the packet is meant for a server outside, and a gateway is all but there."""
+    view, address, route = journey.view, journey.probe.dst, journey.route
+    if journey.vpc or external_addresses.owner_of(view, address) or address in view.vpc_addresses:
+        return None
+    table = Key("RouteTable", journey.subnet.route_table)
+    if route and route.problem.startswith("NATGateway "):  # as the controller writes it
+        text, _, advice = route.problem.partition(": ")
+        return Cause(f"{table} drops packets to {route.dst}: {text}", advice)
+    gateway = min(view[_BY_VPC].get(journey.pod.vpc, ()), default=None)
+    if route or gateway is None or table.name not in view.route_tables:
+        return None
+    via = f"{{type: natGateway, natGateway: {gateway}}}"
+    advice = f"for a server outside, add {{dst: {_EVERYWHERE}, via: {via}}} to its spec.routes"
+    return Cause(
+        f"{table}, which Subnet {journey.subnet.name} uses, has no route to {address}",
+        advice,
+        Reason.NO_SUBNET,
+    )
+
+
+def _forbidden(journey: Journey) -> Cause:
+    view, vpc, address = journey.view, journey.pod.vpc, journey.probe.dst
+    owner = external_addresses.owner_of(view, address)
+    if owner is None:
+        return WRONG_MAPS
+    text = f"no NATGateway leads to {address}, because it is {owner.value}"
+    match owner:
+        case Owner.API:
+            return Cause(text, f"call kubernetes.default.svc, with spec.apiServer: true in Vpc {vpc}")
+        case Owner.SERVICES if service := view.service_by_ip.get(address):
+            return denied(view, service, vpc) or WRONG_MAPS
+        case Owner.SERVICES:
+            return Cause(f"{text}; no Service has it", "juneau get services -A shows the addresses")
+        case Owner.NODE:
+            return Cause(text, "use a Service without selector, with an EndpointSlice and a VpcEndpoint")
+        case Owner.PODS:
+            return Cause(text, BY_SERVICE)
+        case Owner.POOL:
+            return Cause(text, f"create a VpcEndpoint for the same Service in Vpc {vpc}")
+    return Cause(text, "")
+
+
+def _private(journey: Journey, gateway: Gateway) -> Cause:
+    view, address = journey.view, journey.probe.dst
+    if any(address in cidr for cidr in gateway.private):
+        return WRONG_MAPS
+    advice = f"for a server outside, add {address}/32 to its spec.allowedPrivateCIDRs"
+    if not view.tenancy.allows_range(IPv4Network(address)):
+        advice += ", after the operator has added it to tenancy.allowedServers"
+    if address in view.vpc_addresses:
+        advice += "; for a Pod of another Vpc, add a route by a VpcPeering or a TransitGateway"
+    return Cause(f"{address} is a private address that {gateway.key} does not list", advice)

@@ -1,0 +1,46 @@
+"""All features of a node."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from juneau.node.features import (
+    api_server,
+    nat_gateways,
+    node_addresses,
+    node_port_causes,
+    node_ports,
+    policies,
+    private_dns,
+    remote_nodes,
+    routes,
+    services,
+    source_ranges,
+    subnets,
+    transit,
+    vpc_endpoints,
+)
+from juneau.node.features.base import Feature
+
+FEATURES: Final[tuple[type[Feature[Any]], ...]] = (
+    node_port_causes.NodePortCauses,
+    policies.Policies,
+    remote_nodes.Nodes,
+    node_addresses.NodeAddresses,
+    nat_gateways.Gateways,
+    transit.TransitTables,
+    routes.ConnectedRoutes,
+    routes.RouteTables,
+    subnets.Subnets,
+    remote_nodes.Neighbours,
+    services.Services,
+    vpc_endpoints.Endpoints,
+    api_server.ApiServer,
+    source_ranges.SourceRanges,
+    node_ports.NodePorts,
+    node_ports.OwnNodePorts,
+    private_dns.PrivateNames,
+)
+"""Entries are written in this order and removed in reverse, so a packet finds what an entry refers to."""
+
+KINDS: Final = tuple(kind for feature in FEATURES for kind in feature.kinds)

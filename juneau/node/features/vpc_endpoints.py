@@ -1,0 +1,108 @@
+"""VpcEndpoints: the permission for Pods of a VPC to reach a Service at an address of their own."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from ipaddress import IPv4Address
+from typing import Final
+
+from juneau.control.api import resources as res
+from juneau.control.api.conversion import private_dns
+from juneau.control.api.graph.objects import Objects
+from juneau.control.api.resources import Key
+from juneau.model.cluster import (
+    ClusterView,
+    Route,
+    Service,
+    Vpc,
+    VpcEndpoint,
+)
+from juneau.node import affected
+from juneau.node.features.base import Feature, Kind, is_outdated
+from juneau.node.features.causes import WRONG_MAPS, Cause
+from juneau.node.features.causes.services import denied, not_accepted
+from juneau.node.features.causes.traced_packet import Journey, Stage, Step
+from juneau.node.features.lookup import Lookup
+from juneau.packetplane import (
+    EndpointEntry,
+    RouteEntry,
+    RouteType,
+)
+from juneau.packetplane.bpf.abi import PlaneCounter
+from juneau.packetplane.maps import map_entries
+from juneau.packetplane.maps.map_entries import MapEntry
+
+_ACCEPTED: Final = "ServiceAccepted"
+
+
+def _endpoint(endpoint: res.VpcEndpoint, objects: Objects, _: ClusterView) -> VpcEndpoint | None:
+    if endpoint.is_deleted or not endpoint.status.address:
+        return None
+    service = endpoint.spec.service
+    taken = private_dns.older_endpoints(objects, endpoint)
+    return VpcEndpoint(
+        name=endpoint.name,
+        vpc=endpoint.spec.vpc,
+        address=IPv4Address(endpoint.status.address),
+        service=(service.namespace, service.name),
+        accepted=endpoint.status.is_true(_ACCEPTED) and not is_outdated(endpoint, _ACCEPTED),
+        dns_names=tuple(name for name in endpoint.spec.dns_names if name not in taken),
+    )
+
+
+class Endpoints(Feature[tuple[int, IPv4Address]]):
+    """The key is the VPC's id and the endpoint's address."""
+
+    kinds = (Kind(res.VpcEndpoint, VpcEndpoint, _endpoint, condition=_ACCEPTED),)
+    follows = (VpcEndpoint, Vpc)
+    via = ("vpcEndpoint",)
+
+    def keys(self, view: ClusterView, item: VpcEndpoint | Vpc) -> Iterator[tuple[int, IPv4Address]]:
+        if isinstance(item, Vpc):
+            yield from ((item.vpc_id, address) for address in view.endpoints_by_vpc.get(item.name, ()))
+        elif vpc := view.vpcs.get(item.vpc):
+            yield vpc.vpc_id, item.address
+
+    def tenant(self, view: ClusterView, key: tuple[int, IPv4Address]) -> str:
+        return affected.tenant(view, view.vpc_by_id.get(key[0]))
+
+    def entries(self, cluster: Lookup, key: tuple[int, IPv4Address]) -> Iterable[MapEntry]:
+        vpc_id, address = key
+        vpc = cluster.view.vpc_by_id.get(vpc_id)
+        endpoint = cluster.view.endpoints_by_vpc.get(vpc.name, {}).get(address) if vpc else None
+        service = _service_behind(cluster, endpoint) if endpoint else None
+        if service is None or service.cluster_ip is None:
+            return ()
+        return map_entries.of_endpoint(EndpointEntry(vpc_id, address, service.cluster_ip))
+
+    def route(self, cluster: Lookup, vpc: Vpc, route: Route) -> RouteEntry:
+        return RouteEntry(route.dst, RouteType.ENDPOINT)
+
+    def path(self, journey: Journey) -> Iterator[Step]:
+        if endpoint := _dialled(journey):
+            key = Key("VpcEndpoint", endpoint.name)
+            yield Step(Stage.ENDPOINT, f"{key}: {endpoint.address}", key)
+
+    def cause(self, journey: Journey) -> Cause | None:
+        if journey.predicted.counter is not PlaneCounter.DROP_NO_ENDPOINT:
+            return None
+        address = journey.probe.dst
+        if endpoint := _dialled(journey):
+            return WRONG_MAPS if endpoint.accepted else not_accepted(endpoint)
+        if service := journey.view.service_by_ip.get(address):
+            return denied(journey.view, service, journey.pod.vpc) or WRONG_MAPS
+        text = f"no VpcEndpoint and no Service has the address {address}"
+        return Cause(text, "juneau get vpcendpoints,services -A")
+
+
+def _service_behind(cluster: Lookup, endpoint: VpcEndpoint) -> Service | None:
+    """Return where an endpoint leads on this node; None: it is not accepted, or the Service is gone."""
+    service = cluster.find(Service, endpoint.service)
+    if not endpoint.accepted or not cluster.used_vpc(endpoint.vpc) or not service or not service.cluster_ip:
+        return None
+    holder = cluster.at(ClusterView.service_by_ip, service.cluster_ip)  # another one may have it by now
+    return service if holder is service else None
+
+
+def _dialled(journey: Journey) -> VpcEndpoint | None:
+    return journey.view.endpoints_by_vpc.get(journey.pod.vpc, {}).get(journey.probe.dst)

@@ -1,0 +1,60 @@
+"""The nftables sets that hold the addresses of all nodes. One node changes without the others."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from ipaddress import IPv4Address
+from typing import NamedTuple
+
+from juneau.model.cluster import Machine
+from juneau.node.linux import nat_gateway_rules, nft_elements, underlay
+from juneau.node.linux.host_link import TABLE
+from juneau.node.linux.nft_elements import Element
+
+
+class Change(NamedTuple):
+    element: Element
+    is_added: bool
+
+
+class NodeSets:
+    """What the sets should hold. Two Nodes may have the same address while one replaces the other."""
+
+    def __init__(self, machines: Mapping[str, Machine]) -> None:
+        self._machines = dict(machines)
+        self.tunnel = Counter(each.address for each in machines.values())
+        """For `underlay.rules`."""
+        self.all = Counter(address for each in machines.values() for address in each.addresses)
+        """For `gateway_rules.rules`."""
+
+    def put(self, name: str, new: Machine | None) -> list[Change]:
+        """Replace a node; None: remove it. Return the changes of the sets."""
+        old = self._machines.pop(name, None)
+        if new is not None:
+            self._machines[name] = new
+        before, after = old.addresses if old else (), new.addresses if new else ()
+        return [
+            *_exchange(underlay.NODES, self.tunnel, before[:1], after[:1]),
+            *_exchange(nat_gateway_rules.NODES, self.all, before, after),
+        ]
+
+
+def _exchange(
+    name: str, counts: Counter[IPv4Address], old: Iterable[IPv4Address], new: Iterable[IPv4Address]
+) -> Iterator[Change]:
+    for address in new:
+        counts[address] += 1
+        if counts[address] == 1:
+            yield Change(Element(name, address.packed), is_added=True)
+    for address in old:
+        counts[address] -= 1
+        if not counts[address]:
+            del counts[address]
+            yield Change(Element(name, address.packed), is_added=False)
+
+
+def write(changes: Collection[Change]) -> None:
+    """Make the changes in one transaction, in the current network namespace. It blocks. Raises OSError."""
+    deleted = [each.element for each in changes if not each.is_added]
+    nft_elements.commit(TABLE, deleted, {each.element: b"" for each in changes if each.is_added})

@@ -1,0 +1,139 @@
+"""DNATs what arrives at a node port of a Vpc, or at the address of its load balancer, into the packet plane.
+
+The kernel replaces the destination by an address that stands for the node port, and routes it through
+`juneau0`. The client's address stays, so session affinity works. The rules are the same for any number of
+Services, which are elements of their maps. See decision 0034.
+
+Everything here blocks and works in the current network namespace: that of the node.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Collection, Iterator, Mapping
+from ipaddress import IPv4Address, IPv4Network
+from typing import Final, TypeAlias
+
+from juneau.model.ids import Protocol
+from juneau.node.linux import conntrack, nft_elements, nftables
+from juneau.node.linux.nft_elements import Element
+from juneau.packetplane.bpf import abi
+
+TABLE: Final = nftables.Table("ip", "juneau_in")
+RANGE: Final = IPv4Network((abi.NODE_PORT_BASE, 16))
+"""The last two bytes are a node port. Linux routes these addresses, and no Pod or machine can have one."""
+RESTRICTED: Final = RANGE[0]
+"""For load balancers with `loadBalancerSourceRanges`: BPF checks the client. Earlier versions drop it."""
+
+Port: TypeAlias = tuple[int, int]
+"""A protocol and a port that clients dial."""
+
+_PRIORITY: Final = -99
+"""After kube-proxy, so that the cluster's own Services always win."""
+_ADDRESSES, _NODE_PORTS, _BALANCERS = "addresses", "node_ports", "balancers"
+_PORT: Final = struct.Struct("!B3xH2x")
+_TARGET: Final = struct.Struct("!IH2x")
+_RESTRICTED, _IN_RANGE = RESTRICTED.packed, RESTRICTED.packed[:2]
+
+_DECLARATIONS: Final = nftables.Rules(
+    TABLE,
+    (),
+    declared={
+        f"set {_ADDRESSES}": "typeof ip daddr",
+        f"map {_NODE_PORTS}": "typeof ip protocol . tcp dport : ip daddr . tcp dport",
+        f"map {_BALANCERS}": "typeof ip daddr . ip protocol . tcp dport : ip daddr . tcp dport",
+    },
+)
+_LINES: Final = tuple(
+    f"meta l4proto {proto} {rule}"
+    for proto in ("tcp", "udp")
+    for rule in (  # a node port wins over a load balancer that has the node's address
+        f"ip daddr @{_ADDRESSES} dnat ip to ip protocol . th dport map @{_NODE_PORTS}",
+        f"dnat ip to ip daddr . ip protocol . th dport map @{_BALANCERS}",
+    )
+)
+RULES: Final = nftables.Rules(
+    TABLE,
+    [
+        nftables.Chain(hook, f"nat hook {hook} priority {_PRIORITY}", _LINES)
+        for hook in ("prerouting", "output")
+    ],
+)
+"""Write them after the elements: they replace those of an earlier version, which had a rule for each port."""
+
+
+def node_address(address: IPv4Address) -> tuple[Element, bytes]:
+    return Element(_ADDRESSES, address.packed), b""
+
+
+def node_port(proto: int, number: int) -> tuple[Element, bytes]:
+    return Element(_NODE_PORTS, _PORT.pack(proto, number)), _TARGET.pack(abi.NODE_PORT_BASE + number, number)
+
+
+def balancer(address: IPv4Address, port: Port, number: int, *, is_restricted: bool) -> tuple[Element, bytes]:
+    """`number`: the node port that it stands for."""
+    target = _TARGET.pack(abi.NODE_PORT_BASE + (0 if is_restricted else number), number)
+    return Element(_BALANCERS, address.packed + _PORT.pack(*port)), target
+
+
+def declare() -> dict[Element, bytes]:
+    """Create the sets and maps that are missing, and return all elements. Raises PlaneError or OSError."""
+    _DECLARATIONS.write()
+    names = _ADDRESSES, _NODE_PORTS, _BALANCERS
+    return {element: value for name in names for element, value in nft_elements.read(TABLE, name).items()}
+
+
+def remove() -> None:
+    """Raises PlaneError or OSError."""
+    if TABLE.has_rules():  # most nodes never need the module that removes tables
+        TABLE.remove()
+
+
+def port_to_flush(element: Element) -> Port | None:
+    """Return the port whose conntrack entries a change of this element can outdate.
+
+    The packet plane itself ends TCP connections to a node port.
+    """
+    if element.set == _ADDRESSES:
+        return None
+    proto, port = _PORT.unpack(element.key[-_PORT.size :])
+    return (proto, port) if proto == Protocol.UDP or element.set == _BALANCERS else None
+
+
+def flush_outdated(
+    ports: Collection[Port], elements: Mapping[Element, bytes], admits: Callable[[int, bytes], bool]
+) -> None:
+    """Delete the conntrack entries to `ports` that `elements` would translate differently. Raises OSError.
+
+    The kernel translates a flow as it did the first packet, for as long as packets come. So a UDP client that
+    called too early would never get in, and one whose load balancer has gone would stay.
+
+    `admits(node port, client)`: whether the source ranges of that Service allow the client.
+    """
+    conntrack.delete(entry for entry in _entries(ports) if _is_outdated(entry, elements, admits))
+
+
+def _entries(ports: Collection[Port]) -> Iterator[conntrack.Entry]:
+    """One dump for each protocol, however many ports there are."""
+    for proto in (Protocol.TCP, Protocol.UDP):
+        if wanted := {port.to_bytes(2): port for of, port in ports if of == proto}:
+            only = next(iter(wanted.values())) if len(wanted) == 1 else None
+            yield from (each for each in conntrack.entries(proto, only) if each.original.dst_port in wanted)
+
+
+def _is_outdated(
+    entry: conntrack.Entry, elements: Mapping[Element, bytes], admits: Callable[[int, bytes], bool]
+) -> bool:
+    (client, dialled, _, port, proto), reached = entry.original, entry.reply.src
+    key = _PORT.pack(proto, int.from_bytes(port))
+    target = elements.get(Element(_NODE_PORTS, key)) if Element(_ADDRESSES, dialled) in elements else None
+    target = target or elements.get(Element(_BALANCERS, dialled + key))
+    if reached == dialled:
+        return proto == Protocol.UDP and target is not None
+    if not reached.startswith(_IN_RANGE):  # kube-proxy has translated it
+        return False
+    if target is None or target[4:6] != entry.reply.src_port:
+        return True
+    # BPF checks the clients that reach RESTRICTED. Others are older than the ranges, or than this version.
+    is_unchecked = target.startswith(_RESTRICTED) and reached != _RESTRICTED
+    return is_unchecked and not admits(int.from_bytes(entry.reply.src_port), client)

@@ -1,0 +1,97 @@
+"""Measures how long the node takes from the change of an object to its effect."""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Collection, Hashable, Iterator
+from datetime import datetime
+from functools import partial
+from itertools import product
+from typing import Final
+
+from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.tenant import tenant_of
+from juneau.control.api.resources import EndpointSlice, Key, Service
+from juneau.control.controllers.fair_queue import WorkQueue
+from juneau.services.metrics import Family, Histogram
+
+TRIGGER_TIME: Final = "endpoints.kubernetes.io/last-change-trigger-time"
+"""Kubernetes notes in an EndpointSlice when the Pod or the Service changed that made it write the slice."""
+_new_histogram: Final = partial(Histogram, (0.001, 0.0025, 0.01, 0.025, 0.1, 0.25, 1, 2.5, 10, 30, 120))
+
+
+class TimedQueue(WorkQueue):
+    """Times each object from `add` to `done`, over all failed attempts."""
+
+    def __init__(self, objects: Objects) -> None:
+        super().__init__(tenant_of=self._flow_of, per_tenant=1)
+        self.errors = 0
+        """Counted by the caller, because waiting for another object is no error."""
+        self._objects = objects
+        self._added: dict[Key, float] = {}
+        self._taken: dict[Key, float] = {}
+        """Key → when it was added."""
+        self._began = time.time()
+        self._triggers: dict[Key, float] = {}
+        self._by_kind: defaultdict[tuple[str], Histogram] = defaultdict(_new_histogram)
+        self._by_service_kind: defaultdict[tuple[str], Histogram] = defaultdict(_new_histogram)
+
+    def _flow_of(self, key: Key) -> Hashable:
+        """A backlog in a tenant's namespaces must not delay what an operator revokes in its Vpc."""
+        return tenant_of(self._objects, key), bool(key.namespace) or key.kind == "Namespace"
+
+    async def drained(self, tenants: Collection[Hashable] | None = None) -> None:
+        await super().drained(None if tenants is None else list(product(tenants, (False, True))))
+
+    def ignore_past(self) -> None:
+        """The node begins to watch more EndpointSlices. Their earlier changes are no delay."""
+        self._began = time.time()
+
+    def add(self, key: Key) -> None:
+        self._added.setdefault(key, time.monotonic())
+        super().add(key)
+
+    async def take(self) -> Key:
+        key = await super().take()
+        self._taken.setdefault(key, self._added.pop(key))
+        return key
+
+    def done(self, key: Key) -> None:
+        seconds = time.monotonic() - self._taken.pop(key)
+        self._by_kind[key.kind,].observe(seconds)
+        if key.kind in (Service.__name__, EndpointSlice.__name__):
+            self._time_service(key, seconds)
+        super().done(key)
+
+    def _time_service(self, key: Key, seconds: float) -> None:
+        found, before = self._objects.at(key), self._triggers.pop(key, self._began)
+        if isinstance(found, EndpointSlice):
+            trigger = self._triggers[key] = max(before, _trigger_time(found))
+            if trigger > before:
+                seconds = max(seconds, time.time() - trigger)
+            found = self._objects.get(Service, found.service, key.namespace)
+        if isinstance(found, Service):
+            self._by_service_kind[_service_kind(found),].observe(seconds)
+
+    def families(self) -> Iterator[Family]:
+        text = "From when the node learns of a change until kernel and built-in services follow it."
+        yield Family("programming_duration_seconds", text, ("kind",), self._by_kind)
+        text = "From the change of a Service or of its Pods until DNS answers with it."
+        yield Family("dns_programming_duration_seconds", text, ("service_kind",), self._by_service_kind)
+        yield Family.single("reload_failed_total", "Failed attempts to follow a change.", self.errors)
+
+
+def _trigger_time(found: EndpointSlice) -> float:
+    try:
+        return datetime.fromisoformat(found.metadata.annotations.get(TRIGGER_TIME, "")).timestamp()
+    except (ValueError, OverflowError):
+        return 0.0
+
+
+def _service_kind(service: Service) -> str:
+    if service.spec.external_name:
+        return "external_name"
+    if service.spec.cluster_ip != "None":
+        return "cluster_ip"
+    return "headless_with_selector" if service.spec.selector else "headless_without_selector"

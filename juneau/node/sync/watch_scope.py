@@ -1,0 +1,150 @@
+"""What a node of a cluster watches: its own Pods, and the addresses and backends in some VPCs."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from socket import AF_INET, inet_pton
+from typing import Final, NamedTuple
+
+from juneau.control.api import resources as res
+from juneau.control.api.graph.objects import Objects
+from juneau.control.api.watch_selectors import UNLABELLED, Selector, label_of
+from juneau.model.cluster import DEFAULT_VPC, TO_OTHER_VPCS
+from juneau.model.time_slices import paced
+
+_REASONS: Final = (res.Pod, res.Vpc, res.RouteTable, res.Service)
+"""What objects of other kinds need, one of these needs too."""
+
+
+class Need(NamedTuple):
+    """A group of objects that a node watches."""
+
+    vpc: str
+    nat_sources: bool = False
+    """False: the VPC's NetworkInterfaces and EndpointSlices. True: the ServiceNATAttachments of all nodes,
+    which only a node with Pods of the VPC needs, for their replies."""
+
+
+ALWAYS: Final = frozenset({Need(DEFAULT_VPC), Need(DEFAULT_VPC, nat_sources=True)})
+
+
+def selectors(node: str) -> dict[type[res.Resource], tuple[Selector, ...]]:
+    """Return what the node watches before it knows its VPCs. Of other kinds, it watches all objects."""
+    here, by_vpc = (Selector(node=node),), (UNLABELLED, Selector(labels=frozenset({DEFAULT_VPC})))
+    return {
+        res.Pod: here,
+        res.NetworkEndpoint: here,
+        res.NetworkInterface: by_vpc,
+        res.EndpointSlice: by_vpc,
+        res.ServiceNATAttachment: here + by_vpc,
+    }
+
+
+def labels(needs: Collection[Need]) -> dict[type[res.Resource], frozenset[str]]:
+    """Return the argument for `Informer.select`."""
+    pods = frozenset(label_of(each.vpc) for each in needs if not each.nat_sources)
+    sources = frozenset(label_of(each.vpc) for each in needs if each.nat_sources)
+    return {res.NetworkInterface: pods, res.EndpointSlice: pods, res.ServiceNATAttachment: sources}
+
+
+class Scope:
+    """Finds the VPCs that a node needs. They include those of `ClusterView.uses`."""
+
+    def __init__(self, objects: Objects, node: str, *, carries_default: bool) -> None:
+        """`carries_default`: ordinary Pods call their Services through juneau."""
+        self._objects, self._node, self._carries_default = objects, node, carries_default
+        self._subnets: dict[tuple[int, int], dict[str, str]] = {}
+        """Length and bits of a prefix → Subnet → its VPC."""
+        self._backends: dict[res.Key, frozenset[Need]] = {}
+        """Caches `_of_backends` by EndpointSlice."""
+
+    def on_change(self, old: res.Resource | None, new: res.Resource | None) -> None:
+        if isinstance(old, res.EndpointSlice):
+            self._backends.pop(old.key, None)
+        if isinstance(old, res.Subnet):
+            del self._subnets[_prefix(old)][old.name]
+            if not self._subnets[_prefix(old)]:
+                del self._subnets[_prefix(old)]
+        if isinstance(new, res.Subnet):
+            self._subnets.setdefault(_prefix(new), {})[new.name] = new.spec.vpc
+        if _place(old) != _place(new):
+            self._backends = {}
+
+    async def all_needs(self) -> set[Need]:
+        found = set(ALWAYS)
+        for kind in _REASONS:
+            async for resource in paced(self._objects.all(kind)):
+                found |= await self.needs(resource)
+        return found
+
+    async def needs(self, resource: res.Resource | None) -> set[Need]:
+        """Return what the node must know before it applies `resource`."""
+        match resource:
+            case res.NetworkEndpoint() if resource.spec.node_name != self._node:
+                pass  # the CRDs of earlier versions cannot select by node
+            case res.Pod(subnet=name) | res.NetworkEndpoint(spec=res.NetworkEndpointSpec(subnet=name)):
+                if vpc := self._vpc_of(name):
+                    found = self._objects.get(res.Vpc, vpc)
+                    return {Need(vpc), Need(vpc, nat_sources=bool(found and found.spec.nat_source_subnet))}
+            case res.Vpc() if resource.spec.nat_source_subnet:
+                has_pods = any(
+                    self._vpc_of(pod.subnet) == resource.name for pod in self._objects.all(res.Pod)
+                )
+                return {Need(resource.name), Need(resource.name, nat_sources=has_pods)}
+            case res.RouteTable() if any(route.via.type in TO_OTHER_VPCS for route in resource.status.routes):
+                return {Need(resource.spec.vpc)}
+            case res.VpcEndpoint():
+                service = resource.spec.service
+                return await self.needs(self._objects.get(res.Service, service.name, service.namespace))
+            case res.Service() if self._leads_to_ordinary_pods(resource):
+                slices = self._objects.referring(res.EndpointSlice, resource)
+                return {need async for each in paced(slices) for need in self._of_backends(each)}
+            case res.EndpointSlice():
+                owner = self._objects.get(res.Service, resource.service, resource.namespace)
+                if self._leads_to_ordinary_pods(owner):
+                    return set(self._of_backends(resource))
+        return set()
+
+    def _vpc_of(self, subnet: str) -> str:
+        found = self._objects.get(res.Subnet, subnet)
+        return found.spec.vpc if found else ""
+
+    def _leads_to_ordinary_pods(self, service: res.Service | None) -> bool:
+        """Return whether it is in Vpc `default`, and may be called through juneau."""
+        if service is None or service.vpc != DEFAULT_VPC:
+            return False
+        has_endpoints = self._objects.count_referring(res.VpcEndpoint, service) > 0
+        return self._carries_default or service.shared or has_endpoints
+
+    def _of_backends(self, found: res.EndpointSlice) -> frozenset[Need]:
+        """`policy.subnet_of` takes a Pod that the node does not know for an ordinary one."""
+        key = found.key
+        is_current = self._objects.at(key) is found
+        if is_current and key in self._backends:
+            return self._backends[key]
+        needs = frozenset(map(Need, {vpc for ip in _pod_addresses(found) for vpc in self._vpcs_at(ip)}))
+        if is_current:
+            self._backends[key] = needs
+        return needs
+
+    def _vpcs_at(self, ip: int) -> Iterator[str]:
+        for length in res.SUBNET_PREFIX:
+            if subnets := self._subnets.get((length, ip >> (32 - length))):
+                yield from subnets.values()
+
+
+def _pod_addresses(found: res.EndpointSlice) -> Iterator[int]:
+    for each in found.endpoints or ():
+        if each.addresses and each.target_ref and each.target_ref.kind == "Pod":
+            with suppress(OSError, ValueError):  # not IPv4
+                yield int.from_bytes(inet_pton(AF_INET, each.addresses[0]))
+
+
+def _place(resource: res.Resource | None) -> object:
+    return (resource.spec.cidr, resource.spec.vpc) if isinstance(resource, res.Subnet) else None
+
+
+def _prefix(subnet: res.Subnet) -> tuple[int, int]:
+    cidr = subnet.spec.cidr
+    return cidr.prefixlen, int(cidr.network_address) >> (32 - cidr.prefixlen)

@@ -1,0 +1,89 @@
+"""Changes a node's watches as its needs change, and holds objects back until what they need is applied."""
+
+from __future__ import annotations
+
+import asyncio
+
+from juneau.control.api.resources import Key, Resource
+from juneau.control.store.informer import Informer
+from juneau.node.sync import watch_scope
+from juneau.node.sync.programming_latency import TimedQueue
+from juneau.node.sync.watch_scope import Need, Scope
+
+
+class Selection:
+    def __init__(self, informer: Informer, needs: Scope, queue: TimedQueue) -> None:
+        self._informer, self._scope, self._queue = informer, needs, queue
+        self._wanted = set(watch_scope.ALWAYS)
+        self._listed: set[Need] = set()
+        """Those of them whose objects the informer has."""
+        self._applied: set[Need] = set()
+        """Those of them whose objects are in the view."""
+        self._asked: set[Need] = set()
+        """What objects have needed since `review` began."""
+        self._waiting: dict[Key, set[Need]] = {}
+        """Objects, with what they wait for."""
+        self._wanted_changed = asyncio.Event()
+
+    @property
+    def is_idle(self) -> bool:
+        return not self._waiting
+
+    async def complete(self) -> bool:
+        """Before `run`: list all that the node needs. Return whether something was missing."""
+        was_missing = False
+        while missing := await self._scope.all_needs() - self._applied:
+            self._wanted |= missing
+            await self._select()
+            self._applied, was_missing = set(self._listed), True
+        return was_missing
+
+    async def run(self) -> None:
+        """Watch what is wanted, until cancelled. Objects that need nothing new are applied meanwhile."""
+        async with asyncio.TaskGroup() as group:
+            while True:
+                await self._wanted_changed.wait()
+                self._wanted_changed.clear()
+                for need in await self._select():
+                    group.create_task(self._release(need))
+
+    async def must_wait(self, resource: Resource) -> bool:
+        """Ask for what `resource` needs. If some of it is missing, it is queued again when that has come."""
+        needed = await self._scope.needs(resource)
+        self._asked |= needed
+        if not needed <= self._wanted:
+            self._want(self._wanted | needed)
+        if missing := needed - self._applied:
+            self._waiting[resource.key] = missing
+        return bool(missing)
+
+    async def review(self) -> None:
+        """Drop what is no longer needed. Not sooner: a VPC's next Pod often comes soon after the last one."""
+        self._asked = set()
+        needed = await self._scope.all_needs() | self._asked
+        if self._waiting or not self._queue.is_idle:  # the view has earlier versions, which may need others
+            needed |= self._wanted
+        self._want(needed)
+
+    def _want(self, needs: set[Need]) -> None:
+        if needs != self._wanted:
+            self._wanted = needs
+            self._wanted_changed.set()
+
+    async def _select(self) -> set[Need]:
+        """Return what the informer has listed anew."""
+        wanted = set(self._wanted)
+        self._applied &= wanted
+        self._listed &= wanted
+        self._queue.ignore_past()
+        await self._informer.select(watch_scope.labels(wanted))
+        before, self._listed = self._listed, wanted
+        return wanted - before
+
+    async def _release(self, need: Need) -> None:
+        """Each VPC has a task of its own, so that its backlog does not delay the first Pod of another."""
+        await self._queue.drained([Key("Vpc", need.vpc)])
+        self._applied |= {need} & self._listed
+        for key in [key for key, missing in self._waiting.items() if need in missing]:
+            del self._waiting[key]
+            self._queue.add(key)

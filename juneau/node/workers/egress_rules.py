@@ -1,0 +1,60 @@
+"""What workers may reach with ordinary sockets: what is outside the node.
+
+Their sockets are in the node's network namespace. The kernel's firewall refuses packets of their users to the
+node itself, to Pods of VPCs, and to the cloud's metadata service, which knows the node's credentials.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from juneau.model import addressing
+from juneau.node.linux import host_link, nftables
+from juneau.node.workers import kernel_names
+
+FIRST_UID: Final = 2_000_000_000
+_UIDS: Final = 1 << 20
+_INTERFACES: Final = ("lo", host_link.IFNAME, '"jv*"', '"jc*"')
+"""Those of the node itself, and of VPCs' Pods."""
+_METADATA: Final = (
+    f"ip daddr {{ {', '.join(map(str, addressing.METADATA))} }}",
+    "ip6 daddr { fd00:ec2::/32, fd20:ce::254 }",
+)
+"""Services of clouds that know the node's credentials. Some are DNS servers too."""
+
+
+def uid_of(tap_ifindex: int) -> int:
+    """Return the user and group id for the worker that reads a TAP. No other worker of the machine has it."""
+    return FIRST_UID + tap_ifindex % _UIDS
+
+
+def rules(tap_name: str, tunnel_port: int) -> nftables.Rules:
+    """Return the rules. `tap_name`: of the packet plane.
+
+    Each rule names the workers' users, so that packets without a socket, such as a kernel's RST, pass.
+    """
+    worker = f"meta skgid {FIRST_UID}-{FIRST_UID + _UIDS - 1}"
+    dns = "meta l4proto { tcp, udp } th dport 53 accept"
+    refused = [
+        "fib daddr type != unicast reject",
+        f"udp dport {tunnel_port} reject",
+        *(f"oifname {name} reject" for name in _INTERFACES),
+        *(f"{range_} {dns}" for range_ in _METADATA),
+        *(f"{range_} reject" for range_ in _METADATA),
+    ]
+    # kube-proxy may lead a packet to another interface than the output hook sees.
+    dropped = [f"oifname {name} drop" for name in _INTERFACES]
+    chains = [
+        nftables.Chain(hook, f"filter hook {hook} priority filter", [f"{worker} {rule}" for rule in each])
+        for hook, each in (("output", refused), ("postrouting", dropped))
+    ]
+    return nftables.Rules(_table(tap_name), chains)
+
+
+def unprotect(tap_name: str) -> None:
+    """Idempotent. Raises PlaneError."""
+    _table(tap_name).remove()
+
+
+def _table(tap_name: str) -> nftables.Table:
+    return nftables.Table("inet", f"juneau_{kernel_names.prefix(tap_name)}")

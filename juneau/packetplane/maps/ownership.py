@@ -1,0 +1,251 @@
+"""Which owner wants which entries in the BPF maps, within the maps' capacity.
+
+Several owners may claim one key: the entry with the highest rank counts, and of equal ranks the newest.
+
+Entries of large owners are stored as plain tuples of strings, bytes and numbers, which the garbage collector
+does not track. As MapEntry objects, full maps would add half a second to each full collection.
+"""
+
+from __future__ import annotations
+
+from bisect import insort
+from collections import Counter
+from collections.abc import Callable, Generator, Hashable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from itertools import islice
+from operator import attrgetter, itemgetter
+from typing import Final, TypeAlias, TypeVar
+
+from juneau.packetplane.bpf import abi
+from juneau.packetplane.maps.fair_shares import Shares
+from juneau.packetplane.maps.map_entries import MapEntry
+from juneau.packetplane.types import PlaneError
+
+Place: TypeAlias = tuple[str, bytes]
+"""The name of a map, and a key."""
+_Claim: TypeAlias = tuple[bytes, int]
+"""A value and its rank."""
+_Held: TypeAlias = dict[Place, _Claim]
+_Write: TypeAlias = Callable[[Place, bytes | None], None]
+_T = TypeVar("_T")
+
+BATCH: Final = 256
+"""Entries that are handled without a pause: 2 ms."""
+_COMPACT: Final = 32
+"""Up to so many entries of an owner are stored as a tuple, which needs less memory."""
+place_of: Final = attrgetter("spec.name", "key")
+_CLAIM: Final = attrgetter("value", "rank")
+_RANK: Final = itemgetter(1)
+
+_PREFIX_MAPS: Final = (abi.ROUTE_MAP.name, abi.TRANSIT_MAP.name, abi.GATEWAY_MAP.name)
+"""Without one of its prefixes a table means something else, so an owner's entries are evicted together."""
+_FAIL_CLOSED: Final = (abi.GATEWAY_MAP.name,)
+"""Entries here may forbid something, so an update that does not fit keeps none."""
+_INDEXES: Final = (abi.SLOT_MAP.name, abi.SERVICE_MAP.name)
+"""Entries here permit nothing, and are valid only together. An update that does not fit changes none."""
+
+
+class MapFull(PlaneError):
+    def __init__(self, spec: abi.MapSpec, capacity: int, growth: int = 1) -> None:
+        super().__init__(f"write {spec.name}: all {capacity} entries are taken")
+        self.spec, self.capacity, self.growth = spec, capacity, growth
+        """`growth`: how many more entries the owner needs there, at least."""
+
+    def copy(self) -> MapFull:
+        return MapFull(self.spec, self.capacity, self.growth)
+
+
+class Claims:
+    def __init__(
+        self, capacity: Mapping[abi.MapSpec, int], on_eviction: Callable[[Hashable, MapFull], None]
+    ) -> None:
+        self._shares = Shares()
+        self.specs = {spec.name: spec for spec in capacity}
+        self.by_map: dict[str, dict[bytes, tuple[_Claim, ...]]] = {name: {} for name in self.specs}
+        """The claims of all owners, by key. The last one counts."""
+        self._capacity = {spec.name: count for spec, count in capacity.items()}
+        self._on_eviction = on_eviction
+        self._owned: dict[Hashable, tuple[MapEntry, ...] | _Held] = {}
+
+    def owners(self) -> Iterable[Hashable]:
+        return self._owned.keys()
+
+    def entries_of(self, owner: Hashable) -> tuple[MapEntry, ...]:
+        held = self._owned.get(owner, ())
+        if isinstance(held, dict):
+            return tuple(MapEntry(self.specs[name], key, *claim) for (name, key), claim in held.items())
+        return held
+
+    def is_large(self, owner: Hashable) -> bool:
+        return len(self._owned.get(owner, ())) >= BATCH
+
+    def charge(self, owner: Hashable, tenant: Hashable) -> None:
+        self._shares.charge(owner, tenant, has_entries=owner in self._owned)
+
+    def release(self, owner: Hashable) -> None:
+        """Forget the tenant of an owner that has no entries."""
+        if owner not in self._owned:
+            self.charge(owner, None)
+
+    def value_at(self, place: Place) -> bytes | None:
+        name, key = place
+        held = self.by_map[name].get(key)
+        return held[-1][0] if held else None
+
+    def has_room(self, owner: Hashable, name: str, growth: int) -> bool:
+        missing = growth - self._free(name)
+        return missing <= 0 or missing <= self._shares.evictable(name, owner, growth)
+
+    def is_unchanged(self, owner: Hashable, new: Sequence[MapEntry]) -> bool:
+        """A shortcut for small owners. It may be False although it is so."""
+        return self._owned.get(owner, ()) == new
+
+    def replace(self, owner: Hashable, new: Sequence[MapEntry], write: _Write) -> Iterator[None]:
+        """Give an owner these entries in their order, then drop its others, the last ones first.
+
+        Other owners may be changed between the steps. `write` gets each new value; None: the key is gone.
+        If it raises PlaneError, or the entries do not fit, the update is applied without its new keys.
+        """
+        wanted: _Held = {}
+        for batch in batches(new):
+            if others := {entry.spec.name for entry in batch} - self.by_map.keys():
+                raise ValueError(f"write {min(others)}: old entries would stay (add it to RECONCILED)")
+            wanted.update(_as_held(batch))
+            yield
+        added: list[Place] = []
+        try:
+            yield from self._update(owner, wanted, added, write)
+        except PlaneError:
+            yield from self._keep_wanted(owner, wanted, added, write)
+            raise
+        finally:
+            self._store(owner)
+
+    def _update(self, owner: Hashable, wanted: _Held, added: list[Place], write: _Write) -> Iterator[None]:
+        held = self._open(owner)
+        different: list[Place] = []
+        stale: list[Place] = []
+        for batch in batches(wanted):
+            different += (place for place in batch if held.get(place) != wanted[place])
+            yield
+        for batch in batches(list(reversed(held))):
+            stale += (place for place in batch if place not in wanted)
+            yield
+        growth, short = yield from self._plan(owner, different, stale)
+        if short:
+            yield from self._drop(owner, (place for place in stale if place[0] in short), write)
+        for batch in batches(different):
+            for place in batch:
+                if place not in held:
+                    self._make_room(owner, place, growth[place[0]], write)
+                    growth[place[0]] -= 1
+                    added.append(place)
+                self._set(owner, held, place, wanted[place], write)
+            yield
+        yield from self._drop(owner, stale, write)
+
+    def _plan(
+        self, owner: Hashable, different: list[Place], stale: list[Place]
+    ) -> Generator[None, None, tuple[Counter[str], set[str]]]:
+        """Return the new keys in each map, and the maps without room for both old and new. Raises MapFull."""
+        growth: Counter[str] = Counter()
+        for batch in batches(different):
+            growth.update(name for name, key in batch if key not in self.by_map[name])
+            yield
+        short = {name for name, count in growth.items() if count > self._free(name)}
+        net = growth.copy()
+        for batch in batches(stale) if short else ():
+            net.subtract(name for name, key in batch if len(self.by_map[name].get(key, ())) == 1)
+            yield
+        for name, count in net.items():
+            if not self.has_room(owner, name, count):
+                raise MapFull(self.specs[name], self._capacity[name], count)
+        return growth, short
+
+    def _keep_wanted(
+        self, owner: Hashable, wanted: _Held, added: list[Place], write: _Write
+    ) -> Iterator[None]:
+        """What has worked goes on working, but what the update revokes is gone."""
+        held, is_new = self._open(owner), set(added).__contains__
+        for batch in batches(list(reversed(held))):
+            for place in filter(held.__contains__, batch):
+                with suppress(PlaneError):
+                    if is_new(place) or place[0] in _FAIL_CLOSED:
+                        self._set(owner, held, place, None, write)
+                    elif place[0] not in _INDEXES:
+                        self._set(owner, held, place, wanted.get(place), write)
+            yield
+
+    def _drop(self, owner: Hashable, places: Iterable[Place], write: _Write) -> Iterator[None]:
+        held = self._open(owner)
+        for batch in batches(places):
+            for place in batch:
+                self._set(owner, held, place, None, write)
+            yield
+
+    def _make_room(self, owner: Hashable, place: Place, needed: int, write: _Write) -> None:
+        """`needed`: new keys in this map, this one included. Searching for a victim's entries is not free."""
+        name, key = place
+        while key not in self.by_map[name] and self._free(name) <= 0:
+            full, found = MapFull(self.specs[name], self._capacity[name]), self._shares.victim(name, owner)
+            if found is None:
+                raise full
+            victim, excess = found
+            count = self._shares.held(name, victim)
+            if name not in _PREFIX_MAPS:
+                count = max(1, min(count, BATCH, needed, excess // 2))
+            held = self._open(victim)
+            for lost in list(islice((each for each in reversed(held) if each[0] == name), count)):
+                self._set(victim, held, lost, None, write)
+            self._on_eviction(victim, full)
+
+    def _set(self, owner: Hashable, held: _Held, place: Place, new: _Claim | None, write: _Write) -> None:
+        old = held.get(place)
+        if old == new:
+            return
+        name, key = place
+        claims = self.by_map[name]
+        before = claims.get(key, ())
+        rivals = list(before)
+        if old is not None:
+            rivals.remove(old)
+        if new is None:
+            del held[place]
+        else:
+            held[place] = new
+            insort(rivals, new, key=_RANK)
+        self._shares.count(name, owner, (old is None) - (new is None))
+        if not rivals:
+            del claims[key]
+            write(place, None)
+            return
+        claims[key] = tuple(rivals)
+        if not before or before[-1][0] != rivals[-1][0]:
+            write(place, rivals[-1][0])
+
+    def _free(self, name: str) -> int:
+        return self._capacity[name] - len(self.by_map[name])
+
+    def _open(self, owner: Hashable) -> _Held:
+        """Return the owner's entries in the form that can be changed."""
+        held = self._owned.get(owner, ())
+        if not isinstance(held, dict):
+            held = self._owned[owner] = dict(_as_held(held))
+        return held
+
+    def _store(self, owner: Hashable) -> None:
+        held = self._owned.get(owner, ())
+        if not held:
+            self._owned.pop(owner, None)
+        elif len(held) <= _COMPACT:
+            self._owned[owner] = self.entries_of(owner)
+
+
+def _as_held(entries: Sequence[MapEntry]) -> Iterator[tuple[Place, _Claim]]:
+    return zip(map(place_of, entries), map(_CLAIM, entries), strict=True)
+
+
+def batches(items: Iterable[_T]) -> Iterator[list[_T]]:
+    left = iter(items)
+    while batch := list(islice(left, BATCH)):
+        yield batch

@@ -1,0 +1,1 @@
+"""The networking methods of asyncio's event loop, on simulated hosts."""

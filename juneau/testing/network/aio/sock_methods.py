@@ -1,0 +1,171 @@
+"""`loop.sock_*`, `add_reader` and `add_writer`, for programs that use sockets without transports."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import socket
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from juneau.netstack.aio.connect import wake
+from juneau.netstack.aio.errors import os_error
+from juneau.testing.clock import VirtualClock
+from juneau.testing.network.hosts.descriptors import READABLE, WRITABLE, File
+from juneau.testing.network.hosts.simulation import World
+from juneau.testing.network.scheduler.loop import VirtualLoop
+from juneau.testing.network.stdlib.polling import number_of
+from juneau.testing.network.stdlib.sockets import SimSocket
+
+CHUNK: Final = 64 * 1024
+"""Bytes that `sock_sendfile` reads from the file at a time."""
+
+Watched = dict[int, tuple[Any, File, asyncio.Handle]]
+"""By descriptor: the object that the program passed, its file, and the callback."""
+
+
+class SocketLoop(VirtualLoop):
+    def __init__(self, network: World, clock: VirtualClock, *, seed: int = 0) -> None:
+        super().__init__(clock, seed=seed)
+        self.network = network
+        self._readers: Watched = {}
+        self._writers: Watched = {}
+
+    # Watching
+
+    def add_reader(self, fd: Any, callback: Callable[..., object], *args: Any) -> None:  # type: ignore[override]
+        """Call `callback` in each iteration while `fd` is readable. Raises Misuse unless `fd` is a socket or
+        a pipe of this network.
+        """
+        self._add(self._readers, fd, callback, args)
+
+    def remove_reader(self, fd: Any) -> bool:
+        return self._remove(self._readers, fd)
+
+    def add_writer(self, fd: Any, callback: Callable[..., object], *args: Any) -> None:  # type: ignore[override]
+        self._add(self._writers, fd, callback, args)
+
+    def remove_writer(self, fd: Any) -> bool:
+        return self._remove(self._writers, fd)
+
+    def _add(self, watched: Watched, fd: Any, callback: Callable[..., object], args: tuple[Any, ...]) -> None:
+        self._check_closed()
+        number = number_of(fd)
+        file = self._file_of(fd)
+        file.check_waitable()
+        self._remove(watched, number)
+        watched[number] = fd, file, asyncio.Handle(callback, args, self, None)
+
+    def _file_of(self, fd: Any) -> File:
+        is_socket = issubclass(type(fd), SimSocket)  # a mock would pass `isinstance`
+        return fd.open_file() if is_socket else self.network.descriptors.any(number_of(fd))
+
+    def _remove(self, watched: Watched, fd: Any) -> bool:
+        number = fd if isinstance(fd, int) else fd.fileno()
+        if number < 0:  # closed meanwhile
+            number = next((n for n, entry in watched.items() if entry[0] is fd), number)
+        entry = watched.pop(number, None)
+        if entry is None:
+            return False
+        entry[2].cancel()
+        return True
+
+    def close(self) -> None:
+        super().close()
+        self._readers.clear()
+        self._writers.clear()
+
+    def _poll(self) -> None:
+        for watched, events in ((self._readers, READABLE), (self._writers, WRITABLE)):
+            for _, file, handle in watched.values():
+                if file.users and file.events() & events:
+                    self._ready.append(handle)
+
+    # Calls
+
+    async def sock_recv(self, sock: Any, n: int) -> bytes:
+        return await self._when_ready(sock, READABLE, "recv", n)  # type: ignore[no-any-return]
+
+    async def sock_recv_into(self, sock: Any, buf: Any) -> int:
+        return await self._when_ready(sock, READABLE, "recv_into", buf)  # type: ignore[no-any-return]
+
+    async def sock_recvfrom(self, sock: Any, bufsize: int) -> Any:
+        return await self._when_ready(sock, READABLE, "recvfrom", bufsize)
+
+    async def sock_recvfrom_into(self, sock: Any, buf: Any, nbytes: int = 0) -> Any:
+        if nbytes > len(buf):
+            raise ValueError("nbytes is greater than buffer size")
+        return await self._when_ready(sock, READABLE, "recvfrom_into", buf, nbytes or len(buf))
+
+    async def sock_sendall(self, sock: Any, data: Any) -> None:
+        view = memoryview(data).cast("B")
+        sent = 0
+        while sent < len(view):
+            sent += await self._when_ready(sock, WRITABLE, "send", view[sent:])
+
+    async def sock_sendto(self, sock: Any, data: Any, address: Any) -> int:
+        return await self._when_ready(sock, WRITABLE, "sendto", data, address)  # type: ignore[no-any-return]
+
+    async def sock_accept(self, sock: Any) -> Any:
+        conn, address = await self._when_ready(sock, READABLE, "accept")
+        conn.setblocking(False)
+        return conn, address
+
+    async def sock_connect(self, sock: Any, address: Any) -> None:
+        self._check_sock(sock)
+        try:
+            sock.connect(address)
+            return
+        except BlockingIOError:
+            pass
+        await self._until(sock, WRITABLE)
+        error = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+        if error:
+            raise os_error(error, f"Connect call failed {address}")
+
+    async def sock_sendfile(  # type: ignore[override]
+        self, sock: Any, file: Any, offset: int = 0, count: int | None = None, *, fallback: bool = True
+    ) -> int:
+        """Read the file and send it in pieces, as asyncio does where os.sendfile is not available."""
+        self._check_sock(sock)
+        self._check_sendfile_params(sock, file, offset, count)  # type: ignore[attr-defined]
+        if not fallback:
+            raise asyncio.SendfileNotAvailableError("simulated sockets do not support os.sendfile")
+        file.seek(offset)
+        sent = 0
+        try:
+            while count is None or sent < count:
+                data = file.read(CHUNK if count is None else min(CHUNK, count - sent))
+                if not data:
+                    break
+                await self.sock_sendall(sock, data)
+                sent += len(data)
+        finally:
+            file.seek(offset + sent)
+        return sent
+
+    async def _when_ready(self, sock: Any, events: int, call: str, *args: Any) -> Any:
+        """Call the socket's method named `call`. While it would block, wait for one of `events`."""
+        self._check_sock(sock)
+        while True:
+            try:
+                return getattr(sock, call)(*args)
+            except BlockingIOError:
+                await self._until(sock, events)
+
+    async def _until(self, sock: SimSocket, events: int) -> None:
+        """Wait for one of `events`, at least for one iteration of the loop."""
+        file = self._file_of(sock)
+        if file.events() & events:
+            await asyncio.sleep(0)
+        while file.users and not file.events() & events:
+            changed = self.create_future()
+            file.watch(partial(wake, changed))
+            await changed
+
+    def _check_sock(self, sock: Any) -> None:
+        if not isinstance(sock, SimSocket):
+            raise os_error(errno.ENOTSOCK, f"{sock!r} (create it with socket.socket while the network runs)")
+        if self.get_debug() and sock.gettimeout() != 0:
+            raise ValueError("the socket must be non-blocking")

@@ -1,0 +1,1 @@
+"""Simulated hosts and the state that they share: addresses, names, ports and descriptors."""

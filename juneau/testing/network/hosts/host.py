@@ -1,0 +1,270 @@
+"""A simulated host: a name and addresses, and from each start to the next crash a stack and its tasks."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import errno
+from collections import deque
+from collections.abc import Callable, Coroutine
+from random import Random
+from typing import Any, Final, TypeVar, cast
+
+from juneau.netstack.aio import AsyncStack
+from juneau.netstack.aio.errors import os_error
+from juneau.netstack.aio.scheduler import deliver
+from juneau.netstack.stack import Stack
+from juneau.netstack.types import Micros, Misuse, Path, TxPacket, format_ip
+from juneau.testing.network.hosts.ports import Ports
+from juneau.testing.network.hosts.resolver import Names
+from juneau.testing.network.hosts.simulation import World
+from juneau.testing.network.scheduler.loop import CURRENT_BOOT, LASTING
+
+T = TypeVar("T")
+
+LOOPBACK_IP: Final = 0x7F000001
+LOOPBACK_DELAY: Final[Micros] = 10
+"""Not 0, so that time passes while programs of one host talk. Calls of sockets do not wait for it."""
+KERNEL_BURST: Final = 1024
+"""Most packets that a host takes from its stack at once, where the event loop does not."""
+REAP_ROUNDS: Final = 100
+"""How many times the tasks of a crashed host are cancelled before they are abandoned."""
+
+
+class KernelSide:
+    """Base class of sockets that get their events even while a blocking call holds up the event loop."""
+
+
+class _HostStack(AsyncStack):
+    default_source = 0
+
+    def source(self, remote: int) -> int:
+        return self.default_source
+
+
+class Boot:
+    """A host from one start to the next crash. Each task has its Boot in its context (`CURRENT_BOOT`)."""
+
+    def __init__(self, host: Host, number: int, *, has_program: bool = False) -> None:
+        self.host = host
+        self.alive = True
+        self.context = contextvars.Context()
+        self.context.run(CURRENT_BOOT.set, self)
+        self.context.run(LASTING.set, has_program)
+        network = host.network
+        random = self.random = Random(f"{network.seed}/{host.name}/{number}")
+        self._looped: deque[tuple[Micros, bytes]] = deque()
+        """Packets on their way from this host to itself, and when they arrive."""
+        stack = Stack(
+            link=network.link_type,
+            limits=network.limits,
+            tcp=network.tcp,
+            rng=random,
+            secret=random.randbytes(32),
+        )
+        stack.loopback = True
+        for ip in (*host.ips, LOOPBACK_IP):
+            stack.add_address(ip)
+        self.aio = _HostStack(
+            stack,
+            self.send,
+            loop=network.loop,
+            clock=lambda: network.clock.now,
+            name=host.name,
+            route=self._route,
+        )
+        self.aio.default_source = host.ips[0]
+        self.ports = Ports(stack, random)
+
+    def run(self, call: Callable[..., T], *args: Any, **kwargs: Any) -> T:
+        """Call a function as a program of this host."""
+        return self.context.copy().run(call, *args, **kwargs)
+
+    def owns(self, ip: int) -> bool:
+        """Return whether `ip` is an address of this host, as all of 127.0.0.0/8 are."""
+        if ip >> 24 == LOOPBACK_IP >> 24:
+            self.aio.stack.add_address(ip)
+        return ip in self.aio.stack.addresses
+
+    def source(self, remote_ip: int) -> int:
+        """Return the source address for packets to `remote_ip`."""
+        if not self.owns(remote_ip):
+            return self.host.ips[0]
+        return remote_ip if remote_ip in self.host.ips else LOOPBACK_IP
+
+    def receive(self, packet: bytes, source: str, csum_ok: bool) -> None:
+        """Process a packet from the wire."""
+        self.run(self._receive, packet, source, csum_ok)
+
+    def _receive(self, packet: bytes, source: str, csum_ok: bool) -> None:
+        if self.alive:
+            self.aio.receive(packet, source, self.host.network.clock.now, csum_ok=csum_ok)
+            self.settle()
+
+    def settle(self) -> None:
+        """Deliver the stack's events to the program and send the stack's packets."""
+        if self.host.network.stalled:
+            self.settle_kernel()
+        else:
+            self.aio.settle()
+
+    def settle_kernel(self) -> None:
+        """Settle without calling code of the program. Like a kernel, the stack acknowledges data and fills
+        the buffers of sockets; events for asyncio stay in the stack until the event loop continues.
+        """
+        if not self.alive or self.aio.loop.is_closed():
+            return
+        stack = self.aio.stack
+        for event in stack.take_events():
+            user = event[0].user
+            if isinstance(user, KernelSide):
+                deliver(event)
+            elif user is not None:
+                stack.events.append(event)
+        while stack.wants_output and (packets := stack.take_packets(self.aio.clock(), KERNEL_BURST)):
+            self.send(packets)
+        self.run(self.aio.wake)  # also arms the stack's timer
+
+    def flush_loopback(self) -> None:
+        """Deliver at once what the host has sent to itself. Linux does so before `send` returns."""
+        while self._looped and self.alive:
+            self.aio.receive(self._looped.popleft()[1], "lo", self.aio.clock(), csum_ok=True)
+            self.settle_kernel()
+
+    def kernel_timeout(self) -> Micros | None:
+        return self.aio.stack.next_timeout()
+
+    def on_kernel_timeout(self) -> None:
+        self.aio.stack.handle_timeout(self.host.network.clock.now)
+        self.settle_kernel()
+
+    def send(self, packets: list[TxPacket]) -> None:
+        if not self.alive:
+            return
+        network = self.host.network
+        for packet in packets:
+            if self.owns(int.from_bytes(packet.header[16:20], "big")):
+                raw, arrives = packet.to_bytes(), network.clock.now + LOOPBACK_DELAY
+                network.capture_packet(f"{self.host.name} lo", "out", raw)
+                self._looped.append((arrives, raw))
+                network.clock.call_at(arrives, self._loop_back)
+            else:
+                network.wire.send_tx(self.host.name, packet)
+
+    def _loop_back(self) -> None:
+        if self._looped and self._looped[0][0] <= self.aio.clock():
+            self.receive(self._looped.popleft()[1], "lo", True)
+
+    def _route(self, ip: int) -> Path | None:
+        """Return the path to `ip`: loopback for own addresses, else the one wire that joins all hosts."""
+        return "lo" if self.owns(ip) else format_ip(ip)
+
+
+class Host:
+    """A simulated host, created and started by `Network.host`. Every start runs the coroutine `boot()`."""
+
+    def __init__(
+        self,
+        network: World,
+        name: str,
+        ips: tuple[int, ...],
+        boot: Callable[[], Coroutine[Any, Any, object]] | None,
+        *,
+        names: Names,
+        vpc: str = "",
+    ) -> None:
+        self.network, self.name, self.ips, self.names, self.vpc = network, name, ips, names, vpc
+        self.interfaces = [name]
+        """The names of its connections to the wire."""
+        self._on_start = boot
+        self._boots = 0
+        self._boot: Boot | None = None
+        self._start()
+
+    def __repr__(self) -> str:
+        return f"<Host {self.name} {self.ip} {'up' if self.up else 'down'}>"
+
+    @property
+    def ip(self) -> str:
+        return format_ip(self.ips[0])
+
+    @property
+    def up(self) -> bool:
+        return self._boot is not None
+
+    @property
+    def aio(self) -> AsyncStack:
+        """The host's asyncio stack. Raises OSError (ENETDOWN) while the host is down."""
+        return self.boot.aio
+
+    @property
+    def boot(self) -> Boot:
+        if self._boot is None:
+            raise os_error(errno.ENETDOWN, f"host {self.name} is down")
+        return self._boot
+
+    def create_task(self, coro: Coroutine[Any, Any, T], *, name: str | None = None) -> asyncio.Task[T]:
+        """Start `coro` as a task of this host. Everything that it starts belongs to the host too."""
+        try:
+            boot = self.boot
+        except OSError:
+            coro.close()
+            raise
+        context = boot.context.copy()
+        context.run(LASTING.set, LASTING.get())
+        return context.run(self.network.loop.create_task, coro, name=name)
+
+    async def run(self, coro: Coroutine[Any, Any, T]) -> T:
+        """Run `coro` on this host and return its result. Raises CancelledError if the host crashes."""
+        return await self.create_task(coro)
+
+    def crash(self) -> None:
+        """Power the host off. It sends no FIN and no RST, so its peers notice only by their timeouts.
+
+        Its tasks are cancelled, its threads end and its timers never fire. None can use the network.
+        """
+        boot = self.boot
+        self._boot, boot.alive = None, False
+        self.network.wire.detach(self.name)
+        self.network.kernels.remove(boot)
+        self.network.threads.crash(boot)
+        boot.run(boot.aio.close)
+        self._reap(boot, 0)
+
+    def restart(self) -> None:
+        """Start the host again; if it is up, it crashes first. All its connections are lost."""
+        if self.up:
+            self.crash()
+        self._start()
+
+    def _start(self) -> None:
+        self._boots += 1
+        boot = self._boot = Boot(self, self._boots, has_program=self._on_start is not None)
+        self.network.kernels.append(boot)
+        self.network.wire.attach(self.name, boot.receive, vpc=self.vpc)
+        for ip in self.ips:
+            self.network.wire.add_address(self.name, ip)
+        if self._on_start is not None:
+            task = boot.run(self.network.loop.create_task, self._on_start(), name=f"{self.name} boot")
+            task.add_done_callback(self.network.on_boot_done)
+
+    def _reap(self, boot: Boot, rounds: int) -> None:
+        """Cancel the tasks until none is left: an `await` in a `finally` may otherwise wait forever."""
+        left = self.network.loop.tasks(boot)
+        for task in left:
+            task.cancel(f"host {self.name} crashed")
+            if rounds >= REAP_ROUNDS:
+                task._log_destroy_pending = False  # type: ignore[attr-defined]
+        if left and rounds < REAP_ROUNDS:
+            context = contextvars.Context()
+            self.network.loop.call_soon(self._reap, boot, rounds + 1, context=context)
+
+
+def current_boot() -> Boot:
+    """Return the Boot of the running code. Raises Misuse if it runs on no host, OSError after a crash."""
+    boot = cast("Boot | None", CURRENT_BOOT.get())
+    if boot is None:
+        raise Misuse("this code runs on no host (use net.run(..., on=host), host.run or host.create_task)")
+    if not boot.alive:
+        raise os_error(errno.ENETDOWN, f"host {boot.host.name} has crashed")
+    return boot

@@ -1,0 +1,132 @@
+"""What the hosts of one network share: the clock, the wire, the event loop, threads and descriptors."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Iterator
+from os import PathLike
+from random import Random
+from typing import Any, Final, Protocol
+
+from juneau.netstack.limits import Limits
+from juneau.netstack.tcp import TcpSettings
+from juneau.netstack.types import SECOND, Link, Micros
+from juneau.testing.clock import VirtualClock
+from juneau.testing.network.hosts.capture import RECORDER, Capture, Log, Packet
+from juneau.testing.network.hosts.descriptors import Descriptors
+from juneau.testing.network.hosts.resolver import Names
+from juneau.testing.network.scheduler.loop import CURRENT_BOOT, VirtualLoop
+from juneau.testing.network.scheduler.threads import Threads
+from juneau.testing.wire import Impairment, SimulatedWire
+
+LAN: Final = Impairment(delay=50)
+"""The link between hosts without a call of `Network.link`: a delay of 50 µs, no loss."""
+
+
+class Kernel(Protocol):
+    """The part of a host that goes on while the event loop stands still."""
+
+    def kernel_timeout(self) -> Micros | None: ...
+    def on_kernel_timeout(self) -> None: ...
+
+
+class World:
+    """The base of `Network`, without hosts."""
+
+    def __init__(
+        self,
+        seed: int,
+        link_type: Link,
+        limits: Limits,
+        tcp: TcpSettings,
+        capture: str | PathLike[str] | None,
+        loop_class: Callable[..., VirtualLoop],
+    ) -> None:
+        self.seed, self.limits, self.tcp = seed, limits, tcp
+        self.link_type = link_type
+        self.clock = VirtualClock()
+        self.wire = SimulatedWire(self.clock, seed=seed, impairment=LAN)
+        self.loop = loop_class(self, self.clock, seed=seed)
+        self.threads = Threads(self.loop, self.stall)
+        self.descriptors = Descriptors()
+        self.entropy = Random(f"{seed}/urandom")
+        self.kernels: list[Kernel] = []
+        """Of the hosts that are up."""
+        self.stalled = False
+        """True while a blocking call holds up the event loop."""
+        self._names = Names()
+        self._capture = Capture(capture) if capture is not None else RECORDER.start()
+        if self._capture is not None:
+            self.wire.log = Log(self._capture, lambda: self.clock.now)
+        self._main: asyncio.Task[Any] | None = None
+        self._failure: BaseException | None = None
+
+    @property
+    def now(self) -> float:
+        """Virtual time in seconds."""
+        return self.clock.now / SECOND
+
+    @property
+    def names(self) -> Names:
+        """The names that the running code can resolve."""
+        boot = CURRENT_BOOT.get()
+        return self._names if boot is None else boot.host.names
+
+    # Failures
+
+    def fail(self, error: BaseException) -> None:
+        """End the run, which then raises `error`; only the first one counts."""
+        self._failure = self._failure or error
+        if self._main is not None:
+            self._main.cancel()
+
+    def raise_failure(self) -> None:
+        """Raise the error that `fail` got outside of a run."""
+        failure, self._failure = self._failure, None
+        if failure is not None:
+            raise failure
+
+    def on_boot_done(self, task: asyncio.Task[Any]) -> None:
+        """End the run if a host's `boot` failed."""
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self.fail(error)
+
+    # Blocking calls
+
+    def drive(self, until: Callable[[], bool]) -> None:
+        """Run the loop from outside until `until()` is true."""
+        self.loop.drive(until)
+
+    @contextlib.contextmanager
+    def stall(self) -> Iterator[Callable[[Micros | None], bool]]:
+        """Let the network go on while a blocking call holds up the event loop.
+
+        Yields a function that advances to the next packet or timer, but not past its argument (None: no
+        limit), and returns whether there was one.
+        """
+        if self.stalled:
+            raise RuntimeError("blocking call within a blocking call")
+        self.stalled = True
+        try:
+            yield self._step
+        finally:
+            self.stalled = False
+
+    def _step(self, deadline: Micros | None) -> bool:
+        due = [self.clock.next_deadline(), *(kernel.kernel_timeout() for kernel in self.kernels)]
+        when = min((t for t in due if t is not None), default=None)
+        if when is None or (deadline is not None and when > deadline):
+            return False
+        self.clock.run_until(max(when, self.clock.now))
+        for kernel in self.kernels:
+            if (t := kernel.kernel_timeout()) is not None and t <= self.clock.now:
+                kernel.on_kernel_timeout()
+        return True
+
+    # Captures
+
+    def capture_packet(self, interface: str, direction: str, packet: bytes) -> None:
+        """Write one packet to the capture file, if there is one."""
+        if self._capture is not None:
+            self._capture.add(Packet(interface, direction, packet, self.clock.now))

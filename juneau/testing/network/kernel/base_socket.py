@@ -1,0 +1,191 @@
+"""The kernel's side of a socket: what the system calls of TCP and UDP have in common."""
+
+from __future__ import annotations
+
+import errno
+import socket
+from collections.abc import Callable
+from select import POLLHUP, POLLIN, POLLOUT, POLLRDHUP, POLLRDNORM, POLLWRNORM
+from typing import ClassVar, Final, NamedTuple, TypeVar
+
+from juneau.netstack.aio.errors import os_error
+from juneau.netstack.types import Endpoint, format_ip
+from juneau.testing.network.hosts.descriptors import File, held
+from juneau.testing.network.hosts.host import LOOPBACK_IP, Boot, KernelSide
+from juneau.testing.network.kernel import socket_options
+from juneau.testing.network.kernel.socket_options import INT, Option, Options
+
+T = TypeVar("T")
+
+NOWHERE: Final = Endpoint(0, 0)
+EVERYBODY: Final = 0xFFFF_FFFF
+IN: Final = POLLIN | POLLRDNORM
+OUT: Final = POLLOUT | POLLWRNORM
+
+# As plain numbers: `&` of an enumeration's member is slow.
+OOB: Final = int(socket.MSG_OOB)
+PEEK: Final = int(socket.MSG_PEEK)
+TRUNC: Final = int(socket.MSG_TRUNC)
+DONTWAIT: Final = int(socket.MSG_DONTWAIT)
+WAITALL: Final = int(socket.MSG_WAITALL)
+ERRQUEUE: Final = int(socket.MSG_ERRQUEUE)
+MORE: Final = int(socket.MSG_MORE)
+
+
+class Received(NamedTuple):
+    data: bytes
+    size: int
+    """What the system call returns. With MSG_TRUNC, that is more than `data`."""
+    sender: Endpoint | None = None
+    flags: int = 0
+
+
+class End(File, KernelSide):
+    """One end of a connection, or a socket that has none. Errors are OSErrors with Linux's numbers."""
+
+    kind: ClassVar[socket.SocketKind]
+    protocol: ClassVar[int]
+
+    def __init__(self, boot: Boot) -> None:
+        super().__init__()
+        self.boot = boot
+        self.options = Options(tcp=self.kind is socket.SOCK_STREAM)
+        self.local = NOWHERE
+        self.remote: Endpoint | None = None
+        self.twin: End | None = None
+        """The other end of a `socketpair`."""
+        self.error = 0
+        """SO_ERROR: the next call reports it, once."""
+        self._read_shut = self._write_shut = False
+
+    # System calls
+
+    def bind(self, local: Endpoint) -> None:
+        raise NotImplementedError
+
+    def connect(self, remote: Endpoint) -> None:
+        raise NotImplementedError
+
+    def receive(self, size: int, flags: int) -> Received:
+        raise NotImplementedError
+
+    def send(self, data: memoryview, flags: int, to: Endpoint | None = None) -> int:
+        raise NotImplementedError
+
+    def shutdown(self, how: int) -> None:
+        raise NotImplementedError
+
+    def unread(self) -> int:
+        """Return the answer to FIONREAD."""
+        raise NotImplementedError
+
+    def listen(self, backlog: int) -> None:
+        raise os_error(errno.EOPNOTSUPP)
+
+    def accept(self) -> End:
+        raise os_error(errno.EOPNOTSUPP)
+
+    def linger(self) -> None:
+        """Wait as SO_LINGER says, before the last descriptor is closed."""
+
+    def peer(self) -> Endpoint:
+        if self.remote is None:
+            raise os_error(errno.ENOTCONN)
+        return self.remote
+
+    def set_option(self, option: Option, value: bytes) -> None:
+        self.options.set(option, value)
+
+    def get_option(self, option: Option) -> bytes:
+        facts = {
+            socket_options.TYPE: self.kind,
+            socket_options.DOMAIN: self.family,
+            socket_options.PROTOCOL: 0 if self.twin else self.protocol,
+            socket_options.ACCEPTCONN: self.is_listening,
+        }
+        if option == socket_options.ERROR:
+            return INT.pack(self.take_error())
+        return INT.pack(facts[option]) if option in facts else self.options.get(option) or INT.pack(0)
+
+    # State
+
+    @property
+    def family(self) -> socket.AddressFamily:
+        return socket.AF_INET if self.twin is None else socket.AF_UNIX
+
+    @property
+    def is_listening(self) -> bool:
+        return False
+
+    @property
+    def reuses(self) -> bool:
+        return bool(
+            self.options.number(socket_options.REUSEADDR) or self.options.number(socket_options.REUSEPORT)
+        )
+
+    def take_error(self) -> int:
+        error, self.error = self.error, 0
+        return error
+
+    def refresh(self) -> None:
+        self.boot.flush_loopback()
+
+    def check_up(self) -> None:
+        if not self.boot.alive:
+            raise os_error(errno.ENETDOWN, f"host {self.boot.host.name} has crashed")
+
+    # For subclasses
+
+    def _raise_error(self) -> None:
+        if self.error:
+            raise os_error(self.take_error())
+
+    def _shut(self, how: int) -> None:
+        self._read_shut |= how != socket.SHUT_WR
+        self._write_shut |= how != socket.SHUT_RD
+        self.changed()
+
+    def _shut_events(self, read_shut: bool) -> int:
+        return (IN | POLLRDHUP | POLLHUP * self._write_shut) if read_shut else 0
+
+    def _check_local(self, local: Endpoint) -> None:
+        if local.ip and not self.boot.owns(local.ip):
+            raise os_error(errno.EADDRNOTAVAIL, f"bind {format_ip(local.ip)}:{local.port}")
+
+    def _target(self, remote: Endpoint) -> Endpoint:
+        """0.0.0.0 means this host."""
+        return Endpoint(remote.ip or self.local.ip or LOOPBACK_IP, remote.port)
+
+    def _deadline(self, flags: int, limit: Option) -> float | None:
+        """Return until when a call may wait; None: for ever."""
+        now = self.boot.host.network.now
+        if not self.blocking or flags & DONTWAIT:
+            return now
+        seconds = self.options.seconds(limit)
+        return None if seconds is None else now + seconds
+
+    def wait(self, ready: Callable[[], object], deadline: float | None, what: str) -> bool:
+        """Block until `ready()` is true; return False at the virtual time `deadline`."""
+        if ready():
+            return True
+        world = self.boot.host.network
+        seconds = None if deadline is None else deadline - world.now
+        if seconds is not None and seconds <= 0:
+            return False
+        what = f"{what} on {self.boot.host.name} {self.local}"
+        done = world.threads.block(lambda: bool(ready()) or not self.boot.alive, seconds, what)
+        self.check_up()
+        return done
+
+    def call(self, call: Callable[[], T]) -> T:
+        """Make a system call of the program."""
+        self.check_up()
+        with held((self,)):
+            self.boot.host.network.threads.spin()
+            self.refresh()
+            return call()
+
+
+def is_group(ip: int) -> bool:
+    """Return whether `ip` is a multicast or the broadcast address."""
+    return ip >> 28 == 0xE or ip == EVERYBODY

@@ -1,0 +1,442 @@
+"""The system calls of a TCP socket, with the results and errors of Linux, on a connection of our stack."""
+
+from __future__ import annotations
+
+import errno
+import socket
+from enum import Enum
+from select import POLLERR, POLLHUP
+from typing import Final
+
+from juneau.netstack.aio import TcpTransport
+from juneau.netstack.aio.errors import close_error, os_error
+from juneau.netstack.aio.sock import StackSocket, address
+from juneau.netstack.tcp import TcpConnection, TcpListener
+from juneau.netstack.tcp.states import CLOSED, SYNCHRONIZED, TIME_WAIT
+from juneau.netstack.types import MILLISECOND, CloseReason, Endpoint, Misuse, Refused
+from juneau.testing.network.errors import unsupported
+from juneau.testing.network.hosts.host import Boot
+from juneau.testing.network.hosts.ports import give_back
+from juneau.testing.network.kernel import socket_options
+from juneau.testing.network.kernel.base_socket import (
+    DONTWAIT,
+    ERRQUEUE,
+    IN,
+    OOB,
+    OUT,
+    PEEK,
+    TRUNC,
+    WAITALL,
+    End,
+    Received,
+    is_group,
+)
+from juneau.testing.network.kernel.socket_options import Option
+
+MAX_BACKLOG: Final = 4_096
+"""As net.core.somaxconn."""
+_OF_STACK: Final = (
+    socket_options.NODELAY,
+    socket_options.KEEPALIVE,
+    socket_options.KEEPIDLE,
+    socket_options.KEEPINTVL,
+    socket_options.KEEPCNT,
+)
+
+
+class _Told(Enum):
+    """What `connect` has told the program so far. It decides the result of the next `connect`."""
+
+    NOTHING = 0
+    IN_PROGRESS = 1
+    CONNECTED = 2
+    SHUT_DOWN = 3
+
+
+class TcpEnd(End):
+    kind, protocol = socket.SOCK_STREAM, socket.IPPROTO_TCP
+
+    def __init__(self, boot: Boot) -> None:
+        super().__init__(boot)
+        self._conn: TcpConnection | None = None
+        self._listener: TcpListener | None = None
+        self._told = _Told.NOTHING
+        self._has_port = False
+        self._chosen = Endpoint(0, 0)
+        """The argument of `bind`. What it leaves open is given up when the connection ends."""
+        self._accepted = 0
+        self._deaf = False
+        """Both directions are shut down, so that more data resets the connection."""
+        self._kept = b""
+        """Unread data from before that."""
+        self.is_lent = False
+        """A transport or a server of asyncio has taken over."""
+        self._transport: TcpTransport | None = None
+
+    # State
+
+    @property
+    def is_listening(self) -> bool:
+        return self._listener is not None
+
+    @property
+    def _is_opening(self) -> bool:
+        return self._conn is not None and CLOSED < self._conn.state < SYNCHRONIZED
+
+    @property
+    def is_connected(self) -> bool:
+        return self._conn is not None and SYNCHRONIZED <= self._conn.state < TIME_WAIT
+
+    @property
+    def _is_idle(self) -> bool:
+        return self._listener is None and (self._conn is None or self._conn.state in (CLOSED, TIME_WAIT))
+
+    @property
+    def _has_fin(self) -> bool:
+        rcv = None if self._conn is None else self._conn.rcv
+        return rcv is not None and rcv.fin_seq is not None and rcv.nxt > rcv.fin_seq
+
+    def unread(self) -> int:
+        if self._listener is not None:
+            raise os_error(errno.EINVAL)
+        return len(self._kept) + (0 if self._conn is None else self._conn.recv_queue_bytes)
+
+    def _room(self) -> int:
+        """Return how many bytes `send` takes now. If none, the stack will report when there is room."""
+        assert self._conn is not None
+        room = self.options.number(socket_options.SNDBUF) - self._conn.send_queue_bytes
+        if room <= 0:
+            self._conn.want_writable = True
+        return max(room, 0)
+
+    def events(self) -> int:
+        if self._listener is not None:
+            return IN if self._listener.waiting else 0
+        events = self._shut_events(self._read_shut or self._has_fin) | POLLERR * bool(self.error)
+        if self._is_opening:
+            return events
+        if self._is_idle or (self.twin is not None and not self.twin.users):
+            events |= POLLHUP
+        if self.unread() >= self.options.number(socket_options.RCVLOWAT):
+            events |= IN
+        return events | OUT if self._write_shut or self._is_idle or self._room() else events
+
+    def version(self) -> int:
+        waiting = 0 if self._listener is None else self._accepted + self._listener.waiting
+        return super().version() + waiting + (0 if self._conn is None else self._conn.rcv.nxt)
+
+    def peer(self) -> Endpoint:
+        if not self.is_connected and self.twin is None:
+            raise os_error(errno.ENOTCONN)
+        return super().peer()
+
+    # Events of the stack
+
+    def on_readable(self) -> None:
+        conn = self._conn
+        if conn is not None and conn.recv_queue_bytes and self._deaf:
+            conn.abort(self._now())
+            self.on_closed(CloseReason.RESET)
+        self.changed()
+
+    def on_closed(self, reason: CloseReason) -> None:
+        if reason is CloseReason.RESET and self._has_fin and not self._write_shut:
+            self.error = errno.EPIPE
+        elif (error := close_error(reason)) is not None:
+            self.error = error.errno or 0
+        self._give_up_port()
+        self._shut(socket.SHUT_RDWR)
+
+    def on_writable(self) -> None:
+        self.changed()
+
+    on_accepted = on_connected = on_writable
+
+    # Addresses and options
+
+    def bind(self, local: Endpoint) -> None:
+        self._check_local(local)
+        if self._has_port or not self._is_idle:
+            raise os_error(errno.EINVAL, "bind: the socket is already bound")
+        self.local = Endpoint(0, self.local.port)  # also if the port is taken
+        self._check_port(local)
+        self._chosen = local
+        self._take_port(Endpoint(local.ip, local.port or self.boot.ports.free()))
+
+    def _check_port(self, local: Endpoint) -> None:
+        try:
+            self.boot.ports.check(local, reuse=self.reuses, asking=self)
+        except OSError as error:
+            if self.options.number(socket_options.REUSEPORT):
+                error.add_note(unsupported("two listeners on one port", "let threads share one socket"))
+            raise
+
+    def _take_port(self, local: Endpoint) -> None:
+        self.local = local
+        if not self._has_port:
+            self._has_port = True
+            self.boot.ports.streams.setdefault(local.port, []).append(self)
+
+    def _give_up_port(self, *, even_if_chosen: bool = False) -> None:
+        if self._conn is not None:
+            exclusive = self.boot.ports.exclusive
+            (exclusive.discard if self.reuses else exclusive.add)(self._conn.flow)
+        if self._has_port and (even_if_chosen or not self._chosen.port):
+            self._has_port = False
+            give_back(self.boot.ports.streams, self)
+
+    def set_option(self, option: Option, value: bytes) -> None:
+        super().set_option(option, value)
+        self._apply_options(option)
+        self.boot.settle_kernel()
+
+    def _apply_options(self, *changed: Option) -> None:
+        if (conn := self._conn) is None:
+            return
+        for option in changed or tuple(self.options.given):
+            if option in _OF_STACK:
+                known = StackSocket(self.kind, address(conn.local), None, conn, self.boot.aio)
+                self.boot.run(known.setsockopt, *option, self.options.number(option))
+            elif option == socket_options.USER_TIMEOUT:
+                conn.user_timeout = self.options.number(option) * MILLISECOND
+            elif option == socket_options.SNDBUF and self._transport is not None:
+                self._transport._channel.snd_limit = self.options.number(option)
+
+    # Listening
+
+    def listen(self, backlog: int) -> None:
+        backlog = min(backlog, MAX_BACKLOG)
+        if self._listener is not None:
+            self._listener.backlog = backlog
+            return
+        if self._told is not _Told.NOTHING:
+            raise os_error(errno.EINVAL, "listen: the socket has called connect")
+        if self._has_port:
+            self._check_port(self.local)
+        else:
+            self._take_port(Endpoint(self.local.ip, self.boot.ports.free()))
+        self._listener = self.boot.aio.stack.tcp_listen(self.local, backlog=backlog, user=self)
+
+    def accept(self) -> TcpEnd:
+        deadline = self._deadline(0, socket_options.RCVTIMEO)
+        if not self.wait(lambda: self._listener is None or self._listener.waiting, deadline, "accept"):
+            raise os_error(errno.EAGAIN)
+        if self._listener is None:
+            raise os_error(errno.EINVAL, "accept: the socket is not listening")
+        conn = self._listener.queue.popleft()  # `accept` of the stack would skip one that was reset
+        conn.on_accept()
+        self._accepted += 1
+        child = TcpEnd(self.boot)
+        child.options.given = dict(self.options.given)
+        child._told = _Told.CONNECTED
+        child._attach(conn)
+        if conn.state is CLOSED:
+            child.on_closed(CloseReason.RESET)
+        return child
+
+    def _attach(self, conn: TcpConnection) -> None:
+        self._conn, self.remote, conn.user = conn, conn.remote, self
+        self._take_port(conn.local)
+        self._apply_options()
+        self.boot.settle_kernel()
+
+    # Connecting
+
+    def connect(self, remote: Endpoint) -> None:
+        if self._told is _Told.CONNECTED or self._listener is not None:
+            raise os_error(errno.EISCONN)
+        if self._told is _Told.SHUT_DOWN:
+            raise os_error(errno.EINVAL)
+        pending = errno.EALREADY
+        if self._told is _Told.NOTHING:
+            self._open(self._target(remote))
+            self._told, pending = _Told.IN_PROGRESS, errno.EINPROGRESS
+        if not self.wait(lambda: not self._is_opening, self._deadline(0, socket_options.SNDTIMEO), "connect"):
+            raise os_error(pending)
+        if not self.is_connected:
+            error = self.take_error() or errno.ECONNABORTED
+            self._disconnect()
+            raise os_error(error)
+        self._told = _Told.CONNECTED
+
+    def _open(self, remote: Endpoint) -> None:
+        if is_group(remote.ip):
+            raise os_error(errno.ENETUNREACH)
+        if not remote.port:  # our stack sends no SYN to port 0
+            raise os_error(errno.ECONNREFUSED)
+        aio = self.boot.aio
+        local = Endpoint(self.local.ip or self.boot.source(remote.ip), self.local.port * self._has_port)
+        path = aio.route(remote.ip) if aio.route is not None else None
+        try:
+            conn = aio.stack.tcp_connect(remote, local=local, path=path, now=self._now())
+        except (Misuse, Refused) as exc:
+            raise os_error(errno.EADDRNOTAVAIL, f"connect {remote}: {exc}") from exc
+        self.error = 0
+        self._attach(conn)
+
+    def _disconnect(self) -> None:
+        """Make the socket as new, but for its options and what `bind` has chosen."""
+        if self._listener is not None:
+            self._listener.close(self._now())
+        if self._conn is not None:
+            self._conn.user = None
+            self._conn.abort(self._now())
+        self._give_up_port()
+        self._conn = self._listener = self.remote = None
+        self._told, self._kept = _Told.NOTHING, b""
+        self._read_shut = self._write_shut = self._deaf = False
+        self.local = Endpoint(self._chosen.ip, self.local.port)
+        self.boot.settle_kernel()
+        self.changed()
+
+    # Data
+
+    def receive(self, size: int, flags: int) -> Received:
+        if flags & ERRQUEUE:
+            raise os_error(errno.EAGAIN)
+        if self._listener is not None or self.is_lent:
+            raise os_error(errno.ENOTCONN)
+        if flags & OOB:
+            raise os_error(errno.EINVAL)
+        least = size if flags & WAITALL else min(size, self.options.number(socket_options.RCVLOWAT))
+        deadline = self._deadline(flags, socket_options.RCVTIMEO)
+        if not size and self.blocking and not flags & DONTWAIT and not self._is_over():
+            self.wait(lambda: self._is_over() or self.unread(), deadline, "recv")
+            return Received(b"", 0)
+        data = bytearray()
+        while True:
+            if flags & PEEK:
+                data[:] = self._peek(size)
+            else:
+                data += self._read(size - len(data))
+            if (len(data) >= least and (data or self.unread())) or self._is_over():
+                break
+            seen = len(data) if flags & PEEK else 0
+            if not self.wait(lambda: self._is_over() or self.unread() > seen, deadline, "recv"):  # noqa: B023
+                if not data:
+                    raise os_error(errno.EAGAIN)
+                break
+        if not data and not self._has_fin and not self.unread():
+            self._raise_error()
+            if not self._read_shut:
+                raise os_error(errno.ENOTCONN)
+        return Received(b"" if flags & TRUNC else bytes(data), len(data))
+
+    def _is_over(self) -> bool:
+        """Return whether to wait for no more data."""
+        return self._has_fin or self._read_shut or self._is_idle or bool(self.error)
+
+    def _read(self, size: int) -> bytes:
+        data, self._kept = self._kept[:size], self._kept[size:]
+        if self._conn is not None and self._conn.recv_queue_bytes and len(data) < size:
+            data += b"".join(self._conn.read(size - len(data)))
+            self.boot.settle_kernel()  # may send a window update
+        return data
+
+    def _peek(self, size: int) -> bytes:
+        if self._conn is None or not self._conn.recv_queue_bytes:
+            return self._kept[:size]
+        chunks = self._conn.rcv.chunks
+        data = b"".join(chunks.take(chunks.size))
+        chunks.append(data)
+        return data[:size]
+
+    def send(self, data: memoryview, flags: int, to: Endpoint | None = None) -> int:
+        if flags & OOB:
+            raise OSError(errno.EOPNOTSUPP, unsupported("urgent data", "send it without MSG_OOB"))
+        deadline = self._deadline(flags, socket_options.SNDTIMEO)
+        sent = 0
+        while self.wait(self._can_send if data else lambda: not self._is_opening, deadline, "send"):
+            if self._is_broken():
+                if sent:
+                    return sent
+                raise os_error(self.take_error() or errno.EPIPE)
+            assert self._conn is not None
+            piece = bytes(data[sent : sent + self._room()])
+            if piece:
+                self._conn.send(piece, self._now())
+                self.boot.settle_kernel()
+            sent += len(piece)
+            if sent == len(data):
+                return sent
+        if not sent:
+            raise os_error(errno.EAGAIN)
+        return sent
+
+    def _is_broken(self) -> bool:
+        twin_is_deaf = self.twin is not None and (not self.twin.users or self.twin._read_shut)
+        return bool(self.error) or self._write_shut or not self.is_connected or twin_is_deaf
+
+    def _can_send(self) -> bool:
+        return not self._is_opening and (self._is_broken() or self._room() > 0)
+
+    # Closing
+
+    def shutdown(self, how: int) -> None:
+        if self._told is _Told.IN_PROGRESS:
+            self._told = _Told.CONNECTED if self.is_connected else _Told.SHUT_DOWN
+        if self._is_opening:
+            self._disconnect()
+            self.error = errno.ECONNRESET
+        elif self._listener is not None:
+            if how != socket.SHUT_WR:
+                self._disconnect()
+        elif self._conn is None or self._is_idle:
+            self._shut(how)
+            if self.twin is None:
+                raise os_error(errno.ENOTCONN)
+        else:
+            self._shut(how)
+            if self._write_shut:
+                self._conn.shutdown(self._now())
+            if self._read_shut and self._write_shut and not self.is_lent:
+                self._kept, self._deaf = self._read(self.unread()), True
+            self.boot.settle_kernel()
+
+    def linger(self) -> None:
+        seconds, conn = self.options.linger(), self._conn
+        if seconds and conn is not None and self.is_connected and not self.unread() and not self.is_lent:
+            self.shutdown(socket.SHUT_WR)
+            self.wait(lambda: not conn.send_queue_bytes, self.boot.host.network.now + seconds, "close")
+
+    def release(self) -> None:
+        self.refresh()
+        self._give_up_port(even_if_chosen=True)
+        if self._listener is not None:
+            self._listener.close(self._now())
+        if self._conn is not None and not self.is_lent:
+            self._conn.user = None
+            if self._kept or self.options.linger() == 0:
+                self._conn.abort(self._now())
+            else:
+                self._conn.close(self._now())
+        self._conn = self._listener = None
+        self.boot.settle_kernel()
+
+    def _now(self) -> int:
+        return self.boot.aio.clock()
+
+    # For asyncio
+
+    def connection(self) -> TcpConnection:
+        """Return the connection for a transport, also if it has ended meanwhile."""
+        if self._conn is None or self._is_opening:
+            raise os_error(errno.ENOTCONN, "the socket is not connected")
+        return self._conn
+
+    def lend(self, transport: TcpTransport) -> None:
+        """Give the connection to `transport`. Addresses and options still work on this socket."""
+        self.is_lent, self._transport = True, transport
+        self._give_up_port(even_if_chosen=True)
+        self._apply_options()
+        if self.error:
+            transport.on_closed(CloseReason.RESET)
+
+    def lend_port(self) -> Endpoint:
+        """Give the address to a server, which listens there instead of this socket."""
+        if not self._has_port or self.is_lent:
+            raise os_error(errno.EINVAL, "create_server: the socket is not bound, or another server uses it")
+        self._disconnect()
+        self._give_up_port(even_if_chosen=True)
+        self.is_lent = True
+        return self.local

@@ -1,0 +1,335 @@
+"""An event loop with virtual time and a reproducible order of callbacks.
+
+The loop never waits in real time: when no callback is ready, time jumps to the next timer or packet.
+Callbacks of one host run in the order that asyncio documents. Hosts are different machines, so the order
+between their callbacks is random, and the seed decides it. Networking is in `calls` and `host`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import gc
+import math
+import threading
+from collections import deque
+from collections.abc import Callable, Iterator
+from random import Random
+from typing import Any, Final, Protocol
+
+from juneau.netstack.types import SECOND, Micros
+from juneau.testing.clock import Timer, VirtualClock
+from juneau.testing.network.errors import Deadlock, Livelock, OutOfTime
+from juneau.testing.network.scheduler.tasks import SimFuture, SimTask, describe
+
+
+class Owner(Protocol):
+    """What the loop needs of `host.Boot`, to which tasks and callbacks belong."""
+
+    alive: bool
+    host: Any
+
+
+CURRENT_BOOT: Final[contextvars.ContextVar[Owner | None]] = contextvars.ContextVar(
+    "juneau_boot", default=None
+)
+"""The host whose code is running (its `Boot`). Tasks and callbacks inherit it, like any context variable."""
+
+LASTING: Final = contextvars.ContextVar("juneau_lasting", default=False)
+"""Whether the running code belongs to the program that a host has booted. Its tasks outlast a run."""
+
+TURNS_PER_INSTANT: Final = 100_000
+"""Iterations of the loop without virtual time advancing, after which Livelock is raised."""
+GC_TURNS: Final = 20_000
+"""Iterations between two garbage collections: finalizers then run at the same point in every run."""
+
+
+class _Timer(asyncio.TimerHandle):
+    __slots__ = ("entry",)
+
+    entry: Timer
+
+
+class VirtualLoop(asyncio.BaseEventLoop):
+    """`asyncio.BaseEventLoop` with a virtual clock instead of a selector."""
+
+    _ready: deque[asyncio.Handle]
+    _current_handle: asyncio.Handle | None
+    _check_closed: Callable[[], None]
+
+    def __init__(self, clock: VirtualClock, *, seed: int = 0) -> None:
+        super().__init__()
+        self.clock = clock
+        self._clock_resolution = 1e-6
+        self._order = Random(f"{seed}/order")
+        self._serial = 0
+        self._tasks: dict[asyncio.Task[Any], Owner | None] = {}
+        self._lasting: set[asyncio.Task[Any]] = set()
+        self._task_number = 0
+        self.turns = 0
+        """Number of iterations."""
+        self._instant: Micros = -1
+        self._instant_turns = 0
+        self.deadline: Micros | None = None
+        """Virtual time after which the loop raises OutOfTime; None: no limit."""
+        self.before_turn: Callable[[], bool] | None = None
+        """Called in each iteration to run the ready threads. True: some ran, so time must not jump yet."""
+        self.until: Callable[[], bool] | None = None
+        """Called in each iteration; True stops the loop."""
+        self.owner_thread: Callable[[], bool] = lambda: False
+        """Returns whether the calling thread takes turns with this loop; see `threads`."""
+        self.parked_threads: Callable[[], list[str]] = list
+        """Returns a line for each waiting thread."""
+
+    # Time
+
+    def time(self) -> float:
+        """Return the virtual seconds since the network was created."""
+        return self.clock.now / SECOND
+
+    def call_at(  # type: ignore[override]
+        self,
+        when: float,
+        callback: Callable[..., object],
+        *args: Any,
+        context: contextvars.Context | None = None,
+    ) -> asyncio.TimerHandle:
+        if when is None:
+            raise TypeError("when cannot be None")
+        self._check_closed()
+        if self.get_debug():
+            self._check_thread()
+            self._check_callback(callback, "call_at")  # type: ignore[attr-defined]
+        timer = _Timer(when, callback, args, self, context)
+        if timer._source_traceback:  # type: ignore[attr-defined]
+            del timer._source_traceback[-1]  # type: ignore[attr-defined]
+        timer.entry = self.clock.call_at(self._micros(when), lambda: self._fire(timer))
+        timer._scheduled = True  # type: ignore[attr-defined]
+        return timer
+
+    def _micros(self, when: float) -> Micros:
+        """Round to microseconds, but never round a future time down to now: a program that sleeps until a
+        deadline would never reach it.
+        """
+        if math.isinf(when):
+            return 1 << 62
+        micros = round(when * SECOND)
+        if when > self.time():
+            return max(micros, self.clock.now + 1)
+        return micros
+
+    def _fire(self, timer: _Timer) -> None:
+        timer._scheduled = False  # type: ignore[attr-defined]
+        boot = _boot_of(timer)
+        if boot is None or boot.alive:
+            self._ready.append(timer)
+
+    def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
+        assert isinstance(handle, _Timer)
+        handle.entry.cancel()
+
+    # One iteration
+
+    def _run_once(self) -> None:
+        self.turns += 1
+        if self.turns % GC_TURNS == 0:
+            gc.collect()
+        self.clock.run_until(self.clock.now)
+        threads_ran = self.before_turn is not None and self.before_turn()
+        self._poll()
+        if self.until is not None and self.until():
+            self.stop()
+        if not self._ready and not threads_ran and not self._stopping:  # type: ignore[attr-defined]
+            self._jump()
+        self._watch_for_spin()
+        batch = self._interleave()
+        for handle in batch:
+            if not handle.cancelled():
+                self._current_handle = handle
+                handle._run()
+        self._current_handle = None
+
+    def _poll(self) -> None:
+        """Schedule the callbacks of sockets that are readable or writable. `SocketLoop` implements it."""
+
+    def _jump(self) -> None:
+        """Advance to the next timer or packet and run everything that is due then."""
+        due = self.clock.next_deadline()
+        if due is None or due >= 1 << 62:
+            raise Deadlock(self.parked(), self.time())
+        if self.deadline is not None and due > self.deadline:
+            self.clock.now = self.deadline
+            raise OutOfTime(self.parked(), self.time())
+        self.clock.run_until(due)
+
+    def _interleave(self) -> list[asyncio.Handle]:
+        """Return this iteration's callbacks: in order for each host, the hosts interleaved at random."""
+        batch = list(self._ready)
+        self._ready.clear()
+        if len(batch) < 2:
+            return batch
+        boots = [_boot_of(handle) for handle in batch]
+        if boots.count(boots[0]) == len(boots):
+            return batch
+        queues: dict[Owner | None, deque[asyncio.Handle]] = {}
+        for boot, handle in zip(boots, batch, strict=True):
+            queues.setdefault(boot, deque()).append(handle)
+        self._order.shuffle(boots)
+        return [queues[boot].popleft() for boot in boots]
+
+    def _watch_for_spin(self) -> None:
+        if self.clock.now != self._instant:
+            self._instant, self._instant_turns = self.clock.now, 0
+        self._instant_turns += 1
+        if self._instant_turns > TURNS_PER_INSTANT:
+            self._instant_turns = 0
+            raise Livelock(self.parked(), self.time(), TURNS_PER_INSTANT)
+
+    def tasks(self, boot: Owner | None = None) -> list[asyncio.Task[Any]]:
+        """Return the unfinished tasks of one host, or of all, oldest first."""
+        return [t for t, whose in self._tasks.items() if not t.done() and boot in (None, whose)]
+
+    def is_lasting(self, task: asyncio.Task[Any]) -> bool:
+        return task in self._lasting
+
+    def host_of(self, task: asyncio.Task[Any]) -> Any:
+        """Return the host of an unfinished task, or None."""
+        boot = self._tasks.get(task)
+        return None if boot is None else boot.host
+
+    def parked(self) -> list[str]:
+        """Return a line for each unfinished task, oldest first, and for each waiting thread."""
+        lines = [
+            describe(task, "no host" if boot is None else boot.host.name)
+            for task, boot in self._tasks.items()
+            if not task.done()
+        ]
+        return lines + self.parked_threads()
+
+    # Tasks
+
+    def create_future(self) -> asyncio.Future[Any]:
+        future = SimFuture(loop=self)
+        self._serial += 1
+        future.serial = self._serial
+        return future
+
+    def create_task(
+        self, coro: Any, *, name: object = None, context: contextvars.Context | None = None, **kwargs: Any
+    ) -> asyncio.Task[Any]:
+        self._check_closed()
+        if name is None:  # asyncio's own counter is global: names would depend on earlier loops
+            self._task_number += 1
+            name = f"Task-{self._task_number}"
+        factory = self.get_task_factory()
+        task: Any
+        if factory is not None:
+            task = factory(self, coro, **({"context": context} if context is not None else {}), **kwargs)
+            task.set_name(name)
+        else:
+            self._serial += 1
+            task = SimTask(coro, loop=self, name=str(name), context=context, serial=self._serial, **kwargs)
+            if task._source_traceback:
+                del task._source_traceback[-1]
+        self.adopt(task, context)
+        return task  # type: ignore[no-any-return]
+
+    def adopt(self, task: asyncio.Task[Any], context: contextvars.Context | None) -> None:
+        """Store the task with its host. asyncio keeps only weak references to tasks, so that the garbage
+        collector could otherwise destroy one that still waits.
+        """
+        self._tasks[task] = CURRENT_BOOT.get() if context is None else context.get(CURRENT_BOOT)
+        if LASTING.get() if context is None else context.get(LASTING):
+            self._lasting.add(task)
+        task.add_done_callback(self._forget)
+
+    def _forget(self, task: asyncio.Task[Any]) -> None:
+        self._tasks.pop(task, None)
+        self._lasting.discard(task)
+
+    # What BaseEventLoop expects of a loop
+
+    def call_soon_threadsafe(  # type: ignore[override]
+        self, callback: Callable[..., object], *args: Any, context: contextvars.Context | None = None
+    ) -> asyncio.Handle:
+        in_loop_thread = self._thread_id in (None, threading.get_ident())  # type: ignore[attr-defined]
+        if not in_loop_thread and not self.owner_thread():
+            raise RuntimeError(
+                "call_soon_threadsafe from a thread outside the network: the run would not be reproducible"
+                " (start the thread while the network runs)"
+            )
+        self._check_closed()
+        handle: asyncio.Handle = self._call_soon(callback, args, context)  # type: ignore[attr-defined]
+        if handle._source_traceback:  # type: ignore[attr-defined]
+            del handle._source_traceback[-1]  # type: ignore[attr-defined]
+        return handle
+
+    def _check_thread(self) -> None:
+        """Check the calling thread, in debug mode. Threads that take turns with the loop are allowed."""
+        if not self.owner_thread():
+            super()._check_thread()  # type: ignore[misc]
+
+    def _write_to_self(self) -> None:
+        """Do nothing: there is no selector to wake."""
+
+    async def shutdown_asyncgens(self) -> None:
+        await super().shutdown_asyncgens()
+        self._asyncgens_shutdown_called = False  # another run may follow, and asyncio would warn
+
+    def _process_events(self, event_list: object) -> None:
+        """Do nothing: there is no selector."""
+
+    def run_forever(self) -> None:
+        """Run as in asyncio, but with the garbage collector at fixed points only."""
+        collecting = gc.isenabled()
+        gc.disable()
+        try:
+            with _in_place_of_a_real_loop():
+                super().run_forever()
+        finally:
+            if collecting:
+                gc.enable()
+
+    def run_until_complete(self, future: Any) -> Any:
+        with _in_place_of_a_real_loop():
+            return super().run_until_complete(future)
+
+    def drive(self, until: Callable[[], bool]) -> None:
+        """Run the loop from outside until `until()` is true, even if a program stops the loop earlier."""
+        self.until = until
+        try:
+            while not until():
+                self.run_forever()
+        finally:
+            self.until = None
+
+
+def real_loop() -> asyncio.AbstractEventLoop | None:
+    """Return the event loop that runs in this thread, unless it is a simulated one."""
+    running = asyncio._get_running_loop()
+    return None if isinstance(running, VirtualLoop) else running
+
+
+@contextlib.contextmanager
+def _in_place_of_a_real_loop() -> Iterator[None]:
+    """Let a simulated loop run in a coroutine of a real one, for which this is one blocking call."""
+    outer = real_loop()
+    if outer is None:
+        yield
+        return
+    task = asyncio.current_task(outer)
+    if task is not None:  # since Python 3.14, a thread has one current task for all of its loops
+        asyncio._leave_task(outer, task)
+    asyncio._set_running_loop(None)
+    try:
+        yield
+    finally:
+        asyncio._set_running_loop(outer)
+        if task is not None:
+            asyncio._enter_task(outer, task)
+
+
+def _boot_of(handle: asyncio.Handle) -> Owner | None:
+    context: contextvars.Context = handle._context  # type: ignore[attr-defined]
+    return context.get(CURRENT_BOOT)

@@ -1,0 +1,1 @@
+"""The simulated versions of `socket`, `ssl`, `select`, `os`, `time` and `threading`."""

@@ -1,0 +1,195 @@
+"""Put the stand-ins into the standard library, and into modules that copied its functions, while a network
+runs. Afterwards everything is restored.
+"""
+
+from __future__ import annotations
+
+import _socket
+import _ssl
+import _thread
+import contextlib
+import ctypes
+import fcntl
+import gc
+import os
+import queue
+import random
+import select
+import selectors
+import signal
+import socket
+import ssl
+import subprocess
+import threading
+import time
+from collections.abc import Callable, Iterator
+from typing import Any, Final
+
+from juneau.testing.network.errors import refuse
+from juneau.testing.network.hosts.host import current_boot
+from juneau.testing.network.hosts.simulation import World
+from juneau.testing.network.patching.aliases import Aliases
+from juneau.testing.network.patching.shims import StandIn, inside, method
+from juneau.testing.network.stdlib import clocks, locks, os_calls, polling, sockets
+from juneau.testing.network.stdlib.tls import TlsOnSocket
+
+_MISSING: Final = object()
+
+_SIMULATED: Final[dict[Any, dict[str, Callable[..., Any]]]] = {
+    time: clocks.TIME,
+    os: os_calls.OS,
+    fcntl: os_calls.FCNTL,
+    signal: os_calls.SIGNAL,
+    select: {"select": polling.sim_select, "poll": polling.Poll, "epoll": polling.Epoll},
+    socket: {
+        "getaddrinfo": lambda world, *args, **kwargs: world.names.getaddrinfo(*args, **kwargs),
+        "getnameinfo": lambda world, *args: world.names.getnameinfo(*args),
+        "gethostbyname": lambda world, host: world.names.gethostbyname_ex(host)[2][0],
+        "gethostbyname_ex": lambda world, host: world.names.gethostbyname_ex(host),
+        "gethostbyaddr": lambda world, host: world.names.gethostbyaddr(host),
+        "gethostname": lambda world: current_boot().host.name,
+        "sethostname": lambda world, name: refuse("sethostname", "give the name to Network.host"),
+        "socketpair": lambda world, *args, **kwargs: sockets.socketpair(*args, **kwargs),
+        "dup": os_calls.by_descriptor(socket.dup, os_calls.dup),
+        "close": os_calls.by_descriptor(socket.close, sockets.close),
+    },
+    threading: {"Lock": lambda world: locks.Lock(), "RLock": locks.reentrant_lock},
+    _thread: {"start_new_thread": locks.start_new_thread},
+    queue: {"SimpleQueue": lambda world: locks.SimpleQueue()},
+}
+"""By module and name. Each function gets the `World` as its first argument."""
+
+
+def _new_socket(world: World, cls: Any, *args: Any, **kwargs: Any) -> socket.socket:
+    return _socket.socket.__new__(sockets.simulated(cls))
+
+
+def _init_socket(sock: socket.socket, *args: Any, **kwargs: Any) -> None:
+    """For subclasses that call `socket.socket.__init__` by this name."""
+    (sockets.SimSocket.__init__ if isinstance(sock, sockets.SimSocket) else _real_init)(sock, *args, **kwargs)  # type: ignore[arg-type]
+
+
+def _wrap_socket(context: ssl.SSLContext, sock: socket.socket, *args: Any, **kwargs: Any) -> Any:
+    if isinstance(sock, sockets.SimSocket):
+        return TlsOnSocket(context, sock, *args, **kwargs)
+    return _ssl._SSLContext._wrap_socket(context, sock, *args, **kwargs)  # type: ignore[attr-defined]
+
+
+class _RealSelector(selectors.PollSelector):
+    """For `subprocess`, which waits for its processes in real time."""
+
+    _selector_cls = select.poll
+
+
+_real_init: Final = socket.socket.__init__
+_FUNCTIONS: Final = {
+    (module, name): StandIn(getattr(module, name), call)
+    for module, calls in _SIMULATED.items()
+    for name, call in calls.items()
+}
+_REPLACED: Final[dict[tuple[Any, str], Any]] = {
+    **_FUNCTIONS,
+    (socket.socket, "__new__"): staticmethod(StandIn(_socket.socket.__new__, _new_socket)),
+    (socket.socket, "__init__"): _init_socket,
+    (ssl.SSLContext, "_wrap_socket"): _wrap_socket,
+    (subprocess, "_PopenSelector"): _RealSelector,
+    (threading, "_time"): _FUNCTIONS[time, "monotonic"],
+    (threading.Thread, "start"): method(
+        threading.Thread.start, lambda world, thread: world.threads.start(thread)
+    ),
+    (threading.Thread, "join"): method(threading.Thread.join, locks.join),
+    (threading.Thread, "is_alive"): method(threading.Thread.is_alive, locks.is_alive),
+    (threading.Condition, "wait"): method(threading.Condition.wait, locks.wait),
+}
+_OF_DATETIME: Final = {
+    (cls, name): classmethod(StandIn(vars(cls)[name], call)) for (cls, name), call in clocks.DATETIME.items()
+}
+_ALIASES: Final = Aliases(
+    {stand_in.real: stand_in for stand_in in _FUNCTIONS.values()}
+    | {getattr(cls, name): new.__get__(None, cls) for (cls, name), new in _OF_DATETIME.items()}
+)
+
+
+def _set_in_datetime(cls: type, name: str, value: Any) -> None:
+    """Change a class of `datetime`, which `setattr` refuses. A subclass in its place would not reach modules
+    that have imported it, and would fail checks such as `type(x) is datetime`.
+    """
+    (attributes,) = gc.get_referents(vars(cls))
+    attributes[name] = value
+    ctypes.pythonapi.PyType_Modified(ctypes.py_object(cls))
+
+
+def _put_back(owner: Any, name: str, value: Any) -> None:
+    if value is _MISSING:
+        delattr(owner, name)
+    else:
+        setattr(owner, name, value)
+
+
+class _Installation:
+    """The stand-ins are in place while any network needs them."""
+
+    def __init__(self) -> None:
+        self._lock = _thread.allocate_lock()
+        self._users = 0
+        self._undo = contextlib.ExitStack()
+
+    def __enter__(self) -> None:
+        with self._lock:
+            if not self._users:
+                self._install()
+            self._users += 1
+
+    def __exit__(self, *_: object) -> None:
+        with self._lock:
+            self._users -= 1
+            if not self._users:
+                self._undo.close()
+
+    def _install(self) -> None:
+        places = list(_ALIASES.places())
+        for (owner, name), stand_in in _REPLACED.items():
+            self._undo.callback(_put_back, owner, name, vars(owner).get(name, _MISSING))
+            setattr(owner, name, stand_in)
+        for (cls, name), stand_in in _OF_DATETIME.items():
+            self._undo.callback(_set_in_datetime, cls, name, vars(cls)[name])
+            _set_in_datetime(cls, name, stand_in)
+        for place in places:
+            if place.read() is place.real:
+                place.write(place.stand_in)
+                self._undo.callback(place.restore)
+
+
+_INSTALLATION: Final = _Installation()
+
+
+class Environment:
+    """With `patch=False`, nothing is replaced: programs must get time and connections from the event loop."""
+
+    def __init__(self, world: World, *, patch: bool = True) -> None:
+        self._world = world
+        self._patch = patch
+        self._is_entered = False
+        self._random_state: Any = random.Random(f"{world.seed}/random").getstate()
+
+    @contextlib.contextmanager
+    def entered(self) -> Iterator[None]:
+        """Run the code in this context, which may be nested, in the simulated world."""
+        if not self._patch:
+            yield
+            return
+        with _INSTALLATION, inside(self._world), self._seeded():
+            yield
+
+    @contextlib.contextmanager
+    def _seeded(self) -> Iterator[None]:
+        if self._is_entered:
+            yield
+            return
+        self._is_entered, before = True, random.getstate()
+        random.setstate(self._random_state)
+        try:
+            yield
+        finally:
+            self._is_entered, self._random_state = False, random.getstate()
+            random.setstate(before)

@@ -1,0 +1,220 @@
+"""`select`, `poll` and `epoll`, over simulated sockets and the program's own pipes."""
+
+from __future__ import annotations
+
+import errno
+import math
+import operator
+import os
+import select
+import stat
+import sys
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from select import POLLERR, POLLHUP, POLLIN, POLLNVAL, POLLOUT, POLLPRI
+from typing import Any, Final, Self
+
+from juneau.netstack.aio.errors import os_error
+from juneau.testing.network.errors import refuse
+from juneau.testing.network.hosts.descriptors import READABLE, File, KernelFile, held
+from juneau.testing.network.hosts.simulation import World
+from juneau.testing.network.stdlib.sockets import seconds
+
+_ALWAYS: Final = POLLERR | POLLHUP | POLLNVAL
+"""Events that are reported without being asked for."""
+_USUAL: Final = POLLIN | POLLPRI | POLLOUT
+_OF_SELECT: Final = READABLE, POLLOUT | POLLERR, POLLPRI
+_real_poll: Final = select.poll
+_real_epoll: Final = select.epoll
+
+
+def number_of(item: Any) -> int:
+    """Return the descriptor of a number or an object with `fileno`."""
+    if not isinstance(item, int):
+        if not hasattr(item, "fileno"):
+            raise TypeError("argument must be an int, or have a fileno() method.")
+        if not isinstance(item := item.fileno(), int):
+            raise TypeError("fileno() returned a non-integer")
+    if item < 0:
+        raise ValueError(f"file descriptor cannot be a negative integer ({item})")
+    return int(item)
+
+
+def _wait(
+    world: World, files: list[File], ready: Callable[[], object], timeout: float | None, what: str
+) -> None:
+    """Block until `ready()` is true, for at most `timeout` seconds."""
+    world.threads.spin()
+    for file in files:
+        file.refresh()
+    if timeout == 0 or ready():
+        return
+    for file in files:
+        file.check_waitable()
+    with held(files):
+        world.threads.block(lambda: bool(ready()), timeout, what)
+
+
+def _wait_for_any(world: World, wanted: Iterable[tuple[int, int]], timeout: float | None, what: str) -> None:
+    """`wanted`: descriptors and their events."""
+    files = [(world.descriptors.any(number), events | POLLNVAL) for number, events in wanted]
+    _wait(
+        world, [f for f, _ in files], lambda: any(f.events() & events for f, events in files), timeout, what
+    )
+
+
+def sim_select(
+    world: World, rlist: Iterable[Any], wlist: Iterable[Any], xlist: Iterable[Any], timeout: Any = None, /
+) -> tuple[list[Any], ...]:
+    if timeout is not None and (timeout := seconds(timeout)) < 0:
+        raise ValueError("timeout must be non-negative")
+    lists = [[(item, number_of(item)) for item in items] for items in (rlist, wlist, xlist)]
+    asked = list(zip(lists, _OF_SELECT, strict=True))
+    _wait_for_any(world, [(n, events) for items, events in asked for _, n in items], timeout, "select")
+    found = {n: world.descriptors.any(n).events() for items in lists for _, n in items}
+    if any(events & POLLNVAL for events in found.values()):
+        raise os_error(errno.EBADF)
+    return tuple([item for item, n in items if found[n] & events] for items, events in asked)
+
+
+class Poll:
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._wanted: dict[int, int] = {}
+        self._checker = _real_poll()  # raises CPython's errors for bad arguments; it never polls
+        self._polling = False
+
+    def register(self, fd: Any, eventmask: int = _USUAL, /) -> None:
+        self._checker.register(fd, eventmask)
+        self._wanted[number_of(fd)] = eventmask | _ALWAYS
+
+    def modify(self, fd: Any, eventmask: int, /) -> None:
+        self._checker.modify(fd, eventmask)
+        self._wanted[number_of(fd)] = eventmask | _ALWAYS
+
+    def unregister(self, fd: Any, /) -> None:
+        self._checker.unregister(fd)
+        del self._wanted[number_of(fd)]
+
+    def poll(self, timeout: Any = None, /) -> list[tuple[int, int]]:
+        """`timeout` is in milliseconds; a negative one is no limit."""
+        milliseconds = -1 if timeout is None else seconds(timeout)
+        if not -(2**31) <= milliseconds < 2**31:
+            raise OverflowError("timeout is too large")
+        if self._polling:
+            raise RuntimeError("concurrent poll() invocation")
+        wanted = list(self._wanted.items())
+        self._polling = True
+        try:
+            _wait_for_any(self._world, wanted, _whole(milliseconds), "poll")
+        finally:
+            self._polling = False
+        found = [(n, self._world.descriptors.any(n).events() & events) for n, events in wanted]
+        return [pair for pair in found if pair[1]]
+
+
+def _whole(milliseconds: float) -> float | None:
+    """Return a timeout in seconds, rounded up to whole milliseconds as CPython does."""
+    return None if milliseconds < 0 else math.ceil(round(milliseconds, 6)) / 1000
+
+
+@dataclass
+class _Interest:
+    file: File
+    wanted: int
+    reported: int | None = None
+    """The file's version at the last report."""
+
+    def events(self) -> int:
+        if not self.file.users:  # a closed file leaves the set
+            return 0
+        if self.reported is not None and self.wanted & select.EPOLLONESHOT:
+            return 0
+        if self.wanted & select.EPOLLET and self.reported == self.file.version():
+            return 0
+        return self.file.events() & (self.wanted | _ALWAYS) & ~POLLNVAL
+
+
+class Epoll(File):
+    stands_for = _real_epoll
+
+    def __init__(self, world: World, sizehint: int = -1, flags: int = 0) -> None:
+        super().__init__()
+        if sys._getframe(2).f_globals.get("__package__", "").startswith("trio."):
+            refuse("trio, whose scheduler no seed controls", "use asyncio, also as the backend of anyio")
+        _real_epoll(sizehint, flags).close()  # raises CPython's errors for bad arguments
+        self._world = world
+        self._interests: dict[int, _Interest] = {}
+        self._number = world.descriptors.add(self)
+
+    @property
+    def closed(self) -> bool:
+        return self._number == -1
+
+    def fileno(self) -> int:
+        if self.closed:
+            raise ValueError("I/O operation on closed epoll object")
+        return self._number
+
+    def close(self) -> None:
+        number, self._number = self._number, -1
+        if number != -1:
+            self._world.descriptors.close(number)
+
+    def __enter__(self) -> Self:
+        self.fileno()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def register(self, fd: Any, eventmask: int = _USUAL) -> None:
+        self._set(fd, eventmask, is_known=False)
+
+    def modify(self, fd: Any, eventmask: int) -> None:
+        self._set(fd, eventmask, is_known=True)
+
+    def unregister(self, fd: Any) -> None:
+        self._set(fd, 0, is_known=True)
+        del self._interests[number_of(fd)]
+
+    def _set(self, fd: Any, eventmask: int, *, is_known: bool) -> None:
+        self.fileno()
+        file = self._world.descriptors.any(number := number_of(fd))
+        if isinstance(file, KernelFile):
+            if stat.S_ISREG(os.fstat(number).st_mode):
+                raise os_error(errno.EPERM)
+            if eventmask & select.EPOLLET:
+                refuse("EPOLLET for pipes", "leave the flag out, or use socketpair")
+        if (number in self._interests) != is_known:
+            raise os_error(errno.ENOENT if is_known else errno.EEXIST)
+        self._interests[number] = _Interest(file, operator.index(eventmask))
+
+    def events(self) -> int:
+        return POLLIN if any(interest.events() for interest in self._interests.values()) else 0
+
+    def refresh(self) -> None:
+        for interest in self._interests.values():
+            interest.file.refresh()
+
+    def check_waitable(self) -> None:
+        for interest in self._interests.values():
+            interest.file.check_waitable()
+
+    def poll(self, timeout: Any = None, maxevents: int = -1) -> list[tuple[int, int]]:
+        self.fileno()
+        if maxevents < 1 and maxevents != -1:
+            raise ValueError(f"maxevents must be greater than 0, got {maxevents}")
+        _wait(
+            self._world,
+            [self],
+            self.events,
+            None if timeout is None else _whole(seconds(timeout) * 1000),
+            "epoll",
+        )
+        found = [(n, events) for n, interest in self._interests.items() if (events := interest.events())]
+        found = found if maxevents == -1 else found[:maxevents]
+        for number, _ in found:
+            interest = self._interests[number] = self._interests.pop(number)  # others come first next time
+            interest.reported = interest.file.version()
+        return found

@@ -1,0 +1,132 @@
+"""TLS on simulated sockets, for `SSLContext.wrap_socket`. The TLS of asyncio does not need this.
+
+`ssl.SSLSocket` is CPython's own. Only its connection to OpenSSL, which needs a kernel socket, is replaced.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ssl
+import weakref
+from collections.abc import Callable
+from typing import Any, Final, TypeVar
+
+from juneau.testing.network.hosts.descriptors import READABLE, WRITABLE
+from juneau.testing.network.kernel.base_socket import DONTWAIT, End
+from juneau.testing.network.stdlib.sockets import SimSocket, readable
+
+T = TypeVar("T")
+
+HEADER: Final = 5
+"""Bytes before each TLS record; the last two are its length."""
+RECORD: Final = 16 * 1024
+"""Most bytes of the program in one record."""
+_INCOMPLETE: Final = "The operation did not complete (%s)"
+
+
+class TlsOnSocket:
+    """Takes the place of `_ssl._SSLSocket`: OpenSSL works in memory, and this moves its records."""
+
+    def __init__(self, context: Any, sock: SimSocket, *args: Any, **kwargs: Any) -> None:
+        self._sock = weakref.ref(sock)
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._tls = context._wrap_bio(self._incoming, self._outgoing, *args, **kwargs)
+        self._unsent = b""
+        self._written = 0
+        """Bytes that an interrupted `write` has encrypted. The program repeats it with the same data."""
+        self._header, self._missing = b"", 0
+        """Of the record that is arriving."""
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._tls, name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if name.startswith("_"):
+            super().__setattr__(name, value)
+        else:
+            setattr(self._tls, name, value)
+
+    def do_handshake(self) -> None:
+        self._perform("handshake", self._tls.do_handshake)
+
+    def read(self, *args: Any) -> Any:
+        return self._perform("read", self._tls.read, *args)
+
+    def write(self, data: Any) -> int:
+        view, deadline = readable(data), self._socket().deadline()
+        self._flush("write", deadline)
+        while self._written < len(view):
+            piece = view[self._written : self._written + RECORD]
+            self._written += self._perform("write", self._tls.write, piece, flush=False)
+            self._flush("write", deadline)
+        self._written = 0
+        return len(view)
+
+    def shutdown(self) -> SimSocket:
+        self._perform("shutdown", self._tls.shutdown)
+        return self._socket()
+
+    def _socket(self) -> SimSocket:
+        sock = self._sock()
+        assert sock is not None  # it owns this object
+        return sock
+
+    def _perform(self, what: str, call: Callable[..., T], *args: Any, flush: bool = True) -> T:
+        """Perform one operation of OpenSSL; send and receive records until it is complete."""
+        deadline = self._socket().deadline()
+        while True:
+            try:
+                result = call(*args)
+            except ssl.SSLWantReadError:
+                if self._outgoing.pending or what != "read":  # a read does not wait for another's write
+                    self._flush(what, deadline)
+                self._fill(what, deadline)
+            except ssl.SSLError:
+                with contextlib.suppress(OSError):
+                    self._flush(what, deadline)  # the alert
+                raise
+            else:
+                if flush and (self._outgoing.pending or what != "read"):
+                    self._flush(what, deadline)
+                return result
+
+    def _flush(self, what: str, deadline: float | None) -> None:
+        def send(end: End) -> None:
+            sent = end.send(memoryview(self._unsent), DONTWAIT)
+            self._unsent = self._unsent[sent:]
+
+        self._unsent += self._outgoing.read()
+        while self._unsent:
+            self._transfer(what, WRITABLE, send, deadline)
+
+    def _fill(self, what: str, deadline: float | None) -> None:
+        """Receive no more than one record, as OpenSSL does: `select` must see the next one."""
+
+        def receive(end: End) -> None:
+            data = end.receive(self._missing or HEADER - len(self._header), DONTWAIT).data
+            if not data:
+                self._incoming.write_eof()
+                return
+            self._incoming.write(data)
+            if self._missing:
+                self._missing -= len(data)
+            elif len(header := self._header + data) < HEADER:
+                self._header = header
+            else:
+                self._header, self._missing = b"", int.from_bytes(header[-2:], "big")
+
+        self._transfer(what, READABLE, receive, deadline)
+
+    def _transfer(self, what: str, events: int, call: Callable[[End], None], deadline: float | None) -> None:
+        """Call `call` or wait for `events`. No call blocks in between: two threads may share the socket."""
+        sock = self._socket()
+        end = sock.open_file()
+        try:
+            end.call(lambda: call(end))
+        except BlockingIOError:
+            if sock.timeout == 0 and events == READABLE:
+                raise ssl.SSLWantReadError(ssl.SSL_ERROR_WANT_READ, _INCOMPLETE % "read") from None
+            if sock.timeout == 0:
+                raise ssl.SSLWantWriteError(ssl.SSL_ERROR_WANT_WRITE, _INCOMPLETE % "write") from None
+            if not end.call(lambda: end.wait(lambda: end.events() & events, deadline, f"TLS {what}")):
+                raise TimeoutError(f"The {what} operation timed out") from None
