@@ -25,7 +25,7 @@ _BACKLOG: Final = 100
 """asyncio's default."""
 
 
-class Room:
+class ConnectionQuota:
     """Connections with common limits. Above a limit, the address that has the most loses a connection: its
     oldest one, or the one that has sent the most.
 
@@ -42,56 +42,56 @@ class Room:
         self.evicted = 0
         self.held = 0
         """Bytes that count for `max_bytes`."""
-        self._guests: dict[_Guest, int] = {}
+        self._open: dict[_CountedConnection, int] = {}
         """With their part of `held`, the oldest first."""
 
     def __len__(self) -> int:
-        return len(self._guests)
+        return len(self._open)
 
-    def enter(self, guest: _Guest) -> None:
-        self._guests[guest] = 0
-        if len(self._guests) > self.connections:
-            counts = Counter(each.address for each in self._guests)
-            self._evict(max(self._guests, key=lambda each: counts[each.address]))
+    def add(self, connection: _CountedConnection) -> None:
+        self._open[connection] = 0
+        if len(self._open) > self.connections:
+            counts = Counter(each.address for each in self._open)
+            self._evict(max(self._open, key=lambda each: counts[each.address]))
 
-    def received(self, guest: _Guest, size: int) -> None:
-        if self.max_bytes is None or guest not in self._guests:
+    def received(self, connection: _CountedConnection, size: int) -> None:
+        if self.max_bytes is None or connection not in self._open:
             return
-        self._guests[guest] += size
+        self._open[connection] += size
         self.held += size
         while self.held > self.max_bytes:
             sums = Counter[str]()
-            for each, held in self._guests.items():
+            for each, held in self._open.items():
                 sums[each.address] += held
-            self._evict(max(self._guests, key=lambda each: (sums[each.address], self._guests[each])))
+            self._evict(max(self._open, key=lambda each: (sums[each.address], self._open[each])))
 
-    def answered(self, guest: _Guest) -> None:
+    def responded(self, connection: _CountedConnection) -> None:
         """The connection is like a new one now."""
-        if guest in self._guests:
-            self.leave(guest)
-            self._guests[guest] = 0
+        if connection in self._open:
+            self.remove(connection)
+            self._open[connection] = 0
 
-    def leave(self, guest: _Guest) -> None:
-        self.held -= self._guests.pop(guest, 0)
+    def remove(self, connection: _CountedConnection) -> None:
+        self.held -= self._open.pop(connection, 0)
 
-    def _evict(self, guest: _Guest) -> None:
-        self.leave(guest)
-        guest.transport.abort()
+    def _evict(self, connection: _CountedConnection) -> None:
+        self.remove(connection)
+        connection.transport.abort()
         self.evicted += 1
 
 
-class PublicPort:
-    def __init__(self, room_of: Callable[[str], Room] | None = None) -> None:
-        """`room_of` returns the room for the address of a client. Default: one with `CONNECTIONS` for all."""
-        self._room = Room(CONNECTIONS)
-        self._room_of = room_of or (lambda _: self._room)
-        self._guests: dict[object, _Guest] = {}
+class QuotaListener:
+    def __init__(self, quota_of: Callable[[str], ConnectionQuota] | None = None) -> None:
+        """`quota_of` returns the room for the address of a client. Default: one with `CONNECTIONS` for all."""
+        self._default_quota = ConnectionQuota(CONNECTIONS)
+        self._quota_of = quota_of or (lambda _: self._default_quota)
+        self._open: dict[object, _CountedConnection] = {}
         self._server: asyncio.Server | None = None
 
     @property
     def evicted(self) -> int:
         """From the default room."""
-        return self._room.evicted
+        return self._default_quota.evicted
 
     async def listen(
         self,
@@ -106,9 +106,9 @@ class PublicPort:
         """A connection counts from its beginning, also if it never finishes the handshake of TLS."""
         loop = asyncio.get_running_loop()
 
-        def accept() -> _Guest:
+        def accept() -> _CountedConnection:
             protocol = factory() if tls is None else _Tls(loop, factory(), tls, None, server_side=True)  # type: ignore[arg-type]  # the waiter may be None
-            return _Guest(protocol, self._room_of, self._guests)
+            return _CountedConnection(protocol, self._quota_of, self._open)
 
         self._server = await loop.create_server(accept, host, port, backlog=backlog, reuse_port=reuse_port)
 
@@ -119,14 +119,14 @@ class PublicPort:
     @web.middleware
     async def middleware(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         """Tell the rooms of each answer. Those with `max_bytes` need this."""
-        guest = self._guests.get(_ends(request))
+        connection = self._open.get(_socket_addresses(request))
         try:
             response = await handler(request)
         except web.HTTPException as refusal:
             refusal.force_close()  # its body may be unread
             raise
-        if guest is not None and guest.room.keep_alive:
-            guest.room.answered(guest)
+        if connection is not None and connection.quota.keep_alive:
+            connection.quota.responded(connection)
         else:
             response.force_close()
         return response
@@ -137,28 +137,31 @@ class _Tls(SSLProtocol):
     """Allocated for each connection; asyncio takes 256 KiB."""
 
 
-class _Guest(asyncio.Protocol):
+class _CountedConnection(asyncio.Protocol):
     """Stands between a socket and its protocol, and counts."""
 
     transport: asyncio.Transport
     address: str
-    room: Room
+    quota: ConnectionQuota
 
     def __init__(
-        self, protocol: asyncio.Protocol | _Tls, room_of: Callable[[str], Room], guests: dict[object, _Guest]
+        self,
+        protocol: asyncio.Protocol | _Tls,
+        quota_of: Callable[[str], ConnectionQuota],
+        by_addresses: dict[object, _CountedConnection],
     ) -> None:
-        self._protocol, self._room_of, self._guests = protocol, room_of, guests
+        self._protocol, self._quota_of, self._open = protocol, quota_of, by_addresses
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
         self.address = (transport.get_extra_info("peername") or [""])[0]
-        self.room, self._ends = self._room_of(self.address), _ends(transport)
-        self._guests[self._ends] = self
+        self.quota, self._addresses = self._quota_of(self.address), _socket_addresses(transport)
+        self._open[self._addresses] = self
         self._protocol.connection_made(transport)
-        self.room.enter(self)
+        self.quota.add(self)
 
     def data_received(self, data: bytes) -> None:
-        self.room.received(self, len(data))
+        self.quota.received(self, len(data))
         if not isinstance(self._protocol, _Tls):
             self._protocol.data_received(data)
             return
@@ -179,11 +182,11 @@ class _Guest(asyncio.Protocol):
         self._protocol.resume_writing()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self.room.leave(self)
-        if self._guests.get(self._ends) is self:
-            del self._guests[self._ends]
+        self.quota.remove(self)
+        if self._open.get(self._addresses) is self:
+            del self._open[self._addresses]
         self._protocol.connection_lost(exc)
 
 
-def _ends(connection: asyncio.BaseTransport | web.Request) -> object:
+def _socket_addresses(connection: asyncio.BaseTransport | web.Request) -> object:
     return connection.get_extra_info("peername"), connection.get_extra_info("sockname")

@@ -23,7 +23,7 @@ from juneau.control.api.resources import Pod
 from juneau.control.controllers import process
 from juneau.control.webhooks import connection_quotas, server
 from juneau.control.webhooks.certificates import Authority
-from juneau.control.webhooks.connection_quotas import Rooms
+from juneau.control.webhooks.connection_quotas import ClientQuotas
 
 API_SERVER, POD, UNKNOWN = "127.0.0.1", "127.0.1.1", "127.0.2.1"
 PODS = [f"127.0.1.{number}" for number in range(1, 41)]
@@ -58,7 +58,7 @@ class Port:
         self.address = "127.0.0.1", port
         self.timeouts: list[float] = []
         self.tls: ssl.SSLContext | None = None
-        self.rooms, self.answers, self.reviews = Rooms(), asyncio.Event(), 0
+        self.quotas, self.answers, self.reviews = ClientQuotas(), asyncio.Event(), 0
         self.writers: list[asyncio.StreamWriter] = []
 
     async def send(self, source: str, data: bytes, *, tls: bool = True) -> asyncio.StreamReader:
@@ -86,7 +86,7 @@ class Port:
         finally:
             for writer in self.writers:
                 writer.transport.abort()
-            await until(lambda: not len(self.rooms.pods) and not len(self.rooms.others))
+            await until(lambda: not len(self.quotas.pods) and not len(self.quotas.others))
             resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
@@ -105,15 +105,15 @@ async def port(number: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
     context.load_cert_chain(tmp_path / "pem")
     made.tls = ssl.create_default_context(cadata=authority.certificate.decode())
     for address in PODS:
-        made.rooms.on_change(None, pod(address, address))
+        made.quotas.on_change(None, pod(address, address))
     monkeypatch.setattr(server.Reviewer, "review", made.review)
     informer, rotation = (
         SimpleNamespace(has_synced=True, objects=Objects()),
         SimpleNamespace(context=context, metrics=str),
     )
-    async with server.serving(informer, None, made.address, rotation, rooms=made.rooms), made.clients():
+    async with server.serving(informer, None, made.address, rotation, quotas=made.quotas), made.clients():
         yield made
-    assert made.rooms.pods.held == made.rooms.others.held == 0
+    assert made.quotas.pods.held == made.quotas.others.held == 0
 
 
 async def test_pods_take_nothing_from_an_api_server_with_many_requests(port: Port):
@@ -122,7 +122,7 @@ async def test_pods_take_nothing_from_an_api_server_with_many_requests(port: Por
     for address in PODS * 10:
         await port.send(address, b"\x16\x03\x01", tls=False)  # the beginning of a handshake
     await until(
-        lambda: port.rooms.pods.evicted == 400 - connection_quotas.POD_CONNECTIONS and port.reviews == 300
+        lambda: port.quotas.pods.evicted == 400 - connection_quotas.POD_CONNECTIONS and port.reviews == 300
     )
     assert await status(await port.send(API_SERVER, PROBE)) == 200
     port.answers.set()
@@ -133,7 +133,7 @@ async def test_pods_take_nothing_from_an_api_server_with_many_requests(port: Por
 
 
 async def test_an_unknown_client_with_many_connections_loses_only_its_own(port: Port):
-    port.rooms.others.connections = 20
+    port.quotas.others.connections = 20
     waiting = [await port.send(API_SERVER, post(REVIEW)) for _ in range(8)]
     silent = [await port.send(UNKNOWN, b"", tls=False) for _ in range(40)]
     assert await status(await port.send(API_SERVER, PROBE)) == 200
@@ -144,18 +144,18 @@ async def test_an_unknown_client_with_many_connections_loses_only_its_own(port: 
 
 @pytest.mark.parametrize("source", [POD, UNKNOWN])
 async def test_unfinished_bodies_have_a_common_limit(port: Port, source: str):
-    room = port.rooms.of(source)
-    room.max_bytes = connection_quotas.POD_BYTES
+    quota = port.quotas.of(source)
+    quota.max_bytes = connection_quotas.POD_BYTES
     waiting = await port.send(API_SERVER, post(REVIEW))
     for _ in range(6):
         await port.send(source, post(bytes(3 << 20), 8 << 20))
-    await until(lambda: room.evicted >= 4 and room.held <= connection_quotas.POD_BYTES)
+    await until(lambda: quota.evicted >= 4 and quota.held <= connection_quotas.POD_BYTES)
     port.answers.set()
     assert await status(waiting) == 200
 
 
 async def test_an_api_server_keeps_its_connection_for_any_amount_of_reviews(port: Port):
-    port.rooms.others.max_bytes = 7 << 20
+    port.quotas.others.max_bytes = 7 << 20
     port.answers.set()
     reader = await port.send(API_SERVER, b"")
     for _ in range(3):
@@ -203,7 +203,7 @@ async def test_nonsense_does_not_fill_the_log(port: Port, caplog: pytest.LogCapt
     ids=["hostNetwork", "kube-system", "in a VPC", "ended", "deleted"],
 )
 def test_an_address_that_an_api_server_may_have_is_not_that_of_a_pod(other: Pod | None):
-    found = Rooms()
+    found = ClientQuotas()
     found.on_change(None, pod(POD))
     assert found.of(POD) is found.of(f"::ffff:{POD}") is found.pods
     found.on_change(pod(POD), other)

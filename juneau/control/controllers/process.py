@@ -13,7 +13,7 @@ from uuid import uuid4
 from aiohttp import web
 
 from juneau.control.api.installation import Installation
-from juneau.control.connection_quota import RUNNER_OPTIONS, PublicPort, Room
+from juneau.control.connection_quota import RUNNER_OPTIONS, ConnectionQuota, QuotaListener
 from juneau.control.controllers.bootstrap import CONTROLLERS, bootstrap
 from juneau.control.controllers.events import Events
 from juneau.control.controllers.leader_election import Election, Terms
@@ -63,19 +63,19 @@ async def _answering_probes(port: int) -> AsyncIterator[None]:
     async def healthy(_: web.Request) -> web.Response:
         return web.Response(text="ok\n")
 
-    room = Room(CONNECTIONS, _BYTES, keep_alive=False)
-    public = PublicPort(lambda _: room)
-    app = web.Application(middlewares=[public.middleware])
+    quota = ConnectionQuota(CONNECTIONS, _BYTES, keep_alive=False)
+    listener = QuotaListener(lambda _: quota)
+    app = web.Application(middlewares=[listener.middleware])
     app.router.add_route("*", "/{path:.*}", healthy)
     runner = web.AppRunner(app, access_log=None, **RUNNER_OPTIONS)
     await runner.setup()
     assert runner.server is not None
     try:
         if port:
-            await public.listen(runner.server, None, port, reuse_port=False)
+            await listener.listen(runner.server, None, port, reuse_port=False)
         yield
     finally:
-        public.close()
+        listener.close()
         await runner.cleanup()
 
 

@@ -168,7 +168,7 @@ class ApiStore:
         return readable
 
     async def _read(self, kind: type[R], found: dict[str, Any]) -> R:
-        return await read_in_turns(kind, found, lean=self._lean)
+        return await read_in_time_slices(kind, found, lean=self._lean)
 
 
 def read(kind: type[R], found: dict[str, Any], *, lean: bool = False) -> R:
@@ -182,7 +182,7 @@ def read(kind: type[R], found: dict[str, Any], *, lean: bool = False) -> R:
         raise _unreadable(kind, found, error) from error
 
 
-async def read_in_turns(kind: type[R], found: dict[str, Any], *, lean: bool = False) -> R:
+async def read_in_time_slices(kind: type[R], found: dict[str, Any], *, lean: bool = False) -> R:
     """Like `read`, but a large object does not block the event loop."""
     try:
         return await decoding.validate(kind, found, _extra(kind, lean=lean))

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Final
 
 from juneau.control.api.resources import Key, Pod, Resource
-from juneau.control.connection_quota import Room
+from juneau.control.connection_quota import ConnectionQuota
 from juneau.model.cluster import DEFAULT_SUBNET
 
 POD_CONNECTIONS: Final = 256
@@ -18,13 +18,13 @@ CONNECTIONS: Final = 2048
 BYTES: Final = 128 << 20
 
 
-class Rooms:
+class ClientQuotas:
     def __init__(self) -> None:
-        self.pods = Room(POD_CONNECTIONS, POD_BYTES, keep_alive=False)
-        self.others = Room(CONNECTIONS, BYTES)
+        self.pods = ConnectionQuota(POD_CONNECTIONS, POD_BYTES, keep_alive=False)
+        self.others = ConnectionQuota(CONNECTIONS, BYTES)
         self._pods_at: dict[str, set[Key]] = {}
 
-    def of(self, address: str) -> Room:
+    def of(self, address: str) -> ConnectionQuota:
         return self.pods if address.removeprefix("::ffff:") in self._pods_at else self.others
 
     def on_change(self, old: Resource | None, new: Resource | None) -> None:

@@ -30,7 +30,7 @@ from juneau.control.api.resources import (
     Subnet,
     is_namespaced,
 )
-from juneau.control.store.client import read_in_turns
+from juneau.control.store.client import read_in_time_slices
 from juneau.control.store.embedded import Admit
 from juneau.control.store.informer import Informer
 from juneau.control.store.interface import StoreError
@@ -39,16 +39,16 @@ from juneau.control.webhooks.fairness import Scheduler
 
 TIMEOUT_S: Final = 5
 """How long the API server waits, unless it says so."""
-_PATIENCE: Final = 0.6
+_REFRESH_TIME_FRACTION: Final = 0.6
 """The part of that time in which objects are read again."""
-_TOO_LATE: Final = Refusal(
+_CHANGED_AFTER_MUTATION: Final = Refusal(
     "it lacks DNS settings, variables or files of its Subnet",
     "another webhook may have changed it after juneau's: write that change into the manifest",
 )
-_CHANGED: Final = ("labels", "annotations", "finalizers")
-_REFRESHED: Final = 32
+_PATCHED_METADATA: Final = ("labels", "annotations", "finalizers")
+_MAX_REFRESHES: Final = 32
 """Objects that are read again at once: each is a request to the API server."""
-_LINKS: Final = ("VpcPeering", "TransitGatewayAttachment")
+_INTER_VPC_KINDS: Final = ("VpcPeering", "TransitGatewayAttachment")
 """A refusal may depend on any number of these, so they come last."""
 
 
@@ -67,7 +67,7 @@ class Reviewer:
     ) -> dict[str, Any]:
         """Answer an AdmissionReview. `mutates`: the object may still be changed. `tenant` is charged."""
         request = review["request"]
-        deadline = asyncio.get_running_loop().time() + _PATIENCE * timeout_s
+        deadline = asyncio.get_running_loop().time() + _REFRESH_TIME_FRACTION * timeout_s
         response = await self._response(request, deadline, tenant, mutates=mutates) | {"uid": request["uid"]}
         return {"apiVersion": review["apiVersion"], "kind": "AdmissionReview", "response": response}
 
@@ -92,13 +92,13 @@ class Reviewer:
         except StoreError as error:  # with `mutates`, the API server itself will say what is wrong
             return {"allowed": True} if mutates else _refusal(str(error))
         if new is None and isinstance(old, NetworkInterface | NetworkEndpoint):
-            return await self._collection(old)
+            return await self._review_garbage_collection(old)
         try:
             admitted, notes = await self._admitted(new, old, deadline, tenant, mutates=mutates)
         except (StoreError, ValueError) as error:
             return _refusal(str(error))
         if not mutates and isinstance(admitted, Pod) and old is None and admitted is not new:
-            notes.append(_TOO_LATE)
+            notes.append(_CHANGED_AFTER_MUTATION)
         return await run(tenant, lambda: _allowed(found, new, old, admitted if mutates else None, notes))
 
     async def _admitted(
@@ -116,17 +116,19 @@ class Reviewer:
             admitted = await probe_mutation.choose(self._informer, admitted, deadline)
         return admitted, notes
 
-    async def _collection(self, part: NetworkInterface | NetworkEndpoint) -> dict[str, Any]:
+    async def _review_garbage_collection(
+        self, dependent: NetworkInterface | NetworkEndpoint
+    ) -> dict[str, Any]:
         """Let Kubernetes' garbage collector delete it only when its Pod is gone.
 
         A foreground deletion (`--cascade=foreground`) would delete it first, while the Pod still runs.
         """
-        pod = Key("Pod", part.spec.pod_ref.name, part.namespace)
+        pod = Key("Pod", dependent.spec.pod_ref.name, dependent.namespace)
         if self._informer.objects.at(pod) is not None:
             await self._informer.refresh(pod)
         found = self._informer.objects.at(pod)
-        if found is not None and found.metadata.uid == part.spec.pod_ref.uid:
-            return _refusal(f"{part} stays until {found} has ended")
+        if found is not None and found.metadata.uid == dependent.spec.pod_ref.uid:
+            return _refusal(f"{dependent} stays until {found} has ended")
         return {"allowed": True}
 
     async def _decide(
@@ -134,7 +136,7 @@ class Reviewer:
     ) -> tuple[Resource | None, list[Refusal]]:
         """Apply the rules until the objects that are the reason for a refusal or warning are up to date."""
         if isinstance(new, Service) or (isinstance(new, Pod) and old is None):
-            await self._know_namespace(new)
+            await self._refresh_namespace(new)
         while True:
             notes: list[Refusal] = []
             try:
@@ -147,7 +149,7 @@ class Reviewer:
                 if not await self._refresh({key for note in notes for key in note.because}, deadline):
                     return admitted, notes
 
-    async def _know_namespace(self, new: Pod | Service) -> None:
+    async def _refresh_namespace(self, new: Pod | Service) -> None:
         """The label of a new namespace, and the Subnet that it names, may not be in our copy yet."""
         if new.metadata.annotation("subnet" if isinstance(new, Pod) else "vpc"):
             return
@@ -161,7 +163,7 @@ class Reviewer:
 
     async def _refresh(self, keys: Set[Key], deadline: float) -> bool:
         """Read these objects again. Return whether one of them had changed; False after `deadline`."""
-        first = sorted(keys, key=lambda key: key.kind in _LINKS)[:_REFRESHED]
+        first = sorted(keys, key=lambda key: key.kind in _INTER_VPC_KINDS)[:_MAX_REFRESHES]
         try:
             async with asyncio.timeout_at(deadline):
                 return any(await asyncio.gather(*map(self._informer.refresh, first)))
@@ -185,7 +187,7 @@ async def _resource(request: Mapping[str, Any], field: str) -> Resource | None:
     if not found:
         return None
     kind = KINDS[found["apiVersion"], found["kind"]]
-    return await read_in_turns(kind, found | {"metadata": _metadata(request, field)})
+    return await read_in_time_slices(kind, found | {"metadata": _metadata(request, field)})
 
 
 def _metadata(request: Mapping[str, Any], field: str) -> dict[str, Any]:
@@ -219,7 +221,7 @@ def _refusal(message: str) -> dict[str, Any]:
 
 def _changes(found: Mapping[str, Any], wanted: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
     """Yield the operations of a JSON Patch. Admission removes labels, and nothing else."""
-    metadata = {key: value for key, value in wanted["metadata"].items() if key in _CHANGED}
+    metadata = {key: value for key, value in wanted["metadata"].items() if key in _PATCHED_METADATA}
     for label in found["metadata"].get("labels", {}).keys() - metadata.get("labels", {}).keys():
         yield {"op": "remove", "path": f"/metadata/labels/{_escaped(label)}"}
     yield from _patch(found["metadata"], metadata, "/metadata")

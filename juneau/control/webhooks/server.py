@@ -16,13 +16,13 @@ from aiohttp import web
 from juneau.control.api.admission import Admission
 from juneau.control.api.installation import Installation
 from juneau.control.api.resources import ALL, EndpointSlice, ServiceNATAttachment
-from juneau.control.connection_quota import RUNNER_OPTIONS, PublicPort
+from juneau.control.connection_quota import RUNNER_OPTIONS, QuotaListener
 from juneau.control.store.client import ApiStore
 from juneau.control.store.connection import Connection
 from juneau.control.store.embedded import Admit
 from juneau.control.store.informer import Informer
 from juneau.control.webhooks.certificate_rotation import Rotation
-from juneau.control.webhooks.connection_quotas import Rooms
+from juneau.control.webhooks.connection_quotas import ClientQuotas
 from juneau.control.webhooks.fairness import Scheduler, tenant_of_review
 from juneau.control.webhooks.review import TIMEOUT_S, Reviewer
 
@@ -51,9 +51,9 @@ async def run(
     async with ApiStore(connection, lean=True) as store:
         rotation = Rotation(connection, namespace, hosts)
         await rotation.start()
-        rooms = Rooms()
-        informer = Informer(store, KINDS, rooms.on_change)
-        served = serving(informer, Admission(installation), address, rotation, rooms)
+        quotas = ClientQuotas()
+        informer = Informer(store, KINDS, quotas.on_change)
+        served = serving(informer, Admission(installation), address, rotation, quotas)
         async with served, asyncio.TaskGroup() as group:
             group.create_task(informer.run())
             group.create_task(rotation.run())
@@ -65,18 +65,18 @@ async def serving(
     admit: Admit,
     address: tuple[str, int],
     rotation: Rotation,
-    rooms: Rooms | None = None,
+    quotas: ClientQuotas | None = None,
 ) -> AsyncIterator[None]:
-    """`rooms`: whose `on_change` the informer calls."""
+    """`quotas`: whose `on_change` the informer calls."""
     scheduler = Scheduler()
-    reviewer, rooms = Reviewer(informer, admit, scheduler), rooms or Rooms()
+    reviewer, quotas = Reviewer(informer, admit, scheduler), quotas or ClientQuotas()
 
-    async def answer(request: web.Request) -> web.Response:
+    async def handle_review(request: web.Request) -> web.Response:
         if not informer.has_synced:
             return web.Response(status=503, text="the objects are still being read")
         mutates, body = request.path == "/mutate", await request.read()
-        is_pod = rooms.of(request.remote or "") is rooms.pods  # it could name any namespace
-        tenant = rooms.pods if is_pod else tenant_of_review(informer.objects, body)
+        is_pod = quotas.of(request.remote or "") is quotas.pods  # it could name any namespace
+        tenant = quotas.pods if is_pod else tenant_of_review(informer.objects, body)
         review = await scheduler.run(tenant, lambda: _read(body))
         found = await reviewer.review(review, mutates=mutates, timeout_s=_timeout(request), tenant=tenant)
         return web.json_response(found)
@@ -88,23 +88,27 @@ async def serving(
         return web.Response()
 
     async def metrics(_: web.Request) -> web.Response:
-        return web.Response(text=rotation.metrics() + rooms.metrics())
+        return web.Response(text=rotation.metrics() + quotas.metrics())
 
-    port = PublicPort(rooms.of)
-    app = web.Application(client_max_size=_MAX_BODY, middlewares=[port.middleware])
-    app.add_routes([web.post("/mutate", answer), web.post("/validate", answer)])
-    app.add_routes([web.post("/policies", answer)])  # a path that earlier releases lack; see webhooks.yaml
+    listener = QuotaListener(quotas.of)
+    app = web.Application(client_max_size=_MAX_BODY, middlewares=[listener.middleware])
+    app.add_routes([web.post("/mutate", handle_review), web.post("/validate", handle_review)])
+    app.add_routes(
+        [web.post("/policies", handle_review)]
+    )  # a path that earlier releases lack; see webhooks.yaml
     app.add_routes([web.get("/readyz", ready), web.get("/healthz", healthy), web.get("/metrics", metrics)])
     # A handler that outlived its connection would keep a body that no room counts.
     runner = web.AppRunner(app, access_log=None, handler_cancellation=True, **RUNNER_OPTIONS)
     await runner.setup()
     assert runner.server is not None
     try:
-        await port.listen(runner.server, *address, tls=rotation.context, backlog=_BACKLOG, reuse_port=False)
+        await listener.listen(
+            runner.server, *address, tls=rotation.context, backlog=_BACKLOG, reuse_port=False
+        )
         log.info("webhooks at https://%s:%d", *address)
         yield
     finally:
-        port.close()
+        listener.close()
         await runner.cleanup()
 
 

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from juneau.control.connection_quota import RUNNER_OPTIONS, PublicPort
+from juneau.control.connection_quota import RUNNER_OPTIONS, QuotaListener
 from juneau.control.store.unix_sockets import listen
 from juneau.deprecated.lab_status import with_lab
 from juneau.model.ids import protocol_name
@@ -56,7 +56,7 @@ class ControlSocket:
         self._scraping = asyncio.Lock()
         """Anyone may ask for metrics. One at a time, they cannot crowd out the Pods' packets."""
         self._runners: list[web.AppRunner] = []
-        self._port = port = PublicPort()
+        self._port = port = QuotaListener()
         node.registry.metrics.collectors["metrics port"] = lambda: [
             Family.single("metrics_evictions_total", "Connections ended to make room.", port.evicted)
         ]

@@ -9,7 +9,7 @@ from pydantic import BaseModel
 
 from juneau.control.api import resources as res
 from juneau.control.store import decoding
-from juneau.control.store.client import read, read_in_turns
+from juneau.control.store.client import read, read_in_time_slices
 from juneau.control.store.interface import StoreError
 from juneau.model import time_slices
 
@@ -47,7 +47,7 @@ async def test_a_large_object_is_validated_in_small_steps(monkeypatch, kind, lea
 
     monkeypatch.setattr(BaseModel, "model_validate", classmethod(counted))
     monkeypatch.setattr(time_slices, "BUDGET_S", 0)
-    reading = asyncio.create_task(read_in_turns(kind, found, lean=lean))
+    reading = asyncio.create_task(read_in_time_slices(kind, found, lean=lean))
     while not reading.done():
         await asyncio.sleep(0)
         most = max(most, sum(in_turn))
@@ -63,7 +63,7 @@ async def test_an_error_in_a_large_object_has_its_full_path():
     with pytest.raises(
         StoreError, match=r"^read NetworkPolicy large: spec\.ingress\.20\.ports\.0\.endPort: "
     ):
-        await read_in_turns(res.NetworkPolicy, found)
+        await read_in_time_slices(res.NetworkPolicy, found)
 
 
 async def test_long_json_is_parsed_by_a_thread_that_pauses(monkeypatch):
