@@ -39,7 +39,7 @@ class _Writer(StreamWriter):
     _undrained = 0
     _undrained_before = 0
     """Those of earlier turns of the event loop."""
-    _turn = -1
+    _iteration = -1
 
     def write(self, data: Any) -> None:
         self._check(len(data))
@@ -56,8 +56,8 @@ class _Writer(StreamWriter):
 
     def _check(self, size: int) -> None:
         loop: Any = asyncio.get_running_loop()
-        if self._turn != loop.turns:
-            self._turn, self._undrained_before = loop.turns, self._undrained
+        if self._iteration != loop.iterations:
+            self._iteration, self._undrained_before = loop.iterations, self._undrained
         if self._undrained_before > UNDRAINED_BYTES and not self.transport.is_closing():
             raise defect(
                 f"the handler wrote {self._undrained:,} bytes and continues without `await writer.drain()`:"

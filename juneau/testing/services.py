@@ -41,7 +41,7 @@ from juneau.services.runtime.servers import ServiceLoop
 from juneau.testing.handlers import OUTLIVED_S, ServiceDefect, defect, watch
 from juneau.testing.network import Host, Network
 from juneau.testing.network.aio.loop_methods import NetworkLoop
-from juneau.testing.network.hosts.resolver import Names
+from juneau.testing.network.hosts.resolver import Resolver
 from juneau.testing.network.scheduler.loop import CURRENT_BOOT
 from juneau.testing.network.scheduler.tasks import describe
 
@@ -81,7 +81,7 @@ class ServiceNetwork(Network):
         self._may_raise = may_raise
         self._claims = tuple(service.claim for service in services)
         self._services_known = {claim.name for claim in self._claims}
-        self._names_of: dict[str, Names] = defaultdict(Names)
+        self._names_of: dict[str, Resolver] = defaultdict(Resolver)
         """By Subnet."""
         self._stacks: dict[int, _VpcStack] = {}
         self._registry = _Registry(_Maps(), self._stack, metrics=self.metrics)

@@ -22,8 +22,8 @@ from juneau.testing.network.errors import Stuck
 from juneau.testing.network.faults import Crash, Fault, LinkFault, Schedule
 from juneau.testing.network.hosts.capture import Capture
 from juneau.testing.network.hosts.host import Host
-from juneau.testing.network.hosts.resolver import Names
-from juneau.testing.network.hosts.simulation import World
+from juneau.testing.network.hosts.resolver import Resolver
+from juneau.testing.network.hosts.simulation import Simulation
 from juneau.testing.network.patching.python_versions import warn_if_untested
 from juneau.testing.network.scheduler.loop import CURRENT_BOOT, real_loop
 from juneau.testing.network.stdlib.install import Environment
@@ -36,7 +36,7 @@ UNWIND: Final = 30 * SECOND
 """Virtual time that cancelled tasks get at the end of a run to clean up."""
 
 
-class Network(World):
+class Network(Simulation):
     """Simulated hosts that run ordinary asyncio programs in virtual time.
 
     `seed` decides everything random: which packets are lost, which host runs first, initial sequence
@@ -67,7 +67,7 @@ class Network(World):
         self._pending: list[Timer] = []
         self._faults: list[Fault] = []
         """Those of the schedules that have begun and not ended."""
-        self._ways: dict[LinkFault, set[tuple[str, str]]] = {}
+        self._directions: dict[LinkFault, set[tuple[str, str]]] = {}
 
     # Hosts and links
 
@@ -85,7 +85,7 @@ class Network(World):
         self,
         name: str,
         ips: tuple[int, ...],
-        names: Names,
+        names: Resolver,
         *,
         vpc: str = "",
         boot: Callable[[], Coroutine[Any, Any, object]] | None = None,
@@ -132,21 +132,21 @@ class Network(World):
             bandwidth=bandwidth,
             queue_bytes=queue_bytes,
         )
-        for source, target in _ways(one, other, one_way):
+        for source, target in _directions(one, other, one_way):
             self._links[source, target] = impairment
             self._cut.discard((source, target))
             self._impair(source, target)
 
     def partition(self, one: Hosts, other: Hosts, *, one_way: bool = False) -> None:
         """Drop every packet between the two sides until `heal`. `one_way`: from `one` to `other` only."""
-        for source, target in _ways(one, other, one_way):
+        for source, target in _directions(one, other, one_way):
             self._cut.add((source, target))
             self._impair(source, target)
 
     def heal(self, one: Hosts | None = None, other: Hosts | None = None) -> None:
         """Undo `partition`, between two sides or everywhere; the links are as before."""
-        everybody = tuple(self.hosts.values())
-        for source, target in _ways(one or everybody, other or everybody, False):
+        all_hosts = tuple(self.hosts.values())
+        for source, target in _directions(one or all_hosts, other or all_hosts, False):
             self._cut.discard((source, target))
             self._impair(source, target)
 
@@ -154,7 +154,7 @@ class Network(World):
         """Give one direction of the wire its link, with the partitions and faults that are in force."""
         link = self._links.get((source, target), self.wire.impairment)
         for fault in self._faults:
-            if isinstance(fault, LinkFault) and (source, target) in self._ways[fault]:
+            if isinstance(fault, LinkFault) and (source, target) in self._directions[fault]:
                 link = fault.impair(link)
         down = link.down or (source, target) in self._cut
         self.wire.impair(replace(link, down=down), source=source, target=target)
@@ -184,9 +184,9 @@ class Network(World):
         (self._faults.append if begins else self._faults.remove)(fault)
         if isinstance(fault, LinkFault):
             one, other = ([self.hosts[name] for name in side] for side in (fault.one, fault.other))
-            self._ways[fault] = set(_ways(one, other, fault.one_way))
-            for way in self._ways[fault]:
-                self._impair(*way)
+            self._directions[fault] = set(_directions(one, other, fault.one_way))
+            for direction in self._directions[fault]:
+                self._impair(*direction)
             return
         (host,) = (self.hosts[name] for name in fault.hosts)
         if begins and host.up:
@@ -335,7 +335,7 @@ def _micros(milliseconds: float) -> Micros:
     return round(milliseconds * MILLISECOND)
 
 
-def _ways(one: Hosts, other: Hosts, one_way: bool) -> Iterator[tuple[str, str]]:
+def _directions(one: Hosts, other: Hosts, one_way: bool) -> Iterator[tuple[str, str]]:
     for a in _group(one):
         for b in _group(other):
             if a is not b:

@@ -148,14 +148,14 @@ def pytest_runtest_makereport(
     report = yield
     if report.failed and RECORDER.latest is not None:
         name = re.sub(r"[^a-zA-Z0-9.]+", "-", item.nodeid).strip("-")[-_NAME_CHARS:]
-        path = _folder(item.config) / f"{name}.pcapng"
+        path = _directory(item.config) / f"{name}.pcapng"
         RECORDER.latest.save(path)
         RECORDER.latest = None
         report.sections.append(("packets of the last simulated network", str(path)))
     return report
 
 
-def _folder(config: pytest.Config) -> Path:
+def _directory(config: pytest.Config) -> Path:
     """Return the folder for captures: in pytest's cache, unless that is switched off."""
     cache: pytest.Cache | None = getattr(config, "cache", None)
     return Path(tempfile.mkdtemp(prefix="juneau-")) if cache is None else cache.mkdir("juneau")

@@ -7,7 +7,7 @@ from types import ModuleType
 
 import pytest
 
-from juneau.testing.network.patching.aliases import Aliases
+from juneau.testing.network.patching.aliases import AliasFinder
 
 
 def module(**names: object) -> ModuleType:
@@ -19,7 +19,7 @@ def module(**names: object) -> ModuleType:
 def test_the_search_follows_changes_of_modules(monkeypatch: pytest.MonkeyPatch):
     def real() -> None: ...
 
-    aliases = Aliases({real: print})
+    aliases = AliasFinder({real: print})
     assert aliases.places() == []
     assert aliases.places() is aliases.places()
     monkeypatch.setitem(sys.modules, "late", module(first=real))

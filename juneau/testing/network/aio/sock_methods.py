@@ -13,9 +13,9 @@ from juneau.netstack.aio.connect import wake
 from juneau.netstack.aio.errors import os_error
 from juneau.testing.clock import VirtualClock
 from juneau.testing.network.hosts.descriptors import READABLE, WRITABLE, File
-from juneau.testing.network.hosts.simulation import World
+from juneau.testing.network.hosts.simulation import Simulation
 from juneau.testing.network.scheduler.loop import VirtualLoop
-from juneau.testing.network.stdlib.polling import number_of
+from juneau.testing.network.stdlib.polling import fileno_of
 from juneau.testing.network.stdlib.sockets import SimSocket
 
 CHUNK: Final = 64 * 1024
@@ -26,7 +26,7 @@ Watched = dict[int, tuple[Any, File, asyncio.Handle]]
 
 
 class SocketLoop(VirtualLoop):
-    def __init__(self, network: World, clock: VirtualClock, *, seed: int = 0) -> None:
+    def __init__(self, network: Simulation, clock: VirtualClock, *, seed: int = 0) -> None:
         super().__init__(clock, seed=seed)
         self.network = network
         self._readers: Watched = {}
@@ -51,7 +51,7 @@ class SocketLoop(VirtualLoop):
 
     def _add(self, watched: Watched, fd: Any, callback: Callable[..., object], args: tuple[Any, ...]) -> None:
         self._check_closed()
-        number = number_of(fd)
+        number = fileno_of(fd)
         file = self._file_of(fd)
         file.check_waitable()
         self._remove(watched, number)
@@ -59,7 +59,7 @@ class SocketLoop(VirtualLoop):
 
     def _file_of(self, fd: Any) -> File:
         is_socket = issubclass(type(fd), SimSocket)  # a mock would pass `isinstance`
-        return fd.open_file() if is_socket else self.network.descriptors.any(number_of(fd))
+        return fd.open_file() if is_socket else self.network.descriptors.any(fileno_of(fd))
 
     def _remove(self, watched: Watched, fd: Any) -> bool:
         number = fd if isinstance(fd, int) else fd.fileno()

@@ -22,8 +22,8 @@ async def adopt_connection(
     server_hostname: str | None = None,
 ) -> tuple[Any, Any]:
     """Return the transport and the protocol, after `connection_made` and, with `ssl`, the TLS handshake."""
-    end = claim_connection(sock)
-    aio = end.boot.aio
+    file = claim_connection(sock)
+    aio = file.boot.aio
     loop = aio.loop
     waiter: asyncio.Future[None] = loop.create_future()
     protocol = outer = protocol_factory()
@@ -38,6 +38,6 @@ async def adopt_connection(
             server_side=server_side,
             server_hostname=server_hostname,
         )
-    transport: Any = TcpTransport(aio, end.connection(), outer, extra={})
-    end.lend(transport)
+    transport: Any = TcpTransport(aio, file.connection(), outer, extra={})
+    file.pass_to_transport(transport)
     return await handed_over(transport, outer, waiter, tls=bool(ssl)), protocol

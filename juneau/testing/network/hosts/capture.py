@@ -25,7 +25,7 @@ RECORDED_BYTES: Final = 32 * 1024 * 1024
 _DIRECTIONS: Final = {"in": pcapng.INBOUND, "out": pcapng.OUTBOUND}
 
 
-class Packet(NamedTuple):
+class CapturedPacket(NamedTuple):
     interface: str
     direction: str
     """"in" or "out"."""
@@ -43,7 +43,7 @@ class Capture:
         self._file.write(pcapng.section_header())
         self._interfaces: dict[str, int] = {}
 
-    def add(self, packet: Packet) -> None:
+    def add(self, packet: CapturedPacket) -> None:
         number = self._interfaces.get(packet.interface)
         if number is None:
             number = self._interfaces[packet.interface] = len(self._interfaces)
@@ -66,10 +66,10 @@ class Recording:
     """The latest packets of one network in memory. `save` writes them to a file."""
 
     def __init__(self) -> None:
-        self._packets: deque[Packet] = deque()
+        self._packets: deque[CapturedPacket] = deque()
         self._bytes = 0
 
-    def add(self, packet: Packet) -> None:
+    def add(self, packet: CapturedPacket) -> None:
         self._packets.append(packet)
         self._bytes += len(packet.raw)
         while self._bytes > RECORDED_BYTES:
@@ -101,7 +101,7 @@ RECORDER: Final = Recorder()
 """Switched on by the pytest plugin."""
 
 
-class Log(list[Trace]):
+class CaptureLog(list[Trace]):
     """A list for `SimulatedWire.log` that passes each appended packet on instead of storing it."""
 
     def __init__(self, capture: Capture | Recording, now: Callable[[], Micros]) -> None:
@@ -110,4 +110,4 @@ class Log(list[Trace]):
 
     def append(self, trace: Trace) -> None:
         comment = None if trace.fate == "delivered" else trace.fate
-        self._capture.add(Packet(trace.source, "out", trace.packet, self._now(), comment))
+        self._capture.add(CapturedPacket(trace.source, "out", trace.packet, self._now(), comment))

@@ -14,7 +14,7 @@ from typing import Final
 from juneau.netstack.aio.errors import os_error
 from juneau.netstack.types import Misuse
 
-FIRST: Final = 1 << 30
+FIRST_DESCRIPTOR: Final = 1 << 30
 """The first simulated descriptor, above all that Linux gives out. No number is used twice in a network."""
 READABLE: Final = POLLIN | POLLHUP | POLLERR
 WRITABLE: Final = POLLOUT | POLLHUP | POLLERR
@@ -86,7 +86,7 @@ class KernelFile(File):
     Threads take turns, so what they write to a pipe arrives at a reproducible virtual time.
     """
 
-    def __init__(self, number: int, descriptors: Descriptors) -> None:
+    def __init__(self, number: int, descriptors: DescriptorTable) -> None:
         super().__init__()
         self.users = 1
         self._number, self._descriptors = number, descriptors
@@ -107,10 +107,10 @@ class KernelFile(File):
             )
 
 
-class Descriptors:
+class DescriptorTable:
     def __init__(self) -> None:
         self._files: dict[int, File] = {}
-        self._numbers = itertools.count(FIRST)
+        self._numbers = itertools.count(FIRST_DESCRIPTOR)
         self._inner: dict[int, tuple[int, int]] = {}
         """For each end of a pipe that the program made: the other end, and the inode of both."""
         self.inheritable: set[int] = set()

@@ -15,10 +15,10 @@ from juneau.netstack.aio.errors import os_error
 from juneau.netstack.aio.scheduler import deliver
 from juneau.netstack.stack import Stack
 from juneau.netstack.types import Micros, Misuse, Path, TxPacket, format_ip
-from juneau.testing.network.hosts.ports import Ports
-from juneau.testing.network.hosts.resolver import Names
-from juneau.testing.network.hosts.simulation import World
-from juneau.testing.network.scheduler.loop import CURRENT_BOOT, LASTING
+from juneau.testing.network.hosts.ports import PortTable
+from juneau.testing.network.hosts.resolver import Resolver
+from juneau.testing.network.hosts.simulation import Simulation
+from juneau.testing.network.scheduler.loop import CURRENT_BOOT, OUTLASTS_RUN
 
 T = TypeVar("T")
 
@@ -50,7 +50,7 @@ class Boot:
         self.alive = True
         self.context = contextvars.Context()
         self.context.run(CURRENT_BOOT.set, self)
-        self.context.run(LASTING.set, has_program)
+        self.context.run(OUTLASTS_RUN.set, has_program)
         network = host.network
         random = self.random = Random(f"{network.seed}/{host.name}/{number}")
         self._looped: deque[tuple[Micros, bytes]] = deque()
@@ -74,7 +74,7 @@ class Boot:
             route=self._route,
         )
         self.aio.default_source = host.ips[0]
-        self.ports = Ports(stack, random)
+        self.ports = PortTable(stack, random)
 
     def run(self, call: Callable[..., T], *args: Any, **kwargs: Any) -> T:
         """Call a function as a program of this host."""
@@ -165,12 +165,12 @@ class Host:
 
     def __init__(
         self,
-        network: World,
+        network: Simulation,
         name: str,
         ips: tuple[int, ...],
         boot: Callable[[], Coroutine[Any, Any, object]] | None,
         *,
-        names: Names,
+        names: Resolver,
         vpc: str = "",
     ) -> None:
         self.network, self.name, self.ips, self.names, self.vpc = network, name, ips, names, vpc
@@ -211,7 +211,7 @@ class Host:
             coro.close()
             raise
         context = boot.context.copy()
-        context.run(LASTING.set, LASTING.get())
+        context.run(OUTLASTS_RUN.set, OUTLASTS_RUN.get())
         return context.run(self.network.loop.create_task, coro, name=name)
 
     async def run(self, coro: Coroutine[Any, Any, T]) -> T:

@@ -12,7 +12,7 @@ from juneau.netstack.stack import Stack
 from juneau.netstack.types import Endpoint, FourTuple
 
 
-class Holder(Protocol):
+class BoundSocket(Protocol):
     """A socket that has a port."""
 
     local: Endpoint
@@ -22,11 +22,11 @@ class Holder(Protocol):
         """SO_REUSEADDR or SO_REUSEPORT is set."""
 
 
-class Ports:
+class PortTable:
     def __init__(self, stack: Stack, random: Random) -> None:
         self._tcp, self._random = stack.tcp, random
-        self.streams: dict[int, list[Holder]] = {}
-        self.datagrams: dict[int, list[Holder]] = {}
+        self.streams: dict[int, list[BoundSocket]] = {}
+        self.datagrams: dict[int, list[BoundSocket]] = {}
         self.exclusive: set[FourTuple] = set()
         """Connections of closed sockets without SO_REUSEADDR: they block their port until TIME-WAIT ends."""
 
@@ -41,12 +41,12 @@ class Ports:
                 return port
         raise os_error(errno.EADDRINUSE, "bind: no ephemeral port is free")
 
-    def check(self, local: Endpoint, *, reuse: bool, asking: Holder | None = None) -> None:
+    def check(self, local: Endpoint, *, reuse: bool, binder: BoundSocket | None = None) -> None:
         """Raise OSError (EADDRINUSE) unless a TCP socket may bind to `local`, or listen there."""
         if not local.port:
             return
         others = [(listener.local, False) for listener in self._tcp.listeners()]
-        others += [(h.local, h.reuses) for h in self.streams.get(local.port, ()) if h is not asking]
+        others += [(h.local, h.reuses) for h in self.streams.get(local.port, ()) if h is not binder]
         for entry in (*self._tcp.connections(), *self._tcp.time_waits()):
             flow = entry.flow
             if flow.local_port == local.port and getattr(entry, "user", None) not in self.streams.get(
@@ -61,7 +61,7 @@ def overlap(one: Endpoint, other: Endpoint) -> bool:
     return one.port == other.port and (one.ip == other.ip or not one.ip or not other.ip)
 
 
-def give_back(table: dict[int, list[Holder]], holder: Holder) -> None:
-    table[holder.local.port].remove(holder)
-    if not table[holder.local.port]:
-        del table[holder.local.port]
+def release_port(table: dict[int, list[BoundSocket]], sock: BoundSocket) -> None:
+    table[sock.local.port].remove(sock)
+    if not table[sock.local.port]:
+        del table[sock.local.port]

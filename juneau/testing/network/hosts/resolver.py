@@ -17,7 +17,7 @@ _SERVICES: Final = {"domain": 53, "http": 80, "https": 443, "imap": 143, "pop3":
 """The known service names. /etc/services is not used, because it differs between machines."""
 
 
-class Names:
+class Resolver:
     def __init__(self) -> None:
         self._ips: dict[str, tuple[int, ...]] = {"localhost": (0x7F000001,)}
 

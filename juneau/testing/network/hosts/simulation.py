@@ -13,25 +13,25 @@ from juneau.netstack.limits import Limits
 from juneau.netstack.tcp import TcpSettings
 from juneau.netstack.types import SECOND, Link, Micros
 from juneau.testing.clock import VirtualClock
-from juneau.testing.network.hosts.capture import RECORDER, Capture, Log, Packet
-from juneau.testing.network.hosts.descriptors import Descriptors
-from juneau.testing.network.hosts.resolver import Names
+from juneau.testing.network.hosts.capture import RECORDER, Capture, CapturedPacket, CaptureLog
+from juneau.testing.network.hosts.descriptors import DescriptorTable
+from juneau.testing.network.hosts.resolver import Resolver
 from juneau.testing.network.scheduler.loop import CURRENT_BOOT, VirtualLoop
-from juneau.testing.network.scheduler.threads import Threads
+from juneau.testing.network.scheduler.threads import ThreadScheduler
 from juneau.testing.wire import Impairment, SimulatedWire
 
 LAN: Final = Impairment(delay=50)
 """The link between hosts without a call of `Network.link`: a delay of 50 µs, no loss."""
 
 
-class Kernel(Protocol):
+class HostKernel(Protocol):
     """The part of a host that goes on while the event loop stands still."""
 
     def kernel_timeout(self) -> Micros | None: ...
     def on_kernel_timeout(self) -> None: ...
 
 
-class World:
+class Simulation:
     """The base of `Network`, without hosts."""
 
     def __init__(
@@ -48,17 +48,17 @@ class World:
         self.clock = VirtualClock()
         self.wire = SimulatedWire(self.clock, seed=seed, impairment=LAN)
         self.loop = loop_class(self, self.clock, seed=seed)
-        self.threads = Threads(self.loop, self.stall)
-        self.descriptors = Descriptors()
+        self.threads = ThreadScheduler(self.loop, self.stall)
+        self.descriptors = DescriptorTable()
         self.entropy = Random(f"{seed}/urandom")
-        self.kernels: list[Kernel] = []
+        self.kernels: list[HostKernel] = []
         """Of the hosts that are up."""
         self.stalled = False
         """True while a blocking call holds up the event loop."""
-        self._names = Names()
+        self._names = Resolver()
         self._capture = Capture(capture) if capture is not None else RECORDER.start()
         if self._capture is not None:
-            self.wire.log = Log(self._capture, lambda: self.clock.now)
+            self.wire.log = CaptureLog(self._capture, lambda: self.clock.now)
         self._main: asyncio.Task[Any] | None = None
         self._failure: BaseException | None = None
 
@@ -68,7 +68,7 @@ class World:
         return self.clock.now / SECOND
 
     @property
-    def names(self) -> Names:
+    def names(self) -> Resolver:
         """The names that the running code can resolve."""
         boot = CURRENT_BOOT.get()
         return self._names if boot is None else boot.host.names
@@ -129,4 +129,4 @@ class World:
     def capture_packet(self, interface: str, direction: str, packet: bytes) -> None:
         """Write one packet to the capture file, if there is one."""
         if self._capture is not None:
-            self._capture.add(Packet(interface, direction, packet, self.clock.now))
+            self._capture.add(CapturedPacket(interface, direction, packet, self.clock.now))

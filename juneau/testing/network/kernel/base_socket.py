@@ -13,12 +13,12 @@ from juneau.netstack.types import Endpoint, format_ip
 from juneau.testing.network.hosts.descriptors import File, held
 from juneau.testing.network.hosts.host import LOOPBACK_IP, Boot, KernelSide
 from juneau.testing.network.kernel import socket_options
-from juneau.testing.network.kernel.socket_options import INT, Option, Options
+from juneau.testing.network.kernel.socket_options import INT, Option, SocketOptions
 
 T = TypeVar("T")
 
-NOWHERE: Final = Endpoint(0, 0)
-EVERYBODY: Final = 0xFFFF_FFFF
+UNBOUND: Final = Endpoint(0, 0)
+INADDR_BROADCAST: Final = 0xFFFF_FFFF
 IN: Final = POLLIN | POLLRDNORM
 OUT: Final = POLLOUT | POLLWRNORM
 
@@ -40,7 +40,7 @@ class Received(NamedTuple):
     flags: int = 0
 
 
-class End(File, KernelSide):
+class SocketFile(File, KernelSide):
     """One end of a connection, or a socket that has none. Errors are OSErrors with Linux's numbers."""
 
     kind: ClassVar[socket.SocketKind]
@@ -49,10 +49,10 @@ class End(File, KernelSide):
     def __init__(self, boot: Boot) -> None:
         super().__init__()
         self.boot = boot
-        self.options = Options(tcp=self.kind is socket.SOCK_STREAM)
-        self.local = NOWHERE
+        self.options = SocketOptions(tcp=self.kind is socket.SOCK_STREAM)
+        self.local = UNBOUND
         self.remote: Endpoint | None = None
-        self.twin: End | None = None
+        self.pair_peer: SocketFile | None = None
         """The other end of a `socketpair`."""
         self.error = 0
         """SO_ERROR: the next call reports it, once."""
@@ -82,7 +82,7 @@ class End(File, KernelSide):
     def listen(self, backlog: int) -> None:
         raise os_error(errno.EOPNOTSUPP)
 
-    def accept(self) -> End:
+    def accept(self) -> SocketFile:
         raise os_error(errno.EOPNOTSUPP)
 
     def linger(self) -> None:
@@ -100,7 +100,7 @@ class End(File, KernelSide):
         facts = {
             socket_options.TYPE: self.kind,
             socket_options.DOMAIN: self.family,
-            socket_options.PROTOCOL: 0 if self.twin else self.protocol,
+            socket_options.PROTOCOL: 0 if self.pair_peer else self.protocol,
             socket_options.ACCEPTCONN: self.is_listening,
         }
         if option == socket_options.ERROR:
@@ -111,7 +111,7 @@ class End(File, KernelSide):
 
     @property
     def family(self) -> socket.AddressFamily:
-        return socket.AF_INET if self.twin is None else socket.AF_UNIX
+        return socket.AF_INET if self.pair_peer is None else socket.AF_UNIX
 
     @property
     def is_listening(self) -> bool:
@@ -168,12 +168,12 @@ class End(File, KernelSide):
         """Block until `ready()` is true; return False at the virtual time `deadline`."""
         if ready():
             return True
-        world = self.boot.host.network
-        seconds = None if deadline is None else deadline - world.now
+        simulation = self.boot.host.network
+        seconds = None if deadline is None else deadline - simulation.now
         if seconds is not None and seconds <= 0:
             return False
         what = f"{what} on {self.boot.host.name} {self.local}"
-        done = world.threads.block(lambda: bool(ready()) or not self.boot.alive, seconds, what)
+        done = simulation.threads.block(lambda: bool(ready()) or not self.boot.alive, seconds, what)
         self.check_up()
         return done
 
@@ -186,6 +186,6 @@ class End(File, KernelSide):
             return call()
 
 
-def is_group(ip: int) -> bool:
+def is_multicast_or_broadcast(ip: int) -> bool:
     """Return whether `ip` is a multicast or the broadcast address."""
-    return ip >> 28 == 0xE or ip == EVERYBODY
+    return ip >> 28 == 0xE or ip == INADDR_BROADCAST

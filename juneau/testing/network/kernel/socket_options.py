@@ -65,7 +65,7 @@ _LARGEST_BUFFER: Final = 4 * 1024 * 1024
 _STRUCTS: Final = {LINGER: _LINGER, RCVTIMEO: _TIMEVAL, SNDTIMEO: _TIMEVAL}
 
 
-class Options:
+class SocketOptions:
     """The options of one socket, each in the bytes of its C type."""
 
     def __init__(self, *, tcp: bool) -> None:

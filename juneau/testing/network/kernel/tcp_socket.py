@@ -16,7 +16,7 @@ from juneau.netstack.tcp.states import CLOSED, SYNCHRONIZED, TIME_WAIT
 from juneau.netstack.types import MILLISECOND, CloseReason, Endpoint, Misuse, Refused
 from juneau.testing.network.errors import unsupported
 from juneau.testing.network.hosts.host import Boot
-from juneau.testing.network.hosts.ports import give_back
+from juneau.testing.network.hosts.ports import release_port
 from juneau.testing.network.kernel import socket_options
 from juneau.testing.network.kernel.base_socket import (
     DONTWAIT,
@@ -27,9 +27,9 @@ from juneau.testing.network.kernel.base_socket import (
     PEEK,
     TRUNC,
     WAITALL,
-    End,
     Received,
-    is_group,
+    SocketFile,
+    is_multicast_or_broadcast,
 )
 from juneau.testing.network.kernel.socket_options import Option
 
@@ -44,32 +44,32 @@ _OF_STACK: Final = (
 )
 
 
-class _Told(Enum):
+class _ConnectState(Enum):
     """What `connect` has told the program so far. It decides the result of the next `connect`."""
 
-    NOTHING = 0
+    UNCONNECTED = 0
     IN_PROGRESS = 1
     CONNECTED = 2
     SHUT_DOWN = 3
 
 
-class TcpEnd(End):
+class TcpSocketFile(SocketFile):
     kind, protocol = socket.SOCK_STREAM, socket.IPPROTO_TCP
 
     def __init__(self, boot: Boot) -> None:
         super().__init__(boot)
         self._conn: TcpConnection | None = None
         self._listener: TcpListener | None = None
-        self._told = _Told.NOTHING
+        self._connect_state = _ConnectState.UNCONNECTED
         self._has_port = False
-        self._chosen = Endpoint(0, 0)
+        self._bind_address = Endpoint(0, 0)
         """The argument of `bind`. What it leaves open is given up when the connection ends."""
         self._accepted = 0
-        self._deaf = False
+        self._resets_on_data = False
         """Both directions are shut down, so that more data resets the connection."""
-        self._kept = b""
+        self._unread_at_shutdown = b""
         """Unread data from before that."""
-        self.is_lent = False
+        self.is_taken_over = False
         """A transport or a server of asyncio has taken over."""
         self._transport: TcpTransport | None = None
 
@@ -99,15 +99,15 @@ class TcpEnd(End):
     def unread(self) -> int:
         if self._listener is not None:
             raise os_error(errno.EINVAL)
-        return len(self._kept) + (0 if self._conn is None else self._conn.recv_queue_bytes)
+        return len(self._unread_at_shutdown) + (0 if self._conn is None else self._conn.recv_queue_bytes)
 
-    def _room(self) -> int:
+    def _send_space(self) -> int:
         """Return how many bytes `send` takes now. If none, the stack will report when there is room."""
         assert self._conn is not None
-        room = self.options.number(socket_options.SNDBUF) - self._conn.send_queue_bytes
-        if room <= 0:
+        space = self.options.number(socket_options.SNDBUF) - self._conn.send_queue_bytes
+        if space <= 0:
             self._conn.want_writable = True
-        return max(room, 0)
+        return max(space, 0)
 
     def events(self) -> int:
         if self._listener is not None:
@@ -115,18 +115,18 @@ class TcpEnd(End):
         events = self._shut_events(self._read_shut or self._has_fin) | POLLERR * bool(self.error)
         if self._is_opening:
             return events
-        if self._is_idle or (self.twin is not None and not self.twin.users):
+        if self._is_idle or (self.pair_peer is not None and not self.pair_peer.users):
             events |= POLLHUP
         if self.unread() >= self.options.number(socket_options.RCVLOWAT):
             events |= IN
-        return events | OUT if self._write_shut or self._is_idle or self._room() else events
+        return events | OUT if self._write_shut or self._is_idle or self._send_space() else events
 
     def version(self) -> int:
         waiting = 0 if self._listener is None else self._accepted + self._listener.waiting
         return super().version() + waiting + (0 if self._conn is None else self._conn.rcv.nxt)
 
     def peer(self) -> Endpoint:
-        if not self.is_connected and self.twin is None:
+        if not self.is_connected and self.pair_peer is None:
             raise os_error(errno.ENOTCONN)
         return super().peer()
 
@@ -134,7 +134,7 @@ class TcpEnd(End):
 
     def on_readable(self) -> None:
         conn = self._conn
-        if conn is not None and conn.recv_queue_bytes and self._deaf:
+        if conn is not None and conn.recv_queue_bytes and self._resets_on_data:
             conn.abort(self._now())
             self.on_closed(CloseReason.RESET)
         self.changed()
@@ -144,7 +144,7 @@ class TcpEnd(End):
             self.error = errno.EPIPE
         elif (error := close_error(reason)) is not None:
             self.error = error.errno or 0
-        self._give_up_port()
+        self._release_port()
         self._shut(socket.SHUT_RDWR)
 
     def on_writable(self) -> None:
@@ -160,12 +160,12 @@ class TcpEnd(End):
             raise os_error(errno.EINVAL, "bind: the socket is already bound")
         self.local = Endpoint(0, self.local.port)  # also if the port is taken
         self._check_port(local)
-        self._chosen = local
+        self._bind_address = local
         self._take_port(Endpoint(local.ip, local.port or self.boot.ports.free()))
 
     def _check_port(self, local: Endpoint) -> None:
         try:
-            self.boot.ports.check(local, reuse=self.reuses, asking=self)
+            self.boot.ports.check(local, reuse=self.reuses, binder=self)
         except OSError as error:
             if self.options.number(socket_options.REUSEPORT):
                 error.add_note(unsupported("two listeners on one port", "let threads share one socket"))
@@ -177,13 +177,13 @@ class TcpEnd(End):
             self._has_port = True
             self.boot.ports.streams.setdefault(local.port, []).append(self)
 
-    def _give_up_port(self, *, even_if_chosen: bool = False) -> None:
+    def _release_port(self, *, even_if_bound: bool = False) -> None:
         if self._conn is not None:
             exclusive = self.boot.ports.exclusive
             (exclusive.discard if self.reuses else exclusive.add)(self._conn.flow)
-        if self._has_port and (even_if_chosen or not self._chosen.port):
+        if self._has_port and (even_if_bound or not self._bind_address.port):
             self._has_port = False
-            give_back(self.boot.ports.streams, self)
+            release_port(self.boot.ports.streams, self)
 
     def set_option(self, option: Option, value: bytes) -> None:
         super().set_option(option, value)
@@ -209,7 +209,7 @@ class TcpEnd(End):
         if self._listener is not None:
             self._listener.backlog = backlog
             return
-        if self._told is not _Told.NOTHING:
+        if self._connect_state is not _ConnectState.UNCONNECTED:
             raise os_error(errno.EINVAL, "listen: the socket has called connect")
         if self._has_port:
             self._check_port(self.local)
@@ -217,7 +217,7 @@ class TcpEnd(End):
             self._take_port(Endpoint(self.local.ip, self.boot.ports.free()))
         self._listener = self.boot.aio.stack.tcp_listen(self.local, backlog=backlog, user=self)
 
-    def accept(self) -> TcpEnd:
+    def accept(self) -> TcpSocketFile:
         deadline = self._deadline(0, socket_options.RCVTIMEO)
         if not self.wait(lambda: self._listener is None or self._listener.waiting, deadline, "accept"):
             raise os_error(errno.EAGAIN)
@@ -226,9 +226,9 @@ class TcpEnd(End):
         conn = self._listener.queue.popleft()  # `accept` of the stack would skip one that was reset
         conn.on_accept()
         self._accepted += 1
-        child = TcpEnd(self.boot)
+        child = TcpSocketFile(self.boot)
         child.options.given = dict(self.options.given)
-        child._told = _Told.CONNECTED
+        child._connect_state = _ConnectState.CONNECTED
         child._attach(conn)
         if conn.state is CLOSED:
             child.on_closed(CloseReason.RESET)
@@ -243,24 +243,24 @@ class TcpEnd(End):
     # Connecting
 
     def connect(self, remote: Endpoint) -> None:
-        if self._told is _Told.CONNECTED or self._listener is not None:
+        if self._connect_state is _ConnectState.CONNECTED or self._listener is not None:
             raise os_error(errno.EISCONN)
-        if self._told is _Told.SHUT_DOWN:
+        if self._connect_state is _ConnectState.SHUT_DOWN:
             raise os_error(errno.EINVAL)
         pending = errno.EALREADY
-        if self._told is _Told.NOTHING:
+        if self._connect_state is _ConnectState.UNCONNECTED:
             self._open(self._target(remote))
-            self._told, pending = _Told.IN_PROGRESS, errno.EINPROGRESS
+            self._connect_state, pending = _ConnectState.IN_PROGRESS, errno.EINPROGRESS
         if not self.wait(lambda: not self._is_opening, self._deadline(0, socket_options.SNDTIMEO), "connect"):
             raise os_error(pending)
         if not self.is_connected:
             error = self.take_error() or errno.ECONNABORTED
             self._disconnect()
             raise os_error(error)
-        self._told = _Told.CONNECTED
+        self._connect_state = _ConnectState.CONNECTED
 
     def _open(self, remote: Endpoint) -> None:
-        if is_group(remote.ip):
+        if is_multicast_or_broadcast(remote.ip):
             raise os_error(errno.ENETUNREACH)
         if not remote.port:  # our stack sends no SYN to port 0
             raise os_error(errno.ECONNREFUSED)
@@ -281,11 +281,11 @@ class TcpEnd(End):
         if self._conn is not None:
             self._conn.user = None
             self._conn.abort(self._now())
-        self._give_up_port()
+        self._release_port()
         self._conn = self._listener = self.remote = None
-        self._told, self._kept = _Told.NOTHING, b""
-        self._read_shut = self._write_shut = self._deaf = False
-        self.local = Endpoint(self._chosen.ip, self.local.port)
+        self._connect_state, self._unread_at_shutdown = _ConnectState.UNCONNECTED, b""
+        self._read_shut = self._write_shut = self._resets_on_data = False
+        self.local = Endpoint(self._bind_address.ip, self.local.port)
         self.boot.settle_kernel()
         self.changed()
 
@@ -294,14 +294,14 @@ class TcpEnd(End):
     def receive(self, size: int, flags: int) -> Received:
         if flags & ERRQUEUE:
             raise os_error(errno.EAGAIN)
-        if self._listener is not None or self.is_lent:
+        if self._listener is not None or self.is_taken_over:
             raise os_error(errno.ENOTCONN)
         if flags & OOB:
             raise os_error(errno.EINVAL)
         least = size if flags & WAITALL else min(size, self.options.number(socket_options.RCVLOWAT))
         deadline = self._deadline(flags, socket_options.RCVTIMEO)
-        if not size and self.blocking and not flags & DONTWAIT and not self._is_over():
-            self.wait(lambda: self._is_over() or self.unread(), deadline, "recv")
+        if not size and self.blocking and not flags & DONTWAIT and not self._is_at_eof():
+            self.wait(lambda: self._is_at_eof() or self.unread(), deadline, "recv")
             return Received(b"", 0)
         data = bytearray()
         while True:
@@ -309,10 +309,10 @@ class TcpEnd(End):
                 data[:] = self._peek(size)
             else:
                 data += self._read(size - len(data))
-            if (len(data) >= least and (data or self.unread())) or self._is_over():
+            if (len(data) >= least and (data or self.unread())) or self._is_at_eof():
                 break
             seen = len(data) if flags & PEEK else 0
-            if not self.wait(lambda: self._is_over() or self.unread() > seen, deadline, "recv"):  # noqa: B023
+            if not self.wait(lambda: self._is_at_eof() or self.unread() > seen, deadline, "recv"):  # noqa: B023
                 if not data:
                     raise os_error(errno.EAGAIN)
                 break
@@ -322,12 +322,12 @@ class TcpEnd(End):
                 raise os_error(errno.ENOTCONN)
         return Received(b"" if flags & TRUNC else bytes(data), len(data))
 
-    def _is_over(self) -> bool:
+    def _is_at_eof(self) -> bool:
         """Return whether to wait for no more data."""
         return self._has_fin or self._read_shut or self._is_idle or bool(self.error)
 
     def _read(self, size: int) -> bytes:
-        data, self._kept = self._kept[:size], self._kept[size:]
+        data, self._unread_at_shutdown = self._unread_at_shutdown[:size], self._unread_at_shutdown[size:]
         if self._conn is not None and self._conn.recv_queue_bytes and len(data) < size:
             data += b"".join(self._conn.read(size - len(data)))
             self.boot.settle_kernel()  # may send a window update
@@ -335,7 +335,7 @@ class TcpEnd(End):
 
     def _peek(self, size: int) -> bytes:
         if self._conn is None or not self._conn.recv_queue_bytes:
-            return self._kept[:size]
+            return self._unread_at_shutdown[:size]
         chunks = self._conn.rcv.chunks
         data = b"".join(chunks.take(chunks.size))
         chunks.append(data)
@@ -352,7 +352,7 @@ class TcpEnd(End):
                     return sent
                 raise os_error(self.take_error() or errno.EPIPE)
             assert self._conn is not None
-            piece = bytes(data[sent : sent + self._room()])
+            piece = bytes(data[sent : sent + self._send_space()])
             if piece:
                 self._conn.send(piece, self._now())
                 self.boot.settle_kernel()
@@ -364,17 +364,19 @@ class TcpEnd(End):
         return sent
 
     def _is_broken(self) -> bool:
-        twin_is_deaf = self.twin is not None and (not self.twin.users or self.twin._read_shut)
-        return bool(self.error) or self._write_shut or not self.is_connected or twin_is_deaf
+        pair_peer_is_shut = self.pair_peer is not None and (
+            not self.pair_peer.users or self.pair_peer._read_shut
+        )
+        return bool(self.error) or self._write_shut or not self.is_connected or pair_peer_is_shut
 
     def _can_send(self) -> bool:
-        return not self._is_opening and (self._is_broken() or self._room() > 0)
+        return not self._is_opening and (self._is_broken() or self._send_space() > 0)
 
     # Closing
 
     def shutdown(self, how: int) -> None:
-        if self._told is _Told.IN_PROGRESS:
-            self._told = _Told.CONNECTED if self.is_connected else _Told.SHUT_DOWN
+        if self._connect_state is _ConnectState.IN_PROGRESS:
+            self._connect_state = _ConnectState.CONNECTED if self.is_connected else _ConnectState.SHUT_DOWN
         if self._is_opening:
             self._disconnect()
             self.error = errno.ECONNRESET
@@ -383,30 +385,36 @@ class TcpEnd(End):
                 self._disconnect()
         elif self._conn is None or self._is_idle:
             self._shut(how)
-            if self.twin is None:
+            if self.pair_peer is None:
                 raise os_error(errno.ENOTCONN)
         else:
             self._shut(how)
             if self._write_shut:
                 self._conn.shutdown(self._now())
-            if self._read_shut and self._write_shut and not self.is_lent:
-                self._kept, self._deaf = self._read(self.unread()), True
+            if self._read_shut and self._write_shut and not self.is_taken_over:
+                self._unread_at_shutdown, self._resets_on_data = self._read(self.unread()), True
             self.boot.settle_kernel()
 
     def linger(self) -> None:
         seconds, conn = self.options.linger(), self._conn
-        if seconds and conn is not None and self.is_connected and not self.unread() and not self.is_lent:
+        if (
+            seconds
+            and conn is not None
+            and self.is_connected
+            and not self.unread()
+            and not self.is_taken_over
+        ):
             self.shutdown(socket.SHUT_WR)
             self.wait(lambda: not conn.send_queue_bytes, self.boot.host.network.now + seconds, "close")
 
     def release(self) -> None:
         self.refresh()
-        self._give_up_port(even_if_chosen=True)
+        self._release_port(even_if_bound=True)
         if self._listener is not None:
             self._listener.close(self._now())
-        if self._conn is not None and not self.is_lent:
+        if self._conn is not None and not self.is_taken_over:
             self._conn.user = None
-            if self._kept or self.options.linger() == 0:
+            if self._unread_at_shutdown or self.options.linger() == 0:
                 self._conn.abort(self._now())
             else:
                 self._conn.close(self._now())
@@ -424,19 +432,19 @@ class TcpEnd(End):
             raise os_error(errno.ENOTCONN, "the socket is not connected")
         return self._conn
 
-    def lend(self, transport: TcpTransport) -> None:
+    def pass_to_transport(self, transport: TcpTransport) -> None:
         """Give the connection to `transport`. Addresses and options still work on this socket."""
-        self.is_lent, self._transport = True, transport
-        self._give_up_port(even_if_chosen=True)
+        self.is_taken_over, self._transport = True, transport
+        self._release_port(even_if_bound=True)
         self._apply_options()
         if self.error:
             transport.on_closed(CloseReason.RESET)
 
-    def lend_port(self) -> Endpoint:
+    def pass_to_server(self) -> Endpoint:
         """Give the address to a server, which listens there instead of this socket."""
-        if not self._has_port or self.is_lent:
+        if not self._has_port or self.is_taken_over:
             raise os_error(errno.EINVAL, "create_server: the socket is not bound, or another server uses it")
         self._disconnect()
-        self._give_up_port(even_if_chosen=True)
-        self.is_lent = True
+        self._release_port(even_if_bound=True)
+        self.is_taken_over = True
         return self.local

@@ -15,28 +15,28 @@ from juneau.netstack.wire.udp import MAX_PAYLOAD
 from juneau.testing import packets
 from juneau.testing.network.errors import unsupported
 from juneau.testing.network.hosts.host import Boot
-from juneau.testing.network.hosts.ports import give_back, overlap
+from juneau.testing.network.hosts.ports import overlap, release_port
 from juneau.testing.network.kernel import socket_options
 from juneau.testing.network.kernel.base_socket import (
     DONTWAIT,
     ERRQUEUE,
-    EVERYBODY,
     IN,
+    INADDR_BROADCAST,
     MORE,
     OOB,
     OUT,
     PEEK,
     TRUNC,
-    End,
     Received,
-    is_group,
+    SocketFile,
+    is_multicast_or_broadcast,
 )
 
 _QUOTED = 28
 """Bytes of a datagram in an ICMP error: the headers of IPv4 and UDP."""
 
 
-class UdpEnd(End):
+class UdpSocketFile(SocketFile):
     kind, protocol = socket.SOCK_DGRAM, socket.IPPROTO_UDP
 
     def __init__(self, boot: Boot) -> None:
@@ -57,7 +57,7 @@ class UdpEnd(End):
     def on_datagrams(self) -> None:
         while self._udp is not None and (datagram := self._udp.receive()) is not None:
             if self.remote not in (None, datagram.remote) or self.local.ip not in (0, datagram.local.ip):
-                self._turn_away(datagram)
+                self._send_port_unreachable(datagram)
             elif self._queued_bytes + _charge(datagram) > self.boot.aio.stack.limits.udp_socket_bytes:
                 self.boot.aio.stack.counters.drop("udp.socket_full")
             else:
@@ -65,7 +65,7 @@ class UdpEnd(End):
                 self._queued_bytes += _charge(datagram)
         self.changed()
 
-    def _turn_away(self, datagram: Datagram) -> None:
+    def _send_port_unreachable(self, datagram: Datagram) -> None:
         """A connected socket is a closed port for all but its peer."""
         here, there = datagram.local, datagram.remote
         sent = packets.udp(
@@ -111,9 +111,9 @@ class UdpEnd(End):
         self.local = Endpoint(self.local.ip or self.boot.source(remote.ip), self.local.port)
 
     def _unicast(self, remote: Endpoint) -> Endpoint:
-        if remote.ip == EVERYBODY and not self.options.number(socket_options.BROADCAST):
+        if remote.ip == INADDR_BROADCAST and not self.options.number(socket_options.BROADCAST):
             raise os_error(errno.EACCES)
-        if is_group(remote.ip):
+        if is_multicast_or_broadcast(remote.ip):
             raise OSError(errno.ENETUNREACH, unsupported("broadcast and multicast", "send to each host"))
         return self._target(remote)
 
@@ -174,7 +174,7 @@ class UdpEnd(End):
             self._udp.user = None
             self._udp.close()
             self._udp = None
-            give_back(self.boot.ports.datagrams, self)
+            release_port(self.boot.ports.datagrams, self)
 
 
 def _charge(datagram: Datagram) -> int:

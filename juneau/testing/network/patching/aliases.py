@@ -1,4 +1,4 @@
-"""Find the places where modules keep a function that has a stand-in, as after `from time import monotonic`.
+"""Find the places where modules keep a function that has a shim, as after `from time import monotonic`.
 
 These are: globals, attributes of classes, and the defaults and closures of functions and methods. Objects
 are not searched.
@@ -13,7 +13,7 @@ from operator import is_
 from types import BuiltinFunctionType, CellType, FunctionType, ModuleType
 from typing import Any, Final, NamedTuple
 
-LEFT_ALONE: Final = frozenset(
+UNPATCHED_PACKAGES: Final = frozenset(
     {
         # The functions' own homes, and what the simulation is built on.
         *("_socket", "_thread", "posix", "threading", "importlib", "_frozen_importlib"),
@@ -26,19 +26,19 @@ LEFT_ALONE: Final = frozenset(
 """Packages that keep the real functions."""
 _OURS: Final = "juneau.testing.network"
 _KINDS: Final = frozenset({BuiltinFunctionType, FunctionType, type})
-"""Types of the values that can have a stand-in. Others may run code when they are hashed."""
+"""Types of the values that can have a shim. Others may run code when they are hashed."""
 
 
-class Place(NamedTuple):
+class Alias(NamedTuple):
     """Where a module keeps `real`."""
 
     read: Callable[[], Any]
     write: Callable[[Any], None]
     real: Any
-    stand_in: Any
+    shim: Any
 
     def restore(self) -> None:
-        if self.read() is self.stand_in:
+        if self.read() is self.shim:
             self.write(self.real)
 
 
@@ -48,7 +48,7 @@ class _Search(NamedTuple):
     modules: dict[str, ModuleType]
     globals: list[dict[str, Any]]
     sizes: list[int]
-    places: list[Place]
+    places: list[Alias]
 
     def is_current(self) -> bool:
         modules = list(sys.modules.values())
@@ -59,15 +59,15 @@ class _Search(NamedTuple):
         )
 
 
-class Aliases:
-    def __init__(self, stand_ins: Mapping[Any, Any]) -> None:
-        """`stand_ins`: by the real function."""
-        self._stand_ins = stand_ins
-        self._searched: dict[str, tuple[ModuleType, int, list[Place]]] = {}
+class AliasFinder:
+    def __init__(self, shims: Mapping[Any, Any]) -> None:
+        """`shims`: by the real function."""
+        self._shims = shims
+        self._searched: dict[str, tuple[ModuleType, int, list[Alias]]] = {}
         """A module is searched again only if its number of globals has changed."""
         self._last = _Search({}, [], [], [])
 
-    def places(self) -> Sequence[Place]:
+    def places(self) -> Sequence[Alias]:
         """Called whenever a network is entered, in a process that may have thousands of modules."""
         if not self._last.is_current():
             self._last = self._search()
@@ -81,7 +81,7 @@ class Aliases:
             names = object.__getattribute__(module, "__dict__")  # `vars` would load a lazy module
             known = self._searched.get(name)
             if known is None or known[0] is not module or known[1] != len(names):
-                is_ours = name.partition(".")[0] in LEFT_ALONE or name.startswith(_OURS)
+                is_ours = name.partition(".")[0] in UNPATCHED_PACKAGES or name.startswith(_OURS)
                 known = self._searched[name] = (
                     module,
                     len(names),
@@ -92,17 +92,17 @@ class Aliases:
             found.places.extend(known[2])
         return found
 
-    def _has_stand_in(self, value: Any) -> bool:
-        return type(value) in _KINDS and value in self._stand_ins
+    def _has_shim(self, value: Any) -> bool:
+        return type(value) in _KINDS and value in self._shims
 
-    def _in_dict(self, values: dict[str, Any]) -> Iterator[Place]:
+    def _in_dict(self, values: dict[str, Any]) -> Iterator[Alias]:
         for key, value in tuple(values.items()):
-            if self._has_stand_in(value):
-                yield Place(
-                    partial(values.get, key), partial(values.__setitem__, key), value, self._stand_ins[value]
+            if self._has_shim(value):
+                yield Alias(
+                    partial(values.get, key), partial(values.__setitem__, key), value, self._shims[value]
                 )
 
-    def _in_module(self, names: dict[str, Any]) -> Iterator[Place]:
+    def _in_module(self, names: dict[str, Any]) -> Iterator[Alias]:
         yield from self._in_dict(names)
         for value in tuple(names.values()):
             if type(value) is FunctionType and value.__globals__ is names:
@@ -112,27 +112,27 @@ class Aliases:
             ):
                 yield from self._in_class(value)
 
-    def _in_class(self, cls: type) -> Iterator[Place]:
+    def _in_class(self, cls: type) -> Iterator[Alias]:
         attributes = _attributes(cls)
         for key, value in tuple(attributes.items()):
             inner = value.__func__ if type(value) in (staticmethod, classmethod) else value
-            if self._has_stand_in(inner):
+            if self._has_shim(inner):
                 write = partial(type.__setattr__, cls, key)
-                yield Place(partial(attributes.get, key), write, value, self._stand_ins[inner])
+                yield Alias(partial(attributes.get, key), write, value, self._shims[inner])
             elif type(inner) is FunctionType:
                 yield from self._in_function(inner)
 
-    def _in_function(self, function: FunctionType) -> Iterator[Place]:
+    def _in_function(self, function: FunctionType) -> Iterator[Alias]:
         if function.__kwdefaults__:
             yield from self._in_dict(function.__kwdefaults__)
-        if (real := function.__defaults__) and any(map(self._has_stand_in, real)):
-            defaults = tuple(self._stand_ins[v] if self._has_stand_in(v) else v for v in real)
+        if (real := function.__defaults__) and any(map(self._has_shim, real)):
+            defaults = tuple(self._shims[v] if self._has_shim(v) else v for v in real)
             where = function, "__defaults__"
-            yield Place(partial(getattr, *where), partial(setattr, *where), real, defaults)
+            yield Alias(partial(getattr, *where), partial(setattr, *where), real, defaults)
         for cell in function.__closure__ or ():  # a dataclass keeps its default factories here
-            if self._has_stand_in(value := _content(cell)):
+            if self._has_shim(value := _content(cell)):
                 write = partial(setattr, cell, "cell_contents")
-                yield Place(partial(_content, cell), write, value, self._stand_ins[value])
+                yield Alias(partial(_content, cell), write, value, self._shims[value])
 
 
 def _attributes(cls: type) -> Mapping[str, Any]:

@@ -1,6 +1,6 @@
-"""Stand-ins for functions of the standard library: simulated in a network's threads, real in all others.
+"""Shims for functions of the standard library: simulated in a network's threads, real in all others.
 
-A stand-in belongs to no network. So a module that is imported while one network runs, and keeps what it
+A shim belongs to no network. So a module that is imported while one network runs, and keeps what it
 finds, works in the next network and outside of all.
 """
 
@@ -13,28 +13,28 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 
-class _Here(threading.local):
-    world: Any = None
-    """The `World` whose program this thread runs; None: the real one."""
+class _ThreadState(threading.local):
+    simulation: Any = None
+    """The `Simulation` whose program this thread runs; None: the real one."""
 
 
-HERE: Final = _Here()
+THIS_THREAD: Final = _ThreadState()
 
 
 @contextlib.contextmanager
-def inside(world: Any) -> Iterator[None]:
-    before, HERE.world = HERE.world, world
+def in_simulation(simulation: Any) -> Iterator[None]:
+    before, THIS_THREAD.simulation = THIS_THREAD.simulation, simulation
     try:
         yield
     finally:
-        HERE.world = before
+        THIS_THREAD.simulation = before
 
 
-def outside() -> contextlib.AbstractContextManager[None]:
-    return inside(None)
+def outside_simulation() -> contextlib.AbstractContextManager[None]:
+    return in_simulation(None)
 
 
-class StandIn:
+class Shim:
     """Calls `simulated(world, …)` or `real(…)`. Like a built-in function, it never becomes a method."""
 
     def __init__(self, real: Any, simulated: Callable[..., Any]) -> None:
@@ -42,11 +42,13 @@ class StandIn:
         self.real, self._simulated = real, simulated
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        world = HERE.world
-        return self.real(*args, **kwargs) if world is None else self._simulated(world, *args, **kwargs)
+        simulation = THIS_THREAD.simulation
+        return (
+            self.real(*args, **kwargs) if simulation is None else self._simulated(simulation, *args, **kwargs)
+        )
 
     def __repr__(self) -> str:
-        return f"<stand-in for {self.real!r}>"
+        return f"<shim for {self.real!r}>"
 
     def __reduce__(self) -> str:
         return str(self.real.__qualname__)
@@ -59,7 +61,7 @@ class StandIn:
         return getattr(self.real, name)
 
     def __instancecheck__(self, instance: object) -> bool:
-        return isinstance(instance, self.real) or getattr(instance, "stands_for", None) is self.real
+        return isinstance(instance, self.real) or getattr(instance, "real_type", None) is self.real
 
     def __or__(self, other: Any) -> Any:
         return self.real | other
@@ -74,7 +76,7 @@ class StandIn:
         return (self.real,)
 
 
-def method(real: Callable[..., Any], simulated: Callable[..., Any]) -> Callable[..., Any]:
-    """Return a stand-in for a method."""
-    stand_in = StandIn(real, simulated)
-    return functools.wraps(real)(lambda *args, **kwargs: stand_in(*args, **kwargs))
+def method_shim(real: Callable[..., Any], simulated: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a shim for a method."""
+    shim = Shim(real, simulated)
+    return functools.wraps(real)(lambda *args, **kwargs: shim(*args, **kwargs))

@@ -24,24 +24,24 @@ from juneau.testing.network.errors import Deadlock, Livelock, OutOfTime
 from juneau.testing.network.scheduler.tasks import SimFuture, SimTask, describe
 
 
-class Owner(Protocol):
+class TaskOwner(Protocol):
     """What the loop needs of `host.Boot`, to which tasks and callbacks belong."""
 
     alive: bool
     host: Any
 
 
-CURRENT_BOOT: Final[contextvars.ContextVar[Owner | None]] = contextvars.ContextVar(
+CURRENT_BOOT: Final[contextvars.ContextVar[TaskOwner | None]] = contextvars.ContextVar(
     "juneau_boot", default=None
 )
 """The host whose code is running (its `Boot`). Tasks and callbacks inherit it, like any context variable."""
 
-LASTING: Final = contextvars.ContextVar("juneau_lasting", default=False)
+OUTLASTS_RUN: Final = contextvars.ContextVar("juneau_lasting", default=False)
 """Whether the running code belongs to the program that a host has booted. Its tasks outlast a run."""
 
-TURNS_PER_INSTANT: Final = 100_000
+ITERATIONS_PER_INSTANT: Final = 100_000
 """Iterations of the loop without virtual time advancing, after which Livelock is raised."""
-GC_TURNS: Final = 20_000
+GC_ITERATIONS: Final = 20_000
 """Iterations between two garbage collections: finalizers then run at the same point in every run."""
 
 
@@ -64,16 +64,16 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self._clock_resolution = 1e-6
         self._order = Random(f"{seed}/order")
         self._serial = 0
-        self._tasks: dict[asyncio.Task[Any], Owner | None] = {}
+        self._tasks: dict[asyncio.Task[Any], TaskOwner | None] = {}
         self._lasting: set[asyncio.Task[Any]] = set()
         self._task_number = 0
-        self.turns = 0
+        self.iterations = 0
         """Number of iterations."""
         self._instant: Micros = -1
-        self._instant_turns = 0
+        self._instant_iterations = 0
         self.deadline: Micros | None = None
         """Virtual time after which the loop raises OutOfTime; None: no limit."""
-        self.before_turn: Callable[[], bool] | None = None
+        self.before_iteration: Callable[[], bool] | None = None
         """Called in each iteration to run the ready threads. True: some ran, so time must not jump yet."""
         self.until: Callable[[], bool] | None = None
         """Called in each iteration; True stops the loop."""
@@ -132,11 +132,11 @@ class VirtualLoop(asyncio.BaseEventLoop):
     # One iteration
 
     def _run_once(self) -> None:
-        self.turns += 1
-        if self.turns % GC_TURNS == 0:
+        self.iterations += 1
+        if self.iterations % GC_ITERATIONS == 0:
             gc.collect()
         self.clock.run_until(self.clock.now)
-        threads_ran = self.before_turn is not None and self.before_turn()
+        threads_ran = self.before_iteration is not None and self.before_iteration()
         self._poll()
         if self.until is not None and self.until():
             self.stop()
@@ -172,7 +172,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         boots = [_boot_of(handle) for handle in batch]
         if boots.count(boots[0]) == len(boots):
             return batch
-        queues: dict[Owner | None, deque[asyncio.Handle]] = {}
+        queues: dict[TaskOwner | None, deque[asyncio.Handle]] = {}
         for boot, handle in zip(boots, batch, strict=True):
             queues.setdefault(boot, deque()).append(handle)
         self._order.shuffle(boots)
@@ -180,13 +180,13 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
     def _watch_for_spin(self) -> None:
         if self.clock.now != self._instant:
-            self._instant, self._instant_turns = self.clock.now, 0
-        self._instant_turns += 1
-        if self._instant_turns > TURNS_PER_INSTANT:
-            self._instant_turns = 0
-            raise Livelock(self.parked(), self.time(), TURNS_PER_INSTANT)
+            self._instant, self._instant_iterations = self.clock.now, 0
+        self._instant_iterations += 1
+        if self._instant_iterations > ITERATIONS_PER_INSTANT:
+            self._instant_iterations = 0
+            raise Livelock(self.parked(), self.time(), ITERATIONS_PER_INSTANT)
 
-    def tasks(self, boot: Owner | None = None) -> list[asyncio.Task[Any]]:
+    def tasks(self, boot: TaskOwner | None = None) -> list[asyncio.Task[Any]]:
         """Return the unfinished tasks of one host, or of all, oldest first."""
         return [t for t, whose in self._tasks.items() if not t.done() and boot in (None, whose)]
 
@@ -240,7 +240,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         collector could otherwise destroy one that still waits.
         """
         self._tasks[task] = CURRENT_BOOT.get() if context is None else context.get(CURRENT_BOOT)
-        if LASTING.get() if context is None else context.get(LASTING):
+        if OUTLASTS_RUN.get() if context is None else context.get(OUTLASTS_RUN):
             self._lasting.add(task)
         task.add_done_callback(self._forget)
 
@@ -330,6 +330,6 @@ def _in_place_of_a_real_loop() -> Iterator[None]:
             asyncio._enter_task(outer, task)
 
 
-def _boot_of(handle: asyncio.Handle) -> Owner | None:
+def _boot_of(handle: asyncio.Handle) -> TaskOwner | None:
     context: contextvars.Context = handle._context  # type: ignore[attr-defined]
     return context.get(CURRENT_BOOT)

@@ -1,7 +1,7 @@
 """Threads that take turns with the event loop: only one of them runs at a time, until it would block.
 
 So programs with blocking clients (smtplib, http.client, `time.sleep`) are reproducible too. A thread that
-blocks on something outside the network, such as a kernel socket, stops the whole run: after `PATIENCE`, a
+blocks on something outside the network, such as a kernel socket, stops the whole run: after `TIME_SLICE_LIMIT`, a
 RuntimeError names it.
 """
 
@@ -17,15 +17,15 @@ from contextlib import AbstractContextManager
 from typing import Any, Final, TypeAlias
 
 from juneau.netstack.types import MILLISECOND, SECOND, Micros
-from juneau.testing.network.patching.shims import HERE, outside
-from juneau.testing.network.scheduler.loop import CURRENT_BOOT, Owner, VirtualLoop
+from juneau.testing.network.patching.shims import THIS_THREAD, outside_simulation
+from juneau.testing.network.scheduler.loop import CURRENT_BOOT, TaskOwner, VirtualLoop
 
-PATIENCE: Final = 30.0
+TIME_SLICE_LIMIT: Final = 30.0
 """Real seconds that a thread's turn may last."""
 KILLS: Final = 100
 """How often `Killed` is raised in a thread that catches it, before the thread is abandoned."""
 SPIN_CALLS: Final = 5_000
-"""Calls at one virtual instant after which code counts as busy waiting; see `Threads.spin`."""
+"""Calls at one virtual instant after which code counts as busy waiting; see `ThreadScheduler.spin`."""
 SPIN_AGAIN: Final = 100
 SPIN_PAUSE: Final = MILLISECOND
 """From then on, each SPIN_AGAIN calls take this time."""
@@ -58,13 +58,13 @@ class _Fiber:
     def turn(self) -> None:
         """Let the thread run until it blocks or ends. Called by the loop's thread."""
         self._go.release()
-        if not self._back.acquire(timeout=PATIENCE):
+        if not self._back.acquire(timeout=TIME_SLICE_LIMIT):
             raise RuntimeError(
-                f"thread {self.name} has been running or blocked outside the network for {PATIENCE:.0f} s"
+                f"thread {self.name} has been running or blocked outside the network for {TIME_SLICE_LIMIT:.0f} s"
                 " (does it wait for a kernel socket, a process, or a lock held by the event loop's thread?)"
             )
         if self.done and not self.abandoned and (thread := self._thread()) is not None:
-            REAL_JOIN(thread, PATIENCE)  # its last steps must not overlap with the next turn
+            REAL_JOIN(thread, TIME_SLICE_LIMIT)  # its last steps must not overlap with the next turn
 
     def can_go_on(self, now: Micros) -> bool:
         due = self.deadline is not None and self.deadline <= now
@@ -85,19 +85,19 @@ class _Fiber:
 _here = threading.local()
 
 
-class Threads:
+class ThreadScheduler:
     def __init__(self, loop: VirtualLoop, stall: Stall) -> None:
-        """`stall`: see `World.stall`."""
+        """`stall`: see `Simulation.stall`."""
         self._loop, self._clock, self._stalled = loop, loop.clock, stall
         self._fibers: list[_Fiber] = []
         self._of_thread: weakref.WeakKeyDictionary[threading.Thread, _Fiber] = weakref.WeakKeyDictionary()
         self._spin_at: Micros = -1
         self._spin_left = 0
-        loop.before_turn = self.run_ready
-        loop.owner_thread = self.takes_turns
+        loop.before_iteration = self.run_ready
+        loop.owner_thread = self.is_simulated_thread
         loop.parked_threads = self.parked
 
-    def takes_turns(self) -> bool:
+    def is_simulated_thread(self) -> bool:
         """Return whether the calling thread is one of these threads."""
         fiber = getattr(_here, "fiber", None)
         return fiber is not None and fiber in self._fibers
@@ -109,11 +109,11 @@ class Threads:
         if thread.ident is not None:
             raise RuntimeError("threads can only be started once")
         fiber = _Fiber(thread)
-        context, world = contextvars.copy_context(), HERE.world
+        context, simulation = contextvars.copy_context(), THIS_THREAD.simulation
         body, daemon = thread.run, thread.daemon
-        thread.run = lambda: self._run(fiber, world, context, body)  # type: ignore[method-assign]
+        thread.run = lambda: self._run(fiber, simulation, context, body)  # type: ignore[method-assign]
         thread.daemon = True  # it cannot end without its network, so Python must not wait for it at exit
-        with outside():  # Thread.start waits for the new thread in real time
+        with outside_simulation():  # Thread.start waits for the new thread in real time
             REAL_START(thread)
         thread._daemonic = daemon  # type: ignore[attr-defined]
         self._fibers.append(fiber)
@@ -125,9 +125,9 @@ class Threads:
         self.start(thread)
 
     def _run(
-        self, fiber: _Fiber, world: Any, context: contextvars.Context, body: Callable[[], object]
+        self, fiber: _Fiber, simulation: Any, context: contextvars.Context, body: Callable[[], object]
     ) -> None:
-        _here.fiber, HERE.world = fiber, world
+        _here.fiber, THIS_THREAD.simulation = fiber, simulation
         try:
             fiber.wait_for_turn()
             context.run(body)
@@ -135,7 +135,7 @@ class Threads:
             if not fiber.killed:
                 threading.excepthook(threading.ExceptHookArgs((*sys.exc_info(), threading.current_thread())))
         finally:
-            _here.fiber = HERE.world = None
+            _here.fiber = THIS_THREAD.simulation = None
             del threading.current_thread().run  # a reference cycle
             fiber.done = True
             fiber.hand_over()
@@ -232,7 +232,7 @@ class Threads:
         fiber = self._of_thread.get(thread)
         return fiber is not None and fiber.done
 
-    def crash(self, boot: Owner) -> None:
+    def crash(self, boot: TaskOwner) -> None:
         """Let the threads of a host end in their next turn."""
         for fiber in self._fibers:
             fiber.killed |= fiber.boot is boot

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from juneau.netstack.types import SECOND, Micros
 from juneau.testing.network.hosts.capture import EPOCH
-from juneau.testing.network.hosts.simulation import World
+from juneau.testing.network.hosts.simulation import Simulation
 from juneau.testing.network.stdlib.sockets import seconds
 
 _CLOCK_REALTIME_COARSE: Final = 5
@@ -27,46 +27,46 @@ _real_clock_ns: Final = time.clock_gettime_ns
 _real_localtime: Final = time.localtime
 
 
-def _read(world: World, zero: Micros) -> Micros:
-    world.threads.spin(in_callbacks=False)
-    return zero + world.clock.now
+def _read(simulation: Simulation, zero: Micros) -> Micros:
+    simulation.threads.spin(in_callbacks=False)
+    return zero + simulation.clock.now
 
 
-def _wall(world: World) -> float:
-    return _read(world, EPOCH) / SECOND
+def _wall(simulation: Simulation) -> float:
+    return _read(simulation, EPOCH) / SECOND
 
 
-def _clock_ns(world: World, clock: int) -> int:
-    return _read(world, _ZERO[clock]) * 1000 if clock in _ZERO else _real_clock_ns(clock)
+def _clock_ns(simulation: Simulation, clock: int) -> int:
+    return _read(simulation, _ZERO[clock]) * 1000 if clock in _ZERO else _real_clock_ns(clock)
 
 
-def _sleep(world: World, duration: float) -> None:
+def _sleep(simulation: Simulation, duration: float) -> None:
     """In the event loop's own thread, this delays all callbacks, as usual."""
     if (duration := seconds(duration)) < 0:
         raise ValueError("sleep length must be non-negative")
-    if duration == 0 and not world.threads.takes_turns() and world.loop.is_running():
+    if duration == 0 and not simulation.threads.is_simulated_thread() and simulation.loop.is_running():
         _real_sleep(0)  # lets threads outside the network run
     else:
-        world.threads.block(lambda: False, duration, "time.sleep")
+        simulation.threads.block(lambda: False, duration, "time.sleep")
 
 
 def _of_seconds(real: Callable[[float], Any]) -> Callable[..., Any]:
-    return lambda world, when=None: real(_wall(world) if when is None else when)
+    return lambda simulation, when=None: real(_wall(simulation) if when is None else when)
 
 
 def _of_tuple(real: Callable[..., str], arguments: int) -> Callable[..., str]:
     """The last of the `arguments` of `real` is a time, by default now."""
-    return lambda world, *args: (
-        real(*args) if len(args) >= arguments else real(*args, _real_localtime(_wall(world)))
+    return lambda simulation, *args: (
+        real(*args) if len(args) >= arguments else real(*args, _real_localtime(_wall(simulation)))
     )
 
 
 TIME: Final[dict[str, Callable[..., Any]]] = {
     "time": _wall,
-    "time_ns": lambda world: _read(world, EPOCH) * 1000,
-    **dict.fromkeys(("monotonic", "perf_counter"), lambda world: _read(world, 0) / SECOND),
-    **dict.fromkeys(("monotonic_ns", "perf_counter_ns"), lambda world: _read(world, 0) * 1000),
-    "clock_gettime": lambda world, clock: _clock_ns(world, clock) / 10**9,
+    "time_ns": lambda simulation: _read(simulation, EPOCH) * 1000,
+    **dict.fromkeys(("monotonic", "perf_counter"), lambda simulation: _read(simulation, 0) / SECOND),
+    **dict.fromkeys(("monotonic_ns", "perf_counter_ns"), lambda simulation: _read(simulation, 0) * 1000),
+    "clock_gettime": lambda simulation, clock: _clock_ns(simulation, clock) / 10**9,
     "clock_gettime_ns": _clock_ns,
     "sleep": _sleep,
     **{name: _of_seconds(getattr(time, name)) for name in ("gmtime", "localtime", "ctime")},
@@ -76,16 +76,18 @@ TIME: Final[dict[str, Callable[..., Any]]] = {
 """The simulated functions of `time`."""
 
 
-def _now(world: World, cls: type[datetime.datetime], tz: datetime.tzinfo | None = None) -> datetime.datetime:
-    return cls.fromtimestamp(_wall(world), tz)
+def _now(
+    simulation: Simulation, cls: type[datetime.datetime], tz: datetime.tzinfo | None = None
+) -> datetime.datetime:
+    return cls.fromtimestamp(_wall(simulation), tz)
 
 
-def _utcnow(world: World, cls: type[datetime.datetime]) -> datetime.datetime:
-    return _now(world, cls, datetime.UTC).replace(tzinfo=None)
+def _utcnow(simulation: Simulation, cls: type[datetime.datetime]) -> datetime.datetime:
+    return _now(simulation, cls, datetime.UTC).replace(tzinfo=None)
 
 
-def _today(world: World, cls: type[datetime.date]) -> datetime.date:
-    return cls.fromtimestamp(_wall(world))
+def _today(simulation: Simulation, cls: type[datetime.date]) -> datetime.date:
+    return cls.fromtimestamp(_wall(simulation))
 
 
 DATETIME: Final[dict[tuple[type, str], Callable[..., Any]]] = {

@@ -1,4 +1,4 @@
-"""Put the stand-ins into the standard library, and into modules that copied its functions, while a network
+"""Put the shims into the standard library, and into modules that copied its functions, while a network
 runs. Afterwards everything is restored.
 """
 
@@ -27,9 +27,9 @@ from typing import Any, Final
 
 from juneau.testing.network.errors import refuse
 from juneau.testing.network.hosts.host import current_boot
-from juneau.testing.network.hosts.simulation import World
-from juneau.testing.network.patching.aliases import Aliases
-from juneau.testing.network.patching.shims import StandIn, inside, method
+from juneau.testing.network.hosts.simulation import Simulation
+from juneau.testing.network.patching.aliases import AliasFinder
+from juneau.testing.network.patching.shims import Shim, in_simulation, method_shim
 from juneau.testing.network.stdlib import clocks, locks, os_calls, polling, sockets
 from juneau.testing.network.stdlib.tls import TlsOnSocket
 
@@ -42,25 +42,25 @@ _SIMULATED: Final[dict[Any, dict[str, Callable[..., Any]]]] = {
     signal: os_calls.SIGNAL,
     select: {"select": polling.sim_select, "poll": polling.Poll, "epoll": polling.Epoll},
     socket: {
-        "getaddrinfo": lambda world, *args, **kwargs: world.names.getaddrinfo(*args, **kwargs),
-        "getnameinfo": lambda world, *args: world.names.getnameinfo(*args),
-        "gethostbyname": lambda world, host: world.names.gethostbyname_ex(host)[2][0],
-        "gethostbyname_ex": lambda world, host: world.names.gethostbyname_ex(host),
-        "gethostbyaddr": lambda world, host: world.names.gethostbyaddr(host),
-        "gethostname": lambda world: current_boot().host.name,
-        "sethostname": lambda world, name: refuse("sethostname", "give the name to Network.host"),
-        "socketpair": lambda world, *args, **kwargs: sockets.socketpair(*args, **kwargs),
+        "getaddrinfo": lambda simulation, *args, **kwargs: simulation.names.getaddrinfo(*args, **kwargs),
+        "getnameinfo": lambda simulation, *args: simulation.names.getnameinfo(*args),
+        "gethostbyname": lambda simulation, host: simulation.names.gethostbyname_ex(host)[2][0],
+        "gethostbyname_ex": lambda simulation, host: simulation.names.gethostbyname_ex(host),
+        "gethostbyaddr": lambda simulation, host: simulation.names.gethostbyaddr(host),
+        "gethostname": lambda simulation: current_boot().host.name,
+        "sethostname": lambda simulation, name: refuse("sethostname", "give the name to Network.host"),
+        "socketpair": lambda simulation, *args, **kwargs: sockets.socketpair(*args, **kwargs),
         "dup": os_calls.by_descriptor(socket.dup, os_calls.dup),
         "close": os_calls.by_descriptor(socket.close, sockets.close),
     },
-    threading: {"Lock": lambda world: locks.Lock(), "RLock": locks.reentrant_lock},
+    threading: {"Lock": lambda simulation: locks.Lock(), "RLock": locks.reentrant_lock},
     _thread: {"start_new_thread": locks.start_new_thread},
-    queue: {"SimpleQueue": lambda world: locks.SimpleQueue()},
+    queue: {"SimpleQueue": lambda simulation: locks.SimpleQueue()},
 }
-"""By module and name. Each function gets the `World` as its first argument."""
+"""By module and name. Each function gets the `Simulation` as its first argument."""
 
 
-def _new_socket(world: World, cls: Any, *args: Any, **kwargs: Any) -> socket.socket:
+def _new_socket(simulation: Simulation, cls: Any, *args: Any, **kwargs: Any) -> socket.socket:
     return _socket.socket.__new__(sockets.simulated(cls))
 
 
@@ -83,29 +83,29 @@ class _RealSelector(selectors.PollSelector):
 
 _real_init: Final = socket.socket.__init__
 _FUNCTIONS: Final = {
-    (module, name): StandIn(getattr(module, name), call)
+    (module, name): Shim(getattr(module, name), call)
     for module, calls in _SIMULATED.items()
     for name, call in calls.items()
 }
 _REPLACED: Final[dict[tuple[Any, str], Any]] = {
     **_FUNCTIONS,
-    (socket.socket, "__new__"): staticmethod(StandIn(_socket.socket.__new__, _new_socket)),
+    (socket.socket, "__new__"): staticmethod(Shim(_socket.socket.__new__, _new_socket)),
     (socket.socket, "__init__"): _init_socket,
     (ssl.SSLContext, "_wrap_socket"): _wrap_socket,
     (subprocess, "_PopenSelector"): _RealSelector,
     (threading, "_time"): _FUNCTIONS[time, "monotonic"],
-    (threading.Thread, "start"): method(
-        threading.Thread.start, lambda world, thread: world.threads.start(thread)
+    (threading.Thread, "start"): method_shim(
+        threading.Thread.start, lambda simulation, thread: simulation.threads.start(thread)
     ),
-    (threading.Thread, "join"): method(threading.Thread.join, locks.join),
-    (threading.Thread, "is_alive"): method(threading.Thread.is_alive, locks.is_alive),
-    (threading.Condition, "wait"): method(threading.Condition.wait, locks.wait),
+    (threading.Thread, "join"): method_shim(threading.Thread.join, locks.join),
+    (threading.Thread, "is_alive"): method_shim(threading.Thread.is_alive, locks.is_alive),
+    (threading.Condition, "wait"): method_shim(threading.Condition.wait, locks.wait),
 }
 _OF_DATETIME: Final = {
-    (cls, name): classmethod(StandIn(vars(cls)[name], call)) for (cls, name), call in clocks.DATETIME.items()
+    (cls, name): classmethod(Shim(vars(cls)[name], call)) for (cls, name), call in clocks.DATETIME.items()
 }
-_ALIASES: Final = Aliases(
-    {stand_in.real: stand_in for stand_in in _FUNCTIONS.values()}
+_ALIASES: Final = AliasFinder(
+    {shim.real: shim for shim in _FUNCTIONS.values()}
     | {getattr(cls, name): new.__get__(None, cls) for (cls, name), new in _OF_DATETIME.items()}
 )
 
@@ -127,7 +127,7 @@ def _put_back(owner: Any, name: str, value: Any) -> None:
 
 
 class _Installation:
-    """The stand-ins are in place while any network needs them."""
+    """The shims are in place while any network needs them."""
 
     def __init__(self) -> None:
         self._lock = _thread.allocate_lock()
@@ -148,15 +148,15 @@ class _Installation:
 
     def _install(self) -> None:
         places = list(_ALIASES.places())
-        for (owner, name), stand_in in _REPLACED.items():
+        for (owner, name), shim in _REPLACED.items():
             self._undo.callback(_put_back, owner, name, vars(owner).get(name, _MISSING))
-            setattr(owner, name, stand_in)
-        for (cls, name), stand_in in _OF_DATETIME.items():
+            setattr(owner, name, shim)
+        for (cls, name), shim in _OF_DATETIME.items():
             self._undo.callback(_set_in_datetime, cls, name, vars(cls)[name])
-            _set_in_datetime(cls, name, stand_in)
+            _set_in_datetime(cls, name, shim)
         for place in places:
             if place.read() is place.real:
-                place.write(place.stand_in)
+                place.write(place.shim)
                 self._undo.callback(place.restore)
 
 
@@ -166,11 +166,11 @@ _INSTALLATION: Final = _Installation()
 class Environment:
     """With `patch=False`, nothing is replaced: programs must get time and connections from the event loop."""
 
-    def __init__(self, world: World, *, patch: bool = True) -> None:
-        self._world = world
+    def __init__(self, simulation: Simulation, *, patch: bool = True) -> None:
+        self._simulation = simulation
         self._patch = patch
         self._is_entered = False
-        self._random_state: Any = random.Random(f"{world.seed}/random").getstate()
+        self._random_state: Any = random.Random(f"{simulation.seed}/random").getstate()
 
     @contextlib.contextmanager
     def entered(self) -> Iterator[None]:
@@ -178,7 +178,7 @@ class Environment:
         if not self._patch:
             yield
             return
-        with _INSTALLATION, inside(self._world), self._seeded():
+        with _INSTALLATION, in_simulation(self._simulation), self._seeded():
             yield
 
     @contextlib.contextmanager

@@ -9,15 +9,15 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
-from juneau.testing.network.hosts.simulation import World
-from juneau.testing.network.patching.shims import HERE
+from juneau.testing.network.hosts.simulation import Simulation
+from juneau.testing.network.patching.shims import THIS_THREAD
 from juneau.testing.network.scheduler.threads import REAL_JOIN
 
 
 class Lock:
     """A `threading.Lock`. It still works after its network is closed, in the next one or in real threads."""
 
-    stands_for = _thread.LockType
+    real_type = _thread.LockType
 
     def __init__(self) -> None:
         self._lock = _thread.allocate_lock()
@@ -25,11 +25,11 @@ class Lock:
         self._at_fork_reinit = getattr(self._lock, "_at_fork_reinit", None)  # concurrent.futures uses it
 
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
-        world: World | None = HERE.world
-        if world is None or not blocking or timeout == 0:
+        simulation: Simulation | None = THIS_THREAD.simulation
+        if simulation is None or not blocking or timeout == 0:
             return self._lock.acquire(blocking, timeout)
         if self._lock.locked():
-            world.threads.block(lambda: not self.locked(), None if timeout < 0 else timeout, "a lock")
+            simulation.threads.block(lambda: not self.locked(), None if timeout < 0 else timeout, "a lock")
         return self._lock.acquire(False) or (timeout < 0 and self.acquire())
 
     __enter__ = acquire
@@ -41,10 +41,10 @@ class Lock:
 class SimpleQueue(queue._PySimpleQueue):  # type: ignore[name-defined,misc]
     """The version in Python, which waits with `threading`."""
 
-    stands_for = queue.SimpleQueue
+    real_type = queue.SimpleQueue
 
 
-def reentrant_lock(world: World) -> Any:
+def reentrant_lock(simulation: Simulation) -> Any:
     lock = threading._PyRLock()  # type: ignore[attr-defined]
     lock._block = Lock()
     return lock
@@ -60,7 +60,7 @@ class _Waiter:
         self.notified = True
 
 
-def wait(world: World, condition: Any, timeout: float | None = None) -> bool:
+def wait(simulation: Simulation, condition: Any, timeout: float | None = None) -> bool:
     """`Condition.wait`, on which events, queues, semaphores and futures are built."""
     if not condition._is_owned():
         raise RuntimeError("cannot wait on un-acquired lock")
@@ -68,7 +68,7 @@ def wait(world: World, condition: Any, timeout: float | None = None) -> bool:
     condition._waiters.append(waiter)
     saved = condition._release_save()
     try:
-        return world.threads.block(lambda: waiter.notified, timeout, "a threading primitive")
+        return simulation.threads.block(lambda: waiter.notified, timeout, "a threading primitive")
     finally:
         condition._acquire_restore(saved)
         if not waiter.notified:
@@ -76,22 +76,22 @@ def wait(world: World, condition: Any, timeout: float | None = None) -> bool:
                 condition._waiters.remove(waiter)
 
 
-def join(world: World, thread: threading.Thread, timeout: float | None = None) -> None:
-    if not world.threads.join(thread, timeout):
+def join(simulation: Simulation, thread: threading.Thread, timeout: float | None = None) -> None:
+    if not simulation.threads.join(thread, timeout):
         REAL_JOIN(thread, timeout)
 
 
 _real_is_alive = threading.Thread.is_alive
 
 
-def is_alive(world: World, thread: threading.Thread) -> bool:
-    world.threads.spin(in_callbacks=False)
-    return _real_is_alive(thread) and not world.threads.is_done(thread)
+def is_alive(simulation: Simulation, thread: threading.Thread) -> bool:
+    simulation.threads.spin(in_callbacks=False)
+    return _real_is_alive(thread) and not simulation.threads.is_done(thread)
 
 
 def start_new_thread(
-    world: World, function: Callable[..., object], args: tuple[Any, ...], kwargs: Any = None, /
+    simulation: Simulation, function: Callable[..., object], args: tuple[Any, ...], kwargs: Any = None, /
 ) -> int | None:
     thread = threading.Thread(target=function, args=args, kwargs=kwargs, daemon=True)
-    world.threads.start(thread)
+    simulation.threads.start(thread)
     return thread.ident

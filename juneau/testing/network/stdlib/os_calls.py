@@ -13,9 +13,9 @@ from typing import Any, Final
 
 from juneau.netstack.aio.errors import os_error
 from juneau.testing.network.errors import refuse, warn
-from juneau.testing.network.hosts.descriptors import FIRST, READABLE, WRITABLE
-from juneau.testing.network.hosts.simulation import World
-from juneau.testing.network.kernel.base_socket import End
+from juneau.testing.network.hosts.descriptors import FIRST_DESCRIPTOR, READABLE, WRITABLE
+from juneau.testing.network.hosts.simulation import Simulation
+from juneau.testing.network.kernel.base_socket import SocketFile
 from juneau.testing.network.kernel.socket_options import INT
 from juneau.testing.network.stdlib import sockets
 
@@ -27,131 +27,133 @@ _real: Final[dict[str, Any]] = dict(vars(os))
 def by_descriptor(real: Callable[..., Any], simulated: Callable[..., Any]) -> Callable[..., Any]:
     """Return a function that calls `simulated` for a simulated descriptor, and else `real`."""
 
-    def call(world: World, *args: Any, **kwargs: Any) -> Any:
+    def call(simulation: Simulation, *args: Any, **kwargs: Any) -> Any:
         first = args[0] if args else None
         number = first.fileno() if isinstance(first, sockets.SimSocket) else first
-        if isinstance(number, int) and number in world.descriptors:
-            return simulated(world, number, *args[1:], **kwargs)
+        if isinstance(number, int) and number in simulation.descriptors:
+            return simulated(simulation, number, *args[1:], **kwargs)
         return real(*args, **kwargs)
 
     return call
 
 
-def dup(world: World, number: int) -> int:
-    if number in world.descriptors:
-        return world.descriptors.add(world.descriptors.get(number))
+def dup(simulation: Simulation, number: int) -> int:
+    if number in simulation.descriptors:
+        return simulation.descriptors.add(simulation.descriptors.get(number))
     duplicate: int = _real["dup"](number)
-    world.descriptors.copy_inner(number, duplicate)
+    simulation.descriptors.copy_inner(number, duplicate)
     return duplicate
 
 
-def _dup2(world: World, number: int, target: int, inheritable: bool = True) -> int:
-    if target < FIRST:
+def _dup2(simulation: Simulation, number: int, target: int, inheritable: bool = True) -> int:
+    if target < FIRST_DESCRIPTOR:
         refuse("a socket as a descriptor of the kernel", "use os.dup")
-    _set_inheritable(world, world.descriptors.add(world.descriptors.get(number), target), inheritable)
+    _set_inheritable(
+        simulation, simulation.descriptors.add(simulation.descriptors.get(number), target), inheritable
+    )
     return target
 
 
-def _end(world: World, number: int) -> End:
-    if not isinstance(end := world.descriptors.get(number), End):
+def _socket_file(simulation: Simulation, number: int) -> SocketFile:
+    if not isinstance(file := simulation.descriptors.get(number), SocketFile):
         raise os_error(errno.EINVAL)
-    return end
+    return file
 
 
-def _pipe(world: World, *flags: int) -> tuple[int, int]:
+def _pipe(simulation: Simulation, *flags: int) -> tuple[int, int]:
     ends: tuple[int, int] = _real["pipe2"](*flags) if flags else _real["pipe"]()
-    world.descriptors.add_inner(*ends)
+    simulation.descriptors.add_inner(*ends)
     return ends
 
 
-def _eventfd(world: World, *args: int, **kwargs: int) -> int:
+def _eventfd(simulation: Simulation, *args: int, **kwargs: int) -> int:
     number: int = _real["eventfd"](*args, **kwargs)
-    world.descriptors.add_inner(number, number)
+    simulation.descriptors.add_inner(number, number)
     return number
 
 
-def _wait_for_pipe(world: World, number: int, events: int) -> bool:
+def _wait_for_pipe(simulation: Simulation, number: int, events: int) -> bool:
     """Wait in virtual time if `number` is a blocking pipe of the program; return whether it is one."""
-    if not world.descriptors.is_inner(number) or not _real["get_blocking"](number):
+    if not simulation.descriptors.is_inner(number) or not _real["get_blocking"](number):
         return False
-    pipe = world.descriptors.any(number)
-    world.threads.block(lambda: bool(pipe.events() & (events | select.POLLNVAL)), None, "a pipe")
+    pipe = simulation.descriptors.any(number)
+    simulation.threads.block(lambda: bool(pipe.events() & (events | select.POLLNVAL)), None, "a pipe")
     return True
 
 
-def _read(world: World, number: int, size: int, /) -> bytes:
-    if number in world.descriptors:
-        end = _end(world, number)
-        return end.call(lambda: end.receive(size, 0)).data if size else b""
+def _read(simulation: Simulation, number: int, size: int, /) -> bytes:
+    if number in simulation.descriptors:
+        file = _socket_file(simulation, number)
+        return file.call(lambda: file.receive(size, 0)).data if size else b""
     if size:
-        _wait_for_pipe(world, number, READABLE)
+        _wait_for_pipe(simulation, number, READABLE)
     return bytes(_real["read"](number, size))
 
 
-def _eventfd_read(world: World, fd: int) -> int:
-    _wait_for_pipe(world, fd, READABLE)
+def _eventfd_read(simulation: Simulation, fd: int) -> int:
+    _wait_for_pipe(simulation, fd, READABLE)
     return int(_real["eventfd_read"](fd))
 
 
-def _write(world: World, number: int, data: Any, /) -> int:
+def _write(simulation: Simulation, number: int, data: Any, /) -> int:
     view = sockets.readable(data)
-    if number in world.descriptors:
-        end = _end(world, number)
-        return end.call(lambda: end.send(view, 0))
+    if number in simulation.descriptors:
+        file = _socket_file(simulation, number)
+        return file.call(lambda: file.send(view, 0))
     sent = 0
-    while len(view) > sent and _wait_for_pipe(world, number, WRITABLE):
+    while len(view) > sent and _wait_for_pipe(simulation, number, WRITABLE):
         sent += _real["write"](number, view[sent : sent + select.PIPE_BUF])  # so much never blocks
     return sent or int(_real["write"](number, view))
 
 
-def _sendfile(world: World, out_fd: int, in_fd: int, offset: int | None, count: int) -> int:
+def _sendfile(simulation: Simulation, out_fd: int, in_fd: int, offset: int | None, count: int) -> int:
     start = os.lseek(in_fd, 0, os.SEEK_CUR) if offset is None else offset
     data = os.pread(in_fd, min(count, SENDFILE_CHUNK), start)
-    sent = _write(world, out_fd, data) if data else 0
+    sent = _write(simulation, out_fd, data) if data else 0
     if offset is None:
         os.lseek(in_fd, start + sent, os.SEEK_SET)
     return sent
 
 
-def _set_blocking(world: World, number: int, blocking: bool) -> None:
-    world.descriptors.get(number).blocking = bool(blocking)
+def _set_blocking(simulation: Simulation, number: int, blocking: bool) -> None:
+    simulation.descriptors.get(number).blocking = bool(blocking)
 
 
-def _get_inheritable(world: World, number: int) -> bool:
-    world.descriptors.get(number)
-    return number in world.descriptors.inheritable
+def _get_inheritable(simulation: Simulation, number: int) -> bool:
+    simulation.descriptors.get(number)
+    return number in simulation.descriptors.inheritable
 
 
-def _set_inheritable(world: World, number: int, inheritable: bool) -> None:
-    world.descriptors.get(number)
-    numbers = world.descriptors.inheritable
+def _set_inheritable(simulation: Simulation, number: int, inheritable: bool) -> None:
+    simulation.descriptors.get(number)
+    numbers = simulation.descriptors.inheritable
     (numbers.add if inheritable else numbers.discard)(number)
 
 
-def _fork(world: World) -> int:
+def _fork(simulation: Simulation) -> int:
     warn("sockets in a forked process", "use a thread, or a host of its own")
     return int(_real["fork"]())
 
 
-def _fcntl(world: World, number: int, command: int, argument: int = 0) -> int:
+def _fcntl(simulation: Simulation, number: int, command: int, argument: int = 0) -> int:
     if command == fcntl.F_GETFL:
-        return os.O_RDWR | os.O_NONBLOCK * (not world.descriptors.get(number).blocking)
+        return os.O_RDWR | os.O_NONBLOCK * (not simulation.descriptors.get(number).blocking)
     if command == fcntl.F_GETFD:
-        return fcntl.FD_CLOEXEC * (not _get_inheritable(world, number))
+        return fcntl.FD_CLOEXEC * (not _get_inheritable(simulation, number))
     if command == fcntl.F_SETFL:
-        _set_blocking(world, number, not argument & os.O_NONBLOCK)
+        _set_blocking(simulation, number, not argument & os.O_NONBLOCK)
     elif command == fcntl.F_SETFD:
-        _set_inheritable(world, number, not argument & fcntl.FD_CLOEXEC)
+        _set_inheritable(simulation, number, not argument & fcntl.FD_CLOEXEC)
     else:
         refuse(f"fcntl {command} on a socket", "use the socket's methods")
     return 0
 
 
-def _ioctl(world: World, number: int, request: int, argument: Any = 0, mutate: bool = True) -> Any:
+def _ioctl(simulation: Simulation, number: int, request: int, argument: Any = 0, mutate: bool = True) -> Any:
     if request != termios.FIONREAD:
         refuse(f"ioctl {request:#x} on a socket", "use the socket's methods")
-    end = _end(world, number)
-    answer = INT.pack(end.call(end.unread))
+    file = _socket_file(simulation, number)
+    answer = INT.pack(file.call(file.unread))
     if not mutate or memoryview(argument).readonly:
         return answer + bytes(argument)[INT.size :]
     sockets.writable(argument)[: INT.size] = answer
@@ -168,7 +170,7 @@ _OF_SOCKETS: Final[dict[str, Callable[..., Any]]] = {
     "close": sockets.close,
     "dup2": _dup2,
     "sendfile": _sendfile,
-    "get_blocking": lambda world, number: world.descriptors.get(number).blocking,
+    "get_blocking": lambda simulation, number: simulation.descriptors.get(number).blocking,
     "set_blocking": _set_blocking,
     "get_inheritable": _get_inheritable,
     "set_inheritable": _set_inheritable,
@@ -184,7 +186,7 @@ OS: Final[dict[str, Callable[..., Any]]] = {
     "read": _read,
     "write": _write,
     "fork": _fork,
-    "urandom": lambda world, size: world.entropy.randbytes(size),
+    "urandom": lambda simulation, size: simulation.entropy.randbytes(size),
 }
 FCNTL: Final = {"fcntl": by_descriptor(fcntl.fcntl, _fcntl), "ioctl": by_descriptor(fcntl.ioctl, _ioctl)}
 SIGNAL: Final = {"set_wakeup_fd": by_descriptor(signal.set_wakeup_fd, lambda *args, **kwargs: -1)}

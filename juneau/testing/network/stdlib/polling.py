@@ -17,7 +17,7 @@ from typing import Any, Final, Self
 from juneau.netstack.aio.errors import os_error
 from juneau.testing.network.errors import refuse
 from juneau.testing.network.hosts.descriptors import READABLE, File, KernelFile, held
-from juneau.testing.network.hosts.simulation import World
+from juneau.testing.network.hosts.simulation import Simulation
 from juneau.testing.network.stdlib.sockets import seconds
 
 _ALWAYS: Final = POLLERR | POLLHUP | POLLNVAL
@@ -28,7 +28,7 @@ _real_poll: Final = select.poll
 _real_epoll: Final = select.epoll
 
 
-def number_of(item: Any) -> int:
+def fileno_of(item: Any) -> int:
     """Return the descriptor of a number or an object with `fileno`."""
     if not isinstance(item, int):
         if not hasattr(item, "fileno"):
@@ -41,10 +41,10 @@ def number_of(item: Any) -> int:
 
 
 def _wait(
-    world: World, files: list[File], ready: Callable[[], object], timeout: float | None, what: str
+    simulation: Simulation, files: list[File], ready: Callable[[], object], timeout: float | None, what: str
 ) -> None:
     """Block until `ready()` is true, for at most `timeout` seconds."""
-    world.threads.spin()
+    simulation.threads.spin()
     for file in files:
         file.refresh()
     if timeout == 0 or ready():
@@ -52,49 +52,60 @@ def _wait(
     for file in files:
         file.check_waitable()
     with held(files):
-        world.threads.block(lambda: bool(ready()), timeout, what)
+        simulation.threads.block(lambda: bool(ready()), timeout, what)
 
 
-def _wait_for_any(world: World, wanted: Iterable[tuple[int, int]], timeout: float | None, what: str) -> None:
+def _wait_for_any(
+    simulation: Simulation, wanted: Iterable[tuple[int, int]], timeout: float | None, what: str
+) -> None:
     """`wanted`: descriptors and their events."""
-    files = [(world.descriptors.any(number), events | POLLNVAL) for number, events in wanted]
+    files = [(simulation.descriptors.any(number), events | POLLNVAL) for number, events in wanted]
     _wait(
-        world, [f for f, _ in files], lambda: any(f.events() & events for f, events in files), timeout, what
+        simulation,
+        [f for f, _ in files],
+        lambda: any(f.events() & events for f, events in files),
+        timeout,
+        what,
     )
 
 
 def sim_select(
-    world: World, rlist: Iterable[Any], wlist: Iterable[Any], xlist: Iterable[Any], timeout: Any = None, /
+    simulation: Simulation,
+    rlist: Iterable[Any],
+    wlist: Iterable[Any],
+    xlist: Iterable[Any],
+    timeout: Any = None,
+    /,
 ) -> tuple[list[Any], ...]:
     if timeout is not None and (timeout := seconds(timeout)) < 0:
         raise ValueError("timeout must be non-negative")
-    lists = [[(item, number_of(item)) for item in items] for items in (rlist, wlist, xlist)]
+    lists = [[(item, fileno_of(item)) for item in items] for items in (rlist, wlist, xlist)]
     asked = list(zip(lists, _OF_SELECT, strict=True))
-    _wait_for_any(world, [(n, events) for items, events in asked for _, n in items], timeout, "select")
-    found = {n: world.descriptors.any(n).events() for items in lists for _, n in items}
+    _wait_for_any(simulation, [(n, events) for items, events in asked for _, n in items], timeout, "select")
+    found = {n: simulation.descriptors.any(n).events() for items in lists for _, n in items}
     if any(events & POLLNVAL for events in found.values()):
         raise os_error(errno.EBADF)
     return tuple([item for item, n in items if found[n] & events] for items, events in asked)
 
 
 class Poll:
-    def __init__(self, world: World) -> None:
-        self._world = world
+    def __init__(self, simulation: Simulation) -> None:
+        self._simulation = simulation
         self._wanted: dict[int, int] = {}
         self._checker = _real_poll()  # raises CPython's errors for bad arguments; it never polls
         self._polling = False
 
     def register(self, fd: Any, eventmask: int = _USUAL, /) -> None:
         self._checker.register(fd, eventmask)
-        self._wanted[number_of(fd)] = eventmask | _ALWAYS
+        self._wanted[fileno_of(fd)] = eventmask | _ALWAYS
 
     def modify(self, fd: Any, eventmask: int, /) -> None:
         self._checker.modify(fd, eventmask)
-        self._wanted[number_of(fd)] = eventmask | _ALWAYS
+        self._wanted[fileno_of(fd)] = eventmask | _ALWAYS
 
     def unregister(self, fd: Any, /) -> None:
         self._checker.unregister(fd)
-        del self._wanted[number_of(fd)]
+        del self._wanted[fileno_of(fd)]
 
     def poll(self, timeout: Any = None, /) -> list[tuple[int, int]]:
         """`timeout` is in milliseconds; a negative one is no limit."""
@@ -106,10 +117,10 @@ class Poll:
         wanted = list(self._wanted.items())
         self._polling = True
         try:
-            _wait_for_any(self._world, wanted, _whole(milliseconds), "poll")
+            _wait_for_any(self._simulation, wanted, _whole(milliseconds), "poll")
         finally:
             self._polling = False
-        found = [(n, self._world.descriptors.any(n).events() & events) for n, events in wanted]
+        found = [(n, self._simulation.descriptors.any(n).events() & events) for n, events in wanted]
         return [pair for pair in found if pair[1]]
 
 
@@ -136,16 +147,16 @@ class _Interest:
 
 
 class Epoll(File):
-    stands_for = _real_epoll
+    real_type = _real_epoll
 
-    def __init__(self, world: World, sizehint: int = -1, flags: int = 0) -> None:
+    def __init__(self, simulation: Simulation, sizehint: int = -1, flags: int = 0) -> None:
         super().__init__()
         if sys._getframe(2).f_globals.get("__package__", "").startswith("trio."):
             refuse("trio, whose scheduler no seed controls", "use asyncio, also as the backend of anyio")
         _real_epoll(sizehint, flags).close()  # raises CPython's errors for bad arguments
-        self._world = world
+        self._simulation = simulation
         self._interests: dict[int, _Interest] = {}
-        self._number = world.descriptors.add(self)
+        self._number = simulation.descriptors.add(self)
 
     @property
     def closed(self) -> bool:
@@ -159,7 +170,7 @@ class Epoll(File):
     def close(self) -> None:
         number, self._number = self._number, -1
         if number != -1:
-            self._world.descriptors.close(number)
+            self._simulation.descriptors.close(number)
 
     def __enter__(self) -> Self:
         self.fileno()
@@ -176,11 +187,11 @@ class Epoll(File):
 
     def unregister(self, fd: Any) -> None:
         self._set(fd, 0, is_known=True)
-        del self._interests[number_of(fd)]
+        del self._interests[fileno_of(fd)]
 
     def _set(self, fd: Any, eventmask: int, *, is_known: bool) -> None:
         self.fileno()
-        file = self._world.descriptors.any(number := number_of(fd))
+        file = self._simulation.descriptors.any(number := fileno_of(fd))
         if isinstance(file, KernelFile):
             if stat.S_ISREG(os.fstat(number).st_mode):
                 raise os_error(errno.EPERM)
@@ -206,7 +217,7 @@ class Epoll(File):
         if maxevents < 1 and maxevents != -1:
             raise ValueError(f"maxevents must be greater than 0, got {maxevents}")
         _wait(
-            self._world,
+            self._simulation,
             [self],
             self.events,
             None if timeout is None else _whole(seconds(timeout) * 1000),

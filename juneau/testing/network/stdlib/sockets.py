@@ -1,4 +1,4 @@
-"""`socket.socket` on a simulated host: what CPython's `_socket` does, with an `End` in place of the kernel.
+"""`socket.socket` on a simulated host: what CPython's `_socket` does, with an `SocketFile` in place of the kernel.
 
 That is: arguments, addresses and timeouts. All that `socket.py` and `ssl.py` add, such as `makefile`, `dup`
 and `accept`, is their own code.
@@ -21,19 +21,22 @@ from juneau.netstack.aio.errors import os_error
 from juneau.netstack.aio.sock import address
 from juneau.netstack.types import Endpoint
 from juneau.testing.network.errors import unsupported
-from juneau.testing.network.hosts.descriptors import FIRST, READABLE, WRITABLE
+from juneau.testing.network.hosts.descriptors import FIRST_DESCRIPTOR, READABLE, WRITABLE
 from juneau.testing.network.hosts.host import LOOPBACK_IP, current_boot
-from juneau.testing.network.hosts.simulation import World
+from juneau.testing.network.hosts.simulation import Simulation
 from juneau.testing.network.kernel import socket_options
-from juneau.testing.network.kernel.base_socket import EVERYBODY, End, Received
+from juneau.testing.network.kernel.base_socket import INADDR_BROADCAST, Received, SocketFile
 from juneau.testing.network.kernel.socket_options import INT
-from juneau.testing.network.kernel.tcp_socket import TcpEnd
-from juneau.testing.network.kernel.udp_socket import UdpEnd
-from juneau.testing.network.patching.shims import HERE
+from juneau.testing.network.kernel.tcp_socket import TcpSocketFile
+from juneau.testing.network.kernel.udp_socket import UdpSocketFile
+from juneau.testing.network.patching.shims import THIS_THREAD
 
 T = TypeVar("T")
 
-_ENDS: Final[dict[int, type[End]]] = {socket.SOCK_STREAM: TcpEnd, socket.SOCK_DGRAM: UdpEnd}
+_FILE_TYPES: Final[dict[int, type[SocketFile]]] = {
+    socket.SOCK_STREAM: TcpSocketFile,
+    socket.SOCK_DGRAM: UdpSocketFile,
+}
 _TYPE_FLAGS: Final = socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC
 _LONGEST: Final = 2**63 / 1e9
 """The longest timeout that CPython accepts, seconds."""
@@ -50,16 +53,16 @@ class SimSocket(socket.socket):
 
     def __init__(self, family: int = -1, type: int = -1, proto: int = -1, fileno: int | None = None) -> None:
         self._io_refs, self._closed = 0, False  # attributes of the Python class socket.socket
-        self.__world: World = HERE.world or current_boot().host.network
+        self.__simulation: Simulation = THIS_THREAD.simulation or current_boot().host.network
         if fileno is None:
-            end = _new_end(*map(operator.index, (family, type, proto)))
-            fileno, proto = self.__world.descriptors.add(end), max(proto, 0)
+            file = _new_file(*map(operator.index, (family, type, proto)))
+            fileno, proto = self.__simulation.descriptors.add(file), max(proto, 0)
         else:
-            end = _end_of(self.__world, operator.index(fileno))
-        self.__fd, self.__host = fileno, end.boot.host.name
-        self.__family = end.family if family == -1 else family
-        self.__type = end.kind if type == -1 else type & ~_TYPE_FLAGS
-        self.__proto = INT.unpack(end.get_option(socket_options.PROTOCOL))[0] if proto == -1 else proto
+            file = _file_of(self.__simulation, operator.index(fileno))
+        self.__fd, self.__host = fileno, file.boot.host.name
+        self.__family = file.family if family == -1 else family
+        self.__type = file.kind if type == -1 else type & ~_TYPE_FLAGS
+        self.__proto = INT.unpack(file.get_option(socket_options.PROTOCOL))[0] if proto == -1 else proto
         timeout = 0.0 if type != -1 and type & socket.SOCK_NONBLOCK else socket.getdefaulttimeout()
         if timeout is not None:
             SimSocket.settimeout(self, timeout)
@@ -76,17 +79,17 @@ class SimSocket(socket.socket):
         """Return a number that is valid only in this network."""
         return self.__fd
 
-    def open_file(self) -> End:
+    def open_file(self) -> SocketFile:
         """Return the kernel's side of this socket. Raises OSError (EBADF) if it is closed."""
-        return self.__world.descriptors.get(self.__fd)  # type: ignore[return-value]
+        return self.__simulation.descriptors.get(self.__fd)  # type: ignore[return-value]
 
     def get_inheritable(self) -> bool:
         self.open_file()
-        return self.__fd in self.__world.descriptors.inheritable
+        return self.__fd in self.__simulation.descriptors.inheritable
 
     def set_inheritable(self, inheritable: bool) -> None:
         self.open_file()
-        numbers = self.__world.descriptors.inheritable
+        numbers = self.__simulation.descriptors.inheritable
         (numbers.add if inheritable else numbers.discard)(self.__fd)
 
     # Timeouts
@@ -108,22 +111,22 @@ class SimSocket(socket.socket):
     def getblocking(self) -> bool:
         return self.__timeout != 0
 
-    def __call(self, call: Callable[[End], T]) -> T:
-        end = self.open_file()
-        return end.call(lambda: call(end))
+    def __call(self, call: Callable[[SocketFile], T]) -> T:
+        file = self.open_file()
+        return file.call(lambda: call(file))
 
     def deadline(self) -> float | None:
         """Return the virtual time at which a call that begins now times out."""
-        return self.__world.now + self.__timeout if self.__timeout else None
+        return self.__simulation.now + self.__timeout if self.__timeout else None
 
-    def when_ready(self, events: int, call: Callable[[End], T], deadline: float | None = None) -> T:
+    def when_ready(self, events: int, call: Callable[[SocketFile], T], deadline: float | None = None) -> T:
         """Make a call that may block. With a timeout, the descriptor does not: `poll` waits in its place."""
         if (deadline := deadline or SimSocket.deadline(self)) is None:
             return self.__call(call)
-        while self.__call(lambda end: end.wait(lambda: end.events() & events, deadline, "a socket")):
+        while self.__call(lambda file: file.wait(lambda: file.events() & events, deadline, "a socket")):
             with contextlib.suppress(BlockingIOError):
                 return self.__call(call)
-            if self.__world.now >= deadline:
+            if self.__simulation.now >= deadline:
                 break
         raise TimeoutError("timed out")
 
@@ -141,8 +144,8 @@ class SimSocket(socket.socket):
             raise TypeError(f"str, bytes or bytearray expected, not {type(host).__name__}")
         if "\0" in host:
             raise TypeError("host name must not contain null character")
-        ip = {"": 0, "<broadcast>": EVERYBODY}.get(host)
-        ip = self.__world.names.resolve(host)[0] if ip is None else ip
+        ip = {"": 0, "<broadcast>": INADDR_BROADCAST}.get(host)
+        ip = self.__simulation.names.resolve(host)[0] if ip is None else ip
         if not 0 <= port <= 0xFFFF:
             raise OverflowError(f"{caller}(): port must be 0-65535.")
         return Endpoint(ip, port)
@@ -152,15 +155,15 @@ class SimSocket(socket.socket):
 
     def bind(self, address: Any, /) -> None:
         local = self.__parse(address, "bind")
-        self.__call(lambda end: end.bind(local))
+        self.__call(lambda file: file.bind(local))
 
     def getsockname(self) -> Any:
         return self.__show(self.open_file().local) or ""
 
     def getpeername(self) -> Any:
-        end = self.open_file()
-        end.refresh()
-        return self.__show(end.peer()) or ""
+        file = self.open_file()
+        file.refresh()
+        return self.__show(file.peer()) or ""
 
     def setsockopt(self, level: int, name: int, value: Any, optlen: int | None = None, /) -> None:
         if value is None and optlen is not None:
@@ -169,23 +172,23 @@ class SimSocket(socket.socket):
             raw = INT.pack(value)
         else:
             raw = bytes(readable(value))
-        self.__call(lambda end: end.set_option((level, name), raw))
+        self.__call(lambda file: file.set_option((level, name), raw))
 
     def getsockopt(self, level: int, name: int, buflen: int = 0, /) -> Any:
         if not 0 <= buflen <= 1024:
             raise OSError("getsockopt buflen out of range")
-        raw = self.__call(lambda end: end.get_option((level, name)))
+        raw = self.__call(lambda file: file.get_option((level, name)))
         return raw[:buflen] if buflen else INT.unpack_from(raw.ljust(INT.size, b"\0"))[0]
 
     # Connections
 
     def listen(self, backlog: int = 128, /) -> None:
         backlog = max(_c_int(backlog), 0)
-        self.__call(lambda end: end.listen(backlog))
+        self.__call(lambda file: file.listen(backlog))
 
     def _accept(self) -> tuple[int, Any]:
-        child = self.when_ready(READABLE, lambda end: end.accept())
-        return self.__world.descriptors.add(child), self.__show(child.remote)
+        child = self.when_ready(READABLE, lambda file: file.accept())
+        return self.__simulation.descriptors.add(child), self.__show(child.remote)
 
     def connect(self, address: Any, /) -> None:
         self.__connect(self.__parse(address, "connect"))
@@ -199,29 +202,29 @@ class SimSocket(socket.socket):
         return 0
 
     def __connect(self, remote: Endpoint) -> None:
-        self.__call(lambda end: _connect(end, remote, SimSocket.deadline(self)))
+        self.__call(lambda file: _connect(file, remote, SimSocket.deadline(self)))
 
     def shutdown(self, how: int, /) -> None:
         how = _c_int(how)
         self.open_file()
         if how not in (socket.SHUT_RD, socket.SHUT_WR, socket.SHUT_RDWR):
             raise os_error(errno.EINVAL)
-        self.__call(lambda end: end.shutdown(how))
+        self.__call(lambda file: file.shutdown(how))
 
     def _real_close(self, _ss: object = None) -> None:
         number, self.__fd = self.__fd, -1
         if number != -1:
-            close(self.__world, number)
+            close(self.__simulation, number)
 
     def detach(self) -> int:
         number, self.__fd, self._closed = self.__fd, -1, True
         return number
 
     def __del__(self) -> None:
-        if self.__fd != -1 and self.__fd in self.__world.descriptors:
-            end, what = self.open_file(), f"unclosed {self!r}"
-            self.__world.descriptors.close(SimSocket.detach(self))
-            if end.boot.alive and not getattr(end, "is_lent", False):
+        if self.__fd != -1 and self.__fd in self.__simulation.descriptors:
+            file, what = self.open_file(), f"unclosed {self!r}"
+            self.__simulation.descriptors.close(SimSocket.detach(self))
+            if file.boot.alive and not getattr(file, "is_taken_over", False):
                 warnings.warn(what, ResourceWarning, source=self, stacklevel=2)
 
     # Receiving
@@ -232,7 +235,7 @@ class SimSocket(socket.socket):
             raise ValueError(f"negative buffersize in {caller}")
         if not size and caller in ("recv", "recv_into"):
             return Received(b"", 0)
-        return self.when_ready(READABLE, lambda end: end.receive(size, flags))
+        return self.when_ready(READABLE, lambda file: file.receive(size, flags))
 
     def __receive_into(self, buffer: Any, size: int, flags: int, caller: str) -> Received:
         view = writable(buffer)
@@ -280,7 +283,7 @@ class SimSocket(socket.socket):
 
     def __send(self, data: memoryview, flags: int, to: Endpoint | None, deadline: float | None = None) -> int:
         flags = _c_int(flags)
-        return self.when_ready(WRITABLE, lambda end: end.send(data, flags, to), deadline)
+        return self.when_ready(WRITABLE, lambda file: file.send(data, flags, to), deadline)
 
     def send(self, data: Any, flags: int = 0, /) -> int:
         return self.__send(readable(data), flags, None)
@@ -323,10 +326,10 @@ def socketpair(family: int | None = None, type: int = socket.SOCK_STREAM, proto:
     """Return two sockets that look like unix sockets. They are connected over the host's loopback."""
     if family not in (None, socket.AF_UNIX):
         raise os_error(errno.EOPNOTSUPP)
-    one, other = _new_end(-1, type, 0), _new_end(-1, type, 0)
+    one, other = _new_file(-1, type, 0), _new_file(-1, type, 0)
     other.bind(Endpoint(LOOPBACK_IP, 0))
     one.blocking = False
-    if isinstance(other, TcpEnd):
+    if isinstance(other, TcpSocketFile):
         listener = other
         listener.listen(1)
         with contextlib.suppress(BlockingIOError):
@@ -337,18 +340,18 @@ def socketpair(family: int | None = None, type: int = socket.SOCK_STREAM, proto:
     else:
         one.connect(other.local)
         other.connect(one.local)
-    one.twin, other.twin, one.blocking = other, one, True
+    one.pair_peer, other.pair_peer, one.blocking = other, one, True
     add = one.boot.host.network.descriptors.add
     return SimSocket(type=type, fileno=add(one)), SimSocket(type=type, fileno=add(other))
 
 
-def close(world: World, number: int) -> None:
-    file = world.descriptors.get(number)
+def close(simulation: Simulation, number: int) -> None:
+    file = simulation.descriptors.get(number)
     try:
-        if isinstance(file, End) and file.users == 1 and file.boot.alive:
+        if isinstance(file, SocketFile) and file.users == 1 and file.boot.alive:
             file.linger()
     finally:
-        world.descriptors.close(number)
+        simulation.descriptors.close(number)
 
 
 def seconds(value: Any) -> float:
@@ -375,40 +378,40 @@ def writable(buffer: Any) -> memoryview:
     return readable(buffer) or memoryview(bytearray())
 
 
-def _connect(end: End, remote: Endpoint, deadline: float | None) -> None:
+def _connect(file: SocketFile, remote: Endpoint, deadline: float | None) -> None:
     try:
-        end.connect(remote)
+        file.connect(remote)
         return
     except BlockingIOError as error:
         if deadline is None or error.errno != errno.EINPROGRESS:
             raise
-    if not end.wait(lambda: end.events() & WRITABLE, deadline, "connect"):
+    if not file.wait(lambda: file.events() & WRITABLE, deadline, "connect"):
         raise TimeoutError("timed out")
-    end.refresh()
-    if code := end.take_error():
+    file.refresh()
+    if code := file.take_error():
         raise os_error(code)
 
 
-def _new_end(family: int, type: int, proto: int) -> End:
+def _new_file(family: int, type: int, proto: int) -> SocketFile:
     if family == socket.AF_UNIX:
         raise OSError(errno.EAFNOSUPPORT, unsupported("unix sockets", "use socketpair, or TCP on 127.0.0.1"))
     if family not in (-1, socket.AF_INET):
         name = getattr(_member(socket.AddressFamily, family), "name", family)
         raise OSError(errno.EAFNOSUPPORT, unsupported(f"the address family {name}", "use AF_INET"))
-    kind = _ENDS.get(socket.SOCK_STREAM if type == -1 else type & ~_TYPE_FLAGS)
+    kind = _FILE_TYPES.get(socket.SOCK_STREAM if type == -1 else type & ~_TYPE_FLAGS)
     if kind is None or proto not in (-1, 0, kind.protocol):
         what = f"sockets of type {type} and protocol {proto}"
         raise OSError(errno.EPROTONOSUPPORT, unsupported(what, "use TCP or UDP"))
     return kind(current_boot())
 
 
-def _end_of(world: World, number: int) -> End:
-    if number < FIRST:
+def _file_of(simulation: Simulation, number: int) -> SocketFile:
+    if number < FIRST_DESCRIPTOR:
         _socket.socket(fileno=number).detach()  # raises unless it is a socket
         raise OSError(errno.EOPNOTSUPP, unsupported("kernel sockets", "create it while the network runs"))
-    if not isinstance(end := world.descriptors.get(number), End):
+    if not isinstance(file := simulation.descriptors.get(number), SocketFile):
         raise os_error(errno.ENOTSOCK)
-    return end
+    return file
 
 
 def _member(enumeration: Callable[[int], Any], value: int) -> Any:

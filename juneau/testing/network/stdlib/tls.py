@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
 from juneau.testing.network.hosts.descriptors import READABLE, WRITABLE
-from juneau.testing.network.kernel.base_socket import DONTWAIT, End
+from juneau.testing.network.kernel.base_socket import DONTWAIT, SocketFile
 from juneau.testing.network.stdlib.sockets import SimSocket, readable
 
 T = TypeVar("T")
@@ -91,8 +91,8 @@ class TlsOnSocket:
                 return result
 
     def _flush(self, what: str, deadline: float | None) -> None:
-        def send(end: End) -> None:
-            sent = end.send(memoryview(self._unsent), DONTWAIT)
+        def send(file: SocketFile) -> None:
+            sent = file.send(memoryview(self._unsent), DONTWAIT)
             self._unsent = self._unsent[sent:]
 
         self._unsent += self._outgoing.read()
@@ -102,8 +102,8 @@ class TlsOnSocket:
     def _fill(self, what: str, deadline: float | None) -> None:
         """Receive no more than one record, as OpenSSL does: `select` must see the next one."""
 
-        def receive(end: End) -> None:
-            data = end.receive(self._missing or HEADER - len(self._header), DONTWAIT).data
+        def receive(file: SocketFile) -> None:
+            data = file.receive(self._missing or HEADER - len(self._header), DONTWAIT).data
             if not data:
                 self._incoming.write_eof()
                 return
@@ -117,16 +117,18 @@ class TlsOnSocket:
 
         self._transfer(what, READABLE, receive, deadline)
 
-    def _transfer(self, what: str, events: int, call: Callable[[End], None], deadline: float | None) -> None:
+    def _transfer(
+        self, what: str, events: int, call: Callable[[SocketFile], None], deadline: float | None
+    ) -> None:
         """Call `call` or wait for `events`. No call blocks in between: two threads may share the socket."""
         sock = self._socket()
-        end = sock.open_file()
+        file = sock.open_file()
         try:
-            end.call(lambda: call(end))
+            file.call(lambda: call(file))
         except BlockingIOError:
             if sock.timeout == 0 and events == READABLE:
                 raise ssl.SSLWantReadError(ssl.SSL_ERROR_WANT_READ, _INCOMPLETE % "read") from None
             if sock.timeout == 0:
                 raise ssl.SSLWantWriteError(ssl.SSL_ERROR_WANT_WRITE, _INCOMPLETE % "write") from None
-            if not end.call(lambda: end.wait(lambda: end.events() & events, deadline, f"TLS {what}")):
+            if not file.call(lambda: file.wait(lambda: file.events() & events, deadline, f"TLS {what}")):
                 raise TimeoutError(f"The {what} operation timed out") from None
