@@ -1,4 +1,6 @@
-"""An HTTP port that Pods reach too. They must not fill the descriptors, memory or log of its process."""
+"""Connection quotas for HTTP ports that Pods can reach.
+
+They keep clients from exhausting the file descriptors, memory or log of the process."""
 
 from __future__ import annotations
 
@@ -18,32 +20,34 @@ log = logging.getLogger(__name__)
 log.addFilter(lambda entry: not (entry.exc_info and isinstance(entry.exc_info[1], HttpProcessingError)))
 
 CONNECTIONS: Final = 32
-"""Of a node's port. Each can hold an unread answer of several megabytes."""
+"""The default quota, used by the node daemon. Each connection can buffer a response of several megabytes."""
 RUNNER_OPTIONS: Final[dict[str, Any]] = {"logger": log, "auto_decompress": False, "max_headers": 32}
-"""By default aiohttp logs a traceback for each invalid request, and unpacks bodies that nobody reads."""
+"""By default aiohttp logs a traceback for each invalid request, and decompresses unread bodies."""
 _BACKLOG: Final = 100
 """asyncio's default."""
 
 
 class ConnectionQuota:
-    """Connections with common limits. Above a limit, the address that has the most loses a connection: its
-    oldest one, or the one that has sent the most.
+    """Limits the number of connections, and the bytes that they have buffered.
+
+    Above a limit, a connection of the client address with the highest usage is evicted: its oldest one, or
+    the one that has sent the most.
 
     Refusing new ones would let a Pod lock out the kubelet, which then restarts the process.
     """
 
     def __init__(self, connections: int, max_bytes: int | None = None, *, keep_alive: bool = True) -> None:
-        """`max_bytes`: what all connections together have sent since their last answers.
+        """`max_bytes`: the limit on bytes received since each connection's last response, in total.
 
-        Without `keep_alive`, a connection ends after its first answer. Only then is the count exact: nobody
-        knows which of the bytes before an answer belong to further requests.
+        Without `keep_alive`, a connection is closed after its first response. Only then is the count exact,
+        because bytes received before a response may belong to pipelined requests.
         """
         self.connections, self.max_bytes, self.keep_alive = connections, max_bytes, keep_alive
         self.evicted = 0
         self.held = 0
         """Bytes that count for `max_bytes`."""
         self._open: dict[_CountedConnection, int] = {}
-        """With their part of `held`, the oldest first."""
+        """Each connection's part of `held`, oldest connection first."""
 
     def __len__(self) -> int:
         return len(self._open)
@@ -66,7 +70,7 @@ class ConnectionQuota:
             self._evict(max(self._open, key=lambda each: (sums[each.address], self._open[each])))
 
     def responded(self, connection: _CountedConnection) -> None:
-        """The connection is like a new one now."""
+        """Reset the connection's age and byte count."""
         if connection in self._open:
             self.remove(connection)
             self._open[connection] = 0
@@ -81,8 +85,10 @@ class ConnectionQuota:
 
 
 class QuotaListener:
+    """A TCP listener that charges each connection to a `ConnectionQuota`."""
+
     def __init__(self, quota_of: Callable[[str], ConnectionQuota] | None = None) -> None:
-        """`quota_of` returns the room for the address of a client. Default: one with `CONNECTIONS` for all."""
+        """`quota_of` maps a client address to its quota. Default: `CONNECTIONS` for all together."""
         self._default_quota = ConnectionQuota(CONNECTIONS)
         self._quota_of = quota_of or (lambda _: self._default_quota)
         self._open: dict[object, _CountedConnection] = {}
@@ -90,7 +96,7 @@ class QuotaListener:
 
     @property
     def evicted(self) -> int:
-        """From the default room."""
+        """Connections evicted from the default quota."""
         return self._default_quota.evicted
 
     async def listen(
@@ -103,7 +109,7 @@ class QuotaListener:
         backlog: int = _BACKLOG,
         reuse_port: bool = True,
     ) -> None:
-        """A connection counts from its beginning, also if it never finishes the handshake of TLS."""
+        """A connection counts as soon as it is accepted, even if its TLS handshake never completes."""
         loop = asyncio.get_running_loop()
 
         def accept() -> _CountedConnection:
@@ -118,7 +124,7 @@ class QuotaListener:
 
     @web.middleware
     async def middleware(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        """Tell the rooms of each answer. Those with `max_bytes` need this."""
+        """Report each response to its quota. Quotas with `max_bytes` need this."""
         connection = self._open.get(_socket_addresses(request))
         try:
             response = await handler(request)
@@ -138,7 +144,7 @@ class _Tls(SSLProtocol):
 
 
 class _CountedConnection(asyncio.Protocol):
-    """Stands between a socket and its protocol, and counts."""
+    """Wraps a connection's protocol, and charges the connection and its received bytes to a quota."""
 
     transport: asyncio.Transport
     address: str

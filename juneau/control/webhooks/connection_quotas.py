@@ -1,6 +1,7 @@
-"""How the webhooks' port is shared. Pods have a room of their own, so they take nothing from API servers.
+"""Connection quotas of the webhook server: Pods have their own, so they cannot crowd out API servers.
 
-An API server shows no certificate, and its address depends on the network. But we know those of the Pods.
+An API server presents no client certificate, and its source address depends on the network. So clients are
+told apart by the Pod addresses in the informer cache.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ class ClientQuotas:
         """In the text format of Prometheus."""
         name = "juneau_webhook_evictions_total"
         return (
-            f"# HELP {name} Connections ended to make room.\n# TYPE {name} counter\n"
+            f"# HELP {name} Connections closed because a quota was exceeded.\n# TYPE {name} counter\n"
             f'{name}{{clients="pods"}} {self.pods.evicted}\n'
             f'{name}{{clients="others"}} {self.others.evicted}\n'
         )
@@ -48,7 +49,7 @@ class ClientQuotas:
 def _address(pod: Resource) -> str:
     """Return the address of a Pod, unless an API server or a kubelet may use it too.
 
-    A VPC may have any addresses. Some clusters lead the API server's calls through Pods in kube-system.
+    A VPC may use any addresses. Some clusters proxy the API server's requests through Pods in kube-system.
     """
     if not isinstance(pod, Pod) or pod.spec.host_network or pod.status.phase in ("Succeeded", "Failed"):
         return ""

@@ -1,4 +1,4 @@
-"""Shares the event loop of the webhooks between tenants, so that one's reviews do not time out another's."""
+"""Fair scheduling of admission reviews, so that one tenant's reviews do not time out another's."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Scheduler:
         self._locks: WeakValueDictionary[Hashable, asyncio.Lock] = WeakValueDictionary()
 
     def lock(self, tenant: Hashable) -> asyncio.Lock:
-        """Hold it for long work that yields by itself, so that a tenant does only one such at a time."""
+        """Hold this lock during long work that yields by itself, so that a tenant runs one job at a time."""
         return self._locks.setdefault(tenant, asyncio.Lock())
 
     async def run(self, tenant: Hashable, step: Callable[[], _T]) -> _T:

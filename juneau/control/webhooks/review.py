@@ -1,7 +1,7 @@
-"""Decides about one change that the API server asks about.
+"""Handles one AdmissionReview of the API server.
 
-The copy of the objects may be some milliseconds old, for example if a manifest has a Vpc and its Subnet. So
-before a refusal or a warning, the objects that are the reason are read again.
+The informer cache may be some milliseconds behind, for example if one manifest has a Vpc and its Subnet. So
+before a refusal or a warning, the objects that caused it are read again from the API server.
 """
 
 from __future__ import annotations
@@ -38,9 +38,9 @@ from juneau.control.webhooks import ingresses, policies, probe_mutation
 from juneau.control.webhooks.fairness import Scheduler
 
 TIMEOUT_S: Final = 5
-"""How long the API server waits, unless it says so."""
+"""The API server's timeout, if the request does not state one."""
 _REFRESH_TIME_FRACTION: Final = 0.6
-"""The part of that time in which objects are read again."""
+"""The fraction of the timeout during which objects may be read again."""
 _CHANGED_AFTER_MUTATION: Final = Refusal(
     "it lacks DNS settings, variables or files of its Subnet",
     "another webhook may have changed it after juneau's: write that change into the manifest",
@@ -89,7 +89,7 @@ class Reviewer:
         try:
             async with self._scheduler.lock(tenant):
                 new, old = await _resource(request, "object"), await _resource(request, "oldObject")
-        except StoreError as error:  # with `mutates`, the API server itself will say what is wrong
+        except StoreError as error:  # after mutation, the API server's own validation reports it
             return {"allowed": True} if mutates else _refusal(str(error))
         if new is None and isinstance(old, NetworkInterface | NetworkEndpoint):
             return await self._review_garbage_collection(old)
@@ -119,7 +119,7 @@ class Reviewer:
     async def _review_garbage_collection(
         self, dependent: NetworkInterface | NetworkEndpoint
     ) -> dict[str, Any]:
-        """Let Kubernetes' garbage collector delete it only when its Pod is gone.
+        """Allow the garbage collector to delete `dependent` only after its Pod has been deleted.
 
         A foreground deletion (`--cascade=foreground`) would delete it first, while the Pod still runs.
         """
@@ -134,7 +134,7 @@ class Reviewer:
     async def _decide(
         self, new: Resource | None, old: Resource | None, deadline: float, tenant: Hashable
     ) -> tuple[Resource | None, list[Refusal]]:
-        """Apply the rules until the objects that are the reason for a refusal or warning are up to date."""
+        """Apply the rules until the objects that cause a refusal or warning are up to date."""
         if isinstance(new, Service) or (isinstance(new, Pod) and old is None):
             await self._refresh_namespace(new)
         while True:
@@ -150,7 +150,7 @@ class Reviewer:
                     return admitted, notes
 
     async def _refresh_namespace(self, new: Pod | Service) -> None:
-        """The label of a new namespace, and the Subnet that it names, may not be in our copy yet."""
+        """Read a new namespace, and the Subnet that its label names, if the cache lacks them."""
         if new.metadata.annotation("subnet" if isinstance(new, Pod) else "vpc"):
             return
         objects = self._informer.objects
@@ -205,7 +205,7 @@ def _allowed(
     wanted: Resource | None,
     notes: list[Refusal],
 ) -> dict[str, Any]:
-    """`found`: `new` as the API server has it. `wanted`: what it is to become; None: it cannot be changed."""
+    """Build the response. `found`: `new` as received. `wanted`: the mutated object; None: validation only."""
     response: dict[str, Any] = {"allowed": True}
     if warnings := [f"{new or old}: {each}" for each in (*(corrections(found, new) if new else ()), *notes)]:
         response["warnings"] = warnings  # kubectl prints them
@@ -238,5 +238,5 @@ def _patch(found: Mapping[str, Any], wanted: Mapping[str, Any], path: str) -> It
 
 
 def _escaped(key: str) -> str:
-    """Return the key as a JSON Pointer has it (RFC 6901)."""
+    """Escape the key for a JSON Pointer (RFC 6901)."""
     return key.replace("~", "~0").replace("/", "~1")

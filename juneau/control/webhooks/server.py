@@ -1,4 +1,4 @@
-"""The webhooks as a process: an HTTPS server beside a copy of the objects."""
+"""The webhook process: an HTTPS server for admission reviews, and the informer that it reads."""
 
 from __future__ import annotations
 
@@ -29,13 +29,15 @@ from juneau.control.webhooks.review import TIMEOUT_S, Reviewer
 log = logging.getLogger(__name__)
 
 KINDS: Final = tuple(kind for kind in ALL if kind not in (EndpointSlice, ServiceNATAttachment))
-"""Those that the rules look at."""
+"""The kinds that admission rules read."""
 _MAX_BODY: Final = 8 << 20
 """A review has the new and the old object, of up to 3 MiB each."""
 _BACKLOG: Final = 1024
 """API servers open hundreds of connections at once. Beyond the backlog, each would wait for a second."""
 _FILES: Final = 16_384
-"""For both rooms, and for accepted connections that are not counted yet. Some runtimes give 1,024."""
+"""RLIMIT_NOFILE for both quotas, and for accepted connections that are not counted yet. Some container
+runtimes set 1,024.
+"""
 
 
 async def run(
@@ -67,7 +69,7 @@ async def serving(
     rotation: Rotation,
     quotas: ClientQuotas | None = None,
 ) -> AsyncIterator[None]:
-    """`quotas`: whose `on_change` the informer calls."""
+    """Serve while the context is open. The informer must call `quotas.on_change`."""
     scheduler = Scheduler()
     reviewer, quotas = Reviewer(informer, admit, scheduler), quotas or ClientQuotas()
 
@@ -97,7 +99,7 @@ async def serving(
         [web.post("/policies", handle_review)]
     )  # a path that earlier releases lack; see webhooks.yaml
     app.add_routes([web.get("/readyz", ready), web.get("/healthz", healthy), web.get("/metrics", metrics)])
-    # A handler that outlived its connection would keep a body that no room counts.
+    # A handler that outlived its connection would keep a body that no quota counts.
     runner = web.AppRunner(app, access_log=None, handler_cancellation=True, **RUNNER_OPTIONS)
     await runner.setup()
     assert runner.server is not None
@@ -113,13 +115,13 @@ async def serving(
 
 
 def _timeout(request: web.Request) -> int:
-    """Return the seconds for which the API server waits. It says them in the URL, and allows 1 to 30."""
+    """Return the API server's timeout in seconds. It is a parameter of the URL, from 1 to 30."""
     found = re.fullmatch(r"([1-9]|[12][0-9]|30)s", request.query.get("timeout", ""))
     return int(found[1]) if found else TIMEOUT_S
 
 
 def _read(body: bytes) -> Any:
-    """Return the review. Anybody may send one, so nonsense is not worth a line in the log."""
+    """Parse the review. Clients are not authenticated, so invalid requests are not logged."""
     try:
         review = json.loads(body)
     except (ValueError, RecursionError):
