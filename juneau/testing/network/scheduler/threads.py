@@ -1,7 +1,7 @@
 """Threads that take turns with the event loop: only one of them runs at a time, until it would block.
 
 So programs with blocking clients (smtplib, http.client, `time.sleep`) are reproducible too. A thread that
-blocks on something outside the network, such as a kernel socket, stops the whole run: after `TIME_SLICE_LIMIT`, a
+blocks on something outside the network, such as a kernel socket, stops the whole run: after `SLICE_LIMIT`, a
 RuntimeError names it.
 """
 
@@ -20,7 +20,7 @@ from juneau.netstack.types import MILLISECOND, SECOND, Micros
 from juneau.testing.network.patching.shims import THIS_THREAD, outside_simulation
 from juneau.testing.network.scheduler.loop import CURRENT_BOOT, TaskOwner, VirtualLoop
 
-TIME_SLICE_LIMIT: Final = 30.0
+SLICE_LIMIT: Final = 30.0
 """Real seconds that a thread's turn may last."""
 KILLS: Final = 100
 """How often `Killed` is raised in a thread that catches it, before the thread is abandoned."""
@@ -58,13 +58,13 @@ class _Fiber:
     def turn(self) -> None:
         """Let the thread run until it blocks or ends. Called by the loop's thread."""
         self._go.release()
-        if not self._back.acquire(timeout=TIME_SLICE_LIMIT):
+        if not self._back.acquire(timeout=SLICE_LIMIT):
             raise RuntimeError(
-                f"thread {self.name} has been running or blocked outside the network for {TIME_SLICE_LIMIT:.0f} s"
+                f"thread {self.name} has been running or blocked outside the network for {SLICE_LIMIT:.0f} s"
                 " (does it wait for a kernel socket, a process, or a lock held by the event loop's thread?)"
             )
         if self.done and not self.abandoned and (thread := self._thread()) is not None:
-            REAL_JOIN(thread, TIME_SLICE_LIMIT)  # its last steps must not overlap with the next turn
+            REAL_JOIN(thread, SLICE_LIMIT)  # its last steps must not overlap with the next turn
 
     def can_go_on(self, now: Micros) -> bool:
         due = self.deadline is not None and self.deadline <= now
