@@ -1,4 +1,4 @@
-"""`socket.socket` on a simulated host: what CPython's `_socket` does, with an `SocketFile` in place of the kernel.
+"""`socket.socket` on a simulated host: what CPython's `_socket` does, with a `SocketFile` as the kernel.
 
 That is: arguments, addresses and timeouts. All that `socket.py` and `ssl.py` add, such as `makefile`, `dup`
 and `accept`, is their own code.
