@@ -10,7 +10,7 @@ from typing import Any, Final, TypeAlias
 
 from juneau.control.api.discovery.crds import schema, settings_schema
 from juneau.control.api.graph.references import REFERENCES, Reference
-from juneau.control.api.resources import ALL, API_VERSION, WRITTEN, Own, Resource
+from juneau.control.api.resources import ALL, API_VERSION, USER_KINDS, CustomResource, Resource
 from juneau.node.observe.counter_help import SERVICE, explain
 from juneau.node.observe.metrics import _SUMS
 from juneau.services import ServiceSettings, VirtualService
@@ -40,13 +40,13 @@ def _resources() -> Iterator[str]:
         f"The kinds of `{API_VERSION}` that you write. [Resources](resources.md) has examples. Each `status`"
         " also has `conditions`. `juneau explain KIND.FIELD` goes deeper."
     )
-    ours = [kind for kind in ALL if issubclass(kind, Own)]
+    ours = [kind for kind in ALL if issubclass(kind, CustomResource)]
     for kind in ours:
-        if kind in WRITTEN:
+        if kind in USER_KINDS:
             yield from _kind(kind)
     yield "## Kinds that controllers make"
     yield "Read them to find a cause; do not change them."
-    made = {kind.__name__: _text(schema(kind)) for kind in ours if kind not in WRITTEN}
+    made = {kind.__name__: _text(schema(kind)) for kind in ours if kind not in USER_KINDS}
     yield "\n".join(
         f"- **{name}:** {text.removesuffix(' Made by controllers.')}" for name, text in made.items()
     )
@@ -56,7 +56,7 @@ def _resources() -> Iterator[str]:
     yield _table(head, map(_deletion, targets))
 
 
-def _kind(kind: type[Own]) -> Iterator[str]:
+def _kind(kind: type[CustomResource]) -> Iterator[str]:
     described = schema(kind)
     parts = described["properties"]
     status = [

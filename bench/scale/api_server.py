@@ -62,7 +62,7 @@ def _restore(plane: ControlPlane, objects: Objects) -> None:
 
 
 def _write(resource: res.Resource) -> dict[str, Any]:
-    group = res.GROUP if isinstance(resource, res.Own) else ""
+    group = res.GROUP if isinstance(resource, res.CustomResource) else ""
     path = "/registry", group, _FOLDERS.get(resource.kind, resource.plural), resource.namespace, resource.name
     body = resource.to_json()
     del body["metadata"]["resourceVersion"]

@@ -35,9 +35,9 @@ def objects(context: typer.Context) -> Iterable[str]:
     """Return the kinds, and after `pods` their names. Other names would need a request to the lab."""
     words = context.params.get("objects") or []
     if not words:
-        from juneau.control.api.resources import IN_A_LAB
+        from juneau.control.api.resources import LAB_KINDS
 
-        return [kind.plural for kind in IN_A_LAB]
+        return [kind.plural for kind in LAB_KINDS]
     return pods(context) if words[0] in ("pod", "pods", "po") else []
 
 

@@ -18,7 +18,7 @@ from juneau.cli.lab import Name, named
 
 if TYPE_CHECKING:
     from juneau.lab.settings import LabSettings
-    from juneau.lab.state import Record, StateDir
+    from juneau.lab.state import LabRecord, StateDir
 
 _POLL_S: Final = 0.2
 
@@ -95,7 +95,7 @@ def _write(lines: Iterable[bytes]) -> None:
     sys.stdout.buffer.flush()
 
 
-def _log(state: StateDir, record: Record) -> Path:
+def _log(state: StateDir, record: LabRecord) -> Path:
     """With `juneau serve`, the node has no process and no log of its own."""
     return state.node_log if state.node_log.exists() or record.phase == "starting" else state.log
 

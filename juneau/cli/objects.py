@@ -271,14 +271,14 @@ def _with_store(lab: str, what: str, run: Callable[[ApiStore], Awaitable[T]]) ->
 def _select(words: Sequence[str]) -> Selection:
     """Read the arguments: `KIND`, `KIND NAME…` or `KIND/NAME…`. KIND can be several kinds with commas."""
     from juneau.control.api.discovery.kind_names import find_kind
-    from juneau.control.api.resources import IN_A_LAB
+    from juneau.control.api.resources import LAB_KINDS
 
     if any("/" in word for word in words):
         if not all(re.fullmatch("[^/]+/[^/]+", word) for word in words):
             fail(f"{' '.join(words)}: write either KIND NAME…, or KIND/NAME for each object", USAGE)
-        return [(find_kind(kind, IN_A_LAB), name) for kind, name in (word.split("/") for word in words)]
+        return [(find_kind(kind, LAB_KINDS), name) for kind, name in (word.split("/") for word in words)]
     first, *names = words
-    return [(find_kind(kind, IN_A_LAB), name) for kind in first.split(",") for name in names or [""]]
+    return [(find_kind(kind, LAB_KINDS), name) for kind in first.split(",") for name in names or [""]]
 
 
 def _nothing(selected: Selection, namespace: str) -> str:

@@ -17,7 +17,7 @@ from juneau.control.store.informer import Informer
 if TYPE_CHECKING:
     from juneau.control.api.resources import Resource
     from juneau.control.store.client import ApiStore
-    from juneau.lab.state import Record
+    from juneau.lab.state import LabRecord
 
 _POLL_S: Final = 0.1
 
@@ -27,7 +27,7 @@ async def watch(
     kind: type[Resource],
     is_selected: Callable[[Resource], bool],
     changes: Changes,
-    lab: Record,
+    lab: LabRecord,
 ) -> None:
     """Print the objects of this kind, and then each change, until the lab is down."""
     seen: list[tuple[Resource, bool]] = []

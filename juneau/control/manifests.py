@@ -17,7 +17,7 @@ from juneau.control.api.discovery.unsupported_kinds import READ, mistake
 from juneau.control.api.manifest.cidr_normalization import corrections
 from juneau.control.api.manifest.exports import is_made_anew
 from juneau.control.api.manifest.problems import Manifest, ManifestError, Problem, did_you_mean, printable
-from juneau.control.api.resources import Own, Resource
+from juneau.control.api.resources import CustomResource, Resource
 from juneau.control.yaml_reader import Document, Unreadable
 
 log = logging.getLogger(__name__)
@@ -152,7 +152,9 @@ class _Reader:
             self._skipped[str(kind)] += 1
             return None
         for line, key in document.repeated_keys:
-            if issubclass(model, Own):  # as with unknown fields, a mistake could open or close a network
+            if issubclass(
+                model, CustomResource
+            ):  # as with unknown fields, a mistake could open or close a network
                 return self._refuse(line, "", f"not YAML: key {key!r} given twice")
             self._doubt(line, f"key {key!r} given twice: the last one counts")
         if len(json.dumps(data, ensure_ascii=False, separators=(",", ":"))) > _MAX_OBJECT:

@@ -20,10 +20,10 @@ from juneau.control.controllers.manager import Manager
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.control.store.server import ApiServer
 from juneau.lab.kube.core_kinds import API_PORT, NODE, EndpointSliceController, LabAdmission, api_service
-from juneau.lab.kube.workloads import Workloads
+from juneau.lab.kube.workloads import WorkloadController
 from juneau.lab.kubelet.runtime import PodRuntime
 from juneau.lab.network import node_network
-from juneau.lab.network.uplink import ClosedAdmission
+from juneau.lab.network.uplink import NoUplinkAdmission
 from juneau.lab.preflight import in_order
 from juneau.lab.settings import LabSettings
 from juneau.lab.state import StateDir
@@ -38,7 +38,7 @@ class ControlPlane:
     """Call `start` once, and `close` in any case."""
 
     def __init__(self, found: Installation, settings: LabSettings, state: StateDir) -> None:
-        self.store = EmbeddedStore(LabAdmission(found) if settings.uplink else ClosedAdmission(found))
+        self.store = EmbeddedStore(LabAdmission(found) if settings.uplink else NoUplinkAdmission(found))
         self._installation = found
         own = partial(PodRuntime, settings=settings, state=state, stored=self.store.objects)
         self._managers = (
@@ -47,7 +47,7 @@ class ControlPlane:
         )
         runtime: Any = self._managers[1].controllers["Pod"]
         self.runtime: PodRuntime = runtime
-        self._workloads = Workloads(self.store, self.runtime.follow_configuration)
+        self._workloads = WorkloadController(self.store, self.runtime.follow_configuration)
         self._running: list[asyncio.Task[None]] = []
         self._lab = settings.name
         self._servers: list[ApiServer] = []

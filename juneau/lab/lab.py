@@ -27,7 +27,7 @@ from juneau.lab.node_process import NodeProcess, follows
 from juneau.lab.pods.plan import node_netns
 from juneau.lab.preflight import check, installation
 from juneau.lab.settings import LabSettings
-from juneau.lab.state import LabError, PodRecord, Record, StateDir, started_at
+from juneau.lab.state import LabError, LabRecord, PodRecord, StateDir, started_at
 from juneau.lab.teardown import sweep
 from juneau.node.base.tasks import Report, attempt, in_thread, silent, until
 from juneau.node.observe import client
@@ -327,8 +327,8 @@ def _endpoint_row(endpoint: res.VpcEndpoint) -> dict[str, Any]:
     return {"name": endpoint.name, "vpc": endpoint.spec.vpc, "address": endpoint.status.address, **state}
 
 
-def _record(settings: LabSettings, references: Sequence[str]) -> Record:
-    return Record(
+def _record(settings: LabSettings, references: Sequence[str]) -> LabRecord:
+    return LabRecord(
         lab=settings.name,
         pid=os.getpid(),
         pid_started=started_at(os.getpid()),

@@ -17,8 +17,8 @@ from juneau.control.controllers.bootstrap import resources
 from juneau.lab.kube import validation
 from juneau.lab.kube.core_kinds import LabAdmission, api_service
 from juneau.lab.kube.workloads import numbers, pod_of
-from juneau.lab.pods.env_and_files import Configuration, Invalid, Missing
-from juneau.lab.pods.pod_spec import Spec
+from juneau.lab.pods.env_and_files import InvalidReference, MissingReference, PodConfiguration
+from juneau.lab.pods.pod_spec import LabPodSpec
 from juneau.lab.settings import NODE_ADDRESS
 from juneau.model.cluster import DEFAULT_SUBNET
 from juneau.services.framework import VirtualService
@@ -130,22 +130,22 @@ def _rehearse(
         warnings += map(manifest.problem, _unsatisfied(objects, manifest.resource))
         try:
             _configure(objects, manifest.resource)
-        except Invalid as error:  # on a cluster, something else may make a Secret
-            is_fatal = in_lab or not isinstance(error, Missing)
+        except InvalidReference as error:  # on a cluster, something else may make a Secret
+            is_fatal = in_lab or not isinstance(error, MissingReference)
             (problems if is_fatal else warnings).append(manifest.problem(str(error)))
 
 
 def _unsatisfied(objects: Objects, resource: res.Resource) -> Iterator[str]:
     """Yield the references that may stay open, but are."""
     for reference, key in targets(resource):
-        if reference.effect == "report" and reference.target in res.WRITTEN and objects.at(key) is None:
+        if reference.effect == "report" and reference.target in res.USER_KINDS and objects.at(key) is None:
             yield f"{reference.field}: there is no {key}, so {reference.reported}"
 
 
 def _configure(objects: Objects, resource: res.Resource) -> None:
     if isinstance(resource, res.Pod):
-        spec = Spec.of(resource.spec).model_copy(update={"enable_service_links": False})
-        configuration = Configuration(resource, spec, objects, "")
+        spec = LabPodSpec.of(resource.spec).model_copy(update={"enable_service_links": False})
+        configuration = PodConfiguration(resource, spec, objects, "")
         for container in spec.all_containers:
             configuration.variables(container)
         for volume in spec.mounted_volumes:

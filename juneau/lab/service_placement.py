@@ -12,7 +12,7 @@ from juneau.services.framework import VirtualService
 from juneau.services.load import NODE_DAEMON, Package, load_package, own_services
 
 
-class Sharing(NamedTuple):
+class ServicePlacement(NamedTuple):
     places: dict[str, int]
     """As `load.placed` takes them."""
     warnings: list[str]
@@ -20,21 +20,25 @@ class Sharing(NamedTuple):
     """What the warnings begin with."""
 
 
-def of_packages(packages: Sequence[Package], found: Installation, manifests: Sequence[Manifest]) -> Sharing:
+def of_packages(
+    packages: Sequence[Package], found: Installation, manifests: Sequence[Manifest]
+) -> ServicePlacement:
     """Raises LoadError."""
     enabled = _enabled(found, manifests) if packages else set()
     own = [service for service in own_services() if service.name in enabled] if enabled else []
     return share({each.name: load_package(each) for each in packages}, own)
 
 
-def share(packages: Mapping[str, Sequence[VirtualService]], own: Sequence[VirtualService]) -> Sharing:
+def share(
+    packages: Mapping[str, Sequence[VirtualService]], own: Sequence[VirtualService]
+) -> ServicePlacement:
     """`packages`: the services of others, by package. `own`: the built-in ones that are enabled."""
     groups: list[list[str]] = []
     for name in packages:
         offsets = _offsets(packages[name])
         near = [group for group in groups if any(offsets & _offsets(packages[other]) for other in group)]
         groups = [group for group in groups if group not in near] + [[*(n for g in near for n in g), name]]
-    found = Sharing({}, [], [])
+    found = ServicePlacement({}, [], [])
     for number, group in enumerate(groups, NODE_DAEMON + 1):
         services = [service for name in group for service in packages[name]]
         built_in = [service for service in own if service.offset in _offsets(services)]

@@ -15,7 +15,7 @@ from typing import Final
 
 from juneau.lab.lab import Lab
 from juneau.lab.settings import LabSettings
-from juneau.lab.state import Busy, LabError, StateDir, command
+from juneau.lab.state import LabBusy, LabError, StateDir, command
 from juneau.lab.teardown import sweep_crashed
 from juneau.node.base import logs, memory
 from juneau.node.base.tasks import contain_exits
@@ -42,7 +42,7 @@ def run(lab: Lab, main: Callable[[Lab], Awaitable[int]]) -> int:
                 asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner,
             ):
                 return runner.run(_session(lab, main))
-    except Busy:
+    except LabBusy:
         raise LabError(_already_up(lab.settings)) from None
 
 

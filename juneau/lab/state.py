@@ -69,7 +69,7 @@ class PodRecord:
 
 
 @dataclass(frozen=True, slots=True)
-class Record:
+class LabRecord:
     lab: str
     pid: int
     since: str
@@ -97,7 +97,7 @@ class LabError(Exception):
     """An operation on a lab failed."""
 
 
-class Busy(Exception):
+class LabBusy(Exception):
     """Another process has locked the lab."""
 
 
@@ -133,7 +133,7 @@ class StateDir:
         with self._open_lock() as lock:
             _flock(lock)
             if not self._is_current(lock):  # a lab that ended removed the folder after we opened the file
-                raise Busy(lock.name)
+                raise LabBusy(lock.name)
             name = self._take_name()
             try:
                 yield
@@ -156,7 +156,7 @@ class StateDir:
                     raise LabError(f"lock lab {self.path.name!r}: {text}") from error
                 if time.monotonic() > deadline:
                     self._remove_if_unused()
-                    raise Busy(f"name {self.path.name}") from None
+                    raise LabBusy(f"name {self.path.name}") from None
                 time.sleep(0.02)
 
     def _remove_if_unused(self) -> None:
@@ -193,22 +193,22 @@ class StateDir:
         with lock:
             try:
                 _flock(lock)
-            except Busy:
+            except LabBusy:
                 return True
             return False
 
-    def read(self) -> Record | None:
+    def read(self) -> LabRecord | None:
         """Return the record; None if there is none, or if another user or version of juneau wrote it."""
         try:
             private_directories.check(self.path)
-            return Record(**json.loads((self.path / "state.json").read_text()))
+            return LabRecord(**json.loads((self.path / "state.json").read_text()))
         except (FileNotFoundError, private_directories.NotOurs):
             return None
         except (ValueError, TypeError, KeyError) as error:
             log.warning("read %s: %s", self.path / "state.json", error)
             return None
 
-    def write(self, record: Record) -> None:
+    def write(self, record: LabRecord) -> None:
         """Replace the record. Raises LabError and keeps the old record if that fails."""
         temporary = self.path / "state.json.new"
         try:
@@ -261,7 +261,7 @@ class StateDir:
                 self.path.parent.rmdir()
 
 
-def _write(path: Path, record: Record | PodRecord) -> None:
+def _write(path: Path, record: LabRecord | PodRecord) -> None:
     with path.open("w") as out:
         json.dump(asdict(record), out, indent=1)
         out.flush()
@@ -272,10 +272,10 @@ def _flock(lock: TextIO) -> None:
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
-        raise Busy(lock.name) from None
+        raise LabBusy(lock.name) from None
 
 
-def find(settings: LabSettings) -> Record:
+def find(settings: LabSettings) -> LabRecord:
     """Return the record of the lab that is up. Raises LabError if it is not up."""
     state = StateDir(settings.state_dir)
     record = state.read()

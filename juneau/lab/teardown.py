@@ -10,7 +10,7 @@ import time
 from juneau.lab.network import namespaces
 from juneau.lab.pods.plan import netns_prefix
 from juneau.lab.settings import LabSettings
-from juneau.lab.state import Busy, LabError, StateDir
+from juneau.lab.state import LabBusy, LabError, StateDir
 from juneau.node.base.tasks import Report, silent
 from juneau.node.linux import host_link, veth
 from juneau.node.workers import cleanup as workers
@@ -30,7 +30,7 @@ def down(settings: LabSettings, *, report: Report = silent) -> list[str]:
         with state.locked():
             removed = sweep(settings)
             state.remove()
-    except Busy:
+    except LabBusy:
         holder = "another command, or by a lab with another JUNEAU_STATE_DIR"
         raise LabError(f"take lab {settings.name!r} down: locked by {holder}") from None
     return stopped + removed

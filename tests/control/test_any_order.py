@@ -13,7 +13,7 @@ from manifest_text import endpoint, ours, pod, service, subnet, vpc
 from juneau.control.api.mutation.service_labels import PROXY_NAME
 from juneau.control.api.resources import (
     ALL,
-    WRITTEN,
+    USER_KINDS,
     DNSRecord,
     Namespace,
     Pod,
@@ -78,7 +78,9 @@ AS_HELM = sorted(CHART, key=lambda each: (not isinstance(each, Service), each.ki
 
 def outcome(cluster):
     """Return the conditions and routes of all objects. Numbers depend on the order."""
-    found = (each for kind in WRITTEN if kind not in (Namespace, Pod) for each in cluster.objects.all(kind))
+    found = (
+        each for kind in USER_KINDS if kind not in (Namespace, Pod) for each in cluster.objects.all(kind)
+    )
     return {
         each.key: (
             {(c.type, c.status, c.reason) for c in each.status.conditions},

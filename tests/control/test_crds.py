@@ -12,9 +12,9 @@ import yaml
 from typer.testing import CliRunner
 
 from juneau.cli.main import app
-from juneau.control.api.discovery.crds import OWN, crd, files, schema
+from juneau.control.api.discovery.crds import CUSTOM_KINDS, crd, files, schema
 from juneau.control.api.discovery.printer_columns import STEP
-from juneau.control.api.resources import Own, Subnet, Vpc, VpcEndpoint
+from juneau.control.api.resources import CustomResource, Subnet, Vpc, VpcEndpoint
 
 DEPLOYED = Path(__file__).parents[2] / "deploy/chart/definitions"
 UPDATE = "juneau crds --output-dir deploy/chart/definitions"
@@ -28,7 +28,7 @@ ALLOWED = {
 """Everything that our schemas need. The API server refuses many other keywords that pydantic writes."""
 TYPES = {"string": str, "integer": int, "boolean": bool, "array": list, "object": dict}
 
-each_kind = pytest.mark.parametrize("kind", OWN, ids=lambda kind: kind.__name__)
+each_kind = pytest.mark.parametrize("kind", CUSTOM_KINDS, ids=lambda kind: kind.__name__)
 
 
 def parts(schema: dict[str, Any], path: str = "") -> Iterator[tuple[str, dict[str, Any]]]:
@@ -42,7 +42,7 @@ def parts(schema: dict[str, Any], path: str = "") -> Iterator[tuple[str, dict[st
         yield from parts(schema["additionalProperties"], f"{path}{{}}")
 
 
-def rules(kind: type[Own], path: str) -> list[str]:
+def rules(kind: type[CustomResource], path: str) -> list[str]:
     part = dict(parts(schema(kind)))[path]
     return [rule["rule"] for rule in part.get("x-kubernetes-validations", ())]
 
@@ -55,7 +55,7 @@ def test_the_deployed_crds_are_current():
 
 
 @each_kind
-def test_a_schema_has_only_what_the_api_server_accepts(kind: type[Own]):
+def test_a_schema_has_only_what_the_api_server_accepts(kind: type[CustomResource]):
     for path, part in parts(schema(kind)):
         assert set(part) <= ALLOWED, path
         assert part["type"] in TYPES, path
@@ -68,7 +68,7 @@ def test_a_schema_has_only_what_the_api_server_accepts(kind: type[Own]):
 
 
 @each_kind
-def test_every_field_has_a_description_and_a_bound(kind: type[Own]):
+def test_every_field_has_a_description_and_a_bound(kind: type[CustomResource]):
     for path, part in parts(schema(kind)):
         if path in (".apiVersion", ".kind", ".metadata"):
             continue
@@ -83,7 +83,7 @@ def test_every_field_has_a_description_and_a_bound(kind: type[Own]):
 
 
 @each_kind
-def test_patterns_are_of_re2_and_defaults_satisfy_their_schema(kind: type[Own]):
+def test_patterns_are_of_re2_and_defaults_satisfy_their_schema(kind: type[CustomResource]):
     for path, part in parts(schema(kind)):
         pattern, default = part.get("pattern", ""), part.get("default")
         assert not re.search(r"\(\?[=!<]|\\[1-9]", pattern), f"{path}: RE2 has no look-around: {pattern}"
@@ -94,7 +94,7 @@ def test_patterns_are_of_re2_and_defaults_satisfy_their_schema(kind: type[Own]):
 
 
 @each_kind
-def test_a_rule_about_the_old_value_is_on_a_required_field(kind: type[Own]):
+def test_a_rule_about_the_old_value_is_on_a_required_field(kind: type[CustomResource]):
     """Otherwise the API server does not run it when the field is removed or added."""
     structure = dict(parts(schema(kind)))
     for path in structure:
@@ -120,7 +120,7 @@ IMMUTABLE = {
 
 
 @each_kind
-def test_fields_that_cannot_be_changed_say_so(kind: type[Own]):
+def test_fields_that_cannot_be_changed_say_so(kind: type[CustomResource]):
     found = dict(parts(schema(kind)))
     assert [path for path in found if "self == oldSelf" in rules(kind, path)] == IMMUTABLE.get(
         kind.__name__, []
@@ -133,7 +133,7 @@ def test_fields_that_cannot_be_changed_say_so(kind: type[Own]):
 @pytest.mark.parametrize(
     ("kind", "path", "last"), [(Subnet, ".spec.cidr", 28), (Vpc, ".spec.endpointPool.cidrs[]", 32)]
 )
-def test_cidrs_are_of_ipv4_and_have_a_range_of_prefixes(kind: type[Own], path: str, last: int):
+def test_cidrs_are_of_ipv4_and_have_a_range_of_prefixes(kind: type[CustomResource], path: str, last: int):
     form, prefix, *_ = rules(kind, path)
     assert "cidr(self).ip().family() == 4" in form
     assert f"prefixLength() >= 16 && cidr(self).prefixLength() <= {last}" in prefix
@@ -147,14 +147,14 @@ def test_ranges_of_a_pool_do_not_overlap():
 
 
 @each_kind
-def test_conditions_are_merged_by_type(kind: type[Own]):
+def test_conditions_are_merged_by_type(kind: type[CustomResource]):
     conditions = dict(parts(schema(kind)))[".status.conditions"]
     assert conditions["x-kubernetes-list-type"] == "map"
     assert conditions["x-kubernetes-list-map-keys"] == ["type"]
 
 
 @each_kind
-def test_the_rest_of_a_crd(kind: type[Own]):
+def test_the_rest_of_a_crd(kind: type[CustomResource]):
     found = crd(kind)
     (version,) = found["spec"]["versions"]
     assert found["metadata"]["name"] == f"{kind.plural}.juneau.loutres.me"
@@ -167,7 +167,7 @@ def test_the_rest_of_a_crd(kind: type[Own]):
 
 
 @each_kind
-def test_columns_show_fields_that_exist(kind: type[Own]):
+def test_columns_show_fields_that_exist(kind: type[CustomResource]):
     known = dict(parts(schema(kind)))
     for column in kind.columns:
         path = re.sub(r"\[\?.*?\]", "[]", column.path)
@@ -187,7 +187,7 @@ def test_the_columns_of_a_vpc_endpoint_are_those_of_the_document():
 
 def test_the_command_prints_or_writes_all_crds(tmp_path: Path):
     printed = CliRunner().invoke(app, ["crds"])
-    assert list(yaml.safe_load_all(printed.stdout)) == [crd(kind) for kind in OWN]
+    assert list(yaml.safe_load_all(printed.stdout)) == [crd(kind) for kind in CUSTOM_KINDS]
     CliRunner().invoke(app, ["crds", "--output-dir", str(tmp_path / "new/crds")])
     assert {path.name: path.read_text() for path in (tmp_path / "new/crds").iterdir()} == files()
 

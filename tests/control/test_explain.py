@@ -9,7 +9,7 @@ import pytest
 from typer.testing import CliRunner
 
 from juneau.cli.main import app
-from juneau.control.api.discovery.crds import OWN
+from juneau.control.api.discovery.crds import CUSTOM_KINDS
 from juneau.control.api.discovery.explain import explain
 
 SERVICE = """\
@@ -37,7 +37,7 @@ def test_a_field_is_explained_with_its_own_fields():
 
 
 def test_the_settings_of_services_are_explained(tmp_path: Path):
-    (tmp_path / "greet.py").write_text("""
+    (tmp_path / "configurable_services.py").write_text("""
 from typing import Literal
 from juneau.services import ServiceSettings, VirtualService
 
@@ -49,7 +49,12 @@ class GreetSettings(ServiceSettings):
 class Greet(VirtualService):
     settings_class = GreetSettings
 """)
-    words = ["explain", "subnet.spec.virtualServices.greet", "--service", f"{tmp_path}/greet.py:Greet"]
+    words = [
+        "explain",
+        "subnet.spec.virtualServices.greet",
+        "--service",
+        f"{tmp_path}/configurable_services.py:Greet",
+    ]
     output = CliRunner().invoke(app, words).output
     assert '  greeting  <string>\n    What each client gets first. Default: "hello".\n' in output
     assert "  language  <string>\n    One of: en, de.\n" in output
@@ -70,7 +75,7 @@ def test_the_fields_of_the_items_of_a_list_are_explained():
     assert "  state  <string> -required-\n    One of: Active, Blackhole.\n" in text
 
 
-@pytest.mark.parametrize("kind", OWN, ids=lambda kind: kind.__name__)
+@pytest.mark.parametrize("kind", CUSTOM_KINDS, ids=lambda kind: kind.__name__)
 def test_every_kind_can_be_explained(kind: type):
     head, description, fields = re.split(r"\n\n(?:DESCRIPTION|FIELDS):\n", explain(kind.__name__))
     assert head == f"GROUP:      juneau.loutres.me\nKIND:       {kind.__name__}\nVERSION:    v1alpha1"

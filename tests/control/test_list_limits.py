@@ -14,7 +14,7 @@ from manifest_text import subnet, vpc
 from juneau.control.api.admission import Admission, Denied, size_limits
 from juneau.control.api.graph.objects import Objects
 from juneau.control.api.installation import Installation
-from juneau.control.api.resources import BY_KIND, WRITTEN, EndpointSlice, Resource, Service, Vpc
+from juneau.control.api.resources import BY_KIND, USER_KINDS, EndpointSlice, Resource, Service, Vpc
 from juneau.control.store.interface import Refused
 from juneau.model.list_limits import LIMITS, QUOTAS, ROUTES_PER_VPC, TRANSIT_ROUTES_PER_VPC, Limit
 from juneau.services.dns.settings import DnsSettings
@@ -73,7 +73,7 @@ def unbounded(schema: dict[str, Any], path: str, definitions: dict[str, Any]) ->
             yield from unbounded(values, f"{path}.**", definitions)
 
 
-@pytest.mark.parametrize("kind", [*WRITTEN, EndpointSlice], ids=lambda kind: kind.__name__)
+@pytest.mark.parametrize("kind", [*USER_KINDS, EndpointSlice], ids=lambda kind: kind.__name__)
 def test_every_list_and_map_has_a_limit_or_is_declared_linear(kind: type[Resource]):
     models = {"": kind}
     if kind.__name__ in ("Vpc", "Subnet"):

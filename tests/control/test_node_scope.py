@@ -252,7 +252,7 @@ async def test_objects_of_an_earlier_version_have_no_label_and_reach_all_nodes(c
 async def test_a_node_starts_with_the_crds_of_an_earlier_version(cluster, caplog):
     class WithOldCrds(Watcher):
         async def list(self, kind: Any, selector: Selector) -> Any:
-            if issubclass(kind, res.Own) and selector.node:
+            if issubclass(kind, res.CustomResource) and selector.node:
                 raise Refused("field label not supported: spec.nodeName")
             return await super().list(kind, selector)
 

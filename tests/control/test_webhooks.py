@@ -27,10 +27,10 @@ from juneau.control.api.installation import Installation
 from juneau.control.api.resources import (
     ALL,
     BY_KIND,
+    CustomResource,
     NetworkInterface,
     NetworkInterfaceSpec,
     ObjectMeta,
-    Own,
     Pod,
     PodReference,
     Subnet,
@@ -333,7 +333,7 @@ def test_the_api_server_asks_about_every_kind_that_has_rules():
         for operation in ("CREATE", "UPDATE")
         for plural in {*with_rules, "ingresses", "networkpolicies"}
     }
-    assert all(issubclass(kind, Own) for kind in PROTECTED)
+    assert all(issubclass(kind, CustomResource) for kind in PROTECTED)
 
 
 # Certificates

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from juneau.control.api.resources import ALL, Own
+from juneau.control.api.resources import ALL, CustomResource
 from juneau.services.load import own_services
 from scripts import reference
 
@@ -14,7 +14,7 @@ def test_the_pages_are_current():
 
 def test_every_kind_and_setting_is_named():
     kinds = (reference.DOCS / "reference.md").read_text()
-    for name in (kind.__name__ for kind in ALL if issubclass(kind, Own)):
+    for name in (kind.__name__ for kind in ALL if issubclass(kind, CustomResource)):
         assert f"## {name}\n" in kinds or f"**{name}:**" in kinds
     page = (reference.DOCS / "service-reference.md").read_text()
     for service in own_services():

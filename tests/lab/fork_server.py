@@ -1,7 +1,7 @@
 """Runs `juneau` commands in forks of a process that has done their imports, which are most of their cost.
 
 Each command is a process of its own, with the caller's network namespace and working directory. Node daemons
-and workers start in new interpreters all the same, and test_cold_commands.py starts each command in one.
+and workers start in new interpreters all the same, and test_cli_cold_start.py starts each command in one.
 """
 
 from __future__ import annotations

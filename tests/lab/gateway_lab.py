@@ -13,9 +13,9 @@ import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 
+from isolated_host import isolated_host
 from labcli import TWO_VPCS, pod
 from manifest_text import ours
-from own_machine import own_machine
 
 from juneau.lab.network import namespaces
 from juneau.lab.pods.plan import node_netns
@@ -51,7 +51,7 @@ def way_out(vpc):
 MANIFESTS = TWO_VPCS + "".join(way_out(vpc) + pod(vpc, vpc, CLIENT) for vpc in ("blue", "green"))
 
 
-class World:
+class GatewayLab:
     """Places are the Pods, `node`, `router` and `servers`."""
 
     def __init__(self, lab):
@@ -122,8 +122,8 @@ class World:
 
 @contextmanager
 def world_with(folder, manifests=MANIFESTS, *options):
-    with own_machine(folder) as lab, ExitStack() as made:
-        world = World(lab)
+    with isolated_host(folder) as lab, ExitStack() as made:
+        world = GatewayLab(lab)
         for place in ("router", "servers"):
             namespaces.create(world.names[place])
             made.callback(namespaces.remove, world.names[place])

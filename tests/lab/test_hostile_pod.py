@@ -13,8 +13,8 @@ from statistics import quantiles
 
 import pytest
 from figures import effort, measure
+from isolated_host import isolated_host
 from labcli import TWO_VPCS, LabCli, pod, resident
-from own_machine import own_machine
 from worker_clients import DNS, QUERY
 
 from juneau.netstack.limits import MIB
@@ -52,7 +52,7 @@ print(json.dumps(list(took.values())))
 @pytest.fixture(scope="module")
 def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LabCli]:
     pods = pod("blue", "blue", "10.80.0.10") + pod("green", "green", "10.80.0.10")
-    with own_machine(tmp_path_factory.mktemp("hostile")) as lab:  # there, the Pods never share a TAP queue
+    with isolated_host(tmp_path_factory.mktemp("hostile")) as lab:  # there, the Pods never share a TAP queue
         lab.up(TWO_VPCS + pods, "--service", f"{SERVICES}:Target", "--service", f"{SERVICES}:Tls")
         yield lab
 

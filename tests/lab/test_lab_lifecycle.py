@@ -202,7 +202,7 @@ def test_a_signal_while_starting_leaves_nothing(lab: LabCli):
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
 def test_a_detached_lab_ends_if_its_starter_is_killed_before_it_is_up(lab: LabCli, number: signal.Signals):
-    """A starter that ends later leaves the lab up: test_cold_commands.py shows that."""
+    """A starter that ends later leaves the lab up: test_cli_cold_start.py shows that."""
     process = lab.start("lab", "up", "-f", lab.write(TWO_VPCS + NEVER_STARTS), "--detach")
     assert process.stderr is not None
     for line in process.stderr:

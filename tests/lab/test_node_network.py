@@ -10,9 +10,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from isolated_host import isolated_host
 from labcli import LabCli, pod, read_if_there
 from manifest_text import ours, subnet, vpc
-from own_machine import own_machine
 from waiting import wait_until
 
 from juneau.lab.network import namespaces
@@ -209,7 +209,7 @@ def machine() -> dict[str, str]:
 
 
 def test_the_network_of_the_machine_stays_as_it_is(tmp_path: Path):
-    with own_machine(tmp_path) as lab:
+    with isolated_host(tmp_path) as lab:
         before = lab.inside(machine)
         lab.up(PODS)
         assert lab.inside(machine) == before

@@ -16,9 +16,9 @@ from contextlib import ExitStack, suppress
 from functools import partial
 
 import pytest
+from isolated_host import IsolatedHost, isolated_host
 from labcli import pod
 from manifest_text import subnet, vpc
-from own_machine import OwnMachine, own_machine
 
 from juneau.lab.network import namespaces
 from juneau.lab.state import find_pod
@@ -36,8 +36,8 @@ SETTINGS = {"virtualServices": {"proxy": {"enabled": True, "allow": ["*"], "idle
 
 
 @pytest.fixture(scope="module")
-def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[OwnMachine, socket.socket]]:
-    with own_machine(tmp_path_factory.mktemp("proxy")) as lab, ExitStack() as stack:
+def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[IsolatedHost, socket.socket]]:
+    with isolated_host(tmp_path_factory.mktemp("proxy")) as lab, ExitStack() as stack:
         namespaces.create(web := f"{lab.netns}-web")
         stack.callback(namespaces.remove, web)
         lab.shell(f"""
@@ -58,7 +58,7 @@ def queue(sock: socket.socket, which: int) -> int:
     return int.from_bytes(fcntl.ioctl(sock, which, bytes(4)), sys.byteorder)
 
 
-def fill(lab: OwnMachine, pairs: list[tuple[socket.socket, socket.socket]]) -> int:
+def fill(lab: IsolatedHost, pairs: list[tuple[socket.socket, socket.socket]]) -> int:
     """Send from the first socket of each pair until nothing moves. Return the bytes between the two."""
     data, sent, before, quiet = bytes(2**16), 0, -1, 0
     while quiet < 10:
@@ -75,7 +75,7 @@ def fill(lab: OwnMachine, pairs: list[tuple[socket.socket, socket.socket]]) -> i
 
 @pytest.mark.parametrize("kind", ["downloads", "tunnels"])
 def test_stalled_connections_of_a_pod_hold_no_more_than_its_limit(
-    world: tuple[OwnMachine, socket.socket], figure: Callable[[str], None], kind: str
+    world: tuple[IsolatedHost, socket.socket], figure: Callable[[str], None], kind: str
 ):
     lab, listener = world
     netns, pairs = namespaces.path(find_pod(lab.settings, kind).netns), []

@@ -13,9 +13,9 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-import bad_upstream
+import faulty_dns_upstream
 import pytest
-from bad_upstream import FORGED, GOOD, MANY
+from faulty_dns_upstream import FORGED, GOOD, MANY
 from figures import measure
 from labcli import LabCli
 from manifest_text import service, subnet, vpc
@@ -63,7 +63,7 @@ EXPECTED = {
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LabCli]:
     lab = LabCli(tmp_path_factory.mktemp("clients"))
-    with bad_upstream.running() as port:
+    with faulty_dns_upstream.running() as port:
         settings = f"{{dns: {{upstreams: ['127.0.0.1:{port}'], queryLog: true}}}}"
         objects = (
             vpc("blue", f"{{service: {{consume: true}}, virtualServices: {settings}}}"),

@@ -20,8 +20,8 @@ from typing import NamedTuple
 
 import pytest
 from figures import effort, measure
+from isolated_host import IsolatedHost, isolated_host
 from labcli import TWO_VPCS, LabCli, pod, resident
-from own_machine import OwnMachine, own_machine
 from waiting import PATIENCE_S, wait_until
 
 from juneau.netstack.limits import MIB, Limits
@@ -95,7 +95,7 @@ class Handshake(NamedTuple):
 @pytest.fixture(scope="module")
 def warm_lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LabCli]:
     pods = pod("blue", "blue", "10.80.0.10") + pod("green", "green", "10.80.0.10")
-    with own_machine(tmp_path_factory.mktemp("flood")) as lab:  # there, the Pods never share a TAP queue
+    with isolated_host(tmp_path_factory.mktemp("flood")) as lab:  # there, the Pods never share a TAP queue
         lab.up(TWO_VPCS + pods, "--service", f"{HANDLERS}:Handlers")
         assert lab.in_pod("blue", *NO_RESETS.split()).returncode == 0
         for where in ("blue", "green"):
@@ -137,7 +137,7 @@ def half_open(lab: LabCli) -> int:
     return sum(row["state"] == "SYN_RECEIVED" for row in lab.json("conns", "--all"))
 
 
-def overflowed(lab: OwnMachine) -> int:
+def overflowed(lab: IsolatedHost) -> int:
     taps = json.loads(lab.shell("ip -json -stats link show type tun"))
     return sum(tap["stats64"]["tx"]["dropped"] for tap in taps)
 
@@ -165,7 +165,7 @@ def test_syn_flood(warm_lab: LabCli):
 
 
 @pytest.mark.measures
-def test_another_vpc_during_a_flood_that_overloads_the_node(warm_lab: OwnMachine):
+def test_another_vpc_during_a_flood_that_overloads_the_node(warm_lab: IsolatedHost):
     pids, count = warm_lab.pids(), effort(test=100, bench=1_000)
     before, start_bytes = counted(warm_lab), resident(*pids)
     with flooding(warm_lab, effort(test=SYNS, bench=10 * SYNS), FLAT_OUT) as sent:

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 from gateway_lab import MANIFESTS, PATIENCE_S, PUBLIC
+from isolated_host import isolated_host
 from labcli import read_if_there
-from own_machine import own_machine
 
 from juneau.control import manifests
 from juneau.lab.lab import Lab
@@ -37,7 +37,7 @@ def test_a_missing_or_failing_program_is_named(tmp_path, monkeypatch):
 @pytest.mark.root
 def test_pods_reach_what_the_machine_reaches_and_the_machine_stays_as_it_is(tmp_path):
     look = "nft list ruleset; ip route; sysctl net.ipv4.ip_forward"
-    with own_machine(tmp_path) as lab:
+    with isolated_host(tmp_path) as lab:
         lab.shell(f"ip addr add {PUBLIC} dev lo")
         before = lab.shell(look)
         pid = lab.up(MANIFESTS, "--uplink")["pid"]

@@ -20,8 +20,8 @@ from typing import Any, Final
 
 import pytest
 from figures import effort, measure
+from isolated_host import isolated_host
 from labcli import TWO_VPCS, LabCli, pod
-from own_machine import own_machine
 from ports import reserved_port
 from waiting import wait_until
 
@@ -30,7 +30,7 @@ pytestmark = [pytest.mark.root, pytest.mark.slow]
 _HERE: Final = Path(__file__).parent
 CLIENTS: Final = str(_HERE / "worker_clients.py")
 SERVICES: Final = (
-    "--service", f"{_HERE}/anything.py:Anything", "--service", f"{_HERE}/neighbour.py:Neighbour",
+    "--service", f"{_HERE}/eval_service.py:Anything", "--service", f"{_HERE}/well_behaved_service.py:Neighbour",
 )  # fmt: skip
 PODS: Final = pod("blue1", "blue") + pod("blue2", "blue") + pod("green1", "green")
 
@@ -45,7 +45,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LabCli]:
 
 
 def run(lab: LabCli, code: str, at: str = "blue1") -> str:
-    """Run `code` in the worker of `anything.py`."""
+    """Run `code` in the worker of `eval_service.py`."""
     done = lab.in_pod(at, sys.executable, "-I", CLIENTS, "run", code)
     return str(done.stdout + done.stderr).strip()
 
@@ -57,7 +57,7 @@ def begin(lab: LabCli, code: str) -> None:
 
 @contextmanager
 def others_answer(lab: LabCli) -> Iterator[None]:
-    """Check that DNS and `neighbour.py` answer each request of two VPCs during the body."""
+    """Check that DNS and `well_behaved_service.py` answer each request of two VPCs during the body."""
     command = (sys.executable, "-I", CLIENTS, "measure")
     with ExitStack() as stack:
         clients = [
@@ -74,7 +74,7 @@ def others_answer(lab: LabCli) -> Iterator[None]:
                 measure("bad_service.worst", worst)
 
 
-def worker(lab: LabCli, name: str = "anything.py") -> dict[str, Any]:
+def worker(lab: LabCli, name: str = "eval_service.py") -> dict[str, Any]:
     return next(row for row in lab.status()["workers"] if row["name"].endswith(name))
 
 
@@ -176,7 +176,7 @@ def test_a_worker_cannot(shared: LabCli, what: str) -> None:
 
 def test_a_worker_cannot_send_through_the_tunnel_to_other_nodes(tmp_path: Path) -> None:
     send = "import socket; result = socket.socket(type=socket.SOCK_DGRAM).sendto(b'x', ('192.0.2.1', %d))"
-    with own_machine(tmp_path) as lab:
+    with isolated_host(tmp_path) as lab:
         lab.shell("ip link add out up type veth peer name end; ip link set end up")
         lab.shell("ip address add 192.0.2.2/24 dev out")
         lab.up(TWO_VPCS + pod("blue1", "blue"), *SERVICES[:2])
@@ -329,7 +329,7 @@ def test_serve_reloads_a_changed_file(lab: LabCli, tmp_path: Path) -> None:
 
 
 def test_a_worker_that_cannot_start_is_reported_and_tried_ever_later(lab: LabCli, tmp_path: Path) -> None:
-    source, good = tmp_path / "anything.py", (_HERE / "anything.py").read_text()
+    source, good = tmp_path / "eval_service.py", (_HERE / "eval_service.py").read_text()
     source.write_text(good)
     lab.up(TWO_VPCS + pod("blue1", "blue"), "--service", f"{source}:Anything")
     source.write_text("raise ValueError('cannot start')")

@@ -21,7 +21,7 @@ ONCE = pod_spec(spec={"restartPolicy": "Never"})
 class World:
     def __init__(self) -> None:
         self.store = EmbeddedStore()
-        self.workloads = workloads.Workloads(self.store, lambda namespace: asyncio.sleep(0))
+        self.workloads = workloads.WorkloadController(self.store, lambda namespace: asyncio.sleep(0))
 
     @property
     def pods(self) -> dict[str, res.Pod]:

@@ -42,7 +42,7 @@ def lab(tmp_path: Path) -> Iterator[LabCli]:
     program()  # is compiled once, before several threads need it
     lab = LabCli(tmp_path)
     lab.env["PYTHONPATH"] = str(ROOT)
-    source = shutil.copy(ROOT / "tests/lab/anything.py", tmp_path)
+    source = shutil.copy(ROOT / "tests/lab/eval_service.py", tmp_path)
     lab.up(TWO_VPCS + PODS, "--reload", "--service", "bench.service:Bench", "--service", f"{source}:Anything")
     for name in ("blue", "green"):
         lab.in_pod(name, "sh", "-c", MANY_PORTS)
@@ -76,14 +76,14 @@ def disturb(lab: LabCli, until: float) -> int:
     while time.monotonic() < until:
         match rounds % 4:
             case 0:
-                if pid := worker(lab, "anything.py")["pid"]:
+                if pid := worker(lab, "eval_service.py")["pid"]:
                     os.kill(pid, signal.SIGKILL)
             case 1:
                 lab.in_pod("blue", sys.executable, "-I", CLIENTS, "run", "import time; time.sleep(3)")
             case 2:
                 lab.in_pod("blue", sys.executable, "-I", CLIENTS, "run", "import os; os._exit(1)")
             case 3:
-                (lab.folder / "anything.py").touch()
+                (lab.folder / "eval_service.py").touch()
         rounds += 1
         time.sleep(3)
     return rounds
@@ -114,7 +114,7 @@ def test_no_loss_no_leftover_connections_no_memory_growth(lab: LabCli, figure: C
     run_all(lab, SECONDS)
     time.sleep(40)
     after = used(lab)
-    events = worker(lab, "anything.py")["events"]
+    events = worker(lab, "eval_service.py")["events"]
     figure(f"after {SECONDS} s: {before} became {after} (bytes, files); the other service: {events}")
     for name, (size, files) in after.items():
         assert size <= before[name][0] * (1 + GROWTH)

@@ -49,7 +49,7 @@ def check(cluster: Cluster, resource: Resource) -> Iterator[Finding]:
         case res.NetworkInterface():
             yield from conditions.not_ready(cluster, resource)
             yield from conditions.not_allowed(cluster, resource, str(resource))
-        case res.Own():
+        case res.CustomResource():
             yield from conditions.not_ready(cluster, resource)
 
 

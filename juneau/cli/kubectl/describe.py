@@ -24,7 +24,7 @@ from juneau.model.tenancy import TRUSTING
 
 _AUDITED: Final[tuple[type[Resource], ...]] = (
     res.Node,
-    *res.WRITTEN,
+    *res.USER_KINDS,
     res.AllocationPool,
     res.ServiceNATAttachment,
 )

@@ -14,7 +14,7 @@ from juneau.control.api.ipam.pod_cidrs import PODS_IN_RANGE
 from juneau.control.api.resources import (
     DEFAULT_NAMESPACE,
     GROUP,
-    WRITTEN,
+    USER_KINDS,
     Condition,
     NetworkInterface,
     Resource,
@@ -44,7 +44,7 @@ class Events:
 
     def on_change(self, old: Resource | None, new: Resource | None) -> None:
         """Call it for each change."""
-        if old is None or new is None or type(new) not in (*WRITTEN, NetworkInterface):
+        if old is None or new is None or type(new) not in (*USER_KINDS, NetworkInterface):
             return
         before, after = _ready(old), _ready(new)
         if after is None or (before and (before.status, before.reason) == (after.status, after.reason)):

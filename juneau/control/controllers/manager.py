@@ -14,7 +14,7 @@ from juneau.control.api.graph.objects import only_status_differs
 from juneau.control.api.graph.references import targets
 from juneau.control.api.graph.tenant import tenant_of
 from juneau.control.api.installation import Installation
-from juneau.control.api.resources import ALL, Key, NetworkPolicy, Own, Resource, is_namespaced
+from juneau.control.api.resources import ALL, CustomResource, Key, NetworkPolicy, Resource, is_namespaced
 from juneau.control.controllers.base import Controller, TryAgain, ready
 from juneau.control.controllers.fair_queue import WorkQueue
 from juneau.control.store.informer import Informer, OnChange
@@ -151,6 +151,6 @@ class Manager:
         except (Conflict, NotFound, Unavailable, Busy):  # they say nothing about this object
             raise
         except StoreError as error:
-            if isinstance(resource, Own):  # the status of Pods and Services belongs to others
+            if isinstance(resource, CustomResource):  # the status of Pods and Services belongs to others
                 await controller.report(resource, ready(False, "ReconcileFailed", str(error)))
             raise

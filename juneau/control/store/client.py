@@ -9,7 +9,7 @@ from typing import Any, Final, Literal, Self
 
 from pydantic import ValidationError
 
-from juneau.control.api.resources import Core, R, Resource
+from juneau.control.api.resources import BuiltinResource, R, Resource
 from juneau.control.api.watch_selectors import EVERYTHING, Selector
 from juneau.control.store import decoding, paths
 from juneau.control.store.api_errors import to_error
@@ -135,7 +135,7 @@ class ApiStore:
                 yield Event(type_, _version(found), resource)
 
     async def _put(self, resource: R, subresource: str = "") -> R:
-        assert not (self._lean and isinstance(resource, Core)), "fields would be lost"
+        assert not (self._lean and isinstance(resource, BuiltinResource)), "fields would be lost"
         path = _item(resource) + subresource
         return await self._read(
             type(resource), await self._connection.request("PUT", path, resource.to_json())
@@ -191,7 +191,7 @@ async def read_in_time_slices(kind: type[R], found: dict[str, Any], *, lean: boo
 
 
 def _extra(kind: type[Resource], *, lean: bool) -> Literal["ignore"] | None:
-    return None if issubclass(kind, Core) and not lean else "ignore"
+    return None if issubclass(kind, BuiltinResource) and not lean else "ignore"
 
 
 def _unreadable(kind: type[Resource], found: dict[str, Any], error: ValidationError) -> StoreError:

@@ -20,12 +20,12 @@ from juneau.control.api.admission import Refusal, Warnings
 from juneau.control.api.graph.objects import Objects
 from juneau.control.api.resources import (
     BY_KIND,
-    IN_A_LAB,
+    LAB_KINDS,
+    CustomResource,
     Key,
     Namespace,
     Node,
     ObjectMeta,
-    Own,
     OwnerReference,
     R,
     Resource,
@@ -69,7 +69,7 @@ class EmbeddedStore:
         """Higher than in any earlier store, so that a client of that one notices and lists again."""
         self._admit = admit
         self._warnings: Warnings = None
-        self._history = {kind: _History(history, self.version) for kind in IN_A_LAB}
+        self._history = {kind: _History(history, self.version) for kind in LAB_KINDS}
         self._uids: set[str] = set()
         self._gone: set[str] = set()
         """The uids of deleted objects of the kinds that only a lab keeps here."""
@@ -199,7 +199,7 @@ class EmbeddedStore:
         if old is None:
             raise NotFound(f"{resource} not found")
         known, given = old.metadata, resource.metadata
-        if isinstance(resource, Own) and not given.resource_version:
+        if isinstance(resource, CustomResource) and not given.resource_version:
             raise Refused(f"{resource}: metadata.resourceVersion is missing (read the object first)")
         if given.uid not in ("", known.uid) or given.resource_version not in ("", known.resource_version):
             raise Conflict(f"{resource} has changed since it was read: read it again and repeat the change")
@@ -242,7 +242,7 @@ class EmbeddedStore:
         self._record("DELETED", resource)
         self._collect(self.objects.owned(resource.metadata.uid))
         if isinstance(resource, Namespace):
-            for kind in (kind for kind in IN_A_LAB if kind.namespaced):
+            for kind in (kind for kind in LAB_KINDS if kind.namespaced):
                 for inside in self.objects.all(kind):
                     if inside.namespace == resource.name and self.objects.at(inside.key) is inside:
                         self._delete(inside)

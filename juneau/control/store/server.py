@@ -17,7 +17,7 @@ from aiohttp import web
 from pydantic import ValidationError
 
 from juneau.control.api.admission import Refusal
-from juneau.control.api.resources import IN_A_LAB, R, Resource, Secret
+from juneau.control.api.resources import LAB_KINDS, R, Resource, Secret
 from juneau.control.store import paths
 from juneau.control.store.api_errors import from_error, status
 from juneau.control.store.connection import APPLY
@@ -47,7 +47,7 @@ class ApiServer:
         middlewares = [_refuse_changes, _report_errors] if read_only else [_report_errors]
         self.app = web.Application(middlewares=middlewares, client_max_size=_MAX_BODY)
         encoded = _Encoded()
-        kinds = [kind for kind in IN_A_LAB if not (read_only and kind is Secret)]
+        kinds = [kind for kind in LAB_KINDS if not (read_only and kind is Secret)]
         for kind in kinds:
             self.app.add_routes(_Collection(store, kind, encoded).routes())
         self.app.add_routes(web.get(path, _constant(document)) for path, document in discovery(kinds))

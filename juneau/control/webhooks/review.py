@@ -18,12 +18,12 @@ from juneau.control.api.graph.objects import Objects
 from juneau.control.api.manifest.cidr_normalization import corrections
 from juneau.control.api.resources import (
     KINDS,
+    CustomResource,
     Key,
     Namespace,
     NetworkEndpoint,
     NetworkInterface,
     NetworkPolicy,
-    Own,
     Pod,
     Resource,
     Service,
@@ -209,7 +209,7 @@ def _allowed(
     response: dict[str, Any] = {"allowed": True}
     if warnings := [f"{new or old}: {each}" for each in (*(corrections(found, new) if new else ()), *notes)]:
         response["warnings"] = warnings  # kubectl prints them
-    if wanted is not None and (isinstance(new, Own) or wanted is not new):
+    if wanted is not None and (isinstance(new, CustomResource) or wanted is not new):
         changes = json.dumps(list(_changes(found, wanted.to_json())))
         response |= {"patchType": "JSONPatch", "patch": base64.b64encode(changes.encode()).decode()}
     return response

@@ -15,7 +15,7 @@ from juneau.control.api.resources import ANNOTATION, ConfigMap, Job, Pod, PodSpe
 from juneau.control.api.resources.workloads import Workload
 from juneau.lab.kube.workloads import numbers, pod_of
 from juneau.lab.pods import unsupported_fields
-from juneau.lab.pods.pod_spec import Container, Spec, is_inside
+from juneau.lab.pods.pod_spec import Container, LabPodSpec, is_inside
 
 _KEY: Final = re.compile(r"(?!\.\.|\.$)[-._a-zA-Z0-9]{1,253}")
 _MOST_REPLICAS: Final = 1_000
@@ -30,7 +30,7 @@ def refusals(resource: Resource, *, in_lab: bool = True) -> Iterator[Refusal]:
         if isinstance(resource, Service):
             yield from _service(resource)
         elif isinstance(resource, Pod):
-            yield from _pod(Spec.of(resource.spec))
+            yield from _pod(LabPodSpec.of(resource.spec))
         elif isinstance(resource, ConfigMap | Secret):
             wrong = (key for key in resource.content if not _KEY.fullmatch(key))
             yield from (Refusal(f"key {key!r}: not allowed", "use letters, digits and -._") for key in wrong)
@@ -49,7 +49,7 @@ def limits(resource: Resource) -> Iterator[str]:
         if names := list(unsupported_fields.ignored(resource)):
             yield f"a lab ignores {', '.join(names)}"
         return
-    spec, path = Spec.of(_spec(resource)), _path(resource)
+    spec, path = LabPodSpec.of(_spec(resource)), _path(resource)
     ignored = [
         *unsupported_fields.ignored(resource),
         *(f"{path}.{name}" for name in _ignored(spec, resource)),
@@ -62,7 +62,7 @@ def limits(resource: Resource) -> Iterator[str]:
         yield f"a lab has no images, so a container without a command runs nothing: {', '.join(idle)}"
 
 
-def _ignored(spec: Spec, resource: Resource) -> Iterator[str]:
+def _ignored(spec: LabPodSpec, resource: Resource) -> Iterator[str]:
     """Yield the fields that a lab honours only with some values."""
     for group, containers in (("initContainers", spec.init_containers), ("containers", spec.containers)):
         yield from (f"{group}.{c.name}.resources.limits" for c in containers if c.resources.get("limits"))
@@ -89,7 +89,7 @@ def _workload(workload: Workload, *, in_lab: bool) -> Iterator[Refusal]:
         return
     if in_lab and numbers(workload)[_MOST_REPLICAS:]:
         yield Refusal(f"a lab runs at most {_MOST_REPLICAS} Pods of a {workload.kind}")
-    spec = Spec.of(pod_of(workload, 0).spec)
+    spec = LabPodSpec.of(pod_of(workload, 0).spec)
     yield from _pod(spec)
     if not spec.containers:
         yield Refusal("spec.template.spec.containers: required")
@@ -123,7 +123,7 @@ def _service(service: Service) -> Iterator[Refusal]:
             yield Refusal(f"spec.clusterIP {spec.cluster_ip}: not an IPv4 address")
 
 
-def _pod(spec: Spec) -> Iterator[Refusal]:
+def _pod(spec: LabPodSpec) -> Iterator[Refusal]:
     for what, named in (("containers", list(spec.all_containers)), ("volumes", spec.volumes)):
         if len({each.name for each in named}) < len(named):
             yield Refusal(f"two {what} have the same name")

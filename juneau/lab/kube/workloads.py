@@ -67,7 +67,7 @@ def numbers(workload: Workload) -> range:
     return range(start, start + workload.spec.replicas)
 
 
-class Workloads:
+class WorkloadController:
     """Follows the store of a lab. The store itself deletes the Pods of a deleted workload."""
 
     def __init__(self, store: EmbeddedStore, configured: Callable[[str], Awaitable[None]]) -> None:

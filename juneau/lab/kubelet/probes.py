@@ -14,7 +14,7 @@ from typing import Final, TypeAlias
 from urllib.parse import quote
 
 from juneau.lab.pods.plan import ContainerPlan
-from juneau.lab.pods.pod_spec import HttpCall, Probe, TcpCall
+from juneau.lab.pods.pod_spec import HttpGetAction, Probe, TcpSocketAction
 from juneau.model.backoff import Backoff
 from juneau.node.linux import podinit
 
@@ -99,13 +99,13 @@ async def _once(probe: Probe, attempt: Attempt) -> str:
         return str(error) or type(error).__name__
 
 
-async def call(wanted: TcpCall, netns: Path, address: str, timeout_s: float) -> str:
+async def call(wanted: TcpSocketAction, netns: Path, address: str, timeout_s: float) -> str:
     """Connect to the Pod from its own network namespace. Returns as `Attempt` does, or raises."""
 
     def work() -> str:
         podinit.set_netns(str(netns))
         host, port = wanted.host or address, int(wanted.port)
-        if isinstance(wanted, HttpCall):
+        if isinstance(wanted, HttpGetAction):
             return _get(wanted, host, port, timeout_s)
         socket.create_connection((host, port), timeout_s).close()
         return ""
@@ -117,7 +117,7 @@ async def call(wanted: TcpCall, netns: Path, address: str, timeout_s: float) -> 
         pool.shutdown(wait=False)
 
 
-def _get(wanted: HttpCall, host: str, port: int, timeout_s: float) -> str:
+def _get(wanted: HttpGetAction, host: str, port: int, timeout_s: float) -> str:
     connection = http.client.HTTPConnection(host, port, timeout_s)
     if wanted.scheme == "HTTPS":
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

@@ -32,7 +32,7 @@ from juneau.lab.kube.core_kinds import NODE, RUNTIME_FINALIZER
 from juneau.lab.kubelet import volumes
 from juneau.lab.kubelet.containers import PodContainers, mounts, stop
 from juneau.lab.network import namespaces, node_network
-from juneau.lab.pods.env_and_files import Invalid
+from juneau.lab.pods.env_and_files import InvalidReference
 from juneau.lab.pods.plan import PodPlan, make_plan
 from juneau.lab.settings import LabSettings
 from juneau.lab.state import PodRecord, StateDir
@@ -67,7 +67,7 @@ class PodRuntime(Controller[Pod]):
                 self._run_once(pod, self._sandboxes.get(pod.metadata.uid) or await self._make_on_node(pod))
             else:
                 await self._reconcile_in_subnet(pod)
-        except Invalid as error:
+        except InvalidReference as error:
             await self._report(pod, "Pending", reason=_NOT_CONFIGURED, message=str(error))
 
     async def follow_configuration(self, namespace: str) -> None:
@@ -80,7 +80,9 @@ class PodRuntime(Controller[Pod]):
                 if any(state.reason == _NOT_CONFIGURED for state in pod.status.conditions):
                     await self._report(pod, "Pending")  # after each change, `reconcile` is called
             elif pod.spec.volumes:
-                with suppress(Invalid, FileNotFoundError):  # the Pod keeps its files, or has just gone
+                with suppress(
+                    InvalidReference, FileNotFoundError
+                ):  # the Pod keeps its files, or has just gone
                     await self._write_files(pod, sandbox)
 
     async def _write_files(self, pod: Pod, sandbox: _Sandbox) -> None:
@@ -175,7 +177,7 @@ class PodRuntime(Controller[Pod]):
         sandbox = self._sandboxes[pod.metadata.uid] = _Sandbox(plan, containers)
         await self._report(pod, "Pending", record.ip)
         if pod.spec.volumes:
-            with suppress(Invalid):
+            with suppress(InvalidReference):
                 await self._write_files(pod, sandbox)  # they may have changed meanwhile
         return sandbox
 

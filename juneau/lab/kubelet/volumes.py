@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from tempfile import NamedTemporaryFile
 
-from juneau.lab.pods.env_and_files import File
+from juneau.lab.pods.env_and_files import VolumeFile
 from juneau.lab.pods.plan import PodPlan
 
 
@@ -20,7 +20,7 @@ def make(plan: PodPlan, folder: Path, claims: Path) -> None:
     write(folder, plan, {})
 
 
-def write(folder: Path, plan: PodPlan, old: Mapping[str, Mapping[str, File]]) -> None:
+def write(folder: Path, plan: PodPlan, old: Mapping[str, Mapping[str, VolumeFile]]) -> None:
     """Replace the `old` files of volumes by those of `plan`. A reader sees each one whole. Raises OSError."""
     if plan.has_secrets:
         folder.chmod(0o700)

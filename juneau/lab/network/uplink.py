@@ -42,7 +42,7 @@ def unconnected(manifests: Sequence[Manifest]) -> Iterator[str]:
     return (str(manifest.problem(_CLOSED.cause, _CLOSED.hint)) for manifest in gateways)
 
 
-class ClosedAdmission(LabAdmission):
+class NoUplinkAdmission(LabAdmission):
     """Also warns of the gateways that come later."""
 
     def complete(

@@ -15,12 +15,12 @@ from juneau.control.api.manifest.problems import did_you_mean
 from juneau.control.api.resources import ConfigMap, Pod, Secret, Service
 from juneau.lab.pods.pod_spec import (
     Container,
-    FieldItem,
-    Files,
-    KeySource,
-    ResourceSource,
-    Spec,
-    ValueSource,
+    DownwardApiFile,
+    EnvVarSource,
+    KeySelector,
+    KeysVolumeSource,
+    LabPodSpec,
+    ResourceFieldSelector,
     Volume,
 )
 from juneau.lab.settings import NODE_ADDRESS
@@ -35,15 +35,15 @@ _UNITS: Final = {"": Fraction(1), "m": Fraction(1, 1000)} | {
 }
 
 
-class Invalid(ValueError):
+class InvalidReference(ValueError):
     """The Pod cannot be configured."""
 
 
-class Missing(Invalid):
+class MissingReference(InvalidReference):
     """A ConfigMap or Secret that the Pod needs does not exist, or lacks a key."""
 
 
-class File(NamedTuple):
+class VolumeFile(NamedTuple):
     content: bytes
     mode: int
 
@@ -59,10 +59,10 @@ def expand(text: str, variables: Mapping[str, str]) -> str:
     return _REFERENCE.sub(replace, text)
 
 
-class Configuration:
+class PodConfiguration:
     """All methods raise Invalid."""
 
-    def __init__(self, pod: Pod, spec: Spec, objects: Objects, address: str) -> None:
+    def __init__(self, pod: Pod, spec: LabPodSpec, objects: Objects, address: str) -> None:
         """`address`: of the Pod."""
         self._pod, self._spec, self._objects, self._address = pod, spec, objects, address
         self.has_secrets = False
@@ -80,12 +80,12 @@ class Configuration:
             elif (value := self._value(variable.value_from, container.name)) is not None:
                 found[variable.name] = value
         if name := next((name for name, value in found.items() if "\0" in value), None):
-            raise Invalid(f"variable {name} has a zero byte (mount binary data as a volume)")
+            raise InvalidReference(f"variable {name} has a zero byte (mount binary data as a volume)")
         return found
 
-    def files(self, volume: Volume) -> dict[str, File]:
+    def files(self, volume: Volume) -> dict[str, VolumeFile]:
         """Return the files of a volume by their paths in it."""
-        found: dict[str, File] = {}
+        found: dict[str, VolumeFile] = {}
         mode = volume.projected.default_mode if volume.projected else None
         for each in volume.projections:
             for kind, source in ((ConfigMap, each.config_map), (Secret, each.secret)):
@@ -95,7 +95,7 @@ class Configuration:
                 default = each.downward_api.default_mode if mode is None else mode
                 for item in each.downward_api.items:
                     text = self._own(item, "") or ""
-                    found[item.path] = File(text.encode(), default if item.mode is None else item.mode)
+                    found[item.path] = VolumeFile(text.encode(), default if item.mode is None else item.mode)
         return {os.path.normpath(path): file for path, file in found.items()}
 
     def _service_links(self) -> Iterator[tuple[str, str]]:
@@ -113,36 +113,40 @@ class Configuration:
     def _content(self, kind: type[ConfigMap | Secret], name: str, optional: bool) -> dict[str, bytes]:
         found = self._objects.get(kind, name, self._pod.namespace)
         if found is None and not optional:
-            raise Missing(f"there is no {kind.__name__} {self._pod.namespace}/{name} (create it)")
+            raise MissingReference(f"there is no {kind.__name__} {self._pod.namespace}/{name} (create it)")
         self.has_secrets |= kind is Secret
         return found.content if found else {}
 
-    def _key(self, kind: type[ConfigMap | Secret], source: KeySource) -> bytes | None:
+    def _key(self, kind: type[ConfigMap | Secret], source: KeySelector) -> bytes | None:
         content = self._content(kind, source.name, source.optional)
         if source.key not in content and not source.optional:
             hint = did_you_mean(source.key, list(content))
-            raise Missing(f"{kind.__name__} {source.name} has no key {source.key} ({hint})")
+            raise MissingReference(f"{kind.__name__} {source.name} has no key {source.key} ({hint})")
         return content.get(source.key)
 
-    def _files(self, kind: type[ConfigMap | Secret], source: Files, mode: int) -> dict[str, File]:
+    def _files(
+        self, kind: type[ConfigMap | Secret], source: KeysVolumeSource, mode: int
+    ) -> dict[str, VolumeFile]:
         name = source.secret_name or source.name
         if not source.items:
-            return {k: File(value, mode) for k, value in self._content(kind, name, source.optional).items()}
+            return {
+                k: VolumeFile(value, mode) for k, value in self._content(kind, name, source.optional).items()
+            }
         found = {}
         for item in source.items:
-            content = self._key(kind, KeySource(name=name, key=item.key, optional=source.optional))
+            content = self._key(kind, KeySelector(name=name, key=item.key, optional=source.optional))
             if content is not None:
-                found[item.path] = File(content, mode if item.mode is None else item.mode)
+                found[item.path] = VolumeFile(content, mode if item.mode is None else item.mode)
         return found
 
-    def _value(self, source: ValueSource, container: str) -> str | None:
+    def _value(self, source: EnvVarSource, container: str) -> str | None:
         for kind, key in ((ConfigMap, source.config_map_key_ref), (Secret, source.secret_key_ref)):
             if key is not None:
                 content = self._key(kind, key)
                 return None if content is None else os.fsdecode(content)
         return self._own(source, container)
 
-    def _own(self, source: ValueSource | FieldItem, container: str) -> str | None:
+    def _own(self, source: EnvVarSource | DownwardApiFile, container: str) -> str | None:
         if source.field_ref is not None:
             return self._field(source.field_ref.field_path)
         return self._resource(source.resource_field_ref, container) if source.resource_field_ref else None
@@ -165,15 +169,15 @@ class Configuration:
             "status.hostIPs": node,
         }
         if path not in fields:
-            raise Invalid(f"fieldPath {path}: unknown ({did_you_mean(path, list(fields))})")
+            raise InvalidReference(f"fieldPath {path}: unknown ({did_you_mean(path, list(fields))})")
         return fields[path]
 
-    def _resource(self, source: ResourceSource, container: str) -> str:
+    def _resource(self, source: ResourceFieldSelector, container: str) -> str:
         """Without a limit, a container has all that the machine has."""
         name = source.container_name or container
         found = next((each.resources for each in self._spec.all_containers if each.name == name), None)
         if found is None:
-            raise Invalid(f"resourceFieldRef: there is no container {name!r}")
+            raise InvalidReference(f"resourceFieldRef: there is no container {name!r}")
         group, _, what = source.resource.partition(".")
         machine = {"cpu": os.cpu_count(), "memory": os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")}
         places = (found.get(group), found.get("limits"), machine if group == "limits" else None)
@@ -184,7 +188,7 @@ class Configuration:
 def _quantity(value: object) -> Fraction:
     found = _QUANTITY.fullmatch(str(value))
     if found is None:
-        raise Invalid(f"{value!r} is not a quantity (write it as 500m or 64Mi)")
+        raise InvalidReference(f"{value!r} is not a quantity (write it as 500m or 64Mi)")
     return Fraction(found[1]) * _UNITS[found[2]]
 
 

@@ -12,8 +12,8 @@ from juneau.control.api.graph.objects import Objects
 from juneau.control.api.mutation.pod_creation import resolv_conf
 from juneau.control.api.resources import Pod
 from juneau.lab.pods import pod_spec
-from juneau.lab.pods.env_and_files import Configuration, File, Invalid, expand
-from juneau.lab.pods.pod_spec import Container, Probe, Spec
+from juneau.lab.pods.env_and_files import InvalidReference, PodConfiguration, VolumeFile, expand
+from juneau.lab.pods.pod_spec import Container, LabPodSpec, Probe
 from juneau.model import probe_ports
 from juneau.model.cluster import DEFAULT_SUBNET
 
@@ -63,7 +63,7 @@ class PodPlan:
     volumes: tuple[str, ...]
     resolv_conf: str
     """Text of the Pod's /etc/resolv.conf; "": the Pod uses the machine's."""
-    files: Mapping[str, Mapping[str, File]] = field(default_factory=dict)
+    files: Mapping[str, Mapping[str, VolumeFile]] = field(default_factory=dict)
     """By volume, and by their path in it."""
     claims: Mapping[str, str] = field(default_factory=dict)
     """The PersistentVolumeClaim of each volume that has one."""
@@ -86,8 +86,8 @@ def make_plan(
 
     `objects`: with the ConfigMaps, Secrets and Services; `address`: the Pod's. Raises Invalid.
     """
-    spec = Spec.of(pod.spec)
-    configuration = Configuration(pod, spec, objects or Objects(), address)
+    spec = LabPodSpec.of(pod.spec)
+    configuration = PodConfiguration(pod, spec, objects or Objects(), address)
     init = tuple(_container(each, pod, spec, configuration, is_init=True) for each in spec.init_containers)
     containers = tuple(_container(each, pod, spec, configuration) for each in spec.containers)
     files = {volume.name: configuration.files(volume) for volume in spec.mounted_volumes}
@@ -121,7 +121,12 @@ def node_netns(lab: str) -> str:
 
 
 def _container(
-    container: Container, pod: Pod, spec: Spec, configuration: Configuration, *, is_init: bool = False
+    container: Container,
+    pod: Pod,
+    spec: LabPodSpec,
+    configuration: PodConfiguration,
+    *,
+    is_init: bool = False,
 ) -> ContainerPlan:
     env = configuration.variables(container)
     words = (*container.command, *container.args) if container.command else ()
@@ -145,10 +150,10 @@ def _container(
     )
 
 
-def _mount(mount: pod_spec.Mount, volume: pod_spec.Volume, env: Mapping[str, str]) -> Mount:
+def _mount(mount: pod_spec.LabVolumeMount, volume: pod_spec.Volume, env: Mapping[str, str]) -> Mount:
     sub_path = mount.sub_path or expand(mount.sub_path_expr, env)
     if not pod_spec.is_inside(sub_path):
-        raise Invalid(f"subPathExpr {mount.sub_path_expr}: not inside the volume")
+        raise InvalidReference(f"subPathExpr {mount.sub_path_expr}: not inside the volume")
     has_files = any((volume.config_map, volume.secret, volume.downward_api, volume.projected))
     claim = volume.persistent_volume_claim
     return Mount(
@@ -166,7 +171,7 @@ def _probe(
     if probe is None:
         return None
     if probe.exec is not None:
-        command = pod_spec.Command(command=[expand(word, env) for word in probe.exec.command])
+        command = pod_spec.ExecAction(command=[expand(word, env) for word in probe.exec.command])
         return probe.model_copy(update={"exec": command})
     for name, call in (("http_get", probe.http_get), ("tcp_socket", probe.tcp_socket)):
         if call is not None:

@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal, TypeAlias
 from pydantic import AfterValidator, Field
 
 from juneau.control.api.resources.core import ContainerPort, DnsConfig, PodSpec
-from juneau.control.api.resources.meta import Label, Lenient, Subdomain
+from juneau.control.api.resources.meta import Label, LenientModel, Subdomain
 
 
 def is_inside(path: str) -> bool:
@@ -28,47 +28,47 @@ Seconds: TypeAlias = Annotated[int, Field(ge=0)]
 InnerPath: TypeAlias = Annotated[str, AfterValidator(_inside)]
 
 
-class Source(Lenient):
+class LocalObjectReference(LenientModel):
     """Names a ConfigMap or a Secret."""
 
     name: str
     optional: bool = False
 
 
-class KeySource(Source):
+class KeySelector(LocalObjectReference):
     key: str
 
 
-class FieldSource(Lenient):
+class ObjectFieldSelector(LenientModel):
     field_path: str
 
 
-class ResourceSource(Lenient):
+class ResourceFieldSelector(LenientModel):
     container_name: str = ""
     resource: Annotated[str, Field(pattern=r"^(limits|requests)\.")]
     divisor: str | float = "1"
 
 
-class ValueSource(Lenient):
-    config_map_key_ref: KeySource | None = None
-    secret_key_ref: KeySource | None = None
-    field_ref: FieldSource | None = None
-    resource_field_ref: ResourceSource | None = None
+class EnvVarSource(LenientModel):
+    config_map_key_ref: KeySelector | None = None
+    secret_key_ref: KeySelector | None = None
+    field_ref: ObjectFieldSelector | None = None
+    resource_field_ref: ResourceFieldSelector | None = None
 
 
-class Variable(Lenient):
+class LabEnvVar(LenientModel):
     name: Annotated[str, Field(pattern="^[ -<>-~]+$")]
     value: str = ""
-    value_from: ValueSource | None = None
+    value_from: EnvVarSource | None = None
 
 
-class Variables(Lenient):
+class EnvFromSource(LenientModel):
     prefix: Annotated[str, Field(pattern="^[ -<>-~]*$")] = ""
-    config_map_ref: Source | None = None
-    secret_ref: Source | None = None
+    config_map_ref: LocalObjectReference | None = None
+    secret_ref: LocalObjectReference | None = None
 
 
-class Mount(Lenient):
+class LabVolumeMount(LenientModel):
     name: Label
     mount_path: str
     read_only: bool = False
@@ -76,30 +76,30 @@ class Mount(Lenient):
     sub_path_expr: str = ""
 
 
-class Command(Lenient):
+class ExecAction(LenientModel):
     command: Annotated[list[str], Field(min_length=1)]
 
 
-class TcpCall(Lenient):
+class TcpSocketAction(LenientModel):
     host: str = ""
     port: int | str
 
 
-class Header(Lenient):
+class HttpHeader(LenientModel):
     name: str
     value: str = ""
 
 
-class HttpCall(TcpCall):
+class HttpGetAction(TcpSocketAction):
     path: str = "/"
     scheme: Literal["HTTP", "HTTPS"] = "HTTP"
-    http_headers: list[Header] = Field(default_factory=list)
+    http_headers: list[HttpHeader] = Field(default_factory=list)
 
 
-class Probe(Lenient):
-    exec: Command | None = None
-    http_get: HttpCall | None = None
-    tcp_socket: TcpCall | None = None
+class Probe(LenientModel):
+    exec: ExecAction | None = None
+    http_get: HttpGetAction | None = None
+    tcp_socket: TcpSocketAction | None = None
     initial_delay_seconds: Seconds = 0
     period_seconds: Seconds = 0
     timeout_seconds: Seconds = 0
@@ -107,15 +107,15 @@ class Probe(Lenient):
     failure_threshold: Seconds = 0
 
 
-class Container(Lenient):
+class Container(LenientModel):
     name: Label
     image: str = ""
     command: list[str] = Field(default_factory=list)
     args: list[str] = Field(default_factory=list)
-    env: list[Variable] = Field(default_factory=list)
-    env_from: list[Variables] = Field(default_factory=list)
+    env: list[LabEnvVar] = Field(default_factory=list)
+    env_from: list[EnvFromSource] = Field(default_factory=list)
     working_dir: str = ""
-    volume_mounts: list[Mount] = Field(default_factory=list)
+    volume_mounts: list[LabVolumeMount] = Field(default_factory=list)
     ports: list[ContainerPort] = Field(default_factory=list)
     resources: dict[str, Any] = Field(default_factory=dict)
     restart_policy: Literal["", "Always", "OnFailure", "Never"] = ""
@@ -130,59 +130,59 @@ class Container(Lenient):
         return next((each.container_port for each in self.ports if each.name == port), 0)
 
 
-class Item(Lenient):
+class KeyToPath(LenientModel):
     key: str
     path: InnerPath
     mode: Mode | None = None
 
 
-class Files(Lenient):
+class KeysVolumeSource(LenientModel):
     """The keys of a ConfigMap or a Secret, as files."""
 
     name: str = ""
     secret_name: str = ""
     optional: bool = False
-    items: list[Item] = Field(default_factory=list)
+    items: list[KeyToPath] = Field(default_factory=list)
     default_mode: Mode = 0o644
 
 
-class FieldItem(Lenient):
+class DownwardApiFile(LenientModel):
     path: InnerPath
     mode: Mode | None = None
-    field_ref: FieldSource | None = None
-    resource_field_ref: ResourceSource | None = None
+    field_ref: ObjectFieldSelector | None = None
+    resource_field_ref: ResourceFieldSelector | None = None
 
 
-class FieldFiles(Lenient):
-    items: list[FieldItem] = Field(default_factory=list)
+class DownwardApiVolumeSource(LenientModel):
+    items: list[DownwardApiFile] = Field(default_factory=list)
     default_mode: Mode = 0o644
 
 
-class Projection(Lenient):
-    config_map: Files | None = None
-    secret: Files | None = None
-    downward_api: Annotated[FieldFiles | None, Field(alias="downwardAPI")] = None
+class VolumeProjection(LenientModel):
+    config_map: KeysVolumeSource | None = None
+    secret: KeysVolumeSource | None = None
+    downward_api: Annotated[DownwardApiVolumeSource | None, Field(alias="downwardAPI")] = None
 
 
-class Projected(Lenient):
-    sources: list[Projection] = Field(default_factory=list)
+class ProjectedVolumeSource(LenientModel):
+    sources: list[VolumeProjection] = Field(default_factory=list)
     default_mode: Mode = 0o644
 
 
-class Claim(Lenient):
+class ClaimVolumeSource(LenientModel):
     claim_name: Subdomain
     read_only: bool = False
 
 
-class EmptyDir(Lenient):
+class EmptyDir(LenientModel):
     pass
 
 
-class Volume(Projection):
+class Volume(VolumeProjection):
     name: Label
     empty_dir: EmptyDir | None = None
-    projected: Projected | None = None
-    persistent_volume_claim: Claim | None = None
+    projected: ProjectedVolumeSource | None = None
+    persistent_volume_claim: ClaimVolumeSource | None = None
 
     @property
     def is_supported(self) -> bool:
@@ -190,11 +190,11 @@ class Volume(Projection):
         return not self.model_extra
 
     @property
-    def projections(self) -> list[Projection]:
+    def projections(self) -> list[VolumeProjection]:
         return self.projected.sources if self.projected else [self]
 
 
-class Spec(Lenient):
+class LabPodSpec(LenientModel):
     init_containers: list[Container] = Field(default_factory=list)
     containers: list[Container] = Field(default_factory=list)
     volumes: list[Volume] = Field(default_factory=list)
@@ -207,7 +207,7 @@ class Spec(Lenient):
     dns_config: DnsConfig = Field(default_factory=DnsConfig)
 
     @classmethod
-    def of(cls, spec: PodSpec) -> Spec:
+    def of(cls, spec: PodSpec) -> LabPodSpec:
         """Raises ValidationError."""
         return cls.model_validate(spec.model_dump(by_alias=True, exclude_unset=True, exclude_none=True))
 

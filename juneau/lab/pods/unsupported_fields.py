@@ -44,7 +44,7 @@ _OTHERS: Final[dict[type[BaseModel], _Others]] = {
         "activeDeadlineSeconds completionMode podFailurePolicy successPolicy backoffLimitPerIndex"
         " maxFailedIndexes managedBy scheduling",
     ),
-    pod_spec.Spec: _Others(
+    pod_spec.LabPodSpec: _Others(
         "nodeName tolerations schedulerName priority priorityClassName preemptionPolicy imagePullSecrets os"
         " overhead",
         "activeDeadlineSeconds affinity automountServiceAccountToken ephemeralContainers evictionResponders"
@@ -62,14 +62,14 @@ _OTHERS: Final[dict[type[BaseModel], _Others]] = {
         " gcePersistentDisk gitRepo glusterfs hostPath image iscsi nfs photonPersistentDisk portworxVolume"
         " quobyte rbd scaleIO storageos vsphereVolume"
     ),
-    pod_spec.Mount: _Others(ignored="mountPropagation recursiveReadOnly bindMountOptions"),
+    pod_spec.LabVolumeMount: _Others(ignored="mountPropagation recursiveReadOnly bindMountOptions"),
     pod_spec.Probe: _Others(ignored="grpc terminationGracePeriodSeconds"),
-    pod_spec.HttpCall: _Others(ignored="protocol"),
-    pod_spec.FieldSource: _Others("apiVersion"),
-    pod_spec.ValueSource: _Others(ignored="fileKeyRef"),
-    pod_spec.Files: _Others(ignored="defaultUser"),
-    pod_spec.FieldFiles: _Others(ignored="defaultUser"),
-    pod_spec.Projected: _Others(ignored="defaultUser"),
+    pod_spec.HttpGetAction: _Others(ignored="protocol"),
+    pod_spec.ObjectFieldSelector: _Others("apiVersion"),
+    pod_spec.EnvVarSource: _Others(ignored="fileKeyRef"),
+    pod_spec.KeysVolumeSource: _Others(ignored="defaultUser"),
+    pod_spec.DownwardApiVolumeSource: _Others(ignored="defaultUser"),
+    pod_spec.ProjectedVolumeSource: _Others(ignored="defaultUser"),
     pod_spec.EmptyDir: _Others("medium", "sizeLimit mode"),
 }
 _DEFAULTS: Final = {
@@ -102,14 +102,14 @@ def ignored(resource: res.Resource) -> Iterator[str]:
 
 
 def _extras(resource: res.Resource) -> Iterator[tuple[str, type[BaseModel], str, Any]]:
-    if isinstance(resource, res.Core) and type(resource) not in (res.Node, res.EndpointSlice):
+    if isinstance(resource, res.BuiltinResource) and type(resource) not in (res.Node, res.EndpointSlice):
         yield from _walk(resource, "")
 
 
 def _walk(found: BaseModel, path: str) -> Iterator[tuple[str, type[BaseModel], str, Any]]:
     """Yield the fields that the models do not have: the path to each, its model, name and value."""
     if isinstance(found, core.PodSpec):
-        found = pod_spec.Spec.of(found)
+        found = pod_spec.LabPodSpec.of(found)
     for name, value in (found.model_extra or {}).items():
         yield path, type(found), name, value
     for name, field in type(found).model_fields.items():

@@ -39,10 +39,10 @@ from juneau.control.api.mutation.pod_creation import mutate_pod
 from juneau.control.api.mutation.pod_updates import keep_additions
 from juneau.control.api.mutation.service_labels import mutate_service
 from juneau.control.api.resources import (
+    CustomResource,
     Key,
     Namespace,
     NetworkPolicy,
-    Own,
     Pod,
     Resource,
     Service,
@@ -174,7 +174,7 @@ def _review(
     if old is not None and _is_same(new, old):
         return
     yield from unusable(objects, new, old, strict=installation.tenancy.strict)
-    if old is not None and isinstance(new, Own):
+    if old is not None and isinstance(new, CustomResource):
         yield from ((None, refusal) for refusal in changed(new, old))
     yield from ((None, refusal) for refusal in rule(objects, new, old, installation))
 

@@ -18,21 +18,22 @@ from pydantic import BaseModel
 from pydantic.json_schema import GenerateJsonSchema
 from pydantic_core import core_schema
 
-from juneau.control.api.resources import ALL, API_VERSION, GROUP, Column, Own
+from juneau.control.api.resources import ALL, API_VERSION, GROUP, Column, CustomResource
 from juneau.model.settings import ServiceSettings
 
-OWN: Final = tuple(model for model in ALL if issubclass(model, Own))
+CUSTOM_KINDS: Final = tuple(model for model in ALL if issubclass(model, CustomResource))
 _HEADER: Final = "# Made by `juneau crds` from the models in juneau/control/api/resources.\n"
 
 
 def files() -> dict[str, str]:
     """Return the text of a file for each kind, by the name of the file."""
     return {
-        f"{kind.plural}.yaml": _HEADER + yaml.safe_dump(crd(kind), sort_keys=False, width=110) for kind in OWN
+        f"{kind.plural}.yaml": _HEADER + yaml.safe_dump(crd(kind), sort_keys=False, width=110)
+        for kind in CUSTOM_KINDS
     }
 
 
-def crd(kind: type[Own]) -> dict[str, Any]:
+def crd(kind: type[CustomResource]) -> dict[str, Any]:
     """Return the CustomResourceDefinition of `kind`."""
     structure = schema(kind)
     version = {
@@ -64,7 +65,7 @@ def crd(kind: type[Own]) -> dict[str, Any]:
     }
 
 
-def schema(kind: type[Own]) -> dict[str, Any]:
+def schema(kind: type[CustomResource]) -> dict[str, Any]:
     """Return the structural schema of `kind`."""
     structure = _schema(kind, _Structural)
     structure["properties"] |= {

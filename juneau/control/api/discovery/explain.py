@@ -11,7 +11,7 @@ from pydantic import PydanticUserError
 
 from juneau.control.api.discovery.crds import schema, settings_schema
 from juneau.control.api.discovery.kind_names import find_kind
-from juneau.control.api.resources import API_VERSION, GROUP, Own
+from juneau.control.api.resources import API_VERSION, GROUP, CustomResource
 from juneau.model.addressing import InstalledService
 from juneau.model.settings import ServiceSettings
 
@@ -26,7 +26,7 @@ def explain(path: str, services: Sequence[InstalledService] = ()) -> str:
     """
     name, *fields = path.split(".")
     kind = find_kind(name)
-    if not issubclass(kind, Own):
+    if not issubclass(kind, CustomResource):
         raise ValueError(f"{kind.__name__} is a kind of Kubernetes (try: kubectl explain {path})")
     part = schema(kind)
     part["properties"]["metadata"]["description"] = _METADATA
@@ -52,12 +52,12 @@ def _settings(service: InstalledService, wanted: Sequence[str]) -> dict[str, Any
         raise ValueError(f"the settings of {service.name} cannot be described: {error}") from None
 
 
-def _unknown(kind: type[Own], parents: list[str], field: str, known: list[str]) -> str:
+def _unknown(kind: type[CustomResource], parents: list[str], field: str, known: list[str]) -> str:
     parent = ".".join((kind.__name__, *parents))
     return f"{parent} has no field {field} (known: {', '.join(known) or 'none'})"
 
 
-def _lines(kind: type[Own], fields: list[str], part: dict[str, Any]) -> Iterator[str]:
+def _lines(kind: type[CustomResource], fields: list[str], part: dict[str, Any]) -> Iterator[str]:
     yield f"GROUP:      {GROUP}"
     yield f"KIND:       {kind.__name__}"
     yield f"VERSION:    {API_VERSION.removeprefix(f'{GROUP}/')}"

@@ -7,10 +7,10 @@ import re
 from typing import Final
 
 from juneau.control.api.manifest.problems import did_you_mean
-from juneau.control.api.resources import API_VERSION, GROUP, IN_A_LAB, Resource
+from juneau.control.api.resources import API_VERSION, GROUP, LAB_KINDS, Resource
 
 READ: Final[dict[tuple[str, str], type[Resource]]] = {
-    (model.model_fields["api_version"].default, model.__name__): model for model in IN_A_LAB
+    (model.model_fields["api_version"].default, model.__name__): model for model in LAB_KINDS
 }
 """The kinds that juneau reads from manifests, by apiVersion and kind."""
 

@@ -13,7 +13,7 @@ from typing import Final, TypeVar, cast
 from juneau.control.api.graph.cidr_index import Range, Ranges
 from juneau.control.api.graph.references import targets
 from juneau.control.api.resources import (
-    IN_A_LAB,
+    LAB_KINDS,
     SUBNET_PREFIX,
     DNSRecord,
     DNSZone,
@@ -32,7 +32,7 @@ from juneau.control.api.resources import (
 )
 
 _K = TypeVar("_K")
-_KINDS = {kind.__name__: kind for kind in IN_A_LAB}
+_KINDS = {kind.__name__: kind for kind in LAB_KINDS}
 _Inside = TypeVar("_Inside", Service, NetworkInterface, NetworkPolicy)
 _EVALUATED: Final = 32
 """DNSRecords whose selectors are evaluated for one change of a Pod."""
@@ -40,7 +40,7 @@ _EVALUATED: Final = 32
 
 class Objects:
     def __init__(self) -> None:
-        self._objects: dict[type[Resource], dict[Key, Resource]] = {kind: {} for kind in IN_A_LAB}
+        self._objects: dict[type[Resource], dict[Key, Resource]] = {kind: {} for kind in LAB_KINDS}
         self._referring: dict[tuple[Key, type[Resource]], dict[Key, None]] = {}
         self._owned: dict[str, dict[Key, None]] = {}
         self._pinned: dict[tuple[str, str], dict[Key, None]] = {}

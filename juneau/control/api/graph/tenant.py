@@ -13,7 +13,7 @@ CLUSTER: Final = Key("", "")
 """The tenant of what only operators write, such as Nodes."""
 _MAX_DEPTH: Final = 6
 """Users choose owner references, which may form a cycle."""
-_KINDS: Final = frozenset(kind.__name__ for kind in res.IN_A_LAB)
+_KINDS: Final = frozenset(kind.__name__ for kind in res.LAB_KINDS)
 
 
 def tenant_of(objects: Objects, key: Key) -> Key:
@@ -66,6 +66,6 @@ def _parent(resource: Resource) -> Key | None:
     if vpc := getattr(getattr(resource, "spec", None), "vpc", ""):
         return Key("Vpc", vpc)
     owner = next(iter(resource.owners), None)
-    if owner is None or not isinstance(resource, res.Own):
+    if owner is None or not isinstance(resource, res.CustomResource):
         return None
     return Key(owner.kind, owner.name, resource.namespace if res.is_namespaced(owner.kind) else "")

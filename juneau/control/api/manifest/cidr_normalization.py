@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
-from juneau.control.api.resources import Own, Resource
+from juneau.control.api.resources import CustomResource, Resource
 
 
 class Correction(NamedTuple):
@@ -20,7 +20,7 @@ class Correction(NamedTuple):
 
 def corrections(written: Mapping[str, Any], resource: Resource) -> Iterator[Correction]:
     """Compare the specification in a manifest with the object that was read from it."""
-    if isinstance(resource, Own):
+    if isinstance(resource, CustomResource):
         yield from _compare(written.get("spec"), resource.to_json().get("spec"), ("spec",))
 
 

@@ -9,7 +9,7 @@ from typing import Any, Final
 from juneau.control.api.resources import (
     ALL,
     DEFAULT_NAMESPACE,
-    WRITTEN,
+    USER_KINDS,
     EndpointSlice,
     Key,
     Pod,
@@ -86,7 +86,7 @@ def is_made_anew(resource: Resource, others: Container[Key]) -> bool:
         return is_api_server or (isinstance(resource, EndpointSlice) and bool(resource.owners))
     if isinstance(resource, Pod):
         return any(_workload(resource, owner.kind, owner.name) in others for owner in resource.owners)
-    return type(resource) in ALL and type(resource) not in WRITTEN
+    return type(resource) in ALL and type(resource) not in USER_KINDS
 
 
 def _workload(pod: Pod, kind: str, name: str) -> Key:

@@ -68,12 +68,12 @@ from juneau.control.api.resources.meta import (
     API_VERSION,
     DEFAULT_NAMESPACE,
     GROUP,
+    BuiltinResource,
     Column,
     Condition,
-    Core,
+    CustomResource,
     Key,
     ObjectMeta,
-    Own,
     OwnerReference,
     Resource,
     Status,
@@ -184,7 +184,7 @@ ALL: Final[tuple[type[Resource], ...]] = (
 )
 """In the order in which the objects of a manifest are created: a kind comes after those it refers to."""
 
-WRITTEN: Final = ALL[1 : ALL.index(Pod) + 1]
+USER_KINDS: Final = ALL[1 : ALL.index(Pod) + 1]
 """What people write in manifests. Controllers and nodes make the others."""
 
 KINDS: Final[dict[tuple[str, str], type[Resource]]] = {
@@ -194,7 +194,7 @@ KINDS: Final[dict[tuple[str, str], type[Resource]]] = {
 
 BY_KIND: Final[dict[str, type[Resource]]] = {model.__name__: model for model in ALL}
 
-IN_A_LAB: Final[tuple[type[Resource], ...]] = (
+LAB_KINDS: Final[tuple[type[Resource], ...]] = (
     Node,
     *ALL[ALL.index(Vpc) : ALL.index(Service)],
     Namespace,  # its label may name a Subnet
@@ -211,7 +211,7 @@ IN_A_LAB: Final[tuple[type[Resource], ...]] = (
 
 def creation_order(resource: Resource) -> int:
     """Sort by this to create objects: those that others refer to come first."""
-    return IN_A_LAB.index(type(resource))
+    return LAB_KINDS.index(type(resource))
 
 
 def is_namespaced(kind: str) -> bool:
@@ -230,15 +230,15 @@ __all__ = [
     "BY_KIND",
     "DEFAULT_NAMESPACE",
     "GROUP",
-    "IN_A_LAB",
     "KINDS",
     "LABELS",
+    "LAB_KINDS",
     "MAX_ADDRESSES",
     "POOL_PREFIX",
     "RESERVED_DOMAINS",
     "SERVICE_NAME_LABEL",
     "SUBNET_PREFIX",
-    "WRITTEN",
+    "USER_KINDS",
     "AllocationClaim",
     "AllocationClaimSpec",
     "AllocationClaimStatus",
@@ -248,13 +248,14 @@ __all__ = [
     "AllocationPoolSpec",
     "AllocationPoolStatus",
     "AllocationValue",
+    "BuiltinResource",
     "ClaimReference",
     "Column",
     "Condition",
     "ConfigMap",
     "Container",
-    "Core",
     "CoreCondition",
+    "CustomResource",
     "DNSRecord",
     "DNSRecordSpec",
     "DNSRecordStatus",
@@ -291,7 +292,6 @@ __all__ = [
     "NodeStatus",
     "NumberRange",
     "ObjectMeta",
-    "Own",
     "OwnerReference",
     "Pod",
     "PodReference",

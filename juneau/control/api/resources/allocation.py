@@ -16,32 +16,32 @@ from juneau.control.api.resources.meta import (
     Address,
     Cidr,
     Column,
+    CustomResource,
     Key,
     Name,
     ObjectMeta,
     OptionalName,
-    Own,
     OwnerReference,
     Status,
-    Strict,
+    StrictModel,
 )
 
 
-class NumberRange(Strict):
+class NumberRange(StrictModel):
     min: Annotated[int, Field(ge=1)]
     """The first number."""
     max: Annotated[int, Field(ge=1)]
     """The last number."""
 
 
-class IpRange(Strict):
+class IpRange(StrictModel):
     cidrs: Annotated[tuple[Cidr, ...], Field(min_length=1, max_length=64)]
     """Where addresses come from, in this order."""
     excluded: Annotated[tuple[Address, ...], Field(max_length=4096)] = ()
     """Addresses that are never given out."""
 
 
-class AllocationPoolSpec(Strict):
+class AllocationPoolSpec(StrictModel):
     type: Literal["number", "ip"]
     """What the pool contains."""
     strategy: Literal["first-fit"] = "first-fit"
@@ -59,7 +59,7 @@ class AllocationPoolStatus(Status):
     """How many of them are in use."""
 
 
-class AllocationPool(Own):
+class AllocationPool(CustomResource):
     """Numbers or addresses to give out. Made by controllers."""
 
     plural: ClassVar[str] = "allocationpools"
@@ -78,12 +78,12 @@ class AllocationPool(Own):
     """What controllers report."""
 
 
-class PoolReference(Strict):
+class PoolReference(StrictModel):
     name: Name
     """The AllocationPool's name."""
 
 
-class ResourceReference(Strict):
+class ResourceReference(StrictModel):
     api_version: Annotated[str, Field(max_length=253)]
     """The object's apiVersion."""
     kind: Annotated[str, Field(max_length=63)]
@@ -99,7 +99,7 @@ class ResourceReference(Strict):
         return str(Key(self.kind, self.name, self.namespace))
 
 
-class AllocationValue(Strict):
+class AllocationValue(StrictModel):
     number: Annotated[int, Field(ge=0)] = 0
     """A number from a pool of type number; 0: none."""
     ip: Address = ""
@@ -112,7 +112,7 @@ class AllocationValue(Strict):
         return bool(self.ip or self.number)
 
 
-class AllocationClaimSpec(Strict):
+class AllocationClaimSpec(StrictModel):
     pool_refs: Annotated[tuple[PoolReference, ...], Field(min_length=1, max_length=16)]
     """The pools to take a value from, tried in this order."""
     resource_ref: ResourceReference
@@ -132,7 +132,7 @@ class AllocationClaimStatus(Status):
     """The value."""
 
 
-class AllocationClaim(Own):
+class AllocationClaim(CustomResource):
     """Asks for one value of an AllocationPool. Made by controllers."""
 
     plural: ClassVar[str] = "allocationclaims"
@@ -160,14 +160,14 @@ class AllocationClaim(Own):
         return (OwnerReference(**names, controller=True),)
 
 
-class ClaimReference(Strict):
+class ClaimReference(StrictModel):
     name: Name
     """The AllocationClaim's name."""
     uid: OptionalName
     """The AllocationClaim's uid."""
 
 
-class AllocationLeaseSpec(Strict):
+class AllocationLeaseSpec(StrictModel):
     pool_ref: PoolReference
     """The pool that the value belongs to."""
     value: AllocationValue
@@ -176,7 +176,7 @@ class AllocationLeaseSpec(Strict):
     """The claim that uses it."""
 
 
-class AllocationLease(Own):
+class AllocationLease(CustomResource):
     """Marks one value of an AllocationPool as used. Made by controllers."""
 
     plural: ClassVar[str] = "allocationleases"

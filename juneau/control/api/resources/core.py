@@ -12,10 +12,10 @@ from juneau.control.api.resources.meta import (
     AGE,
     ANNOTATION,
     READY,
+    BuiltinResource,
     Column,
-    Core,
     Label,
-    Lenient,
+    LenientModel,
     ObjectMeta,
     OwnerReference,
 )
@@ -34,26 +34,26 @@ NODE_PORTS: Final = f"{ANNOTATION}NodePorts"
 """The type of a condition of each Service of a Vpc that has node ports."""
 
 
-class EnvVar(Lenient):
+class EnvVar(LenientModel):
     name: str
     value: str = ""
     value_from: dict[str, Any] | None = None
 
 
-class VolumeMount(Lenient):
+class VolumeMount(LenientModel):
     name: Label
     mount_path: str
     read_only: bool = False
     sub_path: str = ""
 
 
-class ContainerPort(Lenient):
+class ContainerPort(LenientModel):
     name: str = ""
     container_port: int
     protocol: str = "TCP"
 
 
-class Container(Lenient):
+class Container(LenientModel):
     name: Label
     image: str = ""
     command: list[str] = Field(default_factory=list)
@@ -69,23 +69,23 @@ class Container(Lenient):
     restart_policy: str = ""
 
 
-class Volume(Lenient):
+class Volume(LenientModel):
     name: Label
     empty_dir: dict[str, Any] | None = None
 
 
-class DnsOption(Lenient):
+class DnsOption(LenientModel):
     name: str
     value: str | None = None
 
 
-class DnsConfig(Lenient):
+class DnsConfig(LenientModel):
     nameservers: list[str] = Field(default_factory=list)
     searches: list[str] = Field(default_factory=list)
     options: list[DnsOption] = Field(default_factory=list)
 
 
-class PodSpec(Lenient):
+class PodSpec(LenientModel):
     init_containers: list[Container] = Field(default_factory=list)
     containers: list[Container] = Field(default_factory=list)
     volumes: list[Volume] = Field(default_factory=list)
@@ -106,20 +106,20 @@ class PodSpec(Lenient):
         return self.model_copy(update={"nodeSelector": self.node_labels | {NODE_READY: "true"}})
 
 
-class CoreCondition(Lenient):
+class CoreCondition(LenientModel):
     type: str
     status: str
     reason: str = ""
     message: str = ""
 
 
-class PodStatus(Lenient):
+class PodStatus(LenientModel):
     phase: str = "Pending"
     pod_ip: Annotated[str, Field(alias="podIP")] = ""
     conditions: list[CoreCondition] = Field(default_factory=list)
 
 
-class Pod(Core):
+class Pod(BuiltinResource):
     plural: ClassVar[str] = "pods"
     columns: ClassVar[tuple[Column, ...]] = (
         READY,
@@ -165,7 +165,7 @@ class Pod(Core):
         return any(c.type == "Ready" and c.status == "True" for c in self.status.conditions)
 
 
-class ServicePort(Lenient):
+class ServicePort(LenientModel):
     name: str = ""
     port: Annotated[int, Field(ge=1, le=65535)]
     protocol: Literal["TCP", "UDP", "SCTP"] = "TCP"
@@ -174,15 +174,15 @@ class ServicePort(Lenient):
     app_protocol: str | None = None
 
 
-class ClientIpConfig(Lenient):
+class ClientIpConfig(LenientModel):
     timeout_seconds: int = 10_800
 
 
-class SessionAffinityConfig(Lenient):
+class SessionAffinityConfig(LenientModel):
     client_ip: Annotated[ClientIpConfig, Field(alias="clientIP")] = ClientIpConfig()
 
 
-class ServiceSpec(Lenient):
+class ServiceSpec(LenientModel):
     type: str = "ClusterIP"
     cluster_ip: Annotated[str, Field(alias="clusterIP")] = ""
     ports: list[ServicePort] = Field(default_factory=list)
@@ -198,22 +198,22 @@ class ServiceSpec(Lenient):
     allocate_load_balancer_node_ports: bool | None = None
 
 
-class BalancerAddress(Lenient):
+class BalancerAddress(LenientModel):
     ip: str = ""
     ip_mode: str = "VIP"
     """VIP: packets reach the node with this destination. Proxy: with the node's address and node port."""
 
 
-class BalancerStatus(Lenient):
+class BalancerStatus(LenientModel):
     ingress: tuple[BalancerAddress, ...] = ()
 
 
-class ServiceStatus(Lenient):
+class ServiceStatus(LenientModel):
     conditions: list[CoreCondition] = Field(default_factory=list)
     load_balancer: BalancerStatus | None = None
 
 
-class Service(Core):
+class Service(BuiltinResource):
     plural: ClassVar[str] = "services"
     columns: ClassVar[tuple[Column, ...]] = (
         Column("Type", ".spec.type"),
@@ -289,7 +289,7 @@ class Service(Core):
         return self.spec.session_affinity_config.client_ip.timeout_seconds if affinity else 0
 
 
-class Namespace(Core):
+class Namespace(BuiltinResource):
     plural: ClassVar[str] = "namespaces"
     short_names: ClassVar[tuple[str, ...]] = ("ns",)
     kind: Literal["Namespace"] = "Namespace"
@@ -306,16 +306,16 @@ class Namespace(Core):
         return self.metadata.labels | {NAME_LABEL: self.name}
 
 
-class NodeAddress(Lenient):
+class NodeAddress(LenientModel):
     type: str
     address: str
 
 
-class NodeStatus(Lenient):
+class NodeStatus(LenientModel):
     addresses: list[NodeAddress] = Field(default_factory=list)
 
 
-class Node(Core):
+class Node(BuiltinResource):
     plural: ClassVar[str] = "nodes"
     columns: ClassVar[tuple[Column, ...]] = (
         AGE,
@@ -333,28 +333,28 @@ class Node(Core):
         return next(found, "")
 
 
-class EndpointConditions(Lenient):
+class EndpointConditions(LenientModel):
     ready: bool | None = None
     serving: bool | None = None
     terminating: bool | None = None
 
 
-class TargetReference(Lenient):
+class TargetReference(LenientModel):
     kind: str = ""
     namespace: str = ""
     name: str = ""
 
 
-class Hint(Lenient):
+class Hint(LenientModel):
     name: str = ""
 
 
-class EndpointHints(Lenient):
+class EndpointHints(LenientModel):
     for_nodes: list[Hint] | None = None
     for_zones: list[Hint] | None = None
 
 
-class Endpoint(Lenient):
+class Endpoint(LenientModel):
     addresses: list[str] = Field(default_factory=list)
     conditions: EndpointConditions = Field(default_factory=EndpointConditions)
     target_ref: TargetReference | None = None
@@ -378,14 +378,14 @@ class Endpoint(Lenient):
         return not self.is_ready and conditions.serving is not False and conditions.terminating is True
 
 
-class EndpointPort(Lenient):
+class EndpointPort(LenientModel):
     name: str = ""
     port: int | None = None
     protocol: str = "TCP"
     app_protocol: str | None = None
 
 
-class EndpointSlice(Core):
+class EndpointSlice(BuiltinResource):
     plural: ClassVar[str] = "endpointslices"
     columns: ClassVar[tuple[Column, ...]] = (
         Column("AddressType", ".addressType"),

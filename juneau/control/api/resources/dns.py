@@ -15,15 +15,15 @@ from juneau.control.api.resources.meta import (
     READY,
     REASON_AND_AGE,
     Address,
+    CelRule,
     Column,
+    CustomResource,
     DnsName,
     Label,
     Name,
     ObjectMeta,
-    Own,
-    Rule,
     Status,
-    Strict,
+    StrictModel,
 )
 from juneau.model.cluster import CLUSTER_DOMAIN
 
@@ -60,21 +60,21 @@ Ip: TypeAlias = Annotated[
     IPv4Address,
     BeforeValidator(_ip),
     WithJsonSchema({"type": "string", "maxLength": 15}),
-    Rule("isIP(self) && ip(self).family() == 4", "must be an IPv4 address"),
+    CelRule("isIP(self) && ip(self).family() == 4", "must be an IPv4 address"),
 ]
 
 
-class DNSZoneSpec(Strict):
+class DNSZoneSpec(StrictModel):
     vpc: Annotated[Name, IMMUTABLE]
     """The Vpc whose Pods can resolve the names."""
     domain: Annotated[
-        DnsName, Rule(f"!({_IS_RESERVED})", f"must not be in {', '.join(RESERVED_DOMAINS)}"), IMMUTABLE
+        DnsName, CelRule(f"!({_IS_RESERVED})", f"must not be in {', '.join(RESERVED_DOMAINS)}"), IMMUTABLE
     ]
     """The domain, in lower case and without a final dot, for example shop.internal. If a name is in several
     zones of the Vpc, the one with the longest domain answers."""
 
 
-class DNSZone(Own):
+class DNSZone(CustomResource):
     """A domain whose names only Pods of one Vpc can resolve."""
 
     plural: ClassVar[str] = "dnszones"
@@ -93,26 +93,26 @@ class DNSZone(Own):
     """What controllers report."""
 
 
-class InterfaceSource(Strict):
+class InterfaceSource(StrictModel):
     namespace: Label
     """The namespace of the NetworkInterface, which is that of its Pod."""
     name: Name
     """The name of the NetworkInterface, for example web.eth0 for Pod web."""
 
 
-class EndpointSource(Strict):
+class EndpointSource(StrictModel):
     name: Name
     """The name of the VpcEndpoint."""
 
 
-class PodSource(Strict):
+class PodSource(StrictModel):
     namespace: Label
     """The namespace of the Pods."""
     interface: Literal["eth0"] = "eth0"
     """The interface whose address is used. Pods have no other one."""
     selector: Annotated[
         LabelSelector,
-        Rule(
+        CelRule(
             "has(self.matchLabels) && size(self.matchLabels) > 0"
             " || has(self.matchExpressions) && size(self.matchExpressions) > 0",
             "needs matchLabels or matchExpressions",
@@ -124,7 +124,7 @@ class PodSource(Strict):
         return pod.namespace == self.namespace and self.selector.matches(pod.metadata.labels)
 
 
-class RecordSource(Strict):
+class RecordSource(StrictModel):
     ip: Ip | None = None
     """An IPv4 address. It may be outside the Vpc; juneau does not check whether Pods can reach it."""
     network_interface: InterfaceSource | None = None
@@ -140,7 +140,7 @@ class RecordSource(Strict):
         return [str(field.alias) for name, field in type(self).model_fields.items() if getattr(self, name)]
 
 
-class DNSRecordSpec(Strict):
+class DNSRecordSpec(StrictModel):
     zone: Annotated[Name, IMMUTABLE]
     """The DNSZone that the name is in."""
     name: Annotated[RecordName, IMMUTABLE]
@@ -153,7 +153,7 @@ class DNSRecordSpec(Strict):
         tuple[
             Annotated[
                 RecordSource,
-                Rule(
+                CelRule(
                     "[has(self.ip), has(self.networkInterface), has(self.vpcEndpoint), has(self.podSelector)]"
                     ".exists_one(given, given)",
                     "needs exactly one of ip, networkInterface, vpcEndpoint and podSelector",
@@ -171,7 +171,7 @@ class DNSRecordStatus(Status):
     """The addresses that the name resolves to, sorted and without duplicates."""
 
 
-class DNSRecord(Own):
+class DNSRecord(CustomResource):
     """The addresses of one name in a DNSZone."""
 
     plural: ClassVar[str] = "dnsrecords"

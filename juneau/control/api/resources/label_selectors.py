@@ -7,7 +7,7 @@ from typing import Annotated, Literal, TypeAlias
 
 from pydantic import Field, WithJsonSchema
 
-from juneau.control.api.resources.meta import Rule, Strict
+from juneau.control.api.resources.meta import CelRule, StrictModel
 from juneau.model.netpol.semantics import Requirement
 
 LabelKey: TypeAlias = Annotated[str, Field(min_length=1, max_length=317)]
@@ -24,7 +24,7 @@ Labels: TypeAlias = Annotated[
 ]
 
 
-class LabelRequirement(Strict):
+class LabelRequirement(StrictModel):
     key: LabelKey
     """The name of a label."""
     operator: Literal["In", "NotIn", "Exists", "DoesNotExist"]
@@ -40,14 +40,14 @@ class LabelRequirement(Strict):
         return bool(self.values) == (self.operator in ("In", "NotIn"))
 
 
-class LabelSelector(Strict):
+class LabelSelector(StrictModel):
     match_labels: Labels = Field(default_factory=dict)
     """Labels that the objects have."""
     match_expressions: Annotated[
         tuple[
             Annotated[
                 LabelRequirement,
-                Rule(
+                CelRule(
                     "(self.operator in ['In', 'NotIn']) == (has(self.values) && size(self.values) > 0)",
                     "needs values with In and NotIn, and none with Exists and DoesNotExist",
                 ),

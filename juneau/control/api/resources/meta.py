@@ -70,7 +70,7 @@ def _cidr(value: object) -> IPv4Network:
 
 
 @dataclass(frozen=True, slots=True)
-class Rule:
+class CelRule:
     """A condition on a field that the API server checks. It stands in the field's `Annotated`."""
 
     expression: str
@@ -92,16 +92,16 @@ class Rule:
         }
 
 
-IMMUTABLE: Final = Rule(
+IMMUTABLE: Final = CelRule(
     "self == oldSelf", "cannot be changed (create another object instead)", "Cannot be changed."
 )
 
 
-def prefix_in(allowed: range) -> Rule:
+def prefix_in(allowed: range) -> CelRule:
     """Allow only CIDRs with these prefix lengths."""
     text = f"/{allowed[0]} to /{allowed[-1]}"
     length = "cidr(self).prefixLength()"
-    return Rule(
+    return CelRule(
         f"!isCIDR(self) || ({length} >= {allowed[0]} && {length} <= {allowed[-1]})",
         f"needs a prefix of {text}",
         f"The prefix is {text}.",
@@ -126,7 +126,7 @@ Cidr: TypeAlias = Annotated[
     IPv4Network,
     BeforeValidator(_cidr),
     WithJsonSchema({"type": "string", "maxLength": 18}),
-    Rule(
+    CelRule(
         # As text: Kubernetes 1.31 knows no bound for the cost of comparing two CIDRs or addresses.
         "isCIDR(self) && cidr(self).ip().family() == 4 && string(cidr(self).masked()) == self",
         "must be an IPv4 CIDR without host bits, for example 10.80.0.0/24",
@@ -140,19 +140,19 @@ Address: TypeAlias = Annotated[str, Field(max_length=15, pattern=r"^([0-9]{1,3}(
 MacText: TypeAlias = Annotated[str, Field(max_length=17, pattern="^([0-9a-f]{2}(:[0-9a-f]{2}){5})?$")]
 
 
-class Strict(BaseModel):
+class StrictModel(BaseModel):
     """Refuses unknown fields: a misspelt field of our own kinds could silently open or close a network."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, alias_generator=to_camel, populate_by_name=True)
 
 
-class Lenient(BaseModel):
+class LenientModel(BaseModel):
     """Keeps unknown fields: Kubernetes' own kinds have many that juneau does not use but must not lose."""
 
     model_config = ConfigDict(extra="allow", frozen=True, alias_generator=to_camel, populate_by_name=True)
 
 
-class OwnerReference(Lenient):
+class OwnerReference(LenientModel):
     api_version: str
     kind: str
     name: str
@@ -160,7 +160,7 @@ class OwnerReference(Lenient):
     controller: bool = False
 
 
-class ObjectMeta(Lenient):
+class ObjectMeta(LenientModel):
     """The store writes `uid`, `resource_version`, `generation` and the times."""
 
     name: Subdomain
@@ -180,7 +180,7 @@ class ObjectMeta(Lenient):
         return self.annotations.get(ANNOTATION + key, "")
 
 
-class Condition(Strict):
+class Condition(StrictModel):
     type: Annotated[str, Field(min_length=1, max_length=316)]
     """The aspect of the object's state, for example Ready."""
     status: Literal["True", "False", "Unknown"]
@@ -195,7 +195,7 @@ class Condition(Strict):
     """When `status` changed last."""
 
 
-class Status(Strict):
+class Status(StrictModel):
     """What controllers report of one of our objects."""
 
     observed_generation: Annotated[int, Field(ge=0)] = 0
@@ -339,14 +339,14 @@ class Resource(BaseModel):
         return any(reference.uid == owner.metadata.uid for reference in self.owners)
 
 
-class Own(Resource, Strict):
+class CustomResource(Resource, StrictModel):
     """Base of juneau's own kinds; cluster-scoped unless they say otherwise."""
 
     _omits_defaults: ClassVar[bool] = True
     api_version: Literal["juneau.loutres.me/v1alpha1"] = API_VERSION
 
 
-class Core(Resource, Lenient):
+class BuiltinResource(Resource, LenientModel):
     """Base of Kubernetes' kinds."""
 
     api_version: Literal["v1"] = "v1"

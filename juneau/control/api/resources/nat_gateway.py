@@ -12,15 +12,15 @@ from juneau.control.api.resources.meta import (
     REASON_AND_AGE,
     Cidr,
     Column,
+    CustomResource,
     Name,
     ObjectMeta,
-    Own,
     Status,
-    Strict,
+    StrictModel,
 )
 
 
-class NATGatewaySpec(Strict):
+class NATGatewaySpec(StrictModel):
     vpc: Annotated[Name, IMMUTABLE]
     """The Vpc whose RouteTables may use the gateway."""
     allowed_private_cidrs: Annotated[tuple[Cidr, ...], Field(alias="allowedPrivateCIDRs", max_length=64)] = ()
@@ -34,7 +34,7 @@ class NATGatewayStatus(Status):
     """The number of its table of destinations in the data path; 0: none yet."""
 
 
-class NATGateway(Own):
+class NATGateway(CustomResource):
     """Lets Pods of a Vpc call servers outside the cluster, from the address of their node. Their RouteTable
     also needs a route of type natGateway."""
 

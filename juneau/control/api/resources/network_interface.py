@@ -13,13 +13,13 @@ from juneau.control.api.resources.meta import (
     REASON_AND_AGE,
     Address,
     Column,
+    CustomResource,
     MacText,
     Name,
     ObjectMeta,
     OptionalName,
-    Own,
     Status,
-    Strict,
+    StrictModel,
 )
 
 NAMESPACE_ALLOWED: Final = "NamespaceAllowed"
@@ -31,7 +31,7 @@ _PodLabels: TypeAlias = Annotated[
 ]
 
 
-class PodReference(Strict):
+class PodReference(StrictModel):
     name: Name
     """The Pod's name."""
     uid: OptionalName = ""
@@ -40,7 +40,7 @@ class PodReference(Strict):
     """The name of the interface inside the Pod."""
 
 
-class NetworkInterfaceSpec(Strict):
+class NetworkInterfaceSpec(StrictModel):
     pod_ref: PodReference
     """The Pod that the interface is for."""
     node_name: OptionalName = ""
@@ -51,7 +51,7 @@ class NetworkInterfaceSpec(Strict):
     """The address that the Pod asks for; empty: any free one."""
 
 
-class NamedPort(Strict):
+class NamedPort(StrictModel):
     name: Annotated[str, Field(json_schema_extra={"maxLength": 15})]
     """The port's name."""
     protocol: Annotated[str, Field(json_schema_extra={"maxLength": 4})] = "TCP"
@@ -71,7 +71,7 @@ class NetworkInterfaceStatus(Status):
     """The Pod's ports that have names, for the same purpose."""
 
 
-class NetworkInterface(Own):
+class NetworkInterface(CustomResource):
     """The interface of a Pod in a Subnet. Made by controllers."""
 
     plural: ClassVar[str] = "networkinterfaces"
@@ -93,7 +93,7 @@ class NetworkInterface(Own):
     """What controllers report."""
 
 
-class NetworkEndpointSpec(Strict):
+class NetworkEndpointSpec(StrictModel):
     type: Annotated[Literal["Pod"], Field(alias="kind")] = "Pod"
     """What has the address."""
     node_name: Name
@@ -110,7 +110,7 @@ class NetworkEndpointSpec(Strict):
     """The node's end of the interface."""
 
 
-class NetworkEndpoint(Own):
+class NetworkEndpoint(CustomResource):
     """A connected interface. Written by the node; from it, other nodes learn where an address is."""
 
     plural: ClassVar[str] = "networkendpoints"
@@ -130,7 +130,7 @@ class NetworkEndpoint(Own):
     """Not used."""
 
 
-class ServiceNATAttachmentSpec(Strict):
+class ServiceNATAttachmentSpec(StrictModel):
     node_name: Annotated[Name, IMMUTABLE]
     """The node."""
     vpc: Annotated[Name, IMMUTABLE]
@@ -142,7 +142,7 @@ class ServiceNATAttachmentStatus(Status):
     """The source address that Services of the Vpc see for calls from other Vpcs through this node."""
 
 
-class ServiceNATAttachment(Own):
+class ServiceNATAttachment(CustomResource):
     """The source address of one node for calls to Services of a provider Vpc. Made by controllers."""
 
     plural: ClassVar[str] = "servicenatattachments"

@@ -10,10 +10,10 @@ from typing import Annotated, ClassVar, Literal
 
 from pydantic import Field, StrictInt, StrictStr
 
-from juneau.control.api.resources.meta import AGE, Column, Core, ObjectMeta, Strict
+from juneau.control.api.resources.meta import AGE, BuiltinResource, Column, ObjectMeta, StrictModel
 
 
-class PolicyRequirement(Strict):
+class PolicyRequirement(StrictModel):
     key: str = ""
     """The name of a label."""
     operator: str = ""
@@ -22,21 +22,21 @@ class PolicyRequirement(Strict):
     """Values for In and NotIn."""
 
 
-class PolicySelector(Strict):
+class PolicySelector(StrictModel):
     match_labels: dict[str, str] = Field(default_factory=dict)
     """Labels that the objects have."""
     match_expressions: tuple[PolicyRequirement, ...] = ()
     """Further conditions. All must be true."""
 
 
-class IpBlock(Strict):
+class IpBlock(StrictModel):
     cidr: str = ""
     """The addresses."""
     without: Annotated[tuple[str, ...], Field(alias="except")] = ()
     """Parts of `cidr` that this block leaves out."""
 
 
-class PolicyPeer(Strict):
+class PolicyPeer(StrictModel):
     pod_selector: PolicySelector | None = None
     """Pods; without `namespaceSelector`, those of the policy's namespace."""
     namespace_selector: PolicySelector | None = None
@@ -45,7 +45,7 @@ class PolicyPeer(Strict):
     """Addresses, as the selected Pod sees them."""
 
 
-class PolicyPort(Strict):
+class PolicyPort(StrictModel):
     protocol: str = "TCP"
     """TCP, UDP or SCTP."""
     port: StrictInt | StrictStr | None = None
@@ -54,21 +54,21 @@ class PolicyPort(Strict):
     """The last port of a range that begins with `port`."""
 
 
-class IngressRule(Strict):
+class IngressRule(StrictModel):
     peers: Annotated[tuple[PolicyPeer, ...], Field(alias="from")] = ()
     """Who may call. Empty: everybody."""
     ports: tuple[PolicyPort, ...] = ()
     """Empty: all ports and protocols."""
 
 
-class EgressRule(Strict):
+class EgressRule(StrictModel):
     peers: Annotated[tuple[PolicyPeer, ...], Field(alias="to")] = ()
     """Who may be called. Empty: everybody."""
     ports: tuple[PolicyPort, ...] = ()
     """Empty: all ports and protocols."""
 
 
-class NetworkPolicySpec(Strict):
+class NetworkPolicySpec(StrictModel):
     pod_selector: PolicySelector = Field(default_factory=PolicySelector)
     """The Pods of the namespace that the policy isolates. Empty: all."""
     policy_types: tuple[str, ...] = ()
@@ -84,7 +84,7 @@ class NetworkPolicySpec(Strict):
         return self.policy_types or (("Ingress", "Egress") if self.egress else ("Ingress",))
 
 
-class NetworkPolicy(Core):
+class NetworkPolicy(BuiltinResource):
     """Limits the connections of some Pods of a namespace."""
 
     plural: ClassVar[str] = "networkpolicies"

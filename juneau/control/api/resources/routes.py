@@ -12,13 +12,13 @@ from juneau.control.api.resources.meta import (
     REASON_AND_AGE,
     Cidr,
     Column,
+    CustomResource,
     Key,
     Name,
     ObjectMeta,
     OptionalName,
-    Own,
     Status,
-    Strict,
+    StrictModel,
 )
 
 ViaType: TypeAlias = Literal[
@@ -31,7 +31,7 @@ MAX_RESOLVED_ROUTES: Final = 4096
 _ROUTES: Final = Column("Routes-Active", '.status.conditions[?(@.type=="RoutesActive")].status')
 
 
-class Via(Strict):
+class Via(StrictModel):
     type: ViaType
     """Where packets go. The types connected, service and vpcEndpoint are added by the controller; a route
     that you write with one of them is ignored."""
@@ -43,7 +43,7 @@ class Via(Strict):
     """With type natGateway: the NATGateway."""
 
 
-class Route(Strict):
+class Route(StrictModel):
     dst: Cidr
     """The destinations of this route. With type vpcPeering, exactly the CIDR of a Subnet on the other
     side."""
@@ -51,14 +51,14 @@ class Route(Strict):
     """Where packets to these destinations go."""
 
 
-class RouteTableSpec(Strict):
+class RouteTableSpec(StrictModel):
     vpc: Annotated[Name, IMMUTABLE]
     """The Vpc that the table belongs to."""
     routes: Annotated[tuple[Route, ...], Field(max_length=256)] = ()
     """Routes beside those that the controller adds. If two have the same destination, the first counts."""
 
 
-class ResolvedRoute(Strict):
+class ResolvedRoute(StrictModel):
     dst: Cidr
     """The destinations of this route."""
     subnet: OptionalName = ""
@@ -78,7 +78,7 @@ class RouteTableStatus(Status):
     """All routes of the table, with those that the controller added."""
 
 
-class RouteTable(Own):
+class RouteTable(CustomResource):
     """Where packets of the Subnets that use this table go. The main table of a Vpc has the Vpc's name."""
 
     plural: ClassVar[str] = "routetables"
@@ -91,7 +91,7 @@ class RouteTable(Own):
     """What controllers report."""
 
 
-class VpcPeeringSpec(Strict):
+class VpcPeeringSpec(StrictModel):
     vpcs: Annotated[tuple[Name, ...], Field(min_length=2, max_length=2), IMMUTABLE]
     """The two Vpcs. Their Subnets must not overlap."""
 
@@ -101,7 +101,7 @@ class VpcPeeringSpec(Strict):
         return other if vpc == one else one if vpc == other else ""
 
 
-class VpcPeering(Own):
+class VpcPeering(CustomResource):
     """Connects two Vpcs. Each side also needs routes of type vpcPeering."""
 
     plural: ClassVar[str] = "vpcpeerings"
@@ -114,7 +114,7 @@ class VpcPeering(Own):
     """What controllers report."""
 
 
-class TransitGatewaySpec(Strict):
+class TransitGatewaySpec(StrictModel):
     """No fields: TransitGatewayAttachments say which Vpcs are connected."""
 
 
@@ -123,7 +123,7 @@ class TransitGatewayStatus(Status):
     """The TransitGatewayRouteTable of attachments that name no other one."""
 
 
-class TransitGateway(Own):
+class TransitGateway(CustomResource):
     """Connects any number of Vpcs. Each of them has a TransitGatewayAttachment."""
 
     plural: ClassVar[str] = "transitgateways"
@@ -137,7 +137,7 @@ class TransitGateway(Own):
     """What controllers report."""
 
 
-class TransitGatewayAttachmentSpec(Strict):
+class TransitGatewayAttachmentSpec(StrictModel):
     transit_gateway: Annotated[Name, IMMUTABLE]
     """The TransitGateway."""
     vpc: Annotated[Name, IMMUTABLE]
@@ -149,7 +149,7 @@ class TransitGatewayAttachmentSpec(Strict):
     default table."""
 
 
-class TransitGatewayAttachment(Own):
+class TransitGatewayAttachment(CustomResource):
     """Connects a Vpc to a TransitGateway."""
 
     plural: ClassVar[str] = "transitgatewayattachments"
@@ -184,21 +184,21 @@ class TransitGatewayAttachment(Own):
         )
 
 
-class TransitRoute(Strict):
+class TransitRoute(StrictModel):
     dst: Cidr
     """The destinations of this route."""
     attachment: OptionalName = ""
     """The TransitGatewayAttachment of the Vpc that packets go to; empty: packets are dropped."""
 
 
-class TransitGatewayRouteTableSpec(Strict):
+class TransitGatewayRouteTableSpec(StrictModel):
     transit_gateway: Annotated[Name, IMMUTABLE]
     """The TransitGateway that the table belongs to."""
     routes: Annotated[tuple[TransitRoute, ...], Field(max_length=256)] = ()
     """Routes beside the propagated ones. They win over propagated routes to the same destination."""
 
 
-class ResolvedTransitRoute(Strict):
+class ResolvedTransitRoute(StrictModel):
     dst: Cidr
     """The destinations of this route."""
     attachment: OptionalName = ""
@@ -220,7 +220,7 @@ class TransitGatewayRouteTableStatus(Status):
     """All routes of the table."""
 
 
-class TransitGatewayRouteTable(Own):
+class TransitGatewayRouteTable(CustomResource):
     """Where packets go that reach a TransitGateway. The default table has the name of the gateway."""
 
     plural: ClassVar[str] = "transitgatewayroutetables"

@@ -13,16 +13,16 @@ from juneau.control.api.resources.meta import (
     READY,
     REASON_AND_AGE,
     Address,
+    CelRule,
     Cidr,
     Column,
+    CustomResource,
     MacText,
     Name,
     ObjectMeta,
     OptionalName,
-    Own,
-    Rule,
     Status,
-    Strict,
+    StrictModel,
     prefix_in,
 )
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
@@ -30,7 +30,7 @@ from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 SUBNET_PREFIX: Final = range(16, 29)
 POOL_PREFIX: Final = range(16, 33)
 
-_NO_OVERLAPS: Final = Rule(
+_NO_OVERLAPS: Final = CelRule(
     "!self.all(a, isCIDR(a))"
     " || self.all(a, self.exists_one(b, cidr(b).containsCIDR(a) || cidr(a).containsCIDR(b)))",
     "CIDRs must not overlap",
@@ -50,7 +50,7 @@ ServiceSettingsMap: TypeAlias = Annotated[
 """The webhook checks the settings, because each service has its own fields."""
 
 
-class Provider(Strict):
+class Provider(StrictModel):
     nat_source_subnet: Name
     """The Subnet of this Vpc from which each node takes its source address for calls from other Vpcs."""
     node_ports: bool = False
@@ -58,14 +58,14 @@ class Provider(Strict):
     Vpc can then open it to all who reach a node."""
 
 
-class VpcService(Strict):
+class VpcService(StrictModel):
     provider: Provider | None = None
     """Lets other Vpcs call the Services of this Vpc."""
     consume: bool = False
     """Lets Pods call shared Services of other Vpcs."""
 
 
-class EndpointPool(Strict):
+class EndpointPool(StrictModel):
     cidrs: Annotated[
         tuple[Annotated[Cidr, prefix_in(POOL_PREFIX)], ...],
         Field(min_length=1, max_length=64, json_schema_extra=LIST_WITHOUT_DUPLICATES),
@@ -74,7 +74,7 @@ class EndpointPool(Strict):
     """IPv4 CIDRs outside all Subnets of the Vpc."""
 
 
-class VpcSpec(Strict):
+class VpcSpec(StrictModel):
     service: VpcService | None = None
     """How Pods use Kubernetes Services. Without it, they reach none except through VpcEndpoints."""
     api_server: bool = False
@@ -111,7 +111,7 @@ class VpcStatus(Status):
     """Whether some namespaces may not use the Vpc."""
 
 
-class Vpc(Own):
+class Vpc(CustomResource):
     """A private network. Addresses of different Vpcs may overlap."""
 
     plural: ClassVar[str] = "vpcs"
@@ -128,7 +128,7 @@ class Vpc(Own):
     """What controllers report."""
 
 
-class SubnetSpec(Strict):
+class SubnetSpec(StrictModel):
     vpc: Annotated[Name, IMMUTABLE]
     """The Vpc that the Subnet belongs to."""
     cidr: Annotated[Cidr, prefix_in(SUBNET_PREFIX), IMMUTABLE]
@@ -145,7 +145,7 @@ class SubnetSpec(Strict):
     all that it allows."""
 
 
-class ServiceAddressStatus(Strict):
+class ServiceAddressStatus(StrictModel):
     name: Name
     """Name of the service package, for example dns."""
     address: Address
@@ -176,7 +176,7 @@ class SubnetStatus(Status):
     They come from the chart's podCIDR and extraPodCIDRs, and take precedence over spec.cidr."""
 
 
-class Subnet(Own):
+class Subnet(CustomResource):
     """A range of addresses of a Vpc, in which Pods get theirs."""
 
     plural: ClassVar[str] = "subnets"

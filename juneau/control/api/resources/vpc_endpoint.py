@@ -13,25 +13,25 @@ from juneau.control.api.resources.meta import (
     REASON_AND_AGE,
     Address,
     Column,
+    CustomResource,
     DnsName,
     Label,
     Name,
     ObjectMeta,
     OptionalName,
-    Own,
     Status,
-    Strict,
+    StrictModel,
 )
 
 
-class ServiceReference(Strict):
+class ServiceReference(StrictModel):
     namespace: Label
     """The Service's namespace."""
     name: Label
     """The Service's name."""
 
 
-class VpcEndpointSpec(Strict):
+class VpcEndpointSpec(StrictModel):
     vpc: Annotated[Name, IMMUTABLE]
     """The Vpc whose Pods may use the endpoint."""
     service: ServiceReference
@@ -53,7 +53,7 @@ class VpcEndpointStatus(Status):
     """The AllocationClaim that holds the address."""
 
 
-class VpcEndpoint(Own):
+class VpcEndpoint(CustomResource):
     """Puts one Kubernetes Service behind an address of a Vpc."""
 
     plural: ClassVar[str] = "vpcendpoints"

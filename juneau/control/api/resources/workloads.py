@@ -11,7 +11,7 @@ from typing import Annotated, Any, ClassVar, Final, Literal, TypeAlias
 from pydantic import AfterValidator, Field
 
 from juneau.control.api.resources.core import CoreCondition, PodSpec
-from juneau.control.api.resources.meta import AGE, Column, Core, Lenient, ObjectMeta
+from juneau.control.api.resources.meta import AGE, BuiltinResource, Column, LenientModel, ObjectMeta
 
 
 def _base64(text: str) -> str:
@@ -30,7 +30,7 @@ Base64: TypeAlias = Annotated[str, AfterValidator(_base64)]
 Count: TypeAlias = Annotated[int, Field(ge=0)]
 
 
-class ConfigMap(Core):
+class ConfigMap(BuiltinResource):
     plural: ClassVar[str] = "configmaps"
     short_names: ClassVar[tuple[str, ...]] = ("cm",)
     namespaced: ClassVar[bool] = True
@@ -44,7 +44,7 @@ class ConfigMap(Core):
         return _content(self.binary_data, self.data)
 
 
-class Secret(Core):
+class Secret(BuiltinResource):
     plural: ClassVar[str] = "secrets"
     columns: ClassVar[tuple[Column, ...]] = (Column("Type", ".type"), AGE)
     namespaced: ClassVar[bool] = True
@@ -63,28 +63,28 @@ def _content(encoded: dict[str, str], plain: dict[str, str]) -> dict[str, bytes]
     return {key: _decoded(text) for key, text in encoded.items()} | {k: v.encode() for k, v in plain.items()}
 
 
-class TemplateMeta(Lenient):
+class TemplateMeta(LenientModel):
     labels: dict[str, str] = Field(default_factory=dict)
     annotations: dict[str, str] = Field(default_factory=dict)
 
 
-class PodTemplate(Lenient):
+class PodTemplate(LenientModel):
     metadata: TemplateMeta = Field(default_factory=TemplateMeta)
     spec: PodSpec
 
 
-class Selector(Lenient):
+class Selector(LenientModel):
     match_labels: dict[str, str] = Field(default_factory=dict)
     match_expressions: list[dict[str, Any]] = Field(default_factory=list)
 
 
-class ReplicasSpec(Lenient):
+class ReplicasSpec(LenientModel):
     replicas: Count = 1
     selector: Selector
     template: PodTemplate
 
 
-class ReplicasStatus(Lenient):
+class ReplicasStatus(LenientModel):
     observed_generation: int = 0
     replicas: int = 0
     ready_replicas: int = 0
@@ -94,7 +94,7 @@ class ReplicasStatus(Lenient):
 _REPLICAS: Final = (Column("Replicas", ".spec.replicas"), Column("Ready", ".status.readyReplicas"), AGE)
 
 
-class Deployment(Core):
+class Deployment(BuiltinResource):
     plural: ClassVar[str] = "deployments"
     short_names: ClassVar[tuple[str, ...]] = ("deploy",)
     columns: ClassVar[tuple[Column, ...]] = _REPLICAS
@@ -106,11 +106,11 @@ class Deployment(Core):
     status: ReplicasStatus = Field(default_factory=ReplicasStatus)
 
 
-class ClaimTemplate(Lenient):
+class ClaimTemplate(LenientModel):
     metadata: ObjectMeta
 
 
-class Ordinals(Lenient):
+class Ordinals(LenientModel):
     start: Count = 0
 
 
@@ -121,7 +121,7 @@ class StatefulSetSpec(ReplicasSpec):
     ordinals: Ordinals = Field(default_factory=Ordinals)
 
 
-class StatefulSet(Core):
+class StatefulSet(BuiltinResource):
     plural: ClassVar[str] = "statefulsets"
     short_names: ClassVar[tuple[str, ...]] = ("sts",)
     columns: ClassVar[tuple[Column, ...]] = _REPLICAS
@@ -133,7 +133,7 @@ class StatefulSet(Core):
     status: ReplicasStatus = Field(default_factory=ReplicasStatus)
 
 
-class JobSpec(Lenient):
+class JobSpec(LenientModel):
     template: PodTemplate
     completions: Count | None = None
     """None: the Job is complete when its Pods have ended and one of them has succeeded."""
@@ -142,14 +142,14 @@ class JobSpec(Lenient):
     suspend: bool = False
 
 
-class JobStatus(Lenient):
+class JobStatus(LenientModel):
     active: int = 0
     succeeded: int = 0
     failed: int = 0
     conditions: list[CoreCondition] = Field(default_factory=list)
 
 
-class Job(Core):
+class Job(BuiltinResource):
     plural: ClassVar[str] = "jobs"
     columns: ClassVar[tuple[Column, ...]] = (
         Column("Status", '.status.conditions[?(@.status=="True")].type'),

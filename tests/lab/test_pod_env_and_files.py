@@ -9,7 +9,7 @@ from workload_text import manifest, pod_spec
 
 from juneau.control import manifests
 from juneau.control.api.graph.objects import Objects
-from juneau.lab.pods.env_and_files import File, Invalid, expand
+from juneau.lab.pods.env_and_files import InvalidReference, VolumeFile, expand
 from juneau.lab.pods.plan import PodPlan, make_plan
 
 SOURCES = (
@@ -105,17 +105,21 @@ def test_files_of_volumes():
     mounts = [{"name": name, "mountPath": f"/{name}"} for name in ("one", "two")]
     found = plan(pod_spec(spec={"volumes": volumes}, volumeMounts=mounts))
     assert found.files == {
-        "one": {"A": File(b"1", 0o755), "B": File(b"$(A)", 0o755), "zero": File(b"\0", 0o755)},
-        "two": {"in/key": File(b"sesame", 0o400), "labels": File(b'a="b"', 0o644)},
+        "one": {
+            "A": VolumeFile(b"1", 0o755),
+            "B": VolumeFile(b"$(A)", 0o755),
+            "zero": VolumeFile(b"\0", 0o755),
+        },
+        "two": {"in/key": VolumeFile(b"sesame", 0o400), "labels": VolumeFile(b'a="b"', 0o644)},
     }
     assert all(mount.read_only for mount in found.containers[0].mounts)
 
 
 def test_what_cannot_be_given_is_an_error():
-    with pytest.raises(Invalid, match="variable zero has a zero byte"):
+    with pytest.raises(InvalidReference, match="variable zero has a zero byte"):
         variables(envFrom=[{"configMapRef": {"name": "c"}}])
     mount = {"name": "v", "mountPath": "/v", "subPathExpr": "$(UP)/x"}
-    with pytest.raises(Invalid, match="not inside the volume"):
+    with pytest.raises(InvalidReference, match="not inside the volume"):
         plan(
             pod_spec(
                 spec={"volumes": [{"name": "v"}]}, env=[{"name": "UP", "value": ".."}], volumeMounts=[mount]

@@ -17,16 +17,16 @@ from subprocess import PIPE
 
 import pytest
 from figures import effort, measure
+from isolated_host import isolated_host
 from large_objects import WORST, Place
 from manifest_text import ours, pod, service, subnet, vpc
-from own_machine import own_machine
 from waiting import wait_until
 
 from juneau.node.observe import client
 
 pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.measures]
 
-NEIGHBOUR = str(Path(__file__).with_name("neighbour_tenant.py"))
+NEIGHBOUR = str(Path(__file__).with_name("neighbour_tenant_client.py"))
 SPEC = "{service: {consume: true}, virtualServices: {dns: {upstreams: []}}}"
 OPEN = "{service: {provider: {natSourceSubnet: %s, nodePorts: true}}}"
 BOB = (
@@ -59,7 +59,7 @@ def tenant(kind):
 
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory):
-    with own_machine(tmp_path_factory.mktemp("worst")) as lab:
+    with isolated_host(tmp_path_factory.mktemp("worst")) as lab:
         lab.up("---\n".join([*BOB, *(each for kind in WORST for each in tenant(kind))]))
         yield lab
 

@@ -19,7 +19,7 @@ from juneau.node.linux.netns import run_inside
 T = TypeVar("T")
 
 
-class OwnMachine(LabCli):
+class IsolatedHost(LabCli):
     """Its commands run in the namespace."""
 
     @property
@@ -43,8 +43,8 @@ class OwnMachine(LabCli):
 
 
 @contextmanager
-def own_machine(folder: Path) -> Iterator[OwnMachine]:
-    lab = OwnMachine(folder)
+def isolated_host(folder: Path) -> Iterator[IsolatedHost]:
+    lab = IsolatedHost(folder)
     namespaces.create(lab.netns)
     try:
         lab.shell("ip link set lo up")

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from juneau.lab.settings import lab_settings
-from juneau.lab.state import Busy, LabError, PodRecord, Record, StateDir, find, find_pod, started_at
+from juneau.lab.state import LabBusy, LabError, LabRecord, PodRecord, StateDir, find, find_pod, started_at
 
 
 @pytest.fixture
@@ -28,8 +28,8 @@ def pod(namespace: str, name: str) -> PodRecord:
     )
 
 
-def record() -> Record:
-    return Record("lab", 1, "2026-01-01T00:00:00+00:00", "ready", "tap", "/pins")
+def record() -> LabRecord:
+    return LabRecord("lab", 1, "2026-01-01T00:00:00+00:00", "ready", "tap", "/pins")
 
 
 @pytest.mark.root
@@ -67,7 +67,7 @@ def test_only_one_process_can_lock_a_lab(folder: Path):
     assert not state.busy
     with state.locked():
         assert state.busy
-        with pytest.raises(Busy), StateDir(state.path).locked():
+        with pytest.raises(LabBusy), StateDir(state.path).locked():
             pass
     assert not state.busy
 
@@ -92,7 +92,7 @@ def test_the_lock_file_of_a_removed_folder_does_not_count(folder: Path, monkeypa
     stale = state._open_lock()
     state.remove()
     monkeypatch.setattr(state, "_open_lock", lambda: stale)
-    with pytest.raises(Busy), state.locked():
+    with pytest.raises(LabBusy), state.locked():
         pass
 
 
@@ -101,7 +101,7 @@ def test_the_lock_covers_the_name_in_every_folder(folder: Path, tmp_path: Path):
     """The names of kernel objects contain the lab's name, but not its folder."""
     other = StateDir(tmp_path / "elsewhere" / folder.name)
     with StateDir(folder).locked():
-        with pytest.raises(Busy), other.locked():
+        with pytest.raises(LabBusy), other.locked():
             pass
         assert not other.path.exists(), "the failed attempt leaves no folder"
     with other.locked():

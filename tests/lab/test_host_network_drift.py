@@ -39,7 +39,11 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LabCli]:
     lab = LabCli(tmp_path_factory.mktemp("shared"))
     kubelet = {"hostNetwork": True, "containers": [{"name": "main", "image": "none", "command": SLEEP}]}
     pods = [probed("green", "20030=8080", 8080), pod("kubelet", spec=json.dumps(kubelet))]
-    lab.up("---\n".join([TWO_VPCS, *pods]), "--service", f"{Path(__file__).parent}/neighbour.py:Neighbour")
+    lab.up(
+        "---\n".join([TWO_VPCS, *pods]),
+        "--service",
+        f"{Path(__file__).parent}/well_behaved_service.py:Neighbour",
+    )
     wait_until(lambda: call(lab, "kubelet", ADDRESS, 20030).startswith("green"))
     yield lab
     lab.ok("lab", "down")

@@ -19,7 +19,7 @@ SERVICES = (
     EXAMPLES / "aiohttp_app.py:AiohttpApp",
     EXAMPLES / "asgi_app.py:AsgiApp",
     EXAMPLES / "smtp.py:Smtp",
-    Path(__file__).with_name("foreign.py:StartTls"),
+    Path(__file__).with_name("starttls_service.py:StartTls"),
 )
 AIOHTTP, UVICORN, SMTP, STREAMS = (f"10.80.0.{offset}" for offset in (3, 4, 5, 6))
 CONNECTS = ("-w", "%{num_connects}\\n")

@@ -13,14 +13,14 @@ import dns.message
 import dns.rrset
 import pytest
 from figures import measure_seconds
+from isolated_host import IsolatedHost, isolated_host
 from labcli import TWO_VPCS, LabCli, pod
 from manifest_text import subnet, vpc
-from own_machine import OwnMachine, own_machine
 from waiting import wait_until
 
 pytestmark = pytest.mark.root
 
-FILE = Path(__file__).with_name("greet.py")
+FILE = Path(__file__).with_name("configurable_services.py")
 SERVICES = ("--service", f"{FILE}:Greet", "--service", f"{FILE}:Spare")
 CLIENT = """
 import socket, sys
@@ -35,13 +35,15 @@ for line in sys.stdin:
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LabCli]:
     pods = pod("blue", "blue", "10.80.0.10") + pod("green", "green", "10.80.0.10")
-    with own_machine(tmp_path_factory.mktemp("settings")) as lab:  # so the machine's DNS server is not asked
+    with isolated_host(
+        tmp_path_factory.mktemp("settings")
+    ) as lab:  # so the machine's DNS server is not asked
         lab.up(TWO_VPCS + pods, *SERVICES)
         yield lab
 
 
 @pytest.fixture
-def upstream(shared: OwnMachine) -> Iterator[int]:
+def upstream(shared: IsolatedHost) -> Iterator[int]:
     """A DNS server on the node that answers every question with 192.0.2.53. Yields its port."""
     sock = shared.inside(lambda: socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
     sock.bind(("127.0.0.1", 0))

@@ -18,7 +18,7 @@ both = pytest.mark.parametrize("where", ["blue", "green"])
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LabCli]:
     lab = LabCli(tmp_path_factory.mktemp("unchanged"))
-    file = Path(__file__).with_name("unchanged.py")
+    file = Path(__file__).with_name("third_party_servers.py")
     pods = pod("blue", "blue", "10.80.0.20") + pod("green", "green", "10.80.0.20")
     status = lab.up(TWO_VPCS + pods, *(part for name in SERVERS for part in ("--service", f"{file}:{name}")))
     rows = [row for row in status["services"] if row["service"] != "dns"]
