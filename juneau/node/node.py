@@ -121,7 +121,7 @@ class Node:
             await self._writer.resync(view, [*nics, host] if host else nics, failed)
             self._start_backlogs()
             with postponed(PlaneError, failed):
-                await self._host_network.follow(view, is_applied=True)
+                await self._host_network.update(view, is_resync=True)
             with postponed(PlaneError, failed):
                 await self._host_network.set_probed(list(view.all(Nic).values()))
             if is_repair:
@@ -247,7 +247,7 @@ class Node:
             self.stacks.keep(self.view.vpc_by_id.keys())
         if any(isinstance(item, Item) and self._host_network.depends_on(item) for item in versions):
             with postponed(PlaneError, failed):
-                await self._host_network.follow(self.view, changed=versions)
+                await self._host_network.update(self.view, changed=versions)
         if failed:
             raise failed[0]
 

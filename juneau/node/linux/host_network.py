@@ -1,4 +1,4 @@
-"""Connects the node's own network, which is Vpc `default`, with the packet plane."""
+"""Connects the host network, which is Vpc `default`, to the packet plane, and keeps its routes and rules."""
 
 from __future__ import annotations
 
@@ -55,11 +55,11 @@ class HostNetwork:
         """The connected interface."""
         self._routed: tuple[IPv4Network, ...] | None = None
         self._nodes: NodeSets | None = None
-        """Those that the firewall should know."""
-        self._never: frozenset[IPv4Network] = frozenset()
-        """What else it should close to NATGateways."""
+        """The node addresses for the nftables sets."""
+        self._blocked: frozenset[IPv4Network] = frozenset()
+        """The other CIDRs to which NATGateway egress is blocked."""
         self._has_rules = False
-        """It does both."""
+        """The nftables rules are written, with the current contents of both."""
         self._probed: set[Target] = set()
         self._reserved: dict[str, frozenset[Target]] = {}
         """By ordinary Pod."""
@@ -77,19 +77,20 @@ class HostNetwork:
 
     @staticmethod
     def depends_on(item: Item) -> bool:
-        """Return whether `follow` must be called after a change of `item`."""
+        """Return whether `update` must be called after a change of `item`."""
         return external_addresses.depends_on(item)  # nodes, and Vpc and Subnet `default` are among these
 
-    async def follow(
-        self, view: ClusterView, *, changed: Iterable[object] | None = None, is_applied: bool = False
+    async def update(
+        self, view: ClusterView, *, changed: Iterable[object] | None = None, is_resync: bool = False
     ) -> None:
-        """Connect the interface, and route what Vpc `default` calls through it, if either has changed.
+        """Update the host link, its nftables rules and the routes through it, if they have changed.
 
-        That is its endpoint pool and the node ports of Vpcs. Without kube-proxy, it is also the Service CIDR.
+        The routes are for the endpoint pool of Vpc `default` and the node ports of Vpcs; without kube-proxy,
+        also for the Service CIDR.
 
         `changed`: the objects that have changed since the last call; None: any may have.
-        `is_applied`: the packet plane has just compared all interfaces with the kernel. Then the routes are
-        compared too, and the firewall's rules are written again, because others may change them.
+        `is_resync`: the packet plane has just resynced all interfaces. Then the routes are resynced too, and
+        the nftables rules are written again, because other processes may change them.
 
         Raises PlaneError.
         """
@@ -97,11 +98,11 @@ class HostNetwork:
             return
         nic = self.nic(view)
         routed = self._routed
-        if is_applied:
+        if is_resync:
             if self._has_rules and not await self._has_firewall():
                 self._restored.append(_RULES)
             self._nic, self._routed, self._has_rules = nic, None, False
-        await self._follow_firewall(view, changed)
+        await self._update_firewall(view, changed)
         if nic is not None and nic != self._nic:
             await asyncio.to_thread(self._plane.put_nic, nic)
             self._nic = nic
@@ -114,10 +115,10 @@ class HostNetwork:
                 self._restored.append(_ROUTES)
             self._routed = routes
 
-    async def _follow_firewall(self, view: ClusterView, changed: Iterable[object] | None) -> None:
-        never = frozenset(each.cidr for each in external_addresses.ranges(view))
-        is_current, self._has_rules = self._has_rules and never == self._never, False
-        self._never = never
+    async def _update_firewall(self, view: ClusterView, changed: Iterable[object] | None) -> None:
+        blocked = frozenset(each.cidr for each in external_addresses.ranges(view))
+        is_current, self._has_rules = self._has_rules and blocked == self._blocked, False
+        self._blocked = blocked
         if changed is None or self._nodes is None:
             self._nodes, is_current = await asyncio.to_thread(NodeSets, dict(view.machines)), False
         names = {item.name for item in changed or () if isinstance(item, Machine)}
@@ -132,7 +133,7 @@ class HostNetwork:
             changes = [each for each in changes if each.element.set != underlay.NODES]
         try:
             if changes:
-                await self._inside(partial(node_address_sets.write, changes))
+                await self._in_host_netns(partial(node_address_sets.write, changes))
         except OSError as error:
             log.info("update the nodes in the nftables table %s: %s", host_link.TABLE, error)
             return False
@@ -143,7 +144,7 @@ class HostNetwork:
         if self._link is None:
             return {}
         try:
-            return await self._inside(host_link.TABLE.counters)
+            return await self._in_host_netns(host_link.TABLE.counters)
         except OSError as error:  # the node's other counters are still of use
             log.warning("read the counters of the nftables table %s: %s", host_link.TABLE, error)
             return {}
@@ -151,16 +152,16 @@ class HostNetwork:
     # Probes
 
     async def probe(self, nic: Nic) -> None:
-        """Let the kubelet reach a new Pod, if it has probes or hooks. Raises PlaneError."""
+        """Add the probe routes for a new Pod, if it has probes or hooks. Raises PlaneError."""
         if nic.probes and self._link is not None:
             targets = _targets([nic])
-            await self._inside(partial(probe_routes.add, self._not_reserved(targets)))
+            await self._in_host_netns(partial(probe_routes.add, self._not_reserved(targets)))
             self._probed |= targets
 
     async def set_probed(self, nics: Iterable[Nic]) -> None:
-        """Let the kubelet reach exactly these Pods. Raises PlaneError.
+        """Keep probe routes for exactly these Pods. Raises PlaneError.
 
-        The route to a Pod that has gone stays until now: the kubelet may still probe it, and its packets must
+        The route to a deleted Pod stays until this call: the kubelet may still probe it, and its packets must
         not leave the node.
         """
         if self._link is not None:
@@ -170,7 +171,7 @@ class HostNetwork:
             self._has_probes = True
 
     async def reserve(self, pod: str, targets: Collection[Target]) -> None:
-        """Leave these to an ordinary Pod, even if they are probe ports of another. Raises PlaneError."""
+        """Exclude an ordinary Pod's addresses and ports from the probe routes. Raises PlaneError."""
         before = self._reserved.pop(pod, frozenset())
         if targets:
             self._reserved[pod] = frozenset(targets)
@@ -178,7 +179,7 @@ class HostNetwork:
             await self._write_probes()
 
     async def _write_probes(self) -> bool:
-        return await self._inside(partial(probe_routes.keep, self._not_reserved(self._probed)))
+        return await self._in_host_netns(partial(probe_routes.keep, self._not_reserved(self._probed)))
 
     def _not_reserved(self, targets: set[Target], *, warns: bool = True) -> set[Target]:
         for pod, reserved in self._reserved.items() if warns else ():
@@ -186,7 +187,7 @@ class HostNetwork:
                 log.warning(_SHARED_PORT, ip, port, pod)
         return targets.difference(*self._reserved.values())
 
-    # What other programs remove
+    # Restoring what other processes have removed
 
     async def missing(self) -> list[Repair]:
         """Return what was written and is no longer there, in the order to restore it. Raises PlaneError."""
@@ -199,19 +200,19 @@ class HostNetwork:
             Repair(_PROBES, self._write_probes): partial(probe_routes.are_there, probed),
             Repair(_RULES, self._write_firewall): self._rules().are_there,
         }
-        with host_link.failing("look at the node's network"):
-            return await self._inside(
+        with host_link.failing("check the host network"):
+            return await self._in_host_netns(
                 lambda: [repair for repair, is_there in checks.items() if not is_there()]
             )
 
     def take_restored(self) -> list[str]:
-        """Return what comparisons have restored since the last call, before `missing` could find it."""
+        """Return what resyncs have restored since the last call, before `missing` could find it."""
         restored, self._restored = self._restored, []
         return restored
 
     async def _has_firewall(self) -> bool:
-        with host_link.failing("look at the node's network"):
-            return await self._inside(self._rules().are_there)
+        with host_link.failing("check the host network"):
+            return await self._in_host_netns(self._rules().are_there)
 
     async def _reconnect(self) -> None:
         assert self._link is not None
@@ -226,18 +227,18 @@ class HostNetwork:
         await asyncio.to_thread(host_link.set_routes, self._netns, self._routed or ())
 
     async def _write_firewall(self) -> None:
-        await self._inside(lambda: self._rules().write())
+        await self._in_host_netns(lambda: self._rules().write())
 
     def _rules(self) -> Rules:
         settings = self._plane.settings
         if self._nodes is None:
             return host_link.RULES
-        rules = host_link.RULES + nat_gateway_rules.rules(self._never, self._nodes.all)
+        rules = host_link.RULES + nat_gateway_rules.rules(self._blocked, self._nodes.all)
         if settings.tunnel_name:
             rules += underlay.rules(settings.tunnel_port, self._nodes.tunnel)
         return rules
 
-    async def _inside(self, work: Callable[[], _T]) -> _T:
+    async def _in_host_netns(self, work: Callable[[], _T]) -> _T:
         return await asyncio.to_thread(run_inside, self._netns, work)
 
 

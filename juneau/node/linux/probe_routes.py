@@ -1,7 +1,8 @@
-"""How the node itself reaches the Pods of VPCs that have probes or hooks: see juneau/model/probe_ports.py.
+"""Policy routing for the kubelet's probes and hooks of Pods in VPCs: see juneau/model/probe_ports.py.
 
-The routes are in a table of their own. A rule for each address and probe port leads root's TCP connections
-there. So everything else on the node still reaches the ordinary Pod or the machine that has such an address.
+The routes are in a separate table. An ip rule for each address and probe port selects it for root's TCP
+connections. So all other host traffic still reaches the ordinary Pod or the machine that has the same
+address.
 
 Everything here blocks and works in the current network namespace: that of the node.
 """
@@ -27,9 +28,9 @@ Target: TypeAlias = tuple[IPv4Address, int]
 
 _TABLE: Final = 77
 _PRIORITY: Final = 90
-"""Before the rules of other network plugins."""
+"""Before the rules of other CNI plugins."""
 _KERNEL: Final = 2
-"""The origin that we give our rules (rtnetlink(7), rtm_protocol): systemd-networkd removes all others."""
+"""The rtm_protocol of our rules (rtnetlink(7)): systemd-networkd removes rules with any other."""
 # From linux/rtnetlink.h and linux/fib_rules.h
 _GET_RULES: Final = 34
 _FRA_DST, _FRA_SRC, _FRA_PRIORITY, _FRA_TABLE, _FRA_PROTOCOL, _FRA_DPORT_RANGE = 1, 2, 6, 15, 21, 24
@@ -40,13 +41,17 @@ class _Rule(NamedTuple):
     """None with `ports`: all addresses. Earlier versions had one such rule."""
     ports: tuple[int, int] | None = None
     """The first and the last. None: the rule for rp_filter. Without a route to the sender, a node without a
-    default route would drop the answers."""
-    is_spared: bool = True
-    """By systemd-networkd."""
+    default route would drop the replies."""
+    has_protocol: bool = True
+    """It has the protocol `kernel`, so systemd-networkd does not remove it."""
 
     def fields(self) -> dict[str, Any]:
         """For pyroute2."""
-        fields = {"table": _TABLE, "iifname": "lo", "protocol": _KERNEL * self.is_spared}  # lo: from the node
+        fields = {
+            "table": _TABLE,
+            "iifname": "lo",
+            "protocol": _KERNEL * self.has_protocol,
+        }  # lo: from the node
         if self.ports is None:
             return fields | {"priority": _PRIORITY + 1, "src": str(HOST_LINK_ADDRESS.ip)}
         fields |= {"priority": _PRIORITY, "ip_proto": socket.IPPROTO_TCP, "uid_range": "0:0"}
@@ -55,13 +60,13 @@ class _Rule(NamedTuple):
 
 
 def add(targets: Collection[Target]) -> None:
-    """Let the node reach these too. Raises PlaneError."""
+    """Add rules and routes for these targets. Raises PlaneError."""
     with _changing() as ipr:
         _add(ipr, {pod for pod, _ in targets}, _rules_for(targets) - {_Rule()})
 
 
 def keep(targets: Collection[Target]) -> bool:
-    """Let the node reach exactly these. Probes go on meanwhile.
+    """Keep rules and routes for exactly these targets, without interrupting probes.
 
     Return whether a rule or a route was missing. Raises PlaneError.
     """
@@ -72,10 +77,11 @@ def keep(targets: Collection[Target]) -> bool:
         for rule in found:
             if rule not in rules:
                 _delete(ipr, rule)
-        # A rule without an origin cannot be named: the kernel takes the first that is otherwise equal.
+        # A delete request cannot select a rule without a protocol: the kernel deletes the first rule that is
+        # otherwise equal.
         for rule in _rules():
             if rule not in rules:
-                _add(ipr, (), rules & {rule._replace(is_spared=True)})
+                _add(ipr, (), rules & {rule._replace(has_protocol=True)})
                 _delete(ipr, rule)
         index = socket.if_nametoindex(host_link.IFNAME)
         for pod in routed - pods:
@@ -90,10 +96,13 @@ def are_there(targets: Collection[Target]) -> bool:
 
 
 def remove() -> None:
-    """Remove the rules, also those of earlier versions. The routes go with `juneau0`. Raises PlaneError."""
+    """Remove the rules, also those of earlier versions.
+
+    The kernel removes the routes with `juneau0`. Raises PlaneError.
+    """
     with _changing() as ipr:
         for rule in _rules():
-            _delete(ipr, rule._replace(is_spared=False))
+            _delete(ipr, rule._replace(has_protocol=False))
 
 
 def _rules_for(targets: Collection[Target]) -> set[_Rule]:
@@ -118,7 +127,7 @@ def _rule(entry: netlink.Message) -> _Rule | None:
         pod = found.get(_FRA_DST)
         return _Rule(IPv4Address(pod) if pod else None, (first, last), origin == _KERNEL)
     if (table, priority) == (_TABLE, _PRIORITY + 1) and found.get(_FRA_SRC) == HOST_LINK_ADDRESS.ip.packed:
-        return _Rule(is_spared=origin == _KERNEL)
+        return _Rule(has_protocol=origin == _KERNEL)
     return None
 
 

@@ -29,7 +29,7 @@ async def network(connected):  # noqa: F811
     made = HostNetwork(plane, host_link.HostLink(1, LINK, Mac("02:00:00:00:00:01")), connected.node)
     view = ClusterView(service_cidr=POOL)
     view.put(Machine("other", IPv4Address(OTHER_NODE)))
-    await made.follow(view, is_applied=True)
+    await made.update(view, is_resync=True)
     await made.set_probed([])
     return made
 
@@ -67,7 +67,7 @@ async def test_each_way_into_the_cluster_is_dropped_and_counted(connected, netwo
             return await network.drops() == expected
 
         await until(is_counted)
-    await network.follow(ClusterView(), is_applied=True)
+    await network.update(ClusterView(), is_resync=True)
     assert await network.drops() == expected, "writing the rules again keeps the counters"
 
 
@@ -92,7 +92,7 @@ async def test_the_link_of_a_release_without_gateways_is_taken_over(connected, n
     addresses = connected.in_node("ip", "-4", "-o", "address")
     with connected.connection("169.254.77.2") as (client, server, _):
         connected.connect()
-        await network.follow(ClusterView(), is_applied=True)
+        await network.update(ClusterView(), is_resync=True)
         client.sendall(b"x")
         server.sendall(server.recv(1))
         assert client.recv(1) == b"x"
@@ -113,7 +113,7 @@ async def test_a_comparison_tells_what_it_has_restored(connected, network, damag
     """It may come between the damage and the next look for what is missing."""
 
     async def compare():
-        await network.follow(ClusterView(service_cidr=POOL), is_applied=True)
+        await network.update(ClusterView(service_cidr=POOL), is_resync=True)
         await network.set_probed([SimpleNamespace(ip=POOL[5], probes=((20_020, 80),))])
         return network.take_restored()
 

@@ -236,7 +236,7 @@ async def test_rules_that_others_flush_come_back(connected: World):
     view.put(Machine("here", IPv4Address(NODE)))
 
     async def compare() -> str:
-        await network.follow(view, is_applied=True)
+        await network.update(view, is_resync=True)
         return connected.in_node("nft", "list", "ruleset")
 
     before = await compare()

@@ -21,7 +21,7 @@ async def test_nodes_come_change_and_go(connected, monkeypatch):  # noqa: F811
     plane = SimpleNamespace(settings=PlaneSettings(tunnel_name="tunnel"), put_nic=lambda _: None)
     network = HostNetwork(plane, host_link.HostLink(1, LINK, Mac("02:00:00:00:00:01")), connected.node)
     view, full_writes, write = ClusterView(), [], Rules.write
-    await network.follow(view, is_applied=True)
+    await network.update(view, is_resync=True)
     monkeypatch.setattr(Rules, "write", lambda rules: full_writes.append(write(rules)))
 
     def held(name):
@@ -33,7 +33,7 @@ async def test_nodes_come_change_and_go(connected, monkeypatch):  # noqa: F811
         address, *others = (IPv4Address(f"198.51.100.{each}") for each in hosts or [0])
         machine = Machine(name, address, tuple(others))
         (view.put if hosts else view.remove)(machine)
-        await network.follow(view, changed=[machine])
+        await network.update(view, changed=[machine])
         return held(underlay.NODES), held(nat_gateway_rules.NODES)
 
     assert await change("a", 1, 2) == ([1], [1, 2])
