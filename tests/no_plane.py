@@ -9,7 +9,7 @@ from juneau.packetplane import PlaneSettings
 
 
 class NoPlane:
-    link = Link(1450, True, True, max_superframe=65_521, uso=True)
+    link = Link(1450, True, True, gso_max_size=65_521, uso=True)
     settings = PlaneSettings()
     tunnel_ifindex = 0
 

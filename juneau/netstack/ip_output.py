@@ -15,7 +15,7 @@ from juneau.netstack.observer import Observer, complete_pieces
 from juneau.netstack.types import Buffer, Link, Micros, Path, Rng, TxPacket, new_tuple
 from juneau.netstack.wire import ipv4, udp
 
-MAX_BUNDLE: Final = 64
+MAX_GSO_SEGMENTS: Final = 64
 """Most datagrams in one superframe (one buffer that the kernel cuts into packets, as with GSO).
 
 UDP_MAX_SEGMENTS of the oldest kernels that support this.
@@ -26,7 +26,7 @@ Flow: TypeAlias = tuple[Path, int, int, int, int]
 """Path, source address, destination address, source port, destination port; all are already validated."""
 
 
-class _Bundle:
+class _GsoBatch:
     """Queued datagrams of one flow that are sent as one superframe, in one system call.
 
     All have the same length, only the last may be shorter. A `mixed` bundle has datagrams of any length;
@@ -50,8 +50,8 @@ class IpOutput:
         self._max_packets = limits.output_packets
         self._max_bytes = limits.output_bytes
         self._counters = counters
-        self.queue: deque[TxPacket | _Bundle] = deque()
-        self._open: dict[Flow, _Bundle] = {}
+        self.queue: deque[TxPacket | _GsoBatch] = deque()
+        self._open: dict[Flow, _GsoBatch] = {}
         """Queued bundles that can still take datagrams."""
         self._datagrams = 0
         """Number of queued packets; each datagram of a bundle counts."""
@@ -96,7 +96,7 @@ class IpOutput:
             self._datagrams >= self._max_packets
             or self.queued_bytes + DATAGRAM_HEADERS + size > self._max_bytes
         ):
-            self._drop([self._seal(_Bundle(flow, [payload], 0), size)])
+            self._drop([self._seal(_GsoBatch(flow, [payload], 0), size)])
             return
         self._datagrams += 1
         bundle = self._open.get(flow)
@@ -110,11 +110,11 @@ class IpOutput:
             bundle.room -= size
             # A mixed bundle may need up to one header for each datagram; `_cut` corrects the count.
             self.queued_bytes += size + DATAGRAM_HEADERS if unordered else size
-            if len(bundle.payloads) == MAX_BUNDLE or (size < bundle.gso_size and not unordered):
+            if len(bundle.payloads) == MAX_GSO_SEGMENTS or (size < bundle.gso_size and not unordered):
                 del self._open[flow]
             return
-        room = self._link.max_superframe - DATAGRAM_HEADERS - size
-        bundle = _Bundle(flow, [payload], room, unordered)
+        room = self._link.gso_max_size - DATAGRAM_HEADERS - size
+        bundle = _GsoBatch(flow, [payload], room, unordered)
         self.queue.append(bundle)
         self.queued_bytes += DATAGRAM_HEADERS + size
         if self._link.uso and self.observer is None and size:  # captures must show single datagrams
@@ -122,15 +122,15 @@ class IpOutput:
         else:
             self._open.pop(flow, None)
 
-    def send_train(self, flow: Flow, payloads: list[bytes], longest: int) -> bool:
+    def send_batch(self, flow: Flow, payloads: list[bytes], longest: int) -> bool:
         """Queue unordered datagrams in one bundle. Each must have 1..`longest` bytes.
 
         False: they cannot share a bundle, or the queue has no room; none was queued.
         """
         count, size = len(payloads), sum(map(len, payloads))
-        room, charge = self._link.max_superframe - DATAGRAM_HEADERS - size, size + DATAGRAM_HEADERS * count
+        room, charge = self._link.gso_max_size - DATAGRAM_HEADERS - size, size + DATAGRAM_HEADERS * count
         if (
-            not (self._link.uso and self.observer is None and 0 < count <= MAX_BUNDLE and all(payloads))
+            not (self._link.uso and self.observer is None and 0 < count <= MAX_GSO_SEGMENTS and all(payloads))
             or (size > longest and max(map(len, payloads)) > longest)
             or room < 0
             or self._datagrams + count > self._max_packets
@@ -138,19 +138,24 @@ class IpOutput:
         ):
             return False
         bundle = self._open.pop(flow, None)
-        if bundle and bundle.mixed and size <= bundle.room and len(bundle.payloads) + count <= MAX_BUNDLE:
+        if (
+            bundle
+            and bundle.mixed
+            and size <= bundle.room
+            and len(bundle.payloads) + count <= MAX_GSO_SEGMENTS
+        ):
             bundle.payloads += payloads
             bundle.room -= size
         else:
-            bundle = _Bundle(flow, payloads[:], room, True)
+            bundle = _GsoBatch(flow, payloads[:], room, True)
             self.queue.append(bundle)
-        if len(bundle.payloads) < MAX_BUNDLE:
+        if len(bundle.payloads) < MAX_GSO_SEGMENTS:
             self._open[flow] = bundle
         self._datagrams += count
         self.queued_bytes += charge
         return True
 
-    def _seal(self, bundle: _Bundle, size: int) -> TxPacket:
+    def _seal(self, bundle: _GsoBatch, size: int) -> TxPacket:
         """`size`: of all payloads together."""
         path, src, dst, src_port, dst_port = bundle.flow
         payloads = bundle.payloads
@@ -160,7 +165,7 @@ class IpOutput:
         pieces = tuple(payloads) if size else ()
         return new_tuple(TxPacket, (path, header, pieces, gso_size, ipv4.HEADER_BYTES, udp.CHECKSUM_OFFSET))
 
-    def _cut(self, mixed: _Bundle) -> list[_Bundle]:
+    def _cut(self, mixed: _GsoBatch) -> list[_GsoBatch]:
         """Split a mixed bundle into at most as many bundles as there are different lengths.
 
         Each takes all datagrams of the greatest remaining length, and the shortest one as its last.
@@ -175,7 +180,7 @@ class IpOutput:
             if first < end:
                 pieces.append(payloads[first])
                 first += 1
-            bundles.append(_Bundle(mixed.flow, pieces, 0))
+            bundles.append(_GsoBatch(mixed.flow, pieces, 0))
         self.queued_bytes -= DATAGRAM_HEADERS * (len(sizes) - len(bundles))
         return bundles
 
@@ -234,7 +239,7 @@ class IpOutput:
         packets: list[TxPacket] = []
         while queue and len(packets) < count:
             entry = queue.popleft()
-            if not isinstance(entry, _Bundle):
+            if not isinstance(entry, _GsoBatch):
                 packets.append(entry)
                 self._datagrams -= 1
                 self.queued_bytes -= packet_bytes(entry)

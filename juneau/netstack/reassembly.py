@@ -35,7 +35,7 @@ class _Fragment(NamedTuple):
     payload: memoryview
 
 
-class Expired(NamedTuple):
+class ExpiredDatagram(NamedTuple):
     """A datagram that timed out although its first fragment had arrived."""
 
     header: Ipv4Header
@@ -162,7 +162,7 @@ class Reassembler:
         )
         return b"".join((whole, *(fragment.payload for fragment in datagram.fragments)))
 
-    def expire(self, now: Micros) -> list[Expired]:
+    def expire(self, now: Micros) -> list[ExpiredDatagram]:
         """Remove expired datagrams. Return those that must be answered with ICMP time exceeded."""
         expired = []
         while self.datagrams:
@@ -174,7 +174,7 @@ class Reassembler:
                 continue
             self._counters.add("ip.reassembly_timeout")
             if datagram.first is not None:
-                expired.append(Expired(*datagram.first, key.path))
+                expired.append(ExpiredDatagram(*datagram.first, key.path))
         return expired
 
     def next_timeout(self) -> Micros | None:

@@ -183,7 +183,7 @@ class Stack:
         else:
             self._deliver(header, payload, packet, path, now, csum_ok=csum_ok)
 
-    def receive_train(self, frames: list[bytes], ip_at: int, path: Path, now: Micros) -> bool:
+    def receive_batch(self, frames: list[bytes], ip_at: int, path: Path, now: Micros) -> bool:
         """Take one or more UDP datagrams of one flow at once. Their IPv4 headers begin at `ip_at`.
 
         The link guarantees that each frame ends with one whole datagram without IP options, that UDP
@@ -197,7 +197,7 @@ class Stack:
             and ones_sum(header) == 0xFFFF
             and dst in self.addresses
             and self._source_ok(src)
-            and self._udp.receive_train(src, dst, frames, ip_at + HEADER_BYTES, path, now)
+            and self._udp.receive_batch(src, dst, frames, ip_at + HEADER_BYTES, path, now)
         )
         if is_queued:
             self.counters.values["ip.received"] += len(frames)

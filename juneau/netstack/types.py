@@ -61,7 +61,7 @@ class Link:
     """The link completes L4 checksums of packets whose `csum_start` is not 0."""
     tso: bool = False
     """The link cuts TCP superframes into segments of `gso_size` bytes. Needs `checksum_offload`."""
-    max_superframe: int = 65_535
+    gso_max_size: int = 65_535
     """Largest IPv4 packet handed to a `tso` link, bytes."""
     uso: bool = False
     """The link cuts UDP superframes into datagrams of `gso_size` bytes, as UDP_SEGMENT does.

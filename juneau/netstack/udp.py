@@ -49,7 +49,7 @@ Received: TypeAlias = tuple[list[Any], tuple[int, int], int, Path, Micros]
 
 The payload of a single datagram is a memoryview; those of a train are bytes."""
 
-TrainTaker: TypeAlias = Callable[[list[bytes], Flow], list[bytes]]
+BatchHandler: TypeAlias = Callable[[list[bytes], Flow], list[bytes]]
 """Gets the payloads of a train and the flow for answers. Returns those that are left. Must not raise."""
 
 
@@ -63,7 +63,7 @@ class UdpSocket:
         self.closed = False
         self.unordered = False
         """Datagrams to one peer may be sent in another order, so that more of them share a superframe."""
-        self.on_train: TrainTaker | None = None
+        self.on_batch: BatchHandler | None = None
         """Called when a train arrives. What it answers at once needs no place in the queue, and no event."""
         self.drops = 0
         """Datagrams dropped because a receive queue was full."""
@@ -115,14 +115,14 @@ class UdpSocket:
         else:
             layer._send_summed(flow, payload)
 
-    def send_train(self, flow: Flow, payloads: list[bytes]) -> bool:
+    def send_batch(self, flow: Flow, payloads: list[bytes]) -> bool:
         """Send several datagrams at once. False: none was sent; pass each to `send_on`."""
         layer = self._layer
         is_sent = (
             self.unordered
             and not self.closed
             and flow[1] in layer._addresses
-            and layer._output.send_train(flow, payloads, layer._offload_room)
+            and layer._output.send_batch(flow, payloads, layer._offload_room)
         )
         if is_sent:
             layer._counters.values["udp.sent"] += len(payloads)
@@ -208,19 +208,19 @@ class UdpLayer:
             self._drop_full(socket, charge)
         return True
 
-    def receive_train(
+    def receive_batch(
         self, src: int, dst: int, frames: list[bytes], at: int, path: Path, now: Micros
     ) -> bool:
-        """Take all datagrams or none, see `Stack.receive_train`. Their UDP headers begin at `at`."""
+        """Take all datagrams or none, see `Stack.receive_batch`. Their UDP headers begin at `at`."""
         payload_at = at + wire.HEADER_BYTES
         src_port, dst_port, _, _ = _unpack(frames[0][at:payload_at])
         socket = self._sockets.get(dst << 16 | dst_port) or self._sockets.get(dst_port)
         if socket is None:
             return False
         payloads = [frame[payload_at:] for frame in frames]
-        if socket.on_train is None or not src_port or (socket._queue and not socket.unordered):
+        if socket.on_batch is None or not src_port or (socket._queue and not socket.unordered):
             return self._enqueue(socket, (payloads, (src, src_port), dst, path, now), _charge(payloads))
-        left = socket.on_train(payloads, (path, dst, src, dst_port, src_port))
+        left = socket.on_batch(payloads, (path, dst, src, dst_port, src_port))
         self._counters.values["udp.received"] += len(frames) - len(left)
         for payload in left:
             charge = len(payload) + UDP_OVERHEAD

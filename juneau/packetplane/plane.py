@@ -127,7 +127,7 @@ class PacketPlane:
         """The MTU and the offloads that the stacks can use."""
         offload = self.settings.offload
         uso = self._reader.tap.uso  # packet sockets support it since the same kernel release
-        return Link(self.settings.mtu, offload, offload, max_superframe=_MAX_SUPERFRAME, uso=uso)
+        return Link(self.settings.mtu, offload, offload, gso_max_size=_MAX_SUPERFRAME, uso=uso)
 
     @property
     def program(self) -> loader.LoadedProgram:

@@ -106,7 +106,7 @@ class DatagramBinding(asyncio.DatagramProtocol):
             self._failed(error, addr)
 
     @property
-    def on_train(self) -> Callable[[list[bytes], object], list[bytes]] | None:
+    def on_batch(self) -> Callable[[list[bytes], object], list[bytes]] | None:
         """For the transport, which calls it before `datagram_received`."""
         return None if self._handle_train is None else partial(self._train_received, self._handle_train)
 
@@ -117,7 +117,7 @@ class DatagramBinding(asyncio.DatagramProtocol):
             left = [*rest]
             self.events["udp.requests"] += len(payloads) - len(left)
             self.events["udp.responses"] += len(answers)
-            transport.answer_train(answers, flow)
+            transport.reply_batch(answers, flow)
         except BaseException as error:  # noqa: BLE001 - a failing handler must not affect others
             self._failed(error, transport.peer_of(flow))
         return left

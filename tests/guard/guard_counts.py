@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from guard_allocations import Allocated, Allocations
 from guard_rig import LOOPS, Clock, Rig
-from guard_work import Exchanges, Work
+from guard_workloads import Exchanges, Work
 
 import juneau
 

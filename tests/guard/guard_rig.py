@@ -37,7 +37,7 @@ FRAME_BYTES: Final = 10 + 14
 """vnet header and Ethernet"""
 EXCHANGE_US: Final = 500
 """Between one batch of frames and the next: below every timer, and a hundred pass the shorter ones."""
-LINK: Final = Link(1450, True, True, max_superframe=65_521, uso=True)
+LINK: Final = Link(1450, True, True, gso_max_size=65_521, uso=True)
 VIEW: Final = ClusterView(
     vpcs={"a": Vpc("a", TENANT.vpc_id, consume=True)},
     subnets={"a": Subnet("a", "a", TENANT.subnet_id, _NET, _NET[1], _MAC, _NET[2])},

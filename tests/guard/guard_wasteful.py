@@ -6,7 +6,7 @@ import os
 import select
 from typing import Any
 
-from guard_work import Handlers
+from guard_workloads import Handlers
 
 from juneau.netstack.aio.scheduler import Scheduler
 from juneau.netstack.types import TxPacket

@@ -16,7 +16,7 @@ import pytest
 from guard_allocations import Allocations, build, missing_requirement
 from guard_counts import Counts, measure
 from guard_rig import LOOPS
-from guard_work import WORK
+from guard_workloads import WORK
 
 KEPT: Final = 0.5
 """Limit for blocks that a unit leaves allocated: free lists grow. A leaked object per packet would be 1."""

@@ -10,7 +10,7 @@ from typing import Any, TypeAlias
 import pytest
 from guard_allocations import Allocations
 from guard_counts import measure
-from guard_work import WORK
+from guard_workloads import WORK
 from test_guard import exceeded
 
 from juneau.netstack.aio.scheduler import Scheduler

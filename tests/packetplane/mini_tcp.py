@@ -81,7 +81,7 @@ class MiniTcp:
         if ack == peer.snd_nxt:
             self._send_next(peer)
 
-    def receive_train(self, *_: object) -> bool:
+    def receive_batch(self, *_: object) -> bool:
         return False
 
     def settle(self) -> None:

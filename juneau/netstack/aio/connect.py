@@ -60,7 +60,7 @@ async def connect(
         conn = driver.stack.tcp_connect(remote, local=local, path=path, now=driver.clock(), user=opening)
     except (Refused, Misuse) as exc:
         raise OSError(errno.EADDRNOTAVAIL, f"connect {remote} from {local}: {exc}") from exc
-    driver.ends[opening] = None
+    driver.resources[opening] = None
     driver.wake()
     try:
         await opening.done
@@ -70,7 +70,7 @@ async def connect(
         driver.wake()
         raise
     finally:
-        driver.ends.pop(opening, None)
+        driver.resources.pop(opening, None)
     return conn, opening
 
 

@@ -55,8 +55,8 @@ class UdpTransport(asyncio.DatagramTransport):
     The transport has no buffer, so it never calls `pause_writing`. If the stack's output queue is full,
     datagrams are dropped and counted, as in a kernel's device queue.
 
-    A protocol may have an attribute `on_train`, which becomes `UdpSocket.on_train`. It answers by
-    `answer_train`, and returns the datagrams that are left for `datagram_received`.
+    A protocol may have an attribute `on_batch`, which becomes `UdpSocket.on_batch`. It answers by
+    `reply_batch`, and returns the datagrams that are left for `datagram_received`.
     """
 
     __slots__ = (
@@ -103,7 +103,7 @@ class UdpTransport(asyncio.DatagramTransport):
         self._reading = False
         self._woken = False  # while reading a burst, the driver is woken once for all answers
         udp.user = self
-        driver.ends[self] = None
+        driver.resources[self] = None
         driver.loop.call_soon(protocol.connection_made, self)
         driver.loop.call_soon(self._start_reading)
 
@@ -126,11 +126,11 @@ class UdpTransport(asyncio.DatagramTransport):
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
         self._protocol = protocol  # type: ignore[assignment]
-        self._offer_trains()
+        self._set_batch_handler()
 
-    def _offer_trains(self) -> None:
+    def _set_batch_handler(self) -> None:
         if self._started and self._connected is None and not self._closing:
-            self._socket.on_train = getattr(self._protocol, "on_train", None)
+            self._socket.on_batch = getattr(self._protocol, "on_batch", None)
 
     def get_protocol(self) -> asyncio.BaseProtocol:
         return self._protocol  # type: ignore[return-value]  # None once closed, as in asyncio
@@ -142,7 +142,7 @@ class UdpTransport(asyncio.DatagramTransport):
 
     def _start_reading(self) -> None:
         self._started = True
-        self._offer_trains()
+        self._set_batch_handler()
         self.on_datagrams()
 
     def on_datagrams(self) -> None:
@@ -234,9 +234,9 @@ class UdpTransport(asyncio.DatagramTransport):
             self._woken = self._reading
             self._driver.wake()
 
-    def answer_train(self, payloads: Sequence[Any], flow: Flow) -> None:
-        """Send answers from within `on_train`; they leave when the batch has been read."""
-        if not (_BYTES_ONLY.issuperset(map(type, payloads)) and self._socket.send_train(flow, [*payloads])):
+    def reply_batch(self, payloads: Sequence[Any], flow: Flow) -> None:
+        """Send answers from within `on_batch`; they leave when the batch has been read."""
+        if not (_BYTES_ONLY.issuperset(map(type, payloads)) and self._socket.send_batch(flow, [*payloads])):
             for payload in payloads:
                 try:
                     self._socket.send_on(flow, bytes(memoryview(payload)))
@@ -296,9 +296,9 @@ class UdpTransport(asyncio.DatagramTransport):
             return
         self._closing = True
         self._conn_lost += 1
-        self._socket.user = self._socket.on_train = None
+        self._socket.user = self._socket.on_batch = None
         self._socket.close()
-        self._driver.ends.pop(self, None)
+        self._driver.resources.pop(self, None)
         self._driver.loop.call_soon(self._call_connection_lost)
 
     abort = close

@@ -29,7 +29,7 @@ def _do_nothing() -> None:
     """The default for `on_closed`."""
 
 
-class Endable(Protocol):
+class Abortable(Protocol):
     """An object that `Driver.close` aborts."""
 
     def abort(self) -> None: ...
@@ -63,7 +63,9 @@ class Driver:
         self.on_closed = on_closed
         self.receive: Receive = stack.receive
         """Processes one packet. After a batch of packets, the caller must call `settle`."""
-        self.ends: dict[Endable, None] = {}  # all open objects; ordered, so that closing is deterministic
+        self.resources: dict[
+            Abortable, None
+        ] = {}  # all open objects; ordered, so that closing is deterministic
         self.scheduler = Scheduler(stack, send, self.loop, clock)
         self.settle = self.scheduler.settle
         self.wake = self.scheduler.wake
@@ -75,9 +77,9 @@ class Driver:
         self.stack.observer = observer
         self.receive = _discard if self.scheduler.is_closed else self.stack.receive
 
-    def receive_train(self, frames: list[bytes], ip_at: int, path: Path, now: Micros) -> bool:
-        """As `Stack.receive_train`. The caller must call `settle` afterwards."""
-        return not self.scheduler.is_closed and self.stack.receive_train(frames, ip_at, path, now)
+    def receive_batch(self, frames: list[bytes], ip_at: int, path: Path, now: Micros) -> bool:
+        """As `Stack.receive_batch`. The caller must call `settle` afterwards."""
+        return not self.scheduler.is_closed and self.stack.receive_batch(frames, ip_at, path, now)
 
     # Addresses
 
@@ -110,7 +112,7 @@ class Driver:
         """
         if self.scheduler.is_closed:
             return
-        for end in tuple(self.ends):
+        for end in tuple(self.resources):
             end.abort()
         now = self.clock()
         for conn in tuple(self.stack.tcp.connections()):

@@ -60,7 +60,7 @@ def resolve(host: Host) -> int:
 _ACCEPT_BURST: Final = 8
 
 
-class Gate(Protocol):
+class ConnectionLimiter(Protocol):
     """Limits the connections of a server. They count from the end of the TCP handshake, before TLS begins."""
 
     def enter(self, client: str) -> bool:
@@ -76,7 +76,7 @@ class ServerOptions(NamedTuple):
     timeouts: TlsTimeouts
     backlog: int
     extra: Mapping[str, object]
-    gate: Gate | None
+    gate: ConnectionLimiter | None
 
 
 class _Acceptor:
@@ -162,7 +162,7 @@ class Server(asyncio.AbstractServer):
         except BaseException:
             self._stop_listening()
             raise
-        self.driver.ends[self] = None
+        self.driver.resources[self] = None
 
     def connect(self, conn: TcpConnection) -> None:
         """Create protocol and transport of an accepted connection."""
@@ -196,7 +196,7 @@ class Server(asyncio.AbstractServer):
         if not self._transports:
             self._transports = {}  # an emptied dict keeps its memory
             if self._endpoints is None:
-                self.driver.ends.pop(self, None)
+                self.driver.resources.pop(self, None)
                 self._wake_waiters()
 
     def close(self) -> None:
@@ -208,7 +208,7 @@ class Server(asyncio.AbstractServer):
             self._forever.cancel()
             self._forever = None
         if not self._transports:
-            self.driver.ends.pop(self, None)
+            self.driver.resources.pop(self, None)
             self._wake_waiters()
 
     def abort(self) -> None:

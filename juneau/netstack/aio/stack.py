@@ -13,7 +13,7 @@ from juneau.netstack.aio.datagram import UdpTransport
 from juneau.netstack.aio.driver import Driver
 from juneau.netstack.aio.errors import os_error
 from juneau.netstack.aio.server import (
-    Gate,
+    ConnectionLimiter,
     Host,
     ProtocolFactory,
     Server,
@@ -45,7 +45,7 @@ class AsyncStack(Driver):
         start_serving: bool = True,
         ssl_handshake_timeout: float | None = None,
         ssl_shutdown_timeout: float | None = None,
-        gate: Gate | None = None,
+        gate: ConnectionLimiter | None = None,
         extra: Mapping[str, object] | None = None,
     ) -> Server:
         """Create a server as `loop.create_server` does. `host` None means every address of the stack.

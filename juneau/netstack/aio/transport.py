@@ -65,7 +65,7 @@ class TcpTransport(transports._FlowControlMixin):
         self._server = server
         self._channel = Channel(driver.scheduler, conn, protocol, self, driver.snd_limit)
         if server is None:
-            driver.ends[self] = None
+            driver.resources[self] = None
 
     def __repr__(self) -> str:
         channel = self._channel
@@ -193,4 +193,4 @@ class TcpTransport(transports._FlowControlMixin):
             self._server.detach(self)
             self._server = None
         else:
-            self._driver.ends.pop(self, None)
+            self._driver.resources.pop(self, None)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 
-from juneau.netstack.tcp.chunks import Chunks
+from juneau.netstack.tcp.receive_queue import ReceiveQueue
 from juneau.netstack.types import Buffer
 
 _FEW = 64
@@ -25,7 +25,7 @@ class Assembler:
         self._max_ranges = max_ranges
         self._starts: list[int] = []
         self._ends: list[int] = []
-        self._chunks: list[Chunks] = []
+        self._chunks: list[ReceiveQueue] = []
         self._recent: list[int] = []  # start of the latest segments, newest first
         self.size = 0
         """Bytes in the queue."""
@@ -69,7 +69,7 @@ class Assembler:
             self._chunks[index].append(data)
             self._ends[index] = end
         else:
-            chunks = Chunks()
+            chunks = ReceiveQueue()
             chunks.append(data)
             self._starts.insert(index, start)
             self._ends.insert(index, end)
@@ -83,7 +83,7 @@ class Assembler:
         self._ends[index] = self._ends[index + 1]
         del self._starts[index + 1], self._ends[index + 1], self._chunks[index + 1]
 
-    def take(self, nxt: int) -> tuple[int, Chunks] | None:
+    def take(self, nxt: int) -> tuple[int, ReceiveQueue] | None:
         """Remove the first range if it starts at `nxt`; return its end and its bytes."""
         if not self._starts or self._starts[0] != nxt:
             return None

@@ -6,16 +6,16 @@ OPEN (3.10.1) is `TcpLayer.connect` and `TcpLayer.listen`.
 
 from __future__ import annotations
 
-from juneau.netstack.tcp.block import Watch
-from juneau.netstack.tcp.environment import LONG
+from juneau.netstack.tcp.context import LONG_QUEUE_BYTES
+from juneau.netstack.tcp.control_block import IdleTimer
 from juneau.netstack.tcp.info import TcpInfo, gather
 from juneau.netstack.tcp.settings import Keepalive
 from juneau.netstack.tcp.states import CAN_SEND, CLOSED, FIN_WAIT_2, SYN_SENT, SYNCHRONIZED, TIME_WAIT, Cause
-from juneau.netstack.tcp.timeouts import Timeouts
+from juneau.netstack.tcp.timeouts import TcpTimeouts
 from juneau.netstack.types import Buffer, CloseReason, Micros, Misuse
 
 
-class TcpConnection(Timeouts):
+class TcpConnection(TcpTimeouts):
     __slots__ = ()
 
     # --- SEND ---
@@ -30,7 +30,7 @@ class TcpConnection(Timeouts):
         if self.state not in CAN_SEND or snd.fin:
             raise Misuse(f"send on {self}: the sending half is closed ({self.state.name})")
         env.update(self, snd.write(data, push), self.state >= SYNCHRONIZED)
-        if self.client.queued > LONG:
+        if self.client.queued > LONG_QUEUE_BYTES:
             env.enforce_quota(self)
 
     @property
@@ -102,7 +102,7 @@ class TcpConnection(Timeouts):
         else:
             self.shutdown(now)
             if self.state is FIN_WAIT_2:
-                self.watch(Watch.FIN_WAIT_2, now + self.env.settings.fin_wait_2)
+                self.watch(IdleTimer.FIN_WAIT_2, now + self.env.settings.fin_wait_2)
 
     def abort(self, now: Micros) -> None:
         """Send a RST and drop all data. As after `close`, the application gets no more events."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from juneau.netstack.seq import low
-from juneau.netstack.tcp.block import Block
+from juneau.netstack.tcp.control_block import ControlBlock
 from juneau.netstack.tcp.states import State
 from juneau.netstack.types import Endpoint, Micros
 
@@ -64,7 +64,7 @@ class TcpInfo:
     """This and the four fields above are 32-bit numbers, as in the header."""
 
 
-def gather(conn: Block) -> TcpInfo:
+def gather(conn: ControlBlock) -> TcpInfo:
     snd, rcv, board, rtt = conn.snd, conn.rcv, conn.snd.board, conn.snd.rtt
     return TcpInfo(
         state=conn.state,

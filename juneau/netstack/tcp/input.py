@@ -10,7 +10,7 @@ from typing import Final
 
 from juneau.netstack.events import Readable
 from juneau.netstack.seq import MASK
-from juneau.netstack.tcp.block import Block
+from juneau.netstack.tcp.control_block import ControlBlock
 from juneau.netstack.tcp.segment import Segment
 from juneau.netstack.tcp.states import (
     CAN_RECEIVE,
@@ -29,7 +29,7 @@ from juneau.netstack.wire.tcp import ACK, CWR, ECE, FIN, RST, SYN, URG
 _CE: Final = 3
 
 
-class Input(Block):
+class TcpInput(ControlBlock):
     __slots__ = ()
 
     def receive_predicted(

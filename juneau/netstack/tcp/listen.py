@@ -1,6 +1,6 @@
 """Passive opens: LISTEN (RFC 9293 3.10.7.2), SYN-RECEIVED (3.10.7.4), SYN cookies, and the accept queue.
 
-A half-open connection is a small `Embryo`; the `TcpConnection` is created when the handshake is complete.
+A half-open connection is a small `HalfOpenConnection`; the `TcpConnection` is created when the handshake is complete.
 While the accept queue is full, SYNs and the last ACKs of handshakes are dropped, as on Linux: the peer
 retransmits.
 """
@@ -13,9 +13,9 @@ from juneau.netstack.events import Accepted
 from juneau.netstack.seq import extend, low, same
 from juneau.netstack.tcp import cookies
 from juneau.netstack.tcp.connection import TcpConnection
+from juneau.netstack.tcp.context import TableEntry, TcpContext
 from juneau.netstack.tcp.cookies import SynCookies
 from juneau.netstack.tcp.emitter import Emitter
-from juneau.netstack.tcp.environment import Entry, Environment
 from juneau.netstack.tcp.handshake import Handshake
 from juneau.netstack.tcp.segment import Segment
 from juneau.netstack.tcp.states import CLOSED, SYN_RECEIVED
@@ -28,13 +28,13 @@ from juneau.netstack.wire.tcp import ACK, CWR, ECE, FIN, PSH, RST, SYN
 class SynQueue:
     """All half-open connections of a stack, and SYN cookies for those that do not fit."""
 
-    def __init__(self, env: Environment, secret: bytes) -> None:
+    def __init__(self, env: TcpContext, secret: bytes) -> None:
         self._env = env
         self._cookies = SynCookies(secret)
         self._cookies_until: Micros = 0
         self.count = 0
 
-    def add(self, embryo: Embryo) -> None:
+    def add(self, embryo: HalfOpenConnection) -> None:
         self.count += 1
         self._env.add(embryo)
 
@@ -87,7 +87,7 @@ class TcpListener:
     )
 
     def __init__(
-        self, env: Environment, half_open: SynQueue, local: Endpoint, backlog: int, user: object
+        self, env: TcpContext, half_open: SynQueue, local: Endpoint, backlog: int, user: object
     ) -> None:
         if backlog < 0:
             raise Misuse(f"listen: backlog: got {backlog}, allowed 0 or more")
@@ -100,7 +100,7 @@ class TcpListener:
         """For this time after the SYN, only data or a FIN completes the handshake, not a bare ACK (Linux's
         TCP_DEFER_ACCEPT)."""
         self.closed = False
-        self.embryos: dict[FourTuple, Embryo] = {}
+        self.embryos: dict[FourTuple, HalfOpenConnection] = {}
         self.queue: deque[TcpConnection] = deque()
         """The accept queue."""
 
@@ -137,7 +137,7 @@ class TcpListener:
         if self._half_open.count >= env.limits.half_open:
             self._half_open.send_cookie(flow, seg, hs, now)
             return
-        embryo = self.embryos[flow] = Embryo(env, self, flow, hs, seg.path, now)
+        embryo = self.embryos[flow] = HalfOpenConnection(env, self, flow, hs, seg.path, now)
         self._half_open.add(embryo)
         env.ready(embryo)
 
@@ -151,7 +151,7 @@ class TcpListener:
             return True
         return False
 
-    def forget(self, embryo: Embryo) -> None:
+    def forget(self, embryo: HalfOpenConnection) -> None:
         if self.embryos.pop(embryo.flow, None) is not None:
             self._half_open.on_removed()
 
@@ -217,7 +217,7 @@ class TcpListener:
         return f"<TcpListener {self.local} waiting={len(self.queue)}>"
 
 
-class Embryo(Entry):
+class HalfOpenConnection(TableEntry):
     """A half-open connection: SYN-RECEIVED after a passive open (3.10.7.4)."""
 
     __slots__ = (
@@ -226,7 +226,7 @@ class Embryo(Entry):
     )  # fmt: skip
 
     def __init__(
-        self, env: Environment, listener: TcpListener, flow: FourTuple, hs: Handshake, path: Path, now: Micros
+        self, env: TcpContext, listener: TcpListener, flow: FourTuple, hs: Handshake, path: Path, now: Micros
     ) -> None:
         self._env = env
         self._listener = listener
@@ -344,7 +344,7 @@ class Embryo(Entry):
 
 
 def syn_ack(
-    env: Environment, emitter: Emitter, path: Path, hs: Handshake, ts_val: int, now: Micros
+    env: TcpContext, emitter: Emitter, path: Path, hs: Handshake, ts_val: int, now: Micros
 ) -> TxPacket:
     flags = SYN | ACK | (ECE if hs.ecn else 0)
     options = tcp.build_syn_options(hs.offer(ts_val), env.settings.syn_option_style)

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from juneau.netstack.tcp.input import Input
-from juneau.netstack.tcp.recovery.scoreboard import Sent
+from juneau.netstack.tcp.input import TcpInput
+from juneau.netstack.tcp.recovery.scoreboard import SentSegment
 from juneau.netstack.tcp.sender import NO_TIMER, TLP
 from juneau.netstack.tcp.states import SYN_RECEIVED, SYNCHRONIZED
 from juneau.netstack.tcp.timers import NEVER
@@ -22,7 +22,7 @@ _ECT0: Final = 2
 _MAX_DUPLICATES: Final = 8
 
 
-class Output(Input):
+class TcpOutput(TcpInput):
     __slots__ = ()
 
     def transmit(self, now: Micros, out: list[TxPacket], quantum: int) -> bool:
@@ -80,7 +80,7 @@ class Output(Input):
         while len(out) < stop and (work := snd.retransmission(self.max_payload, tso)) is not None:
             self._resend(*work, now, out)
 
-    def _resend(self, rec: Sent, size: int, now: Micros, out: list[TxPacket]) -> None:
+    def _resend(self, rec: SentSegment, size: int, now: Micros, out: list[TxPacket]) -> None:
         self.env.counters.add("tcp.retransmitted_segments")
         fin = FIN if rec.seq + size > self.snd.queue.end else 0
         push = PSH if rec.push and rec.seq + size == rec.end else 0

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Final
 
 from juneau.netstack.tcp.assembler import Assembler
-from juneau.netstack.tcp.chunks import Chunks
+from juneau.netstack.tcp.receive_queue import ReceiveQueue
 from juneau.netstack.tcp.settings import TcpSettings
 from juneau.netstack.tcp.timers import NEVER
 from juneau.netstack.types import Buffer, Micros
@@ -18,7 +18,7 @@ _EMPTY: Final = Assembler(0)
 """Shared by all receivers that have no out-of-order data; never modified."""
 
 
-class Memory:
+class ReceiveMemory:
     """The account of received bytes that the connections of a stack hold; each `Receiver` counts its own."""
 
     __slots__ = ("gap_limit", "held", "limit", "short_above")
@@ -32,7 +32,7 @@ class Memory:
         """Above this, connections have small buffers."""
 
 
-class ReceiveRules:
+class ReceiveSettings:
     """Settings shared by the receiving halves of one stack."""
 
     __slots__ = (
@@ -40,7 +40,7 @@ class ReceiveRules:
         "is_short", "memory", "mss", "ooo_ranges", "quickack", "seg_size", "sws", "update_fraction",
     )  # fmt: skip
 
-    def __init__(self, memory: Memory, buf: int, least: int, mss: int, settings: TcpSettings) -> None:
+    def __init__(self, memory: ReceiveMemory, buf: int, least: int, mss: int, settings: TcpSettings) -> None:
         """`buf`: size of a connection's buffer, `least`: its size while memory is short."""
         self.memory = memory
         self.is_short = False
@@ -75,14 +75,14 @@ class Receiver:
         "wscale",
     )  # fmt: skip
 
-    def __init__(self, rules: ReceiveRules) -> None:
+    def __init__(self, rules: ReceiveSettings) -> None:
         self.rules = rules
         self.irs = 0
         self.nxt = self.adv = self.last_ack = 1
         """`adv`: the advertised right edge of the window, which never moves left. `last_ack`: RFC 7323's
         Last.ACK.sent."""
         self.wscale = 0
-        self.chunks = Chunks()
+        self.chunks = ReceiveQueue()
         self.assembler = _EMPTY  # most connections never need their own
         self.sack_ok = False
         self.fin_seq: int | None = None

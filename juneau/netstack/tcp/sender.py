@@ -14,8 +14,8 @@ from juneau.netstack.tcp.congestion import ALGORITHMS, CongestionControl, Reno
 from juneau.netstack.tcp.recovery.prr import Prr
 from juneau.netstack.tcp.recovery.rack import DUP_THRESH, Rack
 from juneau.netstack.tcp.recovery.sack import read_blocks
-from juneau.netstack.tcp.recovery.scoreboard import SACKED, Scoreboard, Sent
-from juneau.netstack.tcp.recovery.undo import Undo
+from juneau.netstack.tcp.recovery.scoreboard import SACKED, Scoreboard, SentSegment
+from juneau.netstack.tcp.recovery.undo import CwndUndo
 from juneau.netstack.tcp.rtt import RttEstimator
 from juneau.netstack.tcp.segment import Segment
 from juneau.netstack.tcp.sendqueue import SendQueue
@@ -37,13 +37,13 @@ _UNOPENED: Final = Reno(536, 536)
 """Shared by all senders before ESTABLISHED; never modified."""
 
 
-class Mode(Enum):
+class CongestionState(Enum):
     OPEN = "open"
     RECOVERY = "fast recovery"
     LOSS = "after a timeout"
 
 
-class Timer(Enum):
+class SendTimer(Enum):
     """Purpose of `timer_at`; at most one of these timers is needed at a time."""
 
     NONE = "off"
@@ -53,14 +53,14 @@ class Timer(Enum):
     PERSIST = "persist"
 
 
-NO_TIMER: Final = Timer.NONE
-RTO: Final = Timer.RTO
-TLP: Final = Timer.TLP
-REORDER: Final = Timer.REORDER
-PERSIST: Final = Timer.PERSIST
-OPEN: Final = Mode.OPEN
-RECOVERY: Final = Mode.RECOVERY
-LOSS: Final = Mode.LOSS
+NO_TIMER: Final = SendTimer.NONE
+RTO: Final = SendTimer.RTO
+TLP: Final = SendTimer.TLP
+REORDER: Final = SendTimer.REORDER
+PERSIST: Final = SendTimer.PERSIST
+OPEN: Final = CongestionState.OPEN
+RECOVERY: Final = CongestionState.RECOVERY
+LOSS: Final = CongestionState.LOSS
 
 
 class Sender:
@@ -132,7 +132,7 @@ class Sender:
         self._tlp_end = 0
         self._tlp_retrans = False
         self._in_retry = False
-        self._undo: Undo | None = None
+        self._undo: CwndUndo | None = None
         self._undone_at = iss
         """`una` when a timestamp last ended recovery."""
         self._ecn_recover = iss
@@ -240,7 +240,7 @@ class Sender:
         """Return whether there is data or a FIN that was never sent."""
         return self.queue.end > self.nxt or (self.fin and self.nxt == self.queue.end)
 
-    def retransmission(self, limit: int, tso: bool) -> tuple[Sent, int] | None:
+    def retransmission(self, limit: int, tso: bool) -> tuple[SentSegment, int] | None:
         """Return the next lost record and how many bytes of it may be sent now; None if none may be."""
         board = self.board
         if not board.lost or (rec := board.next_lost()) is None:
@@ -328,7 +328,7 @@ class Sender:
             self._prr.on_sent(size)
         self.arm(now)
 
-    def on_retransmit(self, rec: Sent, size: int, now: Micros) -> None:
+    def on_retransmit(self, rec: SentSegment, size: int, now: Micros) -> None:
         self.board.on_retransmit(rec, size, now)
         self._force = False
         if self.mode is RECOVERY:
@@ -426,7 +426,7 @@ class Sender:
         board, acked = self.board, ack - self.una
         sacked_before = board.sacked
         lost_before = board.lost_ever
-        fresh: list[Sent] = []
+        fresh: list[SentSegment] = []
         if acked > 0:
             fresh = board.ack(ack)
             self.una = ack
@@ -459,7 +459,7 @@ class Sender:
         self._grow(acked, delivered, board.lost_ever > lost_before, now)
         self.arm(now)
 
-    def _measure(self, fresh: list[Sent], in_order: int, echo: Micros, now: Micros) -> None:
+    def _measure(self, fresh: list[SentSegment], in_order: int, echo: Micros, now: Micros) -> None:
         """Take an RTT sample (RFC 6298 section 3) and update RACK by the newly delivered records `fresh`.
 
         The first `in_order` of them were acknowledged, the others SACKed. The timestamp echo is that of an
@@ -557,7 +557,7 @@ class Sender:
 
     # --- tail loss probe (RFC 8985 section 7) ---
 
-    def probe_record(self) -> tuple[Sent, int] | None:
+    def probe_record(self) -> tuple[SentSegment, int] | None:
         """Return the segment in flight that was sent last, to repeat it as a probe; None if there is none."""
         board = self.board
         last = board.ring.older
@@ -577,7 +577,7 @@ class Sender:
         self.on_probe_sent(retransmission=False)
         self._force = self.board.lost > 0
 
-    def take_probe(self) -> Timer:
+    def take_probe(self) -> SendTimer:
         """Return which probe to send now; it is not due any more."""
         probe, self.probe = self.probe, NO_TIMER
         return probe
@@ -684,7 +684,7 @@ class Sender:
     # --- undoing needless reductions of cwnd ---
 
     def _save_window(self, now: Micros) -> None:
-        self._undo = Undo(self.cc.cwnd, self.cc.ssthresh, self.board.retrans_ever, now)
+        self._undo = CwndUndo(self.cc.cwnd, self.cc.ssthresh, self.board.retrans_ever, now)
 
     def _undo_by_echo(self, echo: Micros, now: Micros) -> None:
         """End recovery and restore cwnd if the retransmission was spurious (RFC 3522, RFC 4015).
@@ -713,7 +713,7 @@ class Sender:
         elif undo.is_over(self.una):
             self._undo = None
 
-    def _restore(self, undo: Undo) -> None:
+    def _restore(self, undo: CwndUndo) -> None:
         self.cc.restore(undo.cwnd, undo.ssthresh)
         self._undo = None
 

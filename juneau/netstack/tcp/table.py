@@ -11,8 +11,8 @@ from juneau.netstack.events import Event
 from juneau.netstack.limits import Limits
 from juneau.netstack.seq import low
 from juneau.netstack.tcp.connection import TcpConnection
-from juneau.netstack.tcp.environment import Entry, Environment
-from juneau.netstack.tcp.listen import Embryo, SynQueue, TcpListener
+from juneau.netstack.tcp.context import TableEntry, TcpContext
+from juneau.netstack.tcp.listen import HalfOpenConnection, SynQueue, TcpListener
 from juneau.netstack.tcp.segment import Segment
 from juneau.netstack.tcp.settings import TcpSettings
 from juneau.netstack.tcp.states import CLOSED, SYNCHRONIZED
@@ -50,7 +50,7 @@ _ACK_PSH_FIN: Final = ACK | PSH | FIN
 _HARD_ERRORS: Final = frozenset({IcmpErrorKind.PORT, IcmpErrorKind.PROTOCOL})
 
 
-class TcpLayer(Environment):
+class TcpLayer(TcpContext):
     """The TCP of one stack."""
 
     def __init__(
@@ -65,7 +65,7 @@ class TcpLayer(Environment):
     ) -> None:
         super().__init__(link, limits, settings, secret, counters, events)
         self._rng = rng
-        self._table: dict[FourTuple, Entry] = {}
+        self._table: dict[FourTuple, TableEntry] = {}
         self._listeners: dict[tuple[int, int], TcpListener] = {}
         self._half_open = SynQueue(self, secret)
         self._time_wait: OrderedDict[FourTuple, TimeWait] = OrderedDict()
@@ -233,10 +233,10 @@ class TcpLayer(Environment):
 
     # --- the entries ---
 
-    def add(self, entry: Entry) -> None:
+    def add(self, entry: TableEntry) -> None:
         self._table[entry.flow] = entry
 
-    def remove(self, entry: Entry) -> None:
+    def remove(self, entry: TableEntry) -> None:
         if self._table.get(entry.flow) is entry:
             del self._table[entry.flow]
             if not self._table:
@@ -258,7 +258,7 @@ class TcpLayer(Environment):
         entry.restart(now)
         self._time_wait.move_to_end(entry.flow)
 
-    def reopen(self, entry: Entry, seg: Segment, now: Micros, snd_nxt: int) -> None:
+    def reopen(self, entry: TableEntry, seg: Segment, now: Micros, snd_nxt: int) -> None:
         self.remove(entry)
         self._receive_new(entry.flow, seg, now, snd_nxt)
 
@@ -290,7 +290,7 @@ class TcpLayer(Environment):
                 if entry.state >= SYNCHRONIZED:
                     entry.send_reset(now)
                 entry.finish(CloseReason.ABORTED)
-            elif isinstance(entry, Embryo):
+            elif isinstance(entry, HalfOpenConnection):
                 entry.reset(now)
             else:
                 self.remove(entry)
@@ -302,7 +302,7 @@ class TcpLayer(Environment):
         for entry in [x for x in self._table.values() if x.path == path]:
             if isinstance(entry, TcpConnection):
                 entry.finish(CloseReason.ABORTED)
-            elif isinstance(entry, Embryo):
+            elif isinstance(entry, HalfOpenConnection):
                 entry.remove()
             else:
                 self.remove(entry)

@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 from juneau.netstack.seq import extend
-from juneau.netstack.tcp.block import Block
-from juneau.netstack.tcp.environment import Entry, Environment
+from juneau.netstack.tcp.context import TableEntry, TcpContext
+from juneau.netstack.tcp.control_block import ControlBlock
 from juneau.netstack.tcp.segment import Segment
 from juneau.netstack.types import Micros, TxPacket
 from juneau.netstack.wire.tcp import ACK, FIN, RST, SYN
 
 
-class TimeWait(Entry):
+class TimeWait(TableEntry):
     __slots__ = (
         "_acks", "_acks_until", "_emitter", "_env", "_rcv_nxt", "_rcv_wnd", "_snd_nxt", "_wscale",
         "expires_at", "ts",
     )  # fmt: skip
 
-    def __init__(self, env: Environment, conn: Block, now: Micros) -> None:
+    def __init__(self, env: TcpContext, conn: ControlBlock, now: Micros) -> None:
         rcv = conn.rcv
         self._env = env
         self._emitter = conn.emitter

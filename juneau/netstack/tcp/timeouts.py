@@ -5,14 +5,14 @@ That of TIME-WAIT is in `table`.
 
 from __future__ import annotations
 
-from juneau.netstack.tcp.block import KEEPALIVE
-from juneau.netstack.tcp.output import Output
+from juneau.netstack.tcp.control_block import KEEPALIVE
+from juneau.netstack.tcp.output import TcpOutput
 from juneau.netstack.tcp.sender import PERSIST, RTO
 from juneau.netstack.tcp.states import CLOSED, SYN_SENT, SYNCHRONIZED
 from juneau.netstack.types import CloseReason, Micros
 
 
-class Timeouts(Output):
+class TcpTimeouts(TcpOutput):
     __slots__ = ()
 
     def handle_timeout(self, now: Micros) -> None:

@@ -226,7 +226,7 @@ class Dispatcher:
                     self._drop(frame, "rx.no_stack")
                     return 1
                 touched[vpc_id] = stack
-            if train is not None and stack.receive_train(train, self._ip_at, path, now):
+            if train is not None and stack.receive_batch(train, self._ip_at, path, now):
                 return len(train)
             packet = frame[self._ip_at :] if size <= COPY_BYTES else memoryview(frame)[self._ip_at :]
             if not self._vnet_header:

@@ -15,7 +15,7 @@ from juneau.testing.packetdrill.model import ScriptError
 from juneau.testing.packetdrill.parser import parse
 from juneau.testing.packetdrill.profile import PROFILES, Profile
 from juneau.testing.packetdrill.report import Result, summary, to_json, to_junit
-from juneau.testing.packetdrill.runtime import Runner
+from juneau.testing.packetdrill.runtime import ScriptRunner
 
 __all__ = ["PROFILES", "Profile", "Result", "run_script", "run_text", "summary", "to_json", "to_junit"]
 
@@ -64,6 +64,6 @@ def run_text(
     chosen = PROFILES[profile] if isinstance(profile, str) else profile
     try:
         script = parse(text, {*chosen.symbols, *defines})
-        return Runner(script, chosen, shift=shift, iss=iss, tolerance_us=tolerance_us).run(path)
+        return ScriptRunner(script, chosen, shift=shift, iss=iss, tolerance_us=tolerance_us).run(path)
     except ScriptError as error:
         return Result(path, "error", error.line, what=error.message)

@@ -17,7 +17,7 @@ class ScriptError(ValueError):
         self.line, self.message = line, message
 
 
-class When(Enum):
+class TimeKind(Enum):
     ABSOLUTE = "absolute"
     RELATIVE = "relative"
     ANY = "any"
@@ -27,7 +27,7 @@ class When(Enum):
 class Time:
     """When an event is due. `end` is set for ranges only."""
 
-    when: When
+    when: TimeKind
     at: Micros = 0
     end: Micros | None = None
 

@@ -28,8 +28,8 @@ from juneau.testing.packetdrill.model import (
     TcpOption,
     TcpSpec,
     Time,
+    TimeKind,
     UdpSpec,
-    When,
 )
 
 _ECN: Final = {"noecn": 0, "ect1": 1, "ect0": 2, "ce": 3}
@@ -119,9 +119,9 @@ class _Parser:
     def _time(self) -> tuple[Time, Micros | None]:
         """Parse the event's time, and the time when a blocking call must return (`0...0.2`)."""
         if self._skip("*"):
-            return Time(When.ANY), None
+            return Time(TimeKind.ANY), None
         relative = self._skip("+")
-        when = When.RELATIVE if relative else When.ABSOLUTE
+        when = TimeKind.RELATIVE if relative else TimeKind.ABSOLUTE
         start = self._seconds()
         if self._skip("~"):
             if relative:

@@ -30,18 +30,18 @@ from juneau.testing.packetdrill.model import (
     Script,
     SyscallEvent,
     TcpSpec,
+    TimeKind,
     UdpSpec,
-    When,
 )
 from juneau.testing.packetdrill.notation import show_tcp, stream
 from juneau.testing.packetdrill.report import Mismatch, Result
 from juneau.testing.packetdrill.sockets import Blocked, Socket, SocketLayer, SysError
 from juneau.testing.packetdrill.symbols import Unsupported
-from juneau.testing.packetdrill.syscalls import Calls, agrees, call_text, expected_text, result_text
+from juneau.testing.packetdrill.syscalls import SyscallRunner, agrees, call_text, expected_text, result_text
 
 START: Final[Micros] = 1_000 * SECOND
 """The stack's clock at the start of a script. It is not 0, so that code which confuses 0 with None fails."""
-PATIENCE: Final[Micros] = 2 * SECOND
+MAX_WAIT: Final[Micros] = 2 * SECOND
 """How long to wait for a late packet or system call, so that the report can say when it came."""
 SETTLE_LIMIT: Final = 10_000
 LOCAL: Final = "192.168.0.1"
@@ -50,13 +50,13 @@ FIRST_REMOTE_PORT: Final = 40_001
 
 
 @dataclass(slots=True)
-class Sent:
+class SentPacket:
     at: Micros
     packet: packets.Packet
 
 
 @dataclass(slots=True)
-class Pending:
+class BlockedCall:
     """A system call that blocks; it must return at `ends`."""
 
     event: Event
@@ -83,7 +83,7 @@ class FixedIsn:
         return self.iss % 2**32, 0
 
 
-class Runner:
+class ScriptRunner:
     """One run of one script. For `shift` and `iss` see `run_text`."""
 
     def __init__(
@@ -107,11 +107,11 @@ class Runner:
         self.remote = Endpoint(parse_ip(_plain(options.get("remote_ip", REMOTE))), 8080)
         if "mtu" in options:
             self.profile = replace(self.profile, mtu=int(options["mtu"]))
-        self.sent: deque[Sent] = deque()
+        self.sent: deque[SentPacket] = deque()
         self.notes: list[str] = []
         self.trace: list[str] = []
         self.flow: flow.Flow | None = None
-        self.pending: Pending | None = None
+        self.pending: BlockedCall | None = None
         self.event: Event | None = None
         self._variables: dict[str, Any] = {}
         self._last: Micros = START
@@ -136,7 +136,7 @@ class Runner:
         if self.iss is not None:
             self._stack.tcp.isn = FixedIsn(self.iss)  # type: ignore[assignment]
         self.layer = SocketLayer(self._stack, self.local.ip)
-        self.calls = Calls(self.layer, self.profile, self.remote)
+        self.calls = SyscallRunner(self.layer, self.profile, self.remote)
 
     # --- the run ---
 
@@ -192,12 +192,12 @@ class Runner:
     def _due(self, event: Event) -> tuple[Micros, Micros]:
         """Return the earliest and the latest time of the event, without tolerance."""
         time = event.time
-        base = self.now if time.when is not When.ABSOLUTE else START
+        base = self.now if time.when is not TimeKind.ABSOLUTE else START
         return base + time.at, base + (time.at if time.end is None else time.end)
 
     def _wait(self, event: Event) -> None:
         """Advance to the time of the event. Raises Mismatch if it has already passed."""
-        if event.time.when is When.ANY:
+        if event.time.when is TimeKind.ANY:
             return
         due, end = self._due(event)
         self._pass_time(due)
@@ -246,7 +246,7 @@ class Runner:
             sent = self.stack.take_packets(self.now)
             for tx in sent:
                 for raw in packets.to_wire(tx):
-                    self.sent.append(Sent(self.now, packets.decode(raw)))
+                    self.sent.append(SentPacket(self.now, packets.decode(raw)))
             if not events and not sent:
                 return
         raise Mismatch("the stack keeps sending without any time passing")
@@ -317,30 +317,30 @@ class Runner:
 
     def _expect(self, event: Event, wanted: PacketEvent) -> None:
         due, end = self._due(event)
-        any_time = event.time.when is When.ANY
-        patience = (
-            end + PATIENCE + self.tolerance.of(due - self._last) if not any_time else self.now + 600 * SECOND
+        any_time = event.time.when is TimeKind.ANY
+        max_wait = (
+            end + MAX_WAIT + self.tolerance.of(due - self._last) if not any_time else self.now + 600 * SECOND
         )
         if isinstance(wanted.body, TcpSpec):
-            times, got, ecn, ttl = self._take_segments(wanted.body, patience)
+            times, got, ecn, ttl = self._take_segments(wanted.body, max_wait)
             self._compare_segment(wanted, got, ecn, ttl, due)
         elif isinstance(wanted.body, UdpSpec):
-            times = [self._take_udp(wanted.body, patience)]
+            times = [self._take_udp(wanted.body, max_wait)]
         else:
-            times = [self._take_icmp(wanted.body, patience)]
+            times = [self._take_icmp(wanted.body, max_wait)]
         if not any_time:
             for at in times:
                 self._check_time("the packet", due, end, at)
 
-    def _take_segments(self, spec: TcpSpec, patience: Micros) -> tuple[list[Micros], TcpSpec, int, int]:
+    def _take_segments(self, spec: TcpSpec, max_wait: Micros) -> tuple[list[Micros], TcpSpec, int, int]:
         """Take packets until they carry as many bytes as `spec`.
 
         Returns when each was sent, the joined segment, and TOS and TTL of the last packet.
         """
-        taken: list[Sent] = []
+        taken: list[SentPacket] = []
         pieces: list[TcpSpec] = []
         while not pieces or sum(piece.size for piece in pieces) < spec.size:
-            sent = self._next_sent(patience, spec, pieces)
+            sent = self._next_sent(max_wait, spec, pieces)
             live = self._flow_for_outbound(sent.packet, spec)
             live.observe(sent.packet, spec)
             self._check_stream(sent.packet, live)
@@ -356,7 +356,7 @@ class Runner:
             raise Mismatch(mismatch.what, show_tcp(spec), "; ".join(map(show_tcp, pieces))) from None
         return [sent.at for sent in taken], whole, taken[-1].packet.ip.tos, taken[-1].packet.ip.ttl
 
-    def _next_sent(self, patience: Micros, spec: TcpSpec, pieces: list[TcpSpec]) -> Sent:
+    def _next_sent(self, max_wait: Micros, spec: TcpSpec, pieces: list[TcpSpec]) -> SentPacket:
         """Return the next packet of the flow under test; skip others, as packetdrill does."""
         while True:
             while self.sent:
@@ -364,8 +364,8 @@ class Runner:
                 if sent.packet.tcp is not None and self._is_ours(sent.packet):
                     return sent
                 self._skip_packet(sent)
-            if not self._step(patience):
-                got = "; ".join(map(show_tcp, pieces)) or f"nothing until {(patience - START) / SECOND:.3f} s"
+            if not self._step(max_wait):
+                got = "; ".join(map(show_tcp, pieces)) or f"nothing until {(max_wait - START) / SECOND:.3f} s"
                 raise Mismatch("no packet was sent", show_tcp(spec), got)
 
     def _is_ours(self, packet: packets.Packet) -> bool:
@@ -385,7 +385,7 @@ class Runner:
             self.flow = flow.Flow(sock.local, sock.remote, self.shift)
         return self.flow
 
-    def _skip_packet(self, sent: Sent) -> None:
+    def _skip_packet(self, sent: SentPacket) -> None:
         self.notes.append(f"skipped a packet of another connection at {(sent.at - START) / SECOND:.6f} s")
 
     def _check_stream(self, packet: packets.Packet, live: flow.Flow) -> None:
@@ -418,16 +418,16 @@ class Runner:
         if found:
             raise Mismatch(", ".join(found), show_tcp(spec, ip.ecn), show_tcp(got, tos & 3))
 
-    def _take_udp(self, spec: UdpSpec, patience: Micros) -> Micros:
-        sent = self._next_of("udp", patience)
+    def _take_udp(self, spec: UdpSpec, max_wait: Micros) -> Micros:
+        sent = self._next_of("udp", max_wait)
         assert sent.packet.udp is not None
         size = len(sent.packet.udp.payload)
         if size != spec.size:
             raise Mismatch("wrong datagram size", f"udp ({spec.size})", f"udp ({size})")
         return sent.at
 
-    def _take_icmp(self, spec: IcmpSpec, patience: Micros) -> Micros:
-        sent = self._next_of("icmp", patience)
+    def _take_icmp(self, spec: IcmpSpec, max_wait: Micros) -> Micros:
+        sent = self._next_of("icmp", max_wait)
         assert sent.packet.icmp is not None
         kind, code = commands.icmp_numbers(spec)
         got = (sent.packet.icmp.type, sent.packet.icmp.code)
@@ -435,14 +435,14 @@ class Runner:
             raise Mismatch("wrong icmp type or code", f"icmp {kind} {code}", f"icmp {got[0]} {got[1]}")
         return sent.at
 
-    def _next_of(self, layer: str, patience: Micros) -> Sent:
+    def _next_of(self, layer: str, max_wait: Micros) -> SentPacket:
         while True:
             while self.sent:
                 sent = self.sent.popleft()
                 if getattr(sent.packet, layer) is not None:
                     return sent
                 self._skip_packet(sent)
-            if not self._step(patience):
+            if not self._step(max_wait):
                 raise Mismatch("no packet was sent", layer, "nothing")
 
     # --- system calls ---
@@ -454,14 +454,14 @@ class Runner:
             value, errno = self._attempt(call)
         except Blocked:
             ends = self.now if call.ends is None else self._call_end(event, call.ends)
-            self.pending = Pending(event, call, ends)
+            self.pending = BlockedCall(event, call, ends)
             if call.ends is None:
                 self._await_pending()
             return
         self._judge(call, value, errno)
 
     def _call_end(self, event: Event, ends: Micros) -> Micros:
-        base = START if event.time.when is When.ABSOLUTE else self.now - event.time.at
+        base = START if event.time.when is TimeKind.ABSOLUTE else self.now - event.time.at
         return base + ends
 
     def _attempt(self, call: SyscallEvent) -> tuple[int, str]:
@@ -489,7 +489,7 @@ class Runner:
         """Wait until the blocked call returns: a script makes one call at a time."""
         if self.pending is None:
             return
-        limit = max(self.pending.ends, self.now) + PATIENCE
+        limit = max(self.pending.ends, self.now) + MAX_WAIT
         while self.pending is not None:
             if not self._step(limit):
                 call = self.pending.call

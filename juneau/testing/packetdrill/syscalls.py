@@ -22,7 +22,7 @@ EPOLLONESHOT, EPOLLET = 1 << 30, 1 << 31
 _S: Final = SYMBOLS
 
 
-class Calls:
+class SyscallRunner:
     """Runs a script's system calls. A new descriptor gets the number that the script expects."""
 
     def __init__(self, layer: SocketLayer, profile: Profile, remote: Endpoint) -> None:

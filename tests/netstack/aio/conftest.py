@@ -1,4 +1,4 @@
-"""Every test in this folder runs on asyncio's loop and on uvloop. Tests with the fixture `world` also run on
+"""Every test in this folder runs on asyncio's loop and on uvloop. Tests with the fixture `backend` also run on
 kernel sockets, and on two connected stacks without and with offload.
 """
 
@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Callable
 from typing import Any
 
 import pytest
-from aio_world import JuneauWorld, KernelWorld, Pair, Tls, World
+from aio_backends import JuneauBackend, KernelBackend, Pair, Tls, World
 from self_signed import certificate
 from steady_loops import SteadyAsyncio, SteadyUvloop
 
@@ -20,14 +20,14 @@ def pytest_asyncio_loop_factories() -> dict[str, Callable[[], asyncio.AbstractEv
 
 
 WORLDS: dict[str, Callable[[], World]] = {
-    "kernel": KernelWorld,
-    "juneau": lambda: JuneauWorld(offload=False),
-    "juneau-offload": lambda: JuneauWorld(offload=True),
+    "kernel": KernelBackend,
+    "juneau": lambda: JuneauBackend(offload=False),
+    "juneau-offload": lambda: JuneauBackend(offload=True),
 }
 
 
 @pytest.fixture(params=WORLDS)
-async def world(request: pytest.FixtureRequest) -> AsyncIterator[World]:
+async def backend(request: pytest.FixtureRequest) -> AsyncIterator[World]:
     made = WORLDS[request.param]()
     yield made
     await made.close()

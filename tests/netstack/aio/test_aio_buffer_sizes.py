@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from aio_world import Pair
+from aio_backends import Pair
 from waiting import until
 
 

@@ -8,7 +8,7 @@ import socket
 from typing import Any
 
 import pytest
-from aio_world import CLIENT, SERVER, Pair, World
+from aio_backends import CLIENT, SERVER, Pair, World
 from waiting import until
 
 from juneau.netstack.aio import datagram
@@ -37,15 +37,15 @@ class Datagrams(asyncio.DatagramProtocol):
         return await asyncio.wait_for(self.received.get(), 5)
 
 
-async def test_request_and_response(world: World) -> None:
-    transport, server = await world.bind_udp(Datagrams)
+async def test_request_and_response(backend: World) -> None:
+    transport, server = await backend.bind_udp(Datagrams)
     addr = transport.get_extra_info("sockname")
-    client_transport, client = await world.connect_udp(Datagrams, addr)
+    client_transport, client = await backend.connect_udp(Datagrams, addr)
     client_transport.sendto(b"question")
     data, peer = await server.next()
     assert data == b"question"
     # On the stack, the client's "sockname" has the address 0.0.0.0.
-    assert peer == client_transport.get_extra_info("sockname") or world.name == "juneau"
+    assert peer == client_transport.get_extra_info("sockname") or backend.name == "juneau"
     transport.sendto(b"answer", peer)
     assert await client.next() == (b"answer", addr)
     for end in (transport, client_transport):
@@ -55,9 +55,9 @@ async def test_request_and_response(world: World) -> None:
 
 
 @pytest.mark.parametrize("size", [1, 1422, 1423, 9_000, 65_507])
-async def test_all_sizes_up_to_the_largest(world: World, size: int) -> None:
-    transport, server = await world.bind_udp(Datagrams)
-    client_transport, client = await world.connect_udp(Datagrams, transport.get_extra_info("sockname"))
+async def test_all_sizes_up_to_the_largest(backend: World, size: int) -> None:
+    transport, server = await backend.bind_udp(Datagrams)
+    client_transport, client = await backend.connect_udp(Datagrams, transport.get_extra_info("sockname"))
     payload = bytes(i % 251 for i in range(size))
     client_transport.sendto(bytearray(payload))
     data, peer = await server.next()
@@ -68,9 +68,9 @@ async def test_all_sizes_up_to_the_largest(world: World, size: int) -> None:
     client_transport.close()
 
 
-async def test_only_the_datagram_that_is_too_large_fails(world: World) -> None:
-    transport, server = await world.bind_udp(Datagrams)
-    client_transport, client = await world.connect_udp(Datagrams, transport.get_extra_info("sockname"))
+async def test_only_the_datagram_that_is_too_large_fails(backend: World) -> None:
+    transport, server = await backend.bind_udp(Datagrams)
+    client_transport, client = await backend.connect_udp(Datagrams, transport.get_extra_info("sockname"))
     client_transport.sendto(bytes(65_508))
     client_transport.sendto(b"fits")
     assert (await server.next())[0] == b"fits"
@@ -79,12 +79,12 @@ async def test_only_the_datagram_that_is_too_large_fails(world: World) -> None:
     client_transport.close()
 
 
-async def test_a_closed_port_is_refused(world: World) -> None:
-    transport, _ = await world.bind_udp(Datagrams)
+async def test_a_closed_port_is_refused(backend: World) -> None:
+    transport, _ = await backend.bind_udp(Datagrams)
     addr = transport.get_extra_info("sockname")
     transport.close()
     await asyncio.sleep(0.01)
-    client_transport, client = await world.connect_udp(Datagrams, addr)
+    client_transport, client = await backend.connect_udp(Datagrams, addr)
     client_transport.sendto(b"anybody?")
     await until(lambda: client.errors)
     assert isinstance(client.errors[0], ConnectionRefusedError)
@@ -92,30 +92,30 @@ async def test_a_closed_port_is_refused(world: World) -> None:
     client_transport.close()
 
 
-async def test_close_is_reported_once_and_later_sends_are_ignored(world: World) -> None:
-    transport, protocol = await world.bind_udp(Datagrams)
+async def test_close_is_reported_once_and_later_sends_are_ignored(backend: World) -> None:
+    transport, protocol = await backend.bind_udp(Datagrams)
     addr = transport.get_extra_info("sockname")
     transport.close()
     transport.close()
     transport.abort()
     assert transport.is_closing()
     assert await protocol.lost is None
-    if world.name == "juneau":  # a kernel transport fails its assertions here
+    if backend.name == "juneau":  # a kernel transport fails its assertions here
         transport.sendto(b"x", addr)
     assert not protocol.errors
 
 
-async def test_sendto_requires_bytes(world: World) -> None:
-    transport, _ = await world.bind_udp(Datagrams)
+async def test_sendto_requires_bytes(backend: World) -> None:
+    transport, _ = await backend.bind_udp(Datagrams)
     with pytest.raises(TypeError):
         transport.sendto("text", ("127.0.0.1", 9))
     transport.close()
 
 
-async def test_a_connected_endpoint_accepts_one_address(world: World) -> None:
-    transport, _ = await world.bind_udp(Datagrams)
+async def test_a_connected_endpoint_accepts_one_address(backend: World) -> None:
+    transport, _ = await backend.bind_udp(Datagrams)
     addr = transport.get_extra_info("sockname")
-    client_transport, _ = await world.connect_udp(Datagrams, addr)
+    client_transport, _ = await backend.connect_udp(Datagrams, addr)
     assert client_transport.get_extra_info("peername") == addr
     with pytest.raises(ValueError, match="Invalid address"):
         client_transport.sendto(b"x", ("127.0.0.9", 9))

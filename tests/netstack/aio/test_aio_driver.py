@@ -9,7 +9,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from aio_world import SERVER, Pair
+from aio_backends import SERVER, Pair
 from virtual_loop import VirtualLoop, run
 
 from juneau.netstack.aio.driver import Driver
@@ -374,8 +374,8 @@ def test_closed_connections_leave_nothing_behind() -> None:
         await asyncio.sleep(600)
         assert not list(pair.client.stack.tcp.connections())
         assert not list(pair.server.stack.tcp.connections())
-        assert not pair.client.ends
-        assert not pair.server.ends
+        assert not pair.client.resources
+        assert not pair.server.resources
         pair.close()
 
     run(main)

@@ -9,7 +9,7 @@ import sys
 from typing import Any
 
 import pytest
-from aio_world import SERVER, Pair, Recorder, Tls, World, addr_of, is_uvloop_kernel
+from aio_backends import SERVER, Pair, Recorder, Tls, World, addr_of, is_uvloop_kernel
 from waiting import until
 
 
@@ -22,8 +22,8 @@ async def wait_for_eof(reader: asyncio.StreamReader, writer: asyncio.StreamWrite
     writer.close()
 
 
-async def test_serving(world: World) -> None:
-    server = await world.start_server(wait_for_eof)
+async def test_serving(backend: World) -> None:
+    server = await backend.start_server(wait_for_eof)
     assert server.is_serving()
     assert server.get_loop() is asyncio.get_running_loop()
     assert len(server.sockets) == 1
@@ -34,18 +34,18 @@ async def test_serving(world: World) -> None:
     assert tuple(server.sockets) == ()
     await asyncio.sleep(0.01)
     with pytest.raises(ConnectionRefusedError):
-        await within(world.open_connection(addr))
+        await within(backend.open_connection(addr))
     await within(server.wait_closed())
 
 
-async def test_close_leaves_connections_open(world: World) -> None:
+async def test_close_leaves_connections_open(backend: World) -> None:
     async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         while data := await reader.read(100):
             writer.write(data)
         writer.close()
 
-    server = await world.start_server(echo)
-    reader, writer = await world.open_connection(addr_of(server))
+    server = await backend.start_server(echo)
+    reader, writer = await backend.open_connection(addr_of(server))
     writer.write(b"1")
     assert await within(reader.read(1)) == b"1"
     server.close()
@@ -53,31 +53,31 @@ async def test_close_leaves_connections_open(world: World) -> None:
     assert await within(reader.read(1)) == b"2"
     waiting = asyncio.ensure_future(server.wait_closed())
     await asyncio.sleep(0.02)
-    if world.name == "juneau":  # 3.12.1 and later; 3.11 and uvloop do not wait
+    if backend.name == "juneau":  # 3.12.1 and later; 3.11 and uvloop do not wait
         assert not waiting.done()
     writer.close()
     await within(waiting)
 
 
-async def test_context_manager(world: World) -> None:
-    async with await world.start_server(wait_for_eof) as server:
+async def test_context_manager(backend: World) -> None:
+    async with await backend.start_server(wait_for_eof) as server:
         assert server.is_serving()
     assert not server.is_serving()
 
 
-async def test_start_serving_later(world: World) -> None:
-    server = await world.start_server(wait_for_eof, start_serving=False)
+async def test_start_serving_later(backend: World) -> None:
+    server = await backend.start_server(wait_for_eof, start_serving=False)
     assert not server.is_serving()
     await server.start_serving()
     await server.start_serving()
     assert server.is_serving()
-    _, writer = await world.open_connection(addr_of(server))
+    _, writer = await backend.open_connection(addr_of(server))
     writer.close()
     server.close()
 
 
-async def test_serve_forever_is_cancelled(world: World) -> None:
-    server = await world.start_server(wait_for_eof, start_serving=False)
+async def test_serve_forever_is_cancelled(backend: World) -> None:
+    server = await backend.start_server(wait_for_eof, start_serving=False)
     forever = asyncio.ensure_future(server.serve_forever())
     await asyncio.sleep(0.01)
     assert server.is_serving()
@@ -101,30 +101,30 @@ async def test_close_ends_serve_forever(pair: Pair) -> None:
 
 
 @pytest.mark.parametrize("method", ["close_clients", "abort_clients"])
-async def test_close_clients_and_abort_clients(world: World, method: str) -> None:
-    if is_uvloop_kernel(world) or (world.name == "kernel" and sys.version_info < (3, 13)):
+async def test_close_clients_and_abort_clients(backend: World, method: str) -> None:
+    if is_uvloop_kernel(backend) or (backend.name == "kernel" and sys.version_info < (3, 13)):
         pytest.skip("asyncio.Server has it since 3.13, uvloop not yet")
-    server = await world.create_server(Recorder)
-    ends = [await world.create_connection(Recorder, addr_of(server)) for _ in range(3)]
+    server = await backend.create_server(Recorder)
+    ends = [await backend.create_connection(Recorder, addr_of(server)) for _ in range(3)]
     await asyncio.sleep(0.02)
     server.close()
     getattr(server, method)()
     await within(server.wait_closed())
     for _, protocol in ends:
         error = await within(protocol.lost)
-        reset = method == "abort_clients" and world.name == "juneau"  # a kernel transport's abort is a FIN
+        reset = method == "abort_clients" and backend.name == "juneau"  # a kernel transport's abort is a FIN
         assert isinstance(error, ConnectionResetError) if reset else error is None
 
 
-async def test_failing_connection_made(world: World, errors: list[dict[str, Any]]) -> None:
+async def test_failing_connection_made(backend: World, errors: list[dict[str, Any]]) -> None:
     class Failing(Recorder):
         def connection_made(self, transport: Any) -> None:
             super().connection_made(transport)
             transport.abort()
             raise ZeroDivisionError
 
-    server = await world.create_server(Failing)
-    transport, protocol = await world.create_connection(Recorder, addr_of(server))
+    server = await backend.create_server(Failing)
+    transport, protocol = await backend.create_connection(Recorder, addr_of(server))
     await within(protocol.lost)
     assert len(errors) == 1
     errors.clear()

@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import Any
 
 import pytest
-from aio_world import Pair, World, addr_of, is_reset
+from aio_backends import Pair, World, addr_of, is_reset
 from waiting import until
 
 from juneau.netstack.aio.channel import QUICK_US, READ_CHUNK
@@ -40,9 +40,9 @@ async def end(server: Any, *writers: Writer) -> None:
     server.close()
 
 
-async def test_echo(world: World) -> None:
-    server = await world.start_server(echo)
-    reader, writer = await world.open_connection(addr_of(server))
+async def test_echo(backend: World) -> None:
+    server = await backend.start_server(echo)
+    reader, writer = await backend.open_connection(addr_of(server))
     for message in (b"a", b"bc" * 700, b"d" * 70_000):
         writer.write(message)
         assert await within(reader.readexactly(len(message))) == message
@@ -53,7 +53,7 @@ async def test_echo(world: World) -> None:
 
 
 @pytest.mark.parametrize("chunk", [1_000, 65_536, 1_000_000])
-async def test_upload(world: World, chunk: int) -> None:
+async def test_upload(backend: World, chunk: int) -> None:
     digest: asyncio.Future[str] = asyncio.get_running_loop().create_future()
 
     async def handle(reader: Reader, writer: Writer) -> None:
@@ -64,8 +64,8 @@ async def test_upload(world: World, chunk: int) -> None:
         digest.set_result(f"{size} {sha.hexdigest()}")
         writer.close()
 
-    server = await world.start_server(handle)
-    _, writer = await world.open_connection(addr_of(server))
+    server = await backend.start_server(handle)
+    _, writer = await backend.open_connection(addr_of(server))
     await _send_all(writer, chunk)
     writer.close()
     assert await within(digest) == _expected(chunk)
@@ -73,13 +73,13 @@ async def test_upload(world: World, chunk: int) -> None:
 
 
 @pytest.mark.parametrize("chunk", [1_000, 65_536, 1_000_000])
-async def test_download(world: World, chunk: int) -> None:
+async def test_download(backend: World, chunk: int) -> None:
     async def handle(reader: Reader, writer: Writer) -> None:
         await _send_all(writer, chunk)
         writer.close()
 
-    server = await world.start_server(handle)
-    reader, writer = await world.open_connection(addr_of(server))
+    server = await backend.start_server(handle)
+    reader, writer = await backend.open_connection(addr_of(server))
     data = await within(reader.read())
     assert f"{len(data)} {hashlib.sha256(data).hexdigest()}" == _expected(chunk)
     await end(server, writer)
@@ -100,7 +100,7 @@ async def _send_all(writer: Writer, size: int) -> None:
         await within(writer.drain())
 
 
-async def test_both_ways_at_once(world: World) -> None:
+async def test_both_ways_at_once(backend: World) -> None:
     async def handle(reader: Reader, writer: Writer) -> None:
         sending = asyncio.create_task(_send_all(writer, 65_536))
         received = await reader.read()
@@ -108,8 +108,8 @@ async def test_both_ways_at_once(world: World) -> None:
         writer.write(len(received).to_bytes(4, "big"))
         writer.close()
 
-    server = await world.start_server(handle)
-    reader, writer = await world.open_connection(addr_of(server))
+    server = await backend.start_server(handle)
+    reader, writer = await backend.open_connection(addr_of(server))
     sending = asyncio.create_task(_send_all(writer, 65_536))
     size = len(b"".join(_chunks(65_536)))
     data = await within(reader.readexactly(size))
@@ -120,14 +120,14 @@ async def test_both_ways_at_once(world: World) -> None:
     await end(server, writer)
 
 
-async def test_the_client_half_closes_before_the_answer(world: World) -> None:
+async def test_the_client_half_closes_before_the_answer(backend: World) -> None:
     async def handle(reader: Reader, writer: Writer) -> None:
         request = await reader.read()
         writer.write(request * 500)
         writer.close()
 
-    server = await world.start_server(handle)
-    reader, writer = await world.open_connection(addr_of(server))
+    server = await backend.start_server(handle)
+    reader, writer = await backend.open_connection(addr_of(server))
     assert writer.can_write_eof()
     writer.write(b"x" * 100)
     writer.write_eof()
@@ -136,7 +136,7 @@ async def test_the_client_half_closes_before_the_answer(world: World) -> None:
     await within(writer.wait_closed())
 
 
-async def test_the_server_half_closes_before_the_client_sends(world: World) -> None:
+async def test_the_server_half_closes_before_the_client_sends(backend: World) -> None:
     received: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
 
     async def handle(reader: Reader, writer: Writer) -> None:
@@ -145,8 +145,8 @@ async def test_the_server_half_closes_before_the_client_sends(world: World) -> N
         received.set_result(await reader.read())
         writer.close()
 
-    server = await world.start_server(handle)
-    reader, writer = await world.open_connection(addr_of(server))
+    server = await backend.start_server(handle)
+    reader, writer = await backend.open_connection(addr_of(server))
     assert await within(reader.read()) == b"greeting"
     assert not writer.is_closing()
     writer.write(b"y" * 100_000)
@@ -156,9 +156,9 @@ async def test_the_server_half_closes_before_the_client_sends(world: World) -> N
     server.close()
 
 
-async def test_write_after_write_eof(world: World) -> None:
-    server = await world.start_server(echo)
-    _, writer = await world.open_connection(addr_of(server))
+async def test_write_after_write_eof(backend: World) -> None:
+    server = await backend.start_server(echo)
+    _, writer = await backend.open_connection(addr_of(server))
     writer.write_eof()
     writer.write_eof()
     with pytest.raises(RuntimeError):
@@ -166,7 +166,7 @@ async def test_write_after_write_eof(world: World) -> None:
     await end(server, writer)
 
 
-async def test_close_with_data_pending_loses_nothing(world: World) -> None:
+async def test_close_with_data_pending_loses_nothing(backend: World) -> None:
     size = 6_000_000
 
     async def handle(reader: Reader, writer: Writer) -> None:
@@ -176,13 +176,13 @@ async def test_close_with_data_pending_loses_nothing(world: World) -> None:
         assert writer.is_closing()
         await writer.wait_closed()
 
-    server = await world.start_server(handle)
-    reader, writer = await world.open_connection(addr_of(server))
+    server = await backend.start_server(handle)
+    reader, writer = await backend.open_connection(addr_of(server))
     assert len(await within(reader.read())) == size
     await end(server, writer)
 
 
-async def test_a_reset_wakes_a_waiting_reader(world: World) -> None:
+async def test_a_reset_wakes_a_waiting_reader(backend: World) -> None:
     """Both worlds send RST if data is unread at `abort`. Otherwise a kernel transport would send FIN."""
 
     async def handle(reader: Reader, writer: Writer) -> None:
@@ -191,8 +191,8 @@ async def test_a_reset_wakes_a_waiting_reader(world: World) -> None:
         await asyncio.sleep(0.05)
         writer.transport.abort()
 
-    server = await world.start_server(handle)
-    reader, writer = await world.open_connection(addr_of(server))
+    server = await backend.start_server(handle)
+    reader, writer = await backend.open_connection(addr_of(server))
     assert await within(reader.read(10)) == b"go"
     writer.write(b"never read")
     with pytest.raises(ConnectionResetError) as caught:
@@ -222,14 +222,14 @@ async def test_abort_is_a_reset(pair: Pair) -> None:
 
 
 @pytest.mark.parametrize("how", ["close", "abort"])
-async def test_closing_our_side_wakes_a_waiting_reader(world: World, how: str) -> None:
+async def test_closing_our_side_wakes_a_waiting_reader(backend: World, how: str) -> None:
     async def handle(reader: Reader, writer: Writer) -> None:
         with suppress(ConnectionResetError):
             await reader.read()
         writer.close()
 
-    server = await world.start_server(handle)
-    reader, writer = await world.open_connection(addr_of(server))
+    server = await backend.start_server(handle)
+    reader, writer = await backend.open_connection(addr_of(server))
     waiting = asyncio.create_task(reader.read(1))
     await asyncio.sleep(0.01)
     getattr(writer.transport, how)()
@@ -267,9 +267,9 @@ async def test_nothing_is_left_for_the_garbage_collector(pair: Pair) -> None:
         gc.enable()
 
 
-async def test_cancelled_read_leaves_the_stream_usable(world: World) -> None:
-    server = await world.start_server(echo)
-    reader, writer = await world.open_connection(addr_of(server))
+async def test_cancelled_read_leaves_the_stream_usable(backend: World) -> None:
+    server = await backend.start_server(echo)
+    reader, writer = await backend.open_connection(addr_of(server))
     reading = asyncio.create_task(reader.read(10))
     await asyncio.sleep(0)
     reading.cancel()
@@ -283,7 +283,7 @@ async def test_cancelled_read_leaves_the_stream_usable(world: World) -> None:
     await end(server, writer)
 
 
-async def test_backpressure_blocks_drain_and_cancelling_it_is_safe(world: World) -> None:
+async def test_backpressure_blocks_drain_and_cancelling_it_is_safe(backend: World) -> None:
     go = asyncio.Event()
     received: asyncio.Future[int] = asyncio.get_running_loop().create_future()
 
@@ -292,8 +292,8 @@ async def test_backpressure_blocks_drain_and_cancelling_it_is_safe(world: World)
         received.set_result(len(await reader.read()))
         writer.close()
 
-    server = await world.start_server(handle)
-    _, writer = await world.open_connection(addr_of(server))
+    server = await backend.start_server(handle)
+    _, writer = await backend.open_connection(addr_of(server))
     sent = 0
     blocked = False
     while not blocked:
@@ -313,13 +313,13 @@ async def test_backpressure_blocks_drain_and_cancelling_it_is_safe(world: World)
     server.close()
 
 
-async def test_reader_limits(world: World) -> None:
+async def test_reader_limits(backend: World) -> None:
     async def handle(reader: Reader, writer: Writer) -> None:
         writer.write(b"line\n" + b"z" * 300 + b"\nrest")
         writer.close()
 
-    server = await world.start_server(handle)
-    reader, writer = await world.open_connection(addr_of(server), limit=100)
+    server = await backend.start_server(handle)
+    reader, writer = await backend.open_connection(addr_of(server), limit=100)
     assert await within(reader.readline()) == b"line\n"
     with pytest.raises(asyncio.LimitOverrunError):
         await within(reader.readuntil(b"\n"))
@@ -331,9 +331,9 @@ async def test_reader_limits(world: World) -> None:
     await end(server, writer)
 
 
-async def test_writelines_and_bytes_like(world: World) -> None:
-    server = await world.start_server(echo)
-    reader, writer = await world.open_connection(addr_of(server))
+async def test_writelines_and_bytes_like(backend: World) -> None:
+    server = await backend.start_server(echo)
+    reader, writer = await backend.open_connection(addr_of(server))
     writer.writelines([b"one ", bytearray(b"two "), memoryview(b"three "), b""])
     writer.writelines(bytes([65 + i % 26]) * 50_000 for i in range(4))
     buffer = bytearray(b"kept")
@@ -345,13 +345,13 @@ async def test_writelines_and_bytes_like(world: World) -> None:
     await end(server, writer)
 
 
-async def test_type_errors_send_nothing(world: World) -> None:
-    server = await world.start_server(echo)
-    reader, writer = await world.open_connection(addr_of(server))
+async def test_type_errors_send_nothing(backend: World) -> None:
+    server = await backend.start_server(echo)
+    reader, writer = await backend.open_connection(addr_of(server))
     for wrong in ("text", 3, [b"x"]):
         with pytest.raises(TypeError):
             writer.write(wrong)  # type: ignore[arg-type]
-    if world.name == "juneau":  # uvloop, and asyncio of Python 3.15, keep the items before the wrong one
+    if backend.name == "juneau":  # uvloop, and asyncio of Python 3.15, keep the items before the wrong one
         with pytest.raises(TypeError):
             writer.writelines([b"good", "bad"])  # type: ignore[list-item]
     writer.write(b"only this")
@@ -386,31 +386,31 @@ async def test_handler_that_is_cancelled_closes(pair: Pair) -> None:
     await end(server, writer)
 
 
-async def test_plain_callback(world: World) -> None:
+async def test_plain_callback(backend: World) -> None:
     def handle(reader: Reader, writer: Writer) -> None:
         writer.write(b"sync")
         writer.close()
 
-    server = await world.start_server(handle)
-    reader, writer = await world.open_connection(addr_of(server))
+    server = await backend.start_server(handle)
+    reader, writer = await backend.open_connection(addr_of(server))
     assert await within(reader.read()) == b"sync"
     await end(server, writer)
 
 
-async def test_refused(world: World) -> None:
+async def test_refused(backend: World) -> None:
     with pytest.raises(ConnectionRefusedError):
-        await within(world.open_connection(world.free_address()))
+        await within(backend.open_connection(backend.free_address()))
 
 
-async def test_extra_info(world: World) -> None:
+async def test_extra_info(backend: World) -> None:
     seen: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
 
     async def handle(reader: Reader, writer: Writer) -> None:
         seen.set_result((writer.get_extra_info("peername"), writer.get_extra_info("sockname")))
         writer.close()
 
-    server = await world.start_server(handle)
-    _, writer = await world.open_connection(addr_of(server))
+    server = await backend.start_server(handle)
+    _, writer = await backend.open_connection(addr_of(server))
     mine = writer.get_extra_info("sockname"), writer.get_extra_info("peername")
     assert mine[1] == addr_of(server)
     assert await within(seen) == mine
@@ -419,11 +419,11 @@ async def test_extra_info(world: World) -> None:
     await end(server, writer)
 
 
-async def test_many_at_once(world: World) -> None:
-    server = await world.start_server(echo, backlog=200)
+async def test_many_at_once(backend: World) -> None:
+    server = await backend.start_server(echo, backlog=200)
 
     async def client(number: int) -> None:
-        reader, writer = await world.open_connection(addr_of(server))
+        reader, writer = await backend.open_connection(addr_of(server))
         message = number.to_bytes(4, "big") * 1_000
         writer.write(message)
         writer.write_eof()

@@ -7,7 +7,7 @@ import ssl
 from typing import Any
 
 import pytest
-from aio_world import Tls, World, addr_of
+from aio_backends import Tls, World, addr_of
 
 from juneau.netstack.aio import start_tls
 
@@ -26,9 +26,9 @@ async def echo(reader: Reader, writer: Writer) -> None:
     writer.close()
 
 
-async def test_ssl_argument(world: World, tls: Tls) -> None:
-    server = await world.start_server(echo, ssl=tls.server)
-    reader, writer = await within(world.open_connection(addr_of(server), ssl=tls.client, **NAME))
+async def test_ssl_argument(backend: World, tls: Tls) -> None:
+    server = await backend.start_server(echo, ssl=tls.server)
+    reader, writer = await within(backend.open_connection(addr_of(server), ssl=tls.client, **NAME))
     assert writer.get_extra_info("ssl_object").version() == "TLSv1.3"
     assert writer.get_extra_info("peername") == addr_of(server)
     assert not writer.can_write_eof()
@@ -41,7 +41,7 @@ async def test_ssl_argument(world: World, tls: Tls) -> None:
     await within(server.wait_closed())
 
 
-async def test_large_download(world: World, tls: Tls) -> None:
+async def test_large_download(backend: World, tls: Tls) -> None:
     size = 5_000_000
 
     async def handle(reader: Reader, writer: Writer) -> None:
@@ -50,14 +50,14 @@ async def test_large_download(world: World, tls: Tls) -> None:
             await writer.drain()
         writer.close()
 
-    server = await world.start_server(handle, ssl=tls.server)
-    reader, writer = await within(world.open_connection(addr_of(server), ssl=tls.client, **NAME))
+    server = await backend.start_server(handle, ssl=tls.server)
+    reader, writer = await within(backend.open_connection(addr_of(server), ssl=tls.client, **NAME))
     assert len(await within(reader.read())) == size
     writer.close()
     server.close()
 
 
-async def test_start_tls(world: World, tls: Tls) -> None:
+async def test_start_tls(backend: World, tls: Tls) -> None:
     async def handle(reader: Reader, writer: Writer) -> None:
         assert await reader.readline() == b"STARTTLS\n"
         writer.write(b"go\n")
@@ -65,8 +65,8 @@ async def test_start_tls(world: World, tls: Tls) -> None:
         assert writer.get_extra_info("sslcontext") is tls.server
         await echo(reader, writer)
 
-    server = await world.start_server(handle)
-    reader, writer = await within(world.open_connection(addr_of(server)))
+    server = await backend.start_server(handle)
+    reader, writer = await within(backend.open_connection(addr_of(server)))
     writer.write(b"STARTTLS\n")
     assert await within(reader.readline()) == b"go\n"
     await within(writer.start_tls(tls.client, **NAME))
@@ -78,7 +78,7 @@ async def test_start_tls(world: World, tls: Tls) -> None:
     server.close()
 
 
-async def test_start_tls_refused_by_the_client(world: World, tls: Tls) -> None:
+async def test_start_tls_refused_by_the_client(backend: World, tls: Tls) -> None:
     failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
 
     async def handle(reader: Reader, writer: Writer) -> None:
@@ -87,24 +87,24 @@ async def test_start_tls_refused_by_the_client(world: World, tls: Tls) -> None:
         except (ssl.SSLError, ConnectionError) as exc:
             failed.set_result(exc)
 
-    server = await world.start_server(handle)
-    _, writer = await within(world.open_connection(addr_of(server)))
+    server = await backend.start_server(handle)
+    _, writer = await within(backend.open_connection(addr_of(server)))
     with pytest.raises(ssl.SSLCertVerificationError):
         await within(writer.start_tls(ssl.create_default_context(), **NAME))
     await within(failed)
     server.close()
 
 
-async def test_wrong_name(world: World, tls: Tls) -> None:
-    server = await world.start_server(echo, ssl=tls.server)
+async def test_wrong_name(backend: World, tls: Tls) -> None:
+    server = await backend.start_server(echo, ssl=tls.server)
     with pytest.raises(ssl.SSLCertVerificationError):
-        await within(world.open_connection(addr_of(server), ssl=tls.client, server_hostname="other.test"))
+        await within(backend.open_connection(addr_of(server), ssl=tls.client, server_hostname="other.test"))
     server.close()
 
 
-async def test_a_client_without_tls(world: World, tls: Tls) -> None:
-    server = await world.start_server(echo, ssl=tls.server)
-    reader, writer = await world.open_connection(addr_of(server))
+async def test_a_client_without_tls(backend: World, tls: Tls) -> None:
+    server = await backend.start_server(echo, ssl=tls.server)
+    reader, writer = await backend.open_connection(addr_of(server))
     writer.write(b"GET / HTTP/1.0\r\n\r\n")
     try:
         assert len(await within(reader.read())) < 100  # an alert
@@ -114,19 +114,19 @@ async def test_a_client_without_tls(world: World, tls: Tls) -> None:
     server.close()
 
 
-async def test_handshake_timeout(world: World, tls: Tls) -> None:
+async def test_handshake_timeout(backend: World, tls: Tls) -> None:
     async def silent(reader: Reader, writer: Writer) -> None:
         await reader.read()
         writer.close()
 
-    server = await world.start_server(silent)
+    server = await backend.start_server(silent)
     with pytest.raises(ConnectionError):
         await within(
-            world.open_connection(addr_of(server), ssl=tls.client, ssl_handshake_timeout=0.05, **NAME)
+            backend.open_connection(addr_of(server), ssl=tls.client, ssl_handshake_timeout=0.05, **NAME)
         )
     server.close()
 
 
-async def test_start_tls_requires_a_context(world: World) -> None:
+async def test_start_tls_requires_a_context(backend: World) -> None:
     with pytest.raises(TypeError):
         await start_tls(asyncio.Transport(), asyncio.Protocol(), "not a context")  # type: ignore[arg-type]

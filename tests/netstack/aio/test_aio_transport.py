@@ -9,7 +9,7 @@ import socket
 from typing import Any
 
 import pytest
-from aio_world import SERVER, Pair, Recorder, World, addr_of, is_reset, is_uvloop_kernel
+from aio_backends import SERVER, Pair, Recorder, World, addr_of, is_reset, is_uvloop_kernel
 from waiting import until
 
 from juneau.netstack.limits import MIB, Limits
@@ -22,8 +22,8 @@ async def within(awaitable: Any, seconds: float = 10) -> Any:
 class Link:
     """One connection with a Recorder at both ends."""
 
-    def __init__(self, world: World, **keep: bool | None) -> None:
-        self.world, self.keep = world, keep
+    def __init__(self, backend: World, **keep: bool | None) -> None:
+        self.backend, self.keep = backend, keep
 
     async def __aenter__(self) -> Link:
         accepted: asyncio.Queue[Recorder] = asyncio.Queue()
@@ -32,8 +32,8 @@ class Link:
             accepted.put_nowait(Recorder(keep_open=self.keep.get("server")))
             return accepted._queue[-1]  # type: ignore[attr-defined]
 
-        self.listener = await self.world.create_server(factory)
-        _, self.client = await self.world.create_connection(
+        self.listener = await self.backend.create_server(factory)
+        _, self.client = await self.backend.create_connection(
             lambda: Recorder(keep_open=self.keep.get("client")), addr_of(self.listener)
         )
         self.server = await within(accepted.get())
@@ -49,8 +49,8 @@ class Link:
         await within(self.listener.wait_closed())
 
 
-async def test_order_of_calls(world: World) -> None:
-    async with Link(world) as link:
+async def test_order_of_calls(backend: World) -> None:
+    async with Link(backend) as link:
         link.client.transport.write(b"x" * 200_000)
         link.client.transport.write_eof()
         await within(link.server.eof)
@@ -61,8 +61,8 @@ async def test_order_of_calls(world: World) -> None:
         assert len(link.server.data) == 200_000
 
 
-async def test_eof_received_true_keeps_the_transport_open(world: World) -> None:
-    async with Link(world, server=True) as link:
+async def test_eof_received_true_keeps_the_transport_open(backend: World) -> None:
+    async with Link(backend, server=True) as link:
         link.client.transport.write_eof()
         await within(link.server.eof)
         await asyncio.sleep(0.02)
@@ -74,8 +74,8 @@ async def test_eof_received_true_keeps_the_transport_open(world: World) -> None:
         assert await within(link.client.lost) is None
 
 
-async def test_after_eof_both_ways_the_transport_stays_open(world: World) -> None:
-    async with Link(world, server=True, client=True) as link:
+async def test_after_eof_both_ways_the_transport_stays_open(backend: World) -> None:
+    async with Link(backend, server=True, client=True) as link:
         link.client.transport.write_eof()
         await within(link.server.eof)
         link.server.transport.write_eof()
@@ -87,9 +87,9 @@ async def test_after_eof_both_ways_the_transport_stays_open(world: World) -> Non
             assert await within(end.lost) is None
 
 
-async def test_unread_data_is_delivered_after_both_fins(world: World) -> None:
+async def test_unread_data_is_delivered_after_both_fins(backend: World) -> None:
     """Reading is paused until both FINs are acknowledged. The data is still delivered, then EOF."""
-    async with Link(world, server=True, client=True) as link:
+    async with Link(backend, server=True, client=True) as link:
         link.server.transport.pause_reading()
         link.client.transport.write(b"wait" * 1_000)
         link.client.transport.write_eof()
@@ -105,8 +105,8 @@ async def test_unread_data_is_delivered_after_both_fins(world: World) -> None:
         assert link.server.calls == ["made", "data", "eof"]
 
 
-async def test_pause_and_resume_reading(world: World) -> None:
-    async with Link(world) as link:
+async def test_pause_and_resume_reading(backend: World) -> None:
+    async with Link(backend) as link:
         transport = link.server.transport
         assert transport.is_reading()
         transport.pause_reading()
@@ -121,8 +121,8 @@ async def test_pause_and_resume_reading(world: World) -> None:
         assert await link.server.has(11) == b"wait for it"
 
 
-async def test_pausing_inside_data_received(world: World) -> None:
-    async with Link(world) as link:
+async def test_pausing_inside_data_received(backend: World) -> None:
+    async with Link(backend) as link:
         server = link.server
         deliveries: list[int] = []
 
@@ -139,8 +139,8 @@ async def test_pausing_inside_data_received(world: World) -> None:
         assert max(deliveries) <= 256 * 1024
 
 
-async def test_a_paused_reader_closes_the_window(world: World) -> None:
-    async with Link(world) as link:
+async def test_a_paused_reader_closes_the_window(backend: World) -> None:
+    async with Link(backend) as link:
         link.server.transport.pause_reading()
         transport = link.client.transport
         transport.write(bytes(12 * 1024 * 1024))
@@ -151,10 +151,10 @@ async def test_a_paused_reader_closes_the_window(world: World) -> None:
         assert link.client.calls[-2:] == ["pause", "resume"]
 
 
-async def test_write_buffer_limits(world: World) -> None:
-    async with Link(world) as link:
+async def test_write_buffer_limits(backend: World) -> None:
+    async with Link(backend) as link:
         transport = link.client.transport
-        if not is_uvloop_kernel(world):
+        if not is_uvloop_kernel(backend):
             assert transport.get_write_buffer_limits() == (16 * 1024, 64 * 1024)
         assert transport.get_write_buffer_size() == 0
         transport.set_write_buffer_limits(high=1_000)
@@ -166,8 +166,8 @@ async def test_write_buffer_limits(world: World) -> None:
                 transport.set_write_buffer_limits(**wrong)
 
 
-async def test_every_pause_writing_is_followed_by_resume_writing(world: World) -> None:
-    async with Link(world) as link:
+async def test_every_pause_writing_is_followed_by_resume_writing(backend: World) -> None:
+    async with Link(backend) as link:
         link.server.transport.pause_reading()
         transport = link.client.transport
         transport.set_write_buffer_limits(high=0)
@@ -181,8 +181,8 @@ async def test_every_pause_writing_is_followed_by_resume_writing(world: World) -
         assert transport.get_write_buffer_size() == 0
 
 
-async def test_close_is_reported_once_and_later_writes_are_ignored(world: World) -> None:
-    async with Link(world) as link:
+async def test_close_is_reported_once_and_later_writes_are_ignored(backend: World) -> None:
+    async with Link(backend) as link:
         transport = link.client.transport
         transport.write(b"last")
         transport.close()
@@ -196,18 +196,18 @@ async def test_close_is_reported_once_and_later_writes_are_ignored(world: World)
         assert await within(link.server.lost) is None
         assert link.client.calls == ["made", "lost"]
         assert link.server.calls == ["made", "data", "eof", "lost"]
-        if not is_uvloop_kernel(world):  # uvloop raises "the handler is closed"
+        if not is_uvloop_kernel(backend):  # uvloop raises "the handler is closed"
             transport.abort()
             transport.write(b"ignored")
             assert transport.get_write_buffer_size() == 0
 
 
 async def test_writes_to_a_lost_connection_are_logged_from_the_fifth(
-    world: World, caplog: pytest.LogCaptureFixture
+    backend: World, caplog: pytest.LogCaptureFixture
 ) -> None:
-    if is_uvloop_kernel(world):
+    if is_uvloop_kernel(backend):
         pytest.skip("uvloop raises RuntimeError for a write to a closed handle")
-    async with Link(world) as link:
+    async with Link(backend) as link:
         transport = link.client.transport
         transport.abort()
         await within(link.client.lost)
@@ -220,8 +220,8 @@ async def test_writes_to_a_lost_connection_are_logged_from_the_fifth(
         assert (quiet, bool(caplog.records)) == (0, True)
 
 
-async def test_abort_drops_unsent_data(world: World) -> None:
-    async with Link(world) as link:
+async def test_abort_drops_unsent_data(backend: World) -> None:
+    async with Link(backend) as link:
         link.server.transport.pause_reading()
         link.client.transport.write(bytes(12 * 1024 * 1024))
         link.client.transport.abort()
@@ -230,9 +230,9 @@ async def test_abort_drops_unsent_data(world: World) -> None:
         assert await within(link.client.lost) is None
 
 
-async def test_reset_while_writing(world: World) -> None:
+async def test_reset_while_writing(backend: World) -> None:
     """The peer closes with unread data, so it sends RST. Each side gets `connection_lost` once."""
-    async with Link(world) as link:
+    async with Link(backend) as link:
         link.server.transport.pause_reading()
         link.client.transport.write(b"never read")
         await asyncio.sleep(0.05)
@@ -243,8 +243,8 @@ async def test_reset_while_writing(world: World) -> None:
         assert link.client.calls == ["made", "lost"]
 
 
-async def test_set_protocol(world: World) -> None:
-    async with Link(world) as link:
+async def test_set_protocol(backend: World) -> None:
+    async with Link(backend) as link:
         other = Recorder()
         other.connection_made(link.server.transport)
         assert link.server.transport.get_protocol() is link.server
@@ -279,15 +279,15 @@ class Buffered(asyncio.BufferedProtocol):
 
 
 @pytest.mark.parametrize("size", [1, 999, 300_000])
-async def test_buffered_protocol(world: World, size: int) -> None:
+async def test_buffered_protocol(backend: World, size: int) -> None:
     made: list[Buffered] = []
 
     def factory() -> Buffered:
         made.append(Buffered(size))
         return made[-1]
 
-    server = await world.create_server(factory)
-    transport, _ = await world.create_connection(asyncio.Protocol, addr_of(server))
+    server = await backend.create_server(factory)
+    transport, _ = await backend.create_connection(asyncio.Protocol, addr_of(server))
     payload = bytes(range(256)) * (4 if size == 1 else 1_000)
     transport.write(payload)
     transport.close()
@@ -299,9 +299,9 @@ async def test_buffered_protocol(world: World, size: int) -> None:
 
 @pytest.mark.parametrize("method", ["on_data", "on_eof"])
 async def test_an_exception_in_the_protocol_is_reported_and_closes(
-    world: World, errors: list[dict[str, Any]], method: str
+    backend: World, errors: list[dict[str, Any]], method: str
 ) -> None:
-    async with Link(world) as link:
+    async with Link(backend) as link:
 
         def fail(*_: object) -> None:
             raise ZeroDivisionError
@@ -316,7 +316,7 @@ async def test_an_exception_in_the_protocol_is_reported_and_closes(
         await within(link.client.lost)
 
 
-async def test_empty_get_buffer(world: World, errors: list[dict[str, Any]]) -> None:
+async def test_empty_get_buffer(backend: World, errors: list[dict[str, Any]]) -> None:
     lost: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
 
     class Empty(asyncio.BufferedProtocol):
@@ -326,8 +326,8 @@ async def test_empty_get_buffer(world: World, errors: list[dict[str, Any]]) -> N
         def connection_lost(self, exc: Exception | None) -> None:
             lost.set_result(exc)
 
-    server = await world.create_server(Empty)
-    transport, _ = await world.create_connection(asyncio.Protocol, addr_of(server))
+    server = await backend.create_server(Empty)
+    transport, _ = await backend.create_connection(asyncio.Protocol, addr_of(server))
     transport.write(b"x")
     assert isinstance(await within(lost), RuntimeError)
     assert len(errors) == 1

@@ -13,7 +13,7 @@ from tcp_kit import Pair, WireModel
 from test_transfer import STREAM, links, options, wires
 
 from juneau.netstack.tcp import TcpConnection, TcpSettings
-from juneau.netstack.tcp.chunks import Chunks
+from juneau.netstack.tcp.receive_queue import ReceiveQueue
 from juneau.netstack.tcp.sender import Sender
 from juneau.netstack.types import MILLISECOND, SECOND, Link
 
@@ -127,9 +127,9 @@ def test_several_superframes_are_sent_at_once():
 def test_small_out_of_order_chunks_are_joined():
     """A hundred chunks of one byte become one chunk when gaps are filled."""
     packet = memoryview(bytes(100))
-    whole = Chunks()
+    whole = ReceiveQueue()
     for _ in range(100):
-        one = Chunks()
+        one = ReceiveQueue()
         one.append(packet[:1])
         whole.extend(one)
     assert [len(piece) for piece in whole.take(1_000)] == [100]

@@ -9,8 +9,8 @@ import pytest
 from tcp_kit import MTU_1040, NO_TIMESTAMPS, PLAIN, Link, Pair, WireModel, adjusted, established
 
 from juneau.netstack.tcp import State, TcpConnection, TcpSettings
-from juneau.netstack.tcp.recovery.scoreboard import Scoreboard, Sent
-from juneau.netstack.tcp.sender import Mode, Timer
+from juneau.netstack.tcp.recovery.scoreboard import Scoreboard, SentSegment
+from juneau.netstack.tcp.sender import CongestionState, SendTimer
 from juneau.netstack.types import MILLISECOND, SECOND
 from juneau.testing import packets
 from juneau.testing.sim import SimNet
@@ -55,7 +55,7 @@ def test_three_duplicate_acks_retransmit_the_first_segment(isns):
         assert [s for s in peer.got() if s.payload] == []
     peer.inject("A", 1, at(0))
     assert [(s.seq, len(s.payload)) for s in peer.got()] == [(at(0), 1_000)]
-    assert conn.snd.mode is Mode.RECOVERY
+    assert conn.snd.mode is CongestionState.RECOVERY
     assert conn.snd.cc.ssthresh == 7_000
 
 
@@ -67,9 +67,9 @@ def test_a_partial_ack_retransmits_the_next_hole(isns):
     peer.got()
     peer.inject("A", 1, at(4))
     assert at(4) in [s.seq for s in peer.got()]
-    assert conn.snd.mode is Mode.RECOVERY
+    assert conn.snd.mode is CongestionState.RECOVERY
     peer.inject("A", 1, at(10))
-    assert conn.snd.mode is Mode.OPEN
+    assert conn.snd.mode is CongestionState.OPEN
     assert conn.snd.cc.cwnd == conn.snd.cc.ssthresh
 
 
@@ -95,7 +95,7 @@ def test_sack_of_three_segments_retransmits_only_the_hole(isns):
     assert conn.info().sacked == 3_000
     peer.inject("A", 1, at(10))
     assert conn.info().sacked == 0
-    assert conn.snd.mode is Mode.OPEN
+    assert conn.snd.mode is CongestionState.OPEN
 
 
 def test_two_holes_are_repaired_in_one_round_trip(isns):
@@ -112,7 +112,7 @@ def test_rack_waits_a_reordering_window_once_reordering_was_seen(isns):
     assert conn.info().reordering_seen
     sack(peer, (at(3), at(7)), ack=at(2))
     assert peer.got() == []
-    assert conn.snd.timer is Timer.REORDER
+    assert conn.snd.timer is SendTimer.REORDER
     window = conn.deadline() - host.now
     assert 0 < window <= RTT // 4
     seen = host.advance(window)
@@ -157,7 +157,7 @@ def test_acks_that_end_inside_a_superframe(isns):
 def test_tail_loss_probe_retransmits_the_last_segment(isns):
     """RFC 8985 section 7."""
     host, peer, conn = sending(NO_TIMESTAMPS, **isns)
-    assert conn.snd.timer is Timer.TLP
+    assert conn.snd.timer is SendTimer.TLP
     due = conn.deadline() - host.now
     assert due < 200 * MILLISECOND
     ((_, packet),) = host.advance(due)
@@ -215,7 +215,7 @@ def test_a_lost_retransmission_at_the_end_of_recovery_is_repaired_by_a_probe(isn
     assert conn.info().retransmits == 0
     assert host.advance(90 * MILLISECOND) == [], "only one probe before there is progress"
     peer.inject("A", 1, at(10))
-    assert conn.snd.mode is Mode.OPEN
+    assert conn.snd.mode is CongestionState.OPEN
     assert conn.snd.cc.cwnd == conn.snd.cc.ssthresh == 7_000, "cwnd was reduced once"
 
 
@@ -333,7 +333,7 @@ def test_after_a_timeout_lost_data_is_retransmitted_in_slow_start(isns):
         host.now += RTT
     assert got[:3] == [2, 4, 3] or got[:3] == [2, 3, 4], got
     peer.inject("A", 1, at(10))
-    assert conn.snd.mode is Mode.OPEN
+    assert conn.snd.mode is CongestionState.OPEN
     assert conn.info().backoff == 0
 
 
@@ -472,7 +472,7 @@ def test_a_spurious_timeout_is_undone(isns):
     host.now += 5 * MILLISECOND
     peer.ts, peer.ts_ecr = 2, echo
     peer.inject("A", 1, 1 + 988)
-    assert conn.snd.mode is Mode.OPEN
+    assert conn.snd.mode is CongestionState.OPEN
     assert conn.snd.cc.cwnd >= before
     assert conn.info().lost == 0
     assert peer.got() == []
@@ -521,11 +521,11 @@ def test_a_spurious_fast_retransmit_is_undone_by_timestamp(late):
     sack(peer, (at(1), at(5)))
     assert peer.got()[0].seq == at(0)
     again = peer.ts_ecr
-    assert conn.snd.mode is Mode.RECOVERY
+    assert conn.snd.mode is CongestionState.RECOVERY
     host.now += RTT // 2
     peer.ts_ecr = original if late else again
     peer.inject("A", 1, at(5))
-    assert (conn.snd.mode is Mode.OPEN and conn.snd.cc.cwnd >= cwnd) == late
+    assert (conn.snd.mode is CongestionState.OPEN and conn.snd.cc.cwnd >= cwnd) == late
     assert conn.info().reordering_seen == late
 
 
@@ -538,7 +538,7 @@ def test_a_real_timeout_is_not_undone(isns):
     host.now += 5 * MILLISECOND
     peer.ts = 2
     peer.inject("A", 1, 1 + 988)
-    assert conn.snd.mode is Mode.LOSS
+    assert conn.snd.mode is CongestionState.LOSS
     assert conn.info().lost > 0
 
 
@@ -555,7 +555,7 @@ def test_cwnd_after_an_idle_period(restart, segments):
 
 def test_a_closed_connection_leaves_no_reference_cycles():
     def tracked():
-        kinds = TcpConnection, Sent, Scoreboard
+        kinds = TcpConnection, SentSegment, Scoreboard
         return sum(isinstance(thing, kinds) for thing in gc.get_objects())
 
     gc.collect()

@@ -30,7 +30,7 @@ class FakeStack:
     def receive(self, packet: Buffer, path: Path, now: Micros, csum_ok: bool = False) -> None:
         self.got.append((bytes(packet), path, csum_ok))
 
-    def receive_train(self, *_: object) -> bool:
+    def receive_batch(self, *_: object) -> bool:
         return False
 
     def settle(self) -> None:

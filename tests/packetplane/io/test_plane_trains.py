@@ -36,7 +36,7 @@ class Receiver:
         self.stack = Stack(limits=limits, rng=random.Random(0), secret=bytes(16))
         self.stack.add_address(SERVICE)
         self.socket = self.stack.udp_bind(Endpoint(0, 53))
-        self.receive, self.receive_train = self.stack.receive, self.stack.receive_train
+        self.receive, self.receive_batch = self.stack.receive, self.stack.receive_batch
 
     def settle(self) -> None:
         pass
@@ -225,7 +225,7 @@ def test_answers_to_a_train_are_those_to_its_datagrams(batches: list[list[bytes]
 def test_what_is_left_of_a_train_is_queued_as_far_as_it_fits() -> None:
     rig = new_rig(Limits(udp_socket_bytes=600))
     socket = rig.stacks[1].socket
-    socket.unordered, socket.on_train = True, lambda payloads, _: answer_digits(payloads)[1]
+    socket.unordered, socket.on_batch = True, lambda payloads, _: answer_digits(payloads)[1]
     feed(rig.dispatcher, *(datagram(bytes([letter])) for letter in b"a1b2cd"))
     assert [bytes(payload) for (payload,), *_ in socket.receive_burst(9)] == [b"a", b"b"]
     assert socket.drops == 2
@@ -234,7 +234,7 @@ def test_what_is_left_of_a_train_is_queued_as_far_as_it_fits() -> None:
 def test_a_train_does_not_overtake_the_queue_of_an_ordered_socket() -> None:
     rig = new_rig()
     socket = rig.stacks[1].socket
-    socket.on_train = lambda *_: []
+    socket.on_batch = lambda *_: []
     feed(rig.dispatcher, *[datagram(b"1")] * 3)
     assert socket.queued_datagrams == 3
 

@@ -24,8 +24,8 @@ from juneau.testing.packetdrill.model import (
     TcpOption,
     TcpSpec,
     Time,
+    TimeKind,
     UdpSpec,
-    When,
 )
 from juneau.testing.packetdrill.parser import parse
 
@@ -51,13 +51,13 @@ def call(text: str) -> SyscallEvent:
 @pytest.mark.parametrize(
     ("text", "time"),
     [
-        ("0.5", Time(When.ABSOLUTE, 500_000)),
-        ("+.1", Time(When.RELATIVE, 100_000)),
-        ("+0", Time(When.RELATIVE, 0)),
-        ("+ 0.00", Time(When.RELATIVE, 0)),
-        ("*", Time(When.ANY)),
-        ("1~2.5", Time(When.ABSOLUTE, 1_000_000, 2_500_000)),
-        ("+.35~+2.35", Time(When.RELATIVE, 350_000, 2_350_000)),
+        ("0.5", Time(TimeKind.ABSOLUTE, 500_000)),
+        ("+.1", Time(TimeKind.RELATIVE, 100_000)),
+        ("+0", Time(TimeKind.RELATIVE, 0)),
+        ("+ 0.00", Time(TimeKind.RELATIVE, 0)),
+        ("*", Time(TimeKind.ANY)),
+        ("1~2.5", Time(TimeKind.ABSOLUTE, 1_000_000, 2_500_000)),
+        ("+.35~+2.35", Time(TimeKind.RELATIVE, 350_000, 2_350_000)),
     ],
 )
 def test_times(text: str, time: Time):
@@ -66,7 +66,7 @@ def test_times(text: str, time: Time):
 
 def test_a_blocking_call_has_an_end():
     event = one("+.1...0.200 connect(3, ..., ...) = 0")
-    assert event.time == Time(When.RELATIVE, 100_000)
+    assert event.time == Time(TimeKind.RELATIVE, 100_000)
     assert event.action == SyscallEvent("connect", (3, ANYTHING, ANYTHING), 0, "", 200_000)
 
 

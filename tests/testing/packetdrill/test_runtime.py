@@ -15,7 +15,7 @@ from juneau.testing.packetdrill import PROFILES, run_script, run_text, summary, 
 from juneau.testing.packetdrill.flow import Flow
 from juneau.testing.packetdrill.parser import parse
 from juneau.testing.packetdrill.report import Mismatch
-from juneau.testing.packetdrill.runtime import Runner
+from juneau.testing.packetdrill.runtime import ScriptRunner
 from juneau.testing.packetdrill.sockets import Socket, SocketLayer
 
 ESTABLISHED = """
@@ -144,7 +144,7 @@ def test_bytes_read_are_checked_against_the_stream():
 
 def test_bytes_sent_are_checked_against_the_stream():
     flow = Flow(Endpoint(1, 1), Endpoint(2, 2), local_iss=0)
-    runner = Runner(parse("0 close(3) = 0"), PROFILES["linux"])
+    runner = ScriptRunner(parse("0 close(3) = 0"), PROFILES["linux"])
     right, wrong = (
         packets.decode(packets.tcp(data, src=1, dst=2, sport=1, dport=2, seq=11))
         for data in (b"\x0a\x0b", b"\x0a\x0c")

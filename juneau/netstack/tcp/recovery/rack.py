@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from juneau.netstack.tcp.recovery.scoreboard import Scoreboard, Sent
+from juneau.netstack.tcp.recovery.scoreboard import Scoreboard, SentSegment
 from juneau.netstack.tcp.rtt import RttEstimator
 from juneau.netstack.types import Micros
 
@@ -30,11 +30,11 @@ class Rack:
         self._persist = 0
         self._dsack_round = -1
 
-    def on_plain(self, rec: Sent, now: Micros) -> None:
+    def on_plain(self, rec: SentSegment, now: Micros) -> None:
         """Update the state by `rec`, which was sent once and delivered in order."""
         self.at, self.end, self.fack, self.rtt = rec.at, rec.end, rec.end, now - rec.at
 
-    def on_delivered(self, rec: Sent, rtt: RttEstimator, now: Micros) -> None:
+    def on_delivered(self, rec: SentSegment, rtt: RttEstimator, now: Micros) -> None:
         """Update the state by `rec`, which was newly acknowledged or SACKed (6.2 steps 2 and 3)."""
         if rec.end > self.fack:
             self.fack = rec.end

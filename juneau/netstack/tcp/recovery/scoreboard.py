@@ -29,7 +29,7 @@ _BY_SEQ: Final = attrgetter("seq")
 _BY_TIME: Final = attrgetter("at")
 
 
-class Ring:
+class ListHead:
     """Head of the ring: its `newer` is the oldest record in flight, its `older` the newest."""
 
     __slots__ = ("newer", "older")
@@ -37,7 +37,7 @@ class Ring:
     older: Any
 
 
-class Sent(Ring):
+class SentSegment(ListHead):
     """A record: the bytes seq..end and their latest transmission, at time `at`."""
 
     __slots__ = ("at", "end", "push", "retrans", "seq", "state")
@@ -53,11 +53,11 @@ class Sent(Ring):
         self.state = SENT
 
 
-_NONE_LOST: Final[list[tuple[int, int, Sent]]] = []
+_NONE_LOST: Final[list[tuple[int, int, SentSegment]]] = []
 """Shared by all scoreboards without lost records; never modified."""
-NO_RECORDS: Final[list[Sent]] = []
+NO_RECORDS: Final[list[SentSegment]] = []
 """Shared by all scoreboards without records; never modified."""
-_UNLINKED: Final = Sent(-1, -1, 0)
+_UNLINKED: Final = SentSegment(-1, -1, 0)
 """Replaces the links of records when the connection ends."""
 
 
@@ -74,8 +74,8 @@ class Scoreboard:
     )
 
     def __init__(self) -> None:
-        self.records: list[Sent] = NO_RECORDS
-        ring = self.ring = Ring()
+        self.records: list[SentSegment] = NO_RECORDS
+        ring = self.ring = ListHead()
         """Head of the ring."""
         ring.newer = ring.older = ring
         self.sacked = 0
@@ -86,19 +86,19 @@ class Scoreboard:
         """All bytes ever marked lost."""
         self.retrans_ever = 0
         """All bytes ever retransmitted."""
-        self._lost_heap: list[tuple[int, int, Sent]] = _NONE_LOST
+        self._lost_heap: list[tuple[int, int, SentSegment]] = _NONE_LOST
         self._serial = 0
 
     # --- the ring ---
 
-    def _link_newest(self, rec: Sent) -> None:
+    def _link_newest(self, rec: SentSegment) -> None:
         ring = self.ring
-        newest: Ring = ring.older
+        newest: ListHead = ring.older
         rec.older, rec.newer = newest, ring
         newest.newer = ring.older = rec
 
     @staticmethod
-    def _unlink(rec: Sent) -> None:
+    def _unlink(rec: SentSegment) -> None:
         older, newer = rec.older, rec.newer
         older.newer, newer.older = newer, older
 
@@ -106,17 +106,17 @@ class Scoreboard:
 
     def on_sent(self, seq: int, end: int, now: Micros, push: bool = False) -> None:
         """Add a record for new data."""
-        rec = Sent(seq, end, now, push)
+        rec = SentSegment(seq, end, now, push)
         if self.records:
             self.records.append(rec)
         else:
             self.records = [rec]
         ring = self.ring
-        newest: Ring = ring.older
+        newest: ListHead = ring.older
         rec.older, rec.newer = newest, ring
         newest.newer = ring.older = rec
 
-    def next_lost(self) -> Sent | None:
+    def next_lost(self) -> SentSegment | None:
         """Return the lost record with the lowest sequence number."""
         heap = self._lost_heap
         while heap:
@@ -126,7 +126,7 @@ class Scoreboard:
             heappop(heap)
         return None
 
-    def on_retransmit(self, rec: Sent, size: int, now: Micros) -> None:
+    def on_retransmit(self, rec: SentSegment, size: int, now: Micros) -> None:
         """Record that the first `size` bytes of `rec` are retransmitted."""
         if rec.seq + size < rec.end:
             self._split(self._index(rec.seq), rec.seq + size)
@@ -146,7 +146,7 @@ class Scoreboard:
         """Return the index of the record that contains `seq`; -1 if `seq` is before the first."""
         return bisect_right(self.records, seq, key=_BY_SEQ) - 1
 
-    def ack_plain(self, una: int) -> Sent | None:
+    def ack_plain(self, una: int) -> SentSegment | None:
         """As `ack`, if nothing is SACKed or lost: return the last record that was removed, None if none
         was."""
         records = self.records
@@ -158,8 +158,8 @@ class Scoreboard:
         for rec in records:
             if rec.end > una:
                 break
-            older: Ring = rec.older
-            newer: Ring = rec.newer
+            older: ListHead = rec.older
+            newer: ListHead = rec.newer
             older.newer, newer.older = newer, older
             count += 1
         if not count:
@@ -175,10 +175,10 @@ class Scoreboard:
                 records[0].seq = una
         return last
 
-    def ack(self, una: int) -> list[Sent]:
+    def ack(self, una: int) -> list[SentSegment]:
         """Remove all data before `una`; return the records, or parts of them, not SACKed before."""
         records = self.records
-        fresh: list[Sent] = []
+        fresh: list[SentSegment] = []
         count = 0
         for rec in records:
             if rec.end > una:
@@ -203,17 +203,17 @@ class Scoreboard:
             else:
                 if rec.state == LOST:
                     self.lost -= gone
-                piece = Sent(rec.seq, una, rec.at)
+                piece = SentSegment(rec.seq, una, rec.at)
                 piece.retrans = rec.retrans
                 fresh.append(piece)
             rec.seq = una
         return fresh
 
-    def sack(self, start: int, end: int) -> list[Sent]:
+    def sack(self, start: int, end: int) -> list[SentSegment]:
         """Mark start..end, within snd_una..snd_nxt, as SACKed; return the records not SACKed before."""
         records = self.records
         index = max(self._index(start), 0)
-        fresh: list[Sent] = []
+        fresh: list[SentSegment] = []
         while index < len(records):
             rec = records[index]
             if rec.seq >= end:
@@ -235,7 +235,7 @@ class Scoreboard:
             index = self._merge(index) + 1
         return fresh
 
-    def _mark_sacked(self, rec: Sent) -> None:
+    def _mark_sacked(self, rec: SentSegment) -> None:
         size = rec.end - rec.seq
         if rec.state == LOST:
             self.lost -= size
@@ -257,21 +257,21 @@ class Scoreboard:
         return index
 
     @staticmethod
-    def _joined(left: Sent, right: Sent) -> Sent:
-        rec = Sent(left.seq, right.end, max(left.at, right.at))
+    def _joined(left: SentSegment, right: SentSegment) -> SentSegment:
+        rec = SentSegment(left.seq, right.end, max(left.at, right.at))
         rec.state = SACKED
         return rec
 
-    def split(self, rec: Sent, at: int) -> Sent:
+    def split(self, rec: SentSegment, at: int) -> SentSegment:
         """Split `rec`, which must be in flight, at `at`; return the right part."""
         self._split(self._index(rec.seq), at)
-        right: Sent = rec.newer
+        right: SentSegment = rec.newer
         return right
 
     def _split(self, index: int, at: int) -> None:
         """Split a record that is not SACKed; the right part follows the left one in the ring too."""
         rec = self.records[index]
-        right = Sent(at, rec.end, rec.at)
+        right = SentSegment(at, rec.end, rec.at)
         right.retrans, right.state, right.push = rec.retrans, rec.state, rec.push
         rec.end, rec.push = at, False
         self.records.insert(index + 1, right)
@@ -282,7 +282,7 @@ class Scoreboard:
             rec.newer.older = right
             rec.newer = right
 
-    def mark_lost(self, rec: Sent) -> None:
+    def mark_lost(self, rec: SentSegment) -> None:
         """Mark `rec` lost; it must be in flight."""
         self._unlink(rec)
         rec.state = LOST
@@ -333,7 +333,7 @@ class Scoreboard:
                 self._link_newest(rec)
                 self.sacked -= rec.end - rec.seq
 
-    def _push_lost(self, rec: Sent) -> None:
+    def _push_lost(self, rec: SentSegment) -> None:
         self._serial += 1
         if not self._lost_heap:
             self._lost_heap = []

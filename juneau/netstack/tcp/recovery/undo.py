@@ -5,7 +5,7 @@ from __future__ import annotations
 from juneau.netstack.types import MILLISECOND, Micros
 
 
-class Undo:
+class CwndUndo:
     """The window before the last reduction, and what the peer's ACKs have said about it since then."""
 
     __slots__ = ("_at", "_dsacked", "_echo_seen", "_end", "_retrans_before", "cwnd", "ssthresh")

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from aio_world import SERVER, Pair, Tls
+from aio_backends import SERVER, Pair, Tls
 from aiohttp import web
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from aio_world import SERVER, Pair
+from aio_backends import SERVER, Pair
 from virtual_loop import VirtualLoop, run
 
 ROUNDS = 6

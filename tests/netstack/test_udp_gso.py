@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from ip_sim import ME, PEER, Sim
 from scapy.layers.inet import IP, UDP
 
-from juneau.netstack.ip_output import MAX_BUNDLE
+from juneau.netstack.ip_output import MAX_GSO_SEGMENTS
 from juneau.netstack.limits import Limits
 from juneau.netstack.observer import complete_pieces
 from juneau.netstack.types import Endpoint, Link, TxPacket
@@ -72,8 +72,8 @@ def exchanged(
     while packets := sim.stack.take_packets(sim.now, budget):
         assert len(packets) <= budget
         for packet in packets:
-            assert len(packet.to_bytes()) <= OFFLOAD.max_superframe
-            assert len(packet.payload) <= MAX_BUNDLE
+            assert len(packet.to_bytes()) <= OFFLOAD.gso_max_size
+            assert len(packet.payload) <= MAX_GSO_SEGMENTS
             for piece in cut(packet):
                 parsed = IP(piece)
                 if parsed.flags.MF or parsed.frag:
@@ -103,7 +103,7 @@ def test_every_flow_gets_its_datagrams_in_any_order(
     }
 
 
-@given(st.lists(st.integers(1, 12), min_size=1, max_size=MAX_BUNDLE))
+@given(st.lists(st.integers(1, 12), min_size=1, max_size=MAX_GSO_SEGMENTS))
 def test_unordered_needs_one_superframe_per_length_at_most(sizes: list[int]) -> None:
     payloads = [bytes([number]) * size for number, size in enumerate(sizes)]
     packets = sending(*payloads, unordered=True)
@@ -173,9 +173,9 @@ def test_idents_differ_across_superframes() -> None:
 
 
 @pytest.mark.parametrize("unordered", [False, True])
-@pytest.mark.parametrize(("size", "most"), [(2, MAX_BUNDLE), (1_422, 46)])
+@pytest.mark.parametrize(("size", "most"), [(2, MAX_GSO_SEGMENTS), (1_422, 46)])
 def test_a_superframe_is_bounded(size: int, most: int, unordered: bool) -> None:
-    packets = sending(*(bytes(size) for _ in range(2 * MAX_BUNDLE)), unordered=unordered)
+    packets = sending(*(bytes(size) for _ in range(2 * MAX_GSO_SEGMENTS)), unordered=unordered)
     assert len(packets[0].payload) == most
     assert all(len(packet.to_bytes()) <= 65_535 for packet in packets)
 
@@ -220,12 +220,12 @@ def test_a_train_sends_what_single_calls_send(trains: list[list[int]], times: in
         flow = socket.flow(PODS[0], "pod-a")
         for sizes in trains:
             payloads = [bytes([number]) * size for number, size in enumerate(sizes * times)]
-            if not (together and socket.send_train(flow, payloads)):
+            if not (together and socket.send_batch(flow, payloads)):
                 for payload in payloads:
                     socket.send_on(flow, payload)
         counted, packets = sim.stack.counters.snapshot(), sim.stack.take_packets(sim.now, 10_000)
         assert (sim.stack._output.queued_bytes, sim.stack._output._datagrams) == (0, 0)
-        assert all(len(packet.payload) <= MAX_BUNDLE for packet in packets)
+        assert all(len(packet.payload) <= MAX_GSO_SEGMENTS for packet in packets)
         return sorted(piece[28:] for packet in packets for piece in cut(packet)), counted
 
     assert sent(together=True) == sent(together=False)

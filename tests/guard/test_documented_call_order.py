@@ -15,7 +15,7 @@ from typing import Any, cast
 import dns.message
 import pytest
 from guard_rig import LOOPS, Clock, Rig
-from guard_work import STREAMS, Client, Handlers
+from guard_workloads import STREAMS, Client, Handlers
 from no_plane import NoPlane
 from waiting import until
 

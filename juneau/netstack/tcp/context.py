@@ -16,7 +16,7 @@ from juneau.netstack.tcp.congestion import ALGORITHMS
 from juneau.netstack.tcp.emitter import Emitter
 from juneau.netstack.tcp.handshake import Handshake, wscale_for
 from juneau.netstack.tcp.isn import IsnGenerator
-from juneau.netstack.tcp.receiver import Memory, Receiver, ReceiveRules
+from juneau.netstack.tcp.receiver import ReceiveMemory, Receiver, ReceiveSettings
 from juneau.netstack.tcp.segment import Segment
 from juneau.netstack.tcp.sender import Sender
 from juneau.netstack.tcp.settings import Keepalive, TcpSettings
@@ -28,7 +28,7 @@ from juneau.netstack.wire.tcp import ACK, RST
 _QUANTUM: Final = 8
 """Packets that one connection may send per turn."""
 _MAX_REPLIES: Final = 1_024
-"""Most packets in the queue of `Environment.reply`."""
+"""Most packets in the queue of `TcpContext.reply`."""
 _MAX_SEGMENTS: Final = 128
 """Most segments in a superframe: a peer that asks for tiny ones must not keep the kernel busy."""
 VIRTUAL_BURST: Final = 8
@@ -36,11 +36,11 @@ VIRTUAL_BURST: Final = 8
 _MANY_SIZES: Final = 256
 _MAX_PATH_MTUS: Final = 1_024
 """Most remote hosts for which a lowered path MTU is kept."""
-LONG: Final = 256 * KIB
+LONG_QUEUE_BYTES: Final = 256 * KIB
 """Send queues above this many bytes are candidates for a reset when their client holds too many."""
 
 
-class Entry:
+class TableEntry:
     """An entry of the table: a connection in any state but LISTEN and CLOSED. It can also be in the ready
     queue."""
 
@@ -59,12 +59,12 @@ class Entry:
         raise NotImplementedError
 
 
-class Counted(Entry):
+class AccountedConnection(TableEntry):
     """A connection that counts for the limits of its client."""
 
     __slots__ = ("client", "rcv", "snd")
 
-    client: Client
+    client: ClientUsage
     snd: Sender
     rcv: Receiver
 
@@ -72,11 +72,11 @@ class Counted(Entry):
         raise NotImplementedError
 
 
-_NONE_LONG: Final[dict[Counted, None]] = {}
+_NONE_LONG: Final[dict[AccountedConnection, None]] = {}
 """Shared by all clients without long queues; never modified."""
 
 
-class Client:
+class ClientUsage:
     """What the connections of one remote host use, so that none can take all that a stack has."""
 
     __slots__ = ("connections", "long", "queued")
@@ -89,7 +89,7 @@ class Client:
         """Its connections whose send queue was above LONG."""
 
 
-class Environment:
+class TcpContext:
     def __init__(
         self,
         link: Link,
@@ -101,7 +101,7 @@ class Environment:
     ) -> None:
         self.link = link
         self.limits = limits
-        self.memory = Memory(limits.buffered_bytes)
+        self.memory = ReceiveMemory(limits.buffered_bytes)
         self.tune(settings)
         self.counters = counters
         self.events = events
@@ -114,9 +114,9 @@ class Environment:
         self.has_urgent_ack = False
         """An ACK of bulk data is due and should leave before the application runs: the peer sends more only
         when ACKs arrive."""
-        self._clients: dict[int, Client] = {}
+        self._clients: dict[int, ClientUsage] = {}
         self._connections = 0
-        self.senders: deque[Entry] = deque()
+        self.senders: deque[TableEntry] = deque()
         """The ready queue: connections that have something to send."""
         self.replies: deque[TxPacket] = deque()
         """Finished packets, which are sent first."""
@@ -143,7 +143,7 @@ class Environment:
         self.tos = settings.dscp << 2
         self.push_segments = settings.push_segments
         buf, mss = settings.rcv_buf or self.limits.rcv_buffer, settings.mss or self.link.mtu - 40
-        self.rules = ReceiveRules(self.memory, buf, self.limits.min_rcv_buffer, mss, settings)
+        self.rules = ReceiveSettings(self.memory, buf, self.limits.min_rcv_buffer, mss, settings)
         self._wscale = wscale_for(buf, settings) if settings.window_scaling else 0
 
     def new_handshake(self, flow: FourTuple, now: Micros) -> Handshake:
@@ -162,7 +162,9 @@ class Environment:
         """Received bytes held by all connections."""
         return self.memory.held
 
-    def update(self, conn: Counted, queued: int, ready: bool = False, urgent: bool = False) -> None:
+    def update(
+        self, conn: AccountedConnection, queued: int, ready: bool = False, urgent: bool = False
+    ) -> None:
         """Update the account of queued bytes after a step of `conn`: by how much its send queue grew.
 
         `ready`: queue it for output. `urgent`: see `has_urgent_ack`.
@@ -177,12 +179,12 @@ class Environment:
                 conn.queued = True
                 self.senders.append(conn)
 
-    def join(self, ip: int) -> Client:
+    def join(self, ip: int) -> ClientUsage:
         """Count a new connection to `ip`."""
         self._connections += 1
         client = self._clients.get(ip)
         if client is None:
-            client = self._clients[ip] = Client()
+            client = self._clients[ip] = ClientUsage()
         client.connections += 1
         return client
 
@@ -200,11 +202,11 @@ class Environment:
             client is not None and client.connections >= limits.connections_per_client
         )
 
-    def enforce_quota(self, conn: Counted) -> None:
+    def enforce_quota(self, conn: AccountedConnection) -> None:
         """Enforce `Limits.send_queue_bytes` after `conn` queued more data: end the client's longest
         queues."""
         client = conn.client
-        if conn not in client.long and conn.snd.unacked > LONG:
+        if conn not in client.long and conn.snd.unacked > LONG_QUEUE_BYTES:
             if not client.long:
                 client.long = {}
             client.long[conn] = None
@@ -226,7 +228,7 @@ class Environment:
         if found is None:
             settings, link, options = self.settings, self.link, 12 if timestamps else 0
             mss = max(min(peer_mss, path_mtu - 40, settings.mss or 65_535), settings.min_mss) - options
-            room = min(min(link.max_superframe, 65_535) - 40 - options, _MAX_SEGMENTS * mss)
+            room = min(min(link.gso_max_size, 65_535) - 40 - options, _MAX_SEGMENTS * mss)
             found = mss, max(room - room % mss, mss) if link.tso else mss * VIRTUAL_BURST
             if len(self._sizes) < _MANY_SIZES:  # connections with the same sizes share the int objects
                 self._sizes[key] = found
@@ -257,7 +259,7 @@ class Environment:
 
     # --- output ---
 
-    def ready(self, entry: Entry) -> None:
+    def ready(self, entry: TableEntry) -> None:
         """Add `entry` to the ready queue: it has packets to send."""
         if not entry.queued:
             entry.queued = True
@@ -315,27 +317,27 @@ class Environment:
 
     # --- the table ---
 
-    def add(self, entry: Entry) -> None:
+    def add(self, entry: TableEntry) -> None:
         raise NotImplementedError
 
-    def remove(self, entry: Entry) -> None:
+    def remove(self, entry: TableEntry) -> None:
         """Idempotent."""
         raise NotImplementedError
 
     def unlisten(self, listener: Any) -> None:
         raise NotImplementedError
 
-    def enter_time_wait(self, conn: Counted, now: Micros) -> None:
+    def enter_time_wait(self, conn: AccountedConnection, now: Micros) -> None:
         """Replace a connection by a small record."""
         raise NotImplementedError
 
-    def restart_time_wait(self, entry: Entry, now: Micros) -> None:
+    def restart_time_wait(self, entry: TableEntry, now: Micros) -> None:
         raise NotImplementedError
 
-    def reopen(self, entry: Entry, seg: Segment, now: Micros, snd_nxt: int) -> None:
+    def reopen(self, entry: TableEntry, seg: Segment, now: Micros, snd_nxt: int) -> None:
         """Process a SYN that ends TIME-WAIT; the new ISN must be beyond `snd_nxt` of the old connection."""
         raise NotImplementedError
 
 
-def _unacked(conn: Counted) -> int:
+def _unacked(conn: AccountedConnection) -> int:
     return conn.snd.unacked

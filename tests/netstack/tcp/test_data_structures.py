@@ -13,10 +13,10 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from juneau.netstack import seq
 from juneau.netstack.tcp import cookies
 from juneau.netstack.tcp.assembler import Assembler
-from juneau.netstack.tcp.chunks import Chunks
 from juneau.netstack.tcp.congestion import ALGORITHMS, Cubic, Reno
 from juneau.netstack.tcp.cookies import SynCookies
 from juneau.netstack.tcp.isn import IsnGenerator
+from juneau.netstack.tcp.receive_queue import ReceiveQueue
 from juneau.netstack.tcp.recovery.scoreboard import LOST, SACKED, SENT, Scoreboard
 from juneau.netstack.tcp.rtt import RttEstimator
 from juneau.netstack.tcp.sendqueue import SendQueue
@@ -94,7 +94,7 @@ def test_a_released_queue_is_empty():
 
 @given(st.lists(st.integers(1, 400), max_size=40), st.randoms())
 def test_chunks_return_all_bytes_in_order(sizes, rnd):
-    chunks, model = Chunks(), b""
+    chunks, model = ReceiveQueue(), b""
     for size in sizes:
         packet = rnd.randbytes(size + 100)
         chunks.append(memoryview(packet)[100:])

@@ -1,6 +1,6 @@
 """The state of a connection (the RFC's transmission control block), and what each transition means (3.3).
 
-`Block` is the base of `connection.TcpConnection`, which is built up in layers: `input` processes received
+`ControlBlock` is the base of `connection.TcpConnection`, which is built up in layers: `input` processes received
 segments, `output` builds those to send, `timeouts` runs the timers, `connection` has the calls of the
 application. No call sends a packet directly: a connection that has something to send adds itself to the
 ready queue of its environment.
@@ -12,8 +12,8 @@ from enum import Enum
 from typing import Final
 
 from juneau.netstack.events import Closed, Connected, Readable, Writable
+from juneau.netstack.tcp.context import AccountedConnection, ClientUsage, TcpContext
 from juneau.netstack.tcp.emitter import Emitter
-from juneau.netstack.tcp.environment import Client, Counted, Environment
 from juneau.netstack.tcp.handshake import Handshake
 from juneau.netstack.tcp.receiver import Receiver
 from juneau.netstack.tcp.sender import Sender
@@ -36,12 +36,12 @@ _PREDICTED: Final = frozenset(state for state in State if SYNCHRONIZED <= state 
 RST_UNSENT: Final = frozenset({CLOSED, LISTEN, SYN_SENT, TIME_WAIT})
 """States in which abort sends no RST (RFC 9293 3.10.5). The RFC sends none in CLOSING and LAST-ACK either;
 here the peer gets one, so that it does not wait for retransmissions."""
-_NOBODY: Final = Client()
+_NOBODY: Final = ClientUsage()
 """The client of all connections that have ended."""
 _NO_CHALLENGES: Final = (0, 0)
 
 
-class Watch(Enum):
+class IdleTimer(Enum):
     """Purpose of the timer that does not depend on data."""
 
     NONE = "off"
@@ -49,11 +49,11 @@ class Watch(Enum):
     FIN_WAIT_2 = "fin-wait-2"
 
 
-NO_WATCH: Final = Watch.NONE
-KEEPALIVE: Final = Watch.KEEPALIVE
+NO_IDLE_TIMER: Final = IdleTimer.NONE
+KEEPALIVE: Final = IdleTimer.KEEPALIVE
 
 
-class Block(Counted):
+class ControlBlock(AccountedConnection):
     __slots__ = (
         "__weakref__", "_challenges", "_keep_probes", "_readable_notified", "_watch",
         "_watch_at", "accepted", "data_at", "detached", "ece_now", "ecn_ok",
@@ -64,7 +64,7 @@ class Block(Counted):
 
     def __init__(
         self,
-        env: Environment,
+        env: TcpContext,
         flow: FourTuple,
         path: Path,
         hs: Handshake,
@@ -108,7 +108,7 @@ class Block(Counted):
         """Largest piece of data to send at once."""
         self.fast = False
         """The state allows header prediction."""
-        self._watch = NO_WATCH
+        self._watch = NO_IDLE_TIMER
         self._watch_at: Micros = NEVER
         self._keep_probes = 0
         self._readable_notified = False
@@ -193,7 +193,7 @@ class Block(Counted):
         elif self.state is CLOSED:
             self._end(CloseReason.NORMAL)
         elif self.detached:
-            self.watch(Watch.FIN_WAIT_2, now + self.env.settings.fin_wait_2)
+            self.watch(IdleTimer.FIN_WAIT_2, now + self.env.settings.fin_wait_2)
 
     def _enter_time_wait(self, now: Micros) -> None:
         """Leave the rest to a small record; the application gets Closed."""
@@ -224,7 +224,7 @@ class Block(Counted):
         self.fast = self.syn_now = False
         self.snd.clear()
         self.rcv.clear(unread=self.detached)
-        self._watch, self._watch_at = NO_WATCH, NEVER
+        self._watch, self._watch_at = NO_IDLE_TIMER, NEVER
 
     def end_over_quota(self, now: Micros) -> None:
         self.send_reset(now)
@@ -304,7 +304,7 @@ class Block(Counted):
         if at < self.heap_at:
             self.env.arm(self, at)
 
-    def watch(self, purpose: Watch, at: Micros) -> None:
+    def watch(self, purpose: IdleTimer, at: Micros) -> None:
         self._watch, self._watch_at = purpose, at
         self.rearm()
 
@@ -313,7 +313,7 @@ class Block(Counted):
         if self.keepalive.on:
             self.watch(KEEPALIVE, now + self.keepalive.idle)
         elif self._watch is KEEPALIVE:
-            self._watch, self._watch_at = NO_WATCH, NEVER
+            self._watch, self._watch_at = NO_IDLE_TIMER, NEVER
 
     def handle_timeout(self, now: Micros) -> None:
         """Defined by `timeouts`."""

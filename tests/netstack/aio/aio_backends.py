@@ -77,7 +77,7 @@ class Pair:
         self.server.close()
 
 
-class JuneauWorld:
+class JuneauBackend:
     name = "juneau"
 
     def __init__(self, *, offload: bool) -> None:
@@ -108,7 +108,7 @@ class JuneauWorld:
         self.pair.close()
 
 
-class KernelWorld:
+class KernelBackend:
     name = "kernel"
 
     async def create_server(self, factory: Any, **kw: Any) -> Any:
@@ -140,7 +140,7 @@ class KernelWorld:
         pass
 
 
-World = JuneauWorld | KernelWorld
+World = JuneauBackend | KernelBackend
 
 
 class Tls(NamedTuple):
@@ -155,8 +155,8 @@ def addr_of(server: Any) -> tuple[str, int]:
     return host, port
 
 
-def is_uvloop_kernel(world: World) -> bool:
-    return world.name == "kernel" and not isinstance(asyncio.get_running_loop(), asyncio.BaseEventLoop)
+def is_uvloop_kernel(backend: World) -> bool:
+    return backend.name == "kernel" and not isinstance(asyncio.get_running_loop(), asyncio.BaseEventLoop)
 
 
 def is_reset(exc: BaseException | None) -> bool:

@@ -14,7 +14,7 @@ _NONE: Final[list[Buffer | bytearray]] = []
 """Shared by all empty queues; never modified."""
 
 
-class Chunks:
+class ReceiveQueue:
     """Received bytes in order.
 
     A large payload that is at least half of its packet is kept as a view of that packet. Any other is copied
@@ -53,7 +53,7 @@ class Chunks:
             queue[-1] = last = bytearray(last)
         return last if type(last) is bytearray and len(last) < CHUNK_BYTES else None
 
-    def extend(self, other: Chunks) -> None:
+    def extend(self, other: ReceiveQueue) -> None:
         """Move all bytes of `other` to the end of this queue."""
         mine, theirs = self._queue, other._queue
         while theirs and mine:
