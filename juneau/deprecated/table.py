@@ -10,9 +10,9 @@ from juneau.deprecated.tools import Adapter, renamed_argument
 
 MOVED: Final = {
     "juneau.control.api.resources:Core": "juneau.control.api.resources:BuiltinResource",
-    "juneau.control.api.resources:LAB_KINDS": "juneau.control.api.resources:LAB_KINDS",
+    "juneau.control.api.resources:IN_A_LAB": "juneau.control.api.resources:LAB_KINDS",
     "juneau.control.api.resources:Own": "juneau.control.api.resources:CustomResource",
-    "juneau.control.api.resources:USER_KINDS": "juneau.control.api.resources:USER_KINDS",
+    "juneau.control.api.resources:WRITTEN": "juneau.control.api.resources:USER_KINDS",
     "juneau.netstack.tcp:TcpOptions": "juneau.netstack.tcp:TcpSettings",
     "juneau.packetplane:PacketPlane": "juneau.packetplane.plane:PacketPlane",
     "juneau.packetplane:Route": "juneau.packetplane:RouteEntry",

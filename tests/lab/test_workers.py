@@ -30,7 +30,8 @@ pytestmark = [pytest.mark.root, pytest.mark.slow]
 _HERE: Final = Path(__file__).parent
 CLIENTS: Final = str(_HERE / "worker_clients.py")
 SERVICES: Final = (
-    "--service", f"{_HERE}/eval_service.py:Anything", "--service", f"{_HERE}/well_behaved_service.py:Neighbour",
+    "--service", f"{_HERE}/eval_service.py:Anything",
+    "--service", f"{_HERE}/well_behaved_service.py:Neighbour",
 )  # fmt: skip
 PODS: Final = pod("blue1", "blue") + pod("blue2", "blue") + pod("green1", "green")
 
