@@ -1,4 +1,4 @@
-"""Reads YAML and JSON as kubectl does, and remembers the line of each value.
+"""Reads YAML and JSON as kubectl does, and records the line of each value.
 
 libyaml and `json` parse the text. The values are built here, because PyYAML gives some of them other types
 than kubectl (`=`, `12:30`, dates), and keeps a tree of nodes that needs 600 bytes for each.
@@ -10,6 +10,7 @@ import base64
 import codecs
 import json
 import re
+import unicodedata
 from array import array
 from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache
@@ -41,10 +42,15 @@ _FLOAT: Final = re.compile(r"[-+]?(\.[0-9]+|[0-9]+(\.[0-9]*)?)([eE][-+]?[0-9]+)?
 _LONGEST_NUMBER: Final = 300
 _JSON_TOKEN: Final = re.compile(r'"(?:[^"\\]++|\\.)*+"|[][{}\n]|[^][{}\s,:"]++')
 _SPACE: Final = re.compile(r"[ \t\r\n]*")
+_ODD_SPACE: Final = "[\u00a0\u2000-\u200b\u202f\u205f\u3000]"
+"""Characters that look like a space, and are text in YAML. They come with text copied from a web page."""
+_AS_SEPARATOR: Final = re.compile(rf"(?:^|(?<=:)|(?<=^-)|(?<= )){_ODD_SPACE}|{_ODD_SPACE}$")
+_IN_SYNTAX: Final = re.compile(rf"(?:^|(?<=[-: ])){_ODD_SPACE}")
+_LINE_BREAK: Final = re.compile("\r\n|[\r\n\x85\u2028\u2029]")
 _SURROGATE: Final = re.compile("[\ud800-\udfff]")
 
 Warn: TypeAlias = Callable[[int, str], None]
-"""Called with a line and what is doubtful there."""
+"""Called with a line number and a warning about that line."""
 
 
 class Unreadable(ValueError):
@@ -117,10 +123,35 @@ def read(text: str, warn: Warn) -> Iterator[Document]:
         yield from _yaml(builder, text[start:], line, warn)
     except yaml.MarkedYAMLError as error:
         at = line + error.problem_mark.line if error.problem_mark else line
+        failure = _wrong_space(text[start:], line, error) or failure
         raise failure or Unreadable(at, f"not YAML: {error.problem}") from None
     except (yaml.YAMLError, UnicodeError) as error:
         hint = "save it as UTF-8" if "\0" in text else ""
         raise Unreadable(0, f"not YAML: {str(error).splitlines()[0]}", hint) from None
+
+
+def _wrong_space(text: str, first_line: int, error: yaml.MarkedYAMLError) -> Unreadable | None:
+    """Return an error that names a tab or a no-break space, if one has caused this syntax error.
+
+    The parser reads a no-break space as text, and may fail only in the next line.
+    """
+    if error.problem_mark is None:
+        return None
+    last, column = error.problem_mark.line, error.problem_mark.column
+    lines = ["", *_LINE_BREAK.split(text, last + 1), ""]
+    before, here = lines[last : last + 2]
+    if here[column : column + 1] == "\t":
+        line, space = last, "\t"
+    elif found := _IN_SYNTAX.search(here) or _IN_SYNTAX.search(before):
+        line, space, column = last if found.string == here else last - 1, found[0], found.start()
+    else:
+        return None
+    cause = f"not YAML: {_name_of(space)} in column {column + 1}"
+    return Unreadable(first_line + line, cause, "indent and separate with plain spaces")
+
+
+def _name_of(space: str) -> str:
+    return "tab" if space == "\t" else f"{unicodedata.name(space).lower()} (U+{ord(space):04X})"
 
 
 def _after_space(text: str, start: int) -> int:
@@ -193,6 +224,8 @@ def _scalar(event: Any, line: int, warn: Warn) -> Any:
     if event.tag is None:
         if event.style:  # in quotes, or a block
             return text
+        if not text.isascii() and (found := _AS_SEPARATOR.search(text)):
+            warn(line, f"{_name_of(found[0])} is read as text (use a plain space, or put the text in quotes)")
         if text in _LETTERS:
             warn(line, f"kubectl reads {text} as a boolean, juneau as text (put it in quotes)")
         return _plain(text)
@@ -220,11 +253,11 @@ def _plain(text: str) -> Any:
 
 
 class _Builder:
-    """Makes one document after the other from its parts, in the order of the text."""
+    """Builds documents from the parser's events, in the order of the text."""
 
     def __init__(self) -> None:
         self._open: list[tuple[Any, Any, int, int]] = []
-        """Those around the current collection: each with its key, the key's line, and the current's line."""
+        """The enclosing collections: each with its key, the key's line, and the line of its child."""
         self._here: Any = None
         self._key: Any = _NO_KEY
         self._key_line = self._collections = 0
@@ -263,7 +296,7 @@ class _Builder:
         return done
 
     def add_again(self, value: Any, line: int) -> None:
-        """Add what an alias stands for."""
+        """Add the value that an alias refers to."""
         if self.needs_key and isinstance(value, dict | list):
             raise Unreadable(line, "not YAML: found unhashable key")
         self._check_depth(_depth(value), line)
@@ -291,7 +324,7 @@ class _Builder:
             here[key], here.lines[key] = value, self._key_line
 
     def _merge(self, value: Any, line: int) -> None:
-        """As in kubectl, `<<` also replaces keys that stand before it."""
+        """As in kubectl, `<<` also replaces keys that precede it."""
         for other in reversed(value) if isinstance(value, list) else (value,):
             if not isinstance(other, _Mapping):
                 raise Unreadable(line, "not YAML: << needs a mapping, or a list of mappings")
