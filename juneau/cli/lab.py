@@ -30,10 +30,16 @@ from juneau.cli.console import (
     fail,
     handled,
     need_root,
-    read_manifests,
     seconds,
     warn,
     warnings_to_stderr,
+)
+from juneau.cli.manifest_files import (
+    Files,
+    ManifestNamespace,
+    MoreFiles,
+    read_manifests,
+    warn_of_pods_outside_vpcs,
 )
 from juneau.cli.tenancy_options import AllowedServers, AllowSubnetOverlap, Strict, tenancy
 
@@ -44,10 +50,6 @@ if TYPE_CHECKING:
 
 app = typer.Typer(help="Run VPCs, Pods and services on this machine, from manifests.", no_args_is_help=True)
 
-Files = Annotated[
-    list[Path],
-    typer.Option("--file", "-f", help="A manifest, a folder of manifests, or - for stdin. May be repeated."),
-]
 Services = Annotated[
     list[str] | None,
     typer.Option(
@@ -65,15 +67,13 @@ Name = Annotated[
         help="Name of the lab. Several labs can be up at once.",
     ),
 ]
-NoOffload = Annotated[
-    bool, typer.Option("--no-offload", help="Turn off superframes and checksum offload (slow).")
-]
+NoOffload = Annotated[bool, typer.Option("--no-offload", help="Turn off GSO and checksum offload (slow).")]
 AuditPolicies = Annotated[
-    bool, typer.Option("--audit-policies", help="Only count what NetworkPolicies deny, and let it pass.")
+    bool, typer.Option("--audit-policies", help="Count packets that NetworkPolicies deny, but forward them.")
 ]
 Readable = Annotated[
     list[Path] | None,
-    typer.Option(help="Let services read this file or folder too, such as a certificate. May be repeated."),
+    typer.Option(help="Let services read this file or directory, such as a certificate. May be repeated."),
 ]
 Reload = Annotated[
     bool, typer.Option("--reload", help="Load services again when their source files have changed.")
@@ -84,7 +84,7 @@ Timeout = Annotated[
 ]
 Uplink = Annotated[
     bool,
-    typer.Option("--uplink", help="Let ordinary Pods and NATGateways reach what this machine reaches."),
+    typer.Option("--uplink", help="Give ordinary Pods and NATGateways egress through this machine."),
 ]
 _COMMAND_FOLLOWS = {"allow_interspersed_args": False}
 
@@ -93,9 +93,7 @@ _COMMAND_FOLLOWS = {"allow_interspersed_args": False}
 @handled
 def up(
     files: Files,
-    more: Annotated[
-        list[Path] | None, typer.Argument(metavar="[FILE|DIR]...", help="More manifests or folders.")
-    ] = None,
+    more: MoreFiles = None,
     detach: Annotated[
         bool, typer.Option("--detach", "-d", help="Return once the lab is up, and leave it running.")
     ] = False,
@@ -114,6 +112,7 @@ def up(
     uplink: Uplink = False,
     extra_pod_cidr: ExtraPodCidrs = None,
     overlap: AllowSubnetOverlap = False,
+    namespace: ManifestNamespace = "",
 ) -> None:
     """Start a lab; Ctrl-C takes it down."""
     need_root("lab up")
@@ -124,13 +123,14 @@ def up(
     if detach:
         arguments = _up_arguments(paths, services or [], workers, no_offload, name)
         arguments += ["--uplink"] * uplink
+        arguments += [f"--namespace={namespace}"] * bool(namespace)
         arguments += [f"--extra-pod-cidr={each}" for each in settings.extra_pod_cidrs]
         arguments += ["--audit-policies"] * audit_policies
         status = _detached([*arguments, "--timeout", timeout, *settings.tenancy.arguments()])
         _show_up(status, output, name)
         return
     progress = _progress(ready_fd)
-    lab = _lab(settings, paths, services or (), workers, progress)
+    lab = _lab(settings, paths, namespace, services or (), workers, progress)
 
     async def main(lab: Lab) -> int:
         from juneau.lab.session import wait_for_signal
@@ -166,6 +166,7 @@ def run(
     uplink: Uplink = False,
     extra_pod_cidr: ExtraPodCidrs = None,
     overlap: AllowSubnetOverlap = False,
+    namespace: ManifestNamespace = "",
 ) -> None:
     """Start a lab, run CMD on the host, take the lab down.
 
@@ -177,7 +178,8 @@ def run(
     settings = replace(settings, tenancy=tenancy(strict, servers, overlap), uplink=uplink)
     settings = replace(settings, extra_pod_cidrs=extra_pod_ranges(extra_pod_cidr))
     progress = _progress()
-    lab = _lab(settings, files, services or (), worker_settings(settings, allow_read, reload), progress)
+    workers = worker_settings(settings, allow_read, reload)
+    lab = _lab(settings, files, namespace, services or (), workers, progress)
 
     async def main(lab: Lab) -> int:
         from juneau.lab.foreground import run_on_host
@@ -285,15 +287,17 @@ def _progress(ready_fd: int = -1) -> Progress:
 def _lab(
     settings: LabSettings,
     files: Sequence[Path],
+    namespace: str,
     references: Sequence[str],
     workers: WorkerSettings,
     progress: Progress,
 ) -> Lab:
-    """Read manifests and services. Raises ManifestError or LoadError before anything is made."""
+    """Read manifests and services. Raises ManifestError or LoadError before anything is created."""
     from juneau.lab.lab import Lab
     from juneau.services.load import load_services
 
-    found, services = read_manifests(files), load_services(references)
+    found, services = read_manifests(files, namespace), load_services(references)
+    warn_of_pods_outside_vpcs(found, namespace)
     lab = Lab(settings, found, services, references=references, workers=workers, report=progress)
     for warning in lab.warnings:
         warn(warning)
@@ -319,7 +323,7 @@ def _run(lab: Lab, main: Callable[[Lab], Awaitable[int]]) -> int:
 
 
 class _PipeProgress(Progress):
-    """Until the lab is up, SIGTERM takes it down if the process that reads the pipe ends."""
+    """Until the lab is up, SIGTERM takes it down if the process that reads the pipe exits."""
 
     def __init__(self, fd: int, terminal: logging.Handler) -> None:
         from juneau.node.base.parent_death import signal_at_end
@@ -330,24 +334,24 @@ class _PipeProgress(Progress):
 
     def __call__(self, text: str) -> None:
         if not self._pipe.closed:
-            self._tell({"step": text})
+            self._send({"step": text})
 
     def ready(self, status: dict[str, Any], path: Path) -> None:
         """Report the status and close the pipe. From now on, output goes to the log at `path`."""
         from juneau.node.base.parent_death import signal_at_end
 
-        signal_at_end(0)  # first, because the reader ends as soon as it has the status
-        self._tell({"ready": status})
+        signal_at_end(0)  # first, because the reader exits as soon as it has the status
+        self._send({"ready": status})
         self._pipe.close()
         logging.getLogger().removeHandler(self._terminal)
         with path.open("ab") as log:
             os.dup2(log.fileno(), 1)
             os.dup2(log.fileno(), 2)
 
-    def _tell(self, message: dict[str, Any]) -> None:
+    def _send(self, message: dict[str, Any]) -> None:
         try:
             print(json.dumps(message), file=self._pipe, flush=True)
-        except BrokenPipeError:  # the reader ended before the kernel or the lab could see it
+        except BrokenPipeError:  # the reader exited before the parent-death signal was set or delivered
             with suppress(BrokenPipeError):
                 self._pipe.close()
             os.kill(os.getpid(), signal.SIGTERM)
@@ -368,7 +372,7 @@ def _up_arguments(
 
 
 def _detached(arguments: Sequence[str]) -> dict[str, Any]:
-    """Start the daemon and return the lab's status once it is up. If it ends before, exit with its exit
+    """Start the daemon and return the lab's status once it is up. If it exits before, exit with its
     status."""
     reading, writing = os.pipe()
     program = [sys.executable, "-P", "-m", "juneau.cli.main", *arguments, "--ready-fd", str(writing)]
@@ -397,7 +401,7 @@ def _detached(arguments: Sequence[str]) -> dict[str, Any]:
     finally:
         progress("")
     if code < 0:
-        fail(f"lab up: ended by signal {-code}", FAILED)
+        fail(f"lab up: killed by signal {-code}", FAILED)
     raise typer.Exit(code or FAILED)
 
 
@@ -458,7 +462,7 @@ def _show(status: dict[str, Any], output: Format) -> None:
         ]
         emit_table(("VPCENDPOINT", "VPC", "ADDRESS", "READY", "MESSAGE"), endpoints)
     if "nodeError" in status:
-        print(f"\nthe node daemon does not answer, and is started again if it ended: {status['nodeError']}")
+        print(f"\nthe node daemon does not respond; it is restarted if it has exited: {status['nodeError']}")
 
 
 def _containers(containers: dict[str, dict[str, str]]) -> str:

@@ -11,8 +11,15 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeAlias, TypeVar
 import typer
 
 from juneau.cli import completion
-from juneau.cli.console import FAILED, USAGE, fail, handled, need_root, read_manifests, seconds, warn
-from juneau.cli.lab import Files, Name, named
+from juneau.cli.console import FAILED, USAGE, fail, handled, need_root, seconds, warn
+from juneau.cli.lab import Name, named
+from juneau.cli.manifest_files import (
+    FILES_HELP,
+    Files,
+    ManifestNamespace,
+    read_manifests,
+    warn_of_pods_outside_vpcs,
+)
 from juneau.cli.printers import Output, description, short, show, traffic
 
 if TYPE_CHECKING:
@@ -32,10 +39,7 @@ Objects = Annotated[
     ),
 ]
 Namespace = Annotated[str, typer.Option("--namespace", "-n", help="The namespace of the objects.")]
-OptionalFiles = Annotated[
-    list[Path] | None,
-    typer.Option("--file", "-f", help="A manifest, a folder of manifests, or - for stdin. May be repeated."),
-]
+OptionalFiles = Annotated[list[Path] | None, typer.Option("--file", "-f", help=FILES_HELP)]
 
 
 def register(app: typer.Typer) -> None:
@@ -44,20 +48,23 @@ def register(app: typer.Typer) -> None:
 
 
 @handled
-def apply(files: Files, lab: Name = "lab") -> None:
+def apply(files: Files, lab: Name = "lab", namespace: ManifestNamespace = "") -> None:
     """Create or change objects of a running lab from manifests.
 
     A changed Pod or Job is replaced by a new one.
     """
+    from juneau.control.api import resources as res
     from juneau.control.api.manifest.exports import as_written
     from juneau.control.apply import apply as apply_one
     from juneau.control.store.interface import StoreError, Unavailable
     from juneau.lab.kube.validation import limits
     from juneau.lab.preflight import in_order
 
-    found = read_manifests(files)
+    found = read_manifests(files, namespace)
 
     async def run(store: ApiStore) -> bool:
+        existing = [each for kind in (res.Namespace, res.Pod) for each in await _listed(store, kind, "")]
+        warn_of_pods_outside_vpcs(found, namespace, existing)
         ok = True
         for manifest in in_order(found):
             try:
@@ -134,7 +141,7 @@ def describe(objects: Objects, namespace: Namespace = "default", lab: Name = "la
 
 
 def traffic_of(resource: Resource, lab: str) -> str:
-    """Return what the node knows of a VpcEndpoint; "" for other objects."""
+    """Return the node's traffic counters of a VpcEndpoint; "" for other objects."""
     from juneau.lab.state import StateDir
     from juneau.node.observe.client import NodeError, get
 
@@ -153,7 +160,7 @@ def delete(
         list[str] | None, typer.Argument(metavar="KIND NAME", autocompletion=completion.objects)
     ] = None,
     files: OptionalFiles = None,
-    namespace: Namespace = "default",
+    namespace: Namespace = "",
     no_wait: Annotated[bool, typer.Option("--no-wait", help="Return before the objects are gone.")] = False,
     lab: Name = "lab",
 ) -> None:
@@ -169,9 +176,9 @@ def delete(
 
     async def run(store: ApiStore) -> bool:
         if files:
-            targets = _in_manifests(files)
+            targets = _in_manifests(files, namespace)
         else:
-            found = await _find(store, _select(objects or []), namespace)
+            found = await _find(store, _select(objects or []), namespace or "default")
             targets = [(type(r), r.name, r.namespace) for r in found]
         return await _delete(store, targets, wait=not no_wait)
 
@@ -187,7 +194,7 @@ def wait(
         typer.Option("--for", help="condition=TYPE, condition=TYPE=STATUS, or delete: until they are gone."),
     ] = "condition=Ready",
     timeout: Annotated[
-        str, typer.Option(help="When it is an error, for example 30s or 2m; without a unit: seconds.")
+        str, typer.Option(help="How long to wait, for example 30s or 2m; without a unit: seconds.")
     ] = "60s",
     namespace: Namespace = "default",
     lab: Name = "lab",
@@ -226,9 +233,9 @@ def wait(
 
 @handled
 def audit(lab: Name = "lab") -> None:
-    """Look for addresses that are lost or given out twice.
+    """Check IPAM for addresses that are leaked or allocated twice.
 
-    Other numbers, such as VNIs, too. If there are any, the exit status is 1: this is a defect of juneau.
+    It also checks VNIs and other ids. If it finds any, the exit status is 1: this is a defect of juneau.
     """
     from juneau.control.api.graph.objects import Objects
     from juneau.control.api.resources import ALL
@@ -316,7 +323,7 @@ async def _listed(store: ApiStore, kind: type[Resource], namespace: str) -> list
 
 
 async def _hint(store: ApiStore, kind: type[Resource], name: str, namespace: str) -> str:
-    """Say where there is an object with this name, or which names there are."""
+    """Return a hint: the namespace that has an object with this name, or else similar names."""
     from juneau.control.api.manifest.problems import did_you_mean
 
     elsewhere = [r.namespace for r in await _listed(store, kind, "") if r.name == name]
@@ -344,12 +351,12 @@ async def _wait_condition(store: ApiStore, resource: Resource, wanted: str) -> N
 
 
 async def _state(store: ApiStore, resource: Resource, wanted: str) -> str:
-    """Say why it has not happened."""
+    """Describe why the condition is not met, or the object is not deleted."""
     from juneau.control.api.manifest.problems import did_you_mean
 
     current = await store.get(type(resource), resource.name, resource.namespace)
     if not wanted:
-        return "it is being deleted" if current.is_deleted else "nobody has deleted it"
+        return "it is being deleted" if current.is_deleted else "it has not been deleted"
     type_ = wanted.partition("=")[0]
     conditions = {c.type.lower(): c for c in _conditions(current)}
     found = conditions.get(type_.lower())
@@ -362,11 +369,11 @@ def _conditions(resource: Resource) -> Sequence[Any]:
     return getattr(getattr(resource, "status", None), "conditions", ())
 
 
-def _in_manifests(files: Iterable[Path]) -> list[tuple[type[Resource], str, str]]:
+def _in_manifests(files: Iterable[Path], namespace: str) -> list[tuple[type[Resource], str, str]]:
     """Return the objects in the manifests, those that refer to others first."""
     from juneau.control.api.resources import creation_order
 
-    found = [manifest.resource for manifest in read_manifests(files)]
+    found = [manifest.resource for manifest in read_manifests(files, namespace)]
     found.sort(key=creation_order, reverse=True)
     return [(type(r), r.name, r.namespace) for r in found]
 

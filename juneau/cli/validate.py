@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from pathlib import Path
 from typing import Annotated
 
 import typer
@@ -18,8 +17,15 @@ from juneau.cli.cidr_options import (
     service_ranges,
     with_dns,
 )
-from juneau.cli.console import USAGE, fail, handled, read_manifests, warn
-from juneau.cli.lab import Files, Services
+from juneau.cli.console import USAGE, fail, handled, warn
+from juneau.cli.lab import Services
+from juneau.cli.manifest_files import (
+    Files,
+    ManifestNamespace,
+    MoreFiles,
+    read_manifests,
+    warn_of_pods_outside_vpcs,
+)
 from juneau.cli.tenancy_options import AllowedServers, AllowSubnetOverlap, Strict, tenancy
 
 
@@ -30,9 +36,7 @@ def register(app: typer.Typer) -> None:
 @handled
 def validate(
     files: Files,
-    more: Annotated[
-        list[Path] | None, typer.Argument(metavar="[FILE|DIR]...", help="More manifests or folders.")
-    ] = None,
+    more: MoreFiles = None,
     cluster: Annotated[
         bool, typer.Option("--cluster", help="Check them for a cluster. Default: as `lab up` does.")
     ] = False,
@@ -40,16 +44,17 @@ def validate(
     service_cidr: ServiceCidr = SERVICE_CIDR,
     extra_service_cidr: ExtraServiceCidrs = None,
     pod_cidr: Annotated[
-        str, typer.Option(help="The range of ordinary Pods. Default: Subnet default, or 10.244.0.0/16.")
+        str, typer.Option(help="The cluster's Pod CIDR. Default: Subnet default, or 10.244.0.0/16.")
     ] = "",
     strict: Strict = False,
     servers: AllowedServers = None,
     extra_pod_cidr: ExtraPodCidrs = None,
     overlap: AllowSubnetOverlap = False,
+    namespace: ManifestNamespace = "",
 ) -> None:
-    """Check manifests with all rules of admission. It needs neither root, nor a lab, nor a cluster.
+    """Check manifests with all admission rules. It needs neither root, nor a lab, nor a cluster.
 
-    The files must contain all that they refer to. The exit status is 2 if anything would be refused.
+    The files must contain every object that they refer to. The exit status is 2 if any would be rejected.
     """
     from juneau.lab.preflight import check, installation
     from juneau.lab.service_placement import of_packages
@@ -57,7 +62,8 @@ def validate(
 
     first, *others = service_ranges(service_cidr, extra_service_cidr)
     pods = cidr("--pod-cidr", pod_cidr) if pod_cidr else None
-    found = read_manifests([*files, *(more or ())])
+    found = read_manifests([*files, *(more or ())], namespace)
+    warn_of_pods_outside_vpcs(found, namespace)
     usual = installation(load_services(services or ()), found)
     wanted = replace(
         usual,

@@ -1,4 +1,4 @@
-"""Reads manifests from files and folders. Each resource keeps the file and line where it was written."""
+"""Reads manifests from files and directories. Each resource keeps the file and line where it was written."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ _MAX_CHARACTERS: Final = 16 << 20
 _MAX_BYTES: Final = 4 * _MAX_CHARACTERS
 _MAX_OBJECT: Final = 3 << 20
 """Limit for the JSON of one object, in characters. A Kubernetes API server takes no larger request."""
-_MOST_PROBLEMS: Final = 1_000
-"""Reading ends after so many, because the file is then something else than a manifest."""
+_MAX_PROBLEMS: Final = 1_000
+"""Reading stops after so many: such a file is not a manifest."""
 _OF_STRINGS: Final = frozenset(
     ("labels", "annotations", "matchLabels", "data", "stringData", "binaryData", "command", "args")
 )
@@ -47,14 +47,17 @@ _EXPECTED: Final = {
 _HINTS: Final = {"string_type": "put it in quotes", "tuple_type": "write [a, b]", "list_type": "write [a, b]"}
 
 
-def load(paths: Iterable[Path], warn: Callable[[str], object] = log.warning) -> list[Manifest]:
-    """Return the resources in these files, and in the `*.yaml`, `*.yml` and `*.json` files of these folders.
+def load(
+    paths: Iterable[Path], warn: Callable[[str], object] = log.warning, namespace: str = ""
+) -> list[Manifest]:
+    """Return the resources in these files, and in the `*.yaml`, `*.yml` and `*.json` files of directories.
 
-    `-` is the standard input. `warn` gets a line for what is skipped, and for what is doubtful in a file.
+    `-` is the standard input. `warn` gets a line for each warning, and for the kinds that are skipped.
+    `namespace` is kubectl's `-n`: the namespace of objects that name none; any other is an error.
 
     Raises ManifestError with all problems, not only the first one.
     """
-    paths, reader = list(paths), _Reader(warn)
+    paths, reader = list(paths), _Reader(warn, namespace)
     for path in _files(paths, reader.problems):
         reader.read_file(path)
     if reader.is_empty:
@@ -77,20 +80,21 @@ def _files(paths: Iterable[Path], problems: list[Problem]) -> Iterator[Path]:
         inside = sorted(p for p in path.iterdir() if p.suffix in SUFFIXES and p.is_file())
         if not inside:
             problems.append(
-                Problem(str(path), "", "no manifest in this folder", "name them *.yaml, *.yml or *.json")
+                Problem(str(path), "", "no manifest in this directory", "name them *.yaml, *.yml or *.json")
             )
         yield from inside
 
 
 class _Reader:
-    def __init__(self, warn: Callable[[str], object]) -> None:
+    def __init__(self, warn: Callable[[str], object], namespace: str = "") -> None:
+        self._namespace = namespace
         self.problems: list[Problem] = []
         self._found: list[Manifest] = []
         self._skipped: Counter[str] = Counter()
         self._has_documents = False
         self._warn, self._path = warn, ""
         self._warned: set[str] = set()
-        """Of this file: each doubt is reported at its first line only."""
+        """Of this file: each warning is reported at its first line only."""
 
     @property
     def is_empty(self) -> bool:
@@ -119,7 +123,7 @@ class _Reader:
         try:
             with (_STDIN if str(path) == "-" else path).open("rb") as file:
                 raw = file.read(_MAX_BYTES + 1)
-            if len(raw) > _MAX_BYTES or len(text := yaml_reader.decode(raw, self._doubt)) > _MAX_CHARACTERS:
+            if len(raw) > _MAX_BYTES or len(text := yaml_reader.decode(raw, self._warn_at)) > _MAX_CHARACTERS:
                 raise Unreadable(0, f"more than {_MAX_CHARACTERS} characters", "split the file")
         except OSError as error:
             self._refuse(0, "", (error.strerror or str(error)).lower())
@@ -131,10 +135,10 @@ class _Reader:
     def read_text(self, text: str, path: str) -> None:
         self._path = path
         try:
-            for whole in yaml_reader.read(text, self._doubt):
+            for whole in yaml_reader.read(text, self._warn_at):
                 self._has_documents = True
                 for document in _items(whole):
-                    if len(self.problems) >= _MOST_PROBLEMS:
+                    if len(self.problems) >= _MAX_PROBLEMS:
                         raise Unreadable(document.line, "too many problems: the rest is not read")
                     self._read(document)
         except Unreadable as error:
@@ -156,12 +160,19 @@ class _Reader:
                 model, CustomResource
             ):  # as with unknown fields, a mistake could open or close a network
                 return self._refuse(line, "", f"not YAML: key {key!r} given twice")
-            self._doubt(line, f"key {key!r} given twice: the last one counts")
+            self._warn_at(line, f"key {key!r} given twice: the last one counts")
         if len(json.dumps(data, ensure_ascii=False, separators=(",", ":"))) > _MAX_OBJECT:
             cause = f"larger than {_MAX_OBJECT >> 20} MiB as JSON, which an API server refuses"
             return self._refuse(document.line, what, cause, "split it")
+        given = _given(data)
+        if self._namespace and model.namespaced and isinstance(metadata := given.get("metadata"), dict):
+            named = metadata.setdefault("namespace", self._namespace)
+            if named != self._namespace:
+                cause = f"namespace {named!r} does not match --namespace {self._namespace}"
+                line = document.line_of(["metadata", "namespace"])
+                return self._refuse(line, what, cause, "remove one of them")
         try:
-            resource = model.model_validate(_given(data))
+            resource = model.model_validate(given)
         except ValidationError as error:
             for loc, cause, hint in _explain(model, error):
                 self._refuse(document.line_of(loc), what, cause, hint)
@@ -176,7 +187,7 @@ class _Reader:
     def _refuse(self, line: int, what: str, cause: str, hint: str = "") -> None:
         self.problems.append(Problem(self._where(line), what, cause, hint))
 
-    def _doubt(self, line: int, text: str) -> None:
+    def _warn_at(self, line: int, text: str) -> None:
         if text not in self._warned:
             self._warned.add(text)
             self._warn(str(Problem(self._where(line), "", text)))
@@ -202,7 +213,7 @@ def _items(document: Document) -> Iterator[Document]:
 
 
 def _given(data: dict[str, Any]) -> dict[str, Any]:
-    """Return what an API server takes from a manifest."""
+    """Return the fields that an API server reads from a manifest: no status and no nulls."""
     given = _without_nulls({key: value for key, value in data.items() if key != "status"}, "")
     metadata = given.get("metadata")
     if isinstance(metadata, dict) and metadata.get("namespace") == "":
@@ -237,7 +248,7 @@ def _explain(
     model: type[Resource], error: ValidationError
 ) -> Iterator[tuple[tuple[int | str, ...], str, str]]:
     """Yield where each wrong field is, the cause, and a hint."""
-    if error.error_count() > _MOST_PROBLEMS:
+    if error.error_count() > _MAX_PROBLEMS:
         yield (), f"{error.error_count()} values are wrong", ""
         return
     seen: set[tuple[int | str, ...]] = set()
@@ -258,7 +269,7 @@ def _explain(
 
 
 def _wrong(error: ErrorDetails) -> str:
-    """Say what is wrong with a value. Pydantic's own words are for programmers."""
+    """Describe an invalid value. Pydantic's own messages use Python's names for types."""
     kind, limits = error["type"], error.get("ctx", {})
     if kind in _EXPECTED:
         return f"expected {_EXPECTED[kind]}, got {_type(error['input'])}"
