@@ -21,7 +21,7 @@ from types import MappingProxyType
 from typing import Final
 
 from e2e.kubectl import RARE_GC, kubectl
-from juneau.control.webhooks.certificates import Authority, Certificate
+from juneau.control.webhooks.certificates import Certificate, CertificateAuthority
 
 SERVICE_CIDR: Final = "10.96.0.0/12"
 _PATIENCE_S: Final = 120.0
@@ -68,7 +68,7 @@ class ControlPlane:
         self._binaries = binaries
         self._files_made = 0
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
-        self._authority = Authority("e2e", timedelta(days=1))
+        self._authority = CertificateAuthority("e2e", timedelta(days=1))
         self.etcd_port, self._peer, self.port = free_port(), free_port(), free_port()
         self.admin = self.kubeconfig("admin", organization="system:masters")
 

@@ -58,7 +58,7 @@ FIGURE = "figure"
 LONGEST = (
     "lab/test_workers.py",
     "lab/test_hostile_pod.py",
-    "control/test_crash.py",
+    "control/test_controller_crashes.py",
     "foreign/test_foreign.py",
     "lab/test_lab_lifecycle.py",
     "docs",

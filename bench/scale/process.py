@@ -26,7 +26,7 @@ from bench.model import ROOT, BenchError
 from bench.scale import world
 from bench.scale.kernel import fake_kernel, new_plane
 from juneau.control.controllers.bootstrap import CONTROLLERS
-from juneau.control.controllers.events import Events
+from juneau.control.controllers.events import ConditionEventRecorder
 from juneau.control.controllers.manager import Manager
 from juneau.control.store.client import ApiStore
 from juneau.control.store.cluster_connection import ClusterConnection
@@ -104,7 +104,7 @@ class _Metered(ClusterConnection):
 
 class _Controllers:
     def __init__(self, store: ApiStore, connection: _Metered) -> None:
-        self._events = Events(connection, CONTROLLER)
+        self._events = ConditionEventRecorder(connection, CONTROLLER)
         self._manager = Manager(store, CONTROLLERS, world.INSTALLATION, self._events.on_change)
 
     async def run(self) -> None:

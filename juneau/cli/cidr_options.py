@@ -30,11 +30,11 @@ def cidr(option: str, text: str) -> IPv4Network:
         fail(f"{option} {text}: not an IPv4 CIDR: {error}", USAGE)
 
 
-def service_ranges(first: str, others: list[str] | None) -> list[IPv4Network]:
+def service_cidrs(first: str, others: list[str] | None) -> list[IPv4Network]:
     return [cidr("--service-cidr", first), *(cidr("--extra-service-cidr", each) for each in others or ())]
 
 
-def extra_pod_ranges(given: list[str] | None) -> tuple[IPv4Network, ...]:
+def extra_pod_cidrs(given: list[str] | None) -> tuple[IPv4Network, ...]:
     if len(given or ()) > _MAX_EXTRA_POD_CIDRS:
         fail(f"--extra-pod-cidr: at most {_MAX_EXTRA_POD_CIDRS} ranges (join adjacent ones)", USAGE)
     return tuple(cidr("--extra-pod-cidr", each) for each in given or ())

@@ -17,8 +17,8 @@ from juneau.cli.cidr_options import (
     PodCidr,
     ServiceCidr,
     cidr,
-    extra_pod_ranges,
-    service_ranges,
+    extra_pod_cidrs,
+    service_cidrs,
 )
 from juneau.cli.console import FAILED, LogLevel, fail, handled
 from juneau.cli.lab import Services
@@ -81,7 +81,7 @@ def controller(
     from juneau.control.store.cluster_connection import ClusterConnection
 
     installation = _installation(service_cidr, extra_service_cidr, pod_cidr, cluster_domain, services)
-    installation = replace(installation, extra_pod_cidrs=extra_pod_ranges(extra_pod_cidr))
+    installation = replace(installation, extra_pod_cidrs=extra_pod_cidrs(extra_pod_cidr))
     installation = replace(installation, tenancy=tenancy(strict, servers, overlap))
     try:
         _run(run(ClusterConnection(kubeconfig), installation, namespace, health_port=health_port))
@@ -122,7 +122,7 @@ def webhook(
     from juneau.control.webhooks.server import run
 
     installation = _installation(service_cidr, extra_service_cidr, pod_cidr, cluster_domain, services)
-    installation = replace(installation, extra_pod_cidrs=extra_pod_ranges(extra_pod_cidr))
+    installation = replace(installation, extra_pod_cidrs=extra_pod_cidrs(extra_pod_cidr))
     installation = replace(installation, tenancy=tenancy(strict, servers, overlap))
     installation = replace(installation, init_image=init_image or installation.init_image)
     hosts = host or [f"{NAME}.{namespace}.svc"]
@@ -152,7 +152,7 @@ def _installation(
     from juneau.control.api.installation import Installation
     from juneau.services.load import load_services
 
-    first, *others = service_ranges(service_cidr, extra)
+    first, *others = service_cidrs(service_cidr, extra)
     addresses = [service.claim for service in load_services(services or ())]
     return Installation(
         addresses, first, cidr("--pod-cidr", pod_cidr), extra_service_cidrs=others, domain=domain

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from juneau.cli import completion
-from juneau.cli.cidr_options import ExtraPodCidrs, extra_pod_ranges
+from juneau.cli.cidr_options import ExtraPodCidrs, extra_pod_cidrs
 from juneau.cli.console import (
     FAILED,
     USAGE,
@@ -118,7 +118,7 @@ def up(
     need_root("lab up")
     settings = replace(named(name, no_offload, audit_policies), start_timeout_s=seconds(timeout, "--timeout"))
     settings = replace(settings, tenancy=tenancy(strict, servers, overlap), uplink=uplink)
-    settings = replace(settings, extra_pod_cidrs=extra_pod_ranges(extra_pod_cidr))
+    settings = replace(settings, extra_pod_cidrs=extra_pod_cidrs(extra_pod_cidr))
     paths, workers = [*files, *(more or [])], worker_settings(settings, allow_read, reload)
     if detach:
         arguments = _up_arguments(paths, services or [], workers, no_offload, name)
@@ -176,7 +176,7 @@ def run(
     argv = _after_dashes(command)
     settings = replace(named(name, no_offload, audit_policies), start_timeout_s=seconds(timeout, "--timeout"))
     settings = replace(settings, tenancy=tenancy(strict, servers, overlap), uplink=uplink)
-    settings = replace(settings, extra_pod_cidrs=extra_pod_ranges(extra_pod_cidr))
+    settings = replace(settings, extra_pod_cidrs=extra_pod_cidrs(extra_pod_cidr))
     progress = _progress()
     workers = worker_settings(settings, allow_read, reload)
     lab = _lab(settings, files, namespace, services or (), workers, progress)

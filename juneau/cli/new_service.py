@@ -33,18 +33,18 @@ def new_service(
         fail(f"new-service {name}: Python has a module {module} already (choose another name)", USAGE)
     if name in ("dns", "service", "virtual-service"):
         fail(f"new-service {name}: juneau uses this name (choose another one)", USAGE)
-    folder, names = Path(name), _names(name, module)
+    directory, names = Path(name), _names(name, module)
     template = next(place for place in _PLACES if place.is_dir())
     pattern = re.compile("|".join(map(re.escape, names)))
     try:
-        folder.mkdir()
+        directory.mkdir()
         for source in sorted(filter(Path.is_file, template.iterdir())):
-            target = folder / source.name.replace("tally", module)
+            target = directory / source.name.replace("tally", module)
             text = source.read_text(encoding="utf-8")
             target.write_text(pattern.sub(lambda found: names[found[0]], text), encoding="utf-8")
             print(target)
     except FileExistsError:
-        fail(f"new-service {name}: the folder {folder} exists already", USAGE)
+        fail(f"new-service {name}: the folder {directory} exists already", USAGE)
     except OSError as error:
         fail(f"new-service {name}: {error.filename}: {error.strerror or error}", FAILED)
 

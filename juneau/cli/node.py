@@ -120,7 +120,7 @@ def node(
     SIGTERM ends it. Pods of a Subnet still reach each other then, and the next daemon takes over.
     """
     need_root("node")
-    prometheus, rights = _place(metrics), tenancy(strict, servers)
+    prometheus, tenancy_rules = _metrics_address(metrics), tenancy(strict, servers)
     cluster_ips = with_dns(cidr("--service-cidr", service_cidr)) if service_cidr else None
     from juneau.node.base.memory import no_collections
 
@@ -170,7 +170,17 @@ def node(
         control.parent, worker_memory << 20, readable=tuple(allow_read or ()), reload=reload
     )
     settings = DaemonSettings(
-        name, control, plane, host_netns, cluster_ips, cni, workers, prometheus, drain, cluster_domain, rights
+        name,
+        control,
+        plane,
+        host_netns,
+        cluster_ips,
+        cni,
+        workers,
+        prometheus,
+        drain,
+        cluster_domain,
+        tenancy_rules,
     )
     run(settings, _connection(api, kubeconfig), own, found, opening.result())
 
@@ -186,7 +196,7 @@ def _respawn(api: Path | None, kubeconfig: Path | None) -> None:
     continue_in_child()
 
 
-def _place(metrics: str) -> tuple[str, int] | None:
+def _metrics_address(metrics: str) -> tuple[str, int] | None:
     host, _, port = metrics.rpartition(":")
     if metrics and not (host and port.isdecimal() and 0 < int(port) < 1 << 16):
         fail(f"--metrics {metrics}: not an address and a port (write it as 192.0.2.1:9477)", USAGE)

@@ -115,7 +115,7 @@ def get(
 
 
 async def _watch(store: ApiStore, selected: Selection, namespace: str, output: Output, lab: str) -> None:
-    from juneau.cli.watch import Changes, watch
+    from juneau.cli.watch import ChangePrinter, watch
     from juneau.lab.state import find
 
     record = find(named(lab))
@@ -126,7 +126,7 @@ async def _watch(store: ApiStore, selected: Selection, namespace: str, output: O
     def is_selected(found: Resource) -> bool:
         return bool(names & {"", found.name}) and (not kind.namespaced or namespace in ("", found.namespace))
 
-    await watch(store, kind, is_selected, Changes(output, namespaces=not namespace), record)
+    await watch(store, kind, is_selected, ChangePrinter(output, namespaces=not namespace), record)
 
 
 @handled

@@ -18,7 +18,7 @@ from juneau.cli.lab import Name, control_socket
 if TYPE_CHECKING:
     from aiohttp import web
 
-_FOLDER: Final = Path(__file__).with_name("page")
+_DIRECTORY: Final = Path(__file__).with_name("page")
 _FILES: Final = {"": "index.html", "page.css": "page.css", "page.js": "page.js", "icon.svg": "icon.svg"}
 _HEADERS: Final = {
     "Content-Security-Policy": "default-src 'self'; frame-ancestors 'none'",
@@ -71,7 +71,7 @@ def _application(control: Path, secret: str) -> web.Application:
         if not (slash and given.isascii() and compare_digest(given, secret)):
             raise web.HTTPForbidden(text="Open the whole address that `juneau status-page` has printed.\n")
         if file in _FILES:
-            return web.FileResponse(_FOLDER / _FILES[file], headers=_HEADERS)
+            return web.FileResponse(_DIRECTORY / _FILES[file], headers=_HEADERS)
         if file != "overview":
             raise web.HTTPNotFound
         try:

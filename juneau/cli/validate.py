@@ -13,8 +13,8 @@ from juneau.cli.cidr_options import (
     ExtraServiceCidrs,
     ServiceCidr,
     cidr,
-    extra_pod_ranges,
-    service_ranges,
+    extra_pod_cidrs,
+    service_cidrs,
     with_dns,
 )
 from juneau.cli.console import USAGE, fail, handled, warn
@@ -60,7 +60,7 @@ def validate(
     from juneau.lab.service_placement import of_packages
     from juneau.services.load import Reference, load_services, packages
 
-    first, *others = service_ranges(service_cidr, extra_service_cidr)
+    first, *others = service_cidrs(service_cidr, extra_service_cidr)
     pods = cidr("--pod-cidr", pod_cidr) if pod_cidr else None
     found = read_manifests([*files, *(more or ())], namespace)
     warn_of_pods_outside_vpcs(found, namespace)
@@ -71,7 +71,7 @@ def validate(
         extra_service_cidrs=others,
         pod_cidr=pods or usual.pod_cidr,
         allocate_in_default=not cluster,
-        extra_pod_cidrs=extra_pod_ranges(extra_pod_cidr),
+        extra_pod_cidrs=extra_pod_cidrs(extra_pod_cidr),
         tenancy=tenancy(strict, servers, overlap),
     )
     for warning in check(found, wanted, in_lab=not cluster):

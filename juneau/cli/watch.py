@@ -26,7 +26,7 @@ async def watch(
     store: ApiStore,
     kind: type[Resource],
     is_selected: Callable[[Resource], bool],
-    changes: Changes,
+    changes: ChangePrinter,
     lab: LabRecord,
 ) -> None:
     """Print the objects of this kind, and then each change, until the lab is down."""
@@ -40,17 +40,17 @@ async def watch(
             seen.append((found, new is None))
 
     logging.getLogger(Informer.__module__).setLevel(logging.ERROR)  # it warns when the lab goes down
-    following = asyncio.create_task(Informer(store, [kind], on_change).run())
+    watching = asyncio.create_task(Informer(store, [kind], on_change).run())
     while lab.alive:
         await asyncio.sleep(_POLL_S)
         for are_deleted, group in groupby(seen, lambda each: each[1]):
             changes.show([resource for resource, _ in group], are_deleted=are_deleted)
         seen.clear()
-    following.cancel()
+    watching.cancel()
     print(f"lab {lab.lab!r} is down", file=sys.stderr)
 
 
-class Changes:
+class ChangePrinter:
     """Prints objects of one kind, in several steps. A table keeps the widths of its columns."""
 
     def __init__(self, output: Output, *, namespaces: bool) -> None:

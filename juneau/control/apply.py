@@ -17,7 +17,7 @@ from juneau.control.store.interface import AlreadyExists, Conflict, NotFound, Re
 
 LAST_APPLIED: Final = exports.LAST_APPLIED
 _POLL_S: Final = 0.05
-_PATIENCE_S: Final = 60.0
+_DELETION_TIMEOUT_S: Final = 60.0
 _TRIES: Final = 100
 
 Outcome: TypeAlias = Literal["created", "configured", "unchanged", "replaced"]
@@ -87,10 +87,10 @@ async def wait_gone(store: Store, resource: Resource) -> None:
 async def wait_gone_soon(store: Store, resource: Resource) -> None:
     """Like `wait_gone`, but raises StoreError after a minute."""
     try:
-        async with asyncio.timeout(_PATIENCE_S):
+        async with asyncio.timeout(_DELETION_TIMEOUT_S):
             await wait_gone(store, resource)
     except TimeoutError:
-        raise StoreError(f"{resource} is still being deleted after {_PATIENCE_S:g} s") from None
+        raise StoreError(f"{resource} is still being deleted after {_DELETION_TIMEOUT_S:g} s") from None
 
 
 def merge(live: Mapping[str, Any], last: Mapping[str, Any], new: Mapping[str, Any]) -> dict[str, Any]:

@@ -46,7 +46,7 @@ class _Use(NamedTuple):
 def audit(objects: Objects) -> list[str]:
     """Return one line for each contradiction."""
     uses = [use for use in _uses(objects) if use.value not in ("", "0")]
-    return [*_claims(objects), *_leases(objects), *_twice(uses), *_statuses(objects, uses)]
+    return [*_claims(objects), *_leases(objects), *_duplicates(uses), *_statuses(objects, uses)]
 
 
 def service_ranges(objects: Objects) -> Iterator[str]:
@@ -107,7 +107,7 @@ def _leases(objects: Objects) -> Iterator[str]:
             yield f"{claim} has two values: {other} and {lease}"
 
 
-def _twice(uses: list[_Use]) -> Iterator[str]:
+def _duplicates(uses: list[_Use]) -> Iterator[str]:
     first: dict[tuple[str, str], Resource] = {}
     for use in uses:
         other = first.setdefault((use.scope, use.value), use.user)

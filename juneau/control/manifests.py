@@ -15,7 +15,7 @@ from pydantic_core import ErrorDetails
 from juneau.control import yaml_reader
 from juneau.control.api.discovery.unsupported_kinds import READ, mistake
 from juneau.control.api.manifest.cidr_normalization import corrections
-from juneau.control.api.manifest.exports import is_made_anew
+from juneau.control.api.manifest.exports import is_recreated_by_controller
 from juneau.control.api.manifest.problems import Manifest, ManifestError, Problem, did_you_mean, printable
 from juneau.control.api.resources import CustomResource, Resource
 from juneau.control.yaml_reader import Document, Unreadable
@@ -108,7 +108,7 @@ class _Reader:
         kept: list[Manifest] = []
         made_anew: Counter[str] = Counter()
         for manifest in self._found:
-            if is_made_anew(manifest.resource, keys):
+            if is_recreated_by_controller(manifest.resource, keys):
                 made_anew[manifest.resource.kind] += 1
             else:
                 kept.append(manifest)

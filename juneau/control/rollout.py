@@ -15,7 +15,7 @@ from juneau.control.store.interface import StoreError
 
 log = logging.getLogger(__name__)
 
-_LOOK_S: Final = 1.0
+_POLL_S: Final = 1.0
 _LIST_EVERY: Final = 10
 """One of this many checks lists all Nodes and Pods. That is expensive, and only needed if a node is down."""
 
@@ -24,16 +24,16 @@ async def wait_for_nodes(connection: Connection, namespace: str, name: str, seco
     """Wait until the Pods of the DaemonSet are ready, except on nodes that are down. Raises StoreError."""
     end = time.monotonic() + seconds
     async with connection:
-        for look in count(1):
+        for attempt in count(1):
             is_last = time.monotonic() > end
             try:
-                await _check(connection, namespace, name, each_node=is_last or not look % _LIST_EVERY)
+                await _check(connection, namespace, name, each_node=is_last or not attempt % _LIST_EVERY)
                 return
             except StoreError as error:
                 if is_last:
                     hint = f"try: kubectl events -n {namespace}"
                     raise StoreError(f"{name}: not done after {seconds:g} s: {error} ({hint})") from error
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_S)
 
 
 async def _check(connection: Connection, namespace: str, name: str, *, each_node: bool) -> None:

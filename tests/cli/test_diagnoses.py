@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import pytest
-from diagnosis_world import READY, Item, World, core, network, ours, pod, routes, service, world
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from simulated_cluster import READY, Item, SimulatedCluster, core, network, ours, pod, routes, service, world
 
 from juneau.cli.kubectl.cluster_client import ClusterError
 from juneau.control.api import resources as res
@@ -461,7 +461,7 @@ def test_only_tunnels_to_the_backends_of_the_node_are_tested():
         assert (causes(cluster, full("web:80")), cluster.tunnels) == ([], [("one", "two")])
 
 
-def causes(cluster: World, command: str) -> list[str]:
+def causes(cluster: SimulatedCluster, command: str) -> list[str]:
     return [each["cause"] for each in cluster.run(command).problems]
 
 
@@ -546,7 +546,7 @@ def test_a_peering_is_advised_exactly_if_admission_allows_it(blue: Any, red: Any
         assert is_advised == admits(cluster, PEERING)
 
 
-def admits(cluster: World, item: Item) -> bool:
+def admits(cluster: SimulatedCluster, item: Item) -> bool:
     try:
         cluster.apply(item)
     except (StoreError, ValueError):

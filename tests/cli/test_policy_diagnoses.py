@@ -1,7 +1,7 @@
 """`kubectl juneau` names the NetworkPolicies of a Pod, also if the Pod is on another node."""
 
 import pytest
-from diagnosis_world import network, pod, service, world
+from simulated_cluster import network, pod, service, world
 
 BLUE = [
     *network("blue", "10.80.0.0/24", service={"consume": True}),

@@ -33,7 +33,7 @@ from juneau.control.store.cluster_connection import ClusterConnection
 from juneau.control.store.connection import MERGE
 from juneau.control.store.informer import Informer
 from juneau.control.store.interface import AlreadyExists, NotFound, StoreError
-from juneau.control.webhooks.certificate_rotation import Rotation
+from juneau.control.webhooks.certificate_rotation import CertificateRotation
 from juneau.control.webhooks.server import KINDS, serving
 from juneau.model.addressing import InstalledService
 
@@ -72,7 +72,7 @@ class KubernetesCluster(Cluster):
         await self._open.enter_async_context(self.controllers)
         connection = ClusterConnection(self._installed.webhook)
         store = await self._open.enter_async_context(ApiStore(connection, lean=True))
-        rotation = Rotation(connection, "juneau-system", ["127.0.0.1"])
+        rotation = CertificateRotation(connection, "juneau-system", ["127.0.0.1"])
         await rotation.start()
         informer = Informer(store, KINDS, lambda old, new: None)
         running = asyncio.create_task(informer.run())

@@ -18,7 +18,7 @@ from pydantic import Field, model_validator
 from juneau.control import manifests
 from juneau.control.api import admission
 from juneau.control.api.admission import Admission
-from juneau.control.api.graph.cidr_index import Range, Ranges
+from juneau.control.api.graph.cidr_index import CidrIndex, OwnedCidr
 from juneau.control.api.graph.objects import Objects
 from juneau.control.api.installation import Installation
 from juneau.control.api.manifest.problems import ManifestError
@@ -1028,7 +1028,7 @@ async def test_a_pod_cannot_ask_for_the_address_of_a_running_one(cluster: Cluste
 # Overlaps: correct, and as fast with many Subnets as with few.
 
 ranges = st.builds(
-    lambda name, vpc, bits, prefix: Range(
+    lambda name, vpc, bits, prefix: OwnedCidr(
         Key("Subnet", name), vpc, IPv4Network((0x0A50_0000 | bits << 8, prefix), strict=False)
     ),
     st.sampled_from("abcdefgh"),
@@ -1046,13 +1046,13 @@ tables = st.dictionaries(st.sampled_from(["blue", "green"]), st.frozensets(st.sa
 
 @given(st.lists(ranges, max_size=10, unique=True), st.lists(ranges, max_size=5), queries, tables, tables)
 def test_overlaps_are_the_same_as_if_every_pair_were_compared(
-    added: list[Range],
-    removed: list[Range],
+    added: list[OwnedCidr],
+    removed: list[OwnedCidr],
     query: IPv4Network,
     before: dict[str, frozenset[str]],
     after: dict[str, frozenset[str]],
 ):
-    found = Ranges()
+    found = CidrIndex()
     for vpc_name, names in before.items():
         found.share(vpc_name, frozenset(Key("Table", name) for name in names))
     for each in added:

@@ -12,7 +12,7 @@ from manifest_text import endpoint, pod, subnet, vpc
 from test_conditions import GATEWAY, GUEST, POOL, PROVIDER, attachment, backends, ours, with_ip
 
 from juneau.control.api.installation import Installation
-from juneau.control.api.ipam.pools import Values, endpoint_range
+from juneau.control.api.ipam.pools import PoolValues, endpoint_range
 from juneau.control.api.resources import (
     AllocationPool,
     AllocationPoolSpec,
@@ -148,7 +148,7 @@ async def test_nothing_is_allocated_in_subnet_default(cluster: Cluster):
 )
 def test_the_first_address_of_an_endpoint_pool_is_kept_back(cidrs: list[str], addresses: list[int]):
     spec = AllocationPoolSpec(type="ip", ip=endpoint_range(tuple(map(IPv4Network, cidrs))))
-    values = Values(spec)
+    values = PoolValues(spec)
     found = [value.ip for position in range(len(values)) if (value := values.at(position))]
     assert found == [f"10.0.0.{last}" for last in addresses]
     assert values.capacity == len(addresses)

@@ -14,7 +14,7 @@ from manifest_text import OURS, endpoint, ours, pod, service, subnet, vpc
 from test_conditions import GUEST, with_ip
 
 from juneau.control import manifests
-from juneau.control.api.graph.deletion_protection import FINALIZER, staying
+from juneau.control.api.graph.deletion_protection import FINALIZER, live_root_owner
 from juneau.control.api.graph.references import REFERENCES, Reference
 from juneau.control.api.resources import (
     ALL,
@@ -380,11 +380,11 @@ async def test_the_message_names_what_users_made_not_what_controllers_made(clust
 async def test_what_an_earlier_pod_of_the_same_name_left_does_not_stop_a_deletion(cluster: Cluster):
     await cluster.apply(BLUE, A, pod("p", "a"))
     interface = cluster.get(NetworkInterface, "p.eth0")
-    assert staying(cluster.objects, interface) == cluster.get(Pod, "p")
+    assert live_root_owner(cluster.objects, interface) == cluster.get(Pod, "p")
     (owner,) = interface.metadata.owner_references
     earlier = {"owner_references": (owner.model_copy(update={"uid": "earlier"}),)}
     left = interface.model_copy(update={"metadata": interface.metadata.model_copy(update=earlier)})
-    assert staying(cluster.objects, left) is None
+    assert live_root_owner(cluster.objects, left) is None
 
 
 async def test_what_an_earlier_pod_of_the_same_name_left_is_replaced(

@@ -9,7 +9,7 @@ from json_api import Client, JsonApi
 
 from juneau.control.api.resources import NetworkInterface, NetworkInterfaceSpec, ObjectMeta, PodReference, Vpc
 from juneau.control.controllers.base import ready
-from juneau.control.controllers.events import Events
+from juneau.control.controllers.events import ConditionEventRecorder
 from juneau.testing.network import Network
 
 VPC = Vpc(metadata=ObjectMeta(name="blue", uid="7"))
@@ -20,7 +20,7 @@ def written(*states: tuple[bool, str, float], of: Any = VPC) -> list[Any]:
 
     async def run() -> list[Any]:
         api, last = JsonApi(), of
-        events = Events(Client(api), "me")
+        events = ConditionEventRecorder(Client(api), "me")
         running = asyncio.create_task(events.run())
         for status, reason, seconds in states:
             await asyncio.sleep(seconds)

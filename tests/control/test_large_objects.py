@@ -18,7 +18,7 @@ from manifest_text import pod, subnet, vpc
 from test_list_limits import having, resource
 
 from juneau.control.api.admission import Admission, Denied, Refusal
-from juneau.control.api.graph.deletion_protection import staying
+from juneau.control.api.graph.deletion_protection import live_root_owner
 from juneau.control.api.graph.objects import Objects
 from juneau.control.api.installation import Installation
 from juneau.control.api.resources import (
@@ -215,7 +215,7 @@ def test_a_cycle_of_owners_ends():
     own = OwnerReference(api_version="v1", kind="Pod", name="p", uid="7", controller=True)
     objects, found = Objects(), parse(pod("p"))[0].with_metadata(uid="7", owner_references=(own,))
     objects.put(found)
-    assert staying(objects, found) is found
+    assert live_root_owner(objects, found) is found
 
 
 def test_attaching_a_vpc_costs_few_calls_for_each_route():

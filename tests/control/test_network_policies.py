@@ -150,7 +150,7 @@ async def test_a_free_address_is_given_out_last(shop):
 
 
 async def test_a_free_address_comes_back_after_its_rest(shop, monkeypatch):
-    monkeypatch.setattr(ipam, "REST_S", 0.01)
+    monkeypatch.setattr(ipam, "REUSE_DELAY_S", 0.01)
     first, _ = [await address_of_new(shop, name) for name in "ab"]
     await shop.delete(Pod, "a")
     await asyncio.sleep(0.02)

@@ -80,7 +80,7 @@ async def test_after_the_delay_the_address_is_kept_for_the_pod_that_waits(
             raise ipam.TryAgain
         return await take(self, claim)
 
-    monkeypatch.setattr(ReuseDelay, "expire", lambda self, now: expire(self, now + ipam.REST_S))
+    monkeypatch.setattr(ReuseDelay, "expire", lambda self, now: expire(self, now + ipam.REUSE_DELAY_S))
     with monkeypatch.context() as patch:  # the other Pod comes before the next attempt
         patch.setattr(ipam.ClaimController, "_take", not_yet)
         assert await start(shared, "unpinned") not in ("", PINNED)

@@ -29,7 +29,7 @@ def server(second_node: str) -> Any:
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rollout, "_LOOK_S", 0.01)
+    monkeypatch.setattr(rollout, "_POLL_S", 0.01)
 
 
 async def test_a_node_that_is_down_is_named_and_left_out(caplog: pytest.LogCaptureFixture):

@@ -1,11 +1,11 @@
-"""Rights of namespaces that change, and the rules around them. test_entrances.py has the table."""
+"""Rights of namespaces that change, and the rules around them. test_tenancy_matrix.py has the table."""
 
 from __future__ import annotations
 
 import pytest
 from cluster import Cluster, parse
 from manifest_text import endpoint, pod, service, subnet, vpc
-from test_any_order import namespace
+from test_creation_order import namespace
 
 from juneau.control.api.resources import (
     NetworkInterface,

@@ -40,7 +40,7 @@ from juneau.control.store.embedded import EmbeddedStore
 from juneau.control.store.informer import Informer
 from juneau.control.store.interface import Unavailable
 from juneau.control.webhooks import certificate_rotation
-from juneau.control.webhooks.certificate_rotation import Rotation
+from juneau.control.webhooks.certificate_rotation import CertificateRotation
 from juneau.control.webhooks.certificates import hosts_of
 from juneau.control.webhooks.review import Reviewer
 from juneau.model.addressing import InstalledService
@@ -354,7 +354,7 @@ def installed() -> JsonApi:
 async def test_connections_work_at_every_moment_of_a_rotation(monkeypatch: pytest.MonkeyPatch):
     """Two replicas share a certificate. They look in turns, and each of them replaces it once."""
     api, seen = installed(), set()
-    replicas = [Rotation(Client(api), "juneau-system", ["127.0.0.1"]) for _ in range(2)]
+    replicas = [CertificateRotation(Client(api), "juneau-system", ["127.0.0.1"]) for _ in range(2)]
     for replica in replicas:
         await replica.start()
     servers = [
@@ -387,7 +387,7 @@ async def test_connections_work_at_every_moment_of_a_rotation(monkeypatch: pytes
 
 
 async def test_a_running_replica_replaces_its_certificate(monkeypatch: pytest.MonkeyPatch):
-    replica = Rotation(Client(installed()), "juneau-system", ["127.0.0.1"], check_s=0.01)
+    replica = CertificateRotation(Client(installed()), "juneau-system", ["127.0.0.1"], check_s=0.01)
     await replica.start()
     first = replica._served
     running = asyncio.create_task(replica.run())
@@ -400,7 +400,9 @@ async def test_a_running_replica_replaces_its_certificate(monkeypatch: pytest.Mo
 
 
 async def test_prometheus_learns_when_the_certificate_ends():
-    replica = Rotation(Client(installed()), "juneau-system", ["127.0.0.1"], lifetime=timedelta(hours=1))
+    replica = CertificateRotation(
+        Client(installed()), "juneau-system", ["127.0.0.1"], lifetime=timedelta(hours=1)
+    )
     await replica.start()
     end = total(replica.metrics(), "webhook_cert_expiry_timestamp_seconds")
     assert end - time.time() == pytest.approx(3600, abs=60)
@@ -410,7 +412,7 @@ async def test_replicas_with_different_names_share_a_certificate():
     """For example one in the cluster, and one outside that somebody tries."""
     api = installed()
     for host in ("juneau-webhook.juneau-system.svc", "192.0.2.1", "juneau-webhook.juneau-system.svc"):
-        await Rotation(Client(api), "juneau-system", [host]).start()
+        await CertificateRotation(Client(api), "juneau-system", [host]).start()
         chain = base64.b64decode(api.objects[SECRET]["data"]["tls.crt"])
         assert host in hosts_of(chain)
     assert len(hosts_of(chain)) == 2

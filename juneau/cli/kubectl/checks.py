@@ -61,7 +61,7 @@ def of_node(cluster: Cluster, traced: Mapping[str, Any]) -> Finding:
     return conditions.followed(cluster, Finding(traced["cause"], advice))
 
 
-def behind(cluster: Cluster, source: Pod, traced: Mapping[str, Any], target: str = "") -> list[Finding]:
+def root_causes(cluster: Cluster, source: Pod, traced: Mapping[str, Any], target: str = "") -> list[Finding]:
     """Return the problems that explain a node's cause. Other problems of the same objects are left out.
 
     `target`: ADDRESS:PORT/PROTOCOL, if the node has traced a packet.

@@ -22,7 +22,7 @@ from juneau.model.cluster import DEFAULT_VPC
 
 SYSTEM: Final = "juneau-system"
 DAEMON: Final = "juneau-node"
-PATIENCE_S: Final = 60
+TIMEOUT_S: Final = 60
 _AT_ONCE: Final = 8
 _NUMEROUS: Final = (res.AllocationClaim, res.AllocationLease, res.NetworkEndpoint)
 """Kinds with an object for each address. Only commands about the whole cluster read them."""
@@ -67,13 +67,13 @@ class Cluster:
                 capture_output=True,
                 encoding="utf-8",
                 errors="replace",
-                timeout=PATIENCE_S,
+                timeout=TIMEOUT_S,
                 check=False,
             )
         except OSError as error:
             raise ClusterError(f"run kubectl: {error.strerror} (is it on the PATH?)") from None
         except subprocess.TimeoutExpired:
-            text = f"no answer within {PATIENCE_S} s (try kubectl get nodes)"
+            text = f"no answer within {TIMEOUT_S} s (try kubectl get nodes)"
             raise ClusterError(f"kubectl {arguments[0]}: {text}") from None
         if done.returncode:
             raise (Forbidden if _FORBIDDEN.search(done.stderr) else ClusterError)(last_error(done.stderr))
@@ -144,7 +144,7 @@ class Cluster:
         found = (pod for pod in self.own_pods(DAEMON) if pod.spec.node_name == node)
         return max(found, key=lambda pod: (pod.is_ready, not pod.is_deleted), default=None)
 
-    def enter(self, node: str, *options: str) -> list[str]:
+    def exec_arguments(self, node: str, *options: str) -> list[str]:
         """Return the arguments of kubectl that run a command beside the daemon of a node."""
         pod = self.daemon(node)
         if pod is None:
@@ -156,7 +156,9 @@ class Cluster:
         return self.ask_many(node, path, [query])[0]
 
     def ask_many(self, node: str, path: str, queries: Sequence[dict[str, str]]) -> Any:
-        return json.loads(self.kubectl(*self.enter(node), "python3", "-c", _ASK, path, json.dumps(queries)))
+        return json.loads(
+            self.kubectl(*self.exec_arguments(node), "python3", "-c", _ASK, path, json.dumps(queries))
+        )
 
 
 def full_name(kind: type[Resource]) -> str:
@@ -167,23 +169,23 @@ def full_name(kind: type[Resource]) -> str:
 def last_error(printed: str) -> str:
     """Return the line of kubectl's error output that has the cause."""
     if refusals := _FORBIDDEN.findall(printed):
-        return _missing_rights(refusals)
+        return _missing_permissions(refusals)
     lines = [line for line in printed.splitlines() if line and not line.startswith("command terminated")]
     hint = " (is juneau installed in this cluster?)" if "have a resource type" in printed else ""
     return lines[-1].removeprefix("error: ") + hint if lines else "kubectl ended without an answer"
 
 
-def _missing_rights(refusals: Iterable[tuple[str, str, str]]) -> str:
+def _missing_permissions(refusals: Iterable[tuple[str, str, str]]) -> str:
     """`refusals`: verb, resource and namespace."""
     resources: dict[tuple[str, str], list[str]] = {}
     for verb, resource, namespace in dict.fromkeys(refusals):
         resources.setdefault((verb, namespace), []).append(resource)
-    rights = (
+    permissions = (
         f"{verb} {', '.join(names)} in {f'namespace {namespace}' if namespace else 'the whole cluster'}"
         for (verb, namespace), names in resources.items()
     )
     hint = "ask an administrator; the role view in a namespace is enough to describe its Pods and Services"
-    return f"you lack the right to {' and to '.join(rights)} ({hint})"
+    return f"you lack the right to {' and to '.join(permissions)} ({hint})"
 
 
 def for_each(names: Sequence[str], ask: Callable[[str], T]) -> dict[str, T | ClusterError]:

@@ -93,7 +93,7 @@ def describe(
     except Forbidden:
         if wanted not in describe_as_tenant.KINDS:
             raise
-        facts, problems = describe_as_tenant.look(cluster, wanted, name)
+        facts, problems = describe_as_tenant.describe_readable(cluster, wanted, name)
     report(facts, problems, output)
 
 
@@ -227,7 +227,7 @@ def _on_nodes(cluster: Cluster, nodes: list[str] | None, output: Format, *comman
     cluster.read(SYSTEM)
     found = for_each(
         [node.name for node in chosen],
-        lambda node: cluster.kubectl(*cluster.enter(node), "juneau", *command, f"--output={output}"),
+        lambda node: cluster.kubectl(*cluster.exec_arguments(node), "juneau", *command, f"--output={output}"),
     )
     answers = {node: text for node, text in found.items() if isinstance(text, str)}
     if output is Format.json:

@@ -151,8 +151,8 @@ def place(cluster: Cluster, pod: Pod) -> str:
 def _network(cluster: Cluster, pod: Pod) -> str:
     vpc = cluster.vpc_of(pod)
     network = "in the cluster's own network" if vpc == DEFAULT_VPC else f"in Subnet {pod.subnet} of Vpc {vpc}"
-    is_stranger = pod.status.pod_ip and list(pods.no_address(cluster, pod))
-    return f"of another network, not {network}" if is_stranger else network
+    has_foreign_address = pod.status.pod_ip and list(pods.no_address(cluster, pod))
+    return f"of another network, not {network}" if has_foreign_address else network
 
 
 def _pod(cluster: Cluster, pod: Pod) -> Iterator[Fact]:

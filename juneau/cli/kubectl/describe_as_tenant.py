@@ -26,7 +26,7 @@ KINDS: Final = (Pod, Service, res.EndpointSlice, res.NetworkInterface, res.Netwo
 _T = TypeVar("_T")
 
 
-class Limited(Cluster):
+class RestrictedCluster(Cluster):
     """Reads one kind at a time. `get` and `all` raise Forbidden, so None still means that there is none."""
 
     def __init__(self, cluster: Cluster) -> None:
@@ -81,9 +81,9 @@ class Limited(Cluster):
         return self._answers[question]
 
 
-def look(cluster: Cluster, kind: type[Resource], name: str) -> tuple[list[Fact], list[Finding]]:
+def describe_readable(cluster: Cluster, kind: type[Resource], name: str) -> tuple[list[Fact], list[Finding]]:
     """Return facts and problems of an object of `KINDS`. Raises ClusterError."""
-    own = Limited(cluster)
+    own = RestrictedCluster(cluster)
     found = own.find(kind, name)
     facts = _allowed(*describe.sections(own, found), _reported(own, found), describe.notes(own))
     match found:
@@ -108,7 +108,7 @@ def _allowed(*checks: Iterable[_T]) -> list[_T]:
     return found
 
 
-def _reported(own: Limited, resource: Resource) -> Iterator[Fact]:
+def _reported(own: RestrictedCluster, resource: Resource) -> Iterator[Fact]:
     """What nodes and Kubernetes have written into the namespace."""
     if isinstance(resource, Pod):
         for endpoint in own.all(res.NetworkEndpoint, resource.namespace):
@@ -120,20 +120,20 @@ def _reported(own: Limited, resource: Resource) -> Iterator[Fact]:
                 yield "backend", f"{', '.join(each.addresses)}, {'ready' if each.is_ready else 'not ready'}"
 
 
-def _pod(own: Limited, pod: Pod) -> list[Finding]:
+def _pod(own: RestrictedCluster, pod: Pod) -> list[Finding]:
     if has_ended(pod):
         return []
     found = []
     if not pod.is_deleted:
-        found = _allowed(pods.outside(own, pod)) or _allowed(_left_behind(own, pod))
+        found = _allowed(pods.outside(own, pod)) or _allowed(_not_moved_with_namespace(own, pod))
         found += _allowed(pods.inside(own, pod))
     if not found and not pod.status.pod_ip:
         found = _allowed(pods.not_started(own, pod)) or _allowed(_no_interface(own, pod))
-        found = found or [pods.last_words(own, pod)]
+        found = found or [pods.kubernetes_reason(own, pod)]
     return found + _allowed(_name_server(pod), pods.redirected_probe(own, pod))
 
 
-def _no_interface(own: Limited, pod: Pod) -> Iterator[Finding]:
+def _no_interface(own: RestrictedCluster, pod: Pod) -> Iterator[Finding]:
     if pod.subnet != DEFAULT_SUBNET and pods.interface_of(own, pod) is None:
         cause = f"{pod} has no address: juneau's controller has given it no NetworkInterface"
         yield Finding(
@@ -141,22 +141,22 @@ def _no_interface(own: Limited, pod: Pod) -> Iterator[Finding]:
         )
 
 
-def _left_behind(own: Limited, pod: Pod) -> Iterator[Finding]:
+def _not_moved_with_namespace(own: RestrictedCluster, pod: Pod) -> Iterator[Finding]:
     if pod.metadata.annotation("subnet") or not pods.may_join(pod):
         return
     namespace = own.get(res.Namespace, pod.namespace)
     if namespace is not None and namespace.subnet not in ("", DEFAULT_SUBNET):
         cause = f"{pod} is in the cluster's own network, but its namespace names Subnet {namespace.subnet}"
-        advice = f"only if it should move: {pods.renew(pod)}, and annotate its Services with {ANNOTATION}vpc"
+        advice = f"only if it should move: {pods.recreate_advice(pod)}, and annotate its Services with {ANNOTATION}vpc"
         yield Finding(cause, advice)
 
 
 def _name_server(pod: Pod) -> Iterator[Finding]:
     if pod.subnet != DEFAULT_SUBNET and pods.has_no_server(pod):
-        yield pods.asks_another(pod)
+        yield pods.wrong_dns_server(pod)
 
 
-def _service(own: Limited, service: Service) -> list[Finding]:
+def _service(own: RestrictedCluster, service: Service) -> list[Finding]:
     found = _allowed(services.misspelt_annotations(service), services.unknown_consumers(own, service))
     if problem := service.problem:
         found.append(conditions.of_service(own, service, problem))

@@ -20,7 +20,7 @@ _OF_CLUSTER: Final = "the cluster's"
 """How the source of an answer begins if the name is in the cluster's domain."""
 
 
-class Answer(NamedTuple):
+class DnsResult(NamedTuple):
     name: str
     rcode: str
     source: str
@@ -41,7 +41,7 @@ class Answer(NamedTuple):
         return next((str(record.rdata) for record in self.records if record.rtype == QTYPE.A), "")
 
 
-def resolve(cluster: Cluster, pod: Pod, name: str, qtype: int = QTYPE.A) -> Answer:
+def resolve(cluster: Cluster, pod: Pod, name: str, qtype: int = QTYPE.A) -> DnsResult:
     """Ask the resolver of the Pod's node. Like glibc, go on after a name without records of this type.
 
     If nothing is found, return the answer for a name that exists, or else that for `name`.
@@ -52,14 +52,14 @@ def resolve(cluster: Cluster, pod: Pod, name: str, qtype: int = QTYPE.A) -> Answ
         replies = cluster.ask_many(pod.spec.node_name, "service", [query | {"qname": full} for full in group])
         for full, found in zip(group, replies, strict=True):
             records = DNSRecord.parse(bytes.fromhex(found["message"])).rr
-            answers[full] = Answer(full, found["rcode"], found["source"], records)
+            answers[full] = DnsResult(full, found["rcode"], found["source"], records)
             if answers[full].has(qtype):
                 return answers[full]
     existing = (each for each in answers.values() if each.records or each.rcode == "NOERROR")
     return next((each for each in existing if not _is_namespace(each)), answers[name])
 
 
-def _is_namespace(answer: Answer) -> bool:
+def _is_namespace(answer: DnsResult) -> bool:
     """Its name exists without records. So `shop` is found, although the Service of this name is missing."""
     return answer.source.startswith(_OF_CLUSTER) and "svc" in answer.name.split(".")[:2]
 
@@ -74,11 +74,11 @@ def _candidates(pod: Pod, name: str) -> list[list[str]]:
     )
 
 
-def why_not(cluster: Cluster, pod: Pod, answer: Answer) -> list[Finding]:
+def why_not(cluster: Cluster, pod: Pod, answer: DnsResult) -> list[Finding]:
     """Return why a name has no records of the type that was asked for."""
     if aliases := [str(each.rdata) for each in answer.records if each.rtype == QTYPE.CNAME]:
         source = answer.source.rpartition("; for ")[2].removeprefix(f"{aliases[-1]}: ")
-        found = why_not(cluster, pod, Answer(aliases[-1], answer.rcode, source, []))
+        found = why_not(cluster, pod, DnsResult(aliases[-1], answer.rcode, source, []))
         return [
             each._replace(cause=f"{answer.name} is an alias of {aliases[-1]}: {each.cause}") for each in found
         ]
@@ -110,7 +110,7 @@ def _about_servers(cluster: Cluster, pod: Pod, source: str) -> str:
     return ""
 
 
-def _private(cluster: Cluster, pod: Pod, answer: Answer) -> Iterator[Finding]:
+def _private(cluster: Cluster, pod: Pod, answer: DnsResult) -> Iterator[Finding]:
     """Yield the problems of the objects that should give this name. Of duplicates, the older one answers."""
     name, objects = answer.name.lower().rstrip("."), cluster.objects
     for endpoint in objects.named(res.VpcEndpoint, cluster.vpc_of(pod), name):
@@ -125,7 +125,7 @@ def _private(cluster: Cluster, pod: Pod, answer: Answer) -> Iterator[Finding]:
         yield from next(filter(None, problems), ())
 
 
-def _of_service(cluster: Cluster, pod: Pod, answer: Answer) -> Iterator[Finding]:
+def _of_service(cluster: Cluster, pod: Pod, answer: DnsResult) -> Iterator[Finding]:
     """DNS answers as if a Service did not exist if the VPC may not call it. A trace has the rule."""
     name = answer.name.lower()
     is_local = answer.source.startswith(_OF_CLUSTER)
@@ -145,7 +145,7 @@ def _of_service(cluster: Cluster, pod: Pod, answer: Answer) -> Iterator[Finding]
         return
     traced = cluster.ask(pod.spec.node_name, "trace", source=f"{pod.namespace}/{pod.name}", target=name)
     if traced["result"] == "unknown name":
-        yield from checks.behind(cluster, pod, traced) or [checks.of_node(cluster, traced)]
+        yield from checks.root_causes(cluster, pod, traced) or [checks.of_node(cluster, traced)]
     elif not is_local:  # the node has used the usual search list
         searches = " ".join(pod.spec.dns_config.searches) or "empty"
         cause = f"the search list of {pod} ({searches}) does not lead from {name} to the Service"

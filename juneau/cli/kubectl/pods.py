@@ -53,7 +53,7 @@ def may_join(pod: Pod) -> bool:
     return not is_special and pod.namespace not in _LEFT_ALONE
 
 
-def renew(pod: Pod) -> str:
+def recreate_advice(pod: Pod) -> str:
     """Say how to get a new Pod. Nobody replaces one without an owner."""
     owner = next((each for each in pod.owners if each.controller), None)
     return f"delete it, so that {owner.kind} {owner.name} replaces it" if owner else "create it again"
@@ -89,7 +89,7 @@ def _move(cluster: Cluster, pod: Pod, subnet: res.Subnet) -> str:
     """The Pod works where it is. Its Services would lose it, and a Subnet that is not ready takes no Pod."""
     if not subnet.status.is_true("Ready"):
         return f"leave it there, because {subnet} is not ready"
-    advice = f"only if it should move into {subnet}: {renew(pod)}"
+    advice = f"only if it should move into {subnet}: {recreate_advice(pod)}"
     services = cluster.all(Service, pod.namespace)
     if left := [each.name for each in services if each.selects(pod) and each.vpc != subnet.spec.vpc]:
         advice += f", and annotate Service {', '.join(left)} with {ANNOTATION}vpc={subnet.spec.vpc}"
@@ -108,7 +108,11 @@ def no_address(cluster: Cluster, pod: Pod) -> Iterator[Finding]:
         is_there = False
         with suppress(Forbidden):
             is_there = not list(system_pods.daemon(cluster, pod.spec.node_name))
-        advice = renew(pod) if is_there else f"when juneau's daemon on its node is ready, {renew(pod)}"
+        advice = (
+            recreate_advice(pod)
+            if is_there
+            else f"when juneau's daemon on its node is ready, {recreate_advice(pod)}"
+        )
         yield Finding(f"{what}: it has got {pod.status.pod_ip} from another network", advice)
     elif not pod.status.pod_ip:
         yield from conditions.not_ready(cluster, interface, what)
@@ -122,10 +126,10 @@ def not_started(cluster: Cluster, pod: Pod) -> Iterator[Finding]:
         found = list(no_address(cluster, pod))
         if not found and cluster.vpc_of(pod) != DEFAULT_VPC and pod.spec.node_name:
             found = list(system_pods.daemon(cluster, pod.spec.node_name))
-        yield from found or [last_words(cluster, pod)]
+        yield from found or [kubernetes_reason(cluster, pod)]
 
 
-def last_words(cluster: Cluster, pod: Pod) -> Finding:
+def kubernetes_reason(cluster: Cluster, pod: Pod) -> Finding:
     """Return what Kubernetes says about a Pod without an address."""
     why = state(pod)
     with suppress(Forbidden):
@@ -184,10 +188,10 @@ def other_server(cluster: Cluster, pod: Pod) -> Iterator[Finding]:
             trace = f"kubectl juneau trace --from {pod.namespace}/{pod.name} --to {first}:53/udp"
             yield Finding(f"{pod} asks {first}, not the DNS server of its Subnet, {ours}", trace)
     else:
-        yield asks_another(pod, ours)
+        yield wrong_dns_server(pod, ours)
 
 
-def asks_another(pod: Pod, ours: str = "") -> Finding:
+def wrong_dns_server(pod: Pod, ours: str = "") -> Finding:
     """For a Pod of a VPC whose dnsPolicy is not `None`. `ours`: the server of its Subnet, if it is known."""
     spec, ours = pod.spec, ours or "the address .2"
     whose = "the cluster" if spec.dns_policy in _CLUSTER_FIRST else "its node"
@@ -197,6 +201,6 @@ def asks_another(pod: Pod, ours: str = "") -> Finding:
     if reasons:
         return Finding(f"{what}: it has {' and '.join(reasons)}", _change(pod, "without that"))
     if may_join(pod):
-        return Finding(f"{what}: juneau's webhook has not changed it", renew(pod))
+        return Finding(f"{what}: juneau's webhook has not changed it", recreate_advice(pod))
     advice = _change(pod, f"with dnsPolicy: None and {ours} in dnsConfig.nameservers")
     return Finding(f"{what}: juneau's webhook leaves such Pods alone", advice)

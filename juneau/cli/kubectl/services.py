@@ -120,8 +120,8 @@ def backends(cluster: Cluster, service: Service, port: str = "") -> Iterator[Fin
         yield Finding(cause, f"kubectl describe -n {pod.namespace} pod/{pod.name}")
         yield from pods.no_address(cluster, pod)
     else:
-        strangers = [list(pods.no_address(cluster, pod)) for pod in serving]
-        yield from strangers[0] if all(strangers) else _named_ports(service, serving, port)
+        without_address = [list(pods.no_address(cluster, pod)) for pod in serving]
+        yield from without_address[0] if all(without_address) else _named_ports(service, serving, port)
 
 
 def _running(cluster: Cluster, service: Service) -> list[Pod]:

@@ -94,7 +94,7 @@ class Trace:
         result = "reaches another target" if traced["result"] == "passes" else traced["result"]
         self.facts.append(("result", result))
         self.facts.append(("counter", traced["counter"] if result == "dropped" else ""))
-        if deeper := checks.behind(self._cluster, self._source, traced, target):
+        if deeper := checks.root_causes(self._cluster, self._source, traced, target):
             self.facts.append(("because", traced["cause"]))
         return deeper or [checks.of_node(self._cluster, traced)]
 

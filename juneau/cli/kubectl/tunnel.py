@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 from ipaddress import IPv4Address
 from threading import Timer
 
-from juneau.cli.kubectl.cluster_client import DAEMON, PATIENCE_S, SYSTEM, Cluster, ClusterError, last_error
+from juneau.cli.kubectl.cluster_client import DAEMON, SYSTEM, TIMEOUT_S, Cluster, ClusterError, last_error
 from juneau.cli.kubectl.report import Finding
 from juneau.control.api.resources import Node
 
@@ -44,9 +44,9 @@ def check(cluster: Cluster, one: str, other: str) -> Iterator[Finding]:
 @contextmanager
 def _started(cluster: Cluster, node: str, other: str, token: str) -> Iterator[subprocess.Popen[bytes]]:
     program = ["python3", "-m", "juneau.node.tunnel_check", cluster.find(Node, other).internal_ip, token]
-    command, pipe = [*cluster.program, *cluster.enter(node, "--stdin"), *program], subprocess.PIPE
+    command, pipe = [*cluster.program, *cluster.exec_arguments(node, "--stdin"), *program], subprocess.PIPE
     with subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, bufsize=0) as process:
-        limit = Timer(PATIENCE_S, process.kill)
+        limit = Timer(TIMEOUT_S, process.kill)
         limit.start()
         try:
             yield process

@@ -231,7 +231,7 @@ def owners_of_old_pool(changed: Resource) -> Iterator[Key]:
             yield Key(owner.kind, owner.name)
 
 
-def number(claim: AllocationClaim | None) -> int:
+def claimed_id(claim: AllocationClaim | None) -> int:
     """Return the number that a claim has; 0: none yet."""
     return claim.status.value.number if claim else 0
 

@@ -62,7 +62,7 @@ class DNSRecordController(Controller[DNSRecord]):
     async def reconcile(self, record: DNSRecord) -> None:
         try:
             found = await private_dns.addresses(self.objects, record, self._vpc(record))
-        except private_dns.Unusable as error:
+        except private_dns.UnusableRecord as error:
             await self.report(record, ready(False, error.reason, str(error)), addresses=())
         else:
             await self.report(record, ready(True, "Ready"), addresses=tuple(map(str, found)))
@@ -72,12 +72,14 @@ class DNSRecordController(Controller[DNSRecord]):
         name = record.spec.zone
         zone = self.objects.get(DNSZone, name)
         if zone is None:
-            raise private_dns.Unusable("ZoneNotFound", f"DNSZone {name} does not exist: create it")
+            raise private_dns.UnusableRecord("ZoneNotFound", f"DNSZone {name} does not exist: create it")
         if zone.is_deleted or not zone.status.is_true("Ready"):
-            raise private_dns.Unusable("ZoneNotReady", f"DNSZone {name} is not ready: see its conditions")
+            raise private_dns.UnusableRecord(
+                "ZoneNotReady", f"DNSZone {name} is not ready: see its conditions"
+            )
         for refusal in names.full_name(self.objects, record, self.installation):  # its zone may be younger
-            raise private_dns.Unusable("InvalidName", refusal.message)
+            raise private_dns.UnusableRecord("InvalidName", refusal.message)
         if older := private_dns.older_record(self.objects, record):
             text = f"{older} has the name {record.spec.name} too and is older: delete one of the two"
-            raise private_dns.Unusable("DuplicateRecord", text)
+            raise private_dns.UnusableRecord("DuplicateRecord", text)
         return zone.spec.vpc

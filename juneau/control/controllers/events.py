@@ -30,13 +30,13 @@ log = logging.getLogger(__name__)
 
 _PAUSE_S: Final = 1.0
 """While an object changes faster, only its last state is reported."""
-_WAITING: Final = 1000
+_MAX_PENDING: Final = 1000
 """Objects whose Events are not written yet. If there are more, the oldest are left out."""
 _NOTE: Final = 1024
 """Characters that the API server allows."""
 
 
-class Events:
+class ConditionEventRecorder:
     def __init__(self, connection: Connection, identity: str) -> None:
         self._connection, self._identity = connection, identity
         self._waiting: dict[str, tuple[Resource, Condition | None, Condition]] = {}
@@ -51,7 +51,7 @@ class Events:
             return
         _, first, _ = self._waiting.pop(new.metadata.uid, (new, before, after))
         self._waiting[new.metadata.uid] = new, first, after
-        if len(self._waiting) > _WAITING:
+        if len(self._waiting) > _MAX_PENDING:
             del self._waiting[next(iter(self._waiting))]
 
     async def run(self) -> None:

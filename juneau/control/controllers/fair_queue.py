@@ -18,11 +18,11 @@ from juneau.model.backoff import Backoff
 _RETRIES: Final = Backoff(0.01, 30.0)
 _LONGEST_WAIT_S: Final = 1.0
 """The kinds that come last wait no longer for others."""
-_REST: Final = 20
+_COOLDOWN_FACTOR: Final = 20
 """An object of these kinds is looked at again only after so many times the CPU time of the last look. So a
 table with thousands of routes is not computed again for each new one."""
-_LONGEST_REST_S: Final = 1.0
-_PATIENCE: Final = 6
+_MAX_COOLDOWN_S: Final = 1.0
+_MAX_QUICK_RETRIES: Final = 6
 """An object that failed so often will not succeed soon."""
 _SHARED: Final = object()
 
@@ -70,7 +70,7 @@ class WorkQueue:
         """Of the tenants that have work; the one that was served last is at the end."""
         self._tenants: dict[Key, Hashable] = {}
         """Of the objects that wait or run."""
-        self._rests: dict[Key, float] = {}
+        self._cooldowns: dict[Key, float] = {}
         """Key → until when."""
         self._again: set[Key] = set()
         """Added while they were running."""
@@ -83,9 +83,9 @@ class WorkQueue:
     def add(self, key: Key) -> None:
         if key in self._tenants and key in self._queues[self._tenants[key]].running:
             self._again.add(key)
-        elif (rest := self._rests.get(key, 0) - time.monotonic()) > 0:
+        elif (cooldown := self._cooldowns.get(key, 0) - time.monotonic()) > 0:
             if key not in self._delayed:
-                self._delay(key, rest)
+                self._delay(key, cooldown)
         elif key not in self._shared:
             tenant = self._tenant_of(key)
             if self._tenants.get(key, tenant) != tenant:
@@ -126,21 +126,21 @@ class WorkQueue:
             timer.cancel()
         if key.kind in self._kinds:
             used = time.thread_time() - self._queues[self._tenants[key]].running[key]
-            self._rests[key] = time.monotonic() + min(_REST * used, _LONGEST_REST_S)
+            self._cooldowns[key] = time.monotonic() + min(_COOLDOWN_FACTOR * used, _MAX_COOLDOWN_S)
         self._finish(key)
 
     def failed(self, key: Key, least: float = 0.0) -> None:
         """Add the object again after a while, longer each time, and after `least` seconds."""
         count = self._failures[key] = self._failures.get(key, 0) + 1
         self._delay(key, max(least, _RETRIES.nth(count)))
-        if count >= _PATIENCE:  # perhaps only the report of the failure has changed it
+        if count >= _MAX_QUICK_RETRIES:  # perhaps only the report of the failure has changed it
             self._again.discard(key)
         self._finish(key)
 
     @property
     def is_idle(self) -> bool:
         """Nothing waits or runs; objects that failed for good may still be tried again later."""
-        soon = (key for key in self._delayed if self._failures.get(key, 0) < _PATIENCE)
+        soon = (key for key in self._delayed if self._failures.get(key, 0) < _MAX_QUICK_RETRIES)
         return not (self._queues or any(soon))
 
     def _may_share(self, key: Key, tenant: Hashable) -> bool:
@@ -179,7 +179,7 @@ class WorkQueue:
 
     def _retry(self, key: Key) -> None:
         self._delayed.pop(key, None)
-        self._rests.pop(key, None)
+        self._cooldowns.pop(key, None)
         self.add(key)
 
     def _finish(self, key: Key) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from hashlib import blake2b
 from typing import Final
 
-from juneau.control.api.admission.ingress import twin_of
+from juneau.control.api.admission.ingress import ingress_service_key
 from juneau.control.api.resources import (
     ANNOTATION,
     GROUP,
@@ -36,7 +36,7 @@ def objects(endpoint: VpcEndpoint, service: Service, address: str) -> tuple[Serv
     The twin is headless and belongs to the Vpc of `service`, so it gives its namespace nothing in the
     cluster's own network that tenancy.strict would forbid.
     """
-    key = twin_of(endpoint)
+    key = ingress_service_key(endpoint)
     metadata = ObjectMeta(
         name=key.name, namespace=key.namespace, owner_references=(endpoint.owner_reference(),)
     )

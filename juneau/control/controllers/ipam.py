@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from juneau.control.api import generated_names
-from juneau.control.api.ipam.pools import Values
+from juneau.control.api.ipam.pools import PoolValues
 from juneau.control.api.resources import (
     BY_KIND,
     AllocationClaim,
@@ -30,15 +30,13 @@ from juneau.control.controllers.base import Controller, TryAgain, ready
 from juneau.control.controllers.reuse_delay import ReuseDelay
 from juneau.model.cluster import DEFAULT_VPC
 
-REST_S: Final = 600.0
+REUSE_DELAY_S: Final = 600.0
 """How long a free address is passed over, unless no other is free. A node that has missed the end of a Pod
 would give the next Pod with this address what NetworkPolicies allowed the first. An ingress controller that
 has missed the end of a VpcEndpoint of Vpc `default` would send its requests to another tenant.
 
 A pinned address skips this delay only in the namespace that had it last."""
-_FOREIGN: Final = (
-    f"was in use outside this namespace less than {REST_S / 60:.0f} minutes ago: wait, or ask for another"
-)
+_FOREIGN: Final = f"was in use outside this namespace less than {REUSE_DELAY_S / 60:.0f} minutes ago: wait, or ask for another"
 
 
 class PoolController(Controller[AllocationPool]):
@@ -51,7 +49,7 @@ class PoolController(Controller[AllocationPool]):
 
     async def reconcile(self, pool: AllocationPool) -> None:
         used = self.objects.count_referring(AllocationLease, pool)
-        capacity = Values(pool.spec).capacity
+        capacity = PoolValues(pool.spec).capacity
         free = (
             ready(True, "ReconcileSucceeded")
             if used < capacity
@@ -84,11 +82,11 @@ class ClaimController(Controller[AllocationClaim]):
                 yield from self._after_claim(changed)
             case AllocationPool():
                 yield from self._pending.pop(changed.name, ())
-                yield from self._stranded(changed)
+                yield from self._claims_outside_pool(changed)
                 if self.objects.at(changed.key) is None:
                     self._delays.pop(changed.name, None)
             case AllocationLease() if self.objects.at(changed.key) is None:  # its value is free now
-                if not self._rest(changed):
+                if not self._delay_reuse(changed):
                     self._restart(changed.spec.pool_ref.name, changed.spec.value)
                 yield from self._pending.pop(changed.spec.pool_ref.name, ())
             case _ if self._is_gone(changed.key, changed.metadata.uid):
@@ -104,12 +102,12 @@ class ClaimController(Controller[AllocationClaim]):
             for lease in self.objects.owned(old.metadata.uid):
                 self._namespaces[lease.metadata.uid] = old.spec.resource_ref.namespace
 
-    def _stranded(self, pool: AllocationPool) -> Iterator[Key]:
+    def _claims_outside_pool(self, pool: AllocationPool) -> Iterator[Key]:
         """Yield the claims whose value the pool has lost, if its ranges may have changed."""
         seen, _ = self._start.get(pool.name, ("", 0))
         if seen != _version(pool):
             self._start[pool.name] = _version(pool), 0
-            values = Values(pool.spec)
+            values = PoolValues(pool.spec)
             for lease in self.objects.referring(AllocationLease, pool):
                 if lease.spec.value not in values:
                     yield Key("AllocationClaim", lease.spec.claim_ref.name)
@@ -130,7 +128,7 @@ class ClaimController(Controller[AllocationClaim]):
             if lease is not kept:
                 await self.disown(lease)
         if kept is None:
-            kept = await self._take(claim)
+            kept = await self._allocate(claim)
         if kept is not None:
             await self.report(claim, ready(True, "Allocated"), phase="Allocated", value=kept.spec.value)
 
@@ -154,9 +152,9 @@ class ClaimController(Controller[AllocationClaim]):
     def _is_valid(self, lease: AllocationLease) -> bool:
         """Return False if the pool has lost the range of this value."""
         pool = self.objects.get(AllocationPool, lease.spec.pool_ref.name)
-        return pool is None or lease.spec.value in Values(pool.spec)
+        return pool is None or lease.spec.value in PoolValues(pool.spec)
 
-    async def _take(self, claim: AllocationClaim) -> AllocationLease | None:
+    async def _allocate(self, claim: AllocationClaim) -> AllocationLease | None:
         """Take a value, or report why there is none."""
         wanted, namespace = _requested(claim), claim.spec.resource_ref.namespace
         reasons, is_delayed = [], False
@@ -180,13 +178,13 @@ class ClaimController(Controller[AllocationClaim]):
         return None
 
     def _if_free(self, pool: AllocationPool, value: AllocationValue) -> AllocationValue | None:
-        values = Values(pool.spec)
+        values = PoolValues(pool.spec)
         position = values.position(value)
         can_use = position is not None and values.at(position) is not None and not self._holder(pool, value)
         return value if can_use else None
 
     def _first_free(self, pool: AllocationPool, namespace: str) -> AllocationValue | None:
-        values, version, delay = Values(pool.spec), _version(pool), self._delay(pool)
+        values, version, delay = PoolValues(pool.spec), _version(pool), self._delay(pool)
         seen, start = self._start.get(pool.name, (version, 0))
         for position in range(start if seen == version else 0, len(values)):
             value = values.at(position)
@@ -204,16 +202,18 @@ class ClaimController(Controller[AllocationClaim]):
                 return value
         return None
 
-    def _rest(self, lease: AllocationLease) -> bool:
+    def _delay_reuse(self, lease: AllocationLease) -> bool:
         """Delay the reuse of a deleted lease's value. Return False if its pool has no such delay."""
         namespace = self._namespaces.pop(lease.metadata.uid, None)
         claim = self.objects.get(AllocationClaim, lease.spec.claim_ref.name)
         if claim is not None and lease.is_owned_by(claim):
             namespace = claim.spec.resource_ref.namespace
         pool = self.objects.get(AllocationPool, lease.spec.pool_ref.name)
-        if pool is None or not _has_rests(pool):
+        if pool is None or not _has_reuse_delay(pool):
             return False
-        self._delay(pool).add(lease.spec.value.ip, namespace, asyncio.get_running_loop().time() + REST_S)
+        self._delay(pool).add(
+            lease.spec.value.ip, namespace, asyncio.get_running_loop().time() + REUSE_DELAY_S
+        )
         return True
 
     def _delay(self, pool: AllocationPool) -> ReuseDelay:
@@ -236,7 +236,7 @@ class ClaimController(Controller[AllocationClaim]):
     def _restart(self, name: str, value: AllocationValue) -> None:
         """Continue at this value of a pool, if it comes first."""
         pool = self.objects.get(AllocationPool, name)
-        position = Values(pool.spec).position(value) if pool else None
+        position = PoolValues(pool.spec).position(value) if pool else None
         if pool is None or position is None:
             self._start.pop(name, None)
         elif pool.name in self._start:
@@ -285,14 +285,14 @@ def _requested(claim: AllocationClaim) -> AllocationValue:
     return AllocationValue(number=claim.spec.requested_number, ip=claim.spec.requested_ip)
 
 
-def _has_rests(pool: AllocationPool) -> bool:
+def _has_reuse_delay(pool: AllocationPool) -> bool:
     is_of_subnet = any(owner.kind == "Subnet" for owner in pool.owners)
     return is_of_subnet or pool.name == generated_names.endpoint_pool(DEFAULT_VPC)
 
 
 def _exhausted(pool: AllocationPool) -> str:
     what = "numbers" if pool.spec.type == "number" else "addresses"
-    values = f"all {Values(pool.spec).capacity} {what} of AllocationPool {pool.name} are in use"
+    values = f"all {PoolValues(pool.spec).capacity} {what} of AllocationPool {pool.name} are in use"
     owner = next((f"{owner.kind} {owner.name}" for owner in pool.metadata.owner_references), "")
     if owner.startswith("Vpc "):
         return f"{values}: add a CIDR to spec.endpointPool of {owner}, or delete a VpcEndpoint"

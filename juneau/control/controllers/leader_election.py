@@ -20,7 +20,7 @@ log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Terms:
+class ElectionTimings:
     """Seconds. These are the values of Kubernetes' own controllers."""
 
     lease: float = 15.0
@@ -31,19 +31,24 @@ class Terms:
 
 
 _LONGEST_PAUSE: Final = 1.2
-"""Between two looks at the Lease, in units of `Terms.retry`."""
+"""Between two looks at the Lease, in units of `ElectionTimings.retry`."""
 
 
 class LeadershipLost(Exception):
     """This process must end: another one may lead now."""
 
 
-class Election:
+class LeaderElection:
     def __init__(
-        self, connection: Connection, namespace: str, name: str, identity: str, terms: Terms | None = None
+        self,
+        connection: Connection,
+        namespace: str,
+        name: str,
+        identity: str,
+        timings: ElectionTimings | None = None,
     ) -> None:
         """`identity`: a name that no other process ever has."""
-        self._connection, self._identity, self._terms = connection, identity, terms or Terms()
+        self._connection, self._identity, self._timings = connection, identity, timings or ElectionTimings()
         self._collection = f"/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases"
         self._name = name
         self._lease: dict[str, Any] = {}
@@ -62,7 +67,7 @@ class Election:
             if not waits:
                 log.info("%s waits until it can lead", self._identity)
                 waits = True
-            pause = self._terms.retry * random.uniform(0.8, _LONGEST_PAUSE)
+            pause = self._timings.retry * random.uniform(0.8, _LONGEST_PAUSE)
             until_free = self._seen_at + self._duration() - clock()
             await asyncio.sleep(min(pause, until_free) if until_free > 0 else pause)
             started = clock()
@@ -80,7 +85,7 @@ class Election:
 
     async def _try(self) -> bool:
         try:
-            async with asyncio.timeout(self._terms.deadline):
+            async with asyncio.timeout(self._timings.deadline):
                 return await self._take()
         except (StoreError, TimeoutError) as error:
             log.warning("lease %s: %s", self._name, error or "no answer")
@@ -88,7 +93,7 @@ class Election:
 
     async def _take(self) -> bool:
         """Take the Lease if it is free. Return whether this process has it."""
-        await self._look()
+        await self._read_lease()
         spec = self._lease.get("spec") or {}
         holder = spec.get("holderIdentity")
         is_free = not holder or asyncio.get_running_loop().time() >= self._seen_at + self._duration()
@@ -106,10 +111,10 @@ class Election:
 
         The last change may have happened one pause before we saw it.
         """
-        duration: float = (self._lease.get("spec") or {}).get("leaseDurationSeconds") or self._terms.lease
-        return duration - _LONGEST_PAUSE * self._terms.retry
+        duration: float = (self._lease.get("spec") or {}).get("leaseDurationSeconds") or self._timings.lease
+        return duration - _LONGEST_PAUSE * self._timings.retry
 
-    async def _look(self) -> None:
+    async def _read_lease(self) -> None:
         try:
             found = await self._connection.request("GET", f"{self._collection}/{self._name}")
         except NotFound:
@@ -121,7 +126,7 @@ class Election:
         now = timestamp()
         spec = {
             "holderIdentity": holder,
-            "leaseDurationSeconds": max(1, round(self._terms.lease)),
+            "leaseDurationSeconds": max(1, round(self._timings.lease)),
             "leaseTransitions": changes,
             "acquireTime": now,
             "renewTime": now,
@@ -145,16 +150,16 @@ class Election:
         """Renew the Lease, from `renewed` on, until that fails for too long. Then raise LeadershipLost."""
         clock = asyncio.get_running_loop().time
         while True:
-            await asyncio.sleep(self._terms.retry)
+            await asyncio.sleep(self._timings.retry)
             started = clock()
             try:
-                async with asyncio.timeout_at(renewed + self._terms.deadline):
+                async with asyncio.timeout_at(renewed + self._timings.deadline):
                     if not await self._keep():
                         raise LeadershipLost(f"another process took the lease {self._name}")
                 renewed = started
             except (StoreError, TimeoutError) as error:
                 log.warning("renew lease %s: %s", self._name, error or "no answer")
-                if clock() >= renewed + self._terms.deadline:
+                if clock() >= renewed + self._timings.deadline:
                     raise LeadershipLost(f"the lease {self._name} could not be renewed") from error
 
     async def _keep(self) -> bool:
@@ -163,7 +168,7 @@ class Election:
             try:
                 await self._write(self._identity, self._lease["spec"]["leaseTransitions"])
             except Conflict:  # an earlier answer was lost, or somebody has changed a label
-                await self._look()
+                await self._read_lease()
             else:
                 return True
         return False
@@ -176,7 +181,7 @@ class Election:
         if not self._is_ours():
             return
         try:
-            async with asyncio.timeout(self._terms.retry):
+            async with asyncio.timeout(self._timings.retry):
                 await self._write("", self._lease["spec"]["leaseTransitions"])
         except (StoreError, TimeoutError) as error:
             log.info("release lease %s: %s", self._name, error or "no answer")

@@ -23,7 +23,7 @@ from juneau.model.time_slices import checkpoint, reproducible
 
 log = logging.getLogger(__name__)
 
-_AT_ONCE: Final = 12
+_WORKERS: Final = 12
 _PER_TENANT: Final = 8
 """So slow writes of one tenant never occupy all workers."""
 _IN_ORDER: Final = 32
@@ -61,7 +61,7 @@ class Manager:
                 group.create_task(self.informer.run())
                 group.create_task(self._feed())
                 await self.informer.wait_synced()
-                for _ in range(_AT_ONCE):
+                for _ in range(_WORKERS):
                     group.create_task(self._work())
 
     @property

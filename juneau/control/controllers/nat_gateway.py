@@ -8,7 +8,7 @@ from itertools import takewhile
 from juneau.control.api import generated_names
 from juneau.control.api.admission import nat_gateways
 from juneau.control.api.resources import AUTOMATIC, Condition, Key, NATGateway, Resource, RouteTable, Via, Vpc
-from juneau.control.controllers.base import Controller, condition, number, pending, ready
+from juneau.control.controllers.base import Controller, claimed_id, condition, pending, ready
 
 
 class NATGatewayController(Controller[NATGateway]):
@@ -23,7 +23,7 @@ class NATGatewayController(Controller[NATGateway]):
 
     async def reconcile(self, gateway: NATGateway) -> None:
         claim = await self.claim(gateway, generated_names.ROUTE_TABLE_IDS, "status.tableID")
-        table_id = number(claim)
+        table_id = claimed_id(claim)
         refusals = nat_gateways.gateway(self.objects, gateway, None, self.installation)
         state = (
             self.missing(Key("Vpc", gateway.spec.vpc))

@@ -11,13 +11,13 @@ from juneau.control.api.resources import Condition, Key, Pod, Subnet
 from juneau.control.controllers.base import condition
 
 
-class PodRanges:
+class PodCidrTracker:
     def __init__(self, installation: Installation) -> None:
         self._ranges = tuple(installation.pod_cidrs)
         self._outside: dict[Key, IPv4Address] = {}
         """Ordinary Pods outside the ranges, in the order in which they were found."""
 
-    def follow(self, objects: Objects, changed: Pod) -> bool:
+    def on_pod_change(self, objects: Objects, changed: Pod) -> bool:
         """Call it for each change of a Pod. Return whether the status may change."""
         pod = objects.get(Pod, changed.name, changed.namespace)
         address, before = address_outside(pod, self._ranges) if pod else None, self._outside.get(changed.key)
@@ -27,7 +27,7 @@ class PodRanges:
             self._outside[changed.key] = address
         return address != before
 
-    def closed(self, subnet: Subnet) -> tuple[IPv4Network, ...]:
+    def blocked_cidrs(self, subnet: Subnet) -> tuple[IPv4Network, ...]:
         """`spec.cidr` is immutable, and may be outdated. It stays closed while Pods depend on that."""
         is_needed = any(address in subnet.spec.cidr for address in self._outside.values())
         return (*self._ranges, subnet.spec.cidr) if is_needed else self._ranges

@@ -15,8 +15,8 @@ from aiohttp import web
 from juneau.control.api.installation import Installation
 from juneau.control.connection_quota import RUNNER_OPTIONS, ConnectionQuota, QuotaListener
 from juneau.control.controllers.bootstrap import CONTROLLERS, bootstrap
-from juneau.control.controllers.events import Events
-from juneau.control.controllers.leader_election import Election, Terms
+from juneau.control.controllers.events import ConditionEventRecorder
+from juneau.control.controllers.leader_election import ElectionTimings, LeaderElection
 from juneau.control.controllers.manager import Manager
 from juneau.control.store.client import ApiStore
 from juneau.control.store.connection import Connection
@@ -35,7 +35,7 @@ async def run(
     connection: Connection,
     installation: Installation,
     namespace: str,
-    terms: Terms | None = None,
+    timings: ElectionTimings | None = None,
     *,
     health_port: int = 0,
 ) -> None:
@@ -48,12 +48,12 @@ async def run(
 
         async def work() -> None:
             await _prepare(store, installation)
-            events = Events(connection, identity)
+            events = ConditionEventRecorder(connection, identity)
             async with asyncio.TaskGroup() as group:
                 group.create_task(Manager(store, CONTROLLERS, installation, events.on_change).run())
                 group.create_task(events.run())
 
-        await Election(connection, namespace, LEASE, identity, terms).lead(work)
+        await LeaderElection(connection, namespace, LEASE, identity, timings).lead(work)
 
 
 @asynccontextmanager

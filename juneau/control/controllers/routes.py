@@ -29,7 +29,15 @@ from juneau.control.api.resources import (
     Vpc,
     VpcPeering,
 )
-from juneau.control.controllers.base import Controller, absent, condition, number, pending, ready, shortened
+from juneau.control.controllers.base import (
+    Controller,
+    absent,
+    claimed_id,
+    condition,
+    pending,
+    ready,
+    shortened,
+)
 from juneau.model import policy
 from juneau.model.time_slices import paced
 
@@ -84,7 +92,7 @@ class RouteTableController(Controller[RouteTable]):
 
     async def reconcile(self, table: RouteTable) -> None:
         claim = await self.claim(table, generated_names.ROUTE_TABLE_IDS, "status.tableID")
-        table_id = number(claim)
+        table_id = claimed_id(claim)
         vpc = self.objects.get(Vpc, table.spec.vpc)
         if vpc is None:
             await self.report(table, absent(Key("Vpc", table.spec.vpc)), table_id=table_id, routes=())

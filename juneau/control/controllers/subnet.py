@@ -8,7 +8,7 @@ from typing import Any
 
 from juneau.control.api import generated_names
 from juneau.control.api.admission import cidr_overlaps, cluster_cidrs, networks, service_settings
-from juneau.control.api.graph.cidr_index import Range
+from juneau.control.api.graph.cidr_index import OwnedCidr
 from juneau.control.api.resources import (
     AllocationClaim,
     AllocationLease,
@@ -27,8 +27,8 @@ from juneau.control.api.resources import (
     Subnet,
     Vpc,
 )
-from juneau.control.controllers.base import Controller, number, pending, ready
-from juneau.control.controllers.pod_cidrs import PodRanges
+from juneau.control.controllers.base import Controller, claimed_id, pending, ready
+from juneau.control.controllers.pod_cidrs import PodCidrTracker
 from juneau.model import addressing
 from juneau.model.addressing import InstalledService
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC, Settings
@@ -39,10 +39,10 @@ class SubnetController(Controller[Subnet]):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self._pod_ranges = PodRanges(self.installation)
+        self._pod_cidrs = PodCidrTracker(self.installation)
 
     def related(self, changed: Resource) -> Iterator[Key | Resource]:
-        if isinstance(changed, Pod) and self._pod_ranges.follow(self.objects, changed):
+        if isinstance(changed, Pod) and self._pod_cidrs.on_pod_change(self.objects, changed):
             yield Key("Subnet", DEFAULT_SUBNET)
         if isinstance(changed, Vpc):
             yield from self.objects.referring(Subnet, changed)
@@ -54,14 +54,14 @@ class SubnetController(Controller[Subnet]):
 
     async def reconcile(self, subnet: Subnet) -> None:
         is_new = not subnet.status.vni and subnet.spec.vpc != DEFAULT_VPC
-        if is_new and (obstacle := self._obstacle(subnet) or self._late_refusal(subnet)):
+        if is_new and (blocking := self._blocking_condition(subnet) or self._late_refusal(subnet)):
             await self.release(subnet)
-            await self.report(subnet, obstacle)  # without a number, nodes and routes leave it out
+            await self.report(subnet, blocking)  # without a number, nodes and routes leave it out
             return
         vni = await self.claim(subnet, generated_names.VNIS, "status.vni")
-        waiting = [] if number(vni) else [pending(vni)]
+        waiting = [] if claimed_id(vni) else [pending(vni)]
         claims: dict[str, AllocationClaim | None] = {}
-        fields: dict[str, object] = {"vni": number(vni)}
+        fields: dict[str, object] = {"vni": claimed_id(vni)}
         if subnet.spec.vpc != DEFAULT_VPC or self.installation.allocate_in_default:
             fields["gateway"] = str(subnet.spec.cidr[addressing.GATEWAY])
             fields["gateway_mac"] = str(addressing.gateway_mac(subnet.name))
@@ -76,8 +76,8 @@ class SubnetController(Controller[Subnet]):
         await self.release(subnet, vni, *claims.values())
         states = [self._state(subnet, waiting)]
         if subnet.spec.vpc == DEFAULT_VPC:
-            fields["pod_cidrs"] = self._pod_ranges.closed(subnet)
-            states.append(self._pod_ranges.state(subnet))
+            fields["pod_cidrs"] = self._pod_cidrs.blocked_cidrs(subnet)
+            states.append(self._pod_cidrs.state(subnet))
         await self.report(subnet, *states, **fields)
 
     async def _pool(self, subnet: Subnet) -> AllocationPool | None:
@@ -137,8 +137,8 @@ class SubnetController(Controller[Subnet]):
         return user if user and user.kind != "Subnet" else None
 
     def _state(self, subnet: Subnet, waiting: list[str]) -> Condition:
-        if obstacle := self._obstacle(subnet):
-            return obstacle
+        if blocking := self._blocking_condition(subnet):
+            return blocking
         vpc = self.objects.get(Vpc, subnet.spec.vpc)
         if vpc is not None and not vpc.status.vpc_id:
             return ready(False, "VpcNotReady", f"Vpc {vpc.name} has no number yet: see its conditions")
@@ -148,7 +148,7 @@ class SubnetController(Controller[Subnet]):
             return ready(True, "ServerNotAllowed", stopped)
         return ready(True, "ReconcileSucceeded", "; ".join(self._taken(subnet)))
 
-    def _obstacle(self, subnet: Subnet) -> Condition | None:
+    def _blocking_condition(self, subnet: Subnet) -> Condition | None:
         """Return why a Subnet gives out no addresses, whether it has done so before or not."""
         table = [Key("RouteTable", subnet.spec.route_table)] if subnet.spec.route_table else []
         if missing := self.missing(Key("Vpc", subnet.spec.vpc), *table):
@@ -162,11 +162,11 @@ class SubnetController(Controller[Subnet]):
     def _late_refusal(self, subnet: Subnet) -> Condition | None:
         """Check the rules for a new Subnet, now that its Vpc exists."""
 
-        def came_first(found: Range) -> bool:
+        def came_first(found: OwnedCidr) -> bool:
             other = self.objects.at(found.owner)
             return not isinstance(other, Subnet) or bool(other.status.vni) or other.is_older_than(subnet)
 
-        objects, own = self.objects, Range(subnet.key, subnet.spec.vpc, subnet.spec.cidr)
+        objects, own = self.objects, OwnedCidr(subnet.key, subnet.spec.vpc, subnet.spec.cidr)
         return (
             self.refusal(
                 subnet, "Overlapping", cidr_overlaps.with_others(objects, "spec.cidr", own, came_first)

@@ -26,8 +26,8 @@ from juneau.control.api.resources.routes import MAX_RESOLVED_ROUTES
 from juneau.control.controllers.base import (
     WITHIN_LIMITS,
     Controller,
+    claimed_id,
     condition,
-    number,
     pending,
     ready,
     shortened,
@@ -126,7 +126,7 @@ class TransitGatewayRouteTableController(Controller[TransitGatewayRouteTable]):
 
     async def reconcile(self, table: TransitGatewayRouteTable) -> None:
         claim = await self.claim(table, generated_names.TRANSIT_TABLE_IDS, "status.tableID")
-        table_id = number(claim)
+        table_id = claimed_id(claim)
         routes: dict[IPv4Network, ResolvedTransitRoute] = {}
         wanted = [(each, self._subnets(each)) async for each in paced(self._propagating(table))]
         counts = [len(subnets) for _, subnets in wanted]

@@ -8,7 +8,7 @@ from typing import Final
 from juneau.control.api import generated_names
 from juneau.control.api.admission import api_server, tenancy
 from juneau.control.api.graph.deletion_protection import users
-from juneau.control.api.ipam.pools import Values, endpoint_range
+from juneau.control.api.ipam.pools import PoolValues, endpoint_range
 from juneau.control.api.resources import (
     AllocationPool,
     AllocationPoolSpec,
@@ -24,7 +24,7 @@ from juneau.control.api.resources import (
     Vpc,
     VpcEndpoint,
 )
-from juneau.control.controllers.base import Controller, condition, number, pending, ready
+from juneau.control.controllers.base import Controller, claimed_id, condition, pending, ready
 from juneau.model.cluster import DEFAULT_VPC
 from juneau.model.ids import DEFAULT_VPC_ID
 
@@ -53,7 +53,7 @@ class VpcController(Controller[Vpc]):
             if vpc.name == DEFAULT_VPC
             else await self.claim(vpc, generated_names.VPC_IDS, "status.vpcID")
         )
-        vpc_id = DEFAULT_VPC_ID if vpc.name == DEFAULT_VPC else number(claim)
+        vpc_id = DEFAULT_VPC_ID if vpc.name == DEFAULT_VPC else claimed_id(claim)
         table = await self._main_table(vpc)
         await self._endpoint_pool(vpc)
         problem = self._problem(vpc, table) if vpc_id else ready(False, "NotReady", pending(claim))
@@ -99,10 +99,10 @@ class VpcController(Controller[Vpc]):
         source = vpc.spec.nat_source_subnet
         pool = self.objects.get(AllocationPool, generated_names.subnet_pool(source)) if source else None
         nodes = self.objects.count_referring(ServiceNATAttachment, vpc)
-        if pool is None or vpc.name == DEFAULT_VPC or nodes <= (room := Values(pool.spec).capacity):
+        if pool is None or vpc.name == DEFAULT_VPC or nodes <= (capacity := PoolValues(pool.spec).capacity):
             return ""
         return (
-            f"Subnet {source} has {room} addresses for {nodes} nodes, so some nodes cannot call its Services "
+            f"Subnet {source} has {capacity} addresses for {nodes} nodes, so some nodes cannot call its Services "
             "for other Vpcs: name a larger Subnet in spec.service.provider.natSourceSubnet"
         )
 

@@ -56,7 +56,7 @@ class VpcEndpointController(Controller[VpcEndpoint]):
                     yield from self.objects.referring(VpcEndpoint, service)
             case Service():
                 yield from self.objects.referring(VpcEndpoint, changed)
-                if (name := changed.name.removesuffix(inbound.TWIN_SUFFIX)) != changed.name:
+                if (name := changed.name.removesuffix(inbound.SERVICE_SUFFIX)) != changed.name:
                     yield from self.objects.referring(VpcEndpoint, Key("Service", name, changed.namespace))
             case VpcEndpoint():
                 for name in changed.spec.dns_names:
@@ -87,7 +87,9 @@ class VpcEndpointController(Controller[VpcEndpoint]):
         accepted = self._accepted(endpoint)
         address = claim.status.value.ip if claim else ""
         state = await self._ready(endpoint, allocated, accepted)
-        ingress = await self._twin(endpoint, address if accepted.status == "True" else "", state)
+        ingress = await self._reconcile_ingress_service(
+            endpoint, address if accepted.status == "True" else "", state
+        )
         await self.release(endpoint, claim)
         await self.report(
             endpoint,
@@ -102,12 +104,14 @@ class VpcEndpointController(Controller[VpcEndpoint]):
         if ingress and ingress.reason == "Refused":
             raise TryAgain(ingress.message)
 
-    async def _twin(self, endpoint: VpcEndpoint, address: str, state: Condition) -> Condition | None:
+    async def _reconcile_ingress_service(
+        self, endpoint: VpcEndpoint, address: str, state: Condition
+    ) -> Condition | None:
         """Make or remove what `spec.ingress` asks for. `address` "": there is none, as `state` says."""
         if not endpoint.spec.ingress or endpoint.spec.vpc != DEFAULT_VPC:
             await self._keep(endpoint)
             return None
-        key, service = inbound.twin_of(endpoint), self.objects.at(_service(endpoint))
+        key, service = inbound.ingress_service_key(endpoint), self.objects.at(_service(endpoint))
         if not address or not isinstance(service, Service):
             await self._keep(endpoint)
             return condition(_INGRESS, False, state.reason, state.message)

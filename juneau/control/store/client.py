@@ -74,8 +74,8 @@ class ApiStore:
         body = resource.to_json()
         body["metadata"].pop("resourceVersion", None)  # refused for new objects
         path = paths.collection(type(resource), resource.namespace)
-        answer = await self._connection.request("POST", path, body, query={"fieldManager": manager})
-        return await self._read(type(resource), answer)
+        response = await self._connection.request("POST", path, body, query={"fieldManager": manager})
+        return await self._read(type(resource), response)
 
     async def update(self, resource: R) -> R:
         return await self._put(resource)
@@ -103,8 +103,8 @@ class ApiStore:
     async def _merge(self, resource: R, field: str) -> R:
         known = resource.to_json()["metadata"]
         body = {"metadata": {key: known[key] for key in (*_IDENTITY, field) if key in known}}
-        answer = await self._connection.request("PATCH", _item(resource), body, content_type=MERGE)
-        return await self._read(type(resource), answer)
+        response = await self._connection.request("PATCH", _item(resource), body, content_type=MERGE)
+        return await self._read(type(resource), response)
 
     async def delete(self, kind: type[R], name: str, namespace: str = "", *, uid: str = "") -> None:
         options: dict[str, Any] = {"apiVersion": "v1", "kind": "DeleteOptions"}
@@ -148,14 +148,14 @@ class ApiStore:
         known = resource.to_json()
         metadata |= {key: known["metadata"][key] for key in _IDENTITY if key in known["metadata"]}
         body = {"apiVersion": known["apiVersion"], "kind": known["kind"], "metadata": metadata} | fields
-        answer = await self._connection.request(
+        response = await self._connection.request(
             "PATCH",
             _item(resource) + subresource,
             body,
             query={"fieldManager": manager, "force": "true"},
             content_type=APPLY,
         )
-        return await self._read(type(resource), answer)
+        return await self._read(type(resource), response)
 
     async def _readable(self, kind: type[R], found: Iterable[dict[str, Any]]) -> Sequence[R]:
         """Leave out what cannot be read: one such object must not hide all the others."""

@@ -18,7 +18,7 @@ from kubernetes.aio.client import ApiClient, Configuration
 
 from juneau.control.store.connection import JSON, Connection
 from juneau.control.store.interface import StoreError
-from juneau.control.store.liveness import Sockets
+from juneau.control.store.liveness import MonitoredSockets
 
 _HEARTBEAT: Final = "/livez", {"exclude": "etcd"}
 """Everybody may ask for it, and the server answers at once also when it makes other requests wait."""
@@ -35,9 +35,9 @@ class ClusterConnection(Connection):
         await self._load(configuration)
         configuration.disable_strict_ssl_verification = True  # like kubectl: old clusters need it
         self.where = configuration.host
-        self._client, self._heart = ApiClient(configuration), ApiClient(configuration)
-        sockets = Sockets()
-        for client in (self._client, self._heart):
+        self._client, self._heartbeat_client = ApiClient(configuration), ApiClient(configuration)
+        sockets = MonitoredSockets()
+        for client in (self._client, self._heartbeat_client):
             client.user_agent = "juneau"
             connector = TCPConnector(ssl=self._client.rest_client.ssl_context, socket_factory=sockets.make)
             # With `trust_env`, aiohttp looks for a proxy and ~/.netrc before each request, in another thread.
@@ -50,12 +50,12 @@ class ClusterConnection(Connection):
     async def __aexit__(self, *_: object) -> None:
         self._guard.cancel()
         await asyncio.wait([self._guard])
-        await self._heart.close()
+        await self._heartbeat_client.close()
         await self._client.close()
 
     async def _beat(self) -> None:
         """Any answer will do, also a refusal."""
-        sent = _call(self._heart, "GET", *_HEARTBEAT, None, {"Accept": JSON}, ClientTimeout())
+        sent = _call(self._heartbeat_client, "GET", *_HEARTBEAT, None, {"Accept": JSON}, ClientTimeout())
         async with await sent as response:
             await response.read()
 

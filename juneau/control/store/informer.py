@@ -51,7 +51,7 @@ class _Watch:
         """Return whether an object that the selector matches belongs to this watch."""
         return not any(each.selector.matches(resource) for each in self.earlier)
 
-    def is_news(self, resource: Resource) -> bool:
+    def is_after_list(self, resource: Resource) -> bool:
         return not any(_version(resource) <= at and part.matches(resource) for part, at in self.ahead.items())
 
 
@@ -164,9 +164,9 @@ class Informer:
     def _start(self, watch: _Watch) -> None:
         if watch.task is not None:
             watch.task.cancel()
-        watch.task = self._group.create_task(self._follow(watch), name=f"watch {watch.kind.plural}")
+        watch.task = self._group.create_task(self._list_and_watch(watch), name=f"watch {watch.kind.plural}")
 
-    async def _follow(self, watch: _Watch) -> None:
+    async def _list_and_watch(self, watch: _Watch) -> None:
         delay, clock = _RETRIES.first_s, asyncio.get_running_loop().time
         on_watch_open.set(partial(self._note_arrival, watch))
         while True:
@@ -248,7 +248,7 @@ class Informer:
                 if resource is not None and watch.has(resource):
                     if type_ == "DELETED":
                         self._remove(resource)
-                    elif watch.is_news(resource):
+                    elif watch.is_after_list(resource):
                         self._put(resource)
                 self._advance(watch, version)
                 await checkpoint()  # a burst of events is read from a buffer, without any wait

@@ -24,12 +24,12 @@ _TCP_OPTIONS: Final = {
     "TCP_USER_TIMEOUT": 9_000,  # ms. A request that is sent just before the keepalive ends starts it again.
 }
 """By name, because only Linux has all of them."""
-_BEAT_S: Final = 8.0
+_HEARTBEAT_INTERVAL_S: Final = 8.0
 """Less than the 15 s after which aiohttp closes an idle connection."""
-_ANSWER_S: Final = 10.0
+_HEARTBEAT_TIMEOUT_S: Final = 10.0
 
 
-class Sockets:
+class MonitoredSockets:
     """The sockets of all connections to one API server."""
 
     def __init__(self) -> None:
@@ -51,19 +51,19 @@ class Sockets:
         `beat` must use one connection of its own: a new one would say nothing about those that are older.
         """
         while True:
-            patience = asyncio.timeout(_ANSWER_S)
+            timeout = asyncio.timeout(_HEARTBEAT_TIMEOUT_S)
             try:
-                async with patience:
+                async with timeout:
                     await beat()
             except Exception as error:  # noqa: BLE001 - the other requests report such errors themselves
                 log.debug("heartbeat of %s: %r", where, error)
-            if patience.expired():
-                log.warning("%s has not answered for %g s: connect again", where, _ANSWER_S)
-                self._end_all()
+            if timeout.expired():
+                log.warning("%s has not answered for %g s: connect again", where, _HEARTBEAT_TIMEOUT_S)
+                self._shut_down_all()
             else:
-                await asyncio.sleep(_BEAT_S)
+                await asyncio.sleep(_HEARTBEAT_INTERVAL_S)
 
-    def _end_all(self) -> None:
+    def _shut_down_all(self) -> None:
         for made in self._made:
             with suppress(OSError):  # it is closed already
                 made.shutdown(socket.SHUT_RDWR)

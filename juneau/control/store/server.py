@@ -109,7 +109,7 @@ class _Collection(Generic[R]):
             yield web.patch(f"{item}/status", self._apply_status)
 
     async def _get(self, request: web.Request) -> web.Response:
-        return _answer(self._encoder(request)(await self._store.get(self._kind, *_names(request))))
+        return _response(self._encoder(request)(await self._store.get(self._kind, *_names(request))))
 
     async def _read_many(self, request: web.Request) -> web.StreamResponse:
         selected = _selector(request)
@@ -119,13 +119,13 @@ class _Collection(Generic[R]):
         found = sorted((r for r in listing.items if selected(r)), key=lambda r: r.key)
         version = str(listing.resource_version)
         if _wants_table(request):
-            return _answer(_json(table(self._kind, found, version)))
+            return _response(_json(table(self._kind, found, version)))
         head = {
             "apiVersion": paths.api_version(self._kind),
             "kind": f"{self._kind.__name__}List",
             "metadata": {"resourceVersion": version},
         }
-        return _answer(_json(head)[:-1] + b',"items":[' + b",".join(map(self._encoded, found)) + b"]}")
+        return _response(_json(head)[:-1] + b',"items":[' + b",".join(map(self._encoded, found)) + b"]}")
 
     async def _watch(self, request: web.Request, selected: Callable[[Resource], bool]) -> web.StreamResponse:
         version = int(request.query.get("resourceVersion") or 0)
@@ -166,27 +166,27 @@ class _Collection(Generic[R]):
             raise Refused("metadata.resourceVersion must not be set on objects to be created")
         with self._store.warnings() as warnings:
             stored = await self._store.create(wanted)
-        return _warned(_answer(_json(stored.to_json()), 201), wanted, warnings)
+        return _warned(_response(_json(stored.to_json()), 201), wanted, warnings)
 
     async def _update(self, request: web.Request) -> web.Response:
         wanted = await self._body(request)
         with self._store.warnings() as warnings:
             stored = await self._store.update(wanted)
-        return _warned(_answer(_json(stored.to_json())), wanted, warnings)
+        return _warned(_response(_json(stored.to_json())), wanted, warnings)
 
     async def _update_status(self, request: web.Request) -> web.Response:
-        return _answer(_json((await self._store.update_status(await self._body(request))).to_json()))
+        return _response(_json((await self._store.update_status(await self._body(request))).to_json()))
 
     async def _apply(self, request: web.Request) -> web.Response:
         applied = await self._store.apply(await self._body(request), request.query.get("fieldManager", ""))
-        return _answer(_json(applied.to_json()))
+        return _response(_json(applied.to_json()))
 
     async def _apply_status(self, request: web.Request) -> web.Response:
         """The request has no spec."""
         found = await self._store.get(self._kind, *_names(request))
         wanted = await self._body(request, found.to_json())
         applied = await self._store.apply_status(wanted, request.query.get("fieldManager", ""))
-        return _answer(_json(applied.to_json()))
+        return _response(_json(applied.to_json()))
 
     async def _delete(self, request: web.Request) -> web.Response:
         conditions = (await _read(request)).get("preconditions", {})
@@ -197,8 +197,8 @@ class _Collection(Generic[R]):
         with self._store.warnings() as warnings:
             await self._store.delete(self._kind, name, namespace, uid=conditions.get("uid") or "")
         rest = self._store.objects.get(self._kind, name, namespace)
-        answer = _answer(_json(rest.to_json() if rest else status(200, "", f"{found} deleted")))
-        return _warned(answer, found, warnings)
+        response = _response(_json(rest.to_json() if rest else status(200, "", f"{found} deleted")))
+        return _warned(response, found, warnings)
 
     async def _body(self, request: web.Request, missing: Mapping[str, Any] | None = None) -> R:
         """Return the object in the request, with the fields of `missing` that it does not have.
@@ -228,7 +228,7 @@ async def _report_errors(
     except ValidationError as error:
         problems = (f"{'.'.join(map(str, e['loc']))}: {e['msg']}" for e in error.errors(include_url=False))
         found = status(422, "Invalid", "; ".join(problems))
-    return _answer(_json(found), found["code"])
+    return _response(_json(found), found["code"])
 
 
 @web.middleware
@@ -238,16 +238,16 @@ async def _refuse_changes(
     if request.method in _READING:
         return await handler(request)
     text = f"{request.method}: only reading is allowed here (change objects with: juneau apply)"
-    answer = _answer(_json(status(405, "MethodNotAllowed", text)), 405)
-    answer.headers["Allow"] = ", ".join(_READING)
-    return answer
+    response = _response(_json(status(405, "MethodNotAllowed", text)), 405)
+    response.headers["Allow"] = ", ".join(_READING)
+    return response
 
 
-def _warned(answer: web.Response, about: Resource, warnings: Iterable[Refusal]) -> web.Response:
+def _warned(response: web.Response, about: Resource, warnings: Iterable[Refusal]) -> web.Response:
     """Add headers that kubectl prints (RFC 7234 section 5.5)."""
     for text in (f"{about}: {each}" for each in warnings):
-        answer.headers.add("Warning", f"299 - {json.dumps(text[:_WARNING])}")
-    return answer
+        response.headers.add("Warning", f"299 - {json.dumps(text[:_WARNING])}")
+    return response
 
 
 async def _read(request: web.Request) -> dict[str, Any]:
@@ -264,7 +264,7 @@ def _constant(document: Any) -> Callable[[web.Request], Awaitable[web.Response]]
     body = _json(document)
 
     async def handle(_: web.Request) -> web.Response:
-        return _answer(body)
+        return _response(body)
 
     return handle
 
@@ -298,5 +298,5 @@ def _json(data: Any) -> bytes:
     return json.dumps(data, separators=(",", ":"), ensure_ascii=False).encode()
 
 
-def _answer(body: bytes, code: int = 200) -> web.Response:
+def _response(body: bytes, code: int = 200) -> web.Response:
     return web.Response(body=body, status=code, content_type="application/json")

@@ -19,7 +19,13 @@ from typing import Any, Final
 
 from juneau.control.store.connection import JSON_PATCH, Connection
 from juneau.control.store.interface import Conflict, NotFound, StoreError
-from juneau.control.webhooks.certificates import Authority, Certificate, expiry, hosts_of, remaining
+from juneau.control.webhooks.certificates import (
+    Certificate,
+    CertificateAuthority,
+    expiry,
+    hosts_of,
+    remaining,
+)
 
 log = logging.getLogger(__name__)
 
@@ -37,7 +43,7 @@ _CONFIGURATIONS: Final = tuple(
 )
 
 
-class Rotation:
+class CertificateRotation:
     def __init__(
         self,
         connection: Connection,
@@ -103,7 +109,7 @@ class Rotation:
         self._seen = found
 
     def _renewed(self, trusted: bytes, hosts: frozenset[str]) -> dict[str, bytes]:
-        authority = Authority("juneau webhooks", self._lifetime)
+        authority = CertificateAuthority("juneau webhooks", self._lifetime)
         chain, key = authority.issue(NAME, sorted(hosts))
         before = trusted[: trusted.find(_END) + len(_END)] if trusted else b""
         return {"ca.crt": authority.certificate + before, "tls.crt": chain, "tls.key": key}
@@ -124,8 +130,8 @@ class Rotation:
                 await self._connection.request("PATCH", path, [unchanged, *changes], content_type=JSON_PATCH)
 
     def _serve(self, found: Certificate) -> None:
-        with TemporaryDirectory() as folder:  # the ssl module reads files only
-            chain, key = Path(folder, "chain"), Path(folder, "key")
+        with TemporaryDirectory() as directory:  # the ssl module reads files only
+            chain, key = Path(directory, "chain"), Path(directory, "key")
             chain.write_bytes(found.chain)
             key.write_bytes(found.key)
             self.context.load_cert_chain(chain, key)

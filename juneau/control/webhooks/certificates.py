@@ -24,7 +24,7 @@ class Certificate(NamedTuple):
     key: bytes
 
 
-class Authority:
+class CertificateAuthority:
     """Its key is never written anywhere."""
 
     def __init__(self, name: str, lifetime: timedelta) -> None:

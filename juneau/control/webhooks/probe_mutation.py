@@ -37,7 +37,7 @@ async def choose(informer: Informer, pod: Pod, deadline: float) -> Pod:
             f"{pod}: probes and hooks name {len(ports)} ports, and at most {probe_ports.PER_VPC} are possible"
         )
         raise ValueError(f"{cause} (use exec for some of them)")
-    chosen = probe_ports.ports_of(await _number(informer, subnet.spec.vpc, deadline))
+    chosen = probe_ports.ports_of(await _vpc_id(informer, subnet.spec.vpc, deadline))
     return _replaced(found, own, dict(zip(ports, chosen, strict=False)))
 
 
@@ -49,7 +49,7 @@ def keep(pod: Pod, old: Pod) -> Pod:
     return _replaced(pod.to_json(), known, {port: probe for probe, port in known.items()})
 
 
-async def _number(informer: Informer, name: str, deadline: float) -> int:
+async def _vpc_id(informer: Informer, name: str, deadline: float) -> int:
     """Return the Vpc's number. A new one gets it after some milliseconds."""
     pause = _PAUSE_S
     while True:

@@ -81,7 +81,7 @@ class Reviewer:
         if (
             found
             and found.get("kind") == "NetworkPolicy"
-            and not size_limits.is_carried(objects, found, None)
+            and not size_limits.is_limited(objects, found, None)
         ):
             return {"allowed": True}
         if found and (cause := await run(tenant, lambda: _too_large(objects, request))):

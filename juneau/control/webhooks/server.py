@@ -21,7 +21,7 @@ from juneau.control.store.client import ApiStore
 from juneau.control.store.connection import Connection
 from juneau.control.store.embedded import Admit
 from juneau.control.store.informer import Informer
-from juneau.control.webhooks.certificate_rotation import Rotation
+from juneau.control.webhooks.certificate_rotation import CertificateRotation
 from juneau.control.webhooks.connection_quotas import ClientQuotas
 from juneau.control.webhooks.fairness import Scheduler, tenant_of_review
 from juneau.control.webhooks.review import TIMEOUT_S, Reviewer
@@ -51,7 +51,7 @@ async def run(
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(_FILES, hard)), hard))
     async with ApiStore(connection, lean=True) as store:
-        rotation = Rotation(connection, namespace, hosts)
+        rotation = CertificateRotation(connection, namespace, hosts)
         await rotation.start()
         quotas = ClientQuotas()
         informer = Informer(store, KINDS, quotas.on_change)
@@ -66,7 +66,7 @@ async def serving(
     informer: Informer,
     admit: Admit,
     address: tuple[str, int],
-    rotation: Rotation,
+    rotation: CertificateRotation,
     quotas: ClientQuotas | None = None,
 ) -> AsyncIterator[None]:
     """Serve while the context is open. The informer must call `quotas.on_change`."""

@@ -15,7 +15,7 @@ from cryptography import x509
 
 from juneau.control.store.cluster_connection import ClusterConnection
 from juneau.control.store.interface import StoreError
-from juneau.control.webhooks.certificates import Authority
+from juneau.control.webhooks.certificates import CertificateAuthority
 
 
 class Server:
@@ -28,7 +28,7 @@ class Server:
         (folder / "token").write_text("one")
 
     def renew(self) -> None:
-        authority = Authority("test", timedelta(hours=1))
+        authority = CertificateAuthority("test", timedelta(hours=1))
         found = authority.issue("server", ["127.0.0.1"])
         (self.folder / "ca").write_bytes(authority.certificate)
         (self.folder / "chain").write_bytes(found.chain)
@@ -78,7 +78,7 @@ async def test_a_new_authority_is_trusted(server: Server):
         assert await connection.request("GET", "/") == "hello"
         server.renew()
         assert await connection.request("GET", "/") == "hello"
-        (server.folder / "ca").write_bytes(Authority("other", timedelta(hours=1)).certificate)
+        (server.folder / "ca").write_bytes(CertificateAuthority("other", timedelta(hours=1)).certificate)
         assert await connection.request("GET", "/") == "hello"
 
 

@@ -135,13 +135,17 @@ def test_connections_that_only_a_kernel_answers_are_replaced(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, new_loop: Callable
 ):
     """As behind a load balancer that has lost its server. New connections work."""
-    monkeypatch.setattr(liveness, "_BEAT_S", effort(test=0.05, bench=liveness._BEAT_S))
+    monkeypatch.setattr(
+        liveness, "_HEARTBEAT_INTERVAL_S", effort(test=0.05, bench=liveness._HEARTBEAT_INTERVAL_S)
+    )
 
     async def main() -> None:
         async with watching(tmp_path) as (server, informer):
             await until(lambda: server.beats > 1)
             assert len(server.watches) == 1, "a refused heartbeat is a sign of life"
-            monkeypatch.setattr(liveness, "_ANSWER_S", effort(test=0.5, bench=liveness._ANSWER_S))
+            monkeypatch.setattr(
+                liveness, "_HEARTBEAT_TIMEOUT_S", effort(test=0.5, bench=liveness._HEARTBEAT_TIMEOUT_S)
+            )
             beats = server.beats
             await until(lambda: server.beats > beats + 1)
             server.hanging = set(server.connections)
@@ -149,17 +153,17 @@ def test_connections_that_only_a_kernel_answers_are_replaced(
                 await until(lambda: informer.objects.get(Vpc, "late") is not None)
 
     run(new_loop, main)
-    assert f"has not answered for {liveness._ANSWER_S:g} s: connect again" in caplog.text
+    assert f"has not answered for {liveness._HEARTBEAT_TIMEOUT_S:g} s: connect again" in caplog.text
 
 
 def test_the_limits_add_up_to_less_than_20_seconds():
-    with liveness.Sockets().make((socket.AF_INET, socket.SOCK_STREAM, 0)) as made:
+    with liveness.MonitoredSockets().make((socket.AF_INET, socket.SOCK_STREAM, 0)) as made:
         idle, interval, count, limit_ms = (
             made.getsockopt(socket.IPPROTO_TCP, getattr(socket, f"TCP_{name}"))
             for name in ("KEEPIDLE", "KEEPINTVL", "KEEPCNT", "USER_TIMEOUT")
         )
     assert idle + interval * count + limit_ms / 1000 < 20
-    assert liveness._BEAT_S + liveness._ANSWER_S < 20
+    assert liveness._HEARTBEAT_INTERVAL_S + liveness._HEARTBEAT_TIMEOUT_S < 20
 
 
 def test_the_view_ages_until_a_watch_is_open_again(tmp_path: Path, caplog: pytest.LogCaptureFixture):

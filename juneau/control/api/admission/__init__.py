@@ -30,7 +30,7 @@ from juneau.control.api.admission.refusal import (
     unknown,
     unusable,
 )
-from juneau.control.api.graph.deletion_protection import FINALIZER, staying, users
+from juneau.control.api.graph.deletion_protection import FINALIZER, live_root_owner, users
 from juneau.control.api.graph.objects import Objects
 from juneau.control.api.graph.references import PROTECTED
 from juneau.control.api.installation import Installation
@@ -191,10 +191,12 @@ def _deletion(objects: Objects, old: Resource) -> Iterator[Refusal]:
     if old.key in (Key("Vpc", DEFAULT_VPC), Key("Subnet", DEFAULT_SUBNET)):
         yield Refusal("it is the cluster's own network and cannot be deleted")
         return
-    stays = staying(objects, old)
+    stays = live_root_owner(objects, old)
     if stays is None:  # with its owner; it waits by itself until nobody uses it
         return
-    found = {user.key: (user, each) for _, each in users(objects, old) if (user := staying(objects, each))}
+    found = {
+        user.key: (user, each) for _, each in users(objects, old) if (user := live_root_owner(objects, each))
+    }
     if not found:
         return
     others = [key for key, (user, _) in found.items() if not _may_go_with(user, old)]

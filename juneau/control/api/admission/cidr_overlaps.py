@@ -9,7 +9,7 @@ from typing import Final
 
 from juneau.control.api.admission.refusal import Refusal
 from juneau.control.api.graph import topology
-from juneau.control.api.graph.cidr_index import Range
+from juneau.control.api.graph.cidr_index import OwnedCidr
 from juneau.control.api.graph.objects import Objects
 from juneau.control.api.installation import Installation
 from juneau.control.api.resources import Key, Vpc
@@ -25,7 +25,7 @@ def unicast(what: str, cidr: IPv4Network) -> Iterator[Refusal]:
 
 
 def with_others(
-    objects: Objects, what: str, new: Range, counts: Callable[[Range], bool] | None = None
+    objects: Objects, what: str, new: OwnedCidr, counts: Callable[[OwnedCidr], bool] | None = None
 ) -> Iterator[Refusal]:
     """Refuse the new CIDR of a Subnet or pool if it overlaps another that can be reached from there.
 
@@ -56,7 +56,7 @@ def between(
     yield from _hidden_services(objects, vpc, places, installation)
 
 
-def with_services(objects: Objects, new: Range, installation: Installation) -> Iterator[Refusal]:
+def with_services(objects: Objects, new: OwnedCidr, installation: Installation) -> Iterator[Refusal]:
     """Refuse a new Subnet in the Service CIDR if Pods that can reach it also call Services."""
     services = installation.service_cidr_at(new.cidr)
     if services is None:
@@ -72,7 +72,7 @@ def with_services(objects: Objects, new: Range, installation: Installation) -> I
 
 def subnet_in_services(
     objects: Objects, places: Iterable[Key], installation: Installation, *, but: str = ""
-) -> Range | None:
+) -> OwnedCidr | None:
     """Return a Subnet that overlaps a Service CIDR, of a Vpc other than `but`."""
     for place, services in product(places, installation.service_cidrs):
         for found in objects.ranges.overlapping(place, services):
@@ -81,7 +81,7 @@ def subnet_in_services(
     return None
 
 
-def _conflicts(objects: Objects, new: Range, places: Iterable[Key]) -> Iterator[Range]:
+def _conflicts(objects: Objects, new: OwnedCidr, places: Iterable[Key]) -> Iterator[OwnedCidr]:
     for place in places:
         for found in objects.ranges.overlapping(place, new.cidr):
             if found.owner != new.owner and not (found.is_pool and new.is_pool):

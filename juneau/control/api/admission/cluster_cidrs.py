@@ -19,7 +19,7 @@ from juneau.control.api.resources import Key, Node, Subnet
 from juneau.model.addressing import METADATA
 from juneau.model.cluster import DEFAULT_VPC
 
-_DANGER: Final = (
+_CONSEQUENCE: Final = (
     "so a program in the cluster's own network that calls such an address may reach the wrong party"
 )
 _ANOTHER: Final = "choose another range"
@@ -30,12 +30,12 @@ def with_hosts(
 ) -> Iterator[Refusal]:
     """Yield a warning if ordinary Pods have addresses in `cidr`, and one if a node has."""
     if pods := next(filter(cidr.overlaps, installation.pod_cidrs), None):
-        yield Refusal(f"{what} {cidr} overlaps the cluster's Pod range {pods}, {_DANGER}", _ANOTHER)
+        yield Refusal(f"{what} {cidr} overlaps the cluster's Pod range {pods}, {_CONSEQUENCE}", _ANOTHER)
     for node in objects.all(Node):
         for each in node.status.addresses:
             with suppress(ValueError):  # a name, or IPv6
                 if IPv4Address(each.address) in cidr:
-                    cause = f"{what} {cidr} has the address {each.address} of {node}, {_DANGER}"
+                    cause = f"{what} {cidr} has the address {each.address} of {node}, {_CONSEQUENCE}"
                     yield Refusal(cause, _ANOTHER, (node.key,))
                     return
 
@@ -52,12 +52,10 @@ def of_subnet(objects: Objects, new: Subnet, installation: Installation) -> Iter
 
 def _others(objects: Objects, cidr: IPv4Network, installation: Installation) -> Iterator[Refusal]:
     if services := installation.service_cidr_at(cidr):
-        yield Refusal(f"spec.cidr {cidr} overlaps the Service CIDR {services}, {_DANGER}")
+        yield Refusal(f"spec.cidr {cidr} overlaps the Service CIDR {services}, {_CONSEQUENCE}")
     if special := next(filter(cidr.overlaps, METADATA), None):
-        yield Refusal(f"spec.cidr {cidr} overlaps the link-local or metadata range {special}, {_DANGER}")
+        yield Refusal(f"spec.cidr {cidr} overlaps the link-local or metadata range {special}, {_CONSEQUENCE}")
     for found in objects.ranges.overlapping(Key("Vpc", DEFAULT_VPC), cidr):
         if found.is_pool:
-            cause = (
-                f"spec.cidr {cidr} overlaps the endpoint pool {found.cidr} of Vpc {DEFAULT_VPC}, {_DANGER}"
-            )
+            cause = f"spec.cidr {cidr} overlaps the endpoint pool {found.cidr} of Vpc {DEFAULT_VPC}, {_CONSEQUENCE}"
             yield Refusal(cause, because=(found.owner,))

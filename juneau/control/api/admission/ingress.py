@@ -11,7 +11,7 @@ from juneau.control.api.resources import Key, Namespace, Service, Vpc, VpcEndpoi
 from juneau.model import policy
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 
-TWIN_SUFFIX: Final = "-juneau"
+SERVICE_SUFFIX: Final = "-juneau"
 """Ends the name of the Service that `spec.ingress` makes. The controller may create no others."""
 _LONGEST_NAME: Final = 63
 
@@ -58,9 +58,9 @@ def of_vpc(new: Vpc) -> Iterator[Refusal]:
 # Ingress controllers
 
 
-def twin_of(endpoint: VpcEndpoint) -> Key:
+def ingress_service_key(endpoint: VpcEndpoint) -> Key:
     service = endpoint.spec.service
-    return Key("Service", service.name + TWIN_SUFFIX, service.namespace)
+    return Key("Service", service.name + SERVICE_SUFFIX, service.namespace)
 
 
 def of_endpoint(new: VpcEndpoint, old: VpcEndpoint | None) -> Iterator[Refusal]:
@@ -72,7 +72,7 @@ def of_endpoint(new: VpcEndpoint, old: VpcEndpoint | None) -> Iterator[Refusal]:
     if new.spec.vpc != DEFAULT_VPC:
         cause = f"spec.ingress needs vpc: {DEFAULT_VPC}, the network of the ingress controller"
         yield Refusal(cause, "spec.service names the Service of the other Vpc")
-    if len(name := twin_of(new).name) > _LONGEST_NAME:
+    if len(name := ingress_service_key(new).name) > _LONGEST_NAME:
         cause = f"spec.ingress: the name {name} would have more than {_LONGEST_NAME} characters"
         yield Refusal(cause, "give the Service a shorter name")
 
@@ -84,10 +84,10 @@ def of_backend(objects: Objects, key: Key) -> Refusal | None:
         is_in_vpc = service.vpc != DEFAULT_VPC and service.spec.type != "ExternalName"
     else:
         is_in_vpc = namespace is not None and namespace.subnet not in ("", DEFAULT_SUBNET)
-    if not is_in_vpc or key.name.endswith(TWIN_SUFFIX):
+    if not is_in_vpc or key.name.endswith(SERVICE_SUFFIX):
         return None
     cause = (
         f"{key} is in a Vpc, so a controller outside it reaches nobody, or a stranger with a Pod's address"
     )
-    hint = f"name {key.name}{TWIN_SUFFIX}, which a VpcEndpoint with vpc: default and ingress: true makes"
+    hint = f"name {key.name}{SERVICE_SUFFIX}, which a VpcEndpoint with vpc: default and ingress: true makes"
     return Refusal(cause, hint, (key,))

@@ -15,7 +15,7 @@ from juneau.control.api.admission.refusal import Refusal
 from juneau.control.api.conversion.policy_size import (
     NAMESPACE_ITEMS,
     NAMESPACE_POLICIES,
-    Size,
+    PolicySize,
     excess,
     size_of,
 )
@@ -40,7 +40,7 @@ _PORTS: Final = range(1, 65536)
 
 def within_limits(objects: Objects, new: NetworkPolicy, old: NetworkPolicy | None) -> Iterator[Refusal]:
     """Refuse creation and growth above a limit. A stored policy that is too large may change otherwise."""
-    size, before = size_of(new), size_of(old) if old else Size()
+    size, before = size_of(new), size_of(old) if old else PolicySize()
     if found := [Refusal(text) for _, text in excess(size, before)]:
         yield from found
         return

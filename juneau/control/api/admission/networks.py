@@ -17,7 +17,7 @@ from juneau.control.api.admission import (
 )
 from juneau.control.api.admission.refusal import Refusal
 from juneau.control.api.graph import topology
-from juneau.control.api.graph.cidr_index import Range
+from juneau.control.api.graph.cidr_index import OwnedCidr
 from juneau.control.api.graph.objects import Objects
 from juneau.control.api.installation import Installation
 from juneau.control.api.resources import POOL_PREFIX, SUBNET_PREFIX, Key, RouteTable, Subnet, Vpc, VpcEndpoint
@@ -67,7 +67,7 @@ def _pool(
             yield Refusal(
                 f"endpoint pool {cidr} overlaps the Service CIDR {services}", "choose another range"
             )
-        yield from cidr_overlaps.with_others(objects, "endpoint pool", Range(new.key, new.name, cidr))
+        yield from cidr_overlaps.with_others(objects, "endpoint pool", OwnedCidr(new.key, new.name, cidr))
         if other := next(filter(cidr.overlaps, cidrs[:position]), None):
             yield Refusal(f"endpoint pool {cidr} overlaps {other} of the same pool", "remove one of the two")
 
@@ -126,7 +126,7 @@ def _cidr(objects: Objects, new: Subnet, installation: Installation) -> Iterator
         yield Refusal(f"spec.cidr {cidr}: prefix /{cidr.prefixlen}, allowed /16 to /28", hint)
         return
     yield from cidr_overlaps.unicast("spec.cidr", cidr)
-    found = Range(new.key, new.spec.vpc, cidr)
+    found = OwnedCidr(new.key, new.spec.vpc, cidr)
     yield from cidr_overlaps.with_others(objects, "spec.cidr", found)
     # Both may name the Service CIDR, and the operator can allow only the second overlap.
     hidden_services = list(cidr_overlaps.with_services(objects, found, installation))

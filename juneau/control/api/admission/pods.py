@@ -8,7 +8,7 @@ from ipaddress import AddressValueError, IPv4Address
 from juneau.control.api import generated_names
 from juneau.control.api.admission import tenancy
 from juneau.control.api.admission.refusal import Refusal
-from juneau.control.api.graph.deletion_protection import staying
+from juneau.control.api.graph.deletion_protection import live_root_owner
 from juneau.control.api.graph.objects import Objects
 from juneau.control.api.installation import Installation
 from juneau.control.api.resources import (
@@ -100,6 +100,6 @@ def _holder(objects: Objects, new: Pod, subnet: Subnet) -> Resource | None:
     lease = objects.get(
         AllocationLease, generated_names.lease(generated_names.subnet_pool(subnet.name), value)
     )
-    holder = staying(objects, lease) if lease else None
+    holder = live_root_owner(objects, lease) if lease else None
     own = Key(NetworkInterface.__name__, generated_names.interface(new.name), new.namespace)
     return holder if holder is None or holder.key != own else None  # a StatefulSet keeps it for this Pod

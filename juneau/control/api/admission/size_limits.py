@@ -41,7 +41,7 @@ _LIMITS_OF: Final = {
 }
 
 
-class Excess(NamedTuple):
+class ExceededLimit(NamedTuple):
     limit: Limit
     fields: tuple[str, ...]
     """Those that have entries."""
@@ -60,29 +60,31 @@ def growth(objects: Objects, new: Document, old: Document | None) -> Iterator[Re
     for found in excess(objects, new, old):
         if (
             old is None
-            or not is_carried(objects, old, old)
+            or not is_limited(objects, old, old)
             or found.entries > count(found.limit, old).entries
         ):
             yield Refusal(str(found), found.limit.hint)
             return
 
 
-def excess(objects: Objects, new: Document, old: Document | None) -> Iterator[Excess]:
+def excess(objects: Objects, new: Document, old: Document | None) -> Iterator[ExceededLimit]:
     """Yield the limits that an object exceeds. For a stored one, `old` is the object itself."""
     limits = _LIMITS_OF.get(_text(new, "kind"), ())
-    for limit in limits if limits and is_carried(objects, new, old) else ():
+    for limit in limits if limits and is_limited(objects, new, old) else ():
         if (found := count(limit, new)).entries > limit.most:
             yield found
 
 
-def count(limit: Limit, document: Document) -> Excess:
+def count(limit: Limit, document: Document) -> ExceededLimit:
     total = max if limit.per_list else sum
     counts = {field: total([0, *_lengths(document, field)]) for field in limit.fields}
     least = limit.most if limit.per_list else 0
-    return Excess(limit, tuple(field for field, n in counts.items() if n > least), total(counts.values()))
+    return ExceededLimit(
+        limit, tuple(field for field, n in counts.items() if n > least), total(counts.values())
+    )
 
 
-def is_carried(objects: Objects, new: Document, old: Document | None) -> bool:
+def is_limited(objects: Objects, new: Document, old: Document | None) -> bool:
     """Return False for objects of the cluster's own network, to which no limit applies."""
     metadata = _field(new, "metadata")
     name, namespace = _text(metadata, "name"), _text(metadata, "namespace") or DEFAULT_NAMESPACE
@@ -157,7 +159,7 @@ def _annotation(document: Document, key: str) -> str:
 
 def quotas(objects: Objects, new: Resource, old: Resource | None) -> Iterator[Refusal]:
     match new:
-        case NetworkPolicy() if is_carried(objects, new, old):
+        case NetworkPolicy() if is_limited(objects, new, old):
             yield from within_limits(objects, new, old if isinstance(old, NetworkPolicy) else None)
         case DNSRecord() if old is None:
             yield from _siblings(objects, new, Key("DNSZone", new.spec.zone))

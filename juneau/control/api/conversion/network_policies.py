@@ -11,7 +11,7 @@ from functools import cached_property
 from ipaddress import IPv4Address
 from typing import Final
 
-from juneau.control.api.conversion.policy_size import Size, excess, rules_of, size_of
+from juneau.control.api.conversion.policy_size import PolicySize, excess, rules_of, size_of
 from juneau.control.api.resources import NetworkPolicy
 from juneau.control.api.resources.network_interface import NamedPort
 from juneau.control.api.resources.network_policy import (
@@ -79,7 +79,7 @@ class _Body:
         self._read: dict[Direction, list[Rule]] = {}
 
     @cached_property
-    def _size(self) -> Size:
+    def _size(self) -> PolicySize:
         return size_of(self._given)
 
     @property

@@ -9,7 +9,7 @@ from juneau.control.api.resources.network_policy import EgressRule, IngressRule,
 from juneau.model import list_limits
 
 
-class Size(NamedTuple):
+class PolicySize(NamedTuple):
     items: int = 0
     """The elements of all lists and maps: rules, peers, ports, `except`, selector terms and their values."""
     exceptions: int = 0
@@ -19,7 +19,7 @@ class Size(NamedTuple):
     """Of a peer and a port, in all rules."""
 
 
-LIMITS: Final = Size(
+LIMITS: Final = PolicySize(
     items=list_limits.POLICY_ITEMS,
     exceptions=list_limits.POLICY_EXCEPTIONS,
     selectors=list_limits.POLICY_SELECTORS,
@@ -39,7 +39,7 @@ def rules_of(given: NetworkPolicy) -> tuple[IngressRule | EgressRule, ...]:
     return *given.spec.ingress, *given.spec.egress
 
 
-def size_of(given: NetworkPolicy) -> Size:
+def size_of(given: NetworkPolicy) -> PolicySize:
     items, exceptions, selectors, pairs = _terms(given.spec.pod_selector), 0, 0, 0
     for rule in rules_of(given):
         peers, ports = len(rule.peers), len(rule.ports)
@@ -51,12 +51,12 @@ def size_of(given: NetworkPolicy) -> Size:
             else:
                 selectors += 1
                 items += _terms(peer.pod_selector) + _terms(peer.namespace_selector)
-    return Size(items + exceptions, exceptions, selectors, pairs)
+    return PolicySize(items + exceptions, exceptions, selectors, pairs)
 
 
-def excess(size: Size, before: Size | None = None) -> Iterator[tuple[str, str]]:
+def excess(size: PolicySize, before: PolicySize | None = None) -> Iterator[tuple[str, str]]:
     """Yield each field of `size` that is above its limit and above `before`, with a text for the user."""
-    for field, count, old, most in zip(Size._fields, size, before or Size(), LIMITS, strict=True):
+    for field, count, old, most in zip(PolicySize._fields, size, before or PolicySize(), LIMITS, strict=True):
         if count > max(most, old):
             yield field, f"it has {count} {UNITS[field]} (at most {most}: split it)"
 

@@ -23,7 +23,7 @@ from juneau.model.cluster import CLUSTER_DOMAIN
 from juneau.model.time_slices import paced
 
 
-class Unusable(Exception):
+class UnusableRecord(Exception):
     """The addresses of a DNSRecord are not known."""
 
     def __init__(self, reason: str, message: str) -> None:
@@ -70,7 +70,9 @@ async def addresses(objects: Objects, record: DNSRecord, vpc: str) -> list[IPv4A
     found |= {address async for address in _of_pods(objects, record.pod_selectors, vpc)}
     if len(found) > MAX_ADDRESSES:
         hint = "use several records, or select fewer Pods"
-        raise Unusable("TooManyAddresses", f"{len(found)} addresses, allowed 1..{MAX_ADDRESSES}: {hint}")
+        raise UnusableRecord(
+            "TooManyAddresses", f"{len(found)} addresses, allowed 1..{MAX_ADDRESSES}: {hint}"
+        )
     return sorted(found)
 
 
@@ -85,7 +87,7 @@ def _addresses(objects: Objects, source: RecordSource, vpc: str) -> Iterator[IPv
         subnet = objects.get(Subnet, interface.spec.subnet)
         if subnet is None:
             text = f"{key} is in Subnet {interface.spec.subnet}, which does not exist: create it"
-            raise Unusable("InvalidSource", text)
+            raise UnusableRecord("InvalidSource", text)
         _check_vpc(key, subnet.spec.vpc, vpc)
         yield from _of_interface(interface)
     elif source.vpc_endpoint:
@@ -119,14 +121,14 @@ def _parsed(key: Key, address: str) -> IPv4Address:
         return IPv4Address(address)
     except AddressValueError:
         text = f"status.address of {key} is {address!r}, which is not an IPv4 address: delete {key}"
-        raise Unusable("InvalidAddress", text) from None
+        raise UnusableRecord("InvalidAddress", text) from None
 
 
-def _missing(key: Key, field: str) -> Unusable:
-    return Unusable("SourceNotFound", f"{key} does not exist: create it, or name another in {field}")
+def _missing(key: Key, field: str) -> UnusableRecord:
+    return UnusableRecord("SourceNotFound", f"{key} does not exist: create it, or name another in {field}")
 
 
 def _check_vpc(key: Key, found: str, wanted: str) -> None:
     if found != wanted:
         text = f"{key} is in Vpc {found}, but the zone is in Vpc {wanted}: name another"
-        raise Unusable("SourceVpcMismatch", text)
+        raise UnusableRecord("SourceVpcMismatch", text)

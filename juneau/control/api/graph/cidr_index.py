@@ -13,14 +13,14 @@ from typing import Final, NamedTuple, TypeAlias
 
 from juneau.control.api.resources import Key
 
-_WIDEST_RANGE: Final = 16
+_SHORTEST_PREFIX: Final = 16
 """Neither Subnets nor endpoint pools have a shorter prefix."""
 
 _Entry: TypeAlias = tuple[int, int, Key, str]
 """A range as it is sorted: first address, prefix length, owner and Vpc."""
 
 
-class Range(NamedTuple):
+class OwnedCidr(NamedTuple):
     owner: Key
     """A Subnet, or a Vpc with an endpoint pool."""
     vpc: str
@@ -34,19 +34,19 @@ class Range(NamedTuple):
         return self.owner.kind == "Vpc"
 
 
-class Ranges:
+class CidrIndex:
     """The ranges of a Vpc are also at the TransitGatewayRouteTables that it shares with other Vpcs."""
 
     def __init__(self) -> None:
-        self._places: dict[Key, _Place] = {}
+        self._places: dict[Key, _SortedCidrs] = {}
         self._tables: dict[str, frozenset[Key]] = {}
         """Vpc → the tables that it shares."""
 
-    def add(self, found: Range) -> None:
+    def add(self, found: OwnedCidr) -> None:
         for place in (Key("Vpc", found.vpc), *self._tables.get(found.vpc, ())):
             self._add(place, _entry(found), found)
 
-    def remove(self, found: Range) -> None:
+    def remove(self, found: OwnedCidr) -> None:
         for place in (Key("Vpc", found.vpc), *self._tables.get(found.vpc, ())):
             self._remove(place, _entry(found))
 
@@ -63,15 +63,15 @@ class Ranges:
                 else:
                     self._remove(place, entry)
 
-    def at(self, place: Key) -> list[Range]:
+    def at(self, place: Key) -> list[OwnedCidr]:
         return list(self._places[place].ranges.values()) if place in self._places else []
 
-    def overlapping(self, place: Key, cidr: IPv4Network) -> Iterator[Range]:
+    def overlapping(self, place: Key, cidr: IPv4Network) -> Iterator[OwnedCidr]:
         return self._places[place].overlapping(cidr) if place in self._places else iter(())
 
-    def _add(self, place: Key, entry: _Entry, found: Range) -> None:
+    def _add(self, place: Key, entry: _Entry, found: OwnedCidr) -> None:
         if place not in self._places:
-            self._places[place] = _Place()
+            self._places[place] = _SortedCidrs()
         self._places[place].add(entry, found)
 
     def _remove(self, place: Key, entry: _Entry) -> None:
@@ -81,14 +81,14 @@ class Ranges:
                 del self._places[place]
 
 
-class _Place:
+class _SortedCidrs:
     def __init__(self) -> None:
-        self.ranges: dict[_Entry, Range] = {}
+        self.ranges: dict[_Entry, OwnedCidr] = {}
         self._sorted: list[_Entry] = []
         self._lengths: Counter[int] = Counter()
         """How many ranges have each prefix length."""
 
-    def add(self, entry: _Entry, found: Range) -> None:
+    def add(self, entry: _Entry, found: OwnedCidr) -> None:
         if entry not in self.ranges:
             insort(self._sorted, entry)
             self._lengths[entry[1]] += 1
@@ -99,19 +99,19 @@ class _Place:
             del self._sorted[bisect_left(self._sorted, entry)]
             self._lengths[entry[1]] -= 1
 
-    def overlapping(self, cidr: IPv4Network) -> Iterator[Range]:
+    def overlapping(self, cidr: IPv4Network) -> Iterator[OwnedCidr]:
         """Yield the ranges inside `cidr`, then those that contain it."""
         first, own = int(cidr.network_address), cidr.prefixlen
         yield from self._between((first, own), (first + (1 << (32 - own)), 0))
         for length in sorted(self._lengths):
-            if _WIDEST_RANGE <= length < own:
+            if _SHORTEST_PREFIX <= length < own:
                 start = first >> (32 - length) << (32 - length)
                 yield from self._between((start, length), (start, length + 1))
 
-    def _between(self, low: tuple[int, int], high: tuple[int, int]) -> Iterator[Range]:
+    def _between(self, low: tuple[int, int], high: tuple[int, int]) -> Iterator[OwnedCidr]:
         for position in range(bisect_left(self._sorted, low), bisect_left(self._sorted, high)):
             yield self.ranges[self._sorted[position]]
 
 
-def _entry(found: Range) -> _Entry:
+def _entry(found: OwnedCidr) -> _Entry:
     return int(found.cidr.network_address), found.cidr.prefixlen, found.owner, found.vpc

@@ -11,7 +11,7 @@ from juneau.control.api.resources import BY_KIND, GROUP, AllocationClaim, Key, R
 
 FINALIZER: Final = f"{GROUP}/in-use"
 """On each object of a protected kind. It stays until nobody uses the object."""
-_DEEPEST: Final = 8
+_MAX_OWNER_DEPTH: Final = 8
 """Owners that are followed. juneau's own chains have 4; tenants can write longer ones, and cycles."""
 
 
@@ -26,9 +26,9 @@ def users(objects: Objects, target: Resource) -> Iterator[tuple[Reference, Resou
                     yield reference, user
 
 
-def staying(objects: Objects, resource: Resource) -> Resource | None:
+def live_root_owner(objects: Objects, resource: Resource) -> Resource | None:
     """Return the object that `resource` was made for, or itself. None: it is being deleted, so both go."""
-    for _ in range(_DEEPEST):
+    for _ in range(_MAX_OWNER_DEPTH):
         if resource.is_deleted:
             return None
         owner = next((o for o in resource.owners if o.controller), None)

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from ipaddress import IPv4Address
 from typing import Final, TypeVar, cast
 
-from juneau.control.api.graph.cidr_index import Range, Ranges
+from juneau.control.api.graph.cidr_index import CidrIndex, OwnedCidr
 from juneau.control.api.graph.references import targets
 from juneau.control.api.resources import (
     LAB_KINDS,
@@ -53,7 +53,7 @@ class Objects:
         """Network address and prefix length → the Subnets of all Vpcs that have this CIDR."""
         self._inside: dict[tuple[type[Resource], str], dict[Key, None]] = {}
         """Kind and namespace → its Services, NetworkInterfaces or NetworkPolicies."""
-        self.ranges = Ranges()
+        self.ranges = CidrIndex()
         """The CIDRs of Subnets and endpoint pools. For reading."""
 
     def get(self, kind: type[R], name: str, namespace: str = "") -> R | None:
@@ -200,12 +200,12 @@ def _cidr(subnet: Subnet) -> tuple[int, int]:
     return int(subnet.spec.cidr.network_address), subnet.spec.cidr.prefixlen
 
 
-def _ranges(resource: Resource) -> Iterator[Range]:
+def _ranges(resource: Resource) -> Iterator[OwnedCidr]:
     if isinstance(resource, Subnet):
-        yield Range(resource.key, resource.spec.vpc, resource.spec.cidr)
+        yield OwnedCidr(resource.key, resource.spec.vpc, resource.spec.cidr)
     elif isinstance(resource, Vpc) and resource.spec.endpoint_pool is not None:
         for cidr in resource.spec.endpoint_pool.cidrs:
-            yield Range(resource.key, resource.name, cidr)
+            yield OwnedCidr(resource.key, resource.name, cidr)
 
 
 def _names(resource: Resource) -> Iterator[tuple[str, str]]:

@@ -11,7 +11,7 @@ _ALL_USABLE: Final = 31
 """Prefixes from this length on have neither a network nor a broadcast address (RFC 3021)."""
 
 
-class Values:
+class PoolValues:
     """Positions count from 0. A position may be one of an excluded address, which is None."""
 
     def __init__(self, spec: AllocationPoolSpec) -> None:

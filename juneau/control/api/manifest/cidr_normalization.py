@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from juneau.control.api.resources import CustomResource, Resource
 
 
-class Correction(NamedTuple):
+class NormalizedCidr(NamedTuple):
     path: tuple[int | str, ...]
     written: str
     stored: str
@@ -18,13 +18,13 @@ class Correction(NamedTuple):
         return f"{field}: {self.written} is stored as {self.stored}"
 
 
-def corrections(written: Mapping[str, Any], resource: Resource) -> Iterator[Correction]:
+def corrections(written: Mapping[str, Any], resource: Resource) -> Iterator[NormalizedCidr]:
     """Compare the specification in a manifest with the object that was read from it."""
     if isinstance(resource, CustomResource):
         yield from _compare(written.get("spec"), resource.to_json().get("spec"), ("spec",))
 
 
-def _compare(written: Any, stored: Any, path: tuple[int | str, ...]) -> Iterator[Correction]:
+def _compare(written: Any, stored: Any, path: tuple[int | str, ...]) -> Iterator[NormalizedCidr]:
     if isinstance(written, dict) and isinstance(stored, dict):
         for key in written.keys() & stored.keys():
             yield from _compare(written[key], stored[key], (*path, key))
@@ -32,4 +32,4 @@ def _compare(written: Any, stored: Any, path: tuple[int | str, ...]) -> Iterator
         for index, pair in enumerate(zip(written, stored, strict=False)):
             yield from _compare(*pair, (*path, index))
     elif isinstance(written, str) and written != stored:
-        yield Correction(path, written, stored)
+        yield NormalizedCidr(path, written, stored)

@@ -77,7 +77,7 @@ def _remove_token(spec: dict[str, Any]) -> None:
             holder[field] = [each for each in holder[field] if not each["name"].startswith(_TOKEN_VOLUME)]
 
 
-def is_made_anew(resource: Resource, others: Container[Key]) -> bool:
+def is_recreated_by_controller(resource: Resource, others: Container[Key]) -> bool:
     """Return whether this is an export of what controllers make. `others`: what is applied with it."""
     if not is_export(resource):
         return False

@@ -46,8 +46,8 @@ def with_files(spec: PodSpec, files: Mapping[str, str], image: str) -> PodSpec:
     volumes: dict[str, str] = {}
     """Folder → name of its volume."""
     for path, text in files.items():
-        folder, _, name = path.rpartition("/")
-        volume = volumes.setdefault(folder, f"{WRITER}-{len(volumes)}")
+        directory, _, name = path.rpartition("/")
+        volume = volumes.setdefault(directory, f"{WRITER}-{len(volumes)}")
         commands.append(f"printf %s {shlex.quote(text)} > {shlex.quote(f'/{volume}/{name}')}")
     first = [_with_mounts(each, volumes) for each in spec.init_containers if each is not writer]
     if files:  # other webhooks may have changed an earlier writer, for example its image
@@ -75,9 +75,9 @@ def _with_mounts(container: Container, volumes: Mapping[str, str]) -> Container:
     """Mount the volumes, except where that would hide a volume of the container's own, or a part of it."""
     own = [PurePosixPath(mount.mount_path) for mount in container.volume_mounts if not is_ours(mount)]
     wanted = [
-        VolumeMount(name=volume, mount_path=folder)
-        for folder, volume in volumes.items()
-        if not any(map(PurePosixPath(folder).is_relative_to, own))
+        VolumeMount(name=volume, mount_path=directory)
+        for directory, volume in volumes.items()
+        if not any(map(PurePosixPath(directory).is_relative_to, own))
     ]
     kept = [mount for mount in container.volume_mounts if not is_ours(mount) or mount in wanted]
     mounts = kept + [mount for mount in wanted if mount not in kept]

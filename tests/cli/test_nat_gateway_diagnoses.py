@@ -1,6 +1,6 @@
 """`kubectl juneau trace` leads from a closed Vpc to a server outside, one field at a time."""
 
-from diagnosis_world import NODES, core, network, ours, pod, world
+from simulated_cluster import NODES, core, network, ours, pod, world
 
 from juneau.control.api.resources import Service
 

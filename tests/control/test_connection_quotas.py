@@ -22,7 +22,7 @@ from juneau.control.api.graph.objects import Objects
 from juneau.control.api.resources import Pod
 from juneau.control.controllers import process
 from juneau.control.webhooks import connection_quotas, server
-from juneau.control.webhooks.certificates import Authority
+from juneau.control.webhooks.certificates import CertificateAuthority
 from juneau.control.webhooks.connection_quotas import ClientQuotas
 
 API_SERVER, POD, UNKNOWN = "127.0.0.1", "127.0.1.1", "127.0.2.1"
@@ -99,7 +99,7 @@ def number() -> Iterator[int]:
 @pytest.fixture
 async def port(number: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Port]:
     """The webhooks' port. Reviews wait for `answers`."""
-    made, authority = Port(number), Authority("test", timedelta(days=1))
+    made, authority = Port(number), CertificateAuthority("test", timedelta(days=1))
     (tmp_path / "pem").write_bytes(b"".join(authority.issue("webhook", ["127.0.0.1"])))
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     context.load_cert_chain(tmp_path / "pem")

@@ -8,7 +8,7 @@ import pytest
 from cluster import parse
 from manifest_text import ours, service, subnet, vpc
 from test_admission import existing, refusal
-from test_warnings import warnings
+from test_admission_warnings import warnings
 from waiting import until
 
 from juneau.control.api.graph.objects import Objects

@@ -8,7 +8,7 @@ from manifest_text import endpoint, pod, subnet, vpc
 from test_admission import existing
 from test_conditions import GUEST, ONE_IP, ZONE, backends, ours, record, with_ip
 
-from juneau.control.api.conversion.private_dns import Unusable, addresses
+from juneau.control.api.conversion.private_dns import UnusableRecord, addresses
 from juneau.control.api.resources import (
     CoreCondition,
     DNSRecord,
@@ -128,7 +128,7 @@ async def test_an_interface_without_a_valid_address():
     objects = existing(subnet("a", "guest"), f"{interface}status: {status}\n", www)
     (made,) = objects.all(DNSRecord)
     with pytest.raises(
-        Unusable, match=r"NetworkInterface default/p is '10.80.0.999', which is not"
+        UnusableRecord, match=r"NetworkInterface default/p is '10.80.0.999', which is not"
     ) as caught:
         await addresses(objects, made, "guest")
     assert caught.value.reason == "InvalidAddress"

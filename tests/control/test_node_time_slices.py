@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from cluster import Cluster, parse
 from manifest_text import subnet, vpc
-from test_node_scope import watching, web
+from test_node_watch_scope import watching, web
 from waiting import until
 
 from juneau.control.api import resources as res

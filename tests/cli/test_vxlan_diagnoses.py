@@ -6,7 +6,7 @@ from contextlib import nullcontext
 from ipaddress import IPv4Address
 
 import pytest
-from diagnosis_world import NODES, world
+from simulated_cluster import NODES, world
 
 from juneau.cli.kubectl import tunnel
 

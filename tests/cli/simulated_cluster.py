@@ -1,7 +1,7 @@
 """A cluster of two nodes in one process, for `kubectl juneau` and `juneau trace`.
 
 Admission, the controllers, the node and its DNS are real. The BPF maps are in memory, and a trace copies them
-for the real program. `World` does the work of the kubelet.
+for the real program. `SimulatedCluster` does the work of the kubelet.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
-import real_program
+import bpf_prediction
 from typer.testing import CliRunner
 
 from bench.scale.kernel import DictMap, NoProgram, NoTap, fake_kernel
@@ -85,7 +85,7 @@ def routes(vpc: str, **peerings: str) -> Item:
     return ours("RouteTable", vpc, vpc=vpc, routes=found)
 
 
-class Shown(NamedTuple):
+class Report(NamedTuple):
     facts: dict[str, list[str]]
     problems: list[dict[str, str]]
 
@@ -94,7 +94,7 @@ class _Program(NoProgram):
     tunnel_fd = -1
 
 
-class World(Cluster):
+class SimulatedCluster(Cluster):
     """`apply` objects, then `run` a command."""
 
     def __init__(self, runner: asyncio.Runner, maps: dict[str, DictMap], installation: Installation) -> None:
@@ -118,11 +118,11 @@ class World(Cluster):
         self._runner.run(self.store.delete(kind, name, namespace))
         self.apply()
 
-    def run(self, command: str) -> Shown:
+    def run(self, command: str) -> Report:
         self.objects, self._read = Objects(), set()
         with patch.object(tunnel, "check", lambda _, *ends: self.tunnels.append(ends) or ()):
             done = CliRunner().invoke(app, f"{command} -o json", obj=self, catch_exceptions=False)
-        shown = Shown(**json.loads(done.output))
+        shown = Report(**json.loads(done.output))
         assert done.exit_code == bool(shown.problems)
         return shown
 
@@ -201,7 +201,7 @@ class World(Cluster):
             if each.node == name and key in started
         ]
         link = patch("juneau.packetplane.tunnel.open_tunnel", return_value=_TUNNEL)
-        predict = staticmethod(partial(real_program.predict, self._maps))
+        predict = staticmethod(partial(bpf_prediction.predict, self._maps))
         with patch.object(PacketPlane, "predict", predict), link:
             self._maps.clear()
             settings = PlaneSettings(pin_path="/nonexistent/juneau", tunnel_name="juneau-none")
@@ -231,10 +231,10 @@ class World(Cluster):
 
 
 @contextmanager
-def world(*items: Item, **installation: Any) -> Iterator[World]:
+def world(*items: Item, **installation: Any) -> Iterator[SimulatedCluster]:
     services = (InstalledService("dns", 2, settings=DnsSettings),)
     with asyncio.Runner() as runner, fake_kernel() as maps:
-        made = World(runner, maps, Installation(services=services, **installation))
+        made = SimulatedCluster(runner, maps, Installation(services=services, **installation))
         addresses = {
             name: {"addresses": [{"type": "InternalIP", "address": ip}]} for name, ip in NODES.items()
         }

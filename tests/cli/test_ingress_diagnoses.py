@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from diagnosis_world import NODES, network, ours, pod, service, world
+from simulated_cluster import NODES, network, ours, pod, service, world
 
 PROVIDER = {"natSourceSubnet": "blue"}
 BLUE = *network("blue", "10.80.0.0/24", service={"provider": PROVIDER}), pod("web", "blue", "10.80.0.20")

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from manifest_text import subnet, vpc
 from test_admission import parse
-from test_any_order import namespace
+from test_creation_order import namespace
 
 from juneau.control.api.admission import Admission
 from juneau.control.api.installation import Installation

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from manifest_text import pod, service, subnet, vpc
 from test_admission import INSTALLATION, existing, parse, refusal
-from test_any_order import ROUTING, namespace, plain_service
+from test_creation_order import ROUTING, namespace, plain_service
 
 from juneau.control import manifests
 from juneau.control.api import admission

@@ -11,8 +11,8 @@ import yaml
 from installed import DEPLOY
 from kubernetes_cluster import KubernetesCluster
 from manifest_text import pod, service, subnet, vpc
-from test_any_order import CHART, ROUTING, keys, namespace, plain_service
-from test_pods_come_back import SERVICES
+from test_creation_order import CHART, ROUTING, keys, namespace, plain_service
+from test_pod_readmission import SERVICES
 
 from juneau.control.api.resources import Pod, Service, Subnet
 from juneau.control.store import paths

@@ -10,11 +10,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from json_api import Client, JsonApi, Trouble
 
-from juneau.control.controllers.leader_election import Election, LeadershipLost, Terms
+from juneau.control.controllers.leader_election import ElectionTimings, LeaderElection, LeadershipLost
 from juneau.testing.network import Network
 
 LEASE = "/apis/coordination.k8s.io/v1/namespaces/juneau-system/leases/juneau-controller"
-TERMS = Terms()
+TERMS = ElectionTimings()
 
 
 class Candidate:
@@ -30,7 +30,9 @@ class Candidate:
             self._starts += 1
             identity = f"{self.name}-{self._starts}"
             try:
-                await Election(self.client, "juneau-system", "juneau-controller", identity).lead(self._work)
+                await LeaderElection(self.client, "juneau-system", "juneau-controller", identity).lead(
+                    self._work
+                )
             except LeadershipLost:
                 await asyncio.sleep(1)
 

@@ -14,7 +14,7 @@ from manifest_text import ours, pod, subnet, vpc
 from juneau.control import audit
 from juneau.control.api.installation import Installation
 from juneau.control.api.resources import Pod, Subnet
-from juneau.control.controllers.events import Events
+from juneau.control.controllers.events import ConditionEventRecorder
 from juneau.model import external_addresses
 from juneau.node.sync import views
 from juneau.testing.network import Network
@@ -147,7 +147,7 @@ def test_a_pod_outside_is_a_warning_event():
         before = cluster.get(Subnet, "default")
         await run_pod(cluster, "a", "100.64.0.5")
         await cluster.stop()
-        events = Events(Client(api), "me")
+        events = ConditionEventRecorder(Client(api), "me")
         events.on_change(before, cluster.get(Subnet, "default"))
         running = asyncio.create_task(events.run())
         await asyncio.sleep(5)
