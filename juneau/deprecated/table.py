@@ -23,11 +23,18 @@ MOVED: Final = {
 """Names of a module, with the place of the same object today. It is imported when the old name is used."""
 
 RENAMED_MEMBERS: Final = {
+    "juneau.netstack.aio.datagram:UdpTransport.answer_train": "reply_batch",
+    "juneau.netstack.aio.driver:Driver.ends": "resources",
     "juneau.netstack.aio.driver:Driver.gone": "on_closed",
+    "juneau.netstack.aio.driver:Driver.receive_train": "receive_batch",
     "juneau.netstack.capture:Capture.tap": "observer",
     "juneau.netstack.limits:Limits.unsent_bytes": "send_queue_bytes",
     "juneau.netstack.stack:Stack.in_hurry": "tcp.has_urgent_ack",
+    "juneau.netstack.stack:Stack.receive_train": "receive_batch",
     "juneau.netstack.tcp:TcpSettings.judge_by_buffer": "accept_up_to_buffer",
+    "juneau.netstack.types:Link.max_superframe": "gso_max_size",
+    "juneau.netstack.udp:UdpSocket.on_train": "on_batch",
+    "juneau.netstack.udp:UdpSocket.send_train": "send_batch",
     "juneau.packetplane.plane:PacketPlane.drop_tap": "drop_observer",
     "juneau.testing.machine:TwoStacks.lose_contact": "partition_briefly",
     "juneau.testing.machine:TwoStacks.what_arrives_is_what_was_sent": "received_bytes_are_the_sent_bytes",
@@ -76,6 +83,7 @@ CALLS: Final[dict[str, Adapter]] = {
     "juneau.netstack.aio.driver:Driver.__init__": former.driver,
     "juneau.netstack.limits:Limits.__init__": renamed_argument("Limits", "unsent_bytes", "send_queue_bytes"),
     "juneau.netstack.tcp:TcpSettings.__init__": former.tcp_settings,
+    "juneau.netstack.types:Link.__init__": renamed_argument("Link", "max_superframe", "gso_max_size"),
     "juneau.packetplane:SubnetEntry.__new__": former_plane.subnet_entry,
     "juneau.packetplane.plane:PacketPlane.path_to": renamed_argument("path_to", "tenant_vpc", "vpc_id"),
     "juneau.services:ServiceContext.__init__": former.service_context,

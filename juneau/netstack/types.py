@@ -1,6 +1,7 @@
 """Types that the stack shares with its callers.
 
-Time is integer microseconds, passed in as `now`; addresses are 32-bit integers in host order.
+Time is integer microseconds, passed in as `now`. Addresses are integers in host order: the 32 bits of an IPv4
+address, or `ANY_IPV6` plus the 128 bits of an IPv6 address. `parse_ip` and `format_ip` convert both.
 """
 
 from __future__ import annotations
@@ -8,7 +9,10 @@ from __future__ import annotations
 from collections.abc import Hashable
 from dataclasses import dataclass
 from enum import Enum
+from ipaddress import IPv6Address
 from typing import Final, NamedTuple, Protocol, TypeAlias
+
+from juneau.deprecated import forward
 
 Micros: TypeAlias = int
 MILLISECOND: Final[Micros] = 1_000
@@ -18,8 +22,17 @@ Buffer: TypeAlias = bytes | memoryview
 COPY_BYTES: Final = 512
 """Up to this size, a copy of a part of a packet is cheaper than a view."""
 Path: TypeAlias = Hashable
-"""Identifies where a packet came from, such as a Pod's interface, so that the answer can be sent there.
+"""Identifies where a packet came from, such as a Pod's interface, so that the reply can be sent there.
 The stack only stores and compares paths."""
+
+MAX_IPV4: Final = 0xFFFF_FFFF
+"""Greater integers are IPv6 addresses. Fast paths compare with this, to save the call of `is_ipv6`."""
+ANY_IPV6: Final = 0xFFFF << 128
+"""The address `::`. These bits mark every IPv6 address, so that `::1` differs from `0.0.0.1`. They are 0
+modulo 0xffff, so they do not change an Internet checksum."""
+LOOPBACK_IPV6: Final = ANY_IPV6 | 1
+_MAPPED_PREFIX: Final = ANY_IPV6 | 0xFFFF << 32
+"""::ffff:0:0/96 (RFC 4291 2.5.5.2)."""
 
 new_tuple: Final = tuple.__new__
 """`new_tuple(Endpoint, (ip, port))` takes half the time of `Endpoint(ip, port)`, which is Python code."""
@@ -36,7 +49,8 @@ class Endpoint(NamedTuple):
     port: int
 
     def __str__(self) -> str:
-        return f"{format_ip(self.ip)}:{self.port}"
+        host = format_ip(self.ip)
+        return f"[{host}]:{self.port}" if is_ipv6(self.ip) else f"{host}:{self.port}"
 
 
 class FourTuple(NamedTuple):
@@ -52,28 +66,28 @@ class FourTuple(NamedTuple):
 class Link:
     """Capabilities of the link that carries a stack's packets. Without offload, the stack does the work.
 
-    A *superframe* is one packet of up to 64 KiB that the link cuts into several, as with TSO and GSO.
+    A GSO packet is one packet of up to 64 KiB that the link segments into several.
     """
 
     mtu: int = 1450
-    """Largest IPv4 packet, bytes. TCP's MSS and UDP's limit follow from it."""
+    """Largest IP packet, bytes. TCP's MSS and UDP's limit follow from it."""
     checksum_offload: bool = False
     """The link completes L4 checksums of packets whose `csum_start` is not 0."""
     tso: bool = False
-    """The link cuts TCP superframes into segments of `gso_size` bytes. Needs `checksum_offload`."""
+    """The link splits TCP GSO packets into segments of `gso_size` bytes. Needs `checksum_offload`."""
     gso_max_size: int = 65_535
-    """Largest IPv4 packet handed to a `tso` link, bytes."""
+    """Largest GSO packet for a `tso` or `uso` link, bytes."""
     uso: bool = False
-    """The link cuts UDP superframes into datagrams of `gso_size` bytes, as UDP_SEGMENT does.
-    Needs `checksum_offload`."""
+    """The link splits UDP GSO packets into datagrams of `gso_size` bytes, as UDP_SEGMENT does.
+    Needs `checksum_offload`. Only used for IPv4."""
 
 
 class TxPacket(NamedTuple):
-    """One IPv4 packet to send.
+    """One IPv4 or IPv6 packet to send.
 
-    `header`: the IPv4 header, with a complete checksum, and the L4 header.
+    `header`: the complete IP header and the L4 header.
     `payload`: immutable bytes or views of them, so they stay valid as long as the packet is kept.
-    `gso_size`: 0, or for a superframe the payload bytes of each segment that the link must cut it into.
+    `gso_size`: 0, or for a GSO packet the payload bytes of each segment that the link must split it into.
     `csum_start`: 0 if the L4 checksum is complete. Otherwise its field holds the pseudo-header sum, and the
     link must sum the packet from byte `csum_start` and write the checksum to `csum_start + csum_offset`.
     """
@@ -135,11 +149,63 @@ class Malformed(ValueError):
         return f"{self.field}: got {self.got}, allowed {low}..{high}"
 
 
+def is_ipv6(ip: int) -> bool:
+    return ip > MAX_IPV4
+
+
+def is_wildcard(ip: int) -> bool:
+    """Return whether `ip` is `0.0.0.0` or `::`, which stand for all local addresses of their family."""
+    return ip == 0 or ip == ANY_IPV6
+
+
+def is_loopback(ip: int) -> bool:
+    return ip >> 24 == 127 or ip == LOOPBACK_IPV6
+
+
+def map_ipv4(ip: int) -> int:
+    """Return `::ffff:a.b.c.d` for an IPv4 address, and an IPv6 address as it is."""
+    return ip if is_ipv6(ip) else _MAPPED_PREFIX | ip
+
+
+def unmap_ipv4(ip: int) -> int:
+    """Return the IPv4 address in `::ffff:a.b.c.d`, and any other address as it is."""
+    return ip & MAX_IPV4 if ip >> 32 == _MAPPED_PREFIX >> 32 else ip
+
+
+def pack_ip(ip: int) -> bytes:
+    """Return the 4 or 16 bytes of an address, in network order."""
+    return (ip - ANY_IPV6).to_bytes(16, "big") if is_ipv6(ip) else ip.to_bytes(4, "big")
+
+
+def unpack_ip(data: Buffer) -> int:
+    """Return the address in 4 or 16 bytes."""
+    value = int.from_bytes(data, "big")
+    return ANY_IPV6 | value if len(data) == 16 else value
+
+
 def format_ip(ip: int) -> str:
-    return ".".join(map(str, ip.to_bytes(4, "big")))
+    """Return an address as glibc's inet_ntop writes it (RFC 5952)."""
+    if not is_ipv6(ip):
+        return ".".join(map(str, ip.to_bytes(4, "big")))
+    if unmap_ipv4(ip) != ip:
+        return "::ffff:" + format_ip(ip & MAX_IPV4)
+    bits = ip - ANY_IPV6
+    return "::" + format_ip(bits) if 0xFFFF < bits <= MAX_IPV4 else str(IPv6Address(bits))
 
 
 def parse_ip(text: str) -> int:
+    """Parse an address such as "10.0.0.1" or "fd00::1". Raises Misuse for any other notation."""
+    if ":" not in text:
+        return parse_ipv4(text)
+    if "%" in text:
+        raise Misuse(f"{text!r} has a zone index, which is not supported (the path selects the link)")
+    try:
+        return ANY_IPV6 | int(IPv6Address(text))
+    except ValueError as err:
+        raise Misuse(f"{text!r} is not an IPv6 address ({err})") from None
+
+
+def parse_ipv4(text: str) -> int:
     """Parse an address such as "10.0.0.1". Raises Misuse for any other notation."""
     parts = text.split(".")
     if len(parts) != 4 or not all(
@@ -147,3 +213,6 @@ def parse_ip(text: str) -> int:
     ):
         raise Misuse(f"{text!r} is not an IPv4 address (four numbers 0..255 with dots)")
     return int.from_bytes(bytes(map(int, parts)), "big")
+
+
+forward(globals())

@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple, NoReturn, TypeAlias
 
+from juneau.deprecated import forward
 from juneau.netstack.counters import Counters
 from juneau.netstack.events import DatagramError, DatagramReady, Event
 from juneau.netstack.ip_output import Flow, IpOutput
@@ -326,3 +327,6 @@ class UdpLayer:
 
 def _charge(payloads: list[bytes]) -> int:
     return sum(map(len, payloads)) + UDP_OVERHEAD * len(payloads)
+
+
+forward(globals())

@@ -130,7 +130,8 @@ class UdpTransport(asyncio.DatagramTransport):
 
     def _set_batch_handler(self) -> None:
         if self._started and self._connected is None and not self._closing:
-            self._socket.on_batch = getattr(self._protocol, "on_batch", None)
+            former = getattr(self._protocol, "on_train", None)  # its name in earlier releases
+            self._socket.on_batch = getattr(self._protocol, "on_batch", former)
 
     def get_protocol(self) -> asyncio.BaseProtocol:
         return self._protocol  # type: ignore[return-value]  # None once closed, as in asyncio

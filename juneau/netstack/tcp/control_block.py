@@ -1,9 +1,9 @@
 """The state of a connection (the RFC's transmission control block), and what each transition means (3.3).
 
-`ControlBlock` is the base of `connection.TcpConnection`, which is built up in layers: `input` processes received
-segments, `output` builds those to send, `timeouts` runs the timers, `connection` has the calls of the
-application. No call sends a packet directly: a connection that has something to send adds itself to the
-ready queue of its environment.
+`ControlBlock` is the base of `connection.TcpConnection`, which is built up in layers: `input` processes
+received segments, `output` builds those to send, `timeouts` runs the timers, `connection` has the calls of
+the application. No call sends a packet directly: a connection that has something to send adds itself to the
+ready queue of its `TcpContext`.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Passive opens: LISTEN (RFC 9293 3.10.7.2), SYN-RECEIVED (3.10.7.4), SYN cookies, and the accept queue.
 
-A half-open connection is a small `HalfOpenConnection`; the `TcpConnection` is created when the handshake is complete.
+A `HalfOpenConnection` is a small record; the `TcpConnection` is created when the handshake is complete.
 While the accept queue is full, SYNs and the last ACKs of handshakes are dropped, as on Linux: the peer
 retransmits.
 """

@@ -1,4 +1,4 @@
-"""Every test in this folder runs on asyncio's loop and on uvloop. Tests with the fixture `backend` also run on
+"""Every test here runs on asyncio's loop and on uvloop. Tests with the fixture `backend` also run on
 kernel sockets, and on two connected stacks without and with offload.
 """
 
