@@ -80,13 +80,13 @@ static const char *variable(const char *name)
 
 static const char *find_plugin(const char *type)
 {
-	char *folders = strdup(variable("CNI_PATH")), *path;
+	char *directories = strdup(variable("CNI_PATH")), *path;
 	struct stat found;
 
 	if (!*type || strchr(type, '/'))
 		fail(BAD_CONFIGURATION, "plugin type '%s': not the name of a file", type);
-	for (char *folder = strtok(folders, ":"); folder; folder = strtok(NULL, ":"))
-		if (asprintf(&path, "%s/%s", folder, type) > 0 && !stat(path, &found) && S_ISREG(found.st_mode))
+	for (char *directory = strtok(directories, ":"); directory; directory = strtok(NULL, ":"))
+		if (asprintf(&path, "%s/%s", directory, type) > 0 && !stat(path, &found) && S_ISREG(found.st_mode))
 			return path;
 	fail(BAD_CONFIGURATION, "plugin %s: not found in %s", type, getenv("CNI_PATH"));
 }
@@ -170,7 +170,7 @@ static json_t *parse_result(const char *output, const char *type)
 	return result;
 }
 
-static int hand_on(void)
+static int delegate(void)
 {
 	json_t *plugins = json_object_get(config, "plugins"), *previous = json_object_get(config, "prevResult");
 	size_t count = json_array_size(plugins);
@@ -199,14 +199,14 @@ static int hand_on(void)
 static int dial(const char *path)
 {
 	struct sockaddr_un address = {.sun_family = AF_UNIX};
-	struct timeval patience = {.tv_sec = json_integer_value(json_object_get(config, "timeoutSeconds"))};
+	struct timeval timeout = {.tv_sec = json_integer_value(json_object_get(config, "timeoutSeconds"))};
 	int daemon = socket(AF_UNIX, SOCK_SEQPACKET | SOCK_CLOEXEC, 0);
 
 	if (strlen(path) >= sizeof(address.sun_path))
 		fail(BAD_CONFIGURATION, "socket %s: the path is too long", path);
 	strcpy(address.sun_path, path);
-	setsockopt(daemon, SOL_SOCKET, SO_SNDTIMEO, &patience, sizeof(patience));
-	setsockopt(daemon, SOL_SOCKET, SO_RCVTIMEO, &patience, sizeof(patience));
+	setsockopt(daemon, SOL_SOCKET, SO_SNDTIMEO, &timeout, sizeof(timeout));
+	setsockopt(daemon, SOL_SOCKET, SO_RCVTIMEO, &timeout, sizeof(timeout));
 	return connect(daemon, (struct sockaddr *)&address, sizeof(address)) ? -1 : daemon;
 }
 
@@ -289,10 +289,10 @@ int main(void)
 	if (!json_is_object(config))
 		fail(NOT_JSON, "read the configuration: %s", config ? "not an object" : error.text);
 	if (is("ADD"))
-		return names_subnet() ? ask_daemon() : hand_on();
+		return names_subnet() ? ask_daemon() : delegate();
 	if (is("DEL") || is("CHECK"))
-		return is_known() ? ask_daemon() : hand_on();
+		return is_known() ? ask_daemon() : delegate();
 	if (is("STATUS") || is("GC"))
-		return hand_on();
+		return delegate();
 	fail(BAD_ENVIRONMENT, "CNI_COMMAND %s: unknown", command);
 }

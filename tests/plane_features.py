@@ -14,7 +14,7 @@ from unittest.mock import Mock
 from juneau.model.cluster import ClusterView
 from juneau.model.ids import Bound
 from juneau.model.index import Named
-from juneau.node.features.writer import Writer
+from juneau.node.features.writer import MapWriter
 from juneau.packetplane import Nic, PlaneError
 from juneau.packetplane.plane import PacketPlane
 from juneau.services.runtime.registry import Registry
@@ -39,7 +39,7 @@ class Features:
     def __init__(self, plane: PacketPlane, view: ClusterView, bound: Callable[[], Bound] = Bound) -> None:
         self.view = view
         self.registry = _Registry(plane, bound)
-        self._writer = Writer(plane, self.registry, None)
+        self._writer = MapWriter(plane, self.registry, None)
 
     def sync(self, nics: Sequence[Nic] = ()) -> None:
         """Compare the maps with the whole view, as `Node.sync` does."""

@@ -24,7 +24,7 @@ from bench.targets import BRIDGE, ONE_NODE, TWO_NODES, VXLAN
 from juneau.model import addressing
 from juneau.model.cluster import ClusterView, Machine, Pod, RouteTable, Subnet, Vpc
 from juneau.model.ids import TenantId
-from juneau.node.features.writer import Writer
+from juneau.node.features.writer import MapWriter
 from juneau.node.linux import underlay
 from juneau.node.linux.podinit import set_netns
 from juneau.packetplane import Nic, PlaneError, PlaneSettings
@@ -132,7 +132,7 @@ async def _program(plane: PacketPlane, node: Node, others: Sequence[Node]) -> No
     ifindex = {link["ifname"]: link["ifindex"] for link in json.loads(node.ip("-json link"))}
     nics = [Nic(ifindex[_ifname(pod)], _ifname(pod), _TENANT, pod, mac(pod)) for pod in node.pods]
     failed: list[PlaneError] = []
-    await Writer(plane, Registry(plane, lambda _: Mock()), None).resync(view, nics, failed)
+    await MapWriter(plane, Registry(plane, lambda _: Mock()), None).resync(view, nics, failed)
     if failed:
         raise failed[0]
 

@@ -33,7 +33,7 @@ from juneau.control.store.cluster_connection import ClusterConnection
 from juneau.node.base import memory
 from juneau.node.base.tasks import until
 from juneau.node.node import Node
-from juneau.node.sync.follower import Follower
+from juneau.node.sync.reconciler import NodeReconciler
 from juneau.packetplane.bpf import abi
 from juneau.services.dns.service import DnsService
 
@@ -120,21 +120,21 @@ class _FullNode:
     def __init__(self, store: ApiStore, name: str, stack: ExitStack) -> None:
         self._maps = stack.enter_context(fake_kernel())
         stack.enter_context(patch("socket.if_nametoindex", lambda name: zlib.crc32(name.encode()) >> 1))
-        stack.enter_context(patch("juneau.node.sync.follower._REPAIR_S", math.inf))  # measured on its own
+        stack.enter_context(patch("juneau.node.sync.reconciler._REPAIR_S", math.inf))  # measured on its own
         plane = new_plane(self._maps, **{spec.name: spec.max_entries for spec in abi.MAPS})
         self._node = Node(plane, [DnsService()])
-        self._follower = Follower(store, self._node, name, only_used=True)
-        self.run = self._follower.run
+        self._reconciler = NodeReconciler(store, self._node, name, only_used=True)
+        self.run = self._reconciler.run
 
     async def do(self, command: str) -> dict[str, float]:
-        await self._follower.wait_synced()
+        await self._reconciler.wait_synced()
         match command.split():
             case ["compare"]:
-                await self._follower._compare("compare the maps")
+                await self._reconciler._compare("compare the maps")
             case ["await", subnet, address]:
                 key = abi.ArpKey(self._node.view.subnets[subnet].vni, IPv4Address(address).packed).pack()
                 await until(lambda: key in self._maps[abi.ARP_TABLE.name].held)
-        await until(lambda: self._follower.progress()["idle"])
+        await until(lambda: self._reconciler.progress()["idle"])
         return {"entries": sum(len(each.held) for each in self._maps.values())}
 
 

@@ -21,7 +21,7 @@ from juneau.cli.console import (
     need_root,
 )
 from juneau.cli.lab import Name, control_socket
-from juneau.node.observe.counter_help import PLANE, SERVICE, STACK, Meaning, meaning
+from juneau.node.observe.counter_help import PLANE, SERVICE, STACK, CounterHelp, meaning
 
 _NO_THRESHOLD: Final = 1 << 30
 """A larger ssthresh is the initial one: there was no loss yet."""
@@ -251,7 +251,7 @@ def denials(
     emit_table(("VPC", "POD", "DIRECTION", "PEER", "PORT", "DROPPED", "AUDITED", "IDLE", "ISOLATED BY"), rows)
 
 
-_DropRow = tuple[str, str, str, int, Meaning]
+_DropRow = tuple[str, str, str, int, CounterHelp]
 
 
 def _plane_drops(found: dict[str, Any], everything: bool) -> Iterator[_DropRow]:

@@ -125,7 +125,7 @@ def node(
     from juneau.node.base.memory import no_collections
 
     with no_collections():
-        from juneau.node.base.parent_death import end_with
+        from juneau.node.base.parent_death import exit_with
         from juneau.node.cni.settings import CniSettings
         from juneau.packetplane.plane import PacketPlane
         from juneau.packetplane.types import PlaneSettings
@@ -152,7 +152,7 @@ def node(
     if cni and not cni_plugin.exists():
         fail(f"--cni-plugin {cni_plugin}: does not exist (in a clone of juneau: make -C cni)", USAGE)
     if parent:
-        end_with(parent)
+        exit_with(parent)
     logs.configure()
     if respawn:
         _respawn(api, kubeconfig)

@@ -39,7 +39,7 @@ PRIVATE: Final = tuple(
 """What the internet does not route, beside `SPECIAL`. It is closed unless a gateway or a proxy lists it."""
 
 
-class Owner(Enum):
+class AddressOwner(Enum):
     """Who has an address that is never reachable. The value completes "the address is …"."""
 
     SPECIAL = "a link-local, metadata, loopback or multicast address"
@@ -50,9 +50,9 @@ class Owner(Enum):
     POOL = f"in the endpoint pool of Vpc {DEFAULT_VPC}"
 
 
-class Never(NamedTuple):
+class BlockedCidr(NamedTuple):
     cidr: IPv4Network
-    owner: Owner
+    owner: AddressOwner
 
 
 def is_known(view: ClusterView) -> bool:
@@ -60,7 +60,7 @@ def is_known(view: ClusterView) -> bool:
     return view.synced and API_SERVER in view.services and DEFAULT_SUBNET in view.subnets
 
 
-def ranges(view: ClusterView) -> Iterator[Never]:
+def ranges(view: ClusterView) -> Iterator[BlockedCidr]:
     """Yield what no setting can allow, except the addresses of nodes. The ranges may overlap."""
     yield from _before_nodes(view)
     yield from _ranges(view)
@@ -80,35 +80,37 @@ def depends_on(item: object) -> bool:
     return isinstance(item, Machine)
 
 
-def owner_of(view: ClusterView, address: IPv4Address) -> Owner | None:
+def owner_of(view: ClusterView, address: IPv4Address) -> AddressOwner | None:
     """Return why no setting can allow the address, at a cost that does not grow with nodes."""
     if found := _first(_before_nodes(view), address):
         return found
-    return Owner.NODE if address in view.node_addresses else _first(_ranges(view), address)
+    return AddressOwner.NODE if address in view.node_addresses else _first(_ranges(view), address)
 
 
 def is_private(address: IPv4Address) -> bool:
     return any(address in cidr for cidr in PRIVATE)
 
 
-def _first(ranges: Iterator[Never], address: IPv4Address) -> Owner | None:
+def _first(ranges: Iterator[BlockedCidr], address: IPv4Address) -> AddressOwner | None:
     return next((owner for cidr, owner in ranges if address in cidr), None)
 
 
-def _before_nodes(view: ClusterView) -> Iterator[Never]:
-    yield from (Never(cidr, Owner.SPECIAL) for cidr in SPECIAL)
+def _before_nodes(view: ClusterView) -> Iterator[BlockedCidr]:
+    yield from (BlockedCidr(cidr, AddressOwner.SPECIAL) for cidr in SPECIAL)
     if (service := view.services.get(API_SERVER)) and service.cluster_ip:
-        yield Never(IPv4Network(service.cluster_ip), Owner.API)
+        yield BlockedCidr(IPv4Network(service.cluster_ip), AddressOwner.API)
     for found in view.slices_by_service.get(API_SERVER, {}).values():
-        yield from (Never(IPv4Network(each.ip), Owner.API) for each in found.addresses)
+        yield from (BlockedCidr(IPv4Network(each.ip), AddressOwner.API) for each in found.addresses)
 
 
-def _ranges(view: ClusterView) -> Iterator[Never]:
+def _ranges(view: ClusterView) -> Iterator[BlockedCidr]:
     if subnet := view.subnets.get(DEFAULT_SUBNET):
-        yield from (Never(cidr, Owner.PODS) for cidr in subnet.ranges)
+        yield from (BlockedCidr(cidr, AddressOwner.PODS) for cidr in subnet.ranges)
     if view.service_cidr:
-        yield Never(view.service_cidr, Owner.SERVICES)
+        yield BlockedCidr(view.service_cidr, AddressOwner.SERVICES)
     if table := view.route_tables.get(DEFAULT_VPC):
-        yield from (Never(route.dst, Owner.SERVICES) for route in table.routes if route.via == "service")
+        yield from (
+            BlockedCidr(route.dst, AddressOwner.SERVICES) for route in table.routes if route.via == "service"
+        )
     if vpc := view.vpcs.get(DEFAULT_VPC):  # every node routes it, and it leads into other tenants
-        yield from (Never(cidr, Owner.POOL) for cidr in vpc.endpoint_pool)
+        yield from (BlockedCidr(cidr, AddressOwner.POOL) for cidr in vpc.endpoint_pool)

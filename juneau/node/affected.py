@@ -28,7 +28,7 @@ def vpcs(view: ClusterView, versions: Iterable[Named]) -> set[Vpc]:
 
 
 def subnets(view: ClusterView, versions: Iterable[Named], uses: Iterable[str]) -> set[str]:
-    """Return the Subnets where services may start or stop. `uses`: from `Uses.changed`."""
+    """Return the Subnets where services may start or stop. `uses`: from `UsedVpcs.changed`."""
     found = {name for item in versions for name in _subnets(view, item)}
     return found.union(*(view.subnets_by_vpc.get(vpc, ()) for vpc in uses))
 
@@ -48,7 +48,7 @@ def tenant(view: ClusterView, item: Named | None) -> str:
     return f"namespace {namespace}" if vpc == DEFAULT_VPC and namespace else vpc
 
 
-class Uses:
+class UsedVpcs:
     """The VPCs that a node needs, if its view leaves out others."""
 
     def __init__(self, view: ClusterView) -> None:

@@ -25,7 +25,7 @@ from juneau.node.linux.conntrack_quota import ConntrackQuota
 from juneau.node.linux.host_link import HostLink
 from juneau.node.node import Node
 from juneau.node.observe.control_socket import ControlSocket
-from juneau.node.sync.follower import Follower
+from juneau.node.sync.reconciler import NodeReconciler
 from juneau.node.workers.settings import WorkerSettings
 from juneau.packetplane.plane import PacketPlane
 from juneau.packetplane.types import PlaneSettings
@@ -83,7 +83,7 @@ class Daemon:
         self._plane = plane
         self._control: ControlSocket | None = None
         self._cni: CniService | None = None
-        self._following: asyncio.Task[None] | None = None
+        self._reconciling: asyncio.Task[None] | None = None
         self._sweeping: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
@@ -99,7 +99,7 @@ class Daemon:
         self._sweeping = asyncio.create_task(quota.run(), name="sweep the conntrack table")
         workers = settings.workers or WorkerSettings(settings.control.parent)
         await self.node.workers.start(self._packages, workers)
-        self._follower = follower = Follower(
+        self._reconciler = reconciler = NodeReconciler(
             self._store,
             self.node,
             settings.name,
@@ -108,7 +108,7 @@ class Daemon:
             domain=settings.domain,
             tenancy=settings.tenancy,
         )
-        self._following = asyncio.create_task(follower.run(), name="follow the store")
+        self._reconciling = asyncio.create_task(reconciler.run(), name="follow the store")
         self._control = ControlSocket(self.node, progress=self.progress)
         await self._control.start(settings.control)
         if settings.metrics is not None:
@@ -119,7 +119,7 @@ class Daemon:
         if self._settings.cni is not None:
             mtu = self._settings.plane.mtu
             self._cni = CniService(
-                self._settings.cni, self._store, follower, node=self._settings.name, mtu=mtu
+                self._settings.cni, self._store, reconciler, node=self._settings.name, mtu=mtu
             )
             self._cni.start()
         log.info("node %s runs", self._settings.name)
@@ -127,34 +127,34 @@ class Daemon:
     @property
     def objects(self) -> Objects:
         """The node's copy of the store's objects."""
-        return self._follower.informer.objects
+        return self._reconciler.informer.objects
 
     def progress(self) -> dict[str, Any]:
         """Return how far the node has followed the store. Raises the error that ended this."""
-        if self._following is not None and self._following.done():
-            self._following.result()
-        found = self._follower.progress()
+        if self._reconciling is not None and self._reconciling.done():
+            self._reconciling.result()
+        found = self._reconciler.progress()
         parts = self.node, self.node.workers, self.node.feature(NodePorts)
         return found | {"idle": found["idle"] and all(part.is_idle for part in parts)}
 
     async def wake_clients(self) -> None:
         """Let Pods that wait for data from an earlier daemon find out that their connections are lost."""
-        await self._follower.wait_synced()
+        await self._reconciler.wait_synced()
         specs = [binding.spec for binding in self.node.registry.bindings()]
         await self.node.plane.wake_clients([spec for spec in specs if spec.addr.proto == Protocol.TCP])
 
     async def wait(self) -> None:
         """Wait until following the store or sweeping the conntrack table fails, which is a defect."""
-        assert self._following is not None  # after `start`
+        assert self._reconciling is not None  # after `start`
         assert self._sweeping is not None
-        done, _ = await asyncio.wait([self._following, self._sweeping], return_when=asyncio.FIRST_COMPLETED)
+        done, _ = await asyncio.wait([self._reconciling, self._sweeping], return_when=asyncio.FIRST_COMPLETED)
         done.pop().result()
 
     async def close(self, *, keep_kernel_state: bool) -> None:
         """Stop. `keep_kernel_state`: Pods can still reach each other until the next daemon takes over."""
         if self._cni is not None:
             await attempt("stop answering the CNI plugin", self._cni.stop())
-        for task in filter(None, (self._following, self._sweeping)):
+        for task in filter(None, (self._reconciling, self._sweeping)):
             task.cancel()
             await asyncio.wait([task])
         if self._control is not None:

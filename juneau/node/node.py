@@ -24,7 +24,7 @@ from juneau.node import affected
 from juneau.node.base import memory
 from juneau.node.base.tasks import HandoverLock, attempt, postponed, uninterrupted
 from juneau.node.features.base import Feature
-from juneau.node.features.writer import Writer
+from juneau.node.features.writer import MapWriter
 from juneau.node.linux import host_link
 from juneau.node.linux.host_link import HostLink
 from juneau.node.linux.host_network import HostNetwork, Repair
@@ -80,13 +80,13 @@ class Node:
             plane, self.registry, lambda: self.view, [service.name for service in services]
         )
         self._lock, self._syncing = HandoverLock(), asyncio.Lock()
-        inside = partial(_inside, host_netns) if host else None
-        self._writer = Writer(plane, self.registry, inside, self._lock.hand_over)
+        in_host_netns = partial(_in_host_netns, host_netns) if host else None
+        self._writer = MapWriter(plane, self.registry, in_host_netns, self._lock.hand_over)
         self._catching_up: dict[str, asyncio.Task[None]] = {}
         """By tenant."""
         self.events = self._writer.events
         self.features: Sequence[Feature[Any]] = self._writer.features
-        self._uses = affected.Uses(self.view)
+        self._uses = affected.UsedVpcs(self.view)
         self._host_network = HostNetwork(plane, host, host_netns)
         self.firewall_drops = self._host_network.drops
         plane.on_path_removed = self._path_removed
@@ -111,7 +111,7 @@ class Node:
         async with self._syncing, self._lock:
             is_repair = self.has_synced and view is self.view
             self.view = view
-            self._uses = affected.Uses(view)
+            self._uses = affected.UsedVpcs(view)
             failed: list[PlaneError] = []  # raised at the end: they must not stop the services of all VPCs
             for nic in list(view.all(Nic).values()):
                 view.remove(nic)
@@ -145,7 +145,7 @@ class Node:
             old = self.view.put(item)
             versions = [item] if old is None or old == item else [old, item]
             if old != item:
-                self._tell_services(versions)
+                self._notify_services(versions)
             try:
                 await self._program(versions, is_new=old != item)
             finally:
@@ -158,7 +158,7 @@ class Node:
         async with self._lock:
             old = self.view.remove(item)
             if old is not None:
-                self._tell_services([old])
+                self._notify_services([old])
                 if isinstance(old, Item):
                     self.workers.remove(old)
                 await self._program([old])
@@ -230,13 +230,13 @@ class Node:
         """Return False if a later change of the object has overtaken this one."""
         return self.view.all(type(item)).get(name_of(item)) == item
 
-    def _tell_services(self, versions: Sequence[Named]) -> None:
+    def _notify_services(self, versions: Sequence[Named]) -> None:
         """Notify services of a change. `versions`: the object before and after it, if there is one."""
         if vpcs := affected.vpcs(self.view, versions):
             self.host.view_changed(vpcs)
 
     async def _program(self, versions: Sequence[Named], *, is_new: bool = True) -> None:
-        """Update BPF maps and bindings after a change. `versions`: as in `_tell_services`."""
+        """Update BPF maps and bindings after a change. `versions`: as in `_notify_services`."""
         failed: list[PlaneError] = []  # raised at the end, after the steps that can still be done
         uses = self._uses.changed(versions)
         gone = await self._writer.write(self.view, versions, uses, failed, is_new=is_new)
@@ -321,7 +321,7 @@ class Node:
         await asyncio.to_thread(self.plane.close, keep_pins=keep_kernel_state)
 
 
-async def _inside(netns: Path | None, work: Callable[[], _T]) -> _T:
+async def _in_host_netns(netns: Path | None, work: Callable[[], _T]) -> _T:
     return await asyncio.to_thread(run_inside, netns, work)
 
 

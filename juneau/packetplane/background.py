@@ -7,12 +7,12 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Final
 
-TURN_S: Final = 0.0004
+SLICE_S: Final = 0.0004
 """A turn ends with the first step after this time. Steps should take half of it at most."""
 _POLL_S: Final = 0.25
 
 
-class Background:
+class BackgroundJob:
     def __init__(self, begin: Callable[[], Iterator[None] | None], share: float) -> None:
         """`begin` returns work as a generator, whose steps are short; None: there is nothing to do now.
 
@@ -24,7 +24,7 @@ class Background:
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
         self.stop()
-        self._timer = loop.call_later(_POLL_S, self._turn, loop)
+        self._timer = loop.call_later(_POLL_S, self._run_slice, loop)
 
     def stop(self) -> None:
         """Stop, also in the middle of the work. Idempotent."""
@@ -33,16 +33,16 @@ class Background:
             self._timer.cancel()
             self._timer = None
 
-    def _turn(self, loop: asyncio.AbstractEventLoop) -> None:
+    def _run_slice(self, loop: asyncio.AbstractEventLoop) -> None:
         started = time.thread_time()
         try:
             if self._work is None:
                 self._work = self._begin()
             if self._work is not None:
-                self._work = _advance(self._work, started + TURN_S)
+                self._work = _advance(self._work, started + SLICE_S)
         finally:  # also after an error, which the loop reports: the next turn begins something new
             pause = (time.thread_time() - started) / self._share if self._work else _POLL_S
-            self._timer = loop.call_later(pause, self._turn, loop)
+            self._timer = loop.call_later(pause, self._run_slice, loop)
 
 
 def _advance(work: Iterator[None], until: float) -> Iterator[None] | None:

@@ -22,7 +22,7 @@ from juneau.model.ids import Bound, ServiceSpec, Vip
 from juneau.netstack.observer import Observer
 from juneau.netstack.types import Endpoint, Link, TxPacket
 from juneau.packetplane import tc_filters, tunnel
-from juneau.packetplane.background import Background
+from juneau.packetplane.background import BackgroundJob
 from juneau.packetplane.bpf import abi, bpffs, loader
 from juneau.packetplane.flows import endpoint_clients, expiry, wakeup_segment
 from juneau.packetplane.flows.endpoint_clients import Wakeups
@@ -94,9 +94,9 @@ class PacketPlane:
         self._predictor = Predictor(self.maps.opened, program.compiled)
         self._wakeups = Wakeups(settings, self.counters, self._paths, self.send)
         self._background = (
-            Background(self._upkeep.begin, expiry.SHARE),
-            Background(self._policy_upkeep.begin, expiry.SHARE),
-            Background(self._wakeups.begin, endpoint_clients.SHARE),
+            BackgroundJob(self._upkeep.begin, expiry.SHARE),
+            BackgroundJob(self._policy_upkeep.begin, expiry.SHARE),
+            BackgroundJob(self._wakeups.begin, endpoint_clients.SHARE),
         )
         self._reader = TapReader(tap, self._dispatcher, settings, self.counters, self._use_tap)
         self._use_tap(tap)

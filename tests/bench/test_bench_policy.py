@@ -10,15 +10,15 @@ from juneau.control import manifests
 from juneau.control.api.conversion.network_policies import policy_of
 from juneau.control.api.resources import NetworkPolicy
 from juneau.model.ids import Protocol
-from juneau.model.netpol.semantics import Call, Direction, Member
+from juneau.model.netpol.semantics import Direction, PolicyFlow, PolicyPod
 from juneau.model.steps import finish
 
 
 def test_all_policies_differ_and_only_the_last_allows_the_measured_port():
     read = manifests.parse("\n---\n".join(map(json.dumps, objects(10))))
     policies = [policy_of(each.resource) for each in read if isinstance(each.resource, NetworkPolicy)]
-    pod = Member("with-10", IPv4Address("10.80.0.10"), {})
-    call = Call(pod.address, pod, Protocol.TCP, PORT, PORT)
+    pod = PolicyPod("with-10", IPv4Address("10.80.0.10"), {})
+    call = PolicyFlow(pod.address, pod, Protocol.TCP, PORT, PORT)
     for direction in Direction:
         assert len({tuple(finish(each.body.rules(direction))) for each in policies}) == 10
         assert [each.name for each in policies if each.allows(direction, pod, call, {})] == ["p10"]

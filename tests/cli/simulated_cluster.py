@@ -35,7 +35,7 @@ from juneau.model.addressing import InstalledService
 from juneau.node.node import Node
 from juneau.node.observe.trace import Untraceable, trace
 from juneau.node.sync import views
-from juneau.node.sync.watch_scope import Need, Scope
+from juneau.node.sync.watch_scope import WatchGroup, WatchScope
 from juneau.packetplane import Nic, PlaneSettings
 from juneau.packetplane.plane import PacketPlane
 from juneau.services.dns.service import DnsService
@@ -217,7 +217,7 @@ class SimulatedCluster(Cluster):
     async def _watched(self, node: str) -> Objects:
         """A node knows its own Pods, and the interfaces of some Vpcs."""
         objects, everything = Objects(), self.store.objects
-        scope = Scope(objects, node, carries_default=False)
+        scope = WatchScope(objects, node, carries_default=False)
         for each in (each for kind in views.KINDS for each in everything.all(kind)):
             is_foreign = isinstance(each, res.Pod) and each.spec.node_name != node
             if not is_foreign and not isinstance(each, res.NetworkInterface):
@@ -225,7 +225,7 @@ class SimulatedCluster(Cluster):
                 scope.on_change(None, each)
         needs = await scope.all_needs()
         for each in everything.all(res.NetworkInterface):
-            if Need(everything.get(res.Subnet, each.spec.subnet).spec.vpc) in needs:
+            if WatchGroup(everything.get(res.Subnet, each.spec.subnet).spec.vpc) in needs:
                 objects.put(each)
         return objects
 

@@ -45,7 +45,7 @@ class FakeNode:
         self.records = folder / "records"
         self.records.mkdir()
         self.settings = CniSettings(
-            folder, folder, program, socket=folder / "socket", records=self.records, patience_s=60
+            folder, folder, program, socket=folder / "socket", records=self.records, timeout_s=60
         )
         self.requests: list[dict[str, Any]] = []
         self.namespaces: list[int] = []

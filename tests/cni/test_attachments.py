@@ -27,7 +27,7 @@ from juneau.node.cni.records import Records
 from juneau.node.linux import veth
 from juneau.node.linux.veth import PodLink
 from juneau.node.node import Node
-from juneau.node.sync.follower import Follower
+from juneau.node.sync.reconciler import NodeReconciler
 
 HERE = "here"
 
@@ -58,15 +58,15 @@ class Interfaces:
         return [(7, name) for name in self.names]
 
 
-class World:
+class AttachmentHarness:
     def __init__(self, interfaces: Interfaces, folder: Path) -> None:
         self.interfaces = interfaces
         self.installation = Installation()
         self.store = EmbeddedStore(Admission(self.installation))
         self.node = Node(cast(Any, NoPlane()), [])
-        self.follower = Follower(self.store, self.node, HERE)
+        self.follower = NodeReconciler(self.store, self.node, HERE)
         self.attachments = Attachments(
-            self.store, self.follower, HERE, Records(folder), mtu=1450, patience_s=60
+            self.store, self.follower, HERE, Records(folder), mtu=1450, timeout_s=60
         )
 
     async def apply(self, *documents: str) -> None:
@@ -86,13 +86,13 @@ class World:
 
 
 @pytest.fixture
-async def world(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> AsyncIterator[World]:
+async def world(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> AsyncIterator[AttachmentHarness]:
     interfaces = Interfaces()
     monkeypatch.setattr(veth, "make", interfaces.make)
     monkeypatch.setattr(veth, "remove", interfaces.remove)
     monkeypatch.setattr(socket, "if_nametoindex", interfaces.index)
     monkeypatch.setattr(socket, "if_nameindex", interfaces.all)
-    world = World(interfaces, tmp_path)
+    world = AttachmentHarness(interfaces, tmp_path)
     await bootstrap(world.store, world.installation)
     controllers = Manager(world.store, CONTROLLERS, world.installation)
     tasks = [asyncio.create_task(world.follower.run()), asyncio.create_task(controllers.run())]
@@ -106,7 +106,7 @@ async def world(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> AsyncIterato
     await world.node.close()
 
 
-async def test_a_pod_starts_while_leftovers_are_removed(world: World):
+async def test_a_pod_starts_while_leftovers_are_removed(world: AttachmentHarness):
     world.interfaces.names.add("jclost")
     world.interfaces.may_remove.clear()
     repairing = asyncio.create_task(world.attachments.repair())
@@ -119,7 +119,7 @@ async def test_a_pod_starts_while_leftovers_are_removed(world: World):
 
 
 async def test_a_pod_stays_connected_if_a_list_lacks_its_interface(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    world: AttachmentHarness, monkeypatch: pytest.MonkeyPatch
 ):
     await world.start("a")
     monkeypatch.setattr(socket, "if_nameindex", list)
@@ -135,7 +135,7 @@ def is_refused(interface: res.NetworkInterface) -> bool:
     return bool(interface.status.address) and not interface.status.is_true("Ready")
 
 
-async def test_a_pod_of_another_network_can_start_again_in_its_subnet(world: World):
+async def test_a_pod_of_another_network_can_start_again_in_its_subnet(world: AttachmentHarness):
     """For example after the node has started again."""
     found = await world.store.get(res.Pod, "a", "default")
     elsewhere = found.model_copy(update={"status": res.PodStatus(pod_ip="10.244.0.9")})

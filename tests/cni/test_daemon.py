@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cni_world import NODE, CniWorld, cni_world
+from cni_harness import NODE, CniHarness, cni_harness
 from fake_node import FakeNode
 from manifest_text import pod, subnet, vpc
 from waiting import until
@@ -30,7 +30,7 @@ def exists(container: str) -> bool:
     return Path(f"/sys/class/net/{host_ifname(container)}").exists()
 
 
-async def start(world: CniWorld, container: str, name: str) -> str:
+async def start(world: CniHarness, container: str, name: str) -> str:
     """Connect a Pod. Return its address."""
     await world.sandbox(container)
     result = await world.call("ADD", container, name)
@@ -38,17 +38,17 @@ async def start(world: CniWorld, container: str, name: str) -> str:
     return str(result["ips"][0]["address"]).partition("/")[0]
 
 
-def with_address(world: CniWorld) -> list[str]:
+def with_address(world: CniHarness) -> list[str]:
     found = (interface.status.address for interface in world.store.objects.all(res.NetworkInterface))
     return [address for address in found if address]
 
 
-async def pings(world: CniWorld, container: str, address: str) -> bool:
+async def pings(world: CniHarness, container: str, address: str) -> bool:
     return (await world.inside(container, "ping", "-c1", "-W30", address)).returncode == 0
 
 
 async def test_pods_of_a_subnet(node: FakeNode):
-    async with cni_world(node) as world:
+    async with cni_harness(node) as world:
         await world.apply(*BLUE, pod("a", "blue", "10.80.0.10"), pod("b", "blue"))
         await world.sandbox("a1")
         result = await world.call("ADD", "a1", "a")
@@ -68,7 +68,7 @@ async def test_pods_of_a_subnet(node: FakeNode):
 
 
 async def test_a_late_end_of_an_old_sandbox_does_not_affect_the_new_one(node: FakeNode):
-    async with cni_world(node) as world:
+    async with cni_harness(node) as world:
         await world.apply(*BLUE, pod("a", "blue"), pod("b", "blue"))
         other = await start(world, "b1", "b")
         address = await start(world, "a1", "a")
@@ -80,7 +80,7 @@ async def test_a_late_end_of_an_old_sandbox_does_not_affect_the_new_one(node: Fa
 
 
 async def test_a_pod_waits_for_its_address(node: FakeNode):
-    async with cni_world(node) as world:
+    async with cni_harness(node) as world:
         await world.apply(*BLUE, pod("first", "blue"))
         await until(
             lambda: any(each.status.address for each in world.store.objects.all(res.NetworkInterface))
@@ -97,13 +97,13 @@ async def test_a_pod_waits_for_its_address(node: FakeNode):
 
 async def test_a_pod_without_an_address(node: FakeNode):
     """The runtime tries again later, and people see the reason in the Pod's events."""
-    async with cni_world(node, patience_s=1) as world:
+    async with cni_harness(node, timeout_s=1) as world:
         await world.apply(vpc("blue"), subnet("blue", "blue", "10.80.0.0/28"))
         await world.apply(*(pod(f"p{number}", "blue") for number in range(11)))
         await until(lambda: len(with_address(world)) == 11)
         await world.apply(pod("a", "blue"))
         await world.sandbox("a1")
-        known = world.daemon._follower.informer.objects
+        known = world.daemon._reconciler.informer.objects
         await until(lambda: "all 11" in repr(known.get(res.NetworkInterface, "a.eth0", "default")))
         error = await world.call("ADD", "a1", "a")
         assert error["code"] == 11
@@ -117,7 +117,7 @@ async def test_a_pod_without_an_address(node: FakeNode):
 
 
 async def test_what_vpcs_do_not_support(node: FakeNode):
-    async with cni_world(node) as world:
+    async with cni_harness(node) as world:
         await world.apply(*BLUE, pod("a", "blue"))
         await world.sandbox("a1")
         error = await world.call("ADD", "a1", "a", ports=[80])
@@ -126,7 +126,7 @@ async def test_what_vpcs_do_not_support(node: FakeNode):
 
 
 async def test_a_failed_attempt_leaves_nothing(node: FakeNode):
-    async with cni_world(node) as world:
+    async with cni_harness(node) as world:
         await world.apply(*BLUE, pod("a", "blue"))
         await world.sandbox("a1")
         await world.inside("a1", "ip", "link", "add", "eth0", "type", "veth", "peer", "name", "other")
@@ -139,7 +139,7 @@ async def test_a_failed_attempt_leaves_nothing(node: FakeNode):
 
 async def test_a_restart_of_the_daemon(node: FakeNode):
     """Pods stay connected. What ended meanwhile is removed."""
-    async with cni_world(node) as world:
+    async with cni_harness(node) as world:
         await world.apply(*BLUE, *(pod(name, "blue") for name in "abc"))
         address = await start(world, "a1", "a")
         await start(world, "b1", "b")
@@ -160,7 +160,7 @@ async def test_a_daemon_that_does_not_know_the_cluster_removes_nothing(
 ):
     """It starts while the API server answers only in part."""
     monkeypatch.setattr(attachments, "_REPAIR_S", 0.05)
-    async with cni_world(node) as world:
+    async with cni_harness(node) as world:
         await world.apply(*BLUE, *(pod(name, "blue") for name in "abc"))
         address = await start(world, "a1", "a")
         await start(world, "b1", "b")
@@ -179,7 +179,7 @@ async def test_a_daemon_that_does_not_know_the_cluster_removes_nothing(
 
 
 async def test_what_others_broke_is_repaired(node: FakeNode):
-    async with cni_world(node) as world:
+    async with cni_harness(node) as world:
         await world.apply(*BLUE, pod("a", "blue"), pod("b", "blue"))
         address = await start(world, "a1", "a")
         await start(world, "b1", "b")
@@ -196,7 +196,7 @@ async def test_what_others_broke_is_repaired(node: FakeNode):
 
 
 async def test_uninstall(node: FakeNode):
-    async with cni_world(node) as world:
+    async with cni_harness(node) as world:
         await world.apply(*BLUE, pod("a", "blue"))
         await start(world, "a1", "a")
         uninstall = partial(remove, world.settings.plane, world.settings.cni, world.settings.control)

@@ -10,7 +10,7 @@ from typing import Any
 
 import aiohttp
 import pytest
-from cni_world import CniWorld, cni_world
+from cni_harness import CniHarness, cni_harness
 from fake_node import FakeNode
 from ports import reserved_port
 from waiting import until
@@ -25,20 +25,20 @@ pytestmark = [pytest.mark.root, pytest.mark.parametrize("program", ["static"], i
 OK = "200 ok\n"
 
 
-async def restart(world: CniWorld) -> None:
+async def restart(world: CniHarness) -> None:
     await world.stop()
     with reserved_port() as port:
         world.settings = replace(world.settings, metrics=("127.0.0.1", port))
         await world.start()
 
 
-async def probe(world: CniWorld, path: str) -> str:
+async def probe(world: CniHarness, path: str) -> str:
     assert world.settings.metrics is not None
     async with aiohttp.request("GET", f"http://127.0.0.1:{world.settings.metrics[1]}/{path}") as answer:
         return f"{answer.status} {await answer.text()}"
 
 
-async def becomes(world: CniWorld, path: str, begin: str) -> None:
+async def becomes(world: CniHarness, path: str, begin: str) -> None:
     async def begins() -> bool:
         return (await probe(world, path)).startswith(begin)
 
@@ -57,7 +57,7 @@ async def test_only_the_first_contact_with_the_api_server_counts(
     async def watch(*_: Any, **__: Any) -> AsyncIterator[None]:
         yield await away()
 
-    async with cni_world(node) as world:
+    async with cni_harness(node) as world:
         await world.stop_controllers()
         monkeypatch.setattr(world.store, "watch", watch)
         with monkeypatch.context() as first:
@@ -77,7 +77,7 @@ async def test_what_fails_is_named(node: FakeNode, monkeypatch: pytest.MonkeyPat
         raise PlaneError("open tap: refused")
 
     monkeypatch.setattr(health, "_TICK_S", 0.3)
-    async with cni_world(node) as world:
+    async with cni_harness(node) as world:
         with monkeypatch.context() as broken:
             broken.setattr(tc_filters, "attach", lambda _, nics, __: dict.fromkeys(nics, "refused"))
             await restart(world)

@@ -20,7 +20,7 @@ from juneau.control.api import resources as res
 from juneau.control.api.watch_selectors import VPC_LABEL, Selector
 from juneau.control.store.interface import Refused
 from juneau.node.node import Node
-from juneau.node.sync import follower
+from juneau.node.sync import reconciler
 
 HERE, THERE = 0, 1
 
@@ -34,7 +34,7 @@ class Watcher:
         self.may_list = asyncio.Event()
         self.may_list.set()
         self.node = Node(new_plane(maps), [])
-        self.follower = follower.Follower(self, self.node, world.node_name(HERE), only_used=True)
+        self.follower = reconciler.NodeReconciler(self, self.node, world.node_name(HERE), only_used=True)
 
     async def list(self, kind: Any, selector: Selector) -> Any:
         await self.may_list.wait()
@@ -89,7 +89,7 @@ def web(name: str, number: int, **annotations: str) -> str:
 
 
 async def test_the_first_pod_of_a_vpc_brings_the_others_and_the_last_takes_them(cluster, monkeypatch):
-    monkeypatch.setattr(follower, "_REPAIR_S", 0.1)
+    monkeypatch.setattr(reconciler, "_REPAIR_S", 0.1)
     await cluster.apply(web("blue", 10, vpc="blue"), web("green", 11, vpc="green"))
     await cluster.apply(*(slice_of(cluster, name, name) for name in ("blue", "green")))
     async with watching(cluster) as node:
@@ -141,7 +141,7 @@ def watched(node: Watcher) -> int:
 
 
 async def test_source_addresses_of_other_nodes_are_watched_only_for_vpcs_with_pods_here(cluster, monkeypatch):
-    monkeypatch.setattr(follower, "_REPAIR_S", 0.1)
+    monkeypatch.setattr(reconciler, "_REPAIR_S", 0.1)
     await cluster.apply(provider("green"))
     async with watching(cluster) as node:
         assert sources(node) == {("green", HERE)}
@@ -184,7 +184,7 @@ async def test_source_addresses_of_an_earlier_version_get_the_label_without_a_ga
 
 
 async def test_a_deleted_source_address_of_an_earlier_version_leaves_the_view(cluster, monkeypatch):
-    monkeypatch.setattr(follower, "_RELABEL_S", 0.01)
+    monkeypatch.setattr(reconciler, "_RELABEL_S", 0.01)
     await cluster.apply(provider("green"))
     await cluster.stop()
     for each in cluster.objects.all(res.ServiceNATAttachment):
@@ -214,7 +214,7 @@ async def test_a_pod_of_an_unwatched_vpc_is_never_taken_for_an_ordinary_backend(
 
 async def test_a_vpc_stays_while_the_maps_have_a_version_that_needs_it(cluster, monkeypatch):
     """Otherwise its Pod becomes an ordinary backend while the next version waits."""
-    monkeypatch.setattr(follower, "_REPAIR_S", 0.01)
+    monkeypatch.setattr(reconciler, "_REPAIR_S", 0.01)
     await cluster.apply(vpc("red"), subnet("red", "red", "10.82.0.0/24"), world.pod("red", "red", THERE))
     await cluster.apply(web("web", 10), endpoint("e", "blue"))
     await cluster.apply(slice_of(cluster, "web", "green"))

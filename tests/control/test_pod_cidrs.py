@@ -60,7 +60,7 @@ def closed(cluster: Cluster, *addresses: str) -> list[bool]:
     """Return whether a node keeps gateways and the proxy away from each address."""
     view = views.view(cluster.objects)
     found = [
-        external_addresses.owner_of(view, IPv4Address(each)) == external_addresses.Owner.PODS
+        external_addresses.owner_of(view, IPv4Address(each)) == external_addresses.AddressOwner.PODS
         for each in addresses
     ]
     assert found == [IPv4Address(each) in view.vpc_addresses for each in addresses]

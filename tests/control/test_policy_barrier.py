@@ -23,7 +23,7 @@ from juneau.control.store.interface import Unavailable
 from juneau.model.netpol.semantics import Direction
 from juneau.node.features.policies import Policies
 from juneau.node.node import Node
-from juneau.node.sync.follower import Follower
+from juneau.node.sync.reconciler import NodeReconciler
 
 KEY = res.Key("NetworkEndpoint", "new.eth0", "default")
 DENY = """
@@ -82,7 +82,7 @@ class Link:
 class Scene:
     def __init__(self, cluster: Cluster, link: Link, node: Node) -> None:
         self.cluster, self.link, self.node = cluster, link, node
-        self.follower = Follower(link, node, world.node_name(0), only_used=True)
+        self.follower = NodeReconciler(link, node, world.node_name(0), only_used=True)
         self.isolated: list[int] = []
         """How many Pods were isolated when an interface was connected."""
         put_nic = node.plane.put_nic

@@ -25,7 +25,7 @@ from juneau.control.store.interface import StoreError
 from juneau.node.cni.install import CONFIGURATION
 from juneau.node.cni.settings import CniSettings
 from juneau.node.cni.startup_taint import admit_pods
-from juneau.node.process.run import check_rights
+from juneau.node.process.run import check_permissions
 from juneau.node.sync import views, watch_scope
 
 pytestmark = pytest.mark.api
@@ -107,7 +107,7 @@ async def test_a_node_writes_only_its_own_endpoints(installed: Installed):
         assert allowed or "a node may only write its own NetworkEndpoints" in done.stdout
         with nullcontext() if allowed else pytest.raises(StoreError, match="only write its own"):
             async with ClusterConnection(kubeconfig) as connection:
-                await check_rights(connection, node)
+                await check_permissions(connection, node)
     done = plane.kubectl("delete", "networkendpoint", "p.eth0", kubeconfig=kubeconfig, check=False)
     assert "a node may only change its own NetworkEndpoints" in done.stdout
     plane.kubectl("delete", "networkendpoint/p.eth0", "node/n1")

@@ -28,7 +28,7 @@ from juneau.control.store.embedded import EmbeddedStore
 from juneau.lab.kube.core_kinds import LabAdmission
 from juneau.model.ids import Protocol
 from juneau.node.node import Node
-from juneau.node.sync.follower import Follower
+from juneau.node.sync.reconciler import NodeReconciler
 from juneau.services.datagrams import PacketRequest, Responder
 from juneau.services.dns.service import DnsService
 
@@ -92,7 +92,7 @@ async def test_from_a_service_in_yaml_to_the_answer_for_its_name(tmp_path: Path)
     installation = Installation([service.claim])
     store = EmbeddedStore(LabAdmission(installation))
     await bootstrap(store, installation)
-    manager, follower = Manager(store, CONTROLLERS, installation), Follower(store, node, "here")
+    manager, follower = Manager(store, CONTROLLERS, installation), NodeReconciler(store, node, "here")
     running = [asyncio.create_task(each.run()) for each in (manager, follower)]
     await until(lambda: bool(follower.progress()["idle"]))
     with recorded() as order:

@@ -50,7 +50,7 @@ pytestmark = pytest.mark.root
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EndpointLab]:
     """The node never compares its maps, which could undo `damage` before the test has looked."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("juneau.node.sync.follower._REPAIR_S", 86_400)
+        patch.setattr("juneau.node.sync.reconciler._REPAIR_S", 86_400)
         with EndpointLab(tmp_path_factory.mktemp("lab"), *BASE, has_process=False).running() as lab:
             for name in CALLERS:
                 wait_until(lambda name=name: lab.ask(name, pod_ip(lab, name), 8080) == "answered")

@@ -10,10 +10,18 @@ from hypothesis import strategies as st
 from juneau.control.api.conversion.network_policies import policy_of
 from juneau.control.api.resources import NetworkPolicy
 from juneau.model.ids import Protocol
-from juneau.model.netpol.peer_classes import place_of
-from juneau.model.netpol.policy_parts import Layer, Part
+from juneau.model.netpol.peer_classes import peer_key_of
+from juneau.model.netpol.policy_parts import Layer, PolicyPart
 from juneau.model.netpol.rule_sets import RuleSets
-from juneau.model.netpol.semantics import NAME_LABEL, Call, Direction, Member, PortName, Selector, dns_server
+from juneau.model.netpol.semantics import (
+    NAME_LABEL,
+    Direction,
+    PolicyFlow,
+    PolicyPod,
+    PortName,
+    Selector,
+    dns_server,
+)
 from juneau.model.steps import finish
 
 TCP, UDP, ICMP = Protocol.TCP, Protocol.UDP, Protocol.ICMP
@@ -66,10 +74,12 @@ class Node:
         self.write()
 
     def pod(self, number, namespace="shop", http=0, *, here=True, **labels):
-        self.put(number, Member(namespace, address(number), labels, ((HTTP, http),) * bool(http)), here=here)
+        self.put(
+            number, PolicyPod(namespace, address(number), labels, ((HTTP, http),) * bool(http)), here=here
+        )
 
     def put(self, number, member, *, here=True):
-        self.model.set_peer(place_of(SUBNET, address(number)), VPC, member)
+        self.model.set_peer(peer_key_of(SUBNET, address(number)), VPC, member)
         self.model.set_guarded(number, VPC, member if here else None)
         self.write()
 
@@ -79,7 +89,7 @@ class Node:
 
     def allows(self, number, direction, peer, port, protocol=TCP, subnet=SUBNET):
         def at(layer, *numbers):
-            return self.written.get(Part(layer, VPC, numbers))
+            return self.written.get(PolicyPart(layer, VPC, numbers))
 
         rule_set = (at(Layer.GUARD, number) or {}).get(direction)
         if rule_set is None:
@@ -87,7 +97,7 @@ class Node:
         prefixes, bits = at(Layer.ADDRESSES, rule_set) or {}, int(address(peer))
         keys = (bits >> 32 - length << 40 - length | length for length in range(32, -1, -1))
         by_address = next(filter(None, map(prefixes.get, keys)), None) if prefixes else None
-        by_class = at(Layer.GRANTS, rule_set, at(Layer.CLASS, place_of(subnet, address(peer))))
+        by_class = at(Layer.GRANTS, rule_set, at(Layer.CLASS, peer_key_of(subnet, address(peer))))
         return any(ports.has(protocol, port) for ports in (by_address, by_class) if ports)
 
 
@@ -171,8 +181,8 @@ def test_a_selector_does_not_match_the_same_address_in_another_subnet(node):
 
 
 def test_unknown_labels_match_only_the_empty_selector(node):
-    node.put(DB, Member("shop", address(DB)), here=False)
-    node.put(STRANGER, Member("unknown", address(STRANGER), {}), here=False)
+    node.put(DB, PolicyPod("shop", address(DB)), here=False)
+    node.put(STRANGER, PolicyPod("unknown", address(STRANGER), {}), here=False)
     unlike = "{matchExpressions: [{key: team, operator: DoesNotExist}]}"
     node.policy(f"{{ingress: [{{from: [{{podSelector: {unlike}}}]}}]}}")
     assert peers(node, IN) == set()
@@ -206,7 +216,7 @@ def test_a_change_costs_the_same_beside_many_other_tenants(node, change, monkeyp
         for name in ("shop", "other"):
             crowded.namespace(name, **node.model.labels_of(name))
         for number in (WEB, DB, OTHER_WEB):
-            crowded.put(number, node.model.peer(place_of(SUBNET, address(number))))
+            crowded.put(number, node.model.peer(peer_key_of(SUBNET, address(number))))
         crowded.policy(spec)
         crowded.policy(spec, namespace="other")  # the last policy of a Vpc would also take its classes along
         for tenant in range(tenants):
@@ -278,9 +288,9 @@ CALLS = [
 
 
 def by_the_policies(model, number, direction, peer, port):
-    pod, other = model.guarded(number), model.peer(place_of(SUBNET, address(peer)))
+    pod, other = model.guarded(number), model.peer(peer_key_of(SUBNET, address(peer)))
     is_open = not pod or not model.isolating(pod, direction)
-    return is_open or model.allowing(pod, direction, Call(address(peer), other, TCP, port, port))
+    return is_open or model.allowing(pod, direction, PolicyFlow(address(peer), other, TCP, port, port))
 
 
 @settings(max_examples=40, deadline=None)

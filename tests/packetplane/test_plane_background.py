@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from juneau.packetplane.background import TURN_S, Background
+from juneau.packetplane.background import SLICE_S, BackgroundJob
 
-STEP_S = TURN_S / 4
+STEP_S = SLICE_S / 4
 
 
 @dataclass
@@ -49,12 +49,12 @@ def test_turns_are_short_and_take_their_share_of_the_time(loop: FakeLoop) -> Non
             loop.now += STEP_S
             yield
 
-    background = Background(work, share=0.02)
+    background = BackgroundJob(work, share=0.02)
     background.start(loop)  # type: ignore[arg-type]
     loop.turn()
     started = loop.now
     turns = [loop.turn() for _ in range(100)]
-    assert max(turns) <= TURN_S + STEP_S
+    assert max(turns) <= SLICE_S + STEP_S
     assert sum(turns) / (loop.now - started) == pytest.approx(0.02, rel=0.05)
 
 
@@ -66,7 +66,7 @@ def test_an_error_does_not_end_it(loop: FakeLoop) -> None:
         if error := next(results):
             raise error
 
-    background = Background(begin, share=0.1)
+    background = BackgroundJob(begin, share=0.1)
     background.start(loop)  # type: ignore[arg-type]
     loop.turn()
     with pytest.raises(OSError, match="no such map"):

@@ -10,29 +10,36 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping
 from typing import Final, TypeAlias
 
-from juneau.model.netpol.peer_classes import Classes, Group, LabelsOf, Moves, Peers, Questions
+from juneau.model.netpol.peer_classes import (
+    ClassChanges,
+    LabelsOf,
+    PeerClasses,
+    PeerGroup,
+    PeerIndex,
+    PeerSelectorIndex,
+)
 from juneau.model.netpol.policy_parts import (
     COMPARISONS,
     NAMESPACE_ENTRIES,
     REMOTE_ENTRIES,
     VPC_ENTRIES,
     VPC_SELECTORS,
-    Changes,
     Layer,
-    Part,
+    PolicyChanges,
+    PolicyPart,
     RuleSet,
 )
-from juneau.model.netpol.port_sets import PortSet, Unions, pack, port_set
-from juneau.model.netpol.semantics import Member, Pods
+from juneau.model.netpol.port_sets import PortSet, UnionCache, pack, port_set
+from juneau.model.netpol.semantics import PeerSelector, PolicyPod
 from juneau.model.steps import Budget, OverQuota, Steps, largest_beyond
 
-_Account: TypeAlias = tuple[Group, str]
+_Account: TypeAlias = tuple[PeerGroup, str]
 """Stands for what the rule sets of a namespace grant to the classes of a Group."""
 TOO_MANY_ENTRIES: Final = f"more than {NAMESPACE_ENTRIES} map entries"
 
 
 class _Scope:
-    def __init__(self, group: Group, classes: Classes, *, is_own: bool) -> None:
+    def __init__(self, group: PeerGroup, classes: PeerClasses, *, is_own: bool) -> None:
         self.group, self.classes = group, classes
         self.remote = None if is_own else group
         self.granted: dict[int, dict[int, PortSet]] = {}
@@ -47,14 +54,14 @@ class ClassGrants:
     """After `link` and `unlink`, run `classify`, `count` and `grant`."""
 
     def __init__(self, vpc: str, labels_of: LabelsOf) -> None:
-        self._vpc, self._own, self._labels_of = vpc, Group(vpc), labels_of
-        self.askers: dict[int, set[RuleSet]] = {}
-        """By `Pods.number`."""
-        self._questions = Questions()
+        self._vpc, self._own, self._labels_of = vpc, PeerGroup(vpc), labels_of
+        self.users_by_selector: dict[int, set[RuleSet]] = {}
+        """By `PeerSelector.number`."""
+        self._selectors = PeerSelectorIndex()
         """One without askers still tells classes apart for a while, so that fewer classes change."""
-        self._fresh: list[Pods] = []
+        self._fresh: list[PeerSelector] = []
         self._changed: set[RuleSet] = set()
-        self._scopes: dict[Group, _Scope] = {}
+        self._scopes: dict[PeerGroup, _Scope] = {}
         self._needed: Counter[_Account] = Counter()
         self._recount: set[_Account] = set()
         self._own_loads: dict[_Account, int] = {}
@@ -66,26 +73,26 @@ class ClassGrants:
 
     # Results
 
-    def granted(self, part: Part) -> PortSet | None:
+    def granted(self, part: PolicyPart) -> PortSet | None:
         scope = self._scopes.get(part.remote or self._own)
         return scope.granted.get(part.id[0], {}).get(part.id[1]) if scope else None
 
-    def class_at(self, part: Part) -> int:
+    def class_at(self, part: PolicyPart) -> int:
         scope = self._scopes.get(part.remote or self._own)
         return scope.classes.at.get(part.id[0], 0) if scope else 0
 
-    def example(self, number: int) -> Member | None:
+    def example(self, number: int) -> PolicyPod | None:
         return next(filter(None, (each.classes.example(number) for each in self._scopes.values())), None)
 
-    def parts(self) -> Iterator[Part]:
+    def parts(self) -> Iterator[PolicyPart]:
         for scope in self._scopes.values():
             yield from self._parts(scope)
 
-    def own_parts(self, number: int) -> Iterator[Part]:
+    def own_parts(self, number: int) -> Iterator[PolicyPart]:
         """Yield those of a rule set for the Vpc's own Pods."""
         own = self._scopes.get(self._own)
         for each in own.granted.get(number, ()) if own else ():
-            yield Part(Layer.GRANTS, self._vpc, (number, each))
+            yield PolicyPart(Layer.GRANTS, self._vpc, (number, each))
 
     def refusal(self, found: RuleSet, *, remote: bool) -> str:
         """Return what a rule set needs beyond a quota, for own Pods or for others. It names no other Vpc."""
@@ -111,15 +118,15 @@ class ClassGrants:
     def link(self, found: RuleSet) -> Steps[None]:
         """Raises OverQuota."""
         asked = found.grants.pods
-        if len(self.askers) + len(asked.keys() - self.askers.keys()) > VPC_SELECTORS:
+        if len(self.users_by_selector) + len(asked.keys() - self.users_by_selector.keys()) > VPC_SELECTORS:
             raise OverQuota(
                 f"with the other policies in Vpc {self._vpc}, more than {VPC_SELECTORS} selectors"
             )
         self._changed.add(found)
         for number, (pods, _) in asked.items():
-            self.askers.setdefault(number, set()).add(found)
-            if number not in self._questions.all:
-                self._questions.add(pods)
+            self.users_by_selector.setdefault(number, set()).add(found)
+            if number not in self._selectors.all:
+                self._selectors.add(pods)
                 self._fresh.append(pods)
             yield
 
@@ -127,15 +134,15 @@ class ClassGrants:
         """The caller then empties or replaces its grants."""
         self._changed.add(found)
         for number in found.grants.pods:
-            self.askers[number].remove(found)
-            if not self.askers[number]:
-                del self.askers[number]
+            self.users_by_selector[number].remove(found)
+            if not self.users_by_selector[number]:
+                del self.users_by_selector[number]
             yield
 
     def relabel(self, name: str, old: Mapping[str, str] | None, new: Mapping[str, str] | None) -> Steps[bool]:
         """The labels of a namespace have changed. Return whether classes may change."""
         concerned = [each.classes for each in self._scopes.values() if name in each.classes.peers.namespaces]
-        for pods in self._questions.by_namespace.get("", ()) if concerned else ():
+        for pods in self._selectors.by_namespace.get("", ()) if concerned else ():
             if pods.covers(name, old) != pods.covers(name, new):
                 for classes in concerned:
                     classes.outdated |= classes.peers.namespaces[name]
@@ -143,7 +150,7 @@ class ClassGrants:
             yield
         return False
 
-    def watch(self, groups: Mapping[Group, Peers], changes: Changes) -> Steps[None]:
+    def watch(self, groups: Mapping[PeerGroup, PeerIndex], changes: PolicyChanges) -> Steps[None]:
         """Classify the Pods of these groups from now on."""
         for group in self._scopes.keys() - groups.keys():
             scope = self._scopes.pop(group)
@@ -154,7 +161,7 @@ class ClassGrants:
             for found in list(scope.counted):
                 self._charge(scope, found, 0)
         for group in groups.keys() - self._scopes.keys():
-            classes = groups[group].watchers[self._vpc] = Classes(groups[group], self._labels_of)
+            classes = groups[group].watchers[self._vpc] = PeerClasses(groups[group], self._labels_of)
             self._scopes[group] = _Scope(group, classes, is_own=group == self._own)
 
     def classify(self, *, retry: bool, forget: bool) -> Steps[bool]:
@@ -162,15 +169,15 @@ class ClassGrants:
 
         `retry`: also in groups that were over quota. `forget`: the questions without askers.
         """
-        unused = len(self._questions.all) - len(self.askers)
-        if unused and (forget or unused > VPC_SELECTORS or not self.askers):
+        unused = len(self._selectors.all) - len(self.users_by_selector)
+        if unused and (forget or unused > VPC_SELECTORS or not self.users_by_selector):
             yield from self._forget()
         for scope in self._scopes.values() if retry else ():
             scope.classes.is_new |= scope.classes.is_closed
-        if not (yield from self._update()) and len(self._questions.all) > len(self.askers):
+        if not (yield from self._update()) and len(self._selectors.all) > len(self.users_by_selector):
             yield from self._forget()
             yield from self._update()
-        return any(scope.classes.moves.places for scope in self._scopes.values())
+        return any(scope.classes.moves.peer_keys for scope in self._scopes.values())
 
     def count(self, address_entries: Mapping[str, int], namespaces: Collection[str]) -> Steps[bool]:
         """Decide what fits, before any entry is made. Return whether something no longer does.
@@ -179,47 +186,49 @@ class ClassGrants:
         """
         for scope in self._scopes.values():
             classes = scope.classes
-            for question in classes.moves.questions:
-                scope.outdated.update(self.askers.get(question, ()))
+            for selector_id in classes.moves.selectors:
+                scope.outdated.update(self.users_by_selector.get(selector_id, ()))
                 yield
             for found in scope.outdated | self._changed:
                 needed, asked = 0, found.grants.pods
-                for question in asked.keys() & classes.of_question.keys():
-                    pods, ports = asked[question]
-                    members = len(classes.of_question[question])
-                    needed += classes.named_ports[question] if pods.port else members * ports.entries
+                for selector_id in asked.keys() & classes.by_selector.keys():
+                    pods, ports = asked[selector_id]
+                    members = len(classes.by_selector[selector_id])
+                    needed += classes.named_ports[selector_id] if pods.port else members * ports.entries
                     yield
                 self._charge(scope, found, needed)
                 yield
         self._recount.update((self._own, each) for each in namespaces)
         return (yield from self._decide(address_entries))
 
-    def grant(self, sets_in: Mapping[str, Mapping[int, RuleSet]], changes: Changes) -> Steps[None]:
-        flipped: defaultdict[Group, set[RuleSet]] = defaultdict(set)
+    def grant(self, sets_in: Mapping[str, Mapping[int, RuleSet]], changes: PolicyChanges) -> Steps[None]:
+        flipped: defaultdict[PeerGroup, set[RuleSet]] = defaultdict(set)
         for group, namespace in self._flipped:
             flipped[group].update(sets_in.get(namespace, {}).values())
         for group, scope in self._scopes.items():
-            moves, scope.classes.moves = scope.classes.moves, Moves()
-            whole, unions = self._changed | flipped[group], Unions()
+            moves, scope.classes.moves = scope.classes.moves, ClassChanges()
+            whole, unions = self._changed | flipped[group], UnionCache()
             for found in whole | scope.outdated:
                 yield from self._grant(
                     scope, found, None if found in whole else moves.classes, unions, changes
                 )
             scope.outdated = set()
-            for place in moves.places:
-                changes.add(Part(Layer.CLASS, self._vpc, (place,), scope.remote))
+            for peer_key in moves.peer_keys:
+                changes.add(PolicyPart(Layer.CLASS, self._vpc, (peer_key,), scope.remote))
                 yield
         self._changed, self._flipped = set(), set()
 
-    def _parts(self, scope: _Scope) -> Iterator[Part]:
+    def _parts(self, scope: _Scope) -> Iterator[PolicyPart]:
         for number, classes in scope.granted.items():
-            yield from (Part(Layer.GRANTS, self._vpc, (number, each), scope.remote) for each in classes)
-        yield from (Part(Layer.CLASS, self._vpc, (place,), scope.remote) for place in scope.classes.at)
+            yield from (PolicyPart(Layer.GRANTS, self._vpc, (number, each), scope.remote) for each in classes)
+        yield from (
+            PolicyPart(Layer.CLASS, self._vpc, (peer_key,), scope.remote) for peer_key in scope.classes.at
+        )
 
     def _forget(self) -> Steps[None]:
-        known, self._questions, self._fresh = self._questions.all, Questions(), []
-        for number in self.askers:
-            self._questions.add(known[number])
+        known, self._selectors, self._fresh = self._selectors.all, PeerSelectorIndex(), []
+        for number in self.users_by_selector:
+            self._selectors.add(known[number])
             yield
         for scope in self._scopes.values():
             scope.classes.is_new = True
@@ -228,10 +237,10 @@ class ClassGrants:
         """Return False if a group has gone over quota. Of other Vpcs, the largest ones do."""
         fresh, self._fresh = self._fresh, []
         own, remote = Budget(COMPARISONS, ""), Budget(COMPARISONS, "")
-        over: set[Group] = set()
+        over: set[PeerGroup] = set()
         for scope in sorted(self._scopes.values(), key=lambda each: len(each.classes.peers.members)):
             try:
-                yield from scope.classes.update(self._questions, fresh, remote if scope.remote else own)
+                yield from scope.classes.update(self._selectors, fresh, remote if scope.remote else own)
             except OverQuota:
                 over.add(scope.group)
         matches = {group: each.classes.matches for group, each in self._scopes.items() if group not in over}
@@ -272,14 +281,14 @@ class ClassGrants:
         return not self._denied <= before
 
     def _grant(
-        self, scope: _Scope, found: RuleSet, only: set[int] | None, unions: Unions, changes: Changes
+        self, scope: _Scope, found: RuleSet, only: set[int] | None, unions: UnionCache, changes: PolicyChanges
     ) -> Steps[None]:
         """`only`: the other classes keep what they have."""
-        asked, of_question = found.grants.pods, scope.classes.of_question
+        asked, by_selector = found.grants.pods, scope.classes.by_selector
         wanted: defaultdict[int, set[PortSet]] = defaultdict(set)
         is_denied = (scope.group, found.namespace) in self._denied
-        for question in () if is_denied else asked.keys() & of_question.keys():
-            (pods, ports), classes = asked[question], of_question[question]
+        for selector_id in () if is_denied else asked.keys() & by_selector.keys():
+            (pods, ports), classes = asked[selector_id], by_selector[selector_id]
             for number in classes if only is None else classes.keys() & only:
                 if name := pods.port:
                     ports = yield from port_set(pack(name.protocol, each, each) for each in classes[number])
@@ -289,13 +298,13 @@ class ClassGrants:
         granted = scope.granted.setdefault(found.number, {})
         for number in (granted.keys() if only is None else granted.keys() & only) - wanted.keys():
             del granted[number]
-            changes.add(Part(Layer.GRANTS, self._vpc, (found.number, number), scope.remote))
+            changes.add(PolicyPart(Layer.GRANTS, self._vpc, (found.number, number), scope.remote))
             yield
         for number, sets in wanted.items():
             ports = yield from unions.of(sets)
             if granted.get(number) != ports:
                 granted[number] = ports
-                changes.add(Part(Layer.GRANTS, self._vpc, (found.number, number), scope.remote))
+                changes.add(PolicyPart(Layer.GRANTS, self._vpc, (found.number, number), scope.remote))
             yield
         if not granted:
             del scope.granted[found.number]

@@ -10,15 +10,23 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from juneau.model.netpol.port_sets import ALL_PORTS, PortSet, Unions, cut, number_of, pack, port_set
-from juneau.model.netpol.semantics import Block, Direction, Member, Pods, Policy, PortName, with_port
+from juneau.model.netpol.port_sets import ALL_PORTS, PortSet, UnionCache, content_id, cut, pack, port_set
+from juneau.model.netpol.semantics import (
+    Block,
+    Direction,
+    PeerSelector,
+    Policy,
+    PolicyPod,
+    PortName,
+    with_port,
+)
 from juneau.model.steps import Budget, Steps
 
 _PREFIX_COST: Final = 2
 _NAME_COST: Final = 4
 
 
-class Addresses(NamedTuple):
+class AddressGrants(NamedTuple):
     """The longest prefix that has an address counts, so each also has the ports of those around it.
 
     An exception is no entry, but a gap between entries.
@@ -34,20 +42,20 @@ class Addresses(NamedTuple):
 
 
 class Grants(NamedTuple):
-    addresses: Addresses = Addresses()
-    pods: Mapping[int, tuple[Pods, PortSet]] = {}
-    """By `Pods.number`. With `Pods.port`, each Pod has its own ports instead."""
+    addresses: AddressGrants = AddressGrants()
+    pods: Mapping[int, tuple[PeerSelector, PortSet]] = {}
+    """By `PeerSelector.number`. With `PeerSelector.port`, each Pod has its own ports instead."""
 
 
 def compile_grants(
-    policies: Iterable[Policy], direction: Direction, pod: Member, work: Budget, entries: Budget
+    policies: Iterable[Policy], direction: Direction, pod: PolicyPod, work: Budget, entries: Budget
 ) -> Steps[Grants]:
     """`pod`: one that the policies select. `entries` is charged for the addresses. Raises OverQuota."""
-    unions = Unions(work)
+    unions = UnionCache(work)
     own: defaultdict[PortName, list[int]] = defaultdict(list)
     for name, number in pod.ports if direction is Direction.INGRESS else ():
         own[name].append(pack(name.protocol, number, number))
-    granted: defaultdict[Pods | Block, set[PortSet]] = defaultdict(set)
+    granted: defaultdict[PeerSelector | Block, set[PortSet]] = defaultdict(set)
     for policy in policies:
         for peers, ports, names in (yield from policy.body.rules(direction)):
             if direction is Direction.EGRESS:
@@ -72,7 +80,7 @@ def compile_grants(
     return Grants((yield from compile_addresses(blocks, work, entries)), pods)
 
 
-def compile_addresses(blocks: Mapping[Block, PortSet], work: Budget, entries: Budget) -> Steps[Addresses]:
+def compile_addresses(blocks: Mapping[Block, PortSet], work: Budget, entries: Budget) -> Steps[AddressGrants]:
     """Raises OverQuota."""
     work.spend(_PREFIX_COST * sum(each.prefixes for each in blocks))
     own: dict[int, PortSet] = {}
@@ -83,7 +91,7 @@ def compile_addresses(blocks: Mapping[Block, PortSet], work: Budget, entries: Bu
                 if own.setdefault(start << 8 | length, ports) is not ports:
                     shared[start << 8 | length].add(ports)
             yield
-    unions, left, meaning = Unions(work), entries.left, array("Q")
+    unions, left, meaning = UnionCache(work), entries.left, array("Q")
     prefixes: dict[int, PortSet] = {}
     port_sets: dict[int, PortSet] = {}
     around: list[tuple[int, PortSet]] = []  # the last address and the ports of each
@@ -100,5 +108,5 @@ def compile_addresses(blocks: Mapping[Block, PortSet], work: Budget, entries: Bu
         prefixes[key] = port_sets.setdefault(ports.number, ports)
         meaning.extend((key, ports.number))
         around.append((first + (1 << 32 - length) - 1, ports))
-    number = number_of(meaning.tobytes()) if prefixes else 0
-    return Addresses(prefixes, tuple(port_sets.values()), left - entries.left, number)
+    number = content_id(meaning.tobytes()) if prefixes else 0
+    return AddressGrants(prefixes, tuple(port_sets.values()), left - entries.left, number)

@@ -8,8 +8,8 @@ from enum import IntEnum
 from typing import Final, NamedTuple
 
 from juneau.model.netpol.grants import Grants
-from juneau.model.netpol.peer_classes import Group
-from juneau.model.netpol.semantics import Direction, Member, Policy
+from juneau.model.netpol.peer_classes import PeerGroup
+from juneau.model.netpol.semantics import Direction, Policy, PolicyPod
 
 NAMESPACE_ENTRIES: Final = 32_768
 NAMESPACE_WORK: Final = 131_072
@@ -27,7 +27,7 @@ class Layer(IntEnum):
     """In the order of writing."""
 
     ADDRESSES = 1
-    """What a rule set grants to addresses. `Part.id` has its number."""
+    """What a rule set grants to addresses. `PolicyPart.id` has its number."""
     GRANTS = 2
     """What it grants to a class: both numbers."""
     CLASS = 3
@@ -36,12 +36,12 @@ class Layer(IntEnum):
     """The rule sets of an interface: its ifindex."""
 
 
-class Part(NamedTuple):
+class PolicyPart(NamedTuple):
     layer: Layer
     vpc: str
     """Whose policies need it."""
     id: tuple[int, ...]
-    remote: Group | None = None
+    remote: PeerGroup | None = None
     """The Pods of another Vpc that it is about."""
 
 
@@ -52,7 +52,7 @@ class RuleSet:
     direction: Direction
     selectors: frozenset[int]
     """The numbers of the `podSelector`s of its policies."""
-    pod: Member
+    pod: PolicyPod
     """One that uses it. All have the same named ports."""
     users: int = 0
     policies: Sequence[Policy] = ()
@@ -62,17 +62,17 @@ class RuleSet:
     """Not empty: it grants nothing, because it needs this."""
 
 
-class Changes:
+class PolicyChanges:
     """The result of a change."""
 
     def __init__(self) -> None:
-        self._parts: dict[Layer, dict[Part, None]] = {layer: {} for layer in Layer}
+        self._parts: dict[Layer, dict[PolicyPart, None]] = {layer: {} for layer in Layer}
         self.problems: dict[Policy, str] = {}
         """Policies that allow less than they say, and why. They may have been reported before."""
 
-    def add(self, part: Part) -> None:
+    def add(self, part: PolicyPart) -> None:
         self._parts[part.layer][part] = None
 
-    def parts(self) -> list[Part]:
+    def parts(self) -> list[PolicyPart]:
         """In the order of writing."""
         return [part for of_layer in self._parts.values() for part in of_layer]

@@ -15,7 +15,7 @@ _LAST_PORT: Final = 0xFFFF
 _PER_STEP: Final = 128
 
 
-def number_of(meaning: str | bytes) -> int:
+def content_id(meaning: str | bytes) -> int:
     """Return a 64-bit hash. It is never 0, and too long to be made to collide."""
     data = meaning.encode() if isinstance(meaning, str) else meaning
     return int.from_bytes(blake2b(data, digest_size=8).digest(), "big") or 1
@@ -54,7 +54,7 @@ class PortSet:
         return self is ALL_PORTS or any(p == protocol and a <= port <= b for p, a, b in self.ranges())
 
 
-ALL_PORTS: Final = PortSet(number_of("all ports"), 1)
+ALL_PORTS: Final = PortSet(content_id("all ports"), 1)
 """Of all protocols, also those without ports."""
 
 
@@ -83,10 +83,10 @@ def port_set(packed: Iterable[int]) -> Steps[PortSet]:
             protocol, first, last = next_protocol, next_first, next_last
         if not index % _PER_STEP:
             yield
-    return PortSet(number_of(b"ports " + array("Q", merged).tobytes()), entries, tuple(merged))
+    return PortSet(content_id(b"ports " + array("Q", merged).tobytes()), entries, tuple(merged))
 
 
-class Unions:
+class UnionCache:
     """Computes each union once."""
 
     def __init__(self, work: Budget | None = None) -> None:

@@ -18,12 +18,12 @@ from dataclasses import dataclass, field
 from ipaddress import IPv4Address
 from typing import Final
 
-from juneau.model.netpol.grants import Addresses
-from juneau.model.netpol.peer_classes import Group, Peers
-from juneau.model.netpol.policy_parts import Changes, Layer, Part, RuleSet
-from juneau.model.netpol.port_sets import PortSet, number_of
-from juneau.model.netpol.semantics import NAME_LABEL, Call, Direction, Member, Policy, Selector
-from juneau.model.netpol.vpc_rules import Context, VpcRules
+from juneau.model.netpol.grants import AddressGrants
+from juneau.model.netpol.peer_classes import PeerGroup, PeerIndex
+from juneau.model.netpol.policy_parts import Layer, PolicyChanges, PolicyPart, RuleSet
+from juneau.model.netpol.port_sets import PortSet, content_id
+from juneau.model.netpol.semantics import NAME_LABEL, Direction, Policy, PolicyFlow, PolicyPod, Selector
+from juneau.model.netpol.vpc_rules import NodeContext, VpcRules
 from juneau.model.steps import Steps
 
 _SYSTEM: Final = {"kube-system": {NAME_LABEL: "kube-system"}}
@@ -41,31 +41,31 @@ class _Selecting:
 @dataclass(slots=True)
 class _Guarded:
     vpc: str
-    pod: Member
+    pod: PolicyPod
     selectors: set[int] = field(default_factory=set)
     sets: dict[Direction, RuleSet] = field(default_factory=dict)
 
 
 class RuleSets:
-    def __init__(self, reach: Callable[[str], Collection[Group]]) -> None:
+    def __init__(self, reach: Callable[[str], Collection[PeerGroup]]) -> None:
         """`reach` returns the Pods of other Vpcs that a Vpc can reach. See `reach_changed`."""
         self._reach = reach
-        self._context = Context(self._policies_of, self._reachable, self.labels_of)
+        self._context = NodeContext(self._policies_of, self._reachable, self.labels_of)
         self.policies: dict[tuple[str, str], Policy] = {}
         self.namespaces: dict[str, Mapping[str, str]] = {}
         self.vpc_at: dict[int, str] = {}
         """By the place of a peer."""
         self._selecting: dict[str, dict[int, _Selecting]] = {}
         """By namespace and `Selector.number`."""
-        self._peers: defaultdict[Group, Peers] = defaultdict(Peers)
-        self._places: dict[tuple[str, IPv4Address], int] = {}
+        self._peers: defaultdict[PeerGroup, PeerIndex] = defaultdict(PeerIndex)
+        self._peer_keys: dict[tuple[str, IPv4Address], int] = {}
         self._backends: Counter[tuple[str, IPv4Address]] = Counter()
         self._guarded: dict[int, _Guarded] = {}
         self._guarded_in: dict[str, set[int]] = {}
         self._vpcs: dict[str, VpcRules] = {}
         # What `settle` has to do
         self._new_selectors: defaultdict[str, dict[int, Selector]] = defaultdict(dict)
-        self._new_guarded: dict[int, tuple[str, Member] | None] = {}
+        self._new_guarded: dict[int, tuple[str, PolicyPod] | None] = {}
         self._old_labels: dict[str, Mapping[str, str] | None] = {}
         self._unsettled: set[str] = set()
 
@@ -100,22 +100,22 @@ class RuleSets:
             if labels is not None:
                 self.namespaces[name] = labels
 
-    def set_peer(self, place: int, vpc: str, pod: Member | None) -> None:
-        """Say who has an address, on this node or another. `place`: from `place_of`."""
-        old, old_vpc = self.peer(place), self.vpc_at.get(place, "")
+    def set_peer(self, peer_key: int, vpc: str, pod: PolicyPod | None) -> None:
+        """Say who has an address, on this node or another. `peer_key`: from `place_of`."""
+        old, old_vpc = self.peer(peer_key), self.vpc_at.get(peer_key, "")
         if pod == old and (pod is None or vpc == old_vpc):
             return
         if old is not None:
-            del self.vpc_at[place]
-            if self._places.get((old_vpc, old.address)) == place:
-                del self._places[old_vpc, old.address]
-            self._put(Group(old_vpc), place, None)
-            self._put(Group(old_vpc, only_backends=True), place, None)
+            del self.vpc_at[peer_key]
+            if self._peer_keys.get((old_vpc, old.address)) == peer_key:
+                del self._peer_keys[old_vpc, old.address]
+            self._put(PeerGroup(old_vpc), peer_key, None)
+            self._put(PeerGroup(old_vpc, only_backends=True), peer_key, None)
         if pod is not None:
-            self.vpc_at[place], self._places[vpc, pod.address] = vpc, place
-            self._put(Group(vpc), place, pod)
+            self.vpc_at[peer_key], self._peer_keys[vpc, pod.address] = vpc, peer_key
+            self._put(PeerGroup(vpc), peer_key, pod)
             if (vpc, pod.address) in self._backends:
-                self._put(Group(vpc, only_backends=True), place, pod)
+                self._put(PeerGroup(vpc, only_backends=True), peer_key, pod)
 
     def count_backend(self, vpc: str, address: IPv4Address, change: int) -> None:
         """Count how often an address is a backend of a Service that other Vpcs may call."""
@@ -123,10 +123,10 @@ class RuleSets:
         count = self._backends[vpc, address]
         if not count:
             del self._backends[vpc, address]
-        if count in (0, change) and (place := self._places.get((vpc, address))) is not None:
-            self._put(Group(vpc, only_backends=True), place, self.peer(place) if count else None)
+        if count in (0, change) and (peer_key := self._peer_keys.get((vpc, address))) is not None:
+            self._put(PeerGroup(vpc, only_backends=True), peer_key, self.peer(peer_key) if count else None)
 
-    def set_guarded(self, ifindex: int, vpc: str, pod: Member | None) -> None:
+    def set_guarded(self, ifindex: int, vpc: str, pod: PolicyPod | None) -> None:
         """Say who has an interface of this node."""
         old = self._guarded.get(ifindex)
         self._new_guarded[ifindex] = wanted = (vpc, pod) if pod else None
@@ -146,13 +146,13 @@ class RuleSets:
         for group in [group for group, each in self._peers.items() if not each.members and not each.watchers]:
             del self._peers[group]
 
-    def settle(self) -> Steps[Changes]:
-        changes = Changes()
+    def settle(self) -> Steps[PolicyChanges]:
+        changes = PolicyChanges()
         known: dict[object, int] = {}
         while self._new_selectors:
-            yield from self._follow_selectors(*self._new_selectors.popitem(), known, changes)
+            yield from self._apply_selectors(*self._new_selectors.popitem(), known, changes)
         while self._new_guarded:
-            yield from self._follow_guarded(*self._new_guarded.popitem(), known, changes)
+            yield from self._apply_guarded(*self._new_guarded.popitem(), known, changes)
         while self._old_labels:
             name, old = self._old_labels.popitem()
             for rules in self._vpcs.values():
@@ -167,27 +167,27 @@ class RuleSets:
 
     # Results
 
-    def parts(self) -> Iterator[Part]:
+    def parts(self) -> Iterator[PolicyPart]:
         """Yield all that are not empty."""
         for rules in self._vpcs.values():
             yield from rules.parts()
-        yield from (Part(Layer.GUARD, each.vpc, (n,)) for n, each in self._guarded.items() if each.sets)
+        yield from (PolicyPart(Layer.GUARD, each.vpc, (n,)) for n, each in self._guarded.items() if each.sets)
 
-    def needed_by(self, ifindex: int) -> Iterator[Part]:
+    def needed_by(self, ifindex: int) -> Iterator[PolicyPart]:
         """Yield the parts that must be written before an interface is connected."""
         if (guarded := self._guarded.get(ifindex)) and guarded.sets:
             for each in guarded.sets.values():
                 yield from self._vpcs[guarded.vpc].parts_of(each.number)
-            yield Part(Layer.GUARD, guarded.vpc, (ifindex,))
+            yield PolicyPart(Layer.GUARD, guarded.vpc, (ifindex,))
 
-    def addresses(self, part: Part) -> Addresses:
+    def addresses(self, part: PolicyPart) -> AddressGrants:
         found = self._vpcs[part.vpc].sets.get(part.id[0]) if part.vpc in self._vpcs else None
-        return found.grants.addresses if found else Addresses()
+        return found.grants.addresses if found else AddressGrants()
 
-    def granted(self, part: Part) -> PortSet | None:
+    def granted(self, part: PolicyPart) -> PortSet | None:
         return self._vpcs[part.vpc].classes.granted(part) if part.vpc in self._vpcs else None
 
-    def class_at(self, part: Part) -> int:
+    def class_at(self, part: PolicyPart) -> int:
         """0: it has none."""
         return self._vpcs[part.vpc].classes.class_at(part) if part.vpc in self._vpcs else 0
 
@@ -218,24 +218,28 @@ class RuleSets:
     def count_isolated(self, direction: Direction) -> int:
         return sum(direction in each.sets for each in self._guarded.values())
 
-    def peer(self, place: int) -> Member | None:
-        return self._peers[Group(self.vpc_at[place])].members[place] if place in self.vpc_at else None
+    def peer(self, peer_key: int) -> PolicyPod | None:
+        return (
+            self._peers[PeerGroup(self.vpc_at[peer_key])].members[peer_key]
+            if peer_key in self.vpc_at
+            else None
+        )
 
-    def example(self, ifindex: int, peer_class: int) -> Member | None:
+    def example(self, ifindex: int, peer_class: int) -> PolicyPod | None:
         """Return one of the members of a class, as the Vpc of an interface has it."""
         rules = self._vpcs.get(self._guarded[ifindex].vpc) if ifindex in self._guarded else None
         return rules.classes.example(peer_class) if rules else None
 
-    def guarded(self, ifindex: int) -> Member | None:
+    def guarded(self, ifindex: int) -> PolicyPod | None:
         return self._guarded[ifindex].pod if ifindex in self._guarded else None
 
-    def isolating(self, pod: Member, direction: Direction) -> list[Policy]:
+    def isolating(self, pod: PolicyPod, direction: Direction) -> list[Policy]:
         """Return the policies that isolate a Pod of any node, sorted by name."""
         selecting = self._selecting.get(pod.namespace, {}).values()
         matching = (each for each in selecting if each.selector.matches(pod.labels))
         return sorted(_policies(matching, direction), key=lambda policy: policy.name)
 
-    def allowing(self, pod: Member, direction: Direction, call: Call) -> list[Policy]:
+    def allowing(self, pod: PolicyPod, direction: Direction, call: PolicyFlow) -> list[Policy]:
         """Return those of `isolating` that permit a call."""
         labels = self.labels_of(call.peer.namespace) if call.peer else None
         return [each for each in self.isolating(pod, direction) if each.allows(direction, pod, call, labels)]
@@ -245,18 +249,18 @@ class RuleSets:
 
     # Peers
 
-    def _put(self, group: Group, place: int, pod: Member | None) -> None:
+    def _put(self, group: PeerGroup, peer_key: int, pod: PolicyPod | None) -> None:
         peers = self._peers[group]
-        if pod is not None or place in peers.members:
-            peers.put(place, pod)
+        if pod is not None or peer_key in peers.members:
+            peers.put(peer_key, pod)
             for vpc, classes in peers.watchers.items():
-                classes.outdated.add(place)
+                classes.outdated.add(peer_key)
                 self._unsettled.add(vpc)
         if not peers.members and not peers.watchers:
             del self._peers[group]
 
-    def _reachable(self, vpc: str) -> dict[Group, Peers]:
-        return {group: self._peers[group] for group in (Group(vpc), *self._reach(vpc))}
+    def _reachable(self, vpc: str) -> dict[PeerGroup, PeerIndex]:
+        return {group: self._peers[group] for group in (PeerGroup(vpc), *self._reach(vpc))}
 
     # Rule sets
 
@@ -264,8 +268,12 @@ class RuleSets:
         selecting = self._selecting[found.namespace]
         return list(_policies((selecting[each] for each in found.selectors), found.direction))
 
-    def _follow_selectors(
-        self, namespace: str, selectors: Mapping[int, Selector], known: dict[object, int], changes: Changes
+    def _apply_selectors(
+        self,
+        namespace: str,
+        selectors: Mapping[int, Selector],
+        known: dict[object, int],
+        changes: PolicyChanges,
     ) -> Steps[None]:
         """Policies with these `podSelector`s have come, changed or gone."""
         selecting = self._selecting.get(namespace, {})
@@ -281,8 +289,12 @@ class RuleSets:
                 guarded.selectors = (guarded.selectors - matching) | (matching & selecting.keys())
                 yield from self._guard(ifindex, guarded, guarded, known, changes)
 
-    def _follow_guarded(
-        self, ifindex: int, wanted: tuple[str, Member] | None, known: dict[object, int], changes: Changes
+    def _apply_guarded(
+        self,
+        ifindex: int,
+        wanted: tuple[str, PolicyPod] | None,
+        known: dict[object, int],
+        changes: PolicyChanges,
     ) -> Steps[None]:
         old, new = self._guarded.get(ifindex), _Guarded(*wanted) if wanted else None
         if old is not None:
@@ -298,7 +310,12 @@ class RuleSets:
         yield from self._guard(ifindex, old, new, known, changes)
 
     def _guard(
-        self, ifindex: int, old: _Guarded | None, new: _Guarded, known: dict[object, int], changes: Changes
+        self,
+        ifindex: int,
+        old: _Guarded | None,
+        new: _Guarded,
+        known: dict[object, int],
+        changes: PolicyChanges,
     ) -> Steps[None]:
         """`known`: the numbers of rule sets that this change has computed."""
         pod, sets = new.pod, {}
@@ -317,12 +334,14 @@ class RuleSets:
                     (selecting[each] for each in selectors), key=lambda s: s.selector.requirements
                 )
                 texts = ", ".join(each.text for each in ordered)
-                known[key] = number_of(f"{direction} {pod.namespace} [{texts}] {sorted(ports)}")
+                known[key] = content_id(f"{direction} {pod.namespace} [{texts}] {sorted(ports)}")
             found = self._vpcs[new.vpc].sets.get(known[key]) if new.vpc in self._vpcs else None
             sets[direction] = found or RuleSet(known[key], pod.namespace, direction, selectors, pod)
         self._switch(ifindex, old, _Guarded(new.vpc, pod, new.selectors, sets), changes)
 
-    def _switch(self, ifindex: int, old: _Guarded | None, new: _Guarded | None, changes: Changes) -> None:
+    def _switch(
+        self, ifindex: int, old: _Guarded | None, new: _Guarded | None, changes: PolicyChanges
+    ) -> None:
         """In one step, so that nobody sees an isolated interface without its rule sets."""
         if new is None:
             self._guarded.pop(ifindex, None)
@@ -337,14 +356,14 @@ class RuleSets:
                 for found in guarded.sets.values():
                     self._vpcs[guarded.vpc].use(found, change)
                 self._unsettled.add(guarded.vpc)
-                changes.add(Part(Layer.GUARD, guarded.vpc, (ifindex,)))
+                changes.add(PolicyPart(Layer.GUARD, guarded.vpc, (ifindex,)))
 
 
 def _policies(selecting: Iterable[_Selecting], direction: Direction) -> Iterator[Policy]:
     return (policy for each in selecting for policy in each.policies[direction].values())
 
 
-def _matching(selectors: Iterable[Selector], pod: Member) -> Steps[set[int]]:
+def _matching(selectors: Iterable[Selector], pod: PolicyPod) -> Steps[set[int]]:
     found = set()
     for selector in selectors:
         if selector.matches(pod.labels):

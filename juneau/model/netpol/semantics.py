@@ -15,7 +15,7 @@ from ipaddress import IPv4Address
 from typing import Final, NamedTuple
 
 from juneau.model.ids import Protocol
-from juneau.model.netpol.port_sets import PortSet, count_prefixes, number_of
+from juneau.model.netpol.port_sets import PortSet, content_id, count_prefixes
 from juneau.model.steps import Steps, finish
 
 NAME_LABEL: Final = "kubernetes.io/metadata.name"
@@ -55,7 +55,7 @@ class Selector:
     """Of `matches`, in comparisons."""
 
     def __post_init__(self) -> None:
-        self.number = number_of(repr(self))
+        self.number = content_id(repr(self))
         self.cost = sum(1 + len(each.values) // 32 for each in self.requirements)
 
     def matches(self, labels: Mapping[str, str] | None) -> bool:
@@ -106,7 +106,7 @@ def block(cidr: tuple[int, int], without: Iterable[tuple[int, int]] = ()) -> Ste
             prefixes += count_prefixes(first, end - 1)
         first = max(first, (gap & 0xFFFF_FFFF) + 1)
         yield
-    return Block(number_of(array("Q", bounds).tobytes()), prefixes, tuple(bounds))
+    return Block(content_id(array("Q", bounds).tobytes()), prefixes, tuple(bounds))
 
 
 ANYWHERE: Final = finish(block((0, 0xFFFF_FFFF)))
@@ -118,7 +118,7 @@ class PortName(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Member:
+class PolicyPod:
     """What policies can know about a Pod."""
 
     namespace: str
@@ -133,14 +133,14 @@ class Member:
         return [number for each, number in self.ports if each == name]
 
 
-def dns_server(address: IPv4Address) -> Member:
+def dns_server(address: IPv4Address) -> PolicyPod:
     """A Subnet's DNS address counts as a Pod of CoreDNS, so that the usual rules for DNS allow it."""
     ports = (PortName(Protocol.UDP, "dns"), 53), (PortName(Protocol.TCP, "dns-tcp"), 53)
-    return Member("kube-system", address, {"k8s-app": "kube-dns"}, ports)
+    return PolicyPod("kube-system", address, {"k8s-app": "kube-dns"}, ports)
 
 
 @dataclass(slots=True, unsafe_hash=True)
-class Pods:
+class PeerSelector:
     """Some of the Pods of the cluster; without arguments: all."""
 
     namespaces: str | Selector = field(default=EVERYTHING, compare=False)
@@ -157,7 +157,7 @@ class Pods:
     def __post_init__(self) -> None:
         wanted = self.namespaces
         where, cost = (repr(wanted), 0) if isinstance(wanted, str) else (str(wanted.number), wanted.cost)
-        self.number = number_of(f"pods {where} {self.selector.number} {self.block.number} {self.port}")
+        self.number = content_id(f"pods {where} {self.selector.number} {self.block.number} {self.port}")
         self.cost = 1 + (cost + self.selector.cost) // 4
 
     @property
@@ -170,7 +170,7 @@ class Pods:
         wanted = self.namespaces
         return wanted == namespace if isinstance(wanted, str) else wanted.matches(labels)
 
-    def numbers(self, member: Member) -> tuple[int, ...]:
+    def numbers(self, member: PolicyPod) -> tuple[int, ...]:
         """For a Pod of a namespace that it `covers`: the numbers of `port`; without `port`, one 0.
 
         Empty: the Pod is not one of these.
@@ -182,23 +182,23 @@ class Pods:
         return tuple(member.numbers(self.port)) if self.port else (0,)
 
 
-def with_port(peer: Pods | Block, name: PortName) -> Pods:
+def with_port(peer: PeerSelector | Block, name: PortName) -> PeerSelector:
     """Return the Pods among a rule's peer that have a port with this name."""
     if isinstance(peer, Block):
-        return Pods(block=peer, port=name)
-    return Pods(peer.namespaces, peer.selector, port=name)
+        return PeerSelector(block=peer, port=name)
+    return PeerSelector(peer.namespaces, peer.selector, port=name)
 
 
 class Rule(NamedTuple):
     """It permits each port to each peer."""
 
-    peers: tuple[Pods | Block, ...]
+    peers: tuple[PeerSelector | Block, ...]
     ports: PortSet
     names: frozenset[PortName] = frozenset()
     """Further ports, as the Pod that is called names them."""
 
 
-class Body(typing.Protocol):
+class PolicyBody(typing.Protocol):
     """The rules of a policy. They are read on first use, because most policies select no Pod of a node."""
 
     @property
@@ -221,10 +221,14 @@ class Policy:
     selector: Selector
     directions: frozenset[Direction]
     """Those in which it isolates."""
-    body: Body
+    body: PolicyBody
 
     def allows(
-        self, direction: Direction, pod: Member, call: Call, namespace_labels: Mapping[str, str] | None
+        self,
+        direction: Direction,
+        pod: PolicyPod,
+        call: PolicyFlow,
+        namespace_labels: Mapping[str, str] | None,
     ) -> bool:
         """Return whether it permits a call to or from a Pod that it selects. The labels are the peer's."""
         called = pod if direction is Direction.INGRESS else call.peer
@@ -236,7 +240,7 @@ class Policy:
             by_address = rule.ports.has(call.protocol, call.port)
             by_class = rule.ports.has(call.protocol, call.peer_port) or call.peer_port in named
             for peer in rule.peers:
-                if isinstance(peer, Pods):
+                if isinstance(peer, PeerSelector):
                     is_allowed = by_class and _is_among(peer, call.peer, namespace_labels)
                 else:
                     by_name = call.peer_port in named
@@ -247,10 +251,10 @@ class Policy:
         return False
 
 
-class Call(NamedTuple):
+class PolicyFlow(NamedTuple):
     address: IPv4Address
     """Of the peer."""
-    peer: Member | None
+    peer: PolicyPod | None
     """None: it is no Pod."""
     protocol: int
     port: int
@@ -259,7 +263,9 @@ class Call(NamedTuple):
     """The same as selectors see it. They differ for a call into another VPC through a Service."""
 
 
-def _is_among(pods: Pods, member: Member | None, namespace_labels: Mapping[str, str] | None) -> bool:
+def _is_among(
+    pods: PeerSelector, member: PolicyPod | None, namespace_labels: Mapping[str, str] | None
+) -> bool:
     return (
         member is not None and pods.covers(member.namespace, namespace_labels) and bool(pods.numbers(member))
     )

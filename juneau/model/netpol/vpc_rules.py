@@ -7,17 +7,24 @@ from typing import NamedTuple
 
 from juneau.model.netpol.class_grants import TOO_MANY_ENTRIES, ClassGrants
 from juneau.model.netpol.grants import Grants, compile_grants
-from juneau.model.netpol.peer_classes import Group, LabelsOf, Peers
-from juneau.model.netpol.policy_parts import NAMESPACE_ENTRIES, NAMESPACE_WORK, Changes, Layer, Part, RuleSet
+from juneau.model.netpol.peer_classes import LabelsOf, PeerGroup, PeerIndex
+from juneau.model.netpol.policy_parts import (
+    NAMESPACE_ENTRIES,
+    NAMESPACE_WORK,
+    Layer,
+    PolicyChanges,
+    PolicyPart,
+    RuleSet,
+)
 from juneau.model.netpol.semantics import Policy
 from juneau.model.steps import Budget, OverQuota, Steps
 
 
-class Context(NamedTuple):
+class NodeContext(NamedTuple):
     """What a Vpc's rules need to know of the node."""
 
     policies: Callable[[RuleSet], list[Policy]]
-    reach: Callable[[str], Mapping[Group, Peers]]
+    reach: Callable[[str], Mapping[PeerGroup, PeerIndex]]
     """Returns the Pods that a Vpc can reach, with its own."""
     labels_of: LabelsOf
 
@@ -25,7 +32,7 @@ class Context(NamedTuple):
 class VpcRules:
     """Say what has changed, then run `settle`."""
 
-    def __init__(self, name: str, context: Context) -> None:
+    def __init__(self, name: str, context: NodeContext) -> None:
         self.name, self._context = name, context
         self.sets: dict[int, RuleSet] = {}
         self.sets_in: dict[str, dict[int, RuleSet]] = {}
@@ -50,12 +57,12 @@ class VpcRules:
         found.users += change
         (self._unused.discard if found.users else self._unused.add)(found)
 
-    def parts(self) -> Iterator[Part]:
+    def parts(self) -> Iterator[PolicyPart]:
         for found in self.sets.values():
             yield from self._address_part(found)
         yield from self.classes.parts()
 
-    def parts_of(self, number: int) -> Iterator[Part]:
+    def parts_of(self, number: int) -> Iterator[PolicyPart]:
         """Yield those of a rule set, except for Pods of other Vpcs."""
         yield from self._address_part(self.sets[number])
         yield from self.classes.own_parts(number)
@@ -65,7 +72,7 @@ class VpcRules:
         need = found.refusal or self.classes.refusal(found, remote=remote)
         return need and f"the NetworkPolicies of namespace {found.namespace} need, on this node, {need}"
 
-    def settle(self, changes: Changes) -> Steps[None]:
+    def settle(self, changes: PolicyChanges) -> Steps[None]:
         review, self.needs_review = self.needs_review, False
         namespaces = (
             set(self.sets_in) if review else {each.namespace for each in self.outdated | self._unused}
@@ -88,20 +95,20 @@ class VpcRules:
         yield from self._watch(changes)
         yield from self._report(self.sets_in if self.classes.is_over_quota else namespaces, changes)
 
-    def _watch(self, changes: Changes) -> Steps[None]:
+    def _watch(self, changes: PolicyChanges) -> Steps[None]:
         """Without selectors, no Pod needs a class."""
-        if not self.classes.askers:
+        if not self.classes.users_by_selector:
             self.is_reach_outdated = True
             yield from self.classes.watch({}, changes)
         elif self.is_reach_outdated:
             self.is_reach_outdated = False
             yield from self.classes.watch(self._context.reach(self.name), changes)
 
-    def _address_part(self, found: RuleSet) -> Iterator[Part]:
+    def _address_part(self, found: RuleSet) -> Iterator[PolicyPart]:
         if found.grants.addresses.entries:
-            yield Part(Layer.ADDRESSES, self.name, (found.number,))
+            yield PolicyPart(Layer.ADDRESSES, self.name, (found.number,))
 
-    def _drop(self, sets: Collection[RuleSet], changes: Changes) -> Steps[None]:
+    def _drop(self, sets: Collection[RuleSet], changes: PolicyChanges) -> Steps[None]:
         for found in list(sets):
             self._unused.remove(found)
             del self.sets[found.number], self.sets_in[found.namespace][found.number]
@@ -112,7 +119,7 @@ class VpcRules:
                 changes.add(part)
             found.grants = Grants()
 
-    def _compile(self, namespace: str, outdated: set[RuleSet], changes: Changes) -> Steps[None]:
+    def _compile(self, namespace: str, outdated: set[RuleSet], changes: PolicyChanges) -> Steps[None]:
         """Compile the outdated and the refused rule sets of a namespace, the smallest first."""
         used = [each for each in self.sets_in.get(namespace, {}).values() if each.users]
         sizes = {each: 0 for each in used if each in outdated or each.refusal}
@@ -142,12 +149,12 @@ class VpcRules:
             else:
                 found.work, found.refusal, left = available - work.left, "", entries.left
             if found.grants.addresses.number != before.number:
-                changes.add(Part(Layer.ADDRESSES, self.name, (found.number,)))
+                changes.add(PolicyPart(Layer.ADDRESSES, self.name, (found.number,)))
         self._address_entries[namespace] = NAMESPACE_ENTRIES - left
         if not used:
             del self._address_entries[namespace]
 
-    def _report(self, namespaces: Collection[str], changes: Changes) -> Steps[None]:
+    def _report(self, namespaces: Collection[str], changes: PolicyChanges) -> Steps[None]:
         """Of the policies of a rule set that is over quota, the largest is the one to look at."""
         for namespace in namespaces:
             for found in self.sets_in.get(namespace, {}).values():

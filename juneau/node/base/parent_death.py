@@ -16,7 +16,7 @@ def signal_at_end(number: int) -> None:
     libc.prctl(_PR_SET_PDEATHSIG, number)
 
 
-def end_with(parent: int) -> None:
+def exit_with(parent: int) -> None:
     """Let the kernel kill this process when the process `parent`, which started it, ends."""
     signal_at_end(signal.SIGKILL)
     if os.getppid() != parent:

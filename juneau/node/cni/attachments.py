@@ -31,7 +31,7 @@ from juneau.node.cni.messages import CniError, PodName, Request
 from juneau.node.cni.records import IFNAME_PREFIX, Record, Records
 from juneau.node.linux import veth
 from juneau.node.linux.veth import POD_IFNAME, PodLink
-from juneau.node.sync.follower import Follower
+from juneau.node.sync.reconciler import NodeReconciler
 
 log = logging.getLogger(__name__)
 
@@ -47,16 +47,23 @@ _T = TypeVar("_T")
 
 class Attachments:
     def __init__(
-        self, store: Store, follower: Follower, node: str, records: Records, *, mtu: int, patience_s: float
+        self,
+        store: Store,
+        reconciler: NodeReconciler,
+        node: str,
+        records: Records,
+        *,
+        mtu: int,
+        timeout_s: float,
     ) -> None:
-        """`patience_s`: how long `add` may take."""
-        self._store, self._follower, self._node, self._records = store, follower, node, records
-        self._mtu, self._patience_s = mtu, patience_s
-        self._objects = follower.informer.objects
+        """`timeout_s`: how long `add` may take."""
+        self._store, self._reconciler, self._node, self._records = store, reconciler, node, records
+        self._mtu, self._timeout_s = mtu, timeout_s
+        self._objects = reconciler.informer.objects
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._waiting: dict[str, set[asyncio.Event]] = {}
         """Namespace and Pod → events of those who wait for a change of the Pod's interface."""
-        follower.on_change = self._on_change
+        reconciler.on_change = self._on_change
 
     async def add(self, request: Request, netns: Path) -> dict[str, Any]:
         """Connect a Pod, and return the result for the runtime. After a failure, nothing is left.
@@ -86,7 +93,7 @@ class Attachments:
 
     async def run(self) -> None:
         """Remove what is left over, again and again, but nothing before the store's objects are known."""
-        await self._follower.wait_synced()
+        await self._reconciler.wait_synced()
         while True:
             try:
                 await self.repair()
@@ -119,7 +126,7 @@ class Attachments:
     async def _add(self, request: Request, netns: Path) -> dict[str, Any]:
         pod = request.pod
         try:
-            async with asyncio.timeout(self._patience_s):
+            async with asyncio.timeout(self._timeout_s):
                 interface, subnet = await self._until(pod, lambda: self._address(pod))
                 record = _record(request.container, pod, interface)
                 await in_thread(partial(self._make, record, subnet, netns))
@@ -156,7 +163,7 @@ class Attachments:
         wanted = _endpoint(record, self._node)
         while True:
             try:
-                self._follower.informer.learn(await self._store.create(wanted))
+                self._reconciler.informer.learn(await self._store.create(wanted))
                 return
             except AlreadyExists:
                 old = self._endpoint(record, of_any=True)
@@ -172,7 +179,7 @@ class Attachments:
         await in_thread(partial(veth.remove, [record.host_ifname]))
         try:
             async with asyncio.timeout(_PUBLISH_S):
-                if not self._follower.informer.has_synced:
+                if not self._reconciler.informer.has_synced:
                     raise Unavailable("the objects of the cluster are not known yet")
                 if endpoint := self._endpoint(record):
                     await self._withdraw(endpoint)
@@ -200,7 +207,7 @@ class Attachments:
 
     def _refusal(self, interface: NetworkInterface) -> Refusal | None:
         namespace = tenancy.namespace_of(self._objects, interface)
-        return tenancy.into_subnet(self._objects, namespace, interface.spec.subnet, self._follower.tenancy)
+        return tenancy.into_subnet(self._objects, namespace, interface.spec.subnet, self._reconciler.tenancy)
 
     def _interface(self, pod: PodName) -> NetworkInterface | None:
         found = self._objects.get(NetworkInterface, _interface_name(pod), pod.namespace)
@@ -223,13 +230,13 @@ class Attachments:
     def _missing(self, pod: PodName) -> str:
         """Return what the Pod waits for."""
         interface = self._interface(pod)
-        if not self._follower.informer.has_synced:
+        if not self._reconciler.informer.has_synced:
             return "the API server has not answered the node daemon yet"
         if interface is not None:
             if refusal := self._refusal(interface):
                 return str(refusal)
             endpoint = self._objects.get(NetworkEndpoint, interface.name, interface.namespace)
-            if endpoint and (reason := self._follower.policy_barrier.reason(endpoint.key)):
+            if endpoint and (reason := self._reconciler.policy_barrier.reason(endpoint.key)):
                 return reason
             for state in (each.status.condition("Ready") for each in (interface, endpoint) if each):
                 if state is not None and state.status != "True":

@@ -23,7 +23,7 @@ log = logging.getLogger(__name__)
 
 PROGRAM: Final = "juneau-cni"
 CONFIGURATION: Final = "00-juneau.conflist"
-_LOOK_S: Final = 2.0
+_POLL_S: Final = 2.0
 """How often to look for changes of the cluster's own configuration."""
 _MARGIN_S: Final = 10
 """How much longer the plugin waits for an answer than the daemon needs at most."""
@@ -45,7 +45,7 @@ async def keep_installed(settings: CniSettings) -> None:
                 problem = str(error)
                 trace = None if isinstance(error, OSError) else error
                 log.error("install the CNI plugin: %s (Pods cannot join a VPC)", problem, exc_info=trace)
-        await asyncio.sleep(_LOOK_S)
+        await asyncio.sleep(_POLL_S)
 
 
 def configure(settings: CniSettings) -> None:
@@ -90,7 +90,7 @@ def wrap(network: dict[str, Any], settings: CniSettings) -> dict[str, Any]:
         "capabilities": dict.fromkeys(sorted(capabilities.union(_CAPABILITIES)), True),
         "socket": str(settings.socket),
         "records": str(settings.records),
-        "timeoutSeconds": int(settings.patience_s) + _MARGIN_S,
+        "timeoutSeconds": int(settings.timeout_s) + _MARGIN_S,
         "plugins": network["plugins"],
     }
     return network | {"plugins": [plugin]}
@@ -109,13 +109,13 @@ def uninstall(settings: CniSettings) -> list[str]:
     return removed
 
 
-def _others(folder: Path) -> Iterator[tuple[Path, dict[str, Any]]]:
+def _others(directory: Path) -> Iterator[tuple[Path, dict[str, Any]]]:
     """Yield the other configuration lists, in the order of the container runtime.
 
     One that contains or names ours is left out: each would call the other for ever. Multus writes such a one
     if it takes the first configuration for the cluster's own.
     """
-    for path in sorted(folder.iterdir()):
+    for path in sorted(directory.iterdir()):
         if path.suffix in (".conflist", ".conf", ".json") and path.name != CONFIGURATION:
             try:
                 text = path.read_text()

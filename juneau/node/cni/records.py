@@ -48,11 +48,11 @@ def host_ifname(container: str) -> str:
 
 
 class Records:
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         """Read the records of earlier daemons."""
-        self._folder = folder
-        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        self._records = {record.container: record for record in map(_read, _files(folder)) if record}
+        self._directory = directory
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._records = {record.container: record for record in map(_read, _files(directory)) if record}
 
     def __iter__(self) -> Iterator[Record]:
         return iter(list(self._records.values()))
@@ -61,18 +61,18 @@ class Records:
         return self._records.get(container)
 
     def write(self, record: Record) -> None:
-        new = self._folder / f".{record.container}"  # no id starts with a dot
+        new = self._directory / f".{record.container}"  # no id starts with a dot
         new.write_text(json.dumps(asdict(record)))
-        os.replace(new, self._folder / record.container)
+        os.replace(new, self._directory / record.container)
         self._records[record.container] = record
 
     def remove(self, container: str) -> None:
-        (self._folder / container).unlink(missing_ok=True)
+        (self._directory / container).unlink(missing_ok=True)
         self._records.pop(container, None)
 
 
-def _files(folder: Path) -> Iterator[Path]:
-    for path in folder.iterdir():
+def _files(directory: Path) -> Iterator[Path]:
+    for path in directory.iterdir():
         if path.name.startswith("."):  # the daemon ended while it wrote this
             path.unlink()
         else:

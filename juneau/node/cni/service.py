@@ -10,20 +10,20 @@ from juneau.node.cni.install import keep_installed
 from juneau.node.cni.records import Records
 from juneau.node.cni.server import CniServer
 from juneau.node.cni.settings import CniSettings
-from juneau.node.sync.follower import Follower
+from juneau.node.sync.reconciler import NodeReconciler
 
 
 class CniService:
     """Call `start` once, and `stop` in any case."""
 
     def __init__(
-        self, settings: CniSettings, store: Store, follower: Follower, *, node: str, mtu: int
+        self, settings: CniSettings, store: Store, reconciler: NodeReconciler, *, node: str, mtu: int
     ) -> None:
         """`node`: its name in the API. `mtu`: of the Pods' interfaces."""
-        self._settings, self._follower = settings, follower
+        self._settings, self._reconciler = settings, reconciler
         records = Records(settings.records)
         self._attachments = Attachments(
-            store, follower, node, records, mtu=mtu, patience_s=settings.patience_s
+            store, reconciler, node, records, mtu=mtu, timeout_s=settings.timeout_s
         )
         self._server = CniServer(self._attachments)
         self._tasks: list[asyncio.Task[None]] = []
@@ -44,5 +44,5 @@ class CniService:
         await self._server.stop()
 
     async def _install(self) -> None:
-        await self._follower.wait_synced()
+        await self._reconciler.wait_synced()
         await keep_installed(self._settings)

@@ -20,5 +20,5 @@ class CniSettings:
     """Where the plugin sends its requests."""
     records: Path = Path("/var/lib/juneau/cni")
     """A folder with a file for each container that the daemon has connected."""
-    patience_s: float = 20.0
+    timeout_s: float = 20.0
     """How long a Pod may wait for its address. Then the runtime tries again with a new sandbox."""

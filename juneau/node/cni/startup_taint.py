@@ -21,7 +21,7 @@ from juneau.node.cni.settings import CniSettings
 log = logging.getLogger(__name__)
 
 TAINT: Final = f"{GROUP}/not-ready"
-_LOOK_S: Final = 1.0
+_POLL_S: Final = 1.0
 
 
 async def admit_pods(
@@ -29,7 +29,7 @@ async def admit_pods(
 ) -> None:
     """Remove the taint from Node `name` once the plugin is installed. `labels`: give it the label too."""
     while True:
-        await asyncio.sleep(_LOOK_S)
+        await asyncio.sleep(_POLL_S)
         if (settings.conf_dir / CONFIGURATION).exists():
             try:
                 if labels:

@@ -8,7 +8,7 @@ from juneau.model.cluster import ClusterView, Service, Vpc
 from juneau.model.policy import API_SERVER
 from juneau.node.features import flow_metrics
 from juneau.node.features.backends import ports_of
-from juneau.node.features.base import Feature, Parts
+from juneau.node.features.base import Feature, FeatureContext
 from juneau.node.features.lookup import Lookup
 from juneau.packetplane import EndpointEntry, ServiceEntry
 from juneau.packetplane.maps import map_entries
@@ -18,11 +18,11 @@ from juneau.packetplane.maps.map_entries import MapEntry
 class ApiServer(Feature[str]):
     """The key is the name of a Vpc. Each claims the Service's entries too, so these go with the last one."""
 
-    follows = (Vpc,)
+    triggers = (Vpc,)
 
-    def __init__(self, parts: Parts) -> None:
-        super().__init__(parts)
-        self._traffic = flow_metrics.Traffic(self.plane, "api_server", "the API server", ("vpc",))
+    def __init__(self, context: FeatureContext) -> None:
+        super().__init__(context)
+        self._traffic = flow_metrics.FlowMetrics(self.plane, "api_server", "the API server", ("vpc",))
         self.registry.metrics.collectors["api server"] = self._traffic.families
 
     def keys(self, view: ClusterView, item: Vpc) -> Iterator[str]:
@@ -40,7 +40,7 @@ class ApiServer(Feature[str]):
             yield from map_entries.of_service(ServiceEntry(service.cluster_ip, ports))
             yield from map_entries.of_endpoint(endpoint)
 
-    async def follow(self, view: ClusterView, keys: Collection[str], *, is_all: bool) -> None:
+    async def after_write(self, view: ClusterView, keys: Collection[str], *, is_all: bool) -> None:
         if is_all:
             self._traffic.endpoints.clear()
         service = view.services.get(API_SERVER)

@@ -120,7 +120,7 @@ def ports_in_steps(
         limits = f"{MAX_ADDRESSES} addresses, and {MAX_BACKENDS} pairs of port and address"
         warn("TooManyBackends", f"only some endpoints get connections: a Service can have {limits}")
         targets = _within_limits(targets, cluster.view.node if service.only_local else "")
-    by_port: defaultdict[_PortName, list[tuple[int, list[_Place]]]] = defaultdict(list)
+    by_port: defaultdict[_PortName, list[tuple[int, list[_TenantAddress]]]] = defaultdict(list)
     for ports, places in targets:
         for name, number in ports if places else ():
             by_port[name].append((number, places))
@@ -130,7 +130,7 @@ def ports_in_steps(
         yield ServicePortEntry(port.port, port.proto, backends, service.affinity_s)
 
 
-class _Place(NamedTuple):
+class _TenantAddress(NamedTuple):
     tenant: TenantId
     address: SliceAddress
 
@@ -139,7 +139,7 @@ class _Targets(NamedTuple):
     """Of an EndpointSlice: the ports that the Service has, and the addresses that are in its VPC."""
 
     ports: list[tuple[_PortName, int]]
-    places: list[_Place]
+    places: list[_TenantAddress]
 
 
 def _targets(
@@ -153,7 +153,7 @@ def _targets(
     for address in found.addresses if vpc else ():
         subnet = subnet_of(cluster, service.vpc, address)
         if vpc is not None and subnet is not None:
-            made.places.append(_Place(TenantId(vpc.vpc_id, subnet.vni), address))
+            made.places.append(_TenantAddress(TenantId(vpc.vpc_id, subnet.vni), address))
         yield
     yield
     return made
@@ -175,10 +175,10 @@ def _within_limits(targets: list[_Targets], only_node: str) -> list[_Targets]:
 
 
 def _backends(
-    cluster: Lookup, service: Service, targets: Iterable[tuple[int, list[_Place]]]
+    cluster: Lookup, service: Service, targets: Iterable[tuple[int, list[_TenantAddress]]]
 ) -> Generator[None, None, tuple[Backend, ...]]:
     """`targets`: the port of the backends and their addresses, for each slice."""
-    found: dict[tuple[int, int], _Place] = {}
+    found: dict[tuple[int, int], _TenantAddress] = {}
     for number, places in targets:
         for place in places:
             at = int(place.address.ip), number

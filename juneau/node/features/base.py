@@ -12,7 +12,7 @@ from juneau.model.cluster import ClusterView, Route, Vpc
 from juneau.model.index import Named
 from juneau.node.base.events import NodeEvents
 from juneau.node.features.causes import Cause
-from juneau.node.features.causes.traced_packet import Journey, Step
+from juneau.node.features.causes.traced_packet import Step, TracedPacket
 from juneau.node.features.lookup import Lookup
 from juneau.packetplane import RouteEntry
 from juneau.packetplane.maps.map_entries import MapEntry
@@ -52,17 +52,17 @@ def is_outdated(resource: Resource, condition: str) -> bool:
     return is_older and not resource.is_deleted  # the controller decides nothing about a deleted one
 
 
-class Inside(Protocol):
+class HostNetnsRunner(Protocol):
     async def __call__(self, work: Callable[[], _V], /) -> _V:
         """Run blocking `work` in the node's own network namespace."""
 
 
-class Parts(NamedTuple):
+class FeatureContext(NamedTuple):
     """The parts of a node that its features work with."""
 
     plane: PacketPlane
     registry: Registry
-    inside: Inside | None
+    in_host_netns: HostNetnsRunner | None
     """None: the node has no link to its own network."""
     features: Sequence[Feature[Any]]
     """All of them. It is complete only after the last one was made."""
@@ -77,7 +77,7 @@ class Feature(Generic[_K]):
     """
 
     kinds: ClassVar[tuple[Kind[Any, Any], ...]] = ()
-    follows: ClassVar[tuple[type[Named], ...]] = ()
+    triggers: ClassVar[tuple[type[Named], ...]] = ()
     """The kinds of objects that `keys` is asked about. They may be of other features, or `Nic`."""
     via: ClassVar[tuple[str, ...]] = ()
     """The types of routes that `route` is asked about."""
@@ -85,8 +85,8 @@ class Feature(Generic[_K]):
     """Other changes may be applied while `entries` is consumed, so it iterates over nothing that they change.
     Set it if a tenant can give one key thousands of entries."""
 
-    def __init__(self, parts: Parts) -> None:
-        self.plane, self.registry, self.inside, self.features, self.events = parts
+    def __init__(self, context: FeatureContext) -> None:
+        self.plane, self.registry, self.in_host_netns, self.features, self.events = context
 
     # Maps
 
@@ -100,7 +100,7 @@ class Feature(Generic[_K]):
 
     async def all_keys(self, view: ClusterView) -> Iterable[_K]:
         """Return the keys for a full comparison. Objects may have come and gone without a call of `keys`."""
-        items = [item for kind in self.follows for item in view.all(kind).values()]
+        items = [item for kind in self.triggers for item in view.all(kind).values()]
         return [key async for item in in_turns(items) for key in self.keys(view, item)]
 
     def entries(self, cluster: Lookup, key: _K) -> Iterable[MapEntry | None]:
@@ -129,7 +129,7 @@ class Feature(Generic[_K]):
 
     # What is not a map
 
-    async def follow(self, view: ClusterView, keys: Collection[_K], *, is_all: bool) -> None:
+    async def after_write(self, view: ClusterView, keys: Collection[_K], *, is_all: bool) -> None:
         """Called after the entries of these keys were written. `is_all`: there are no other keys.
 
         If it raises PlaneError, the node tries these keys again.
@@ -141,10 +141,10 @@ class Feature(Generic[_K]):
 
     # juneau trace
 
-    def path(self, journey: Journey) -> Iterable[Step]:
+    def path(self, packet: TracedPacket) -> Iterable[Step]:
         """Return what the packet passes of this feature."""
         return ()
 
-    def cause(self, journey: Journey) -> Cause | None:
+    def cause(self, packet: TracedPacket) -> Cause | None:
         """Return why the packet does not arrive; None: not because of this feature."""
         return None

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterable, Set
 from typing import NamedTuple
 
-from juneau.node.features.lookup import Note
+from juneau.node.features.lookup import Dependency
 
 
-class Owner(NamedTuple):
+class EntryOwner(NamedTuple):
     """A key of a feature, which owns entries in the maps."""
 
     feature: int
@@ -18,28 +18,28 @@ class Owner(NamedTuple):
 
 class Dependencies:
     def __init__(self) -> None:
-        self._notes: dict[Owner, tuple[Note, ...]] = {}
-        self._readers: dict[Note, dict[Owner, None]] = {}
-        self.in_progress: dict[Owner, Set[Note]] = {}
+        self._reads: dict[EntryOwner, tuple[Dependency, ...]] = {}
+        self._readers: dict[Dependency, dict[EntryOwner, None]] = {}
+        self.in_progress: dict[EntryOwner, Set[Dependency]] = {}
         """What owners have read so far whose entries are being made."""
 
-    def owners(self) -> Set[Owner]:
-        return self._notes.keys()
+    def owners(self) -> Set[EntryOwner]:
+        return self._reads.keys()
 
-    def readers(self, notes: Iterable[Note]) -> dict[Owner, None]:
-        found: dict[Owner, None] = {}
-        for note in notes:
-            found |= self._readers.get(note, {})
-            found |= {owner: None for owner, read in self.in_progress.items() if note in read}
+    def readers(self, reads: Iterable[Dependency]) -> dict[EntryOwner, None]:
+        found: dict[EntryOwner, None] = {}
+        for dependency in reads:
+            found |= self._readers.get(dependency, {})
+            found |= {owner: None for owner, read in self.in_progress.items() if dependency in read}
         return found
 
-    def set(self, owner: Owner, notes: Set[Note]) -> None:
-        before = set(self._notes.pop(owner, ()))
-        for note in before - notes:
-            del self._readers[note][owner]
-            if not self._readers[note]:
-                del self._readers[note]
-        for note in notes - before:
-            self._readers.setdefault(note, {})[owner] = None
-        if notes:
-            self._notes[owner] = tuple(notes)
+    def set(self, owner: EntryOwner, reads: Set[Dependency]) -> None:
+        before = set(self._reads.pop(owner, ()))
+        for dependency in before - reads:
+            del self._readers[dependency][owner]
+            if not self._readers[dependency]:
+                del self._readers[dependency]
+        for dependency in reads - before:
+            self._readers.setdefault(dependency, {})[owner] = None
+        if reads:
+            self._reads[owner] = tuple(reads)

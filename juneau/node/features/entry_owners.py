@@ -14,7 +14,7 @@ from typing import Any, Final, TypeAlias
 from juneau.model.cluster import ClusterView
 from juneau.node.base.events import NodeEvents
 from juneau.node.features.base import Feature
-from juneau.node.features.dependencies import Dependencies, Owner
+from juneau.node.features.dependencies import Dependencies, EntryOwner
 from juneau.node.features.lookup import Lookup
 from juneau.packetplane.maps.map_entries import MapEntry
 from juneau.packetplane.maps.ownership import BATCH, MapFull
@@ -26,7 +26,7 @@ _OWNER_COST: Final = 8
 """What an owner costs beside its entries, counted in entries."""
 
 
-class Pace:
+class LockBudget:
     """Counts the work of one change, in entries, and hands the lock over after each batch."""
 
     def __init__(self, hand_over: HandOver) -> None:
@@ -41,37 +41,37 @@ class Pace:
             await self.hand_over()
 
 
-class Owners:
+class EntryOwners:
     def __init__(self, plane: PacketPlane, features: Sequence[Feature[Any]], events: NodeEvents) -> None:
         self.view = ClusterView()
         self.dependencies = Dependencies()
-        self.busy: set[Owner] = set()
-        self.shortages: dict[Owner, MapFull] = {}
+        self.busy: set[EntryOwner] = set()
+        self.shortages: dict[EntryOwner, MapFull] = {}
         """The owners that lack entries because a map is full."""
         self._plane, self._features, self._events = plane, features, events
 
-    def tenant_of(self, owner: Owner) -> str:
+    def tenant_of(self, owner: EntryOwner) -> str:
         return self._features[owner.feature].tenant(self.view, owner.key)
 
-    def account_of(self, owner: Owner) -> Hashable:
+    def account_of(self, owner: EntryOwner) -> Hashable:
         """Return its tenant as the packet plane calls it, which knows a Vpc by its id."""
         tenant = self.tenant_of(owner)
         vpc = self.view.vpcs.get(tenant)
         return vpc.vpc_id if vpc else tenant or None
 
-    def is_large(self, owner: Owner) -> bool:
+    def is_large(self, owner: EntryOwner) -> bool:
         shortage = self.shortages.get(owner)
         return self._plane.maps.is_large(owner) or (shortage is not None and shortage.growth >= BATCH)
 
-    def lasting_shortage(self, owner: Owner) -> MapFull | None:
+    def lasting_shortage(self, owner: EntryOwner) -> MapFull | None:
         """Return why another attempt to write an unchanged owner would be in vain."""
         shortage = self.shortages.get(owner)
         return shortage.copy() if shortage and not self._plane.maps.has_room(owner, shortage) else None
 
     @asynccontextmanager
-    async def holding(self, owner: Owner, pace: Pace) -> AsyncIterator[None]:
+    async def holding(self, owner: EntryOwner, budget: LockBudget) -> AsyncIterator[None]:
         while owner in self.busy:
-            await pace.hand_over()
+            await budget.hand_over()
         self.busy.add(owner)
         try:
             yield
@@ -79,13 +79,16 @@ class Owners:
             self.busy.remove(owner)
 
     async def make(
-        self, owner: Owner, pace: Pace, gives_up: Callable[[Sequence[MapEntry]], bool] | None = None
+        self,
+        owner: EntryOwner,
+        budget: LockBudget,
+        gives_up: Callable[[Sequence[MapEntry]], bool] | None = None,
     ) -> Sequence[MapEntry] | None:
         """Return the entries of a held owner. None: `gives_up`, which is shown each batch, has said so."""
         feature, cluster = self._features[owner.feature], Lookup(self.view)
         entries: list[MapEntry] = []
         shown = 0
-        self.dependencies.in_progress[owner] = cluster.notes
+        self.dependencies.in_progress[owner] = cluster.reads
         try:
             for count, entry in enumerate(feature.entries(cluster, owner.key), 1):
                 if entry is not None:
@@ -94,23 +97,23 @@ class Owners:
                     if gives_up is not None and gives_up(entries[shown:]):
                         return None
                     shown = len(entries)
-                    await (pace.hand_over() if feature.is_preemptible else asyncio.sleep(0))
+                    await (budget.hand_over() if feature.is_preemptible else asyncio.sleep(0))
         finally:
             del self.dependencies.in_progress[owner]
-        self.dependencies.set(owner, cluster.notes)
+        self.dependencies.set(owner, cluster.reads)
         return entries if len(entries) >= BATCH else tuple(entries)
 
-    async def write(self, owner: Owner, entries: Sequence[MapEntry], pace: Pace) -> None:
+    async def write(self, owner: EntryOwner, entries: Sequence[MapEntry], budget: LockBudget) -> None:
         """Replace the entries of a held owner. Raises PlaneError."""
         self.shortages.pop(owner, None)
         try:
             for _ in self._plane.maps.replacing(owner, entries, tenant=self.account_of(owner)):
-                await pace.hand_over()
+                await budget.hand_over()
         except MapFull as error:
             self.note_shortage(owner, error)
             raise
 
-    def note_shortage(self, owner: Owner, error: MapFull) -> None:
+    def note_shortage(self, owner: EntryOwner, error: MapFull) -> None:
         self.shortages[owner] = error.copy()  # its traceback would keep all entries
         if subject := self._features[owner.feature].subject(self.view, owner.key):
             text = (

@@ -17,7 +17,7 @@ DROPS: Final = ("refused", "ended", "no_source_port", "too_many_flows", "dropped
 _Samples: TypeAlias = dict[tuple[str, ...], int]
 
 
-class Traffic:
+class FlowMetrics:
     def __init__(self, plane: PacketPlane, prefix: str, what: str, labels: tuple[str, ...]) -> None:
         self._plane, self._prefix, self._what, self._labels = plane, prefix, what, labels
         self.endpoints: dict[Hashable, dict[tuple[str, ...], tuple[int, IPv4Address]]] = {}

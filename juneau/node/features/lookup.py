@@ -12,7 +12,7 @@ from typing import TypeAlias, TypeVar
 from juneau.model.cluster import ClusterView, Pod, Subnet, Vpc
 from juneau.model.index import Groups, Index, Named, name_of
 
-Note: TypeAlias = tuple[Hashable, ...]
+Dependency: TypeAlias = tuple[Hashable, ...]
 
 _K = TypeVar("_K", bound=Hashable)
 _V = TypeVar("_V")
@@ -23,15 +23,15 @@ class Lookup:
     def __init__(self, view: ClusterView) -> None:
         self.view = view
         """What is read here is not noted."""
-        self.notes: set[Note] = set()
+        self.reads: set[Dependency] = set()
 
     def find(self, kind: type[_T], name: str | tuple[str, str]) -> _T | None:
         """`name`: with the namespace in front, if the kind has one."""
-        self.notes.add((kind, name))
+        self.reads.add((kind, name))
         return self.view.all(kind).get(name)
 
     def at(self, index: Index[_K, _V], key: _K) -> _V | None:
-        self.notes.add((index, key))
+        self.reads.add((index, key))
         return self.view[index].get(key)
 
     def group(self, groups: Groups[_K, _V], key: _K) -> Collection[_V]:
@@ -39,11 +39,11 @@ class Lookup:
 
     def all(self, kind: type[_T]) -> Collection[_T]:
         """Every change of one of them makes the entries again: prefer an index."""
-        self.notes.add((kind,))
+        self.reads.add((kind,))
         return self.view.all(kind).values()
 
     def uses(self, vpc: str) -> bool:
-        self.notes.add(use_of(vpc))
+        self.reads.add(use_of(vpc))
         return self.view.uses(vpc)
 
     def vpc(self, name: str) -> Vpc | None:
@@ -64,16 +64,16 @@ class Lookup:
 
     def subnet_at(self, vpc: str, ip: IPv4Address) -> Subnet | None:
         found = self.view.subnet_at(vpc, ip)
-        self.notes.add((Subnet, found.name) if found else (ClusterView.subnets_by_vpc, vpc))
+        self.reads.add((Subnet, found.name) if found else (ClusterView.subnets_by_vpc, vpc))
         return found
 
 
-def use_of(vpc: str) -> Note:
+def use_of(vpc: str) -> Dependency:
     """Return the note of those who must look again when `ClusterView.uses` has another answer."""
     return "use", vpc
 
 
-def notes_about(view: ClusterView, item: Named) -> Iterator[Note]:
+def dependencies_on(view: ClusterView, item: Named) -> Iterator[Dependency]:
     """Yield the notes of those who must look again when `item` comes, changes or goes."""
     yield (type(item),)
     yield type(item), name_of(item)

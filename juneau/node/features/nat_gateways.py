@@ -12,14 +12,14 @@ from juneau.control.api.graph.objects import Objects
 from juneau.control.api.resources import Key
 from juneau.model import external_addresses
 from juneau.model.cluster import ClusterView, EndpointSlice, Route, RouteTable, Service, Subnet, Vpc
-from juneau.model.external_addresses import Owner
+from juneau.model.external_addresses import AddressOwner
 from juneau.model.index import Groups, Index, Named
 from juneau.node import affected
 from juneau.node.features import flow_metrics
-from juneau.node.features.base import Feature, Kind, Parts
+from juneau.node.features.base import Feature, FeatureContext, Kind
 from juneau.node.features.causes import BY_SERVICE, WRONG_MAPS, Cause, Reason
 from juneau.node.features.causes.services import denied
-from juneau.node.features.causes.traced_packet import Journey, Stage, Step
+from juneau.node.features.causes.traced_packet import Stage, Step, TracedPacket
 from juneau.node.features.lookup import Lookup
 from juneau.packetplane import RouteEntry, RouteType
 from juneau.packetplane.bpf import abi
@@ -60,11 +60,11 @@ class Gateways(Feature[int]):
     """The key is the id of a table in gateway_map: a gateway's, or GATEWAY_NEVER, without the nodes."""
 
     kinds = (Kind(res.NATGateway, Gateway, _gateway),)
-    follows = (Gateway, Vpc, Subnet, RouteTable, Service, EndpointSlice)
+    triggers = (Gateway, Vpc, Subnet, RouteTable, Service, EndpointSlice)
     via = ("natGateway",)
 
-    def __init__(self, parts: Parts) -> None:
-        super().__init__(parts)
+    def __init__(self, context: FeatureContext) -> None:
+        super().__init__(context)
         self._gateways: Collection[Gateway] = ()
         self.registry.metrics.collectors["gateways"] = self._families
 
@@ -100,7 +100,7 @@ class Gateways(Feature[int]):
 
     # Metrics
 
-    async def follow(self, view: ClusterView, keys: Collection[int], *, is_all: bool) -> None:
+    async def after_write(self, view: ClusterView, keys: Collection[int], *, is_all: bool) -> None:
         self._gateways = view.all(Gateway).values()
 
     def _families(self) -> Iterator[Family]:
@@ -113,25 +113,25 @@ class Gateways(Feature[int]):
 
     # juneau trace
 
-    def path(self, journey: Journey) -> Iterator[Step]:
-        if gateway := _on_route(journey):
+    def path(self, packet: TracedPacket) -> Iterator[Step]:
+        if gateway := _on_route(packet):
             yield Step(
-                Stage.GATEWAY, f"{gateway.key}: from the address of node {journey.view.node}", gateway.key
+                Stage.GATEWAY, f"{gateway.key}: from the address of node {packet.view.node}", gateway.key
             )
 
-    def cause(self, journey: Journey) -> Cause | None:
-        gateway, address = _on_route(journey), journey.probe.dst
+    def cause(self, packet: TracedPacket) -> Cause | None:
+        gateway, address = _on_route(packet), packet.probe.dst
         if gateway is None:
-            return _not_routed(journey)
-        if journey.vpc:
-            text = f"the target is in Vpc {journey.vpc}, but the route to {address} leads to {gateway.key}"
+            return _not_routed(packet)
+        if packet.vpc:
+            text = f"the target is in Vpc {packet.vpc}, but the route to {address} leads to {gateway.key}"
             return Cause(text, f"add a route by a VpcPeering or a TransitGateway, or {BY_SERVICE}")
-        match journey.predicted.counter:
+        match packet.predicted.counter:
             case PlaneCounter.DROP_GATEWAY_FORBIDDEN:
-                return _forbidden(journey)
+                return _forbidden(packet)
             case PlaneCounter.DROP_GATEWAY_PRIVATE:
-                return _private(journey, gateway)
-            case PlaneCounter.DROP_GATEWAY_NOT_READY if not external_addresses.is_known(journey.view):
+                return _private(packet, gateway)
+            case PlaneCounter.DROP_GATEWAY_NOT_READY if not external_addresses.is_known(packet.view):
                 text = (
                     "the node does not know the cluster's own addresses, so no NATGateway lets anything out"
                 )
@@ -152,56 +152,56 @@ def _table(table_id: int, opened: Iterable[IPv4Network], closed: Iterable[IPv4Ne
     return map_entries.of_routes(abi.GATEWAY_MAP, table_id, routes)
 
 
-def _on_route(journey: Journey) -> Gateway | None:
-    route = journey.route
-    return journey.view.all(Gateway).get(route.target) if route and route.via == "natGateway" else None
+def _on_route(packet: TracedPacket) -> Gateway | None:
+    route = packet.route
+    return packet.view.all(Gateway).get(route.target) if route and route.via == "natGateway" else None
 
 
-def _not_routed(journey: Journey) -> Cause | None:
+def _not_routed(packet: TracedPacket) -> Cause | None:
     """Return a cause if the packet is meant for a server outside, and a gateway is all but there."""
-    view, address, route = journey.view, journey.probe.dst, journey.route
-    if journey.vpc or external_addresses.owner_of(view, address) or address in view.vpc_addresses:
+    view, address, route = packet.view, packet.probe.dst, packet.route
+    if packet.vpc or external_addresses.owner_of(view, address) or address in view.vpc_addresses:
         return None
-    table = Key("RouteTable", journey.subnet.route_table)
+    table = Key("RouteTable", packet.subnet.route_table)
     if route and route.problem.startswith("NATGateway "):  # as the controller writes it
         text, _, advice = route.problem.partition(": ")
         return Cause(f"{table} drops packets to {route.dst}: {text}", advice)
-    gateway = min(view[_BY_VPC].get(journey.pod.vpc, ()), default=None)
+    gateway = min(view[_BY_VPC].get(packet.pod.vpc, ()), default=None)
     if route or gateway is None or table.name not in view.route_tables:
         return None
     via = f"{{type: natGateway, natGateway: {gateway}}}"
     advice = f"for a server outside, add {{dst: {_EVERYWHERE}, via: {via}}} to its spec.routes"
     return Cause(
-        f"{table}, which Subnet {journey.subnet.name} uses, has no route to {address}",
+        f"{table}, which Subnet {packet.subnet.name} uses, has no route to {address}",
         advice,
         Reason.NO_SUBNET,
     )
 
 
-def _forbidden(journey: Journey) -> Cause:
-    view, vpc, address = journey.view, journey.pod.vpc, journey.probe.dst
+def _forbidden(packet: TracedPacket) -> Cause:
+    view, vpc, address = packet.view, packet.pod.vpc, packet.probe.dst
     owner = external_addresses.owner_of(view, address)
     if owner is None:
         return WRONG_MAPS
     text = f"no NATGateway leads to {address}, because it is {owner.value}"
     match owner:
-        case Owner.API:
+        case AddressOwner.API:
             return Cause(text, f"call kubernetes.default.svc, with spec.apiServer: true in Vpc {vpc}")
-        case Owner.SERVICES if service := view.service_by_ip.get(address):
+        case AddressOwner.SERVICES if service := view.service_by_ip.get(address):
             return denied(view, service, vpc) or WRONG_MAPS
-        case Owner.SERVICES:
+        case AddressOwner.SERVICES:
             return Cause(f"{text}; no Service has it", "juneau get services -A shows the addresses")
-        case Owner.NODE:
+        case AddressOwner.NODE:
             return Cause(text, "use a Service without selector, with an EndpointSlice and a VpcEndpoint")
-        case Owner.PODS:
+        case AddressOwner.PODS:
             return Cause(text, BY_SERVICE)
-        case Owner.POOL:
+        case AddressOwner.POOL:
             return Cause(text, f"create a VpcEndpoint for the same Service in Vpc {vpc}")
     return Cause(text, "")
 
 
-def _private(journey: Journey, gateway: Gateway) -> Cause:
-    view, address = journey.view, journey.probe.dst
+def _private(packet: TracedPacket, gateway: Gateway) -> Cause:
+    view, address = packet.view, packet.probe.dst
     if any(address in cidr for cidr in gateway.private):
         return WRONG_MAPS
     advice = f"for a server outside, add {address}/32 to its spec.allowedPrivateCIDRs"

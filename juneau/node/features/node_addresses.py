@@ -20,7 +20,7 @@ class NodeAddresses(Feature[str]):
     The entries exist without a gateway too: a tenant's first one must not cost work for each node.
     """
 
-    follows = (Machine,)
+    triggers = (Machine,)
 
     def keys(self, view: ClusterView, item: Machine) -> Iterator[str]:
         yield item.name

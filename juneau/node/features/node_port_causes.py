@@ -12,9 +12,9 @@ from juneau.model.cluster import DEFAULT_VPC, ClusterView, Service, ServicePort
 from juneau.node.features.base import Feature
 from juneau.node.features.causes import WRONG_MAPS, Cause, Reason
 from juneau.node.features.causes.services import key_of, no_backend
-from juneau.node.features.causes.traced_packet import Journey, Stage, Step
+from juneau.node.features.causes.traced_packet import Stage, Step, TracedPacket
 from juneau.node.features.lookup import Lookup
-from juneau.node.features.node_ports import Exposure, OpenVpc, node_ports_of
+from juneau.node.features.node_ports import NodePortSpec, NodePortVpc, node_ports_of
 from juneau.node.features.services import missing_backend, missing_source
 from juneau.node.linux import node_port_rules
 from juneau.packetplane.bpf.abi import PlaneCounter
@@ -23,25 +23,25 @@ from juneau.packetplane.bpf.abi import PlaneCounter
 class NodePortCauses(Feature[None]):
     """It comes before the routes, which would only say that none leads to a node."""
 
-    def path(self, journey: Journey) -> Iterator[Step]:
-        found = _dialled(journey)
-        if found is None or not _arrives(journey):
+    def path(self, packet: TracedPacket) -> Iterator[Step]:
+        found = _destination(packet)
+        if found is None or not _arrives(packet):
             return
         key = key_of(found.service)
         yield Step(Stage.SERVICE, f"node port {found.node_port} of {key} of Vpc {found.service.vpc}", key)
-        if journey.predicted.counter is PlaneCounter.PASS_TO_BACKEND:
-            yield Step(Stage.RECEIVER, f"one of these backends: {', '.join(_backends(journey.view, found))}")
+        if packet.predicted.counter is PlaneCounter.PASS_TO_BACKEND:
+            yield Step(Stage.RECEIVER, f"one of these backends: {', '.join(_backends(packet.view, found))}")
 
-    def cause(self, journey: Journey) -> Cause | None:
-        view, predicted, vpc, found = journey.view, journey.predicted, journey.pod.vpc, _dialled(journey)
-        if journey.far is not None or not (predicted.is_refused or predicted.counter.is_drop):
+    def cause(self, packet: TracedPacket) -> Cause | None:
+        view, predicted, vpc, found = packet.view, packet.predicted, packet.pod.vpc, _destination(packet)
+        if packet.far is not None or not (predicted.is_refused or predicted.counter.is_drop):
             return None
         if found is not None and vpc not in (found.service.vpc, DEFAULT_VPC):
             key = key_of(found.service)
             text = f"this is a node port of {key} of Vpc {found.service.vpc}; Pods reach only their own"
             return Cause(text, f"create a VpcEndpoint for {key} in Vpc {vpc}")
-        if not _arrives(journey):
-            return _closed(view, found.service) or _not_in_range(journey, found) if found else None
+        if not _arrives(packet):
+            return _closed(view, found.service) or _not_in_range(packet, found) if found else None
         if found is None:
             text = f"at a node, Pods reach only the node ports of their Vpc, and {vpc} does not have this one"
             return Cause(text, "juneau get service NAME -o yaml shows its node ports")
@@ -57,38 +57,38 @@ class NodePortCauses(Feature[None]):
         return None
 
 
-class _Dialled(NamedTuple):
-    exposure: Exposure
+class _NodePortTarget(NamedTuple):
+    exposure: NodePortSpec
     service: Service
     port: ServicePort
     node_port: int
 
 
-def _with_node_port(view: ClusterView, number: int, proto: int) -> _Dialled | None:
-    for name, exposure in view.all(Exposure).items():
+def _with_node_port(view: ClusterView, number: int, proto: int) -> _NodePortTarget | None:
+    for name, exposure in view.all(NodePortSpec).items():
         asked = next(
             (each for each in exposure.ports if (each.node_port, each.proto) == (number, proto)), None
         )
         if asked and (service := view.services.get(name)):
             for port in service.ports:
                 if (port.port, port.proto) == (asked.port, proto):
-                    return _Dialled(exposure, service, port, number)
+                    return _NodePortTarget(exposure, service, port, number)
     return None
 
 
-def _dialled(journey: Journey) -> _Dialled | None:
-    view, probe = journey.view, journey.probe
+def _destination(packet: TracedPacket) -> _NodePortTarget | None:
+    view, probe = packet.view, packet.probe
     is_node = probe.dst in node_port_rules.RANGE or probe.dst in view.node_addresses
     return _with_node_port(view, probe.port, probe.proto) if is_node else None
 
 
-def _arrives(journey: Journey) -> bool:
+def _arrives(packet: TracedPacket) -> bool:
     """Return whether the maps lead the packet to the node ports of a VPC."""
-    at = journey.predicted.cluster_ip
-    return at is not None and int(at) in journey.view.vpc_by_id
+    at = packet.predicted.cluster_ip
+    return at is not None and int(at) in packet.view.vpc_by_id
 
 
-def _backends(view: ClusterView, found: _Dialled) -> list[str]:
+def _backends(view: ClusterView, found: _NodePortTarget) -> list[str]:
     ports = filter(None, node_ports_of(Lookup(view), found.exposure, found.service))
     wanted = (each for each in ports if (each.port, each.proto) == (found.node_port, found.port.proto))
     return [f"{each.ip}:{each.port}" for port in wanted for each in port.backends if each.ready]
@@ -96,29 +96,29 @@ def _backends(view: ClusterView, found: _Dialled) -> list[str]:
 
 def _closed(view: ClusterView, service: Service) -> Cause | None:
     vpc = view.vpcs.get(service.vpc)
-    if vpc is None or vpc.name in view.all(OpenVpc):
+    if vpc is None or vpc.name in view.all(NodePortVpc):
         return None
     text = f"this is a node port of {key_of(service)}, but Vpc {vpc.name} does not allow node ports"
     advice = f"set {policy.node_ports_fields(vpc)} in Vpc {vpc.name}"
     return Cause(text, advice, Reason.OTHER, key_of(service))
 
 
-def _not_in_range(journey: Journey, found: _Dialled) -> Cause | None:
+def _not_in_range(packet: TracedPacket, found: _NodePortTarget) -> Cause | None:
     if (
-        journey.probe.dst != node_port_rules.RESTRICTED
-        or journey.predicted.counter != PlaneCounter.DROP_NO_ENDPOINT
+        packet.probe.dst != node_port_rules.RESTRICTED
+        or packet.predicted.counter != PlaneCounter.DROP_NO_ENDPOINT
     ):
         return None
-    text = f"{journey.probe.src} is not among the clients of the load balancer of {key_of(found.service)}"
+    text = f"{packet.probe.src} is not among the clients of the load balancer of {key_of(found.service)}"
     return Cause(text, "add it to spec.loadBalancerSourceRanges")
 
 
-def entrance(
+def dnat_target(
     view: ClusterView, address: IPv4Address, port: int, proto: int
 ) -> tuple[IPv4Address, int] | Cause | None:
     """Return what a node's kernel makes of a call from its own network; None: it is no port of a Vpc."""
     own = machine.addresses if (machine := view.machines.get(view.node)) else ()
-    for name, exposure in view.all(Exposure).items():
+    for name, exposure in view.all(NodePortSpec).items():
         if (service := view.services.get(name)) is None:
             continue
         is_node, is_balancer = address in view.node_addresses, address in exposure.served_balancers(own)

@@ -14,7 +14,7 @@ from itertools import islice
 from typing import Final, TypeAlias, TypeVar
 
 from juneau.model.time_slices import paced
-from juneau.node.features.base import Inside
+from juneau.node.features.base import HostNetnsRunner
 from juneau.node.linux import nft_elements, node_port_rules
 from juneau.node.linux.host_link import failing
 from juneau.node.linux.nfnetlink import chunks
@@ -22,9 +22,9 @@ from juneau.node.linux.nft_elements import AT_ONCE, Element
 
 log = logging.getLogger(__name__)
 
-Owner: TypeAlias = tuple[str, str]
+ServiceName: TypeAlias = tuple[str, str]
 """The namespace and the name of a Service."""
-NODE: Final[Owner] = "", ""
+NODE: Final[ServiceName] = "", ""
 """The owner of the node's own addresses."""
 
 _FLUSH_SHARE: Final = 0.2
@@ -34,11 +34,11 @@ _T = TypeVar("_T")
 
 
 class Dnat:
-    def __init__(self, inside: Inside, admits: Callable[[int, bytes], bool]) -> None:
+    def __init__(self, in_host_netns: HostNetnsRunner, admits: Callable[[int, bytes], bool]) -> None:
         """`admits`: see `entrances.flush_outdated`."""
-        self._inside, self._admits = inside, admits
-        self._owned: dict[Owner, dict[Element, bytes]] = {}
-        self._claims: dict[Element, dict[Owner, bytes]] = {}
+        self._in_host_netns, self._admits = in_host_netns, admits
+        self._owned: dict[ServiceName, dict[Element, bytes]] = {}
+        self._claims: dict[Element, dict[ServiceName, bytes]] = {}
         """If two Services ask for one address and port, the first by name gets it."""
         self._written: dict[Element, bytes] = {}
         self._is_known = False
@@ -57,7 +57,7 @@ class Dnat:
         """All elements are written, and no outdated conntrack entry is left."""
         return self._writing is None and self._flushing is None
 
-    async def put(self, owner: Owner, elements: Iterable[tuple[Element, bytes]]) -> list[Element]:
+    async def put(self, owner: ServiceName, elements: Iterable[tuple[Element, bytes]]) -> list[Element]:
         """Replace the elements of an owner. Return those to `write`."""
         old, new, changed = dict(self._owned.get(owner, {})), dict[Element, bytes](), []
         async for some in _in_steps(elements):
@@ -107,9 +107,9 @@ class Dnat:
                 return False
             samples = [next(iter(each)) for each in self._samples.values() if each]
             with failing("look at the rules for node ports"):
-                return await self._inside(partial(_is_there, samples))
+                return await self._in_host_netns(partial(_is_there, samples))
 
-    async def flush_owner(self, owner: Owner) -> None:
+    async def flush_owner(self, owner: ServiceName) -> None:
         """Delete the conntrack entries of clients that have left a Service's source ranges."""
         await self._flush_all(self._owned.get(owner, ()))
 
@@ -130,15 +130,15 @@ class Dnat:
             self._is_known = True
 
     async def _write_table(self, only: Sequence[Element] | None) -> None:
-        self._written, self._samples = await self._inside(node_port_rules.declare), {}
+        self._written, self._samples = await self._in_host_netns(node_port_rules.declare), {}
         async for some in _in_steps([*self._written, *(self._claims if only is None else only)]):
             await self._commit(some)
-        await self._inside(node_port_rules.RULES.write)
+        await self._in_host_netns(node_port_rules.RULES.write)
         await self._flush_all(self._written)  # packets may have come while the rules were missing
 
     async def _remove_table(self) -> None:
         self._backlog.clear()
-        await self._inside(node_port_rules.remove)
+        await self._in_host_netns(node_port_rules.remove)
         await self._flush_all(self._written)
         self._written, self._samples = {}, {}
 
@@ -178,7 +178,7 @@ class Dnat:
         deleted = [each for each in changed if each in self._written]
         added = {each: value for each, value in changed.items() if value is not None}
         if changed:
-            await self._inside(partial(nft_elements.commit, node_port_rules.TABLE, deleted, added))
+            await self._in_host_netns(partial(nft_elements.commit, node_port_rules.TABLE, deleted, added))
         for each in deleted:
             del self._written[each]
             self._samples.get(each.set, {}).pop(each, None)
@@ -196,7 +196,9 @@ class Dnat:
                     ports, self._to_flush, written = self._to_flush, set(), self._written
                 started = time.monotonic()
                 try:
-                    await self._inside(partial(node_port_rules.flush_outdated, ports, written, self._admits))
+                    await self._in_host_netns(
+                        partial(node_port_rules.flush_outdated, ports, written, self._admits)
+                    )
                     self._next_flush_at = started + (time.monotonic() - started) / _FLUSH_SHARE
                 except OSError as error:
                     log.warning("delete outdated conntrack entries of node ports: %s", error)

@@ -25,7 +25,7 @@ from juneau.model.time_slices import paced
 from juneau.node import affected
 from juneau.node.features import flow_metrics
 from juneau.node.features.backends import ports_in_steps
-from juneau.node.features.base import Feature, Kind, Parts
+from juneau.node.features.base import Feature, FeatureContext, Kind
 from juneau.node.features.causes.routes import longest
 from juneau.node.features.lookup import Lookup
 from juneau.node.features.node_port_dnat import NODE, Dnat
@@ -45,7 +45,7 @@ _NICS_BY_VPC: Final = Groups(Nic, lambda nic: nic.tenant.vpc_id)
 
 
 @dataclass(frozen=True, slots=True)
-class OpenVpc:
+class NodePortVpc:
     name: str
 
 
@@ -56,7 +56,7 @@ class Port(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Exposure:
+class NodePortSpec:
     """What a Service asks for, whether its Vpc allows it or not."""
 
     namespace: str
@@ -81,33 +81,33 @@ class Exposure:
                 )
 
 
-class Served(NamedTuple):
-    exposure: Exposure
+class ExposedService(NamedTuple):
+    exposure: NodePortSpec
     service: Service
     vpc: Vpc
 
 
-class _Followed(NamedTuple):
+class _Applied(NamedTuple):
     """What the nftables elements and the metrics of a Service depend on."""
 
-    exposure: Exposure
+    exposure: NodePortSpec
     vpc: str
     own: tuple[IPv4Address, ...]
 
 
-def _open_vpc(vpc: res.Vpc, _: Objects, view: ClusterView) -> OpenVpc | None:
+def _open_vpc(vpc: res.Vpc, _: Objects, view: ClusterView) -> NodePortVpc | None:
     """In a lab, juneau also does the work of kube-proxy."""
     is_open = view.service_cidr is not None if vpc.name == DEFAULT_VPC else vpc.spec.node_ports
-    return OpenVpc(vpc.name) if is_open else None
+    return NodePortVpc(vpc.name) if is_open else None
 
 
-def _exposure(service: res.Service, _: Objects, view: ClusterView) -> Exposure | None:
+def _exposure(service: res.Service, _: Objects, view: ClusterView) -> NodePortSpec | None:
     if not service.has_node_ports or (service.vpc == DEFAULT_VPC and view.service_cidr is None):
         return None
     carried = (each for each in service.spec.ports if each.node_port and policy.is_carried(each.protocol))
     ports = tuple(Port(each.port, Protocol[each.protocol], each.node_port) for each in carried)
     clients = tuple(service.spec.load_balancer_source_ranges)
-    return Exposure(service.namespace, service.name, ports, tuple(_balancers(service)), clients)
+    return NodePortSpec(service.namespace, service.name, ports, tuple(_balancers(service)), clients)
 
 
 def _balancers(service: res.Service) -> Iterator[IPv4Address]:
@@ -128,7 +128,10 @@ def _addresses_of(machine: Machine | None) -> tuple[IPv4Address, ...]:
 
 
 def node_ports_of(
-    cluster: Lookup, exposure: Exposure, service: Service, warn: Callable[[str, str], None] = lambda *_: None
+    cluster: Lookup,
+    exposure: NodePortSpec,
+    service: Service,
+    warn: Callable[[str, str], None] = lambda *_: None,
 ) -> Iterator[ServicePortEntry | None]:
     """As `ports_in_steps`. `internalTrafficPolicy` is not about node ports."""
     numbers: dict[tuple[int, int], int] = {(each.port, each.proto): each.node_port for each in exposure.ports}
@@ -137,11 +140,11 @@ def node_ports_of(
         yield port._replace(port=number) if port and number else None
 
 
-def served(cluster: Lookup, name: Name) -> Served | None:
+def served(cluster: Lookup, name: Name) -> ExposedService | None:
     """A Service whose namespace may not use its Vpc is not in the view."""
-    exposure, service = cluster.find(Exposure, name), cluster.find(Service, name)
-    vpc = cluster.vpc(service.vpc) if service and cluster.find(OpenVpc, service.vpc) else None
-    return Served(exposure, service, vpc) if exposure and service and vpc else None
+    exposure, service = cluster.find(NodePortSpec, name), cluster.find(Service, name)
+    vpc = cluster.vpc(service.vpc) if service and cluster.find(NodePortVpc, service.vpc) else None
+    return ExposedService(exposure, service, vpc) if exposure and service and vpc else None
 
 
 def _route(table_id: int, address: IPv4Address) -> Iterator[MapEntry]:
@@ -149,13 +152,13 @@ def _route(table_id: int, address: IPv4Address) -> Iterator[MapEntry]:
     return map_entries.of_routes(abi.ROUTE_MAP, table_id, [route])
 
 
-class ByService(Feature[Name]):
+class PerServiceFeature(Feature[Name]):
     """The key is the namespace and the name of a Service with node ports."""
 
-    follows = (Exposure,)
+    triggers = (NodePortSpec,)
     is_preemptible = True
 
-    def keys(self, view: ClusterView, item: Exposure) -> Iterator[Name]:
+    def keys(self, view: ClusterView, item: NodePortSpec) -> Iterator[Name]:
         yield item.namespace, item.name
 
     def tenant(self, view: ClusterView, key: Name) -> str:
@@ -165,18 +168,18 @@ class ByService(Feature[Name]):
         return Key("Service", key[1], key[0])
 
 
-class NodePorts(ByService):
+class NodePorts(PerServiceFeature):
     """Ingress from the node's own network."""
 
-    kinds = (Kind(res.Vpc, OpenVpc, _open_vpc), Kind(res.Service, Exposure, _exposure))
+    kinds = (Kind(res.Vpc, NodePortVpc, _open_vpc), Kind(res.Service, NodePortSpec, _exposure))
 
-    def __init__(self, parts: Parts) -> None:
-        super().__init__(parts)
-        self._followed: dict[Name, _Followed] = {}
+    def __init__(self, context: FeatureContext) -> None:
+        super().__init__(context)
+        self._applied: dict[Name, _Applied] = {}
         self._own: tuple[IPv4Address, ...] = ()
-        self._dnat = Dnat(self.inside, self._admits) if self.inside else None
+        self._dnat = Dnat(self.in_host_netns, self._admits) if self.in_host_netns else None
         labels = ("vpc", "namespace", "service", "node_port")
-        self._traffic = flow_metrics.Traffic(self.plane, "node_port", "a node port of a Vpc", labels)
+        self._traffic = flow_metrics.FlowMetrics(self.plane, "node_port", "a node port of a Vpc", labels)
         self.registry.metrics.collectors["node ports"] = self._traffic.families
 
     def entries(self, cluster: Lookup, key: Name) -> Iterator[MapEntry | None]:
@@ -197,15 +200,15 @@ class NodePorts(ByService):
         if exposure.balancers:
             yield from _route(table.table_id, node_port_rules.RESTRICTED)
 
-    async def follow(self, view: ClusterView, keys: Collection[Name], *, is_all: bool) -> None:
+    async def after_write(self, view: ClusterView, keys: Collection[Name], *, is_all: bool) -> None:
         changed, narrowed = list[Element](), []
         own = _addresses_of(view.machines.get(view.node))
         if self._dnat and own != self._own:
             self._own = own
             changed += await self._dnat.put(NODE, map(node_port_rules.node_address, own))
-        async for key in paced({*keys, *self._followed} if is_all else keys):
-            found, old = served(Lookup(view), key), self._followed.get(key)
-            new = _Followed(found.exposure, found.vpc.name, own) if found else None
+        async for key in paced({*keys, *self._applied} if is_all else keys):
+            found, old = served(Lookup(view), key), self._applied.get(key)
+            new = _Applied(found.exposure, found.vpc.name, own) if found else None
             if new == old:
                 continue
             self._note(view, key, new)
@@ -218,11 +221,11 @@ class NodePorts(ByService):
             for key in narrowed:
                 await self._dnat.flush_owner(key)
 
-    def _note(self, view: ClusterView, key: Name, new: _Followed | None) -> None:
+    def _note(self, view: ClusterView, key: Name, new: _Applied | None) -> None:
         if new is None:
-            del self._followed[key], self._traffic.endpoints[key]
+            del self._applied[key], self._traffic.endpoints[key]
             return
-        self._followed[key] = new
+        self._applied[key] = new
         self._traffic.endpoints[key] = {
             (new.vpc, *key, str(number)): (DEFAULT_VPC_ID, IPv4Address(abi.NODE_PORT_BASE + number))
             for _, _, number in new.exposure.ports
@@ -254,24 +257,24 @@ class NodePorts(ByService):
             await self._dnat.close()
 
 
-class OwnNodePorts(Feature[tuple[str, str]]):
+class InVpcNodePorts(Feature[tuple[str, str]]):
     """Pods of an open VPC call its node ports at any node's address, and reach nothing else there.
 
     The key is the names of the Vpc and of the node. Routes are scarce, so only VPCs with Pods here get them.
     """
 
-    follows = (OpenVpc, Machine, Nic)
+    triggers = (NodePortVpc, Machine, Nic)
     is_preemptible = True
 
-    def keys(self, view: ClusterView, item: OpenVpc | Machine | Nic) -> Iterable[tuple[str, str]]:
+    def keys(self, view: ClusterView, item: NodePortVpc | Machine | Nic) -> Iterable[tuple[str, str]]:
         if isinstance(item, Machine):
-            return ((vpc, item.name) for vpc in view.all(OpenVpc) if _has_pods_here(view, vpc))
-        if isinstance(item, OpenVpc):
+            return ((vpc, item.name) for vpc in view.all(NodePortVpc) if _has_pods_here(view, vpc))
+        if isinstance(item, NodePortVpc):
             name, is_concerned = item.name, _has_pods_here(view, item.name)
         else:
             name = affected.tenant(view, item)
             is_first_or_last = len(view[_NICS_BY_VPC].get(item.tenant.vpc_id, ())) <= 1
-            is_concerned = is_first_or_last and name in view.all(OpenVpc)
+            is_concerned = is_first_or_last and name in view.all(NodePortVpc)
         return [(name, node) for node in view.machines] if is_concerned else ()
 
     def tenant(self, view: ClusterView, key: tuple[str, str]) -> str:
@@ -283,7 +286,7 @@ class OwnNodePorts(Feature[tuple[str, str]]):
     def entries(self, cluster: Lookup, key: tuple[str, str]) -> Iterator[MapEntry | None]:
         """An address keeps another meaning that a Subnet or a route of the VPC gives it."""
         name, node = key
-        vpc = cluster.vpc(name) if cluster.find(OpenVpc, name) else None
+        vpc = cluster.vpc(name) if cluster.find(NodePortVpc, name) else None
         for address in _addresses_of(cluster.find(Machine, node)):
             if vpc is None or not _has_pods_here(cluster.view, name) or cluster.subnet_at(name, address):
                 continue

@@ -16,18 +16,18 @@ from juneau.control.api.resources.network_policy import NetworkPolicySpec
 from juneau.model import cluster as model
 from juneau.model.cluster import DEFAULT_VPC, ClusterView, EndpointSlice, Service, Subnet, VpcEndpoint
 from juneau.model.index import Groups, Named
-from juneau.model.netpol.peer_classes import address_at, place_of
-from juneau.model.netpol.policy_parts import Changes, Layer, Part
+from juneau.model.netpol.peer_classes import peer_key_of, split_peer_key
+from juneau.model.netpol.policy_parts import Layer, PolicyChanges, PolicyPart
 from juneau.model.netpol.rule_sets import RuleSets
-from juneau.model.netpol.semantics import Direction, Member, Policy, dns_server
+from juneau.model.netpol.semantics import Direction, Policy, PolicyPod, dns_server
 from juneau.model.steps import Steps
 from juneau.model.time_slices import checkpoint
-from juneau.node.features.base import Feature, Kind, Parts
+from juneau.node.features.base import Feature, FeatureContext, Kind
 from juneau.node.features.causes import Cause
 from juneau.node.features.causes import policies as words
-from juneau.node.features.causes.traced_packet import Journey, Step
+from juneau.node.features.causes.traced_packet import Step, TracedPacket
 from juneau.node.features.lookup import Lookup
-from juneau.node.features.policy_peers import Backends, Reach
+from juneau.node.features.policy_peers import ExportedBackends, ReachableVpcs
 from juneau.packetplane import Nic, PlaneError
 from juneau.packetplane.maps import policy
 from juneau.packetplane.maps.map_entries import MapEntry
@@ -41,7 +41,7 @@ class Peer:
     namespace: str
     name: str
     subnet: str
-    member: Member
+    member: PolicyPod
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,9 +56,9 @@ class _Attaching(NamedTuple):
     ifindex: int
 
 
-_Key: TypeAlias = Part | _Attaching
+_Key: TypeAlias = PolicyPart | _Attaching
 _PEERS: Final = Groups(Peer, lambda peer: peer.subnet, member=lambda peer: peer.member.address)
-_NICS: Final = Groups(Nic, lambda nic: place_of(nic.tenant.subnet_id, nic.ip))
+_NICS: Final = Groups(Nic, lambda nic: peer_key_of(nic.tenant.subnet_id, nic.ip))
 _DEFAULT_DENY: Final = policy_of(
     res.NetworkPolicy.model_construct(
         metadata=res.ObjectMeta.model_construct(name="", namespace=""),
@@ -87,17 +87,17 @@ class Policies(Feature[_Key]):
         Kind(res.NetworkPolicy, Policy, lambda found, *_: policy_of(found)),
         Kind(res.NetworkInterface, Peer, _peer),
     )
-    follows = (
+    triggers = (
         *(NamespaceLabels, Policy, Nic, Peer, Subnet, Service, EndpointSlice, VpcEndpoint),
         *(model.Vpc, model.RouteTable, model.TransitTable, model.Attachment),
     )
     is_preemptible = True
 
-    def __init__(self, parts: Parts) -> None:
+    def __init__(self, parts: FeatureContext) -> None:
         super().__init__(parts)
-        self._reach = Reach()
+        self._reach = ReachableVpcs()
         self.rule_sets = RuleSets(self._reach.of)
-        self._backends = Backends(self.rule_sets.count_backend)
+        self._backends = ExportedBackends(self.rule_sets.count_backend)
         self.registry.metrics.collectors["policies"] = self._families
 
     async def changed_keys(self, view: ClusterView, versions: Sequence[Named]) -> list[_Key]:
@@ -125,20 +125,20 @@ class Policies(Feature[_Key]):
         return f"{key.vpc}/remote" if key.remote else key.vpc
 
     def subject(self, view: ClusterView, key: _Key) -> res.Key | None:
-        return res.Key("Vpc", key.vpc) if isinstance(key, Part) and key.vpc in view.vpcs else None
+        return res.Key("Vpc", key.vpc) if isinstance(key, PolicyPart) and key.vpc in view.vpcs else None
 
-    async def follow(self, view: ClusterView, keys: Collection[_Key], *, is_all: bool) -> None:
+    async def after_write(self, view: ClusterView, keys: Collection[_Key], *, is_all: bool) -> None:
         for key in () if is_all else keys:
             if isinstance(key, _Attaching):
                 for direction in Direction:
                     if problem := self.rule_sets.problem(key.ifindex, direction):
                         raise PlaneError(f"write the {direction} rules of the Pod: {problem}")
 
-    def path(self, journey: Journey) -> Iterable[Step]:
-        return words.path(self.rule_sets, journey, audit=self.plane.settings.audit_policies)
+    def path(self, packet: TracedPacket) -> Iterable[Step]:
+        return words.path(self.rule_sets, packet, audit=self.plane.settings.audit_policies)
 
-    def cause(self, journey: Journey) -> Cause | None:
-        return None if self.plane.settings.audit_policies else words.cause(self.rule_sets, journey)
+    def cause(self, packet: TracedPacket) -> Cause | None:
+        return None if self.plane.settings.audit_policies else words.cause(self.rule_sets, packet)
 
     def _families(self) -> Iterator[Family]:
         text = "Pods of this node that NetworkPolicies isolate."
@@ -175,9 +175,9 @@ class Policies(Feature[_Key]):
         _learn_default_deny(rule_sets, view)
         for ifindex in set(rule_sets.interfaces) - {nic.ifindex for nic in view.all(Nic).values()}:
             rule_sets.set_guarded(ifindex, "", None)
-        for place in list(rule_sets.vpc_at):
-            if _member(view, *address_at(place)) is None:
-                rule_sets.set_peer(place, "", None)
+        for peer_key in list(rule_sets.vpc_at):
+            if _member(view, *split_peer_key(peer_key)) is None:
+                rule_sets.set_peer(peer_key, "", None)
             yield
         kinds: tuple[type[Named], ...] = NamespaceLabels, Policy, Nic, Subnet  # Subnets bring their Peers
         for item in chain.from_iterable(view.all(kind).values() for kind in kinds):
@@ -192,7 +192,7 @@ class Policies(Feature[_Key]):
             yield
         return keys
 
-    def _settle(self, view: ClusterView) -> Steps[Changes]:
+    def _settle(self, view: ClusterView) -> Steps[PolicyChanges]:
         changes = yield from self.rule_sets.settle()
         for found, problem in changes.problems.items():
             if found is not _DEFAULT_DENY:
@@ -246,9 +246,9 @@ def _learn_default_deny(rule_sets: RuleSets, view: ClusterView) -> None:
 
 
 def _learn_place(rule_sets: RuleSets, view: ClusterView, subnet_id: int, address: IPv4Address) -> None:
-    place = place_of(subnet_id, address)
-    rule_sets.set_peer(place, _vpc_of(view, subnet_id), _member(view, subnet_id, address))
-    for nic in view[_NICS].get(place, {}).values():
+    peer_key = peer_key_of(subnet_id, address)
+    rule_sets.set_peer(peer_key, _vpc_of(view, subnet_id), _member(view, subnet_id, address))
+    for nic in view[_NICS].get(peer_key, {}).values():
         _learn_guarded(rule_sets, view, nic)
 
 
@@ -256,7 +256,7 @@ def _learn_guarded(rule_sets: RuleSets, view: ClusterView, nic: Nic) -> None:
     """A Pod may still run when its objects are gone. Then it keeps the labels that it had."""
     pod = _member(view, nic.tenant.subnet_id, nic.ip)
     if pod is None or pod.labels is None:
-        pod = rule_sets.guarded(nic.ifindex) or Member(_DEFAULT_DENY.namespace, nic.ip)
+        pod = rule_sets.guarded(nic.ifindex) or PolicyPod(_DEFAULT_DENY.namespace, nic.ip)
     rule_sets.set_guarded(nic.ifindex, _vpc_of(view, nic.tenant.subnet_id), pod)
 
 
@@ -265,7 +265,7 @@ def _vpc_of(view: ClusterView, subnet_id: int) -> str:
     return subnet.vpc if subnet else ""
 
 
-def _member(view: ClusterView, subnet_id: int, address: IPv4Address) -> Member | None:
+def _member(view: ClusterView, subnet_id: int, address: IPv4Address) -> PolicyPod | None:
     """Ordinary Pods are nobody's peers: only a lab knows their labels."""
     subnet = view.subnet_by_vni.get(subnet_id)
     if subnet is None or subnet.vpc == DEFAULT_VPC:

@@ -8,34 +8,34 @@ from typing import Final
 
 from juneau.model.cluster import DEFAULT_VPC, ClusterView, EndpointSlice, Service, TransitTable, VpcEndpoint
 from juneau.model.index import Groups, Named, name_of
-from juneau.model.netpol.peer_classes import Group
+from juneau.model.netpol.peer_classes import PeerGroup
 from juneau.model.policy import may_call
 from juneau.model.steps import Steps
-from juneau.node.features.lookup import Lookup, Note, notes_about
+from juneau.node.features.lookup import Dependency, Lookup, dependencies_on
 from juneau.node.features.routes import TABLES_BY_VPC
 
 _SHARED: Final = Groups(Service, lambda service: service.shared or None)
 
 
-class Reach:
+class ReachableVpcs:
     """Remembers which objects each answer depends on."""
 
     def __init__(self) -> None:
         self.view = ClusterView()
-        self._readers: dict[Note, set[str]] = {}
+        self._readers: dict[Dependency, set[str]] = {}
 
-    def of(self, vpc: str) -> set[Group]:
+    def of(self, vpc: str) -> set[PeerGroup]:
         cluster = Lookup(self.view)
         routed = set(_routed(cluster, vpc))
-        groups = {Group(each, each not in routed) for each in (*routed, *_providers(cluster, vpc))}
-        for note in cluster.notes:
-            self._readers.setdefault(note, set()).add(vpc)
+        groups = {PeerGroup(each, each not in routed) for each in (*routed, *_providers(cluster, vpc))}
+        for dependency in cluster.reads:
+            self._readers.setdefault(dependency, set()).add(vpc)
         return {each for each in groups if each.vpc not in ("", vpc, DEFAULT_VPC)}
 
     def concerned(self, versions: Sequence[Named]) -> set[str]:
         """Return the Vpcs for which `of` must be called again after a change."""
-        notes = (note for item in versions for note in notes_about(self.view, item))
-        return set[str]().union(*(self._readers.pop(note, ()) for note in notes))
+        reads = (dependency for item in versions for dependency in dependencies_on(self.view, item))
+        return set[str]().union(*(self._readers.pop(dependency, ()) for dependency in reads))
 
     def forget(self) -> None:
         self._readers.clear()
@@ -63,7 +63,7 @@ def _providers(cluster: Lookup, vpc: str) -> Iterator[str]:
         yield from (each.vpc for each in shared if may_call(each, caller, cluster.vpc(each.vpc)))
 
 
-class Backends:
+class ExportedBackends:
     """Follows the addresses behind the Services that other Vpcs may call."""
 
     def __init__(self, count: Callable[[str, IPv4Address, int], None]) -> None:
@@ -73,18 +73,18 @@ class Backends:
 
     def learn(self, view: ClusterView, item: Service | EndpointSlice | VpcEndpoint) -> Steps[None]:
         if isinstance(item, EndpointSlice):
-            yield from self._follow(view, name_of(item))
+            yield from self._apply(view, name_of(item))
             return
         service = item.service if isinstance(item, VpcEndpoint) else (item.namespace, item.name)
         for each in view.slices_by_service.get(service, {}).values():
-            yield from self._follow(view, name_of(each))
+            yield from self._apply(view, name_of(each))
 
     def learn_all(self, view: ClusterView) -> Steps[None]:
         for name in view.slices.keys() | self._counted.keys():
-            yield from self._follow(view, name)
+            yield from self._apply(view, name)
             yield
 
-    def _follow(self, view: ClusterView, name: Hashable) -> Steps[None]:
+    def _apply(self, view: ClusterView, name: Hashable) -> Steps[None]:
         old, found = self._counted.pop(name, None), view.slices.get(name)
         service = view.services.get((found.namespace, found.service)) if found else None
         if found and service and (service.shared or name_of(service) in view.endpoints_by_service):

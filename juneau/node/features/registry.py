@@ -38,7 +38,7 @@ FEATURES: Final[tuple[type[Feature[Any]], ...]] = (
     api_server.ApiServer,
     source_ranges.SourceRanges,
     node_ports.NodePorts,
-    node_ports.OwnNodePorts,
+    node_ports.InVpcNodePorts,
     private_dns.PrivateNames,
 )
 """Entries are written in this order and removed in reverse, so a packet finds what an entry refers to."""

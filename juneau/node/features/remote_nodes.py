@@ -23,7 +23,7 @@ from juneau.node import affected
 from juneau.node.features.base import Feature, Kind
 from juneau.node.features.causes import WRONG_MAPS, Cause, Reason
 from juneau.node.features.causes.services import key_of
-from juneau.node.features.causes.traced_packet import Journey, Stage, Step
+from juneau.node.features.causes.traced_packet import Stage, Step, TracedPacket
 from juneau.node.features.lookup import Lookup
 from juneau.packetplane import (
     Neighbour,
@@ -61,7 +61,7 @@ def _other_addresses(node: res.Node) -> Iterator[IPv4Address]:
 
 class Nodes(Feature[IPv4Address]):
     kinds = (Kind(res.Node, Machine, _machine),)
-    follows = (Machine,)
+    triggers = (Machine,)
 
     def keys(self, view: ClusterView, item: Machine) -> Iterator[IPv4Address]:
         yield item.address
@@ -106,7 +106,7 @@ class Neighbours(Feature[tuple[int, int]]):
     """
 
     kinds = (Kind(res.NetworkInterface, Pod, _pod),)
-    follows = (Subnet, Pod, NatSource)
+    triggers = (Subnet, Pod, NatSource)
 
     def keys(self, view: ClusterView, item: Subnet | Pod | NatSource) -> Iterator[tuple[int, int]]:
         match item:
@@ -130,15 +130,15 @@ class Neighbours(Feature[tuple[int, int]]):
         found = _neighbour(cluster, subnet, address) if subnet and cluster.used_vpc(subnet.vpc) else None
         return map_entries.of_neighbour(found, self.plane.tunnel_ifindex) if found else ()
 
-    def path(self, journey: Journey) -> Iterator[Step]:
-        if journey.predicted.counter in _TO_POD and (pod := journey.receiver):
+    def path(self, packet: TracedPacket) -> Iterator[Step]:
+        if packet.predicted.counter in _TO_POD and (pod := packet.receiver):
             key = Key("Pod", pod.name, pod.namespace)
             yield Step(Stage.RECEIVER, f"{key} of Vpc {pod.vpc}", key)
 
-    def cause(self, journey: Journey) -> Cause | None:
-        if journey.predicted.counter is PlaneCounter.DROP_UNKNOWN_NIC:
-            return not_connected(journey.view, journey.pod)
-        return _missing_pod(journey) if journey.predicted.counter in _NO_POD else None
+    def cause(self, packet: TracedPacket) -> Cause | None:
+        if packet.predicted.counter is PlaneCounter.DROP_UNKNOWN_NIC:
+            return not_connected(packet.view, packet.pod)
+        return _missing_pod(packet) if packet.predicted.counter in _NO_POD else None
 
 
 def _neighbour(cluster: Lookup, subnet: Subnet, address: IPv4Address) -> Neighbour | None:
@@ -153,12 +153,12 @@ def _neighbour(cluster: Lookup, subnet: Subnet, address: IPv4Address) -> Neighbo
     return None
 
 
-def _missing_pod(journey: Journey) -> Cause:
-    view, address, near, far = journey.view, journey.probe.dst, journey.subnet, journey.far
+def _missing_pod(packet: TracedPacket) -> Cause:
+    view, address, near, far = packet.view, packet.probe.dst, packet.subnet, packet.far
     if far is None:
         return WRONG_MAPS
-    if journey.receiver is not None:
-        return not_connected(view, journey.receiver)
+    if packet.receiver is not None:
+        return not_connected(view, packet.receiver)
     if address == far.gateway:
         return Cause(f"{address} is the gateway of Subnet {far.name}, which only routes", _LIST_PODS)
     if name := next((name for name, at in far.services if at == address), ""):

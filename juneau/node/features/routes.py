@@ -22,7 +22,7 @@ from juneau.node.features.base import Feature, Kind
 from juneau.node.features.causes import WRONG_MAPS, Cause
 from juneau.node.features.causes.routes import obstacle, service_ranges
 from juneau.node.features.causes.services import denied, key_of
-from juneau.node.features.causes.traced_packet import Journey, Stage, Step
+from juneau.node.features.causes.traced_packet import Stage, Step, TracedPacket
 from juneau.node.features.lookup import Lookup
 from juneau.packetplane import (
     RouteEntry,
@@ -62,7 +62,7 @@ class RouteTables(Feature[int]):
     """The key is the table's id."""
 
     kinds = (Kind(res.RouteTable, RouteTable, _route_table),)
-    follows = (RouteTable,)
+    triggers = (RouteTable,)
     via = ("vpcPeering",)
 
     def keys(self, view: ClusterView, item: RouteTable) -> Iterator[int]:
@@ -76,9 +76,11 @@ class RouteTables(Feature[int]):
         vpc = cluster.used_vpc(table.vpc) if table else None
         if table is None or vpc is None:
             return ()
-        return map_entries.of_routes(abi.ROUTE_MAP, key, (self._way(cluster, vpc, r) for r in table.routes))
+        return map_entries.of_routes(
+            abi.ROUTE_MAP, key, (self._entry_of(cluster, vpc, r) for r in table.routes)
+        )
 
-    def _way(self, cluster: Lookup, vpc: Vpc, route: Route) -> RouteEntry:
+    def _entry_of(self, cluster: Lookup, vpc: Vpc, route: Route) -> RouteEntry:
         """A route whose target is missing drops packets. They must not take a wider route instead."""
         for feature in self.features:
             if route.via in feature.via and (found := feature.route(cluster, vpc, route)):
@@ -89,21 +91,21 @@ class RouteTables(Feature[int]):
         peer = cluster.subnet(route.target)
         return RouteEntry(route.dst, RouteType.PEER, peer.vni) if peer else None
 
-    def path(self, journey: Journey) -> Iterator[Step]:
-        if (route := journey.route) and journey.predicted.route:
-            yield Step(Stage.ROUTE, f"RouteTable {journey.subnet.route_table}: {route.dst} by {route.via}")
+    def path(self, packet: TracedPacket) -> Iterator[Step]:
+        if (route := packet.route) and packet.predicted.route:
+            yield Step(Stage.ROUTE, f"RouteTable {packet.subnet.route_table}: {route.dst} by {route.via}")
 
-    def cause(self, journey: Journey) -> Cause | None:
-        if journey.predicted.counter not in _NO_ROUTE:
+    def cause(self, packet: TracedPacket) -> Cause | None:
+        if packet.predicted.counter not in _NO_ROUTE:
             return None
-        view, pod, address = journey.view, journey.pod, journey.probe.dst
-        if journey.far is None and not journey.vpc and (service := view.service_by_ip.get(address)):
+        view, pod, address = packet.view, packet.pod, packet.probe.dst
+        if packet.far is None and not packet.vpc and (service := view.service_by_ip.get(address)):
             if not any(address in cidr for cidr in service_ranges(view)):
                 text = f"the ClusterIP of {key_of(service)} is outside the ranges that juneau knows"
                 return Cause(text, SERVICE_CIDR_HINT)
             if found := denied(view, service, pod.vpc):
                 return found
-        return obstacle(view, journey.subnet, pod.ip, address, journey.vpc) or WRONG_MAPS
+        return obstacle(view, packet.subnet, pod.ip, address, packet.vpc) or WRONG_MAPS
 
 
 class ConnectedRoutes(Feature[tuple[int, int]]):
@@ -112,7 +114,7 @@ class ConnectedRoutes(Feature[tuple[int, int]]):
     So a new Subnet costs the same however many others there are.
     """
 
-    follows = (RouteTable, Subnet)
+    triggers = (RouteTable, Subnet)
 
     def keys(self, view: ClusterView, item: RouteTable | Subnet) -> Iterable[tuple[int, int]]:
         if isinstance(item, RouteTable):

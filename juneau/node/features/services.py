@@ -24,10 +24,10 @@ from juneau.model.ids import Protocol
 from juneau.model.policy import ANY_CONSUMER, may_call
 from juneau.node import affected
 from juneau.node.features.backends import ports_in_steps, ports_of, slice_of
-from juneau.node.features.base import Feature, Kind, Parts
+from juneau.node.features.base import Feature, FeatureContext, Kind
 from juneau.node.features.causes import WRONG_MAPS, Cause, Reason
 from juneau.node.features.causes.services import key_of, no_backend
-from juneau.node.features.causes.traced_packet import Journey, Stage, Step
+from juneau.node.features.causes.traced_packet import Stage, Step, TracedPacket
 from juneau.node.features.lookup import Lookup
 from juneau.node.features.remote_nodes import not_connected
 from juneau.packetplane import (
@@ -54,12 +54,12 @@ class Services(Feature[IPv4Address]):
     """The key is the ClusterIP."""
 
     kinds = (Kind(res.Service, Service, _service), Kind(res.EndpointSlice, EndpointSlice, slice_of))
-    follows = (Service,)
+    triggers = (Service,)
     via = ("service",)
     is_preemptible = True
 
-    def __init__(self, parts: Parts) -> None:
-        super().__init__(parts)
+    def __init__(self, context: FeatureContext) -> None:
+        super().__init__(context)
         self.called: dict[IPv4Address, ServiceEntry] = {}
         """The Services that somebody calls through this node, for diagnostics."""
 
@@ -92,29 +92,29 @@ class Services(Feature[IPv4Address]):
         yield from map_entries.of_service(ServiceEntry(key, (), callers))
         self.called[key] = ServiceEntry(key, tuple(shown), callers)
 
-    async def follow(self, view: ClusterView, keys: Collection[IPv4Address], *, is_all: bool) -> None:
+    async def after_write(self, view: ClusterView, keys: Collection[IPv4Address], *, is_all: bool) -> None:
         if is_all:
             self.called = {key: self.called[key] for key in keys if key in self.called}
 
     def route(self, cluster: Lookup, vpc: Vpc, route: Route) -> RouteEntry:
         return RouteEntry(route.dst, RouteType.SERVICE, int(vpc.consume))
 
-    def path(self, journey: Journey) -> Iterator[Step]:
-        if service := journey.service:
+    def path(self, packet: TracedPacket) -> Iterator[Step]:
+        if service := packet.service:
             key = key_of(service)
             yield Step(Stage.SERVICE, f"{key} of Vpc {service.vpc}: {service.cluster_ip}", key)
-        if journey.predicted.counter is PlaneCounter.PASS_TO_BACKEND and service:
-            backends = ", ".join(f"{each.ip}:{each.port}" for each in ready_backends(journey))
+        if packet.predicted.counter is PlaneCounter.PASS_TO_BACKEND and service:
+            backends = ", ".join(f"{each.ip}:{each.port}" for each in ready_backends(packet))
             yield Step(Stage.RECEIVER, f"one of these backends: {backends}")
 
-    def cause(self, journey: Journey) -> Cause | None:
-        predicted, service = journey.predicted, journey.service
+    def cause(self, packet: TracedPacket) -> Cause | None:
+        predicted, service = packet.predicted, packet.service
         if predicted.is_refused:
-            return _refusal(journey)
+            return _refusal(packet)
         if predicted.counter is PlaneCounter.DROP_NO_SOURCE and service:
-            return missing_source(journey.view, service)
+            return missing_source(packet.view, service)
         if predicted.counter is PlaneCounter.DROP_NO_BACKEND_LINK:
-            return missing_backend(journey.view, service, predicted.backend)
+            return missing_backend(packet.view, service, predicted.backend)
         return None
 
 
@@ -150,18 +150,18 @@ def _callers(cluster: Lookup, service: Service) -> Iterator[int]:
 # juneau trace
 
 
-def ready_backends(journey: Journey) -> list[Backend]:
+def ready_backends(packet: TracedPacket) -> list[Backend]:
     """Return the backends that should get new connections from this node."""
-    entry = service_entry(Lookup(journey.view), journey.service) if journey.service else None
-    wanted = journey.probe.port, journey.probe.proto
+    entry = service_entry(Lookup(packet.view), packet.service) if packet.service else None
+    wanted = packet.probe.port, packet.probe.proto
     ports = (port for port in (entry.ports if entry else ()) if (port.port, port.proto) == wanted)
     return [each for port in ports for each in port.backends if each.ready]
 
 
-def _refusal(journey: Journey) -> Cause:
-    service, probe = journey.service, journey.probe
+def _refusal(packet: TracedPacket) -> Cause:
+    service, probe = packet.service, packet.probe
     at = f"{probe.port}/{Protocol(probe.proto).name.lower()}"
-    if service is None and journey.predicted.cluster_ip:
+    if service is None and packet.predicted.cluster_ip:
         return WRONG_MAPS
     if service is None:
         return Cause(f"no service of juneau listens at {probe.dst}:{at}", "juneau services lists them")
@@ -169,7 +169,7 @@ def _refusal(journey: Journey) -> Cause:
     if at not in ports:
         known = ", ".join(ports) or "neither TCP nor UDP"
         return Cause(f"{key_of(service)} has no port {at}", f"its ports are {known}")
-    return WRONG_MAPS if ready_backends(journey) else no_backend(journey.view, service, ports[at])
+    return WRONG_MAPS if ready_backends(packet) else no_backend(packet.view, service, ports[at])
 
 
 def missing_source(view: ClusterView, service: Service) -> Cause:

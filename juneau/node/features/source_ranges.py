@@ -7,7 +7,7 @@ from ipaddress import IPv4Network
 from typing import Final
 
 from juneau.node.features.lookup import Lookup
-from juneau.node.features.node_ports import ByService, Name, served
+from juneau.node.features.node_ports import Name, PerServiceFeature, served
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps.map_entries import MapEntry
 
@@ -15,7 +15,7 @@ _ALL: Final = ("0.0.0.0/0",)
 _ALLOWED: Final = abi.u32(1)
 
 
-class SourceRanges(ByService):
+class SourceRanges(PerServiceFeature):
     """It is apart from `NodePorts`, so a change of backends reads no range."""
 
     def entries(self, cluster: Lookup, key: Name) -> Iterator[MapEntry | None]:

@@ -65,7 +65,7 @@ class Subnets(Feature[int]):
         Kind(res.Subnet, Subnet, _subnet),
         Kind(res.ServiceNATAttachment, NatSource, _nat_source),
     )
-    follows = (Subnet,)
+    triggers = (Subnet,)
 
     def keys(self, view: ClusterView, item: Subnet) -> Iterator[int]:
         yield item.vni
@@ -86,7 +86,7 @@ class Subnets(Feature[int]):
             SubnetEntry(tenant, subnet.cidr, subnet.gateway, subnet.gateway_mac, table_id, nat_source)
         )
 
-    async def follow(self, view: ClusterView, keys: Collection[int], *, is_all: bool) -> None:
+    async def after_write(self, view: ClusterView, keys: Collection[int], *, is_all: bool) -> None:
         """Let the stacks answer at the gateways."""
         failed: list[PlaneError] = []
         gone = self.registry.gateways.keys() - set(keys) if is_all else ()

@@ -17,7 +17,7 @@ from juneau.model.cluster import (
 )
 from juneau.node.features.base import Feature, Kind, is_outdated
 from juneau.node.features.causes.routes import longest, transit_table
-from juneau.node.features.causes.traced_packet import Journey, Stage, Step
+from juneau.node.features.causes.traced_packet import Stage, Step, TracedPacket
 from juneau.node.features.lookup import Lookup
 from juneau.packetplane import (
     RouteEntry,
@@ -52,7 +52,7 @@ class TransitTables(Feature[int]):
         Kind(res.TransitGatewayRouteTable, TransitTable, _transit_table),
         Kind(res.TransitGatewayAttachment, Attachment, _attachment, condition="Ready"),
     )
-    follows = (TransitTable,)
+    triggers = (TransitTable,)
     via = ("transitGateway",)
 
     def keys(self, view: ClusterView, item: TransitTable) -> Iterator[int]:
@@ -75,11 +75,11 @@ class TransitTables(Feature[int]):
         table = cluster.find(TransitTable, attachment.table) if attachment else None
         return RouteEntry(route.dst, RouteType.TRANSIT, table.table_id) if table else None
 
-    def path(self, journey: Journey) -> Iterator[Step]:
-        route = journey.route
-        if route is not None and route.via in self.via and journey.predicted.route:
-            table = transit_table(journey.view, journey.subnet, route)
-            if table and (found := longest(table.routes, journey.probe.dst)):
+    def path(self, packet: TracedPacket) -> Iterator[Step]:
+        route = packet.route
+        if route is not None and route.via in self.via and packet.predicted.route:
+            table = transit_table(packet.view, packet.subnet, route)
+            if table and (found := longest(table.routes, packet.probe.dst)):
                 text = f"TransitGatewayRouteTable {table.name}: {found.dst} to {found.vpc or 'nowhere'}"
                 yield Step(Stage.GATEWAY, text)
 

@@ -21,7 +21,7 @@ from juneau.node import affected
 from juneau.node.features.base import Feature, Kind, is_outdated
 from juneau.node.features.causes import WRONG_MAPS, Cause
 from juneau.node.features.causes.services import denied, not_accepted
-from juneau.node.features.causes.traced_packet import Journey, Stage, Step
+from juneau.node.features.causes.traced_packet import Stage, Step, TracedPacket
 from juneau.node.features.lookup import Lookup
 from juneau.packetplane import (
     EndpointEntry,
@@ -54,7 +54,7 @@ class Endpoints(Feature[tuple[int, IPv4Address]]):
     """The key is the VPC's id and the endpoint's address."""
 
     kinds = (Kind(res.VpcEndpoint, VpcEndpoint, _endpoint, condition=_ACCEPTED),)
-    follows = (VpcEndpoint, Vpc)
+    triggers = (VpcEndpoint, Vpc)
     via = ("vpcEndpoint",)
 
     def keys(self, view: ClusterView, item: VpcEndpoint | Vpc) -> Iterator[tuple[int, IPv4Address]]:
@@ -78,19 +78,19 @@ class Endpoints(Feature[tuple[int, IPv4Address]]):
     def route(self, cluster: Lookup, vpc: Vpc, route: Route) -> RouteEntry:
         return RouteEntry(route.dst, RouteType.ENDPOINT)
 
-    def path(self, journey: Journey) -> Iterator[Step]:
-        if endpoint := _dialled(journey):
+    def path(self, packet: TracedPacket) -> Iterator[Step]:
+        if endpoint := _destination(packet):
             key = Key("VpcEndpoint", endpoint.name)
             yield Step(Stage.ENDPOINT, f"{key}: {endpoint.address}", key)
 
-    def cause(self, journey: Journey) -> Cause | None:
-        if journey.predicted.counter is not PlaneCounter.DROP_NO_ENDPOINT:
+    def cause(self, packet: TracedPacket) -> Cause | None:
+        if packet.predicted.counter is not PlaneCounter.DROP_NO_ENDPOINT:
             return None
-        address = journey.probe.dst
-        if endpoint := _dialled(journey):
+        address = packet.probe.dst
+        if endpoint := _destination(packet):
             return WRONG_MAPS if endpoint.accepted else not_accepted(endpoint)
-        if service := journey.view.service_by_ip.get(address):
-            return denied(journey.view, service, journey.pod.vpc) or WRONG_MAPS
+        if service := packet.view.service_by_ip.get(address):
+            return denied(packet.view, service, packet.pod.vpc) or WRONG_MAPS
         text = f"no VpcEndpoint and no Service has the address {address}"
         return Cause(text, "juneau get vpcendpoints,services -A")
 
@@ -104,5 +104,5 @@ def _service_behind(cluster: Lookup, endpoint: VpcEndpoint) -> Service | None:
     return service if holder is service else None
 
 
-def _dialled(journey: Journey) -> VpcEndpoint | None:
-    return journey.view.endpoints_by_vpc.get(journey.pod.vpc, {}).get(journey.probe.dst)
+def _destination(packet: TracedPacket) -> VpcEndpoint | None:
+    return packet.view.endpoints_by_vpc.get(packet.pod.vpc, {}).get(packet.probe.dst)

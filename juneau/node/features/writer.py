@@ -1,6 +1,6 @@
 """Writes the entries of all features into the BPF maps.
 
-The entries of a key are made from several objects. `Writer` remembers which, so after a change of one object
+The entries of a key are made from several objects. `MapWriter` remembers which, so after a change of one object
 it makes only those again that the change concerns. A change pays for the entries of its own tenant. Those of
 other tenants cannot fail it, and if they are many, they go into the `backlog` of those tenants.
 """
@@ -21,10 +21,10 @@ from juneau.model.index import Named, name_of
 from juneau.node import affected
 from juneau.node.base.events import NodeEvents
 from juneau.node.base.tasks import postponed
-from juneau.node.features.base import Feature, Inside, Parts
-from juneau.node.features.dependencies import Owner
-from juneau.node.features.entry_owners import HandOver, Owners, Pace
-from juneau.node.features.lookup import notes_about, use_of
+from juneau.node.features.base import Feature, FeatureContext, HostNetnsRunner
+from juneau.node.features.dependencies import EntryOwner
+from juneau.node.features.entry_owners import EntryOwners, HandOver, LockBudget
+from juneau.node.features.lookup import dependencies_on, use_of
 from juneau.node.features.registry import FEATURES
 from juneau.packetplane import Nic, PlaneError
 from juneau.packetplane.bpf import abi
@@ -43,35 +43,35 @@ _SMALL_TENANT: Final = 1 / 16
 _FEATURE: Final = attrgetter("feature")
 
 
-class Writer:
+class MapWriter:
     """Methods with the argument `failed` add errors to it, and do all steps that can still be done."""
 
     def __init__(
         self,
         plane: PacketPlane,
         registry: Registry,
-        inside: Inside | None,
+        in_host_netns: HostNetnsRunner | None,
         hand_over: HandOver = lambda: asyncio.sleep(0),
     ) -> None:
         """`hand_over`: lets other changes run, see `entry_owners.py`."""
         self._plane, self._registry, self._hand_over = plane, registry, hand_over
         self.events = NodeEvents()
         self.features: list[Feature[Any]] = []
-        parts = Parts(plane, registry, inside, self.features, self.events)
-        self.features += [feature(parts) for feature in FEATURES]
-        self.backlog: dict[str, dict[Owner, None]] = {}
+        context = FeatureContext(plane, registry, in_host_netns, self.features, self.events)
+        self.features += [feature(context) for feature in FEATURES]
+        self.backlog: dict[str, dict[EntryOwner, None]] = {}
         """By tenant: the owners that wait for `catch_up`."""
-        self._followers: dict[type[Named], list[int]] = {}
+        self._triggered_by: dict[type[Named], list[int]] = {}
         """The features that follow each kind."""
         for number, feature in enumerate(self.features):
-            for kind in feature.follows:
-                self._followers.setdefault(kind, []).append(number)
-        self._owners = Owners(plane, self.features, self.events)
-        self._gone: set[Owner] = set()
+            for kind in feature.triggers:
+                self._triggered_by.setdefault(kind, []).append(number)
+        self._owners = EntryOwners(plane, self.features, self.events)
+        self._gone: set[EntryOwner] = set()
         """They have no entries any more, and wait for `erase`."""
-        self._touched: set[Owner] | None = None
+        self._touched: set[EntryOwner] | None = None
         """During `resync`: the owners that changes have written since it began."""
-        self._failed: defaultdict[tuple[type, Hashable], list[Owner]] = defaultdict(list)
+        self._failed: defaultdict[tuple[type, Hashable], list[EntryOwner]] = defaultdict(list)
         """By the kind and name of an object: those that its change could not write since the last `resync`.
         Only its own next attempt tries them again, so one that never fits does not fail other changes."""
         self._lost: list[tuple[Hashable, MapFull]] = []
@@ -93,7 +93,7 @@ class Writer:
         self._failed.clear()
         self._touched = touched = set(self._owners.busy)
         try:
-            every = (Owner(number, key) for number, of_one in enumerate(keys) for key in of_one)
+            every = (EntryOwner(number, key) for number, of_one in enumerate(keys) for key in of_one)
             made = await (self._make_again(every, touched) if is_same else self._make_first(every))
         finally:
             self._touched = None
@@ -113,14 +113,14 @@ class Writer:
         self._note_lost()
         for feature, of_one in zip(self.features, keys, strict=True):
             with postponed(PlaneError, failed):
-                await feature.follow(view, of_one, is_all=True)
+                await feature.after_write(view, of_one, is_all=True)
 
-    async def _make_first(self, every: Iterable[Owner]) -> dict[Owner, Sequence[MapEntry]]:
+    async def _make_first(self, every: Iterable[EntryOwner]) -> dict[EntryOwner, Sequence[MapEntry]]:
         """Once a map is overfull, the large owners of its large tenants are left to their backlogs.
 
         So the time until a node serves is bounded by the size of the maps, whatever tenants ask for.
         """
-        pace, made = Pace(partial(asyncio.sleep, 0)), {}
+        budget, made = LockBudget(partial(asyncio.sleep, 0)), {}
         counts: Counter[tuple[abi.MapSpec, str | None]] = Counter()
 
         def is_too_much(tenant: str, batch: Sequence[MapEntry]) -> bool:
@@ -133,27 +133,27 @@ class Writer:
 
         for owner in every:
             tenant = self._owners.tenant_of(owner)
-            async with self._owners.holding(owner, Pace(self._hand_over)):
-                entries = await self._owners.make(owner, pace, partial(is_too_much, tenant))
+            async with self._owners.holding(owner, LockBudget(self._hand_over)):
+                entries = await self._owners.make(owner, budget, partial(is_too_much, tenant))
             if entries is None:
                 self._defer(tenant, owner)
             elif entries:
                 made[owner] = self._for_resync(owner, entries)
-            await pace.spend(len(entries or ()))
+            await budget.spend(len(entries or ()))
         return made
 
     async def _make_again(
-        self, every: Iterable[Owner], touched: set[Owner]
-    ) -> dict[Owner, Sequence[MapEntry]]:
+        self, every: Iterable[EntryOwner], touched: set[EntryOwner]
+    ) -> dict[EntryOwner, Sequence[MapEntry]]:
         """Large owners are made only when a change concerns them: their tenant may have caused none."""
-        pace = Pace(self._hand_over)
-        made: dict[Owner, Sequence[MapEntry]] = {}
+        budget = LockBudget(self._hand_over)
+        made: dict[EntryOwner, Sequence[MapEntry]] = {}
         for owner in every:
             tenant, entries = self._owners.tenant_of(owner), None
             if owner not in touched and not self._owners.is_large(owner):
-                async with self._owners.holding(owner, pace):
+                async with self._owners.holding(owner, budget):
                     is_waiting = owner in self.backlog.get(tenant, ())
-                    entries = await self._owners.make(owner, pace, (lambda _: True) if is_waiting else None)
+                    entries = await self._owners.make(owner, budget, (lambda _: True) if is_waiting else None)
             if entries is None:
                 made[owner] = UNCHANGED
                 if owner in self._owners.shortages and not self._owners.lasting_shortage(owner):
@@ -162,10 +162,10 @@ class Writer:
                     self._owners.note_shortage(owner, shortage)
             elif entries:
                 made[owner] = self._for_resync(owner, entries)
-            await pace.spend(len(entries or ()))
+            await budget.spend(len(entries or ()))
         return made
 
-    def _for_resync(self, owner: Owner, entries: Sequence[MapEntry]) -> Sequence[MapEntry]:
+    def _for_resync(self, owner: EntryOwner, entries: Sequence[MapEntry]) -> Sequence[MapEntry]:
         self._plane.maps.charge(owner, self._owners.account_of(owner))
         known = self._plane.maps.entries_of(owner) if len(entries) < BATCH else ()
         return known if known == entries else entries  # so a full comparison does not hold them all twice
@@ -180,7 +180,7 @@ class Writer:
         failed: list[PlaneError],
         *,
         is_new: bool,
-    ) -> list[Owner]:
+    ) -> list[EntryOwner]:
         """Write the entries that a change concerns. Return the owners that have none any more: for `erase`.
 
         `versions`: the object before and after its change. `uses`: the VPCs that the node has begun or ceased
@@ -189,14 +189,14 @@ class Writer:
         self._owners.view = view
         changed = type(versions[0]), name_of(versions[0])
         concerned = {
-            Owner(number, key): None
-            for number in self._followers.get(changed[0], ())
+            EntryOwner(number, key): None
+            for number in self._triggered_by.get(changed[0], ())
             for key in await self.features[number].changed_keys(view, versions)
         }
         again = dict.fromkeys(self._failed.pop(changed, ()))
         if is_new:
-            notes = (note for item in versions for note in notes_about(view, item))
-            concerned |= self._owners.dependencies.readers({*notes, *map(use_of, uses)})
+            reads = (dependency for item in versions for dependency in dependencies_on(view, item))
+            concerned |= self._owners.dependencies.readers({*reads, *map(use_of, uses)})
         else:
             concerned = {owner: None for owner in concerned if not self._owners.is_large(owner)}
             for owner in filter(self._owners.is_large, list(again)):
@@ -209,15 +209,15 @@ class Writer:
             self._failed[changed] += not_written
         return gone
 
-    async def erase(self, owners: list[Owner]) -> None:
-        pace = Pace(self._hand_over)
+    async def erase(self, owners: list[EntryOwner]) -> None:
+        budget = LockBudget(self._hand_over)
         for owner in reversed(owners):
-            async with self._owners.holding(owner, pace):
+            async with self._owners.holding(owner, budget):
                 if owner in self._gone:  # otherwise a later change has given it entries
                     self._gone.remove(owner)
                     self._touch(owner)
-                    await self._owners.write(owner, (), pace)
-            await pace.spend(0)
+                    await self._owners.write(owner, (), budget)
+            await budget.spend(0)
 
     async def catch_up(self, tenant: str) -> None:
         """Write what changes of others have left in a tenant's backlog so far."""
@@ -228,37 +228,39 @@ class Writer:
             log.warning("entries of %s: %s", tenant, error)
 
     async def _write(
-        self, owners: Iterable[Owner], payer: str, failed: list[PlaneError]
-    ) -> tuple[list[Owner], list[Owner]]:
+        self, owners: Iterable[EntryOwner], payer: str, failed: list[PlaneError]
+    ) -> tuple[list[EntryOwner], list[EntryOwner]]:
         """Return the owners without entries, and those with an error. `payer` "": it pays for all."""
-        view, pace, for_others = self._owners.view, Pace(self._hand_over), 0
-        written: dict[Owner, bool] = {}
+        view, budget, for_others = self._owners.view, LockBudget(self._hand_over), 0
+        written: dict[EntryOwner, bool] = {}
         """Owner → whether it is the payer's."""
-        errors: dict[Owner, PlaneError] = {}
+        errors: dict[EntryOwner, PlaneError] = {}
         deferred: set[str] = set()
         for owner in sorted(owners, key=_FEATURE):
-            tenant, spent = self._owners.tenant_of(owner), pace.spent
+            tenant, spent = self._owners.tenant_of(owner), budget.spent
             is_own = not payer or tenant in ("", payer)
             may_try = is_own or not (
                 tenant in deferred or for_others > _FOR_OTHERS or owner in self._owners.busy
             )
             try:
-                if may_try and await self._rewrite(owner, pace, only_small=not is_own):
+                if may_try and await self._rewrite(owner, budget, only_small=not is_own):
                     written[owner] = is_own
                 else:
                     deferred.add(tenant)
                     self._defer(tenant, owner)
             except PlaneError as error:
                 written[owner], errors[owner] = is_own, error
-            await pace.spend(0)
-            for_others += 0 if is_own else pace.spent - spent
+            await budget.spend(0)
+            for_others += 0 if is_own else budget.spent - spent
         self._note_lost()
         for number, group in groupby(written, _FEATURE):
             keys = [owner.key for owner in group]
             try:
-                await self.features[number].follow(view, keys, is_all=False)
+                await self.features[number].after_write(view, keys, is_all=False)
             except PlaneError as error:
-                errors |= {Owner(number, key): error for key in keys if Owner(number, key) not in errors}
+                errors |= {
+                    EntryOwner(number, key): error for key in keys if EntryOwner(number, key) not in errors
+                }
         for owner, cause in errors.items():
             if written[owner]:
                 failed.append(cause)
@@ -266,32 +268,32 @@ class Writer:
                 log.warning("entries of %s: %s", self._owners.tenant_of(owner), cause)
         return [owner for owner in written if owner in self._gone], list(errors)
 
-    async def _rewrite(self, owner: Owner, pace: Pace, *, only_small: bool) -> bool:
+    async def _rewrite(self, owner: EntryOwner, budget: LockBudget, *, only_small: bool) -> bool:
         """Return False if it was left as it is, because it is large."""
         if only_small and self._owners.is_large(owner):
             return False
-        async with self._owners.holding(owner, pace):
-            entries = await self._owners.make(owner, pace, (lambda _: True) if only_small else None)
+        async with self._owners.holding(owner, budget):
+            entries = await self._owners.make(owner, budget, (lambda _: True) if only_small else None)
             if entries is None:
                 return False
             self._touch(owner)
-            pace.spent += len(entries)
+            budget.spent += len(entries)
             if entries:
                 self._gone.discard(owner)
-                await self._owners.write(owner, entries, pace)
+                await self._owners.write(owner, entries, budget)
             else:
                 self._gone.add(owner)
         return True
 
-    def _defer(self, tenant: str, owner: Owner) -> None:
+    def _defer(self, tenant: str, owner: EntryOwner) -> None:
         self.backlog.setdefault(tenant, {})[owner] = None
 
-    def _touch(self, owner: Owner) -> None:
+    def _touch(self, owner: EntryOwner) -> None:
         if self._touched is not None:
             self._touched.add(owner)
 
     def _note_lost(self) -> None:
         while self._lost:
             owner, error = self._lost.pop()
-            if isinstance(owner, Owner):
+            if isinstance(owner, EntryOwner):
                 self._owners.note_shortage(owner, error)

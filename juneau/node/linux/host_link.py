@@ -57,7 +57,7 @@ RULES: Final = nftables.Rules(
 _SETTINGS: Final = {"rp_filter": "2", "forwarding": "1"}
 """Of `juneau0`. 2 is a loose filter. The kernel uses the larger of this and `conf.all`, so a strict filter
 there (1) does not apply."""
-_SETTINGS_FOLDER: Final = Path("/proc/sys/net/ipv4/conf", IFNAME)
+_SYSCTL_DIR: Final = Path("/proc/sys/net/ipv4/conf", IFNAME)
 _OWN: Final = (HOST_LINK_ADDRESS.network, IPv4Network(GATEWAY_SOURCE))
 """The link's own addresses. A wider HOST_LINK_ADDRESS would have to replace that of a running node."""
 _SOURCES: Final = (IPv4Network(HOST_NAT_SOURCE), IPv4Network(GATEWAY_SOURCE))
@@ -146,7 +146,7 @@ def is_configured() -> bool:
     The route to its own addresses goes when the link goes, goes down or loses its address.
     """
     return {KernelRoute(cidr, _KERNEL, has_carrier=True) for cidr in _OWN} <= set(routes()) and all(
-        (_SETTINGS_FOLDER / name).read_text().strip() == value for name, value in _SETTINGS.items()
+        (_SYSCTL_DIR / name).read_text().strip() == value for name, value in _SETTINGS.items()
     )
 
 
@@ -205,7 +205,7 @@ def _configure(mtu: int) -> None:
 
     veth.disable_ipv6(IFNAME)
     for name, value in _SETTINGS.items():
-        (_SETTINGS_FOLDER / name).write_text(value)
+        (_SYSCTL_DIR / name).write_text(value)
     # Scope "link": the kernel never uses this address as the source on another interface.
     address = {"address": str(HOST_LINK_ADDRESS), "scope": _LINK}
     with IPRoute() as ipr:

@@ -21,7 +21,7 @@ from juneau.netstack.capture import Capture
 from juneau.netstack.observer import Direction, Observer
 from juneau.netstack.types import Buffer, Micros, Path
 from juneau.netstack.wire.pcapng import LINKTYPE_ETHERNET, LINKTYPE_RAW
-from juneau.node.workers.session import Watcher
+from juneau.node.workers.session import CaptureSink
 
 if TYPE_CHECKING:
     from juneau.netstack.aio import AsyncStack
@@ -34,7 +34,7 @@ WRITE_BYTES: Final = 1 << 20
 ID_HEADER: Final = "Capture-Id"
 
 
-class Place(NamedTuple):
+class CapturePoint(NamedTuple):
     """Where a packet was seen. `name` becomes the name of an interface in the capture."""
 
     name: str
@@ -43,14 +43,14 @@ class Place(NamedTuple):
     linktype: int = LINKTYPE_RAW
 
 
-class Reader:
+class CaptureReader:
     """One capture: a pcapng file as a queue of blocks."""
 
     def __init__(
         self,
         *,
-        place: Callable[[Path], Place],
-        wanted: Callable[[Place], bool] = lambda place: True,
+        place: Callable[[Path], CapturePoint],
+        wanted: Callable[[CapturePoint], bool] = lambda place: True,
         count: int = 0,
         queue_bytes: int = QUEUE_BYTES,
     ) -> None:
@@ -134,7 +134,7 @@ class Captures:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._readers: dict[str, Reader] = {}
+        self._readers: dict[str, CaptureReader] = {}
         self._node.stacks.on_new = self._on_stack
 
     async def stream(self, request: web.Request) -> web.StreamResponse:
@@ -165,7 +165,7 @@ class Captures:
             await self._end(reader)
         return web.json_response({"ended": reader is not None})
 
-    async def _end(self, reader: Reader, after_s: float = 0) -> None:
+    async def _end(self, reader: CaptureReader, after_s: float = 0) -> None:
         await asyncio.sleep(after_s)
         await self._node.workers.show_captured()
         reader.end()
@@ -174,7 +174,7 @@ class Captures:
         for reader in self._readers.values():
             reader.end()
 
-    def _reader(self, query: Mapping[str, str]) -> tuple[Reader, float]:
+    def _reader(self, query: Mapping[str, str]) -> tuple[CaptureReader, float]:
         """Return the reader that `query` describes, and its time limit in seconds (0: none)."""
         pod, vpc = query.get("pod", ""), query.get("vpc", "")
         try:
@@ -185,24 +185,24 @@ class Captures:
             known = ", ".join(sorted(self._node.view.vpcs))
             raise web.HTTPNotFound(text=f"no vpc {vpc} (vpcs: {known})")
 
-        def wanted(place: Place) -> bool:
+        def wanted(place: CapturePoint) -> bool:
             return pod in ("", place.pod) and vpc in ("", place.vpc)
 
-        return Reader(place=self._place, wanted=wanted, count=count), duration
+        return CaptureReader(place=self._place, wanted=wanted, count=count), duration
 
-    def _place(self, path: Path) -> Place:
+    def _place(self, path: Path) -> CapturePoint:
         """Name the place `VPC/POD`, or `VPC/NAMESPACE/POD` outside namespace `default`.
 
         Frames without a known Pod get the name of the TAP.
         """
         nic = getattr(path, "nic", None)
         if nic is None:
-            return Place(self._node.plane.settings.tap_name, linktype=LINKTYPE_ETHERNET)
+            return CapturePoint(self._node.plane.settings.tap_name, linktype=LINKTYPE_ETHERNET)
         pod = self._node.view.pod_at(nic.tenant.vpc_id, nic.ip)
         if pod is None:
-            return Place(nic.ifname)
+            return CapturePoint(nic.ifname)
         key = f"{pod.namespace}/{pod.name}"
-        return Place(f"{pod.vpc}/{pod.name if pod.namespace == 'default' else key}", pod.vpc, key)
+        return CapturePoint(f"{pod.vpc}/{pod.name if pod.namespace == 'default' else key}", pod.vpc, key)
 
     # Observers
 
@@ -210,7 +210,7 @@ class Captures:
         """Observe stacks and packet plane only while there is a reader, because it costs time."""
         observer = self._see if self._readers else None
         self._node.plane.drop_observer = observer
-        self._node.workers.observe(Watcher(self._see, self._miss) if self._readers else None)
+        self._node.workers.observe(CaptureSink(self._see, self._miss) if self._readers else None)
         for _, stack in self._node.stacks:
             stack.observe(observer)
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 
-class Meaning(NamedTuple):
+class CounterHelp(NamedTuple):
     text: str = ""
     is_failure: bool = False
     """It counts what a client did not get: the status page and `juneau services` report it."""
@@ -14,22 +14,22 @@ class Meaning(NamedTuple):
     """It counts normal traffic: `juneau drops` shows it only with `--all`."""
 
 
-def meaning(name: str, table: Mapping[str, Meaning]) -> Meaning:
+def meaning(name: str, table: Mapping[str, CounterHelp]) -> CounterHelp:
     """Return that of counter `name`, or of its family: `ip.bad_*` for `ip.bad_checksum`. It may be empty."""
     if name not in table:
         families = (key for key in table if key.endswith("*") and name.startswith(key[:-1]))
         name = max(families, key=len, default="")
-    return table.get(name, Meaning())
+    return table.get(name, CounterHelp())
 
 
-def explain(name: str, table: Mapping[str, Meaning]) -> str:
+def explain(name: str, table: Mapping[str, CounterHelp]) -> str:
     return meaning(name, table).text
 
 
-def _table(*, failures: str, events: str, traffic: str = "") -> Mapping[str, Meaning]:
+def _table(*, failures: str, events: str, traffic: str = "") -> Mapping[str, CounterHelp]:
     """Each line is a name and its text."""
     return {
-        name: Meaning(text, is_failure=lines is failures, is_traffic=lines is traffic)
+        name: CounterHelp(text, is_failure=lines is failures, is_traffic=lines is traffic)
         for lines in (failures, events, traffic)
         for name, text in (line.split(maxsplit=1) for line in lines.strip().splitlines())
     }

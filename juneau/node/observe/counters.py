@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class Counted:
+class NodeCounters:
     dropped: Mapping[str, int]
     """By the packet plane."""
     passed: Mapping[str, int]
@@ -27,7 +27,7 @@ class Counted:
     """What happened to the worker processes, by the names of their packages."""
 
 
-async def count(node: Node) -> Counted:
+async def count(node: Node) -> NodeCounters:
     plane: Counter[str] = Counter()
     stacks: defaultdict[int, Counter[str]] = defaultdict(Counter)
     services: defaultdict[Labels, Counter[str]] = defaultdict(Counter)
@@ -48,4 +48,4 @@ async def count(node: Node) -> Counted:
     for name, number in (plane + node.plane.counters).items():
         (dropped if node.plane.is_drop(name) else passed)[name] = number
     workers = {row["name"]: row["events"] for row in node.workers.rows()}
-    return Counted(dropped, passed, stacks, services, workers)
+    return NodeCounters(dropped, passed, stacks, services, workers)

@@ -16,7 +16,7 @@ from juneau import __version__
 from juneau.model.cluster import ClusterView
 from juneau.node.node import Node
 from juneau.node.observe import endpoint_traffic, overview
-from juneau.node.observe.counters import Counted, count
+from juneau.node.observe.counters import NodeCounters, count
 from juneau.node.observe.health import Health
 from juneau.services.metrics import Family, Histogram
 from juneau.services.runtime.host import in_turns
@@ -52,7 +52,7 @@ async def text(node: Node, health: Health) -> bytes:
     return generate_latest(PROCESS_COLLECTOR) + await written(families)
 
 
-def _of_node(counted: Counted, health: Health) -> Iterator[Family]:
+def _of_node(counted: NodeCounters, health: Health) -> Iterator[Family]:
     yield Family("build_info", "Always 1.", ("version",), {(__version__,): 1})
     yield Family.single("ready", "1 if /readyz answers with 200.", int(not any(health.ready().values())))
     yield Family.single("event_loop_lag_seconds", "How late the latest timer ran.", health.lag_s)
@@ -64,7 +64,7 @@ def _of_node(counted: Counted, health: Health) -> Iterator[Family]:
     yield Family("worker_events_total", "Restarts of workers, and why.", ("worker", "event"), workers)
 
 
-async def _of_events(view: ClusterView, counted: Counted) -> AsyncIterator[Family]:
+async def _of_events(view: ClusterView, counted: NodeCounters) -> AsyncIterator[Family]:
     stacks = {
         (vpc.name, event): number
         async for vpc_id, events in in_turns(counted.stacks.items())
@@ -84,7 +84,7 @@ async def _of_events(view: ClusterView, counted: Counted) -> AsyncIterator[Famil
     yield Family("failures_total", "Drops, refusals and errors.", overview.Failure._fields, failures)
 
 
-async def _sums(view: ClusterView, counted: Counted) -> AsyncIterator[Family]:
+async def _sums(view: ClusterView, counted: NodeCounters) -> AsyncIterator[Family]:
     sums = {name: dict[tuple[str, ...], int]() for name in _SUMS}
     requests, labels = {}, ("vpc", "subnet", "service")
     async for (tenant, service), events in in_turns(counted.services.items()):
@@ -100,7 +100,7 @@ async def _sums(view: ClusterView, counted: Counted) -> AsyncIterator[Family]:
     yield Family("service_requests_total", "Requests of Pods.", labels, requests)
 
 
-async def _of_services(node: Node, counted: Counted) -> AsyncIterator[Family]:
+async def _of_services(node: Node, counted: NodeCounters) -> AsyncIterator[Family]:
     subnets, opened = Counter[tuple[str, ...]](), Counter[tuple[str, ...]]()
     async for row in in_turns(await overview.services(node, counted)):
         subnets[row["service"], "bound"] += not row["error"]

@@ -15,7 +15,7 @@ from juneau.model.cluster import ClusterView
 from juneau.node.node import Node
 from juneau.node.observe import connections, denials
 from juneau.node.observe.counter_help import PLANE, SERVICE, STACK, explain, meaning
-from juneau.node.observe.counters import Counted, count
+from juneau.node.observe.counters import NodeCounters, count
 from juneau.node.observe.health import Health
 from juneau.services.metrics import Labels
 from juneau.services.runtime.host import Status, in_turns
@@ -54,7 +54,7 @@ def requests(service: str, events: Mapping[str, int]) -> int:
     return sum(events.get(event, 0) for event in _REQUESTS.get(service, ARRIVALS))
 
 
-async def services(node: Node, counted: Counted) -> list[Row]:
+async def services(node: Node, counted: NodeCounters) -> list[Row]:
     """Return a row for each service in each Subnet. `error` says why it does not answer, or is empty."""
     rows: dict[tuple[str, str], Row] = {}
     opened = await _open_connections(node)
@@ -79,7 +79,7 @@ async def services(node: Node, counted: Counted) -> list[Row]:
     return list(rows.values())
 
 
-def _events(view: ClusterView, counted: Counted, service: str, name: str) -> Mapping[str, int]:
+def _events(view: ClusterView, counted: NodeCounters, service: str, name: str) -> Mapping[str, int]:
     subnet = view.subnets.get(name)
     if subnet is None or subnet.vpc not in view.vpcs:
         return {}
@@ -104,7 +104,7 @@ async def _open_connections(node: Node) -> Counter[tuple[str, str]]:
     return found
 
 
-async def failures(view: ClusterView, counted: Counted) -> dict[Failure, int]:
+async def failures(view: ClusterView, counted: NodeCounters) -> dict[Failure, int]:
     """Return how much was dropped, was refused or has failed."""
     found = {Failure("plane", "", "", reason): number for reason, number in counted.dropped.items()}
 

@@ -18,7 +18,7 @@ from juneau.node.observe.client import NodeError, Stream, capture
 STDOUT: Final = Path("-")
 
 
-class Saved(NamedTuple):
+class CaptureSummary(NamedTuple):
     packets: int
     lost: int
     """Packets missing from the file, because they came faster than they were written."""
@@ -26,7 +26,7 @@ class Saved(NamedTuple):
 
 def save(
     control: Path, target: Path, query: Mapping[str, object], begun: Callable[[], None] = lambda: None
-) -> Saved:
+) -> CaptureSummary:
     """Capture to `target` ("-": stdout) until SIGINT, SIGTERM or the lab ends the capture. Blocking.
 
     Calls `begun` once packets are captured. Raises NodeError.
@@ -43,7 +43,7 @@ def save(
             raise NodeError(f"write {target}: {error.strerror}") from error
         except Malformed as error:
             raise NodeError(f"read capture: the lab sent invalid pcapng ({error})") from error
-    return Saved(cutter.packets, cutter.dropped)
+    return CaptureSummary(cutter.packets, cutter.dropped)
 
 
 @contextmanager

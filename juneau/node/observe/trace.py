@@ -18,9 +18,9 @@ from juneau.model.cluster import DEFAULT_VPC, ClusterView, Pod
 from juneau.model.ids import Protocol as IpProtocol
 from juneau.node.features.base import Feature
 from juneau.node.features.causes import BY_SERVICE, Cause, Reason
-from juneau.node.features.causes.dns import Names
-from juneau.node.features.causes.traced_packet import Journey
-from juneau.node.features.node_port_causes import entrance
+from juneau.node.features.causes.dns import NameResolver
+from juneau.node.features.causes.traced_packet import TracedPacket
+from juneau.node.features.node_port_causes import dnat_target
 from juneau.node.features.services import ready_backends
 from juneau.node.node import Node
 from juneau.node.observe.counter_help import PLANE, explain
@@ -80,7 +80,7 @@ def trace(node: Node, source: str, target: str, vpc: str = "", *, view_age_s: fl
         answer["path"] = ["the loopback interface of the sender"]
         itself = Key("Pod", pod.name, pod.namespace)
         return answer | _result("passes", _mistaken(pod, address, vpc, itself, pod.vpc))
-    inside = entrance(view, address, to.port, to.proto) if pod.vpc == DEFAULT_VPC else None
+    inside = dnat_target(view, address, to.port, to.proto) if pod.vpc == DEFAULT_VPC else None
     if isinstance(inside, Cause):
         return answer | _result("refused", inside)
     if inside is not None:
@@ -93,9 +93,9 @@ def trace(node: Node, source: str, target: str, vpc: str = "", *, view_age_s: fl
     is_local = pod.vpc != DEFAULT_VPC and address in view.subnets[pod.subnet].cidr
     probe = Probe(ifindex, pod.ip, address, to.port, to.proto, is_local)
     predicted = plane.predict(probe)
-    journey = Journey(view, pod, probe, predicted, vpc)
-    steps = sorted((step for each in node.features for step in each.path(journey)), key=attrgetter("stage"))
-    cause = _cause(journey, node.features)
+    packet = TracedPacket(view, pod, probe, predicted, vpc)
+    steps = sorted((step for each in node.features for step in each.path(packet)), key=attrgetter("stage"))
+    cause = _cause(packet, node.features)
     counter = (
         PlaneCounter.DROP_POLICY_INGRESS if cause and cause.reason is Reason.ISOLATED else predicted.counter
     )
@@ -106,7 +106,7 @@ def trace(node: Node, source: str, target: str, vpc: str = "", *, view_age_s: fl
         | {
             "path": [step.text for step in steps],
             "objects": [step.to for step in steps if step.to],
-            "nodes": sorted(_nodes(journey) - {view.node, ""}),
+            "nodes": sorted(_nodes(packet) - {view.node, ""}),
             "counter": f"bpf.{counter.label}",
         }
     )
@@ -150,7 +150,7 @@ def _resolve(view: ClusterView, pod: Pod, name: str) -> IPv4Address | Cause:
     if pod.vpc == DEFAULT_VPC and view.service_cidr is None:
         raise Untraceable(f"{name}: the cluster's own DNS knows this name (give its address)")
     try:
-        return Names(view, pod).resolve(name)
+        return NameResolver(view, pod).resolve(name)
     except ValueError as error:
         raise Untraceable(f"{name}: {error}") from None
 
@@ -163,31 +163,31 @@ def _mistaken(pod: Pod, address: IPv4Address, wanted: str, instead: object, of: 
     return Cause(text, BY_SERVICE)
 
 
-def _cause(journey: Journey, features: Sequence[Feature[Any]]) -> Cause | None:
+def _cause(packet: TracedPacket, features: Sequence[Feature[Any]]) -> Cause | None:
     """Return why the packet does not reach its target; None: it does."""
-    counter = journey.predicted.counter
-    found = _other_target(journey) or next(filter(None, (each.cause(journey) for each in features)), None)
+    counter = packet.predicted.counter
+    found = _other_target(packet) or next(filter(None, (each.cause(packet) for each in features)), None)
     if found is None and counter.is_drop:
         return Cause(explain(f"bpf.{counter.label}", PLANE).removeprefix("drop: "), "see docs/operations.md")
     return found
 
 
-def _other_target(journey: Journey) -> Cause | None:
+def _other_target(packet: TracedPacket) -> Cause | None:
     """Return a cause if the address of the wanted Pod has another meaning for the sender."""
-    pod, address, far, route = journey.pod, journey.probe.dst, journey.far, journey.route
+    pod, address, far, route = packet.pod, packet.probe.dst, packet.far, packet.route
     if far is not None:
-        found = journey.receiver
+        found = packet.receiver
         instead = Key("Pod", found.name, found.namespace) if found else Key("Subnet", far.name)
-        return _mistaken(pod, address, journey.vpc, f"{instead} of Vpc {far.vpc}", far.vpc)
+        return _mistaken(pod, address, packet.vpc, f"{instead} of Vpc {far.vpc}", far.vpc)
     if route is not None and route.via in ("service", "vpcEndpoint"):
         what = "the ClusterIPs" if route.via == "service" else "the endpoint pool"
-        return _mistaken(pod, address, journey.vpc, f"{what} {route.dst}", pod.vpc)
+        return _mistaken(pod, address, packet.vpc, f"{what} {route.dst}", pod.vpc)
     return None
 
 
-def _nodes(journey: Journey) -> set[str]:
+def _nodes(packet: TracedPacket) -> set[str]:
     """Return the nodes of the Pods that may get the packet. Ordinary Pods do not use the tunnel."""
-    service, pods = journey.service, [journey.receiver]
+    service, pods = packet.service, [packet.receiver]
     if service is not None and service.vpc != DEFAULT_VPC:
-        pods = [journey.view.pods_by_vpc_ip.get((service.vpc, each.ip)) for each in ready_backends(journey)]
+        pods = [packet.view.pods_by_vpc_ip.get((service.vpc, each.ip)) for each in ready_backends(packet)]
     return {pod.node for pod in pods if pod}

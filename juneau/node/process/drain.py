@@ -11,7 +11,7 @@ from juneau.node.observe import connections
 
 log = logging.getLogger(__name__)
 
-_LOOK_S: Final = 0.25
+_POLL_S: Final = 0.25
 _ENDS: Final = ("vpc", "local", "remote")
 
 
@@ -26,7 +26,7 @@ async def drain(node: Node, seconds: float) -> None:
     try:
         async with asyncio.timeout(seconds):
             while left:
-                await asyncio.sleep(_LOOK_S)
+                await asyncio.sleep(_POLL_S)
                 left &= await _open(node, left)
     except TimeoutError:
         log.warning("%d connections to services did not end within %g s, and are reset", len(left), seconds)

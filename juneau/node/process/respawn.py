@@ -12,7 +12,7 @@ import signal
 import time
 from typing import Final
 
-from juneau.node.base.parent_death import end_with
+from juneau.node.base.parent_death import exit_with
 
 log = logging.getLogger(__name__)
 
@@ -38,7 +38,7 @@ def continue_in_child() -> None:
         if status >= 0 or is_ending or len(kills) >= _MOST_KILLS:
             raise SystemExit(status if status >= 0 else 128 - status)
         log.error("the node daemon was ended by signal %d: starting it again", -status)
-    end_with(parent)
+    exit_with(parent)
     signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 

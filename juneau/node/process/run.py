@@ -64,7 +64,7 @@ async def _main(connection: Connection, settings: DaemonSettings, make: Callable
             if not isinstance(connection, SocketConnection):  # a lab has neither RBAC nor Events
                 events = EventWriter(connection, daemon.objects, settings.name)
                 daemon.node.events.sink = events.add
-                await check_rights(connection, settings.name)
+                await check_permissions(connection, settings.name)
                 others.append(events.run())
             if settings.cni:
                 others.append(
@@ -92,7 +92,7 @@ async def _first(*steps: Awaitable[object]) -> None:
         task.result()
 
 
-async def check_rights(connection: Connection, name: str) -> None:
+async def check_permissions(connection: Connection, name: str) -> None:
     """Ask a Kubernetes API server whether this process may write the NetworkEndpoints of node `name`.
 
     Raises StoreError if it refuses. Without this, the first Pod would find out.

@@ -14,7 +14,7 @@ from juneau.model.tenancy import Tenancy
 from juneau.model.time_slices import paced
 
 
-class Rights:
+class TenancyChanges:
     def __init__(self, objects: Objects, tenancy: Tenancy, enqueue: Callable[[Key], None]) -> None:
         self._objects, self._tenancy, self._enqueue = objects, tenancy, enqueue
         self._versions: dict[Key, list[Resource | None]] = {}
@@ -23,7 +23,7 @@ class Rights:
     def on_change(self, old: Resource | None, new: Resource | None) -> None:
         """Call it before the object itself is queued."""
         changed = new or old
-        if changed is None or _rights(old, self._tenancy) == _rights(new, self._tenancy):
+        if changed is None or _tenancy_fields(old, self._tenancy) == _tenancy_fields(new, self._tenancy):
             return
         if isinstance(changed, res.Service):
             for key in self._with_backends(changed):
@@ -65,7 +65,7 @@ def _has_selector(subnet: res.Subnet) -> bool:
     return subnet.spec.allowed_namespaces is not None
 
 
-def _rights(resource: Resource | None, tenancy: Tenancy) -> object:
+def _tenancy_fields(resource: Resource | None, tenancy: Tenancy) -> object:
     """Return the part of an object that the rules for tenants read; None: nothing."""
     match resource:
         case res.Namespace():

@@ -17,7 +17,7 @@ _REASONS: Final = (res.Pod, res.Vpc, res.RouteTable, res.Service)
 """What objects of other kinds need, one of these needs too."""
 
 
-class Need(NamedTuple):
+class WatchGroup(NamedTuple):
     """A group of objects that a node watches."""
 
     vpc: str
@@ -26,7 +26,7 @@ class Need(NamedTuple):
     which only a node with Pods of the VPC needs, for their replies."""
 
 
-ALWAYS: Final = frozenset({Need(DEFAULT_VPC), Need(DEFAULT_VPC, nat_sources=True)})
+ALWAYS: Final = frozenset({WatchGroup(DEFAULT_VPC), WatchGroup(DEFAULT_VPC, nat_sources=True)})
 
 
 def selectors(node: str) -> dict[type[res.Resource], tuple[Selector, ...]]:
@@ -41,14 +41,14 @@ def selectors(node: str) -> dict[type[res.Resource], tuple[Selector, ...]]:
     }
 
 
-def labels(needs: Collection[Need]) -> dict[type[res.Resource], frozenset[str]]:
+def labels(needs: Collection[WatchGroup]) -> dict[type[res.Resource], frozenset[str]]:
     """Return the argument for `Informer.select`."""
     pods = frozenset(label_of(each.vpc) for each in needs if not each.nat_sources)
     sources = frozenset(label_of(each.vpc) for each in needs if each.nat_sources)
     return {res.NetworkInterface: pods, res.EndpointSlice: pods, res.ServiceNATAttachment: sources}
 
 
-class Scope:
+class WatchScope:
     """Finds the VPCs that a node needs. They include those of `ClusterView.uses`."""
 
     def __init__(self, objects: Objects, node: str, *, carries_default: bool) -> None:
@@ -56,7 +56,7 @@ class Scope:
         self._objects, self._node, self._carries_default = objects, node, carries_default
         self._subnets: dict[tuple[int, int], dict[str, str]] = {}
         """Length and bits of a prefix → Subnet → its VPC."""
-        self._backends: dict[res.Key, frozenset[Need]] = {}
+        self._backends: dict[res.Key, frozenset[WatchGroup]] = {}
         """Caches `_of_backends` by EndpointSlice."""
 
     def on_change(self, old: res.Resource | None, new: res.Resource | None) -> None:
@@ -71,14 +71,14 @@ class Scope:
         if _place(old) != _place(new):
             self._backends = {}
 
-    async def all_needs(self) -> set[Need]:
+    async def all_needs(self) -> set[WatchGroup]:
         found = set(ALWAYS)
         for kind in _REASONS:
             async for resource in paced(self._objects.all(kind)):
                 found |= await self.needs(resource)
         return found
 
-    async def needs(self, resource: res.Resource | None) -> set[Need]:
+    async def needs(self, resource: res.Resource | None) -> set[WatchGroup]:
         """Return what the node must know before it applies `resource`."""
         match resource:
             case res.NetworkEndpoint() if resource.spec.node_name != self._node:
@@ -86,23 +86,26 @@ class Scope:
             case res.Pod(subnet=name) | res.NetworkEndpoint(spec=res.NetworkEndpointSpec(subnet=name)):
                 if vpc := self._vpc_of(name):
                     found = self._objects.get(res.Vpc, vpc)
-                    return {Need(vpc), Need(vpc, nat_sources=bool(found and found.spec.nat_source_subnet))}
+                    return {
+                        WatchGroup(vpc),
+                        WatchGroup(vpc, nat_sources=bool(found and found.spec.nat_source_subnet)),
+                    }
             case res.Vpc() if resource.spec.nat_source_subnet:
                 has_pods = any(
                     self._vpc_of(pod.subnet) == resource.name for pod in self._objects.all(res.Pod)
                 )
-                return {Need(resource.name), Need(resource.name, nat_sources=has_pods)}
+                return {WatchGroup(resource.name), WatchGroup(resource.name, nat_sources=has_pods)}
             case res.RouteTable() if any(route.via.type in TO_OTHER_VPCS for route in resource.status.routes):
-                return {Need(resource.spec.vpc)}
+                return {WatchGroup(resource.spec.vpc)}
             case res.VpcEndpoint():
                 service = resource.spec.service
                 return await self.needs(self._objects.get(res.Service, service.name, service.namespace))
-            case res.Service() if self._leads_to_ordinary_pods(resource):
+            case res.Service() if self._has_ordinary_backends(resource):
                 slices = self._objects.referring(res.EndpointSlice, resource)
                 return {need async for each in paced(slices) for need in self._of_backends(each)}
             case res.EndpointSlice():
                 owner = self._objects.get(res.Service, resource.service, resource.namespace)
-                if self._leads_to_ordinary_pods(owner):
+                if self._has_ordinary_backends(owner):
                     return set(self._of_backends(resource))
         return set()
 
@@ -110,20 +113,20 @@ class Scope:
         found = self._objects.get(res.Subnet, subnet)
         return found.spec.vpc if found else ""
 
-    def _leads_to_ordinary_pods(self, service: res.Service | None) -> bool:
+    def _has_ordinary_backends(self, service: res.Service | None) -> bool:
         """Return whether it is in Vpc `default`, and may be called through juneau."""
         if service is None or service.vpc != DEFAULT_VPC:
             return False
         has_endpoints = self._objects.count_referring(res.VpcEndpoint, service) > 0
         return self._carries_default or service.shared or has_endpoints
 
-    def _of_backends(self, found: res.EndpointSlice) -> frozenset[Need]:
+    def _of_backends(self, found: res.EndpointSlice) -> frozenset[WatchGroup]:
         """`policy.subnet_of` takes a Pod that the node does not know for an ordinary one."""
         key = found.key
         is_current = self._objects.at(key) is found
         if is_current and key in self._backends:
             return self._backends[key]
-        needs = frozenset(map(Need, {vpc for ip in _pod_addresses(found) for vpc in self._vpcs_at(ip)}))
+        needs = frozenset(map(WatchGroup, {vpc for ip in _pod_addresses(found) for vpc in self._vpcs_at(ip)}))
         if is_current:
             self._backends[key] = needs
         return needs

@@ -8,20 +8,20 @@ from juneau.control.api.resources import Key, Resource
 from juneau.control.store.informer import Informer
 from juneau.node.sync import watch_scope
 from juneau.node.sync.programming_latency import TimedQueue
-from juneau.node.sync.watch_scope import Need, Scope
+from juneau.node.sync.watch_scope import WatchGroup, WatchScope
 
 
-class Selection:
-    def __init__(self, informer: Informer, needs: Scope, queue: TimedQueue) -> None:
+class WatchUpdater:
+    def __init__(self, informer: Informer, needs: WatchScope, queue: TimedQueue) -> None:
         self._informer, self._scope, self._queue = informer, needs, queue
         self._wanted = set(watch_scope.ALWAYS)
-        self._listed: set[Need] = set()
+        self._listed: set[WatchGroup] = set()
         """Those of them whose objects the informer has."""
-        self._applied: set[Need] = set()
+        self._applied: set[WatchGroup] = set()
         """Those of them whose objects are in the view."""
-        self._asked: set[Need] = set()
+        self._asked: set[WatchGroup] = set()
         """What objects have needed since `review` began."""
-        self._waiting: dict[Key, set[Need]] = {}
+        self._waiting: dict[Key, set[WatchGroup]] = {}
         """Objects, with what they wait for."""
         self._wanted_changed = asyncio.Event()
 
@@ -65,12 +65,12 @@ class Selection:
             needed |= self._wanted
         self._want(needed)
 
-    def _want(self, needs: set[Need]) -> None:
+    def _want(self, needs: set[WatchGroup]) -> None:
         if needs != self._wanted:
             self._wanted = needs
             self._wanted_changed.set()
 
-    async def _select(self) -> set[Need]:
+    async def _select(self) -> set[WatchGroup]:
         """Return what the informer has listed anew."""
         wanted = set(self._wanted)
         self._applied &= wanted
@@ -80,7 +80,7 @@ class Selection:
         before, self._listed = self._listed, wanted
         return wanted - before
 
-    async def _release(self, need: Need) -> None:
+    async def _release(self, need: WatchGroup) -> None:
         """Each VPC has a task of its own, so that its backlog does not delay the first Pod of another."""
         await self._queue.drained([Key("Vpc", need.vpc)])
         self._applied |= {need} & self._listed

@@ -17,42 +17,42 @@ log = logging.getLogger(__name__)
 
 _NODE_DAEMON: Final = 0
 """The TAP of the node daemon."""
-_Place: TypeAlias = tuple[int, IPv4Address]
+_SubnetAddress: TypeAlias = tuple[int, IPv4Address]
 """Subnet id and address."""
 
 
-class _Loan(NamedTuple):
+class _Assignment(NamedTuple):
     vip: Vip
     specs: set[ServiceSpec]
     """The ports of the services there."""
 
 
-class Loans:
+class AddressAssignments:
     """While the worker is away for long, the node daemon answers instead: it refuses all connections."""
 
     def __init__(
         self,
         registry: Registry,
         view: Callable[[], ClusterView],
-        borrower: str,
+        worker: str,
         tap: int,
-        peers: Sequence[Loans] = (),
+        peers: Sequence[AddressAssignments] = (),
     ) -> None:
         """`peers`: those of all workers. Of several that ask for an address, the first by name gets it."""
         self.services: frozenset[str] = frozenset()
         """The names of the worker's services. It gets their addresses only."""
-        self._registry, self._view, self._borrower = registry, view, borrower
+        self._registry, self._view, self._worker = registry, view, worker
         self._tap = self._own_tap = tap
-        self._loans: dict[_Place, _Loan] = {}
+        self._assignments: dict[_SubnetAddress, _Assignment] = {}
         self._peers = peers
-        self._waiting: dict[_Place, _Loan] = {}
+        self._waiting: dict[_SubnetAddress, _Assignment] = {}
         """What the worker has asked for, and another process has."""
         self._unconfirmed: set[Vip | ServiceSpec] = set()
         """Those of an earlier process that the current one has not asked for."""
 
     @property
     def specs(self) -> list[ServiceSpec]:
-        return [spec for loan in self._loans.values() for spec in loan.specs]
+        return [spec for assignment in self._assignments.values() for spec in assignment.specs]
 
     @property
     def refused(self) -> dict[tuple[str, str], str]:
@@ -68,56 +68,56 @@ class Loans:
         """Lend an address, or a port of a lent one. Raises BindError if the worker may not have it."""
         self._unconfirmed.discard(asked)
         if isinstance(asked, ServiceSpec):
-            place = asked.tenant.subnet_id, asked.addr.ip
-            loan = self._loans.get(place) or self._waiting.get(place)
-            if loan is None or loan.vip.tenant != asked.tenant:
+            key = asked.tenant.subnet_id, asked.addr.ip
+            assignment = self._assignments.get(key) or self._waiting.get(key)
+            if assignment is None or assignment.vip.tenant != asked.tenant:
                 raise BindError(f"{asked.addr}: the address is not lent")
             if asked.service_id < FIRST_FOREIGN_ID:
                 raise BindError(f"service id {asked.service_id}, allowed {FIRST_FOREIGN_ID} and up")
-            if place in self._loans:
+            if key in self._assignments:
                 self._registry.program(asked._replace(tap=self._tap))
-            replaced = {spec for spec in loan.specs if spec.addr == asked.addr}
+            replaced = {spec for spec in assignment.specs if spec.addr == asked.addr}
             self._unconfirmed -= replaced
-            loan.specs.difference_update(replaced)
-            loan.specs.add(asked)
-            if place in self._waiting:
+            assignment.specs.difference_update(replaced)
+            assignment.specs.add(asked)
+            if key in self._waiting:
                 raise BindError(f"{asked.addr}: the address is not lent")
         else:
             self._check(asked)
-            place = asked.tenant.subnet_id, asked.ip
-            known = self._loans.get(place) or self._waiting.get(place)
-            self._take(place, _Loan(asked, known.specs if known else set()))
+            key = asked.tenant.subnet_id, asked.ip
+            known = self._assignments.get(key) or self._waiting.get(key)
+            self._take(key, _Assignment(asked, known.specs if known else set()))
 
-    def _take(self, place: _Place, loan: _Loan) -> None:
-        holder = self._holder(place)
-        if holder is not None and holder._borrower > self._borrower:
-            holder._waiting[place] = holder._release(place)
+    def _take(self, key: _SubnetAddress, assignment: _Assignment) -> None:
+        holder = self._holder(key)
+        if holder is not None and holder._worker > self._worker:
+            holder._waiting[key] = holder._release(key)
         try:
-            self._registry.lend(loan.vip._replace(tap=self._tap), self._borrower)
+            self._registry.lend(assignment.vip._replace(tap=self._tap), self._worker)
         except AlreadyBound:
-            self._waiting[place] = loan
-            raise AlreadyBound(self._clash(place)) from None
-        self._loans[place] = loan
-        if self._waiting.pop(place, None) is not None:
-            for spec in loan.specs:
+            self._waiting[key] = assignment
+            raise AlreadyBound(self._clash(key)) from None
+        self._assignments[key] = assignment
+        if self._waiting.pop(key, None) is not None:
+            for spec in assignment.specs:
                 self._registry.program(spec._replace(tap=self._tap))
         if holder is not None:
-            log.error("worker %s: %s", holder._borrower, holder._clash(place))
+            log.error("worker %s: %s", holder._worker, holder._clash(key))
 
-    def _release(self, place: _Place) -> _Loan:
-        loan = self._loans.pop(place)
-        for spec in loan.specs:
+    def _release(self, key: _SubnetAddress) -> _Assignment:
+        assignment = self._assignments.pop(key)
+        for spec in assignment.specs:
             self._registry.unprogram(spec)
-        self._registry.take_back(loan.vip, self._borrower)
-        return loan
+        self._registry.take_back(assignment.vip, self._worker)
+        return assignment
 
-    def _holder(self, place: _Place) -> Loans | None:
-        return next((peer for peer in self._peers if peer is not self and place in peer._loans), None)
+    def _holder(self, key: _SubnetAddress) -> AddressAssignments | None:
+        return next((peer for peer in self._peers if peer is not self and key in peer._assignments), None)
 
-    def _clash(self, place: _Place) -> str:
-        subnet, ip = self._view().subnet_by_vni.get(place[0]), place[1]
+    def _clash(self, key: _SubnetAddress) -> str:
+        subnet, ip = self._view().subnet_by_vni.get(key[0]), key[1]
         names = [name for name, address in (subnet.services if subnet else ()) if address == ip]
-        owner = self._registry.owner(*place)
+        owner = self._registry.owner(*key)
         return (
             f"services {' and '.join(names)} ask for {ip}, which belongs to {owner} (choose another offset)"
         )
@@ -125,25 +125,25 @@ class Loans:
     def take_back(self, asked: Vip | ServiceSpec) -> None:
         """Idempotent. An address is taken back with its ports."""
         if isinstance(asked, ServiceSpec):
-            place = asked.tenant.subnet_id, asked.addr.ip
-            if place in self._waiting:
-                self._waiting[place].specs.discard(asked)
-            elif place in self._loans and asked in self._loans[place].specs:
-                self._loans[place].specs.discard(asked)
+            key = asked.tenant.subnet_id, asked.addr.ip
+            if key in self._waiting:
+                self._waiting[key].specs.discard(asked)
+            elif key in self._assignments and asked in self._assignments[key].specs:
+                self._assignments[key].specs.discard(asked)
                 self._registry.unprogram(asked)
             return
-        place = asked.tenant.subnet_id, asked.ip
-        if place in self._waiting and self._waiting[place].vip == asked:
-            del self._waiting[place]
-        elif place in self._loans and self._loans[place].vip == asked:
-            self._release(place)
-            self._pass_on(place)
+        key = asked.tenant.subnet_id, asked.ip
+        if key in self._waiting and self._waiting[key].vip == asked:
+            del self._waiting[key]
+        elif key in self._assignments and self._assignments[key].vip == asked:
+            self._release(key)
+            self._pass_on(key)
 
-    def _pass_on(self, place: _Place) -> None:
-        for peer in sorted((p for p in self._peers if place in p._waiting), key=lambda p: p._borrower):
+    def _pass_on(self, key: _SubnetAddress) -> None:
+        for peer in sorted((p for p in self._peers if key in p._waiting), key=lambda p: p._worker):
             with suppress(BindError):  # it may be about to lose its right too
-                peer._check(peer._waiting[place].vip)
-                peer._take(place, peer._waiting[place])
+                peer._check(peer._waiting[key].vip)
+                peer._take(key, peer._waiting[key])
 
     def _check(self, vip: Vip) -> None:
         view = self._view()
@@ -157,16 +157,16 @@ class Loans:
     def subnet_changed(self, before: Subnet) -> None:
         """Take back what the worker may not have any more, even if it does not give it back."""
         for _, ip in before.services:
-            if loan := self._loans.get((before.vni, ip)) or self._waiting.get((before.vni, ip)):
+            if assignment := self._assignments.get((before.vni, ip)) or self._waiting.get((before.vni, ip)):
                 try:
-                    self._check(loan.vip)
+                    self._check(assignment.vip)
                 except BindError:
-                    self.take_back(loan.vip)
+                    self.take_back(assignment.vip)
 
     def begin(self) -> None:
         """A new process starts: it asks for its addresses again."""
         self._waiting.clear()
-        self._unconfirmed = {*(loan.vip for loan in self._loans.values()), *self.specs}
+        self._unconfirmed = {*(assignment.vip for assignment in self._assignments.values()), *self.specs}
 
     def finish(self) -> None:
         """The new process has asked for all that it needs."""
@@ -181,17 +181,17 @@ class Loans:
 
     def clear(self) -> None:
         self._waiting.clear()
-        for loan in list(self._loans.values()):
-            self.take_back(loan.vip)
+        for assignment in list(self._assignments.values()):
+            self.take_back(assignment.vip)
 
     def _point(self, tap: int) -> None:
         if tap == self._tap:
             return
         self._tap = tap
-        for vip, specs in self._loans.values():
+        for vip, specs in self._assignments.values():
             try:
-                self._registry.lend(vip._replace(tap=tap), self._borrower)
+                self._registry.lend(vip._replace(tap=tap), self._worker)
                 for spec in specs:
                     self._registry.program(spec._replace(tap=tap))
             except BindError as error:
-                log.error("worker %s: %s", self._borrower, error)
+                log.error("worker %s: %s", self._worker, error)

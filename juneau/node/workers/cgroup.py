@@ -25,37 +25,37 @@ _V2: Final = {"memory": ("memory.max", None), "cpu": ("cpu.weight", 100 // _CPU_
 class ControlGroup:
     def __init__(self, name: str, memory_bytes: int) -> None:
         """`name`: no other worker of the machine has it."""
-        self._folders: list[Path] = []
+        self._directories: list[Path] = []
         for controller, parent, (file, value) in _controllers():
-            folder = parent / name
+            directory = parent / name
             try:
-                folder.mkdir(exist_ok=True)
-                with (folder / file).open("r+") as limit:
+                directory.mkdir(exist_ok=True)
+                with (directory / file).open("r+") as limit:
                     limit.write(str(memory_bytes if value is None else value))
             except OSError as error:
                 log.info("no control group for %s: %s", controller, error)
             else:
-                self._folders.append(folder)
+                self._directories.append(directory)
 
     def add(self, pid: int) -> None:
         """Add a process before it starts others."""
-        for folder in self._folders:
+        for directory in self._directories:
             with suppress(OSError):  # it has just ended
-                (folder / "cgroup.procs").write_text(str(pid))
+                (directory / "cgroup.procs").write_text(str(pid))
 
     def close(self) -> None:
         """Remove the group. Its processes must have ended."""
-        for folder in self._folders:
+        for directory in self._directories:
             with suppress(OSError):
-                folder.rmdir()
+                directory.rmdir()
 
 
 def remove(prefix: str) -> None:
     """Remove the groups whose names begin with `prefix`. Their processes must have ended."""
     for _, parent, _ in _controllers():
-        for folder in parent.glob(f"{prefix}*"):
+        for directory in parent.glob(f"{prefix}*"):
             with suppress(OSError):
-                folder.rmdir()
+                directory.rmdir()
 
 
 def _controllers() -> list[tuple[str, Path, tuple[str, int | None]]]:

@@ -20,7 +20,7 @@ BYTES_PER_S: Final = 100_000
 _PIECE: Final = 1 << 16
 
 
-class Child:
+class ChildProcess:
     """A program in a PID namespace of its own: all that it starts ends with it."""
 
     def __init__(self, arguments: Sequence[str], fds: tuple[int, ...]) -> None:

@@ -51,7 +51,7 @@ class Sandbox(NamedTuple):
     """False: its ordinary sockets reach nothing."""
 
 
-class Orders(NamedTuple):
+class WorkerConfig(NamedTuple):
     """The first message to a new worker."""
 
     package: Package
@@ -108,7 +108,7 @@ async def read_all(reader: asyncio.StreamReader) -> AsyncIterator[Any]:
             yield pickle.loads(await reader.readexactly(size))
 
 
-def read_orders(channel: socket.socket) -> Orders:
+def read_config(channel: socket.socket) -> WorkerConfig:
     """Return the first message. Raises EOFError if the daemon has ended."""
     with channel.makefile("rb", buffering=0) as file:
 
@@ -120,9 +120,9 @@ def read_orders(channel: socket.socket) -> Orders:
                 taken += piece
             return taken
 
-        orders = pickle.loads(exactly(*_LENGTH.unpack(exactly(_LENGTH.size))))
-    assert isinstance(orders, Orders)
-    return orders
+        config = pickle.loads(exactly(*_LENGTH.unpack(exactly(_LENGTH.size))))
+    assert isinstance(config, WorkerConfig)
+    return config
 
 
 # Addresses as JSON. Whatever is wrong with them raises ValueError, TypeError or KeyError.

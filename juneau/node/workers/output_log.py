@@ -12,7 +12,7 @@ _LONGEST: Final = 8_000
 """Characters of a line; a longer one is split."""
 
 
-class Printed(io.TextIOBase):
+class StdoutLogger(io.TextIOBase):
     """Replaces `sys.stdout`. Each line becomes a record, which has a time and the name of the package."""
 
     encoding = "utf-8"

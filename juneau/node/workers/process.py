@@ -28,9 +28,9 @@ from juneau.node.base.tasks import contain_exits
 from juneau.node.observe import connections
 from juneau.node.stacks import Stacks
 from juneau.node.workers import messages, sandbox
-from juneau.node.workers.messages import Orders
-from juneau.node.workers.output_log import Printed
-from juneau.node.workers.view_replica import ViewFollower
+from juneau.node.workers.messages import WorkerConfig
+from juneau.node.workers.output_log import StdoutLogger
+from juneau.node.workers.view_replica import ViewReplica
 from juneau.packetplane import Nic, ReturnPath
 from juneau.packetplane.io.dispatcher import Dispatcher
 from juneau.packetplane.io.reader import WorkerTapReader
@@ -77,18 +77,18 @@ class _RemoteMaps:
             self._tell(what, **address)
 
 
-class Process:
+class WorkerProcess:
     """Services of one package, with their stacks."""
 
     def __init__(
         self,
-        orders: Orders,
+        config: WorkerConfig,
         services: list[VirtualService],
         channel: asyncio.StreamWriter,
     ) -> None:
         """`channel`: to the node daemon."""
-        loop, settings = asyncio.get_running_loop(), orders.settings
-        tap = ReceivedTap(orders.tap_fds)
+        loop, settings = asyncio.get_running_loop(), config.settings
+        tap = ReceivedTap(config.tap_fds)
         self._channel = channel
         self._counters: Counter[str] = Counts()
         self._missed: Counter[int] = Counter()
@@ -96,12 +96,12 @@ class Process:
         self._count = 0
         self._paths: dict[int, ReturnPath] = {}
         self._sender = TapSender(settings, self._counters, tap.fds[0])
-        self.stacks = Stacks(loop, lambda: Link(**orders.link), self._sender.send, lambda vpc_id, ip: None)
+        self.stacks = Stacks(loop, lambda: Link(**config.link), self._sender.send, lambda vpc_id, ip: None)
         self._maps = _RemoteMaps(self._tell)
         self.registry = Registry(self._maps, self.stacks.get)
         self.host = ServiceHost(self.registry, services)
         self.host.on_settled = self._report
-        self.follower = ViewFollower(self.host, self.stacks, self._followed)
+        self.replica = ViewReplica(self.host, self.stacks, self._followed)
         dispatcher = Dispatcher(
             self.stacks.find,
             self._counters,
@@ -132,7 +132,7 @@ class Process:
 
     @property
     def view(self) -> ClusterView:
-        return self.follower.view
+        return self.replica.view
 
     def _new_path(self, ifindex: int, subnet_id: int) -> ReturnPath | None:
         """Return the way back to a Pod that has sent its first packet. BPF has checked who it is."""
@@ -161,7 +161,7 @@ class Process:
             case "ask", number, what:
                 await self._answer(number, what)
             case kind, change:
-                self.follower.add(kind, change)
+                self.replica.add(kind, change)
 
     async def close(self) -> None:
         """Reset all connections. The next process takes over the addresses."""
@@ -234,7 +234,7 @@ class Process:
             yield "service", *labels.tenant, labels.service, events
 
 
-class _Beat:
+class _Heartbeat:
     """Lets the node daemon see that the event loop turns."""
 
     def __init__(self, fd: int) -> None:
@@ -264,7 +264,7 @@ class _Beat:
             os.write(self._fd, byte)
 
 
-def _debug_with(beat: _Beat) -> None:
+def _debug_with(beat: _Heartbeat) -> None:
     """Make `breakpoint()` stop without being taken for a blocked event loop."""
 
     class Debugger(pdb.Pdb):
@@ -279,13 +279,13 @@ def _debug_with(beat: _Beat) -> None:
         sys.breakpointhook = stop
 
 
-def _changes_of(orders: Orders) -> Callable[[], bool]:
+def _changes_of(config: WorkerConfig) -> Callable[[], bool]:
     """Return a function that tells whether a source file of the services has changed.
 
     Call it before they are loaded: a file may be saved again meanwhile.
     """
-    roots = tuple(f"{folder}{os.sep}" for folder in orders.sandbox.sources)
-    named = {str(reference.source) for reference in orders.package.references if reference.source}
+    roots = tuple(f"{directory}{os.sep}" for directory in config.sandbox.sources)
+    named = {str(reference.source) for reference in config.package.references if reference.source}
 
     def times() -> dict[str, int]:
         files = named | {str(getattr(module, "__file__", "")) for module in list(sys.modules.values())}
@@ -310,15 +310,15 @@ def _changes_of(orders: Orders) -> Callable[[], bool]:
 
 
 async def _main(
-    orders: Orders,
+    config: WorkerConfig,
     services: list[VirtualService],
     channel: socket.socket,
-    beat: _Beat,
+    beat: _Heartbeat,
     changed: Callable[[], bool],
 ) -> None:
     contain_exits(asyncio.get_running_loop())
     reader, writer = await asyncio.open_unix_connection(sock=channel)
-    process = Process(orders, services, writer)
+    process = WorkerProcess(config, services, writer)
 
     async def follow() -> None:
         async for message in messages.read_all(reader):
@@ -327,7 +327,7 @@ async def _main(
             await process.handle(message)
 
     with memory.rare_collections():
-        jobs = follow(), process.follower.run(), memory.trim_regularly(), beat.run(changed)
+        jobs = follow(), process.replica.run(), memory.trim_regularly(), beat.run(changed)
         tasks = [asyncio.create_task(each) for each in jobs]
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         for task in tasks[:-1]:
@@ -349,32 +349,32 @@ def _new_loop() -> asyncio.AbstractEventLoop:
 def main(channel_fd: str, beat_fd: str) -> int:
     # Ctrl-C is for the program in the foreground. Blocked, because servers may install a handler for it.
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
-    channel, beat = socket.socket(fileno=int(channel_fd)), _Beat(int(beat_fd))
+    channel, beat = socket.socket(fileno=int(channel_fd)), _Heartbeat(int(beat_fd))
     try:
-        orders = messages.read_orders(channel)
+        config = messages.read_config(channel)
     except EOFError:
         return _FAILED
-    form = f"%(asctime)s %(levelname)s [{orders.package.name}] %(name)s: %(message)s"
+    form = f"%(asctime)s %(levelname)s [{config.package.name}] %(name)s: %(message)s"
     logs.configure(form)
-    sandbox.enter(orders.sandbox)
+    sandbox.enter(config.sandbox)
     _debug_with(beat)
     socket.socket = ServiceSocket  # type: ignore[misc]
-    sys.stdout = Printed()
-    changed = _changes_of(orders) if orders.reload else lambda: False
+    sys.stdout = StdoutLogger()
+    changed = _changes_of(config) if config.reload else lambda: False
     try:
-        services = load_package(orders.package)
+        services = load_package(config.package)
         check(services)
     except (LoadError, ServiceError) as error:
         log.error("%s", error, exc_info=error.__cause__)
         channel.sendall(messages.packed_json({"what": "problem", "text": str(error)[:_LONGEST_PROBLEM]}))
-        if not orders.reload:
+        if not config.reload:
             return _FAILED
         while not changed():  # somebody is about to correct it
             beat.beat()
             time.sleep(messages.BEAT_S)
         return 0
     with asyncio.Runner(loop_factory=_new_loop) as runner:
-        runner.run(_main(orders, services, channel, beat, changed))
+        runner.run(_main(config, services, channel, beat, changed))
     return 0
 
 

@@ -88,8 +88,8 @@ def _nameservers() -> str:
 def _build(root: Path, shown: Collection[Path], resolv_conf: str) -> None:
     """Make a file system at `root` in which only temporary files can be written."""
     podinit.mount("tmpfs", str(root), "tmpfs", 0, "mode=755,size=1m")
-    for folder in _WRITABLE:
-        place = root / folder.relative_to("/")
+    for directory in _WRITABLE:
+        place = root / directory.relative_to("/")
         place.mkdir(parents=True)
         podinit.mount("tmpfs", str(place), "tmpfs", 0, _TMP)
     for link in filter(os.path.islink, _SYSTEM):  # /bin is usr/bin today
@@ -100,7 +100,7 @@ def _build(root: Path, shown: Collection[Path], resolv_conf: str) -> None:
     for name in _ETC:
         _show(root, Path("/etc", name))
     (root / "etc" / "resolv.conf").write_text(resolv_conf)
-    writable = {f"{root}{folder}" for folder in _WRITABLE if folder not in shown}
+    writable = {f"{root}{directory}" for directory in _WRITABLE if directory not in shown}
     for target in podinit.mount_points():
         if target.startswith(f"{root}/") and target not in writable:
             podinit.mount("none", target, "none", podinit.MS_BIND | podinit.MS_REMOUNT | podinit.MS_RDONLY)

@@ -32,7 +32,7 @@ class NoAnswer(Exception):
     """The worker does not run, or its event loop is blocked."""
 
 
-class Watcher(NamedTuple):
+class CaptureSink(NamedTuple):
     """Gets the packets that the stacks of workers send and receive."""
 
     see: Observer
@@ -51,7 +51,7 @@ class Session:
         pid: int = 0,
     ) -> None:
         """`handle` is called with each message that is not for this class. It may raise any exception."""
-        self._watcher: Watcher | None = None
+        self._watcher: CaptureSink | None = None
         self._name, self._reader, self._writer = name, reader, writer
         self._handle, self._path_of = handle, path_of
         self._waiting: list[bytes] | None = None
@@ -141,7 +141,7 @@ class Session:
         done.result()
         return rows
 
-    def observe(self, watcher: Watcher | None) -> None:
+    def observe(self, watcher: CaptureSink | None) -> None:
         self._watcher = watcher
         self.write(("observe", watcher is not None))
 

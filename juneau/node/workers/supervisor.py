@@ -12,9 +12,9 @@ from juneau.model.cluster import ClusterView, Item, Subnet
 from juneau.node.base.tasks import attempt, in_thread
 from juneau.node.linux.nftables import Rules
 from juneau.node.workers import egress_rules, kernel_names, messages
-from juneau.node.workers.address_assignments import Loans
-from juneau.node.workers.messages import Orders, Sandbox
-from juneau.node.workers.session import NoAnswer, Watcher
+from juneau.node.workers.address_assignments import AddressAssignments
+from juneau.node.workers.messages import Sandbox, WorkerConfig
+from juneau.node.workers.session import CaptureSink, NoAnswer
 from juneau.node.workers.settings import WorkerSettings
 from juneau.node.workers.worker import Counters, Worker, sum_of
 from juneau.packetplane import PlaneError
@@ -54,7 +54,7 @@ class Workers:
             self.rules = rules
         except PlaneError as error:
             log.error("%s: services of others reach nothing outside their VPCs", error)
-        all_loans: list[Loans] = []
+        all_assignments: list[AddressAssignments] = []
         for package in packages:
             tap_name = kernel_names.of(name, package.name)
             try:
@@ -62,22 +62,22 @@ class Workers:
             except PlaneError as error:
                 log.error("start worker %s: %s", package.name, error)
                 continue
-            folders = {source.parent for each in package.references if (source := each.source)}
+            directories = {source.parent for each in package.references if (source := each.source)}
             uid = egress_rules.uid_of(tap.ifindex)
             sandbox = Sandbox(
                 uid,
                 settings.place,
-                tuple(folders),
+                tuple(directories),
                 settings.readable,
                 settings.memory_bytes,
                 has_network=self.rules is not None,
             )
             link, fds = asdict(self._plane.link), tuple(tap.fds)
-            orders = Orders(package, sandbox, self._plane.settings, link, fds, settings.reload)
+            config = WorkerConfig(package, sandbox, self._plane.settings, link, fds, settings.reload)
             worker = Worker(
-                *(orders, tap, self._plane, self._registry, self._view, self._claim),
+                *(config, tap, self._plane, self._registry, self._view, self._claim),
                 kill_after_s=settings.kill_after_s,
-                all_loans=all_loans,
+                all_assignments=all_assignments,
             )
             self._workers.append(worker)
 
@@ -115,13 +115,13 @@ class Workers:
     def put(self, item: Item, before: Item | None) -> None:
         """`before`: the object that `item` replaced."""
         self._send("put", item)
-        self._check_loans(before)
+        self._check_assignments(before)
 
     def remove(self, item: Item) -> None:
         self._send("remove", item)
-        self._check_loans(item)
+        self._check_assignments(item)
 
-    def _check_loans(self, before: Item | None) -> None:
+    def _check_assignments(self, before: Item | None) -> None:
         if isinstance(before, Subnet):
             for worker in self._workers:
                 worker.subnet_changed(before)
@@ -141,7 +141,7 @@ class Workers:
 
     # Diagnostics
 
-    def observe(self, watcher: Watcher | None) -> None:
+    def observe(self, watcher: CaptureSink | None) -> None:
         """Show `watcher` each packet of the workers' stacks. None: nobody."""
         for worker in self._workers:
             worker.observe(watcher)

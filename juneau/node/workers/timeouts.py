@@ -21,7 +21,7 @@ _WANTS_TO_RUN: Final = (b"R", b"D", b"T")
 """It runs or waits for a CPU; it waits for a disk; a signal has stopped it."""
 
 
-class OwnTime:
+class UnstarvedTime:
     """The time in which a process has computed or slept, from now on."""
 
     def __init__(self, pid: int) -> None:
@@ -36,22 +36,22 @@ class OwnTime:
         return self._spent_s
 
 
-class Silence:
+class HeartbeatTimeout:
     """A time without a sign of life from a process."""
 
     def __init__(self, pid: int, allowed_s: float) -> None:
-        self._own_time, self._allowed_s = OwnTime(pid), allowed_s
+        self._own_time, self._allowed_s = UnstarvedTime(pid), allowed_s
         self._end = time.monotonic() + _WITHOUT_CPU_FACTOR * allowed_s
 
     def is_too_long(self, step_s: float) -> bool:
-        """Call it after each sleep, like `OwnTime.after`."""
+        """Call it after each sleep, like `UnstarvedTime.after`."""
         return self._own_time.after(step_s) > self._allowed_s or time.monotonic() > self._end
 
 
 async def in_time(answer: asyncio.Future[Any], pid: int, longest_s: float = LONGEST_S) -> bool:
     """Wait for the answer of process `pid`, and return whether it has come."""
     clock = asyncio.get_running_loop().time
-    end, spent_s, own_time = clock() + longest_s, 0.0, OwnTime(pid)
+    end, spent_s, own_time = clock() + longest_s, 0.0, UnstarvedTime(pid)
     while not answer.done() and spent_s < ANSWER_S and clock() < end:
         await asyncio.wait([answer], timeout=_STEP_S)
         spent_s = own_time.after(_STEP_S)

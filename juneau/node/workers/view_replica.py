@@ -12,13 +12,13 @@ from juneau.node.stacks import Stacks
 from juneau.services.runtime.host import ServiceHost
 
 
-class ViewFollower:
+class ViewReplica:
     def __init__(self, host: ServiceHost, stacks: Stacks, followed: Callable[[int], None]) -> None:
         """`followed` is called with the number of handled changes when no others are waiting."""
         self.view = host.view
         self._host, self._stacks, self._followed = host, stacks, followed
         self._changes: asyncio.Queue[tuple[str, Any]] = asyncio.Queue()
-        self._uses = affected.Uses(self.view)
+        self._uses = affected.UsedVpcs(self.view)
         self._new: ClusterView | None = None
         """A view that is not complete yet."""
 
@@ -29,12 +29,12 @@ class ViewFollower:
         count = 0
         while True:
             kind, change = await self._changes.get()
-            await self._follow(kind, change)
+            await self._apply(kind, change)
             count += 1
             if self._changes.empty():
                 self._followed(count)
 
-    async def _follow(self, kind: str, change: Any) -> None:
+    async def _apply(self, kind: str, change: Any) -> None:
         match kind:
             case "view":
                 self._new = ClusterView(**change, synced=False)
@@ -46,7 +46,7 @@ class ViewFollower:
                 assert self._new is not None
                 self._new.synced = True
                 self.view, self._new = self._new, None
-                self._uses = affected.Uses(self.view)
+                self._uses = affected.UsedVpcs(self.view)
                 await self._host.update(self.view)
                 self._stacks.keep(self.view.vpc_by_id.keys())
             case "put":

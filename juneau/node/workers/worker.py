@@ -17,12 +17,12 @@ from juneau.model.backoff import HEALTHY_S, RESTARTS
 from juneau.model.cluster import ClusterView, Subnet
 from juneau.model.ids import Protocol, ServiceSpec, Vip
 from juneau.node.workers import messages
-from juneau.node.workers.address_assignments import Loans
+from juneau.node.workers.address_assignments import AddressAssignments
 from juneau.node.workers.cgroup import ControlGroup
-from juneau.node.workers.child_process import Child
-from juneau.node.workers.messages import BEAT_S, BLOCKED_S, PAUSED, Orders
-from juneau.node.workers.session import NoAnswer, Session, Watcher
-from juneau.node.workers.timeouts import Silence
+from juneau.node.workers.child_process import ChildProcess
+from juneau.node.workers.messages import BEAT_S, BLOCKED_S, PAUSED, WorkerConfig
+from juneau.node.workers.session import CaptureSink, NoAnswer, Session
+from juneau.node.workers.timeouts import HeartbeatTimeout
 from juneau.packetplane.io.tap import Tap
 from juneau.packetplane.plane import PacketPlane
 from juneau.services.load import Package
@@ -34,7 +34,7 @@ START_S: Final = 60.0
 """Time to load the code of the services."""
 _STOP_S: Final = 7.0
 _EXIT_S: Final = 0.3
-_AWAY_S: Final = 1.0
+_OUTAGE_S: Final = 1.0
 """After this time without its services, the node daemon refuses connections to them."""
 _MOST_LOGGED: Final = 10
 _LONGEST_PROBLEM: Final = 1_000
@@ -49,7 +49,7 @@ Counters: TypeAlias = Mapping[Source, Counter[str]]
 class Worker:
     def __init__(
         self,
-        orders: Orders,
+        config: WorkerConfig,
         tap: Tap,
         plane: PacketPlane,
         registry: Registry,
@@ -57,25 +57,25 @@ class Worker:
         claim: Callable[[Package, Iterable[str]], frozenset[str]],
         *,
         kill_after_s: float,
-        all_loans: list[Loans] | None = None,
+        all_assignments: list[AddressAssignments] | None = None,
     ) -> None:
-        """`claim` returns which names of services a package may have. `all_loans`: shared by all workers."""
-        self.name = orders.package.name
+        """`claim` returns which names of services a package may have. `all_assignments`: shared by all workers."""
+        self.name = config.package.name
         self.counters: Counter[str] = Counter()
         """How often the process was started again, was blocked or killed, and asked for a foreign address."""
         self.problem = ""
         """Why the services do not run; "": they do."""
-        self._orders, self._tap, self._plane = orders, tap, plane
+        self._config, self._tap, self._plane = config, tap, plane
         self._view, self._claim, self._kill_after_s = view, claim, kill_after_s
-        self._group = ControlGroup(tap.name, orders.sandbox.memory_bytes)
-        all_loans = [] if all_loans is None else all_loans
-        self._loans = Loans(registry, view, self.name, tap.ifindex, all_loans)
-        all_loans.append(self._loans)
+        self._group = ControlGroup(tap.name, config.sandbox.memory_bytes)
+        all_assignments = [] if all_assignments is None else all_assignments
+        self._assignments = AddressAssignments(registry, view, self.name, tap.ifindex, all_assignments)
+        all_assignments.append(self._assignments)
         self._session: Session | None = None
-        self._child: Child | None = None
-        self._watcher: Watcher | None = None
+        self._child: ChildProcess | None = None
+        self._watcher: CaptureSink | None = None
         self._was_ready = self._has_claimed = False
-        self._away: asyncio.TimerHandle | None = None
+        self._outage_timer: asyncio.TimerHandle | None = None
         """Set from the end of a process until the services of the next one run."""
         self._waking: asyncio.Task[None] | None = None
         self._past: Counters = {}
@@ -105,7 +105,7 @@ class Worker:
             self._session.send_change(packed)
 
     def subnet_changed(self, before: Subnet) -> None:
-        self._loans.subnet_changed(before)
+        self._assignments.subnet_changed(before)
 
     def path_removed(self, ifindex: int) -> None:
         if self._session is not None:
@@ -118,7 +118,7 @@ class Worker:
         if self._session is None or not self._was_ready:
             raise NoAnswer(self.problem or f"worker {self.name}: its services are being loaded")
         rows = await self._session.ask(what)
-        if what == "status" and (refused := self._loans.refused):  # the worker takes them for bound
+        if what == "status" and (refused := self._assignments.refused):  # the worker takes them for bound
             for row in (row for row in rows if isinstance(row, dict)):
                 place = str(row.get("subnet")), str(row.get("address")).partition(":")[0]
                 row["error"] = refused.get(place, row.get("error"))
@@ -134,7 +134,7 @@ class Worker:
         """Return how many packets were lost because the worker did not read its TAP in time."""
         return self._tap.kernel_drops()
 
-    def observe(self, watcher: Watcher | None) -> None:
+    def observe(self, watcher: CaptureSink | None) -> None:
         """Show `watcher` each packet of the worker's stacks."""
         self._watcher = watcher
         if self._session is not None:
@@ -150,10 +150,10 @@ class Worker:
         self._kill()
         self._task.cancel()
         await asyncio.wait([self._task])
-        for step in (self._away, self._waking):
+        for step in (self._outage_timer, self._waking):
             if step is not None:
                 step.cancel()
-        self._loans.clear()
+        self._assignments.clear()
         self._tap.close()
         self._group.close()
 
@@ -166,8 +166,8 @@ class Worker:
         while not self._stopping.is_set():
             began = time.monotonic()
             self._was_ready = self._has_claimed = False
-            if self._away is None:
-                self._away = asyncio.get_running_loop().call_later(_AWAY_S, self._pause)
+            if self._outage_timer is None:
+                self._outage_timer = asyncio.get_running_loop().call_later(_OUTAGE_S, self._pause)
             try:
                 code = await self._live()
                 how = f"ended with status {code}" if code >= 0 else f"was ended by signal {-code}"
@@ -179,7 +179,7 @@ class Worker:
             if self._was_ready and (not code or time.monotonic() - began > HEALTHY_S):
                 delay = 0.0
             self.counters["worker.restarts"] += 1
-            if not code and self._orders.reload:
+            if not code and self._config.reload:
                 log.info("worker %s: a source file has changed: loaded again", self.name)
             else:
                 log.warning("worker %s %s: started again in %.1f s", self.name, how, delay)
@@ -195,7 +195,7 @@ class Worker:
         arguments = [str(theirs.fileno()), str(write_beat)]
         program = [sys.executable, "-u", "-P", "-m", "juneau.node.workers.process", *arguments]
         try:
-            self._child = child = Child(program, (theirs.fileno(), write_beat, *self._tap.fds))
+            self._child = child = ChildProcess(program, (theirs.fileno(), write_beat, *self._tap.fds))
             self._group.add(await child.started)  # it waits for its orders
         except BaseException:
             ours.close()
@@ -207,9 +207,9 @@ class Worker:
         watch = asyncio.create_task(self._watch(beat, child.pid))
         reader, writer = await asyncio.open_unix_connection(sock=ours)
         session = Session(self.name, reader, writer, self._handle, self._plane.path_of, child.pid)
-        self._loans.begin()
+        self._assignments.begin()
         try:
-            session.write(self._orders)
+            session.write(self._config)
             session.observe(self._watcher)
             self._session = session
             async with asyncio.TaskGroup() as tasks:
@@ -226,26 +226,26 @@ class Worker:
         return await child.ended
 
     def _pause(self) -> None:
-        self._loans.pause()
+        self._assignments.pause()
         self._wake_clients()
 
     def _handle(self, what: str, message: dict[str, Any]) -> None:
         match what:
             case "lend":
                 try:
-                    self._loans.lend(_address(message))
+                    self._assignments.lend(_address(message))
                 except BindError as error:
                     self.counters["worker.refused_addresses"] += 1
                     if self.counters["worker.refused_addresses"] <= _MOST_LOGGED:
                         log.error("worker %s: %s", self.name, error)
             case "takeBack":
-                self._loans.take_back(_address(message))
+                self._assignments.take_back(_address(message))
             case "services":
                 if self._has_claimed:
                     raise ValueError("a second claim")
                 self._has_claimed = True
                 names = [str(name) for name in message["names"]][:_MOST_NAMES]
-                self._loans.services = self._claim(self._orders.package, names)
+                self._assignments.services = self._claim(self._config.package, names)
             case "problem":
                 self.problem = f"worker {self.name}: {str(message['text'])[:_LONGEST_PROBLEM]}"
             case "followed":
@@ -257,21 +257,21 @@ class Worker:
         self._was_ready, self.problem = True, ""
         if self.counters["worker.restarts"]:
             log.info("worker %s: its services run again", self.name)
-        if self._away is not None:
-            self._away.cancel()
-            self._away = None
-        self._loans.finish()
+        if self._outage_timer is not None:
+            self._outage_timer.cancel()
+            self._outage_timer = None
+        self._assignments.finish()
         self._wake_clients()  # also the first time: the last process may have been one of an earlier daemon
 
     def _wake_clients(self) -> None:
         """Let the clients of the last process find out that it has ended."""
-        specs = [spec for spec in self._loans.specs if spec.addr.proto == Protocol.TCP]
+        specs = [spec for spec in self._assignments.specs if spec.addr.proto == Protocol.TCP]
         self._waking = asyncio.create_task(self._plane.wake_clients(specs))
 
     async def _watch(self, beat: int, pid: int) -> None:
         """Kill the process if its event loop is blocked for too long."""
         last, allowed, is_blocked = time.monotonic(), START_S, False
-        silence: Silence | None = None
+        silence: HeartbeatTimeout | None = None
         while True:
             await asyncio.sleep(BEAT_S)
             beats = b""
@@ -283,7 +283,7 @@ class Worker:
                     log.warning("worker %s was blocked for %.1f s", self.name, now - last)
                 last, is_blocked, silence = now, False, None
                 allowed = float("inf") if beats.endswith(PAUSED) else self._kill_after_s
-            elif (silence := silence or Silence(pid, allowed)).is_too_long(BEAT_S):
+            elif (silence := silence or HeartbeatTimeout(pid, allowed)).is_too_long(BEAT_S):
                 log.error("worker %s: blocked for %.0f s, it is ended", self.name, now - last)
                 self.counters["worker.killed"] += 1
                 self._kill()

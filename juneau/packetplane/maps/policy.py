@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from juneau.model.netpol.grants import Addresses
-from juneau.model.netpol.peer_classes import address_at
-from juneau.model.netpol.policy_parts import Layer, Part
+from juneau.model.netpol.grants import AddressGrants
+from juneau.model.netpol.peer_classes import split_peer_key
+from juneau.model.netpol.policy_parts import Layer, PolicyPart
 from juneau.model.netpol.port_sets import ALL_PORTS, PortSet, cut
 from juneau.model.netpol.rule_sets import RuleSets
 from juneau.model.netpol.semantics import Direction
@@ -20,7 +20,9 @@ from juneau.packetplane.maps.map_entries import MapEntry
 _ALLOWED: Final = abi.u32(1)
 
 
-def entries_of(sets: RuleSets, part: Part, vpc_id: int = 0, *, audit: bool = False) -> Iterable[MapEntry]:
+def entries_of(
+    sets: RuleSets, part: PolicyPart, vpc_id: int = 0, *, audit: bool = False
+) -> Iterable[MapEntry]:
     """Return the entries that a part has now, in the order of writing. They are packed one by one.
 
     `vpc_id`: of `part.vpc`, for the class of a Pod of another Vpc. `audit`: denied packets are only counted.
@@ -44,14 +46,14 @@ def of_isolation(ifindex: int, isolation: abi_policy.Isolation) -> MapEntry:
 
 def of_class(place: int, number: int, seen_from: int | None = None) -> MapEntry:
     """`seen_from`: the id of another Vpc than the Pod's."""
-    subnet_id, address = address_at(place)
+    subnet_id, address = split_peer_key(place)
     ip, value = address.packed, abi_policy.NUMBER.pack(number)
     if seen_from is None:
         return MapEntry(abi.POLICY_CLASS_MAP, abi.ArpKey(subnet_id, ip).pack(), value)
     return MapEntry(abi.POLICY_REMOTE_MAP, abi_policy.REMOTE_KEY.pack(seen_from, subnet_id, ip), value)
 
 
-def of_addresses(rule_set: int, addresses: Addresses) -> Iterator[MapEntry]:
+def of_addresses(rule_set: int, addresses: AddressGrants) -> Iterator[MapEntry]:
     for ports in addresses.port_sets:
         yield from of_ports(rule_set, ports.number, ports)
     for prefix, ports in addresses.prefixes.items():

@@ -10,12 +10,16 @@ from typing import Final
 
 from juneau.model import external_addresses
 from juneau.model.cluster import ClusterView
-from juneau.model.external_addresses import Owner
+from juneau.model.external_addresses import AddressOwner
 from juneau.services.proxy.errors import Failure, Reason
 from juneau.services.proxy.settings import Host, ProxySettings, Rule
 
 WEB_PORTS: Final = (80, 443)
-_REASONS: Final = {Owner.SPECIAL: Reason.SPECIAL, Owner.API: Reason.API, Owner.NODE: Reason.NODE}
+_REASONS: Final = {
+    AddressOwner.SPECIAL: Reason.SPECIAL,
+    AddressOwner.API: Reason.API,
+    AddressOwner.NODE: Reason.NODE,
+}
 _SETTING: Final = "spec.virtualServices.proxy"
 
 

@@ -28,7 +28,7 @@ KEY = abi.u32(NIC.ifindex)
 class Marks(Feature):
     """Writes for each interface how many Marks its Subnet has."""
 
-    follows = (Nic,)
+    triggers = (Nic,)
 
     def keys(self, view, item):
         yield item.name

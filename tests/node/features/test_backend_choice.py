@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from endpoint_world import NODE, endpoint, ip, service, view_of
+from endpoint_objects import NODE, endpoint, ip, service, view_of
 
 from juneau.control.api import resources as res
 from juneau.control.api.graph.objects import Objects

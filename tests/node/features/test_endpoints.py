@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, cast
 
 import pytest
-from endpoint_world import (
+from endpoint_objects import (
     DEFAULT,
     GUEST,
     NETWORK,
@@ -32,7 +32,7 @@ from endpoint_world import (
 from hypothesis import given
 from hypothesis import strategies as st
 from node_fakes import calls_of_changes
-from told_plane import ToldPlane
+from recording_plane import RecordingPlane
 
 from bench.scale.kernel import DictMap, new_plane
 from juneau.model.cluster import (
@@ -158,8 +158,8 @@ def test_a_backend_that_is_listed_twice_counts_once() -> None:
 @asynccontextmanager
 async def node_of(
     *items: Item, network: tuple[Item, ...] = NETWORK, only_used: bool = False, **options: Any
-) -> AsyncIterator[tuple[Node, ToldPlane]]:
-    plane = ToldPlane()
+) -> AsyncIterator[tuple[Node, RecordingPlane]]:
+    plane = RecordingPlane()
     node = Node(cast(Any, plane), [], **options)
     try:
         await node.sync(view_of(*items, network=network, only_used=only_used), [])
@@ -168,7 +168,7 @@ async def node_of(
         await node.close()
 
 
-def reached(plane: ToldPlane) -> dict[str, str]:
+def reached(plane: RecordingPlane) -> dict[str, str]:
     """Address of each endpoint → the first backend of its Service, or `refused`."""
     backends = {str(at): plane.held.services[to] for (_, at), to in plane.held.endpoints.items()}
     return {at: found[0][0] if found else "refused" for at, found in backends.items()}
@@ -285,7 +285,7 @@ async def test_vpc_default_is_connected_when_it_is_known(monkeypatch: pytest.Mon
     monkeypatch.setattr(host_link, "set_routes", lambda *args: calls.append(args))
     monkeypatch.setattr(host_network, "run_inside", lambda *_: None)
     monkeypatch.setattr("juneau.node.node.run_inside", lambda *_: None)
-    monkeypatch.setattr(ToldPlane, "put_nic", lambda _, nic: calls.append(nic), raising=False)
+    monkeypatch.setattr(RecordingPlane, "put_nic", lambda _, nic: calls.append(nic), raising=False)
     link, netns, pool = (
         HostLink(7, "jh0", Mac("02:00:00:00:00:07")),
         Path("/run/netns/x"),

@@ -9,14 +9,14 @@ import pytest
 import yaml
 from large_policies import exceptions, resource
 from node_fakes import calls_of_changes, entry, nic, view_of
-from told_plane import ToldPlane
+from recording_plane import RecordingPlane
 
 from juneau.control.api import resources as res
 from juneau.control.api.conversion.network_policies import policy_of
 from juneau.control.api.graph.objects import Objects
 from juneau.model import time_slices
 from juneau.model.netpol import class_grants
-from juneau.model.netpol.semantics import Member
+from juneau.model.netpol.semantics import PolicyPod
 from juneau.node.features import policies
 from juneau.node.features.policies import Peer
 from juneau.node.node import Node
@@ -36,12 +36,12 @@ def policy(spec=FROM_DB, name="p", namespace="shop"):
 
 
 def peer(app, host, namespace="shop"):
-    return Peer(namespace, app, "s1", Member(namespace, entry(VNI).cidr[host], {"app": app}, name=app))
+    return Peer(namespace, app, "s1", PolicyPod(namespace, entry(VNI).cidr[host], {"app": app}, name=app))
 
 
 @asynccontextmanager
 async def node_with(*items, nics=()):
-    view, node = view_of(3), Node(ToldPlane(), [])
+    view, node = view_of(3), Node(RecordingPlane(), [])
     for item in items:
         view.put(item)
     try:
@@ -163,7 +163,7 @@ async def test_a_pod_stays_isolated_when_its_objects_go_first():
 async def test_peers_follow_their_subnet():
     async with node_with(policy(), peer("web", 10), nics=[WEB]) as node:
         late = replace(node.view.subnets["s1"], name="late", vni=99, cidr=IPv4Network("10.9.0.0/24"))
-        await node.put(Peer("shop", "db", "late", Member("shop", late.cidr[5], {"app": "db"})))
+        await node.put(Peer("shop", "db", "late", PolicyPod("shop", late.cidr[5], {"app": "db"})))
         await node.put(late)
         assert counts(node) == [1, 1, 1]
         await node.remove(late)

@@ -7,7 +7,7 @@ from ipaddress import IPv4Address
 import pytest
 from large_policies import ports, resource
 from node_fakes import entry, nic, view_of
-from told_plane import ToldPlane
+from recording_plane import RecordingPlane
 from waiting import until
 
 from juneau.control.api.conversion.network_policies import policy_of
@@ -25,7 +25,7 @@ from juneau.model.cluster import (
 )
 from juneau.model.ids import TenantId
 from juneau.model.netpol import class_grants
-from juneau.model.netpol.semantics import Member
+from juneau.model.netpol.semantics import PolicyPod
 from juneau.node.features.policies import Peer
 from juneau.node.node import Node
 from juneau.packetplane import PlaneError
@@ -60,7 +60,7 @@ LINKS = {
 def pod(namespace, host):
     subnet, tenant = PLACES[namespace]
     labels = {f"bit{bit}": "x" for bit in range(6) if host >> bit & 1}
-    member = Member(namespace, entry(tenant.subnet_id).cidr[host], labels, name=f"p{host}")
+    member = PolicyPod(namespace, entry(tenant.subnet_id).cidr[host], labels, name=f"p{host}")
     return Peer(namespace, member.name, subnet, member)
 
 
@@ -82,7 +82,7 @@ def by_each_bit(namespace, port_count=1, **more):
 
 @asynccontextmanager
 async def node_with(*items):
-    view, node = view_of(3), Node(ToldPlane(), [])
+    view, node = view_of(3), Node(RecordingPlane(), [])
     for item in (*items, pod("ada", 10), pod("ada", 11), *(pod("bob", host) for host in HOSTS)):
         view.put(item)
     node.seen = []

@@ -9,11 +9,11 @@ from random import Random
 from typing import Any, cast
 
 import pytest
-from endpoint_world import GUEST, SHOP, SHOP_DB, TABLES, backends, of_pod, pod, service, view_of
+from endpoint_objects import GUEST, SHOP, SHOP_DB, TABLES, backends, of_pod, pod, service, view_of
 from hypothesis import given
 from hypothesis import strategies as st
 from node_fakes import calls_of_changes
-from told_plane import ToldPlane
+from recording_plane import RecordingPlane
 
 from bench.scale.kernel import DictMap, new_plane
 from juneau.model.cluster import (
@@ -39,8 +39,8 @@ HOLE, WIDE, POOL = (IPv4Network(cidr) for cidr in ("10.99.0.0/24", "10.0.0.0/8",
 NO_PEER, NO_HUB = IPv4Network("10.99.1.0/24"), IPv4Network("10.99.2.0/24")
 
 
-async def told(*items: Item, service_cidr: IPv4Network | None = None) -> ToldPlane:
-    plane, view = ToldPlane(), view_of(*items)
+async def told(*items: Item, service_cidr: IPv4Network | None = None) -> RecordingPlane:
+    plane, view = RecordingPlane(), view_of(*items)
     view.service_cidr = service_cidr
     node = Node(cast(Any, plane), [])
     await node.sync(view, [])
@@ -116,7 +116,7 @@ async def test_a_name_resolves_exactly_if_packets_are_permitted(
     view = ClusterView(service_cidr=SERVICES)
     for item in (*made, *tables, web):
         view.put(item)
-    plane = ToldPlane()
+    plane = RecordingPlane()
     node = Node(cast(Any, plane), [])
     await node.sync(view, [])
     await node.close()

@@ -8,7 +8,7 @@ from dataclasses import replace
 from unittest.mock import patch
 
 import pytest
-from endpoint_world import GUEST, SHOP, VPCS, endpoint, ip, of_pod, pod, service, view_of
+from endpoint_objects import GUEST, SHOP, VPCS, endpoint, ip, of_pod, pod, service, view_of
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from node_fakes import counting, writes

@@ -36,7 +36,7 @@ IP_TRANSPARENT = 19
 
 
 @dataclass
-class World:
+class HostLinkTopology:
     """A node between the packet plane, whose part plays a kernel with two addresses, and another machine."""
 
     plane: Path
@@ -69,11 +69,11 @@ def run(netns: Path, *command: str) -> str:
 
 
 @pytest.fixture
-def world() -> Iterator[World]:
+def world() -> Iterator[HostLinkTopology]:
     names = [f"jtest.{secrets.token_hex(4)}.{name}" for name in ("plane", "node", "machine")]
     for name in names:
         namespaces.create(name)
-    made = World(*map(namespaces.path, names))
+    made = HostLinkTopology(*map(namespaces.path, names))
     made.in_node("sysctl", "-qw", "net.ipv4.ip_forward=1", "net.ipv4.conf.all.rp_filter=1")
     made.in_node("ip", "link", "add", "out", "type", "veth", "peer", "eth0", "netns", names[2])
     made.in_node("ip", "addr", "add", f"{NODE}/24", "dev", "out")
@@ -87,7 +87,7 @@ def world() -> Iterator[World]:
 
 
 @pytest.fixture
-def connected(world: World) -> World:
+def connected(world: HostLinkTopology) -> HostLinkTopology:
     """The packet plane's end gets addresses, so that its kernel can send through the link."""
     link = world.connect()
     run(
@@ -100,18 +100,18 @@ def connected(world: World) -> World:
     return world
 
 
-def test_translated_packets_get_the_address_of_the_node_and_keep_their_port(connected: World):
+def test_translated_packets_get_the_address_of_the_node_and_keep_their_port(connected: HostLinkTopology):
     with connected.connection("169.254.77.2") as (_, _, seen):
         assert seen == (NODE, PORT)
 
 
-def test_packets_from_endpoints_keep_their_address(connected: World):
+def test_packets_from_endpoints_keep_their_address(connected: HostLinkTopology):
     host_link.set_routes(connected.node, [POOL])
     with connected.connection(str(POOL[1])) as (_, _, seen):
         assert seen == (str(POOL[1]), PORT)
 
 
-def test_connections_continue_when_the_next_daemon_takes_over(connected: World):
+def test_connections_continue_when_the_next_daemon_takes_over(connected: HostLinkTopology):
     rules = connected.in_node("nft", "list", "ruleset")
     with connected.connection("169.254.77.2") as (client, server, _):
         first, second = connected.connect(), connected.connect()
@@ -123,12 +123,12 @@ def test_connections_continue_when_the_next_daemon_takes_over(connected: World):
     assert connected.in_node("nft", "list", "ruleset") == rules
 
 
-def routes(world: World) -> set[str]:
+def routes(world: HostLinkTopology) -> set[str]:
     lines = world.in_node("ip", "route", "show", "dev", "juneau0").splitlines()
     return {line.split()[0] for line in lines}
 
 
-def test_routes_are_exactly_those_of_the_pool(world: World):
+def test_routes_are_exactly_those_of_the_pool(world: HostLinkTopology):
     world.connect()
     before = routes(world)
     assert before == {"169.254.77.0/30", "169.254.77.4"}
@@ -138,7 +138,7 @@ def test_routes_are_exactly_those_of_the_pool(world: World):
             assert routes(world) == before | {cidr.removesuffix("/32") for cidr in pool}
 
 
-def test_a_new_node_network_gets_a_new_link(world: World):
+def test_a_new_node_network_gets_a_new_link(world: HostLinkTopology):
     """A lab that was killed leaves the packet plane's end, while its namespace is being removed."""
     old = world.connect()
     world.node = world.machine
@@ -147,7 +147,7 @@ def test_a_new_node_network_gets_a_new_link(world: World):
     assert "juneau0" in world.in_node("ip", "link")
 
 
-def test_a_second_packet_plane_cannot_take_the_link(world: World):
+def test_a_second_packet_plane_cannot_take_the_link(world: HostLinkTopology):
     world.connect()
     other: Callable[[], object] = lambda: host_link.connect("jhother", world.node, MTU)  # noqa: E731
     with pytest.raises(PlaneError, match="connect juneau0: it is connected elsewhere"):
@@ -157,13 +157,13 @@ def test_a_second_packet_plane_cannot_take_the_link(world: World):
     assert "masquerade" in world.in_node("nft", "list", "ruleset"), "the first one still needs its rules"
 
 
-def remains(world: World) -> tuple[list[str], str, str]:
+def remains(world: HostLinkTopology) -> tuple[list[str], str, str]:
     """Return the names of interfaces, the routes and the rules of the node."""
     names = [line.split()[0] for line in world.in_node("ip", "-br", "link").splitlines()]
     return names, world.in_node("ip", "route"), world.in_node("nft", "list", "ruleset")
 
 
-def test_remove_leaves_nothing(world: World):
+def test_remove_leaves_nothing(world: HostLinkTopology):
     before = remains(world)
     world.connect()
     host_link.set_routes(world.node, [POOL])
@@ -173,7 +173,7 @@ def test_remove_leaves_nothing(world: World):
     assert after == before
 
 
-def test_a_range_that_the_node_routes_elsewhere_is_named(world: World):
+def test_a_range_that_the_node_routes_elsewhere_is_named(world: HostLinkTopology):
     world.connect()
     world.in_node("ip", "route", "add", str(POOL), "dev", "out")
     expected = r"add route 10.9.0.0/24 dev juneau0: .*File exists.* \(try: ip route show 10.9.0.0/24\)"
@@ -181,7 +181,7 @@ def test_a_range_that_the_node_routes_elsewhere_is_named(world: World):
         host_link.set_routes(world.node, [POOL])
 
 
-def test_routes_without_a_link_are_an_error(world: World):
+def test_routes_without_a_link_are_an_error(world: HostLinkTopology):
     with pytest.raises(PlaneError, match="set the routes through juneau0: there is no juneau0"):
         host_link.set_routes(world.node, [POOL])
 
@@ -208,7 +208,7 @@ def arrives(
     return False
 
 
-def test_ordinary_pods_reach_no_end_of_the_tunnel(connected: World):
+def test_ordinary_pods_reach_no_end_of_the_tunnel(connected: HostLinkTopology):
     """Otherwise they could send packets into any VPC."""
     tunnel, other, second = 14_789, 14_790, "192.0.2.9"
     run(connected.machine, "ip", "addr", "add", f"{second}/24", "dev", "eth0")
@@ -228,7 +228,7 @@ def test_ordinary_pods_reach_no_end_of_the_tunnel(connected: World):
     assert arrives(pod, machine, (second, tunnel)), "it is no node"
 
 
-async def test_rules_that_others_flush_come_back(connected: World):
+async def test_rules_that_others_flush_come_back(connected: HostLinkTopology):
     plane = SimpleNamespace(settings=PlaneSettings(tunnel_name="tunnel"), put_nic=lambda _: None)
     link = host_link.HostLink(1, LINK, Mac("02:00:00:00:00:01"))
     network = HostNetwork(cast(Any, plane), link, connected.node)

@@ -14,7 +14,7 @@ from waiting import PATIENCE_S, until
 
 from juneau.node.features import node_port_dnat
 from juneau.node.features.node_port_dnat import Dnat
-from juneau.node.features.node_ports import BALANCER_PORTS, Exposure, Port
+from juneau.node.features.node_ports import BALANCER_PORTS, NodePortSpec, Port
 from juneau.node.linux import conntrack, host_link, netlink, nft_elements, nftables, node_port_rules, underlay
 from juneau.node.linux.netns import run_inside
 
@@ -38,7 +38,7 @@ EARLIER_RULES = nftables.Rules(
 
 
 def exposure(name, *ports, balancers=(), clients=()):
-    return Exposure("default", name, tuple(Port(*each) for each in ports), tuple(balancers), clients)
+    return NodePortSpec("default", name, tuple(Port(*each) for each in ports), tuple(balancers), clients)
 
 
 def large(proto=TCP):
@@ -46,7 +46,7 @@ def large(proto=TCP):
     return exposure("large", *ports, balancers=[BALANCER + number for number in range(1, 100)])
 
 
-class Scene:
+class DnatHarness:
     def __init__(self, places):
         self.places, self.admitted = places, True
         self.dnat = Dnat(self.inside, lambda node_port, client: self.admitted)
@@ -85,7 +85,7 @@ class Scene:
 @pytest.fixture
 async def scene(connected):  # noqa: F811
     host_link.set_routes(connected.node, [node_port_rules.RANGE])
-    made = Scene(connected)
+    made = DnatHarness(connected)
     yield made
     await made.dnat.close()
 
@@ -202,7 +202,7 @@ async def test_upgrade_and_rollback_keep_the_connections_of_clients_in_range(sce
     await scene.inside(EARLIER_RULES.write)
     assert (scene.call(BALANCER, 80), scene.call(NODE, 30_001)) == (running, None)
 
-    again = Scene(scene.places)
+    again = DnatHarness(scene.places)
     again.admitted = False
     await again.put(web)
     assert list(again.reached().values()) == ["0.77.0.0:30000"]

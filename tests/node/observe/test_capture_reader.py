@@ -8,26 +8,26 @@ import time
 from juneau.netstack.observer import Direction
 from juneau.netstack.types import Path
 from juneau.netstack.wire import pcapng
-from juneau.node.observe.capture import Place, Reader
+from juneau.node.observe.capture import CapturePoint, CaptureReader
 from juneau.testing.packets import echo
 
 PING = echo(b"ping")
 
 
-def place(path: Path) -> Place:
-    return Place(f"blue/{path}", "blue", str(path))
+def place(path: Path) -> CapturePoint:
+    return CapturePoint(f"blue/{path}", "blue", str(path))
 
 
-async def read(reader: Reader) -> bytes:
+async def read(reader: CaptureReader) -> bytes:
     return b"".join([blocks async for blocks in reader.blocks()])
 
 
-def see(reader: Reader, path: Path, direction: Direction = "in", reason: str | None = None) -> None:
+def see(reader: CaptureReader, path: Path, direction: Direction = "in", reason: str | None = None) -> None:
     reader.see(direction, (PING[:20], PING[20:]), path, time.monotonic_ns() // 1_000, reason)
 
 
 async def test_a_capture_has_interfaces_directions_comments_and_times():
-    reader = Reader(place=place)
+    reader = CaptureReader(place=place)
     see(reader, "a")
     see(reader, "b", "out", "ip.reason")
     reader.end()
@@ -40,7 +40,7 @@ async def test_a_capture_has_interfaces_directions_comments_and_times():
 
 
 async def test_only_packets_at_wanted_places_are_captured():
-    reader = Reader(place=place, wanted=lambda place: place.pod == "b")
+    reader = CaptureReader(place=place, wanted=lambda place: place.pod == "b")
     for path in "aba":
         see(reader, path)
     reader.end()
@@ -48,7 +48,7 @@ async def test_only_packets_at_wanted_places_are_captured():
 
 
 async def test_the_capture_ends_after_count_packets():
-    reader = Reader(place=place, count=2)
+    reader = CaptureReader(place=place, count=2)
     for _ in range(5):
         see(reader, "a")
     data = await asyncio.wait_for(read(reader), 60)
@@ -57,7 +57,7 @@ async def test_the_capture_ends_after_count_packets():
 
 
 async def test_the_capture_says_how_many_packets_a_slow_reader_lost():
-    reader = Reader(place=place, queue_bytes=1_000)
+    reader = CaptureReader(place=place, queue_bytes=1_000)
     for _ in range(100):
         see(reader, "a")
     reader.end()
@@ -68,7 +68,7 @@ async def test_the_capture_says_how_many_packets_a_slow_reader_lost():
 
 
 async def test_blocks_that_were_read_do_not_count_against_the_limit():
-    reader = Reader(place=place, queue_bytes=1_000)
+    reader = CaptureReader(place=place, queue_bytes=1_000)
     cutter = pcapng.BlockCutter()
     blocks = reader.blocks()
     for _ in range(100):
@@ -78,7 +78,7 @@ async def test_blocks_that_were_read_do_not_count_against_the_limit():
 
 
 async def test_a_capture_without_packets_ends_too():
-    reader = Reader(place=place)
+    reader = CaptureReader(place=place)
     waiting = asyncio.create_task(read(reader))
     await asyncio.sleep(0)
     reader.end()

@@ -8,7 +8,7 @@ from ipaddress import IPv4Address
 from typing import Any, cast
 
 from manifest_text import service, subnet, vpc
-from told_plane import ToldPlane
+from recording_plane import RecordingPlane
 from waiting import until
 
 from juneau.control import manifests
@@ -21,7 +21,7 @@ from juneau.control.controllers.manager import Manager
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.model.settings import read
 from juneau.node.node import Node
-from juneau.node.sync.follower import Follower
+from juneau.node.sync.reconciler import NodeReconciler
 from juneau.services.proxy.errors import Failure, Reason
 from juneau.services.proxy.policy import check_address
 from juneau.services.proxy.settings import ProxySettings
@@ -48,7 +48,7 @@ EXPECTED = {
 
 async def test_a_node_without_pods_knows_what_the_proxy_must_refuse() -> None:
     installation, settings = Installation(), read(ProxySettings, {"allow": ["0.0.0.0/0"]})
-    store, node = EmbeddedStore(Admission(installation)), Node(cast(Any, ToldPlane()), [])
+    store, node = EmbeddedStore(Admission(installation)), Node(cast(Any, RecordingPlane()), [])
     await bootstrap(store, installation)
 
     def reason(address: str) -> Reason | None:
@@ -59,7 +59,7 @@ async def test_a_node_without_pods_knows_what_the_proxy_must_refuse() -> None:
         return None
 
     assert reason("192.0.2.3") is Reason.NOT_READY
-    parts = Manager(store, CONTROLLERS, installation), Follower(store, node, "here", only_used=True)
+    parts = Manager(store, CONTROLLERS, installation), NodeReconciler(store, node, "here", only_used=True)
     tasks = [asyncio.create_task(part.run()) for part in parts]
     try:
         for manifest in manifests.parse("---\n".join(OBJECTS)):

@@ -10,7 +10,7 @@ import pytest
 from waiting import until
 
 from juneau.node.linux import podinit
-from juneau.node.workers.child_process import Child
+from juneau.node.workers.child_process import ChildProcess
 
 pytestmark = pytest.mark.root
 
@@ -25,7 +25,7 @@ def may_start(monkeypatch):
 
 
 async def test_a_program_that_is_killed_before_it_runs_ends(may_start):
-    child = Child(["sleep", "infinity"], ())
+    child = ChildProcess(["sleep", "infinity"], ())
     child.kill()
     may_start.set()
     assert await child.ended == -signal.SIGKILL
@@ -36,7 +36,7 @@ async def test_a_cancelled_future_causes_no_error(may_start, cancelled):
     errors = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
     before = set(threading.enumerate())
-    child = Child(["true"], ())
+    child = ChildProcess(["true"], ())
     (thread,) = set(threading.enumerate()) - before
     getattr(child, cancelled).cancel()
     may_start.set()

@@ -15,7 +15,7 @@ from waiting import PATIENCE_S
 from juneau.model.ids import Mac, Protocol, ServiceSpec, TenantId, Vip, VirtualAddr
 from juneau.node.workers import messages
 from juneau.node.workers import session as session_module
-from juneau.node.workers.session import NoAnswer, Watcher
+from juneau.node.workers.session import CaptureSink, NoAnswer
 
 VIP = Vip(TenantId(7, 9), IPv4Address("10.80.0.20"), Mac("02:00:0a:50:00:14"))
 SPEC = ServiceSpec(1000, VIP.tenant, VirtualAddr(VIP.ip, 7100, Protocol.TCP), VIP.mac)
@@ -58,7 +58,7 @@ async def watched(*sent: bytes, is_capturing: bool = True) -> list[tuple[Any, ..
     """Return the calls that a capture gets for these messages."""
     calls: list[tuple[Any, ...]] = []
     async with sessions() as (session, _, writer):
-        session.observe(Watcher(lambda *args: calls.append(args), lambda *args: calls.append(args)))
+        session.observe(CaptureSink(lambda *args: calls.append(args), lambda *args: calls.append(args)))
         if not is_capturing:
             session.observe(None)
         writer.writelines(sent)
@@ -127,4 +127,4 @@ def test_a_worker_gives_up_if_the_daemon_ends_during_its_orders(length: int):
     with ours:
         ours.sendall(messages.packed("orders that are cut")[:length])
     with theirs, pytest.raises(EOFError):
-        messages.read_orders(theirs)
+        messages.read_config(theirs)

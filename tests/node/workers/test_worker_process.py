@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 import uvloop
 
-from juneau.node.workers.messages import Orders
-from juneau.node.workers.process import Process, _changes_of
+from juneau.node.workers.messages import WorkerConfig
+from juneau.node.workers.process import WorkerProcess, _changes_of
 from juneau.packetplane import PlaneSettings
 
 
@@ -28,7 +28,7 @@ def test_a_worker_ends_in_order_after_the_daemon_has_gone(factory: Any) -> None:
         ours, daemon = socket.socketpair()
         daemon.close()
         _, channel = await asyncio.open_unix_connection(sock=ours)
-        process = Process(Orders(None, None, PlaneSettings(), {}, (tap.fileno(),)), [], channel)
+        process = WorkerProcess(WorkerConfig(None, None, PlaneSettings(), {}, (tap.fileno(),)), [], channel)
         with suppress(ConnectionError):
             await channel.wait_closed()  # the first message has failed
         await process.handle(("ask", 1, "status"))
@@ -44,10 +44,10 @@ def test_a_module_that_is_saved_while_the_services_load_is_noticed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, saved_s: int, is_noticed: bool
 ) -> None:
     """A time in the future, from another machine's clock, must not reload the worker again and again."""
-    orders = SimpleNamespace(
+    config = SimpleNamespace(
         sandbox=SimpleNamespace(sources=[tmp_path]), package=SimpleNamespace(references=[])
     )
-    changed, file = _changes_of(orders), tmp_path / "helper.py"
+    changed, file = _changes_of(config), tmp_path / "helper.py"
     file.touch()
     os.utime(file, ns=(0, time.time_ns() + saved_s * 10**9))
     monkeypatch.setitem(sys.modules, "helper", SimpleNamespace(__file__=str(file)))

@@ -15,7 +15,7 @@ from figures import measure
 
 from juneau.model.cluster import ClusterView, Vpc
 from juneau.node.workers import messages
-from juneau.node.workers.session import NoAnswer, Session, Watcher
+from juneau.node.workers.session import CaptureSink, NoAnswer, Session
 
 
 @asynccontextmanager
@@ -48,7 +48,7 @@ async def sessions() -> AsyncIterator[tuple[Session, asyncio.StreamReader, async
 )
 async def test_an_invalid_message_ends_the_session(sent: bytes) -> None:
     async with sessions() as (session, _, writer):
-        session.observe(Watcher(lambda *_: None, lambda *_: None))
+        session.observe(CaptureSink(lambda *_: None, lambda *_: None))
         writer.write(len(sent).to_bytes(4, "big") + sent)
         await asyncio.wait_for(session.listen(), 60)
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from juneau.model.ids import Protocol
 from juneau.model.netpol.grants import compile_addresses
-from juneau.model.netpol.port_sets import ALL_PORTS, Unions, count_prefixes, cut, pack, port_set
+from juneau.model.netpol.port_sets import ALL_PORTS, UnionCache, count_prefixes, cut, pack, port_set
 from juneau.model.netpol.semantics import block
 from juneau.model.steps import Budget, finish
 from juneau.packetplane.bpf import abi, abi_policy
@@ -34,7 +34,7 @@ def compiled(granted):
     for (cidr, without), given_ports in granted:
         made = ALL_PORTS if given_ports is None else finish(port_set([pack(*given_ports)]))
         by_block[finish(block(ends(cidr), map(ends, without)))].add(made)
-    merged = {each: finish(Unions().of(sets)) for each, sets in by_block.items()}
+    merged = {each: finish(UnionCache().of(sets)) for each, sets in by_block.items()}
     return finish(compile_addresses(merged, Budget(10**6, ""), Budget(10**6, "")))
 
 

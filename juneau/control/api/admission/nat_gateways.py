@@ -12,7 +12,7 @@ from juneau.control.api.installation import Installation
 from juneau.control.api.resources import NATGateway, RouteTable
 from juneau.model import external_addresses
 from juneau.model.cluster import DEFAULT_VPC
-from juneau.model.external_addresses import Never, Owner
+from juneau.model.external_addresses import AddressOwner, BlockedCidr
 
 _FIELD: Final = "spec.allowedPrivateCIDRs"
 
@@ -32,9 +32,9 @@ def gateway(
 def without_effect(new: NATGateway, installation: Installation) -> Iterator[Refusal]:
     """Yield a warning for each listed range that opens nothing."""
     never = [
-        *(Never(cidr, Owner.SPECIAL) for cidr in external_addresses.SPECIAL),
-        *(Never(cidr, Owner.PODS) for cidr in installation.pod_cidrs),
-        *(Never(cidr, Owner.SERVICES) for cidr in installation.service_cidrs),
+        *(BlockedCidr(cidr, AddressOwner.SPECIAL) for cidr in external_addresses.SPECIAL),
+        *(BlockedCidr(cidr, AddressOwner.PODS) for cidr in installation.pod_cidrs),
+        *(BlockedCidr(cidr, AddressOwner.SERVICES) for cidr in installation.service_cidrs),
     ]
     for cidr in new.spec.allowed_private_cidrs:
         if owner := _owner(never, cidr):
@@ -44,7 +44,7 @@ def without_effect(new: NATGateway, installation: Installation) -> Iterator[Refu
             yield Refusal(f"{_FIELD}: {cidr} is public, and public addresses are open anyway", hint)
 
 
-def _owner(never: list[Never], cidr: IPv4Network) -> Owner | None:
+def _owner(never: list[BlockedCidr], cidr: IPv4Network) -> AddressOwner | None:
     return next((each.owner for each in never if cidr.subnet_of(each.cidr)), None)
 
 

@@ -28,9 +28,9 @@ from juneau.model.netpol.semantics import (
     EVERYTHING,
     Block,
     Direction,
-    Member,
-    Pods,
+    PeerSelector,
     Policy,
+    PolicyPod,
     PortName,
     Requirement,
     Rule,
@@ -67,10 +67,10 @@ def member_of(
     labels: Mapping[str, str] | None,
     ports: Iterable[NamedPort],
     name: str = "",
-) -> Member:
+) -> PolicyPod:
     carried = (each for each in ports if is_carried(each.protocol))
     named = tuple((PortName(Protocol[each.protocol], each.name), each.port) for each in carried)
-    return Member(namespace, address, labels, named, name)
+    return PolicyPod(namespace, address, labels, named, name)
 
 
 class _Body:
@@ -106,7 +106,7 @@ class _Body:
 
 
 def _rule(given: IngressRule | EgressRule, namespace: str) -> Steps[Rule]:
-    peers: list[Pods | Block] = [] if given.peers else [ANYWHERE]
+    peers: list[PeerSelector | Block] = [] if given.peers else [ANYWHERE]
     for peer in given.peers:
         found = _pods(peer, namespace) if peer.ip_block is None else (yield from _block(peer.ip_block))
         if found is not None:
@@ -126,12 +126,12 @@ def _rule(given: IngressRule | EgressRule, namespace: str) -> Steps[Rule]:
     return Rule(tuple(peers), (yield from port_set(ranges)), frozenset(names))
 
 
-def _pods(peer: PolicyPeer, namespace: str) -> Pods | None:
+def _pods(peer: PolicyPeer, namespace: str) -> PeerSelector | None:
     """None: it matches nobody."""
     if peer.namespace_selector is None and peer.pod_selector is None:
         return None
     namespaces = namespace if peer.namespace_selector is None else _selector(peer.namespace_selector)
-    return Pods(namespaces, _selector(peer.pod_selector) if peer.pod_selector else EVERYTHING)
+    return PeerSelector(namespaces, _selector(peer.pod_selector) if peer.pod_selector else EVERYTHING)
 
 
 def _block(given: IpBlock) -> Steps[Block | None]:

@@ -21,7 +21,7 @@ _MOST_ALIASES: Final = 8
 _ASK: Final = "trace asks no DNS server: give the address that juneau dns query finds"
 
 
-class Names:
+class NameResolver:
     """As a Pod with the usual search list sees them."""
 
     def __init__(self, view: ClusterView, pod: Pod) -> None:

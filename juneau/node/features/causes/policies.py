@@ -6,20 +6,20 @@ from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from juneau.control.api.resources import Key
-from juneau.model.netpol.peer_classes import place_of
+from juneau.model.netpol.peer_classes import peer_key_of
 from juneau.model.netpol.rule_sets import RuleSets
-from juneau.model.netpol.semantics import Call, Direction, Member, Policy
+from juneau.model.netpol.semantics import Direction, Policy, PolicyFlow, PolicyPod
 from juneau.node.features.causes import WRONG_MAPS, Cause, Reason
-from juneau.node.features.causes.traced_packet import Journey, Stage, Step
+from juneau.node.features.causes.traced_packet import Stage, Step, TracedPacket
 from juneau.node.features.services import ready_backends
 
 _LISTED: Final = 5
 
 
-class _Judgement(NamedTuple):
+class _Verdict(NamedTuple):
     direction: Direction
-    pod: Member
-    call: Call
+    pod: PolicyPod
+    call: PolicyFlow
     is_allowed: bool
     problem: str = ""
     """The quota because of which this node allows the Pod less than its policies say."""
@@ -31,8 +31,8 @@ def listed(policies: Sequence[Policy]) -> str:
     return f"NetworkPolicy {', '.join(policy.name for policy in policies[:_LISTED])}{more}"
 
 
-def path(rule_sets: RuleSets, journey: Journey, *, audit: bool) -> Iterator[Step]:
-    examples = {(each.direction, each.is_allowed): each for each in _judgements(rule_sets, journey)}
+def path(rule_sets: RuleSets, packet: TracedPacket, *, audit: bool) -> Iterator[Step]:
+    examples = {(each.direction, each.is_allowed): each for each in _verdicts(rule_sets, packet)}
     for direction, pod, call, is_allowed, _ in examples.values():  # a Service may have many backends
         stage = Stage.SENDER if direction is Direction.EGRESS else Stage.RECEIVER
         start = f"{direction} of {_key(pod)}"
@@ -43,8 +43,8 @@ def path(rule_sets: RuleSets, journey: Journey, *, audit: bool) -> Iterator[Step
             yield Step(stage, f"{start}: {isolating} would deny it, but this node only audits")
 
 
-def cause(rule_sets: RuleSets, journey: Journey) -> Cause | None:
-    denied = next((each for each in _judgements(rule_sets, journey) if not each.is_allowed), None)
+def cause(rule_sets: RuleSets, packet: TracedPacket) -> Cause | None:
+    denied = next((each for each in _verdicts(rule_sets, packet) if not each.is_allowed), None)
     if denied is None:
         return None
     direction, pod, call, _, problem = denied
@@ -70,36 +70,36 @@ def cause(rule_sets: RuleSets, journey: Journey) -> Cause | None:
     return Cause(text, f"add an {direction} rule that allows packets {wanted}", reason)
 
 
-def _judgements(rule_sets: RuleSets, journey: Journey) -> Iterator[_Judgement]:
+def _verdicts(rule_sets: RuleSets, packet: TracedPacket) -> Iterator[_Verdict]:
     """Those of this node's program, then what the objects say of a receiver on another node."""
-    for verdict in journey.predicted.verdicts:
+    for verdict in packet.predicted.verdicts:
         if pod := rule_sets.guarded(verdict.ifindex):
             peer = rule_sets.example(verdict.ifindex, verdict.peer_class)
-            call = Call(verdict.peer, peer, verdict.proto, verdict.port, verdict.class_port)
+            call = PolicyFlow(verdict.peer, peer, verdict.proto, verdict.port, verdict.class_port)
             problem = rule_sets.problem(verdict.ifindex, verdict.direction, remote=True)
-            yield _Judgement(verdict.direction, pod, call, verdict.allowed, problem)
-    if not journey.predicted.counter.is_drop:
-        yield from _elsewhere(rule_sets, journey)
+            yield _Verdict(verdict.direction, pod, call, verdict.allowed, problem)
+    if not packet.predicted.counter.is_drop:
+        yield from _elsewhere(rule_sets, packet)
 
 
-def _elsewhere(rule_sets: RuleSets, journey: Journey) -> Iterator[_Judgement]:
-    view, sender, probe, service = journey.view, journey.pod, journey.probe, journey.service
-    source, receivers = sender.ip, [(journey.receiver, probe.port)]
+def _elsewhere(rule_sets: RuleSets, packet: TracedPacket) -> Iterator[_Verdict]:
+    view, sender, probe, service = packet.view, packet.pod, packet.probe, packet.service
+    source, receivers = sender.ip, [(packet.receiver, probe.port)]
     if service is not None:
-        backends = ready_backends(journey)
+        backends = ready_backends(packet)
         receivers = [(view.pods_by_vpc_ip.get((service.vpc, each.ip)), each.port) for each in backends]
         if service.vpc != sender.vpc and (nat := view.nat_source_by_vpc.get(service.vpc)):
             source = nat.address
-    caller = rule_sets.peer(place_of(journey.subnet.vni, sender.ip)) if source == sender.ip else None
+    caller = rule_sets.peer(peer_key_of(packet.subnet.vni, sender.ip)) if source == sender.ip else None
     for receiver, port in receivers:
         subnet = view.subnet(receiver.subnet) if receiver and view.is_elsewhere(receiver) else None
-        pod = rule_sets.peer(place_of(subnet.vni, receiver.ip)) if subnet and receiver else None
+        pod = rule_sets.peer(peer_key_of(subnet.vni, receiver.ip)) if subnet and receiver else None
         if pod is not None and rule_sets.isolating(pod, Direction.INGRESS):
-            call = Call(source, caller, probe.proto, port, port)
-            yield _Judgement(
+            call = PolicyFlow(source, caller, probe.proto, port, port)
+            yield _Verdict(
                 Direction.INGRESS, pod, call, bool(rule_sets.allowing(pod, Direction.INGRESS, call))
             )
 
 
-def _key(pod: Member) -> Key:
+def _key(pod: PolicyPod) -> Key:
     return Key("Pod", pod.name, pod.namespace)

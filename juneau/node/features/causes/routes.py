@@ -54,11 +54,11 @@ class _Missing(NamedTuple):
 
 def destination(view: ClusterView, subnet: Subnet, address: IPv4Address) -> Subnet | None:
     """Return the Subnet to which packets from `subnet` should go; None: to none."""
-    found = _follow(view, subnet, address)
+    found = _look_up(view, subnet, address)
     return found if isinstance(found, Subnet) else None
 
 
-def _follow(view: ClusterView, subnet: Subnet, address: IPv4Address) -> Subnet | Cause | _Missing | None:
+def _look_up(view: ClusterView, subnet: Subnet, address: IPv4Address) -> Subnet | Cause | _Missing | None:
     """None: the route leads to Services or VpcEndpoints."""
     route, table = route_to(view, subnet, address), Key("RouteTable", subnet.route_table)
     if table.name not in view.route_tables and address not in subnet.cidr:
@@ -67,15 +67,15 @@ def _follow(view: ClusterView, subnet: Subnet, address: IPv4Address) -> Subnet |
         return _Missing(f"{table}, which Subnet {subnet.name} uses, has no route to {address}")
     match route.via:
         case "blackhole":
-            return _hole(table, route.dst, route.problem)
+            return _blackhole(table, route.dst, route.problem)
         case "connected" | "vpcPeering":
             return view.subnets.get(route.target) or unknown(Key("Subnet", route.target))
         case "transitGateway":
-            return _follow_gateway(view, subnet, route, address)
+            return _look_up_transit(view, subnet, route, address)
     return None
 
 
-def _follow_gateway(
+def _look_up_transit(
     view: ClusterView, subnet: Subnet, route: Route, address: IPv4Address
 ) -> Subnet | Cause | _Missing:
     transit = transit_table(view, subnet, route)
@@ -85,12 +85,12 @@ def _follow_gateway(
     if found is None:
         return _Missing(f"{table} has no route to {address}", transit, route.target)
     if not found.vpc:
-        return _hole(table, found.dst, found.problem)
+        return _blackhole(table, found.dst, found.problem)
     text = f"{table} leads to Vpc {found.vpc}, which has no Subnet with {address}"
     return view.subnet_at(found.vpc, address) or Cause(text, "correct its route")
 
 
-def _hole(table: Key, dst: IPv4Network, problem: str) -> Cause:
+def _blackhole(table: Key, dst: IPv4Network, problem: str) -> Cause:
     """`problem`: as controllers write it: `cause: what to do`."""
     cause, _, advice = problem.partition(": ")
     if not advice:
@@ -106,9 +106,9 @@ def obstacle(
 
     None: they do. `vpc`: the one whose address is meant; "": any.
     """
-    found = _follow(view, subnet, address)
+    found = _look_up(view, subnet, address)
     if isinstance(found, Subnet):
-        return _way_back(view, found, subnet, source) if found.vpc != subnet.vpc else None
+        return _return_route(view, found, subnet, source) if found.vpc != subnet.vpc else None
     if found is None:
         return None
     is_own = view.subnet_at(subnet.vpc, address) or address in view.service_by_ip
@@ -120,8 +120,8 @@ def obstacle(
     return found if isinstance(found, Cause) else _add_route(view, found, subnet, source, targets)
 
 
-def _way_back(view: ClusterView, peer: Subnet, subnet: Subnet, source: IPv4Address) -> Cause | None:
-    match found := _follow(view, peer, source):
+def _return_route(view: ClusterView, peer: Subnet, subnet: Subnet, source: IPv4Address) -> Cause | None:
+    match found := _look_up(view, peer, source):
         case Subnet() if found.name == subnet.name:
             return None
         case Cause():
@@ -132,11 +132,11 @@ def _way_back(view: ClusterView, peer: Subnet, subnet: Subnet, source: IPv4Addre
         case _Missing():
             cause = _propagate(view, found, [subnet])
         case _:
-            cause = Cause(_leads_elsewhere(peer, source, found), BY_SERVICE)
+            cause = Cause(_routed_elsewhere(peer, source, found), BY_SERVICE)
     return cause._replace(text=f"there is no way back: {cause.text}")
 
 
-def _leads_elsewhere(peer: Subnet, source: IPv4Address, to: Subnet | None) -> str:
+def _routed_elsewhere(peer: Subnet, source: IPv4Address, to: Subnet | None) -> str:
     where = f"Subnet {to.name} of Vpc {to.vpc}" if to else "Services"
     return f"in Subnet {peer.name} of Vpc {peer.vpc}, the address {source} leads to {where}"
 
@@ -153,13 +153,13 @@ def _targets(
         return _outside(view, subnet.vpc, address)
     own, usable, refusals = _Ranges(view, subnet.vpc), [], []
     for other in sorted(found, key=lambda each: each.vpc):
-        back = _follow(view, other, source)
+        back = _look_up(view, other, source)
         if other.vpc == DEFAULT_VPC:
             refusals.append("it is in the cluster's own network, which cannot be connected to a Vpc")
         elif overlap := own.overlap(other.vpc):
             refusals.append(f"it is in Vpc {other.vpc}, which cannot be connected: {overlap}")
         elif isinstance(back, Subnet) and back.name != subnet.name:
-            refusals.append(f"there would be no way back: {_leads_elsewhere(other, source, back)}")
+            refusals.append(f"there would be no way back: {_routed_elsewhere(other, source, back)}")
         else:
             usable.append(other)
     return usable or Cause(refusals[0], BY_SERVICE)

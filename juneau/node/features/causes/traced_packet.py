@@ -29,7 +29,7 @@ class Step(NamedTuple):
     """The object that the packet is sent to, for programs."""
 
 
-class Journey:
+class TracedPacket:
     def __init__(self, view: ClusterView, pod: Pod, probe: Probe, predicted: Prediction, vpc: str) -> None:
         self.view, self.pod, self.probe, self.predicted = view, pod, probe, predicted
         self.vpc = vpc

@@ -73,6 +73,6 @@ def test_how_long_a_worker_may_be_silent(monkeypatch: pytest.MonkeyPatch, state,
     now = 0
     monkeypatch.setattr(timeouts, "time", SimpleNamespace(monotonic=lambda: now))
     monkeypatch.setattr(timeouts, "_state", lambda _: state(now))
-    silence = timeouts.Silence(0, allowed_s=10)
+    silence = timeouts.HeartbeatTimeout(0, allowed_s=10)
     for now in range(1, seconds + 2):
         assert silence.is_too_long(1) == (now > seconds)

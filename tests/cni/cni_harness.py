@@ -34,8 +34,8 @@ from juneau.packetplane.types import PlaneSettings
 NODE: Final = "here"
 
 
-class CniWorld:
-    def __init__(self, node: FakeNode, patience_s: float) -> None:
+class CniHarness:
+    def __init__(self, node: FakeNode, timeout_s: float) -> None:
         self.node = node
         self.name = f"t{secrets.token_hex(4)}"
         self.installation = Installation()
@@ -47,7 +47,7 @@ class CniWorld:
             plugin=node.program,
             socket=node.folder / "cni.sock",
             records=node.folder / "records",
-            patience_s=patience_s,
+            timeout_s=timeout_s,
         )
         node.settings = cni
         host = namespaces.path(node_netns(self.name))
@@ -130,8 +130,8 @@ class CniWorld:
 
 
 @asynccontextmanager
-async def cni_world(node: FakeNode, patience_s: float = 60) -> AsyncIterator[CniWorld]:
-    world = CniWorld(node, patience_s)
+async def cni_harness(node: FakeNode, timeout_s: float = 60) -> AsyncIterator[CniHarness]:
+    world = CniHarness(node, timeout_s)
     lock = os.open(__file__, os.O_RDONLY)
     try:
         # One at a time: a daemon removes the interfaces of Pods that it does not know.

@@ -8,7 +8,7 @@ from typing import Any, cast
 import pytest
 
 from juneau.control.store.interface import Refused, StoreError, Unavailable
-from juneau.node.process.run import check_rights
+from juneau.node.process.run import check_permissions
 
 
 class Answers:
@@ -25,10 +25,10 @@ class Answers:
 
 async def test_the_api_server_refuses_this_node():
     with pytest.raises(StoreError, match=r"run as node n1: not yours .*--name"):
-        await check_rights(cast(Any, Answers(Refused("not yours"))), "n1")
+        await check_permissions(cast(Any, Answers(Refused("not yours"))), "n1")
 
 
 async def test_a_node_starts_without_the_api_server(caplog: pytest.LogCaptureFixture):
     with caplog.at_level(logging.WARNING):
-        await check_rights(cast(Any, Answers(Unavailable("nobody answers"))), "n1")
+        await check_permissions(cast(Any, Answers(Unavailable("nobody answers"))), "n1")
     assert caplog.messages == ["nobody answers"]

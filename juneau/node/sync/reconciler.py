@@ -32,8 +32,8 @@ from juneau.node.node import Node
 from juneau.node.sync import views, watch_scope
 from juneau.node.sync.policy_barrier import PolicyBarrier
 from juneau.node.sync.programming_latency import TimedQueue
-from juneau.node.sync.tenancy_changes import Rights
-from juneau.node.sync.watch_updates import Selection
+from juneau.node.sync.tenancy_changes import TenancyChanges
+from juneau.node.sync.watch_updates import WatchUpdater
 from juneau.packetplane import Nic, PlaneError
 from juneau.services.metrics import Family
 
@@ -52,7 +52,7 @@ _NAMESPACES: Final = Key("Namespace", "")
 """Stands for all namespaces: the node only needs their names."""
 
 
-class Follower:
+class NodeReconciler:
     def __init__(
         self,
         store: Store,
@@ -70,14 +70,14 @@ class Follower:
         self.tenancy = tenancy
         selectors = watch_scope.selectors(name) if only_used else None
         self._informer = Informer(store, (*views.KINDS, NetworkEndpoint), self._on_change, selectors)
-        self._scope = watch_scope.Scope(
+        self._scope = watch_scope.WatchScope(
             self._informer.objects, name, carries_default=service_cidr is not None
         )
         self._queue = TimedQueue(self._informer.objects)
         self._is_queueing = False
         """Earlier changes are part of the first view."""
-        self._selection = Selection(self._informer, self._scope, self._queue)
-        self._rights = Rights(self._informer.objects, tenancy, self._queue.add)
+        self._selection = WatchUpdater(self._informer, self._scope, self._queue)
+        self._tenancy_changes = TenancyChanges(self._informer.objects, tenancy, self._queue.add)
         self.policy_barrier = PolicyBarrier(self._informer, self._queue.add)
         node.registry.metrics.collectors["follower"] = self._families
         self._nics: dict[Key, Nic] = {}
@@ -131,7 +131,7 @@ class Follower:
         self._scope.on_change(old, new)
         if not self._is_queueing:
             return
-        self._rights.on_change(old, new)
+        self._tenancy_changes.on_change(old, new)
         self.policy_barrier.on_change(old, new)
         match changed := new or old:
             case res.NetworkInterface():
@@ -223,9 +223,9 @@ class Follower:
             await checkpoint()
             key = await self._queue.take()
             try:
-                await self._rights.recheck(key)
+                await self._tenancy_changes.recheck(key)
                 with self.policy_barrier.applying(key):
-                    await self._follow(key)
+                    await self._apply(key)
             except _NotYet as error:
                 log.debug("%s: %s", key, error)
                 self._queue.failed(key)
@@ -240,7 +240,7 @@ class Follower:
             else:
                 self._queue.done(key)
 
-    async def _follow(self, key: Key) -> None:
+    async def _apply(self, key: Key) -> None:
         objects = self._informer.objects
         resource = objects.at(key) if key != _NAMESPACES else None
         if key.kind == res.Pod.__name__:
@@ -252,9 +252,9 @@ class Follower:
         elif key.kind == NetworkEndpoint.__name__:
             await self._connect(key, resource)
         else:
-            await self._follow_kinds(key, resource)
+            await self._apply_kinds(key, resource)
 
-    async def _follow_kinds(self, key: Key, resource: Resource | None) -> None:
+    async def _apply_kinds(self, key: Key, resource: Resource | None) -> None:
         """Make the objects of the view again that stand for a resource."""
         objects, view = self._informer.objects, self._node.view
         name = (key.namespace, key.name) if key.namespace else key.name

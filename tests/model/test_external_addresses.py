@@ -17,7 +17,7 @@ from juneau.model.cluster import (
     Subnet,
     Vpc,
 )
-from juneau.model.external_addresses import Owner
+from juneau.model.external_addresses import AddressOwner
 from juneau.model.policy import API_SERVER
 
 A, N = IPv4Address, IPv4Network
@@ -51,15 +51,15 @@ def view_of(items):
 @pytest.mark.parametrize(
     ("address", "owner"),
     [
-        *((each, Owner.SPECIAL) for each in ("169.254.169.254", "100.100.100.200", "168.63.129.16")),
-        *((each, Owner.SPECIAL) for each in ("0.77.0.1", "127.0.0.1", "224.0.0.1", "255.255.255.255")),
-        ("44.1.0.2", Owner.POOL),
-        ("44.3.9.9", Owner.PODS),
-        ("44.5.0.1", Owner.API),
-        ("44.5.0.2", Owner.SERVICES),
-        ("44.7.0.1", Owner.API),
-        ("44.8.0.1", Owner.NODE),
-        ("44.9.0.1", Owner.NODE),
+        *((each, AddressOwner.SPECIAL) for each in ("169.254.169.254", "100.100.100.200", "168.63.129.16")),
+        *((each, AddressOwner.SPECIAL) for each in ("0.77.0.1", "127.0.0.1", "224.0.0.1", "255.255.255.255")),
+        ("44.1.0.2", AddressOwner.POOL),
+        ("44.3.9.9", AddressOwner.PODS),
+        ("44.5.0.1", AddressOwner.API),
+        ("44.5.0.2", AddressOwner.SERVICES),
+        ("44.7.0.1", AddressOwner.API),
+        ("44.8.0.1", AddressOwner.NODE),
+        ("44.9.0.1", AddressOwner.NODE),
         # A tenant cannot close addresses for all others by choosing them for itself.
         *((each, None) for each in ("44.2.0.2", "44.4.0.9", "44.6.0.1", "44.8.0.2", "10.0.0.1")),
     ],
@@ -68,7 +68,7 @@ def test_the_list_and_the_lookup_agree(address, owner):
     view = view_of(ITEMS)
     assert external_addresses.owner_of(view, A(address)) == owner
     listed = next((each.owner for each in external_addresses.ranges(view) if A(address) in each.cidr), None)
-    assert listed == (None if owner is Owner.NODE else owner)
+    assert listed == (None if owner is AddressOwner.NODE else owner)
 
 
 def test_the_list_is_incomplete_without_the_api_server_or_the_pod_range():

@@ -14,10 +14,10 @@ from juneau.control.api.conversion.network_policies import policy_of
 from juneau.control.api.conversion.policy_size import size_of
 from juneau.model.ids import Protocol
 from juneau.model.netpol import class_grants, vpc_rules
-from juneau.model.netpol.peer_classes import place_of
+from juneau.model.netpol.peer_classes import peer_key_of
 from juneau.model.netpol.policy_parts import Layer
 from juneau.model.netpol.rule_sets import RuleSets
-from juneau.model.netpol.semantics import NAME_LABEL, Direction, Member, PortName
+from juneau.model.netpol.semantics import NAME_LABEL, Direction, PolicyPod, PortName
 from juneau.model.steps import finish
 from juneau.packetplane.maps.policy import entries_of
 
@@ -41,8 +41,8 @@ def cluster(pods=PODS, local=LOCAL):
     for number in range(pods):
         labels = {f"l{bit}": "x" for bit in range(16) if number >> bit & 1} | {"app": f"a{number}"}
         named = ((PortName(Protocol.TCP, "p0"), 1_000 + 2 * number),)
-        pod = Member("shop", IPv4Address(0x0A00_0000 + number), labels, named, f"pod{number}")
-        model.set_peer(place_of(7, pod.address), "shop", pod)
+        pod = PolicyPod("shop", IPv4Address(0x0A00_0000 + number), labels, named, f"pod{number}")
+        model.set_peer(peer_key_of(7, pod.address), "shop", pod)
         if number < local:
             model.set_guarded(number, "shop", pod)
     finish(model.settle())

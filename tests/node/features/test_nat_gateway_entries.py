@@ -5,7 +5,7 @@ from ipaddress import IPv4Address, IPv4Network
 
 import pytest
 from node_fakes import view_of
-from told_plane import ToldPlane
+from recording_plane import RecordingPlane
 
 from juneau.control.api import resources as res
 from juneau.control.api.graph.objects import Objects
@@ -34,7 +34,7 @@ OUT = Gateway("out", "b", 70, (N("10.0.0.0/9"), N("192.168.0.0/15")))
 
 @pytest.fixture
 async def node():
-    view, made = view_of(3), Node(ToldPlane(), [])
+    view, made = view_of(3), Node(RecordingPlane(), [])
     pods = replace(view.remove(view.subnets["s0"]), name="default")
     for item in (pods, API, OUT, RouteTable("b", "b", 2, (Route(N("0.0.0.0/0"), "natGateway", "out"),))):
         view.put(item)

@@ -13,14 +13,14 @@ from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps.reconciler import Reconciler
 
 
-class ToldPlane(NoPlane):
+class RecordingPlane(NoPlane):
     maps = None
     tunnel_ifindex = 9
 
     def __init__(self):
         with fake_kernel() as opened:
             self.maps = Reconciler(PlaneSettings(), Counts())
-        self.held = Held(opened)
+        self.held = MapContents(opened)
         self.nics = ()
         self.writes = []
         """Since the last `resync`: `+` or `-`, and the name of the map."""
@@ -54,7 +54,7 @@ class ToldPlane(NoPlane):
         return delete
 
 
-class Held:
+class MapContents:
     def __init__(self, opened):
         self._opened = opened
 

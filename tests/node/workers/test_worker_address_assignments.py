@@ -11,7 +11,7 @@ import pytest
 
 from juneau.model.cluster import ClusterView, Subnet, Vpc
 from juneau.model.ids import Mac, Protocol, ServiceSpec, TenantId, Vip, VirtualAddr
-from juneau.node.workers.address_assignments import Loans
+from juneau.node.workers.address_assignments import AddressAssignments
 from juneau.services.runtime.registry import AlreadyBound, BindError, Registry
 
 TAP = 7
@@ -40,15 +40,15 @@ class Maps:
         del self.taps[spec.addr]
 
 
-class World:
+class AssignmentHarness:
     def __init__(self) -> None:
         self.maps = Maps()
         self.registry = Registry(self.maps, lambda vpc_id: None)  # type: ignore[arg-type, return-value]
         self.view = ClusterView({"a": Vpc("a", 2)}, {"blue": BLUE})
         self.loans = self.borrower("package", TAP, "echo")
 
-    def borrower(self, name: str, tap: int, *services: str) -> Loans:
-        loans = Loans(self.registry, lambda: self.view, name, tap)
+    def borrower(self, name: str, tap: int, *services: str) -> AddressAssignments:
+        loans = AddressAssignments(self.registry, lambda: self.view, name, tap)
         loans.services = frozenset(services)
         return loans
 
@@ -58,11 +58,11 @@ def port(number: int, ip: IPv4Address = ECHO.ip, service_id: int = 1000) -> Serv
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
+def world() -> AssignmentHarness:
+    return AssignmentHarness()
 
 
-def test_a_worker_gets_the_address_of_its_service_and_ports_there(world: World) -> None:
+def test_a_worker_gets_the_address_of_its_service_and_ports_there(world: AssignmentHarness) -> None:
     world.loans.lend(ECHO)
     world.loans.lend(port(80))
     assert world.maps.taps == {ECHO.ip: TAP, port(80).addr: TAP}
@@ -83,14 +83,14 @@ def test_a_worker_gets_the_address_of_its_service_and_ports_there(world: World) 
         port(80, service_id=1),
     ],
 )
-def test_a_worker_does_not_get(world: World, asked: Vip | ServiceSpec) -> None:
+def test_a_worker_does_not_get(world: AssignmentHarness, asked: Vip | ServiceSpec) -> None:
     world.loans.lend(ECHO)
     with pytest.raises(BindError):
         world.loans.lend(asked)
     assert world.maps.taps == {ECHO.ip: TAP}
 
 
-def test_a_port_of_an_address_that_was_refused_is_refused_too(world: World) -> None:
+def test_a_port_of_an_address_that_was_refused_is_refused_too(world: AssignmentHarness) -> None:
     """Otherwise the second worker would get the packets, and BPF would drop its answers."""
     world.loans.lend(ECHO)
     other = world.borrower("other", 8, "echo")
@@ -101,7 +101,7 @@ def test_a_port_of_an_address_that_was_refused_is_refused_too(world: World) -> N
     assert world.maps.taps == {ECHO.ip: TAP}
 
 
-def test_a_new_process_keeps_only_what_it_asks_for(world: World) -> None:
+def test_a_new_process_keeps_only_what_it_asks_for(world: AssignmentHarness) -> None:
     for asked in (ECHO, port(80), port(81)):
         world.loans.lend(asked)
     world.loans.begin()
@@ -111,7 +111,7 @@ def test_a_new_process_keeps_only_what_it_asks_for(world: World) -> None:
     assert world.maps.taps == {ECHO.ip: TAP, port(81).addr: TAP}
 
 
-def test_the_node_daemon_answers_while_the_worker_is_away(world: World) -> None:
+def test_the_node_daemon_answers_while_the_worker_is_away(world: AssignmentHarness) -> None:
     world.loans.lend(ECHO)
     world.loans.lend(port(80))
     world.loans.pause()
@@ -120,14 +120,14 @@ def test_the_node_daemon_answers_while_the_worker_is_away(world: World) -> None:
     assert set(world.maps.taps.values()) == {TAP}
 
 
-def test_an_address_returns_when_the_subnet_has_another_for_the_service(world: World) -> None:
+def test_an_address_returns_when_the_subnet_has_another_for_the_service(world: AssignmentHarness) -> None:
     world.loans.lend(ECHO)
     world.view.put(replace(BLUE, services=(("echo", CIDR[21]),)))
     world.loans.subnet_changed(BLUE)
     assert world.maps.taps == {}
 
 
-def test_a_subnet_with_the_number_of_an_old_one_keeps_its_loan(world: World) -> None:
+def test_a_subnet_with_the_number_of_an_old_one_keeps_its_loan(world: AssignmentHarness) -> None:
     """The worker was away when the old one was deleted."""
     world.loans.lend(ECHO)
     world.loans.begin()
@@ -141,11 +141,13 @@ def test_a_subnet_with_the_number_of_an_old_one_keeps_its_loan(world: World) -> 
 
 
 @pytest.mark.parametrize("order", ["ab", "ba"])
-def test_of_two_workers_the_first_by_name_gets_an_address(world: World, order: str) -> None:
+def test_of_two_workers_the_first_by_name_gets_an_address(world: AssignmentHarness, order: str) -> None:
     shared = replace(BLUE, services=(("one", ECHO.ip), ("two", ECHO.ip)))
     world.view = ClusterView({"a": Vpc("a", 2)}, {"blue": shared})
-    peers: list[Loans] = []
-    loans = {name: Loans(world.registry, lambda: world.view, name, ord(name), peers) for name in "ab"}
+    peers: list[AddressAssignments] = []
+    loans = {
+        name: AddressAssignments(world.registry, lambda: world.view, name, ord(name), peers) for name in "ab"
+    }
     peers += loans.values()
     loans["a"].services, loans["b"].services = frozenset({"one"}), frozenset({"two"})
     for name in order:
@@ -160,7 +162,7 @@ def test_of_two_workers_the_first_by_name_gets_an_address(world: World, order: s
     assert not loans["b"].refused
 
 
-def test_a_worker_gives_back_only_its_own_address_and_ports(world: World) -> None:
+def test_a_worker_gives_back_only_its_own_address_and_ports(world: AssignmentHarness) -> None:
     for asked in (ECHO, port(7)):
         world.loans.lend(asked)
     other = world.borrower("other", TAP + 1, "echo")
@@ -172,9 +174,11 @@ def test_a_worker_gives_back_only_its_own_address_and_ports(world: World) -> Non
     assert world.maps.taps == {}
 
 
-def test_what_a_worker_gives_back_while_it_waits_is_not_lent_later(world: World) -> None:
-    peers: list[Loans] = []
-    peers += (Loans(world.registry, lambda: world.view, name, ord(name), peers) for name in "abc")
+def test_what_a_worker_gives_back_while_it_waits_is_not_lent_later(world: AssignmentHarness) -> None:
+    peers: list[AddressAssignments] = []
+    peers += (
+        AddressAssignments(world.registry, lambda: world.view, name, ord(name), peers) for name in "abc"
+    )
     for loans in peers:
         loans.services = frozenset({"echo"})
         for asked in (ECHO, port(7), port(8)):

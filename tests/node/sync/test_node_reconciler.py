@@ -9,9 +9,9 @@ from contextlib import asynccontextmanager
 from typing import Any, cast
 
 import pytest
-from endpoint_world import ip
+from endpoint_objects import ip
 from manifest_text import endpoint, ours, pod, service, subnet, vpc
-from told_plane import ToldPlane
+from recording_plane import RecordingPlane
 from waiting import PATIENCE_S, until
 
 from juneau.control import manifests
@@ -24,7 +24,7 @@ from juneau.control.controllers.manager import Manager
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.model.cluster import DnsRecord, DnsZone
 from juneau.node.node import Node
-from juneau.node.sync.follower import Follower
+from juneau.node.sync.reconciler import NodeReconciler
 
 NODE = """
 apiVersion: v1
@@ -66,11 +66,11 @@ class Delayed:
             yield event
 
 
-class World:
+class ControlPlane:
     def __init__(self) -> None:
         self.installation = Installation()
         self.store = EmbeddedStore(Admission(self.installation))
-        self.plane = ToldPlane()
+        self.plane = RecordingPlane()
         self.controllers = asyncio.create_task(asyncio.sleep(0))
 
     async def apply(self, *documents: str) -> None:
@@ -86,13 +86,13 @@ class World:
 
 
 @asynccontextmanager
-async def world(kind: type[res.Resource] | None = None) -> AsyncIterator[tuple[World, Node, Delayed]]:
-    made = World()
+async def world(kind: type[res.Resource] | None = None) -> AsyncIterator[tuple[ControlPlane, Node, Delayed]]:
+    made = ControlPlane()
     await bootstrap(made.store, made.installation)
     made.start_controllers()
     node = Node(cast(Any, made.plane), [])
     store = Delayed(made.store, kind or res.Node)
-    follower = Follower(cast(Any, store), node, "here")
+    follower = NodeReconciler(cast(Any, store), node, "here")
     following = asyncio.create_task(follower.run())
     try:
         await until(lambda: follower.progress()["idle"])
@@ -105,11 +105,11 @@ async def world(kind: type[res.Resource] | None = None) -> AsyncIterator[tuple[W
 
 
 @asynccontextmanager
-async def started(store: EmbeddedStore) -> AsyncIterator[tuple[Node, ToldPlane]]:
+async def started(store: EmbeddedStore) -> AsyncIterator[tuple[Node, RecordingPlane]]:
     """Start a node when everything is in the store."""
-    plane = ToldPlane()
+    plane = RecordingPlane()
     node = Node(cast(Any, plane), [])
-    follower = Follower(store, node, "here")
+    follower = NodeReconciler(store, node, "here")
     following = asyncio.create_task(follower.run())
     try:
         async with asyncio.timeout(PATIENCE_S):
@@ -188,7 +188,7 @@ async def test_an_object_with_an_error_does_not_stop_the_node(caplog: pytest.Log
     assert error == "Service default/broken is left out"
 
 
-async def connect(made: World, name: str) -> None:
+async def connect(made: ControlPlane, name: str) -> None:
     """Write the NetworkEndpoint of a Pod that exists, as the CNI service does."""
     uid = (await made.store.get(res.Pod, name, "default")).metadata.uid
     spec = f"""{{nodeName: here, subnet: a, address: 10.80.0.5, macAddress: "02:00:00:00:00:05",
@@ -303,8 +303,8 @@ async def test_a_restoration_is_reported_also_if_the_comparison_comes_first(monk
     async def restore(_: Node) -> list[str]:
         return ["a rule"]
 
-    monkeypatch.setattr("juneau.node.sync.follower._RESTORE_S", 3600)
-    monkeypatch.setattr("juneau.node.sync.follower._REPAIR_S", 0.01)
+    monkeypatch.setattr("juneau.node.sync.reconciler._RESTORE_S", 3600)
+    monkeypatch.setattr("juneau.node.sync.reconciler._REPAIR_S", 0.01)
     monkeypatch.setattr(Node, "restore", restore)
     async with started(EmbeddedStore()):
         await until(lambda: "restored what another program has removed: a rule" in caplog.messages)

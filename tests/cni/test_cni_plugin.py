@@ -117,7 +117,7 @@ def test_the_daemons_error(node: FakeNode):
 )
 def test_without_the_daemon_pods_of_vpcs_can_end_but_not_start(node: FakeNode, daemon: str, cause: str):
     if daemon == "hangs":
-        node.settings = replace(node.settings, patience_s=-9)  # so the plugin waits for 1 s
+        node.settings = replace(node.settings, timeout_s=-9)  # so the plugin waits for 1 s
     if daemon != "away":
         node.start_daemon("", hangs=daemon == "hangs")
     done = node.call("ADD", IN_VPC)

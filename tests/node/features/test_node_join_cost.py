@@ -12,7 +12,7 @@ from juneau.model.ids import Mac
 from juneau.model.policy import API_SERVER
 from juneau.node import node as node_module
 from juneau.node.features.nat_gateways import Gateway
-from juneau.node.features.node_ports import OpenVpc
+from juneau.node.features.node_ports import NodePortVpc
 from juneau.node.linux import host_link, host_network, node_address_sets
 from juneau.node.linux.nftables import Rules
 from juneau.node.node import Node
@@ -41,7 +41,7 @@ async def costs(maps, firewall, nodes):
     view = view_of(3)
     pods = replace(view.remove(view.subnets["s0"]), name="default")
     api = Service(*API_SERVER, cluster_ip=IPv4Address("10.96.0.1"))
-    for item in (pods, api, Gateway("out", "b", 70), OpenVpc("b"), *map(machine, range(nodes))):
+    for item in (pods, api, Gateway("out", "b", 70), NodePortVpc("b"), *map(machine, range(nodes))):
         view.put(item)
     node = Node(new_plane(maps), [], host=host_link.HostLink(9, "jh0", Mac("02:00:00:00:00:09")))
     await node.sync(view, [nic(3)._replace(tenant=view.tenant(view.subnets["s1"]))])
