@@ -51,7 +51,7 @@ def _resources() -> Iterator[str]:
         f"- **{name}:** {text.removesuffix(' Made by controllers.')}" for name, text in made.items()
     )
     yield "## Deletion"
-    targets = dict.fromkeys(row.target for row in REFERENCES)
+    targets = (kind for kind in ALL if any(row.target is kind for row in REFERENCES))
     head = ("deleting a", "is refused while it has a", "also deletes", "leaves in place")
     yield _table(head, map(_deletion, targets))
 

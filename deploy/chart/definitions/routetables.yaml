@@ -219,6 +219,11 @@ spec:
                       - Active
                       - Blackhole
                       type: string
+                    reason:
+                      description: Why packets are dropped, in one word, for programs. Releases before 0.2.0 did
+                        not write it.
+                      maxLength: 128
+                      type: string
                     message:
                       description: Why packets are dropped, and what to do.
                       maxLength: 1024

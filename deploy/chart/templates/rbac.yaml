@@ -13,7 +13,7 @@ rules:
   resources: ["*"]
   verbs: [list, watch]
 - apiGroups: [juneau.loutres.me]
-  resources:
+  resources:  # generated: controller-create
   - allocationclaims
   - allocationleases
   - allocationpools
@@ -25,7 +25,7 @@ rules:
   - vpcs
   verbs: [create]
 - apiGroups: [juneau.loutres.me]  # server-side apply
-  resources:
+  resources:  # generated: controller-patch
   - allocationclaims
   - allocationpools
   - networkinterfaces
@@ -34,7 +34,7 @@ rules:
   - transitgatewayroutetables
   verbs: [patch]
 - apiGroups: [juneau.loutres.me]
-  resources:
+  resources:  # generated: controller-delete
   - allocationclaims
   - allocationleases
   - allocationpools
@@ -44,7 +44,7 @@ rules:
   - transitgatewayroutetables
   verbs: [delete]
 - apiGroups: [juneau.loutres.me]  # to remove the finalizer
-  resources:
+  resources:  # generated: protected
   - allocationpools
   - dnszones
   - routetables
@@ -54,7 +54,7 @@ rules:
   - vpcs
   verbs: [update]
 - apiGroups: [juneau.loutres.me]
-  resources:
+  resources:  # generated: controller-status
   - allocationclaims/status
   - allocationpools/status
   - dnsrecords/status
@@ -122,7 +122,7 @@ rules:
   resources: [networkpolicies]
   verbs: [list, watch]
 - apiGroups: [juneau.loutres.me]
-  resources:
+  resources:  # generated: webhook-watch
   - allocationclaims
   - allocationleases
   - allocationpools
@@ -180,7 +180,7 @@ rules:
   resources: [networkpolicies]
   verbs: [list, watch]
 - apiGroups: [juneau.loutres.me]
-  resources:
+  resources:  # generated: node-watch
   - dnsrecords
   - dnszones
   - natgateways

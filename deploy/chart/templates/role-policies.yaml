@@ -35,10 +35,16 @@ spec:
       variables.protected && name == 'juneau.loutres.me/in-use'
       || [object, oldObject].all(other, other != null && name in other.metadata.?finalizers.orValue([]))))
     message: juneau may add and remove only its own finalizer, and only on its own cluster-scoped kinds
+  # generated in CEL: controller-owned
   - expression: >-
       oldObject == null || object.metadata.?ownerReferences == oldObject.metadata.?ownerReferences
-      || variables.ours && request.resource.resource in ['allocationclaims', 'allocationpools',
-      'networkinterfaces', 'routetables', 'servicenatattachments', 'transitgatewayroutetables']
+      || variables.ours && request.resource.resource in [
+      'allocationclaims',
+      'allocationpools',
+      'networkinterfaces',
+      'routetables',
+      'servicenatattachments',
+      'transitgatewayroutetables']
     message: juneau may change ownerReferences only of kinds that it may delete
 ---
 apiVersion: admissionregistration.k8s.io/v1
@@ -122,7 +128,11 @@ spec:
     resourceRules:
     - apiGroups: [juneau.loutres.me]
       apiVersions: ["*"]
-      resources: [dnszones, subnets, transitgateways, vpcs]
+      resources:  # generated: controller-restricted
+      - dnszones
+      - subnets
+      - transitgateways
+      - vpcs
       operations: [CREATE, UPDATE]
   matchConditions:
   - name: a-controller

@@ -15,7 +15,8 @@ kind: ClusterRole
 metadata: {name: juneau-endpoints}
 rules:
 - apiGroups: [juneau.loutres.me]
-  resources: [vpcendpoints]
+  resources:  # generated: juneau-endpoints
+  - vpcendpoints
   verbs: [create, delete, deletecollection, patch, update]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -23,7 +24,7 @@ kind: ClusterRole
 metadata: {name: juneau-networks}
 rules:
 - apiGroups: [juneau.loutres.me]
-  resources:
+  resources:  # generated: juneau-networks
   - dnsrecords
   - dnszones
   - natgateways

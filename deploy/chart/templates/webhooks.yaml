@@ -12,7 +12,7 @@ webhooks:
   rules:
   - apiGroups: [juneau.loutres.me]
     apiVersions: [v1alpha1]
-    resources:
+    resources:  # generated: protected
     - allocationpools
     - dnszones
     - routetables
@@ -113,7 +113,7 @@ webhooks:
   rules:
   - apiGroups: [juneau.loutres.me]
     apiVersions: [v1alpha1]
-    resources:
+    resources:  # generated: validated
     - dnsrecords
     - dnszones
     - natgateways
@@ -128,7 +128,7 @@ webhooks:
     operations: [CREATE, UPDATE]
   - apiGroups: [juneau.loutres.me]
     apiVersions: [v1alpha1]
-    resources:
+    resources:  # generated: protected
     - allocationpools
     - dnszones
     - routetables

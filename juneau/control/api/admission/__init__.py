@@ -1,6 +1,6 @@
-"""Which changes are allowed. Pure functions: the embedded store and the webhooks call them.
+"""Admission: validates and mutates changes. Pure functions, called by the embedded store and the webhooks.
 
-Rules about one object alone are in the models, where the CRDs get them too.
+Rules about one object alone are in the models, from which the CRD schemas are generated.
 """
 
 from __future__ import annotations
@@ -8,18 +8,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import tee
+from pkgutil import resolve_name
 from typing import Any, Final
 
-from juneau.control.api.admission import (
-    inter_vpc,
-    nat_gateways,
-    networks,
-    pods,
-    private_dns,
-    size_limits,
-    tenancy,
-)
-from juneau.control.api.admission import warnings as surprises
+from juneau.control.api.admission import size_limits
+from juneau.control.api.admission import warnings as admission_warnings
 from juneau.control.api.admission.network_policies import network_policy
 from juneau.control.api.admission.refusal import (
     Denied,
@@ -39,6 +32,7 @@ from juneau.control.api.mutation.pod_creation import mutate_pod
 from juneau.control.api.mutation.pod_updates import keep_additions
 from juneau.control.api.mutation.service_labels import mutate_service
 from juneau.control.api.resources import (
+    ALL,
     CustomResource,
     Key,
     Namespace,
@@ -54,29 +48,16 @@ from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 __all__ = ["RULES", "Admission", "Denied", "Refusal", "Warnings", "check"]
 
 RULES: Final[dict[str, Callable[[Objects, Any, Any, Installation], Iterator[Refusal]]]] = {
-    "Namespace": tenancy.namespace,
-    "Vpc": networks.vpc,
-    "Subnet": networks.subnet,
-    "RouteTable": networks.route_table,
-    "NATGateway": nat_gateways.gateway,
-    "VpcEndpoint": inter_vpc.endpoint,
-    "DNSZone": private_dns.zone,
-    "DNSRecord": private_dns.record,
-    "VpcPeering": inter_vpc.peering,
-    "TransitGateway": inter_vpc.gateway,
-    "TransitGatewayAttachment": inter_vpc.attachment,
-    "TransitGatewayRouteTable": inter_vpc.transit_table,
-    "Pod": pods.pod,
-    "Service": tenancy.service,
+    kind.__name__: resolve_name(kind.registration.admission) for kind in ALL if kind.registration.admission
 }
-
+"""The validation function of each kind that has one. It gets the new object, and the old one or None."""
 
 _LISTED: Final = 3
 _RELEASE: Final = ("meta.helm.sh/release-name", "meta.helm.sh/release-namespace")
 
 
 class Admission:
-    """Decides about each change of a store. Call it as `store.embedded.Admit` says."""
+    """Admits or denies each change of a store. It implements `store.embedded.Admit`."""
 
     def __init__(self, installation: Installation) -> None:
         self._installation = installation
@@ -84,17 +65,17 @@ class Admission:
     def __call__(
         self, objects: Objects, new: Resource | None, old: Resource | None, warnings: Warnings = None
     ) -> Resource | None:
-        """Raises Denied. `warnings` gets what the author of an admitted change should know."""
+        """Raises Denied. Warnings about an admitted change are appended to `warnings`."""
         if new is None:
             assert old is not None
-            _judge(old, _deletion(objects, old), warnings)
+            _enforce(old, _deletion(objects, old), warnings)
             return None
-        _judge(new, size_limits.growth(objects, new, old), warnings)
+        _enforce(new, size_limits.growth(objects, new, old), warnings)
         made = self._mutated(objects, new, old)
         found = (refusal for _, refusal in _review(objects, made, old, self._installation))
-        _judge(made, (each.as_warning() if each.waits else each for each in found), warnings)
+        _enforce(made, (each.as_warning() if each.waits else each for each in found), warnings)
         if warnings is not None:
-            warnings += first_of(surprises.find(objects, new, made, old, self._installation))
+            warnings += first_of(admission_warnings.find(objects, new, made, old, self._installation))
         return made
 
     def _mutated(self, objects: Objects, new: Resource, old: Resource | None) -> Resource:
@@ -109,7 +90,7 @@ class Admission:
         return new.with_metadata(finalizers=(*new.metadata.finalizers, FINALIZER))
 
 
-def _judge(changed: Resource, refusals: Iterable[Refusal], warnings: Warnings) -> None:
+def _enforce(changed: Resource, refusals: Iterable[Refusal], warnings: Warnings) -> None:
     one, other = tee(refusals)
     if found := first_of(refusal for refusal in one if not refusal.waits):
         raise Denied(changed, found)
@@ -118,9 +99,9 @@ def _judge(changed: Resource, refusals: Iterable[Refusal], warnings: Warnings) -
 
 
 def check(manifests: Sequence[Manifest], installation: Installation, objects: Objects) -> list[Problem]:
-    """Try to create or change all these objects, without doing it. Raises ManifestError with all problems.
+    """Dry-run the creation or update of these objects. Raises ManifestError with all problems.
 
-    `objects` are the existing ones; they are changed. No others will come, so a missing one is a problem too.
+    `objects` are the existing ones, and are modified. No others follow, so a missing one is an error too.
     Return the warnings.
     """
     problems: dict[int, list[Problem]] = {}
@@ -144,7 +125,7 @@ def check(manifests: Sequence[Manifest], installation: Installation, objects: Ob
                 reported.add(missing)
         if not found:
             notes: list[Refusal] = []
-            with suppress(Denied):  # for what admission adds; a lab looks at that by itself
+            with suppress(Denied):  # about what mutation adds, which a lab validates separately
                 Admission(installation)(objects, new, objects.at(new.key), notes)
             warnings += (manifest.problem(note.cause, note.hint) for note in notes)
         objects.put(new)  # even if it is refused: otherwise all objects that refer to it would be, too
@@ -168,7 +149,7 @@ def _review(
     if isinstance(new, NetworkPolicy):  # not in RULES: an API server checks it without our webhooks
         yield from ((None, refusal) for refusal in network_policy(new))
     rule = RULES.get(new.kind)
-    if rule is None:
+    if rule is None and not new.registration.user_role:
         return
     yield from ((None, refusal) for refusal in unknown(new, old))
     if old is not None and _is_same(new, old):
@@ -176,7 +157,8 @@ def _review(
     yield from unusable(objects, new, old, strict=installation.tenancy.strict)
     if old is not None and isinstance(new, CustomResource):
         yield from ((None, refusal) for refusal in changed(new, old))
-    yield from ((None, refusal) for refusal in rule(objects, new, old, installation))
+    if rule is not None:
+        yield from ((None, refusal) for refusal in rule(objects, new, old, installation))
 
 
 def _is_same(new: Resource, old: Resource) -> bool:
@@ -191,29 +173,29 @@ def _deletion(objects: Objects, old: Resource) -> Iterator[Refusal]:
     if old.key in (Key("Vpc", DEFAULT_VPC), Key("Subnet", DEFAULT_SUBNET)):
         yield Refusal("it is the cluster's own network and cannot be deleted")
         return
-    stays = live_root_owner(objects, old)
-    if stays is None:  # with its owner; it waits by itself until nobody uses it
+    owner = live_root_owner(objects, old)
+    if owner is None:  # it is deleted with its owner; its finalizer stays until it is unused
         return
     found = {
         user.key: (user, each) for _, each in users(objects, old) if (user := live_root_owner(objects, each))
     }
     if not found:
         return
-    others = [key for key, (user, _) in found.items() if not _may_go_with(user, old)]
+    others = [key for key, (user, _) in found.items() if not _may_be_in_same_release(user, old)]
     keys = others or list(found)
     first = keys[:_LISTED]
     names = ", ".join(map(str, first)) + (f" and {len(keys) - _LISTED} more" if keys != first else "")
     if others:
-        because = (stays.key, *(each.key for key in first for each in found[key]))
+        because = (owner.key, *(each.key for key in first for each in found[key]))
         yield Refusal(f"used by {names}", "delete what uses it first", because)
     else:
         yield Refusal(f"it stays until nothing uses it: {names}", waits=True)
 
 
-def _may_go_with(user: Resource, used: Resource) -> bool:
-    """Return whether Helm may be removing both. It deletes by the names of the kinds, and does not try again.
+def _may_be_in_same_release(user: Resource, used: Resource) -> bool:
+    """Return whether Helm may be uninstalling both. It deletes in the order of kind names, and never retries.
 
-    Pods do not say to which release they belong.
+    Pods have no annotation that names their release.
     """
     release, its = ([each.metadata.annotations.get(key) for key in _RELEASE] for each in (used, user))
     return all(release) and (user.namespaced or its == release)

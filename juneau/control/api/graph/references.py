@@ -1,192 +1,46 @@
-"""Which kinds refer to which, and what happens when the target is deleted.
+"""The references between kinds, collected from the `Registration` of each kind.
 
-This table is the only place for these rules. Admission, controllers, the indexes of `Objects` and the table
-in the documentation all follow it.
+Admission, controllers, the indexes of `Objects` and the table in docs/reference.md all use `REFERENCES`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Final, Literal, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
-from juneau.control.api.resources import (
-    AllocationClaim,
-    AllocationLease,
-    AllocationPool,
-    DNSRecord,
-    DNSZone,
-    EndpointSlice,
-    Key,
-    NATGateway,
-    NetworkEndpoint,
-    NetworkInterface,
-    Node,
-    Pod,
-    Resource,
-    RouteTable,
-    Service,
-    ServiceNATAttachment,
-    Subnet,
-    TransitGateway,
-    TransitGatewayAttachment,
-    TransitGatewayRouteTable,
-    Vpc,
-    VpcEndpoint,
-    VpcPeering,
-)
-
-Effect: TypeAlias = Literal["refuse", "report", "delete"]
-"""What deleting the target does: it is refused; the referring object stays and reports it; or the referring
-object is deleted too. An object that the target *owns* is always deleted with it."""
+from juneau.control.api import resources as res
+from juneau.control.api.resources import Key, Resource
+from juneau.control.api.resources.meta import DeletionEffect
 
 
 class Reference(NamedTuple):
+    """A `ReferenceField` of `kind`, with the class of its target."""
+
     kind: type[Resource]
-    """The kind that refers to `target`."""
     field: str
     target: type[Resource]
     names: Callable[[Any], Iterable[str | Key]]
-    """Returns the names of the targets, or their keys if they may be in another namespace."""
-    effect: Effect
-    required: bool = False
-    """The object has no effect without the target. Admission warns if it is missing, and refuses a Pod."""
-    reported: str = ""
-    """With effect report: where the missing target is seen."""
+    effect: DeletionEffect
+    required: bool
+    reported: str
 
 
-REFERENCES: Final = (
-    Reference(Subnet, "spec.vpc", Vpc, lambda s: (s.spec.vpc,), "refuse", required=True),
-    Reference(RouteTable, "spec.vpc", Vpc, lambda t: (t.spec.vpc,), "refuse", required=True),
-    Reference(VpcEndpoint, "spec.vpc", Vpc, lambda e: (e.spec.vpc,), "refuse", required=True),
-    Reference(DNSZone, "spec.vpc", Vpc, lambda z: (z.spec.vpc,), "refuse", required=True),
-    Reference(VpcPeering, "spec.vpcs", Vpc, lambda p: p.spec.vpcs, "refuse", required=True),
-    Reference(TransitGatewayAttachment, "spec.vpc", Vpc, lambda a: (a.spec.vpc,), "refuse", required=True),
-    Reference(NATGateway, "spec.vpc", Vpc, lambda g: (g.spec.vpc,), "refuse", required=True),
-    Reference(ServiceNATAttachment, "spec.vpc", Vpc, lambda a: (a.spec.vpc,), "delete"),
+_FIRST: Final = (
+    res.Subnet,
+    res.RouteTable,
+    res.VpcEndpoint,
+    res.DNSZone,
+    res.VpcPeering,
+    res.TransitGatewayAttachment,
+)
+"""A message lists only the first few objects that use a target. These kinds come before all others."""
+
+REFERENCES: Final = tuple(
     Reference(
-        Service,
-        "annotation juneau.loutres.me/vpc",
-        Vpc,
-        lambda s: (Key("Subnet", s.awaited_subnet) if s.awaited_subnet else s.vpc,),
-        "report",
-        required=True,
-        reported="it reports VpcNotFound, and its VpcEndpoints ServiceVpcNotFound",
-    ),
-    Reference(
-        Vpc,
-        "spec.service.provider.natSourceSubnet",
-        Subnet,
-        lambda v: (v.spec.nat_source_subnet,),
-        "report",
-        reported="it reports ProviderSubnetMissing",
-    ),
-    Reference(
-        Pod, "annotation juneau.loutres.me/subnet", Subnet, lambda p: (p.subnet,), "refuse", required=True
-    ),
-    Reference(NetworkInterface, "spec.subnet", Subnet, lambda i: (i.spec.subnet,), "refuse"),
-    Reference(NetworkEndpoint, "spec.subnet", Subnet, lambda e: (e.spec.subnet,), "refuse"),
-    Reference(
-        Subnet, "spec.routeTable", RouteTable, lambda s: (s.spec.route_table,), "refuse", required=True
-    ),
-    Reference(
-        RouteTable,
-        "spec.routes.via.vpcPeering",
-        VpcPeering,
-        lambda t: [route.via.vpc_peering for route in t.spec.routes],
-        "report",
-        reported="its route is a Blackhole",
-    ),
-    Reference(
-        RouteTable,
-        "spec.routes.via.transitGateway",
-        TransitGateway,
-        lambda t: [route.via.transit_gateway for route in t.spec.routes],
-        "report",
-        reported="its route is a Blackhole",
-    ),
-    Reference(
-        RouteTable,
-        "spec.routes.via.natGateway",
-        NATGateway,
-        lambda t: [route.via.nat_gateway for route in t.spec.routes],
-        "report",
-        reported="its route is a Blackhole",
-    ),
-    Reference(
-        TransitGatewayAttachment,
-        "spec.transitGateway",
-        TransitGateway,
-        lambda a: (a.spec.transit_gateway,),
-        "refuse",
-        required=True,
-    ),
-    Reference(
-        TransitGatewayRouteTable,
-        "spec.transitGateway",
-        TransitGateway,
-        lambda t: (t.spec.transit_gateway,),
-        "refuse",
-        required=True,
-    ),
-    Reference(
-        TransitGatewayAttachment,
-        "spec.association, spec.propagations",
-        TransitGatewayRouteTable,
-        lambda a: (a.association, *a.propagations),
-        "refuse",
-    ),
-    Reference(
-        TransitGatewayRouteTable,
-        "spec.routes.attachment",
-        TransitGatewayAttachment,
-        lambda t: [route.attachment for route in t.spec.routes],
-        "report",
-        reported="its route is a Blackhole",
-    ),
-    Reference(
-        VpcEndpoint,
-        "spec.service",
-        Service,
-        lambda e: (Key("Service", e.spec.service.name, e.spec.service.namespace),),
-        "report",
-        reported="it reports ServiceNotFound",
-    ),
-    Reference(DNSRecord, "spec.zone", DNSZone, lambda r: (r.spec.zone,), "refuse", required=True),
-    Reference(
-        DNSRecord,
-        "spec.sources.vpcEndpoint",
-        VpcEndpoint,
-        lambda r: [source.vpc_endpoint.name for source in r.spec.sources if source.vpc_endpoint],
-        "report",
-        reported="it reports SourceNotFound",
-    ),
-    Reference(
-        DNSRecord,
-        "spec.sources.networkInterface",
-        NetworkInterface,
-        lambda r: [
-            Key("NetworkInterface", source.network_interface.name, source.network_interface.namespace)
-            for source in r.spec.sources
-            if source.network_interface
-        ],
-        "report",
-        reported="it reports SourceNotFound",
-    ),
-    Reference(EndpointSlice, "label kubernetes.io/service-name", Service, lambda s: (s.service,), "delete"),
-    Reference(NetworkInterface, "spec.podRef", Pod, lambda i: (i.spec.pod_ref.name,), "delete"),
-    Reference(NetworkEndpoint, "spec.podRef", Pod, lambda e: (e.spec.pod_ref.name,), "delete"),
-    Reference(ServiceNATAttachment, "spec.nodeName", Node, lambda a: (a.spec.node_name,), "delete"),
-    Reference(
-        AllocationClaim,
-        "spec.poolRefs",
-        AllocationPool,
-        lambda c: [p.name for p in c.spec.pool_refs],
-        "refuse",
-    ),
-    Reference(AllocationLease, "spec.poolRef", AllocationPool, lambda e: (e.spec.pool_ref.name,), "refuse"),
-    Reference(
-        AllocationLease, "spec.claimRef", AllocationClaim, lambda e: (e.spec.claim_ref.name,), "delete"
-    ),
+        kind, each.field, res.BY_KIND[each.target], each.names, each.effect, each.required, each.reported
+    )
+    for kind in dict.fromkeys((*_FIRST, *res.ALL))
+    for each in kind.registration.references
 )
 
 PROTECTED: Final = frozenset(r.target for r in REFERENCES if r.effect == "refuse")

@@ -22,6 +22,8 @@ from juneau.control.api.resources.meta import (
     ObjectMeta,
     OptionalName,
     OwnerReference,
+    ReferenceField,
+    Registration,
     Status,
     StrictModel,
 )
@@ -69,6 +71,10 @@ class AllocationPool(CustomResource):
         Column("Allocated", ".status.allocated", type="integer"),
         READY,
         *REASON_AND_AGE,
+    )
+    registration: ClassVar[Registration] = Registration(
+        controller="juneau.control.controllers.ipam:PoolController",
+        controller_verbs=("create", "patch", "delete"),
     )
     kind: Literal["AllocationPool"] = "AllocationPool"
     metadata: ObjectMeta
@@ -143,6 +149,15 @@ class AllocationClaim(CustomResource):
         READY,
         *REASON_AND_AGE,
     )
+    registration: ClassVar[Registration] = Registration(
+        controller="juneau.control.controllers.ipam:ClaimController",
+        controller_verbs=("create", "patch", "delete"),
+        references=(
+            ReferenceField(
+                "spec.poolRefs", "AllocationPool", lambda c: [p.name for p in c.spec.pool_refs], "refuse"
+            ),
+        ),
+    )
     kind: Literal["AllocationClaim"] = "AllocationClaim"
     metadata: ObjectMeta
     spec: AllocationClaimSpec
@@ -186,6 +201,13 @@ class AllocationLease(CustomResource):
         Column("IP", ".spec.value.ip"),
         Column("Claim", ".spec.claimRef.name", wide=True),
         AGE._replace(wide=True),
+    )
+    registration: ClassVar[Registration] = Registration(
+        controller_verbs=("create", "delete"),
+        references=(
+            ReferenceField("spec.poolRef", "AllocationPool", lambda e: (e.spec.pool_ref.name,), "refuse"),
+            ReferenceField("spec.claimRef", "AllocationClaim", lambda e: (e.spec.claim_ref.name,), "delete"),
+        ),
     )
     kind: Literal["AllocationLease"] = "AllocationLease"
     metadata: ObjectMeta

@@ -14,10 +14,13 @@ from juneau.control.api.resources.meta import (
     READY,
     BuiltinResource,
     Column,
+    Key,
     Label,
     LenientModel,
     ObjectMeta,
     OwnerReference,
+    ReferenceField,
+    Registration,
 )
 from juneau.control.api.resources.network_interface import MAX_NAMED_PORTS, NamedPort
 from juneau.model import policy
@@ -130,6 +133,19 @@ class Pod(BuiltinResource):
     )
     short_names: ClassVar[tuple[str, ...]] = ("po",)
     namespaced: ClassVar[bool] = True
+    registration: ClassVar[Registration] = Registration(
+        admission="juneau.control.api.admission.pods:pod",
+        controller="juneau.control.controllers.network_interface:PodController",
+        references=(
+            ReferenceField(
+                "annotation juneau.loutres.me/subnet",
+                "Subnet",
+                lambda p: (p.subnet,),
+                "refuse",
+                required=True,
+            ),
+        ),
+    )
     kind: Literal["Pod"] = "Pod"
     metadata: ObjectMeta
     spec: PodSpec = Field(default_factory=PodSpec)
@@ -223,6 +239,20 @@ class Service(BuiltinResource):
     )
     short_names: ClassVar[tuple[str, ...]] = ("svc",)
     namespaced: ClassVar[bool] = True
+    registration: ClassVar[Registration] = Registration(
+        admission="juneau.control.api.admission.tenancy:service",
+        controller="juneau.control.controllers.service:ServiceController",
+        references=(
+            ReferenceField(
+                "annotation juneau.loutres.me/vpc",
+                "Vpc",
+                lambda s: (Key("Subnet", s.awaited_subnet) if s.awaited_subnet else s.vpc,),
+                "report",
+                required=True,
+                reported="it reports VpcNotFound, and its VpcEndpoints ServiceVpcNotFound",
+            ),
+        ),
+    )
     kind: Literal["Service"] = "Service"
     metadata: ObjectMeta
     spec: ServiceSpec = Field(default_factory=ServiceSpec)
@@ -292,6 +322,9 @@ class Service(BuiltinResource):
 class Namespace(BuiltinResource):
     plural: ClassVar[str] = "namespaces"
     short_names: ClassVar[tuple[str, ...]] = ("ns",)
+    registration: ClassVar[Registration] = Registration(
+        admission="juneau.control.api.admission.tenancy:namespace",
+    )
     kind: Literal["Namespace"] = "Namespace"
     metadata: ObjectMeta
 
@@ -322,6 +355,9 @@ class Node(BuiltinResource):
         Column("Internal-IP", '.status.addresses[?(@.type=="InternalIP")].address', wide=True),
     )
     short_names: ClassVar[tuple[str, ...]] = ("no",)
+    registration: ClassVar[Registration] = Registration(
+        controller="juneau.control.controllers.network_interface:NodeController",
+    )
     kind: Literal["Node"] = "Node"
     metadata: ObjectMeta
     status: NodeStatus = Field(default_factory=NodeStatus)
@@ -394,6 +430,11 @@ class EndpointSlice(BuiltinResource):
         AGE,
     )
     namespaced: ClassVar[bool] = True
+    registration: ClassVar[Registration] = Registration(
+        references=(
+            ReferenceField("label kubernetes.io/service-name", "Service", lambda s: (s.service,), "delete"),
+        ),
+    )
     api_version: Literal["discovery.k8s.io/v1"] = "discovery.k8s.io/v1"  # type: ignore[assignment]
     kind: Literal["EndpointSlice"] = "EndpointSlice"
     metadata: ObjectMeta

@@ -19,9 +19,12 @@ from juneau.control.api.resources.meta import (
     Column,
     CustomResource,
     DnsName,
+    Key,
     Label,
     Name,
     ObjectMeta,
+    ReferenceField,
+    Registration,
     Status,
     StrictModel,
 )
@@ -84,6 +87,12 @@ class DNSZone(CustomResource):
         Column("Domain", ".spec.domain"),
         READY,
         *REASON_AND_AGE,
+    )
+    registration: ClassVar[Registration] = Registration(
+        admission="juneau.control.api.admission.private_dns:zone",
+        controller="juneau.control.controllers.dns:DNSZoneController",
+        user_role="juneau-networks",
+        references=(ReferenceField("spec.vpc", "Vpc", lambda z: (z.spec.vpc,), "refuse", required=True),),
     )
     kind: Literal["DNSZone"] = "DNSZone"
     metadata: ObjectMeta
@@ -183,6 +192,32 @@ class DNSRecord(CustomResource):
         Column("Addresses", ".status.addresses", wide=True),
         Column("TTL", ".spec.ttl", wide=True, type="integer"),
         *REASON_AND_AGE,
+    )
+    registration: ClassVar[Registration] = Registration(
+        admission="juneau.control.api.admission.private_dns:record",
+        controller="juneau.control.controllers.dns:DNSRecordController",
+        user_role="juneau-networks",
+        references=(
+            ReferenceField("spec.zone", "DNSZone", lambda r: (r.spec.zone,), "refuse", required=True),
+            ReferenceField(
+                "spec.sources.vpcEndpoint",
+                "VpcEndpoint",
+                lambda r: [source.vpc_endpoint.name for source in r.spec.sources if source.vpc_endpoint],
+                "report",
+                reported="it reports SourceNotFound",
+            ),
+            ReferenceField(
+                "spec.sources.networkInterface",
+                "NetworkInterface",
+                lambda r: [
+                    Key("NetworkInterface", source.network_interface.name, source.network_interface.namespace)
+                    for source in r.spec.sources
+                    if source.network_interface
+                ],
+                "report",
+                reported="it reports SourceNotFound",
+            ),
+        ),
     )
     kind: Literal["DNSRecord"] = "DNSRecord"
     metadata: ObjectMeta

@@ -6,7 +6,7 @@ The text below each field becomes its description in the CRD and in `juneau expl
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from ipaddress import IPv4Network
@@ -260,6 +260,44 @@ REASON_AND_AGE: Final = (
 )
 
 
+DeletionEffect: TypeAlias = Literal["refuse", "report", "delete"]
+"""What happens when the target of a reference is deleted: the deletion is refused; the referring object stays
+and reports the missing target; or it is deleted too. An object that the target *owns* is always deleted."""
+
+
+class ReferenceField(NamedTuple):
+    """A field that names objects of the kind `target`."""
+
+    field: str
+    """For messages and docs, such as `spec.vpc`."""
+    target: str
+    names: Callable[[Any], Iterable[str | Key]]
+    """Returns the names of an object's targets, or their keys if they may be in another namespace."""
+    effect: DeletionEffect
+    required: bool = False
+    """The object has no effect without the target. Admission warns if it is missing, and rejects a Pod."""
+    reported: str = ""
+    """With effect report: where users see that the target is missing."""
+
+
+class Registration(NamedTuple):
+    """What the control plane and the chart derive from a kind (docs/extending.md).
+
+    Code is named as `module:name`, like an entry point, because it imports the resources.
+    """
+
+    admission: str = ""
+    """The function that validates a created or updated object against other objects."""
+    controller: str = ""
+    """The class that reconciles the objects. For a custom resource, it may patch their status."""
+    controller_verbs: tuple[Literal["create", "patch", "delete"], ...] = ()
+    """Further RBAC verbs of the controller, for a custom resource whose objects controllers create."""
+    user_role: Literal["juneau-networks", "juneau-endpoints", ""] = ""
+    """The ClusterRole that lets users write a custom resource. Admission validates each kind that has one."""
+    references: tuple[ReferenceField, ...] = ()
+    """They yield indexes, warnings about missing targets, finalizers and deletion protection."""
+
+
 class Resource(BaseModel):
     """Base of every kind."""
 
@@ -269,6 +307,7 @@ class Resource(BaseModel):
     columns: ClassVar[tuple[Column, ...]] = (AGE,)
     """What `get` shows beside the name."""
     namespaced: ClassVar[bool] = False
+    registration: ClassVar[Registration] = Registration()
     _omits_defaults: ClassVar[bool] = False
     api_version: str
     kind: str

@@ -15,6 +15,8 @@ from juneau.control.api.resources.meta import (
     CustomResource,
     Name,
     ObjectMeta,
+    ReferenceField,
+    Registration,
     Status,
     StrictModel,
 )
@@ -46,6 +48,12 @@ class NATGateway(CustomResource):
         Column("Routed", '.status.conditions[?(@.type=="Routed")].status'),
         Column("Private", ".spec.allowedPrivateCIDRs", wide=True),
         *REASON_AND_AGE,
+    )
+    registration: ClassVar[Registration] = Registration(
+        admission="juneau.control.api.admission.nat_gateways:gateway",
+        controller="juneau.control.controllers.nat_gateway:NATGatewayController",
+        user_role="juneau-networks",
+        references=(ReferenceField("spec.vpc", "Vpc", lambda g: (g.spec.vpc,), "refuse", required=True),),
     )
     kind: Literal["NATGateway"] = "NATGateway"
     metadata: ObjectMeta

@@ -18,6 +18,8 @@ from juneau.control.api.resources.meta import (
     Name,
     ObjectMeta,
     OptionalName,
+    ReferenceField,
+    Registration,
     Status,
     StrictModel,
 )
@@ -85,6 +87,14 @@ class NetworkInterface(CustomResource):
     )
     short_names: ClassVar[tuple[str, ...]] = ("nic",)
     namespaced: ClassVar[bool] = True
+    registration: ClassVar[Registration] = Registration(
+        controller="juneau.control.controllers.network_interface:NetworkInterfaceController",
+        controller_verbs=("create", "patch", "delete"),
+        references=(
+            ReferenceField("spec.subnet", "Subnet", lambda i: (i.spec.subnet,), "refuse"),
+            ReferenceField("spec.podRef", "Pod", lambda i: (i.spec.pod_ref.name,), "delete"),
+        ),
+    )
     kind: Literal["NetworkInterface"] = "NetworkInterface"
     metadata: ObjectMeta
     spec: NetworkInterfaceSpec
@@ -122,6 +132,12 @@ class NetworkEndpoint(CustomResource):
         AGE._replace(wide=True),
     )
     namespaced: ClassVar[bool] = True
+    registration: ClassVar[Registration] = Registration(
+        references=(
+            ReferenceField("spec.subnet", "Subnet", lambda e: (e.spec.subnet,), "refuse"),
+            ReferenceField("spec.podRef", "Pod", lambda e: (e.spec.pod_ref.name,), "delete"),
+        ),
+    )
     kind: Literal["NetworkEndpoint"] = "NetworkEndpoint"
     metadata: ObjectMeta
     spec: NetworkEndpointSpec
@@ -152,6 +168,14 @@ class ServiceNATAttachment(CustomResource):
         Column("IP", ".status.assignedIP"),
         READY,
         *REASON_AND_AGE,
+    )
+    registration: ClassVar[Registration] = Registration(
+        controller="juneau.control.controllers.network_interface:ServiceNATAttachmentController",
+        controller_verbs=("create", "patch", "delete"),
+        references=(
+            ReferenceField("spec.vpc", "Vpc", lambda a: (a.spec.vpc,), "delete"),
+            ReferenceField("spec.nodeName", "Node", lambda a: (a.spec.node_name,), "delete"),
+        ),
     )
     kind: Literal["ServiceNATAttachment"] = "ServiceNATAttachment"
     metadata: ObjectMeta

@@ -17,6 +17,8 @@ from juneau.control.api.resources.meta import (
     Name,
     ObjectMeta,
     OptionalName,
+    ReferenceField,
+    Registration,
     Status,
     StrictModel,
 )
@@ -67,6 +69,8 @@ class ResolvedRoute(StrictModel):
     """Where packets to these destinations go."""
     state: Literal["Active", "Blackhole"]
     """Blackhole: packets are dropped, because the target of the route is missing or not ready."""
+    reason: Annotated[str, Field(max_length=128)] = ""
+    """Why packets are dropped, in one word, for programs. Releases before 0.2.0 did not write it."""
     message: Annotated[str, Field(max_length=1024)] = ""
     """Why packets are dropped, and what to do."""
 
@@ -83,6 +87,36 @@ class RouteTable(CustomResource):
 
     plural: ClassVar[str] = "routetables"
     columns: ClassVar[tuple[Column, ...]] = (Column("Vpc", ".spec.vpc"), READY, _ROUTES, *REASON_AND_AGE)
+    registration: ClassVar[Registration] = Registration(
+        admission="juneau.control.api.admission.networks:route_table",
+        controller="juneau.control.controllers.routes:RouteTableController",
+        controller_verbs=("create", "patch", "delete"),
+        user_role="juneau-networks",
+        references=(
+            ReferenceField("spec.vpc", "Vpc", lambda t: (t.spec.vpc,), "refuse", required=True),
+            ReferenceField(
+                "spec.routes.via.vpcPeering",
+                "VpcPeering",
+                lambda t: [route.via.vpc_peering for route in t.spec.routes],
+                "report",
+                reported="its route is a Blackhole",
+            ),
+            ReferenceField(
+                "spec.routes.via.transitGateway",
+                "TransitGateway",
+                lambda t: [route.via.transit_gateway for route in t.spec.routes],
+                "report",
+                reported="its route is a Blackhole",
+            ),
+            ReferenceField(
+                "spec.routes.via.natGateway",
+                "NATGateway",
+                lambda t: [route.via.nat_gateway for route in t.spec.routes],
+                "report",
+                reported="its route is a Blackhole",
+            ),
+        ),
+    )
     kind: Literal["RouteTable"] = "RouteTable"
     metadata: ObjectMeta
     spec: RouteTableSpec
@@ -106,6 +140,12 @@ class VpcPeering(CustomResource):
 
     plural: ClassVar[str] = "vpcpeerings"
     columns: ClassVar[tuple[Column, ...]] = (Column("Vpcs", ".spec.vpcs"), READY, *REASON_AND_AGE)
+    registration: ClassVar[Registration] = Registration(
+        admission="juneau.control.api.admission.inter_vpc:peering",
+        controller="juneau.control.controllers.transit:VpcPeeringController",
+        user_role="juneau-networks",
+        references=(ReferenceField("spec.vpcs", "Vpc", lambda p: p.spec.vpcs, "refuse", required=True),),
+    )
     kind: Literal["VpcPeering"] = "VpcPeering"
     metadata: ObjectMeta
     spec: VpcPeeringSpec
@@ -129,6 +169,11 @@ class TransitGateway(CustomResource):
     plural: ClassVar[str] = "transitgateways"
     short_names: ClassVar[tuple[str, ...]] = ("tgw",)
     columns: ClassVar[tuple[Column, ...]] = (READY, *REASON_AND_AGE)
+    registration: ClassVar[Registration] = Registration(
+        admission="juneau.control.api.admission.inter_vpc:gateway",
+        controller="juneau.control.controllers.transit:TransitGatewayController",
+        user_role="juneau-networks",
+    )
     kind: Literal["TransitGateway"] = "TransitGateway"
     metadata: ObjectMeta
     spec: TransitGatewaySpec = Field(default_factory=TransitGatewaySpec)
@@ -159,6 +204,27 @@ class TransitGatewayAttachment(CustomResource):
         Column("Vpc", ".spec.vpc"),
         READY,
         *REASON_AND_AGE,
+    )
+    registration: ClassVar[Registration] = Registration(
+        admission="juneau.control.api.admission.inter_vpc:attachment",
+        controller="juneau.control.controllers.transit:TransitGatewayAttachmentController",
+        user_role="juneau-networks",
+        references=(
+            ReferenceField("spec.vpc", "Vpc", lambda a: (a.spec.vpc,), "refuse", required=True),
+            ReferenceField(
+                "spec.transitGateway",
+                "TransitGateway",
+                lambda a: (a.spec.transit_gateway,),
+                "refuse",
+                required=True,
+            ),
+            ReferenceField(
+                "spec.association, spec.propagations",
+                "TransitGatewayRouteTable",
+                lambda a: (a.association, *a.propagations),
+                "refuse",
+            ),
+        ),
     )
     kind: Literal["TransitGatewayAttachment"] = "TransitGatewayAttachment"
     metadata: ObjectMeta
@@ -209,6 +275,8 @@ class ResolvedTransitRoute(StrictModel):
     """static: from `spec.routes`; propagated: a Subnet of an attached Vpc."""
     state: Literal["Active", "Blackhole"]
     """Blackhole: packets are dropped."""
+    reason: Annotated[str, Field(max_length=128)] = ""
+    """Why packets are dropped, in one word, for programs. Releases before 0.2.0 did not write it."""
     message: Annotated[str, Field(max_length=1024)] = ""
     """Why packets are dropped, and what to do."""
 
@@ -230,6 +298,28 @@ class TransitGatewayRouteTable(CustomResource):
         READY,
         _ROUTES,
         *REASON_AND_AGE,
+    )
+    registration: ClassVar[Registration] = Registration(
+        admission="juneau.control.api.admission.inter_vpc:transit_table",
+        controller="juneau.control.controllers.transit:TransitGatewayRouteTableController",
+        controller_verbs=("create", "patch", "delete"),
+        user_role="juneau-networks",
+        references=(
+            ReferenceField(
+                "spec.transitGateway",
+                "TransitGateway",
+                lambda t: (t.spec.transit_gateway,),
+                "refuse",
+                required=True,
+            ),
+            ReferenceField(
+                "spec.routes.attachment",
+                "TransitGatewayAttachment",
+                lambda t: [route.attachment for route in t.spec.routes],
+                "report",
+                reported="its route is a Blackhole",
+            ),
+        ),
     )
     kind: Literal["TransitGatewayRouteTable"] = "TransitGatewayRouteTable"
     metadata: ObjectMeta

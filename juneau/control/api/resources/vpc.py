@@ -21,6 +21,8 @@ from juneau.control.api.resources.meta import (
     Name,
     ObjectMeta,
     OptionalName,
+    ReferenceField,
+    Registration,
     Status,
     StrictModel,
     prefix_in,
@@ -120,6 +122,21 @@ class Vpc(CustomResource):
         Column("Endpoint-Pool", ".spec.endpointPool.cidrs", wide=True),
         *REASON_AND_AGE,
     )
+    registration: ClassVar[Registration] = Registration(
+        admission="juneau.control.api.admission.networks:vpc",
+        controller="juneau.control.controllers.vpc:VpcController",
+        controller_verbs=("create",),
+        user_role="juneau-networks",
+        references=(
+            ReferenceField(
+                "spec.service.provider.natSourceSubnet",
+                "Subnet",
+                lambda v: (v.spec.nat_source_subnet,),
+                "report",
+                reported="it reports ProviderSubnetMissing",
+            ),
+        ),
+    )
     kind: Literal["Vpc"] = "Vpc"
     metadata: ObjectMeta
     spec: VpcSpec = Field(default_factory=VpcSpec)
@@ -188,6 +205,18 @@ class Subnet(CustomResource):
         Column("DNS", ".status.dns", wide=True),
         Column("VNI", ".status.vni", wide=True, type="integer"),
         *REASON_AND_AGE,
+    )
+    registration: ClassVar[Registration] = Registration(
+        admission="juneau.control.api.admission.networks:subnet",
+        controller="juneau.control.controllers.subnet:SubnetController",
+        controller_verbs=("create",),
+        user_role="juneau-networks",
+        references=(
+            ReferenceField("spec.vpc", "Vpc", lambda s: (s.spec.vpc,), "refuse", required=True),
+            ReferenceField(
+                "spec.routeTable", "RouteTable", lambda s: (s.spec.route_table,), "refuse", required=True
+            ),
+        ),
     )
     kind: Literal["Subnet"] = "Subnet"
     metadata: ObjectMeta

@@ -15,10 +15,13 @@ from juneau.control.api.resources.meta import (
     Column,
     CustomResource,
     DnsName,
+    Key,
     Label,
     Name,
     ObjectMeta,
     OptionalName,
+    ReferenceField,
+    Registration,
     Status,
     StrictModel,
 )
@@ -64,6 +67,21 @@ class VpcEndpoint(CustomResource):
         READY,
         Column("Service", ".spec.service.name", wide=True),
         *REASON_AND_AGE,
+    )
+    registration: ClassVar[Registration] = Registration(
+        admission="juneau.control.api.admission.inter_vpc:endpoint",
+        controller="juneau.control.controllers.vpc_endpoint:VpcEndpointController",
+        user_role="juneau-endpoints",
+        references=(
+            ReferenceField("spec.vpc", "Vpc", lambda e: (e.spec.vpc,), "refuse", required=True),
+            ReferenceField(
+                "spec.service",
+                "Service",
+                lambda e: (Key("Service", e.spec.service.name, e.spec.service.namespace),),
+                "report",
+                reported="it reports ServiceNotFound",
+            ),
+        ),
     )
     kind: Literal["VpcEndpoint"] = "VpcEndpoint"
     metadata: ObjectMeta
