@@ -1,4 +1,4 @@
-"""The objects of a lab: a store with juneau's controllers, and small versions of Kubernetes' own."""
+"""A lab's control plane: an in-memory store, juneau's controllers, and emulations of Kubernetes' own."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class ControlPlane:
         self._servers: list[ApiServer] = []
 
     async def start(self, path: Path, routes: Sequence[web.RouteDef] = ()) -> None:
-        """Start the controllers, and the API server: on the socket `path`, and on the node for reading."""
+        """Start the controllers, and the API server: on the socket `path`, and read-only on the node."""
         await bootstrap(self.store, self._installation)
         address = res.NodeAddress(type="InternalIP", address=str(node_network.ADDRESS))
         node = await self.store.create(res.Node(metadata=res.ObjectMeta(name=NODE)))
@@ -94,10 +94,10 @@ class ControlPlane:
 
 
 async def keep_running(manager: Manager) -> None:
-    """Run controllers. A defect that ends them is logged; they see what they missed when they start again."""
+    """Run controllers. If they crash, the exception is logged, and they resync after their restart."""
     while True:
         try:
             await manager.run()
         except Exception:
-            log.exception("the controllers ended, and are started again")
+            log.exception("the controllers crashed, and are restarted")
         await asyncio.sleep(_RESTART_S)

@@ -26,7 +26,7 @@ _END_GRACE_S: Final = 5.0
 async def run_on_host(command: Sequence[str], lab: Lab) -> int:
     """Run `command` on the host. In it, `juneau` finds the lab by JUNEAU_LAB and JUNEAU_STATE_DIR.
 
-    Returns the exit status; 127: not found, 126: it cannot be run, 128+n: ended by signal n.
+    Returns the exit status; 127: not found, 126: it cannot be run, 128+n: killed by signal n.
     """
     env = dict(os.environ)
     env |= {"JUNEAU_LAB": lab.settings.name, "JUNEAU_STATE_DIR": str(lab.settings.state_base)}

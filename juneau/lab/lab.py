@@ -1,6 +1,6 @@
 """A lab: a cluster with one node, made of network namespaces on this machine.
 
-`state.json` and a file for each Pod name the kernel objects before they are made. So `juneau lab down` can
+`state.json` and a file for each Pod name the kernel objects before they are created. So `juneau lab down` can
 remove all of them after a crash.
 """
 
@@ -47,7 +47,7 @@ _POLL_S = 0.01
 _SLOW_POLL_S = 0.05
 """While init containers or probes run."""
 _NODE_START_S = 300.0
-"""For the node daemon to load its programs and its services, and to follow the manifests."""
+"""For the node daemon to load its programs and its services, and to apply the manifests."""
 _NODE_TIMEOUT_S = 3.0
 """Shorter than that of `juneau lab status`, which then says that the node daemon does not answer."""
 
@@ -82,7 +82,7 @@ class Lab:
             extra_pod_cidrs=settings.extra_pod_cidrs,
         )
         self.warnings = [str(each) for each in check(manifests, self._installation)]
-        """Lines for the user: what is allowed, but perhaps not meant."""
+        """Warnings for the user: what is allowed, but perhaps not intended."""
         others = packages if references is None else load.packages([*map(Reference, references)])
         places, warnings, _ = service_placement.of_packages(others, self._installation, manifests)
         self.warnings += warnings
@@ -166,9 +166,10 @@ class Lab:
         await self._daemon.start()
 
     async def settled(self) -> None:
-        """Wait until all Pods run and pass their probes, and controllers and node have followed all changes.
+        """Wait until all Pods run and pass their probes, and controllers and node have applied all changes.
 
-        Raises LabError if a Pod cannot be made, or does not start in time. One that is not ready is logged.
+        Raises LabError if a Pod cannot be created, or does not start in time. One that is not ready is
+        logged.
         """
         seconds, clock = self.settings.start_timeout_s, asyncio.get_running_loop().time
         waiting: list[res.Pod] = []
@@ -179,7 +180,7 @@ class Lab:
                 while (waiting := await self._starting()) or self.cluster.is_making_pods:
                     pods = self.cluster.store.objects.all(res.Pod)
                     states = {(pod.key, pod.status.phase, pod.is_ready) for pod in pods}
-                    if not states <= seen:  # a Pod that is ready now and then is no progress
+                    if not states <= seen:  # a Pod whose readiness flaps is no progress
                         limit.reschedule(clock() + seconds)
                     seen |= states
                     slow = next(filter(None, map(_waits_for, waiting)), None)
@@ -193,7 +194,8 @@ class Lab:
             self._give_up(waiting, f"after {seconds:g} s")
 
     async def _starting(self) -> list[res.Pod]:
-        """Return the Pods to wait for. Raises LabError for one whose problem the controllers do not end."""
+        """Return the Pods to wait for. Raises LabError for one whose problem the controllers cannot
+        resolve."""
         objects = self.cluster.store.objects
         before = {pod.metadata.resource_version for pod in objects.all(res.Pod)}
         await self._followed()
@@ -207,7 +209,7 @@ class Lab:
 
     def _give_up(self, waiting: Sequence[res.Pod], when: str) -> None:
         if not waiting:
-            raise LabError("start the lab: the node daemon has not followed in time (--timeout waits longer)")
+            raise LabError("start the lab: the node daemon has not synced in time (--timeout waits longer)")
         for pod in waiting:
             if pod.status.phase == "Pending":
                 states = self.cluster.runtime.states(pod.metadata.uid).items()
@@ -303,7 +305,7 @@ class Lab:
             )
         states = self.cluster.runtime.states(pod.metadata.uid)
         shown = {key: getattr(record, key) for key in ("vpc", "subnet", "mac", "netns")}
-        shown["ip"] = pod.status.pod_ip  # none any more if all commands have ended
+        shown["ip"] = pod.status.pod_ip  # none any more if all commands have exited
         containers = {name: {"state": state, "log": record.logs[name]} for name, state in states.items()}
         return row | shown | {"interface": record.host_ifname, "containers": containers}
 

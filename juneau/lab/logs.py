@@ -60,18 +60,18 @@ class LogFile:
 
 
 def since(seconds: float) -> Callable[[bytes], bool]:
-    """Choose the records of the last `seconds`."""
+    """Select the records of the last `seconds`."""
     first = (datetime.now() - timedelta(seconds=seconds)).isoformat(" ", "seconds").encode()
     return _records(lambda time, worker: time >= first)
 
 
 def of_worker(name: str) -> Callable[[bytes], bool]:
-    """Choose the records of one worker."""
+    """Select the records of one worker."""
     return _records(lambda time, worker: worker == name.encode())
 
 
 def _records(is_wanted: Callable[[bytes, bytes], bool]) -> Callable[[bytes], bool]:
-    """Return a function that chooses lines, called with each line in turn.
+    """Return a function that filters lines, called with each line in turn.
 
     A line that does not begin a record, such as one of a traceback, belongs to the record before it: each
     record is written at once.

@@ -1,4 +1,4 @@
-"""The node daemon of a lab, as a process of its own. If it ends, it is started again."""
+"""Runs the node daemon of a lab as a child process, and restarts it when it exits."""
 
 from __future__ import annotations
 
@@ -57,11 +57,11 @@ class NodeProcess:
         self._watch = asyncio.create_task(self._restart())
 
     async def wait_for(self, store: EmbeddedStore) -> None:
-        """Wait until the node has followed all changes. Raises LabError if it cannot start."""
+        """Wait until the node has applied all changes. Raises LabError if it cannot start."""
         while not follows(await self._progress(), store):
             process = self._process
             if process is not None and process.returncode is not None:
-                raise LabError(f"the node daemon ended with {process.returncode}: {self._last_line()}")
+                raise LabError(f"the node daemon exited with {process.returncode}: {self._last_line()}")
             await asyncio.sleep(0.01)
 
     async def stop(self) -> None:
@@ -111,13 +111,11 @@ class NodeProcess:
             started = time.monotonic()
             code = await self._process.wait()
             delay = RESTARTS.after(delay, time.monotonic() - started)
-            log.warning(
-                "the node daemon ended with %d: started again in %.1f s (see %s)", code, delay, self._log
-            )
+            log.warning("the node daemon exited with %d: restart in %.1f s (see %s)", code, delay, self._log)
             await asyncio.sleep(delay)
             try:
                 await self._spawn()
-            except OSError as error:  # the next turn tries again
+            except OSError as error:  # the next iteration retries
                 log.error("start the node daemon: %s", error)
 
     async def _progress(self) -> Mapping[str, Any]:
@@ -134,7 +132,7 @@ class NodeProcess:
 
 
 def follows(progress: Mapping[str, Any], store: EmbeddedStore) -> bool:
-    """Return whether a node with this progress has followed all changes of the store."""
+    """Return whether a node with this progress has applied all changes of the store."""
     if not progress.get("idle"):
         return False
     return all(version >= store.latest(BY_KIND[kind]) for kind, version in progress["seen"].items())

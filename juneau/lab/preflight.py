@@ -1,4 +1,4 @@
-"""Checks manifests before anything is made for them."""
+"""Validates manifests before a lab creates anything for them."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def installation(services: Sequence[VirtualService], manifests: Sequence[Manifes
 
 
 def in_order(manifests: Sequence[Manifest]) -> list[Manifest]:
-    """Sort for creating. Services that name their ClusterIP come first: another could get it otherwise."""
+    """Sort into creation order. Services with a fixed ClusterIP come first, before it can be allocated."""
 
     def place(manifest: Manifest) -> tuple[int, bool]:
         found = manifest.resource
@@ -67,14 +67,14 @@ def check(manifests: Sequence[Manifest], found: Installation, *, in_lab: bool = 
     except ManifestError as error:
         problems += error.problems
     if not problems:
-        _rehearse(written, found, problems, warnings, in_lab=in_lab)
+        _dry_run(written, found, problems, warnings, in_lab=in_lab)
     if problems:
-        raise ManifestError(_of_authors(problems, authors))
-    return _of_authors(warnings, authors)
+        raise ManifestError(_by_workload(problems, authors))
+    return _by_workload(warnings, authors)
 
 
 def _pods(manifest: Manifest, resource: res.Resource) -> Iterator[Manifest]:
-    """Yield two Pods of a workload: the second shows whether they can be there together."""
+    """Yield two Pods of a workload: the second shows whether replicas conflict."""
     if isinstance(resource, Workload):
         yield from (Manifest(manifest.where, pod_of(resource, n)) for n in numbers(resource)[:2])
 
@@ -93,8 +93,8 @@ def _with_subnets(manifests: Sequence[Manifest], found: Installation) -> list[Ma
     ]
 
 
-def _of_authors(problems: Sequence[Problem], authors: Mapping[tuple[str, str], str]) -> list[Problem]:
-    """Name a workload instead of its Pods, and each of its problems once."""
+def _by_workload(problems: Sequence[Problem], authors: Mapping[tuple[str, str], str]) -> list[Problem]:
+    """Attribute the problems of Pods to their workload, each once."""
     return list(dict.fromkeys(p._replace(what=authors.get((p.where, p.what), p.what)) for p in problems))
 
 
@@ -105,7 +105,7 @@ def _existing(found: Installation) -> Objects:
     return objects
 
 
-def _rehearse(
+def _dry_run(
     manifests: Sequence[Manifest],
     found: Installation,
     problems: list[Problem],
@@ -113,7 +113,7 @@ def _rehearse(
     *,
     in_lab: bool,
 ) -> None:
-    """Admit the objects one after the other. This finds what depends on the additions of admission."""
+    """Dry-run admission of the objects in order. This finds problems that only mutation causes."""
     objects, admit = _existing(found), LabAdmission(found)
     api_server = admit.complete(objects, api_service(str(NODE_ADDRESS))[0], None)
     objects.put(api_server)
@@ -136,7 +136,7 @@ def _rehearse(
 
 
 def _unsatisfied(objects: Objects, resource: res.Resource) -> Iterator[str]:
-    """Yield the references that may stay open, but are."""
+    """Yield a warning for each optional reference whose target is missing."""
     for reference, key in targets(resource):
         if reference.effect == "report" and reference.target in res.USER_KINDS and objects.at(key) is None:
             yield f"{reference.field}: there is no {key}, so {reference.reported}"

@@ -1,4 +1,4 @@
-"""Which packages of services run in one process of a lab: an address leads to one process only."""
+"""Assigns service packages to the processes of a lab. Only one process can serve a virtual address."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def of_packages(
 def share(
     packages: Mapping[str, Sequence[VirtualService]], own: Sequence[VirtualService]
 ) -> ServicePlacement:
-    """`packages`: the services of others, by package. `own`: the built-in ones that are enabled."""
+    """`packages`: the third-party services, by package. `own`: the built-in ones that are enabled."""
     groups: list[list[str]] = []
     for name in packages:
         offsets = _offsets(packages[name])

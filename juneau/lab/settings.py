@@ -18,7 +18,7 @@ from juneau.packetplane.types import PlaneSettings
 DEFAULT_LAB: Final = "lab"
 DEFAULT_BASE: Final = Path("/run/juneau")
 NODE_ADDRESS: Final = IPv4Address("203.0.113.1")
-"""From a range for documentation (RFC 5737), so that it is nobody else's."""
+"""From a documentation range (RFC 5737), so that it collides with no real address."""
 _LAB_NAME: Final = re.compile(r"[a-z0-9]([-a-z0-9]{0,30}[a-z0-9])?")
 _IFNAME_MAX: Final = 15
 _SOCKET_PATH_MAX: Final = 107
@@ -29,19 +29,19 @@ class LabSettings:
     name: str = DEFAULT_LAB
     """Two labs with different names can be up at once."""
     state_base: Path = DEFAULT_BASE
-    """Holds a folder per lab. In /run, because a reboot empties it as it removes the kernel objects."""
+    """Holds a directory per lab. In /run, because a reboot empties it as it removes the kernel objects."""
     plane: PlaneSettings = field(default_factory=PlaneSettings)
     stop_grace_s: float = 2.0
     """Seconds between SIGTERM and SIGKILL for the commands of Pods. Short, because a lab keeps no data."""
     down_timeout_s: float = 20.0
-    """Seconds that `lab down` waits for the lab to end by itself, before it kills the lab."""
+    """Seconds that `lab down` waits for the lab to exit by itself, before it kills the lab."""
     start_timeout_s: float = 120.0
     """Seconds that a lab waits for the next of its Pods to start, or to become ready."""
     tenancy: Tenancy = TRUSTING
     uplink: bool = False
-    """The node reaches what this machine reaches."""
+    """The node has egress through this machine's network."""
     extra_pod_cidrs: tuple[IPv4Network, ...] = ()
-    """Closed to NAT gateways and the proxy, as on a cluster. The lab's own Pods get no addresses there."""
+    """Blocked for NAT gateways and the proxy, as on a cluster. The lab's own Pods get no addresses there."""
 
     @property
     def state_dir(self) -> Path:

@@ -1,4 +1,4 @@
-"""Records on disk what a lab makes, before it is made, so that another process can remove it."""
+"""A lab's state directory. It records what a lab will create, so that another process can remove it."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ class LabRecord:
     services: list[str] = field(default_factory=list)
     """References of services beside the installed ones."""
     pid_started: int = 0
-    """Clock ticks since boot. Tells this process from a later one with the same pid."""
+    """Clock ticks since boot. Distinguishes this process from a later one with the same pid."""
 
     @property
     def alive(self) -> bool:
@@ -111,7 +111,7 @@ def started_at(pid: int) -> int:
 
 
 class StateDir:
-    """A lab's folder. The lab locks the file `lock` while it runs; `state.json` lists what to remove."""
+    """A lab's directory. The lab locks the file `lock` while it runs; `state.json` lists what to remove."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -125,14 +125,15 @@ class StateDir:
 
     @contextmanager
     def locked(self) -> Iterator[None]:
-        """Lock the lab. Raises Busy if another process has locked it.
+        """Lock the lab. Raises LabBusy if another process has locked it.
 
-        The names of kernel objects contain the lab's name but not its folder. The lock therefore covers the
-        name too, within this network namespace: otherwise we could remove a lab that uses another folder.
+        The names of kernel objects contain the lab's name but not its directory. The lock therefore covers
+        the name too, within this network namespace: otherwise we could remove a lab that uses another
+        directory.
         """
         with self._open_lock() as lock:
             _flock(lock)
-            if not self._is_current(lock):  # a lab that ended removed the folder after we opened the file
+            if not self._is_current(lock):  # a lab that exited removed the directory after we opened the file
                 raise LabBusy(lock.name)
             name = self._take_name()
             try:
@@ -143,7 +144,7 @@ class StateDir:
     def _take_name(self) -> int:
         """Lock the name until the returned file descriptor is closed.
 
-        Waits a moment, because a lab that ends releases its folder before its name.
+        Waits a moment, because an exiting lab releases its directory before its name.
         """
         deadline = time.monotonic() + _NAME_WAIT_S
         while True:
@@ -164,7 +165,7 @@ class StateDir:
             self.remove()
 
     def _open_lock(self, tries: int = _LOCK_TRIES) -> TextIO:
-        """Open the lock file. Tries again if a lab that ends removes the folder meanwhile."""
+        """Open the lock file. Tries again if an exiting lab removes the directory meanwhile."""
         try:
             private_directories.make(self.path, 0o755)
             # Whoever can read the file can lock it.
@@ -219,7 +220,7 @@ class StateDir:
 
     def _failed(self, verb: str, path: Path, error: OSError) -> LabError:
         cause = (error.strerror or str(error)).lower()
-        return LabError(f"{verb} {path}: {cause} (set JUNEAU_STATE_DIR to another folder)")
+        return LabError(f"{verb} {path}: {cause} (set JUNEAU_STATE_DIR to another directory)")
 
     def pod_folder(self, namespace: str, name: str) -> Path:
         return self.path / "pods" / namespace / name
@@ -227,7 +228,8 @@ class StateDir:
     def write_pod(
         self, record: PodRecord, resolv_conf: str, volumes: Sequence[str], *, is_secret: bool = False
     ) -> None:
-        """Make the Pod's folder. Call it before anything of the Pod exists in the kernel. Raises OSError."""
+        """Make the Pod's directory. Call it before anything of the Pod exists in the kernel. Raises
+        OSError."""
         folder = self.pod_folder(record.namespace, record.name)
         folder.mkdir(0o700 if is_secret else 0o777, parents=True, exist_ok=True)
         for volume in volumes:
@@ -236,7 +238,7 @@ class StateDir:
         _write(folder / "pod.json", record)
 
     def pods(self) -> list[PodRecord]:
-        """Return the Pods that exist on this machine, or are being made or removed."""
+        """Return the Pods that exist on this machine, or are being created or removed."""
         found = []
         for path in sorted(self.path.glob("pods/*/*/pod.json")):
             with suppress(FileNotFoundError, ValueError, TypeError):  # being written or removed
@@ -252,12 +254,12 @@ class StateDir:
                 entry.unlink(missing_ok=True)
 
     def remove(self) -> None:
-        """Remove the folder with the lock file. Call it while holding the lock."""
+        """Remove the directory with the lock file. Call it while holding the lock."""
         with suppress(OSError):
-            self.remove_contents()  # first: without the lock file, `lab down` takes the lab for ended
+            self.remove_contents()  # first: without the lock file, `lab down` assumes that the lab has exited
         shutil.rmtree(self.path, ignore_errors=True)
         if self.path.parent == DEFAULT_BASE:
-            with suppress(OSError):  # the folder of another lab is in it
+            with suppress(OSError):  # the directory of another lab is in it
                 self.path.parent.rmdir()
 
 

@@ -37,7 +37,7 @@ def down(settings: LabSettings, *, report: Report = silent) -> list[str]:
 
 
 def sweep(settings: LabSettings) -> list[str]:
-    """Remove everything that a lab of this name can have made. Returns what was there. Blocking."""
+    """Remove everything that a lab of this name can have created. Returns what was there. Blocking."""
     from juneau.packetplane.plane import cleanup
 
     pods, prefix = StateDir(settings.state_dir).pods(), netns_prefix(settings.name)
@@ -73,7 +73,7 @@ def sweep_crashed(settings: LabSettings) -> None:
 
 
 def _stop_daemon(state: StateDir, settings: LabSettings) -> int:
-    """Stop the running lab. Returns its pid; 0 if it ended before it had written its record."""
+    """Stop the running lab. Returns its pid; 0 if it exited before it had written its record."""
     signalled: set[int] = set()
     for number in (signal.SIGTERM, signal.SIGKILL):
         signalled.clear()
@@ -86,4 +86,4 @@ def _stop_daemon(state: StateDir, settings: LabSettings) -> int:
             time.sleep(0.02)
         if not state.busy:
             return max(signalled, default=0)
-    raise LabError(f"stop lab {settings.name!r}: it does not end (see {state.log})")
+    raise LabError(f"stop lab {settings.name!r}: it does not exit (see {state.log})")

@@ -1,4 +1,4 @@
-"""A service that runs the Python code that its clients send: whatever a service of others might do."""
+"""A service that runs the Python code that its clients send: whatever a third-party service might do."""
 
 import traceback
 

@@ -58,7 +58,7 @@ def pod(name: str, subnet: str, address: str = "", command: Sequence[str] = ()) 
 
 
 class LabCli:
-    """Runs `juneau` commands with a lab name and a state folder that no other test uses."""
+    """Runs `juneau` commands with a lab name and a state directory that no other test uses."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder

@@ -122,7 +122,7 @@ def test_a_pod_reads_from_the_api_server(lab: EndpointLab):
 
 
 def test_prometheus_scrapes_two_tenants_with_equal_addresses(lab: EndpointLab):
-    """It runs in the cluster's own network, which has no route to the Pods of a tenant."""
+    """It runs in the cluster network, which has no route to the Pods of a tenant."""
     listeners = {name: lab.listen(f"{name}-server") for name in TENANTS}
     with ExitStack() as stack:
         flows = {}

@@ -164,7 +164,7 @@ def sha256_of_received(link: socket) -> str:
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("name", ["blue", "plain"])
 def test_a_gigabyte_each_way(lab: EndpointLab, name: str):
-    """In a provider VPC, where the backend has the client's address, and in the cluster's own network."""
+    """In a provider VPC, where the backend has the client's address, and in the cluster network."""
     with (
         lab.listen(name) as backend,
         lab.connection("red", lab.address(name), backend) as flow,

@@ -158,7 +158,7 @@ async def test_controllers_continue_after_a_defect(objects: Objects, caplog: pyt
     await asyncio.wait_for(manager.settled(objects.store.latest), 20)
     running.cancel()
     assert [record.getMessage() for record in caplog.records] == [
-        "the controllers ended, and are started again"
+        "the controllers crashed, and are restarted"
     ]
 
 

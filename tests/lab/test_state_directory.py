@@ -18,7 +18,7 @@ from juneau.lab.state import LabBusy, LabError, LabRecord, PodRecord, StateDir, 
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
-    """A folder with a unique name, because the lock of a lab's name covers the whole machine."""
+    """A directory with a unique name, because the lock of a lab's name covers the whole machine."""
     return tmp_path / f"t{secrets.token_hex(6)}"
 
 
@@ -98,7 +98,7 @@ def test_the_lock_file_of_a_removed_folder_does_not_count(folder: Path, monkeypa
 
 @pytest.mark.root
 def test_the_lock_covers_the_name_in_every_folder(folder: Path, tmp_path: Path):
-    """The names of kernel objects contain the lab's name, but not its folder."""
+    """The names of kernel objects contain the lab's name, but not its directory."""
     other = StateDir(tmp_path / "elsewhere" / folder.name)
     with StateDir(folder).locked():
         with pytest.raises(LabBusy), other.locked():
@@ -122,7 +122,7 @@ def test_a_folder_that_other_users_can_change_is_refused(folder: Path, place: st
     shared = folder if place == "lab" else folder.parent
     os.chown(shared, user, user)
     shared.chmod(mode)
-    text = f"make {shared}: other users can change this folder \\(set JUNEAU_STATE_DIR to another folder"
+    text = f"make {shared}: other users can change this folder \\(set JUNEAU_STATE_DIR to another directory"
     with pytest.raises(LabError, match=text), StateDir(folder).locked():
         pass
     assert not (folder / "lock").exists()

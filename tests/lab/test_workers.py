@@ -1,4 +1,4 @@
-"""Services of others run in workers: what one does harms neither the node nor other services."""
+"""Third-party services run in workers: what one does harms neither the node nor other services."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What Kubernetes itself does, in small: admit its kinds, choose ClusterIPs and ports, find backends."""
+"""Emulates Kubernetes for Pods and Services: admission, ClusterIP allocation and EndpointSlices."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _KEPT = (
     Key("EndpointSlice", API, res.DEFAULT_NAMESPACE),
 )
 RUNTIME_FINALIZER = f"{res.GROUP}/lab"
-"""On each Pod, until its processes have ended and its network namespace is gone."""
+"""A finalizer on each Pod, until its processes have exited and its network namespace is gone."""
 
 
 class LabAdmission(Admission):
@@ -56,7 +56,7 @@ class LabAdmission(Admission):
             return super().__call__(objects, new, old, warnings)
         if refused := list(refusals(new)):
             raise ValueError("; ".join(map(str, refused)))
-        if isinstance(new, Workload):  # so that its author learns why its Pods would be refused
+        if isinstance(new, Workload):  # so that its author is told why its Pods would be refused
             super().__call__(objects, pod_of(new, numbers(new).start), None)
         return self.complete(objects, new, old, warnings)
 
@@ -172,7 +172,7 @@ def _slices(service: Service, pods: Sequence[Pod]) -> Iterator[EndpointSlice]:
 
 
 def _endpoint(pod: Pod, service: Service) -> res.Endpoint:
-    """A Pod that is being deleted stays listed to its end, so that its connections can end too."""
+    """A Pod that is being deleted stays listed as terminating, so that its connections can drain."""
     is_serving = pod.is_ready
     conditions = res.EndpointConditions(
         ready=service.spec.publish_not_ready_addresses or (is_serving and not pod.is_deleted),
@@ -189,7 +189,7 @@ def _endpoint(pod: Pod, service: Service) -> res.Endpoint:
 
 
 def _ports(service: Service, pod: Pod | None = None) -> Iterator[res.EndpointPort]:
-    """Yield the target ports, without those that have a name which no container of `pod` knows."""
+    """Yield the target ports, except named ones that no container of `pod` declares."""
     containers = pod.spec.containers if pod else ()
     named = {(port.name, port.protocol): port.container_port for c in containers for port in c.ports}
     for port in service.spec.ports:

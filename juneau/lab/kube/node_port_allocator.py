@@ -1,4 +1,4 @@
-"""Chooses and checks the node ports of Services, as Kubernetes' API server does."""
+"""Allocates and validates the node ports of Services, as Kubernetes' API server does."""
 
 from __future__ import annotations
 

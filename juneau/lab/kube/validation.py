@@ -1,4 +1,4 @@
-"""What Kubernetes refuses in its own kinds, and what a lab does differently from a cluster."""
+"""Kubernetes' validation of its built-in kinds, and warnings where a lab differs from a cluster."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _LONGEST_NAME: Final = 240
 
 
 def refusals(resource: Resource, *, in_lab: bool = True) -> Iterator[Refusal]:
-    """Yield what Kubernetes would refuse, and with `in_lab` what is too much for a lab."""
+    """Yield what Kubernetes would refuse, and with `in_lab` what exceeds a lab's limits."""
     try:
         yield from unsupported_fields.misspelt(resource)
         if isinstance(resource, Service):

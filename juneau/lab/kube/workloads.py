@@ -1,4 +1,4 @@
-"""Makes the Pods of Deployments, StatefulSets and Jobs. A changed template replaces all Pods at once."""
+"""Creates the Pods of Deployments, StatefulSets and Jobs. A changed template replaces all Pods at once."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from juneau.model.backoff import Backoff
 log = logging.getLogger(__name__)
 
 _REVISION: Final = "controller-revision-hash"
-"""The label of a Pod that tells from which template it was made."""
+"""The label of a Pod that identifies its template."""
 _LETTERS: Final = {"Deployment": "d", "StatefulSet": "", "Job": "j"}
 """Before the number in a Pod's name, because workloads of different kinds may have the same name."""
 _RETRY_S: Final = 1.0
@@ -68,7 +68,7 @@ def numbers(workload: Workload) -> range:
 
 
 class WorkloadController:
-    """Follows the store of a lab. The store itself deletes the Pods of a deleted workload."""
+    """Watches the store of a lab. The store itself deletes the Pods of a deleted workload."""
 
     def __init__(self, store: EmbeddedStore, configured: Callable[[str], Awaitable[None]]) -> None:
         """`configured` is called with the namespace in which a ConfigMap or Secret has changed."""
@@ -215,7 +215,7 @@ class WorkloadController:
         return now >= start
 
     async def _create(self, workload: Workload, pod: Pod) -> str:
-        """Return why the Pod cannot be made; "" if it is made, or will be when its predecessor is gone."""
+        """Return why the Pod cannot be created; "" if it was, or will be when its predecessor is gone."""
         found = self._store.objects.get(Pod, pod.name, pod.namespace)
         try:
             if (

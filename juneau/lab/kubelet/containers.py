@@ -42,7 +42,7 @@ class PodContainers:
         self.address = address
         self.plan = plan
         self.has_started = False
-        """The init containers have ended, and the commands of the others were started."""
+        """The init containers have exited, and the commands of the others were started."""
         self.restarts: Counter[str] = Counter()
         self.changed = asyncio.Event()
         """Set when one of these two changes, or `unready`."""
@@ -59,7 +59,7 @@ class PodContainers:
     async def run(self) -> int:
         """Run the init containers one after another, then all others. Return the highest exit status.
 
-        A container without a command never ends, but an init container does at once.
+        A container without a command never exits, but such an init container does at once.
         """
         try:
             for container in (each for each in self.plan.init_containers if each.argv):
@@ -95,7 +95,7 @@ class PodContainers:
         return "running" if process.returncode is None else f"exited {process.returncode}"
 
     async def _launch(self, container: ContainerPlan, *, is_sidecar: bool = False) -> asyncio.Task[int]:
-        """Start the container, and keep it in a task. For a sidecar, wait for its startup probe too."""
+        """Start the container in a task. For a sidecar, wait for its startup probe too."""
         await self._start(container)
         probed = asyncio.Event()
         self._tasks.append(asyncio.create_task(self._keep(container, probed.set)))
@@ -104,7 +104,7 @@ class PodContainers:
         return self._tasks[-1]
 
     async def _keep(self, container: ContainerPlan, on_started: Callable[[], None] = lambda: None) -> int:
-        """Run the container, again and again if its policy says so. Return its last exit status."""
+        """Run the container, and restart it according to its restartPolicy. Return its last exit status."""
         name, delay = container.name, 0.0
         if name not in self._processes:
             await self._start(container)
@@ -117,7 +117,7 @@ class PodContainers:
             with suppress(ProcessLookupError):  # its children would keep its ports
                 os.killpg(self._processes[name].pid, signal.SIGKILL)
             delay = _RESTARTS.after(delay, time.monotonic() - began)
-            text = "pod %s: container %s exited with %d: started again in %g s (see juneau lab logs --pod %s)"
+            text = "pod %s: container %s exited with %d: restart in %g s (see juneau lab logs --pod %s)"
             log.warning(text, self.plan.key, name, code, delay, self.plan.key)
             await asyncio.sleep(delay)
             self.restarts[name] += 1
@@ -125,13 +125,13 @@ class PodContainers:
             await self._start(container)
 
     async def _supervise(self, container: ContainerPlan, on_started: Callable[[], None]) -> int:
-        """Wait for the end of its process, and end it if its probes say so."""
+        """Wait until its process exits. Kill it if a startup or liveness probe fails."""
         process = self._processes[container.name]
 
         async def probe() -> None:
             attempt, report = partial(self._probe, container), partial(self._set_unready, container.name)
             why = await probes.watch(container, attempt, report, on_started)
-            log.warning("pod %s: container %s is ended: %s", self.plan.key, container.name, why)
+            log.warning("pod %s: container %s is killed: %s", self.plan.key, container.name, why)
             report(why)
             _signal([process], signal.SIGTERM)
             await asyncio.sleep(_PROBE_GRACE_S)
@@ -196,7 +196,7 @@ class PodContainers:
 
 
 async def stop(pods: Collection[PodContainers], *, grace_s: float) -> None:
-    """End every process inside these Pods, including children of the commands."""
+    """Terminate every process inside these Pods, including children of the commands."""
     running = [process for pod in pods for process in pod.running()]
     _signal(running, signal.SIGTERM)
     await asyncio.to_thread(namespaces.end_processes, partial(_processes, pods), grace_s=grace_s)

@@ -21,7 +21,7 @@ from juneau.node.linux import podinit
 _PERIOD_S, _TIMEOUT_S, _FAILURES = 10, 1, 3
 """Kubernetes' defaults."""
 _ENTER_S: Final = 2
-"""A command gets so much more time, because Python must start and enter the Pod before it."""
+"""Added to the timeout of an exec probe, because Python must start and enter the Pod before it."""
 _PAUSES: Final = Backoff(0.1, 1.0)
 """While a container starts, it is probed more often than its period says."""
 
@@ -32,7 +32,7 @@ Attempt: TypeAlias = Callable[[Probe, float], Awaitable[str]]
 async def watch(
     container: ContainerPlan, attempt: Attempt, report: Callable[[str], None], on_started: Callable[[], None]
 ) -> str:
-    """Probe a running container. Return why it must be ended; if there is no such probe, never.
+    """Probe a running container. Return why it must be killed; if there is no such probe, never.
 
     `report` gets why the container is not ready; "": it is. `on_started` is called after the startup probe.
     """

@@ -1,4 +1,4 @@
-"""Makes Pods real on this machine: what kubelet, the container runtime and the CNI plugin do on a node."""
+"""Runs Pods on this machine, in the roles of the kubelet, the container runtime and the CNI plugin."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ class PodRuntime(Controller[Pod]):
             await self._report(pod, "Pending", reason=_NOT_CONFIGURED, message=str(error))
 
     async def follow_configuration(self, namespace: str) -> None:
-        """A ConfigMap or Secret has changed: write the Pods' files, and let those try again that wait."""
+        """A ConfigMap or Secret has changed: write the Pods' files, and retry the Pods that wait for it."""
         for pod in self._stored.all(Pod):
             if pod.namespace != namespace or pod.is_deleted:
                 continue
@@ -82,7 +82,7 @@ class PodRuntime(Controller[Pod]):
             elif pod.spec.volumes:
                 with suppress(
                     InvalidReference, FileNotFoundError
-                ):  # the Pod keeps its files, or has just gone
+                ):  # the Pod keeps its files, or was just deleted
                     await self._write_files(pod, sandbox)
 
     async def _write_files(self, pod: Pod, sandbox: _Sandbox) -> None:
@@ -123,7 +123,7 @@ class PodRuntime(Controller[Pod]):
         await self.store.update(pod.without_finalizer(RUNTIME_FINALIZER))
 
     async def stop(self) -> None:
-        """End all commands; the namespaces stay."""
+        """Terminate all commands; the namespaces stay."""
         await self._stop(self._sandboxes.values())
 
     def states(self, uid: str) -> dict[str, str]:
@@ -243,7 +243,7 @@ class PodRuntime(Controller[Pod]):
             sandbox.running = asyncio.create_task(self._run(pod, sandbox), name=f"run {pod}")
 
     async def _run(self, pod: Pod, sandbox: _Sandbox) -> None:
-        """Run the containers to their end. Then another Pod may get the address."""
+        """Run the containers until they exit. Then the Pod's address is released."""
         try:
             code = await self._run_containers(pod, sandbox)
         except Exception:
@@ -254,7 +254,7 @@ class PodRuntime(Controller[Pod]):
         await self._report(pod, "Failed" if code else "Succeeded")
 
     async def _run_containers(self, pod: Pod, sandbox: _Sandbox) -> int:
-        """Run them, and keep the Pod's status true meanwhile. Return an exit status."""
+        """Run them, and keep the Pod's status up to date meanwhile. Return an exit status."""
         containers = sandbox.containers
 
         async def report() -> None:
@@ -326,7 +326,7 @@ class _Sandbox:
         """What is in its volumes now."""
         self.running: asyncio.Task[None] | None = None
         self.has_ended = False
-        """All containers have ended, and none is started again."""
+        """All containers have exited, and none is restarted."""
 
 
 def _endpoint(pod: Pod, interface: NetworkInterface, plan: PodPlan) -> NetworkEndpoint:

@@ -1,4 +1,4 @@
-"""The folders of a Pod's volumes. Everything here blocks: call it in a thread."""
+"""The directories of a Pod's volumes. Everything here blocks: call it in a thread."""
 
 from __future__ import annotations
 
@@ -21,7 +21,8 @@ def make(plan: PodPlan, folder: Path, claims: Path) -> None:
 
 
 def write(folder: Path, plan: PodPlan, old: Mapping[str, Mapping[str, VolumeFile]]) -> None:
-    """Replace the `old` files of volumes by those of `plan`. A reader sees each one whole. Raises OSError."""
+    """Replace the `old` files of volumes by those of `plan`. Each file is replaced atomically. Raises
+    OSError."""
     if plan.has_secrets:
         folder.chmod(0o700)
     for volume in plan.files.keys() | old.keys():

@@ -1,4 +1,4 @@
-"""Network namespaces with names, as `ip netns` makes them, and the processes inside.
+"""Named network namespaces, as `ip netns` creates them, and the processes inside.
 
 Everything here blocks: call it in a thread, never on the event loop.
 """
@@ -27,7 +27,7 @@ def path(name: str) -> Path:
 
 
 def create(name: str) -> None:
-    """Make a namespace and keep it by a bind mount. Raises FileExistsError if the name is in use."""
+    """Create a namespace and pin it with a bind mount. Raises FileExistsError if the name is in use."""
     target = path(name)
     FOLDER.mkdir(mode=0o755, parents=True, exist_ok=True)
     with _locked_folder():
@@ -52,8 +52,8 @@ def remove(name: str) -> bool:
 
 
 def release_folder() -> None:
-    """Undo the mount that `create` made, if no namespace is left in the folder."""
-    with suppress(OSError), _locked_folder():  # the folder does not exist or is not a mount point
+    """Undo the mount that `create` made, if no namespace is left in the directory."""
+    with suppress(OSError), _locked_folder():  # the directory does not exist or is not a mount point
         if not any(FOLDER.iterdir()):
             podinit.umount(str(FOLDER))
 
@@ -81,7 +81,7 @@ def processes(names: Iterable[str], has_mark: Callable[[str], bool] = lambda _: 
 
 def _mark_of(pid: int) -> str:
     """Return the Pod that the environment of a process names; "": none."""
-    with suppress(OSError):  # the process has ended
+    with suppress(OSError):  # the process has exited
         for variable in Path(f"/proc/{pid}/environ").read_bytes().split(b"\0"):
             name, _, value = variable.partition(b"=")
             if name == POD_VARIABLE.encode():
@@ -129,7 +129,7 @@ def _bind_new(target: Path) -> None:
 
 @contextmanager
 def _locked_folder() -> Iterator[None]:
-    """Keep other labs, and `ip netns add`, from mounting or unmounting the folder meanwhile."""
+    """Keep other labs, and `ip netns add`, from mounting or unmounting the directory meanwhile."""
     folder = os.open(FOLDER, os.O_RDONLY)
     try:
         fcntl.flock(folder, fcntl.LOCK_EX)
@@ -139,7 +139,8 @@ def _locked_folder() -> Iterator[None]:
 
 
 def _share_folder() -> None:
-    """Make the folder a shared mount, as `ip netns add` does: an unmount must reach all mount namespaces."""
+    """Make the directory a shared mount, as `ip netns add` does: an unmount must reach all mount
+    namespaces."""
     try:
         podinit.mount("", str(FOLDER), "none", _MS_SHARED | podinit.MS_REC)
     except OSError:  # not a mount point yet

@@ -1,4 +1,4 @@
-"""The network of a lab's node: what the kernel of a machine in a cluster has.
+"""The host network of a lab's node: its address, and the bridge of the cluster network.
 
 It is a network namespace of its own, so that the routes, settings and rules of this machine stay as they are.
 Pods of Subnet `default` are behind its bridge, as with an ordinary CNI plugin. Pods with `hostNetwork` run

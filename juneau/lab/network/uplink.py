@@ -1,4 +1,4 @@
-"""Connects the node of a lab to what this machine reaches, if the user asks for it.
+"""`--uplink`: egress from a lab's node through this machine's network.
 
 slirp4netns turns the node's packets into calls of ordinary sockets. So the machine needs no forwarding, and
 its routes and rules stay as they are.
@@ -26,13 +26,13 @@ IFNAME: Final = "uplink0"
 _PROGRAM: Final = "slirp4netns"
 _OPTIONS: Final = (
     *("--configure", "--mtu=1500", "--enable-seccomp"),
-    "--cidr=192.0.0.0/24",  # no server has such an address (RFC 6890), and no gateway leads there
+    "--cidr=192.0.0.0/24",  # no server has such an address (RFC 6890), and no NAT gateway forwards to it
     *("--disable-host-loopback", "--disable-dns"),
 )
 """Not `--enable-sandbox`: its unmounts propagate, and remove all named network namespaces of the machine."""
 _START_S: Final = 60.0
 _CLOSED: Final = Refusal(
-    "it leads nowhere, because a lab is closed", "lab up --uplink connects it to what this machine reaches"
+    "it has no egress, because the lab has no uplink", "lab up --uplink connects it to this machine's network"
 )
 
 
@@ -43,7 +43,7 @@ def unconnected(manifests: Sequence[Manifest]) -> Iterator[str]:
 
 
 class NoUplinkAdmission(LabAdmission):
-    """Also warns of the gateways that come later."""
+    """Also warns about NATGateways that are created in the running lab."""
 
     def complete(
         self, objects: Objects, new: Resource, old: Resource | None, warnings: Warnings = None
@@ -54,7 +54,7 @@ class NoUplinkAdmission(LabAdmission):
 
 
 class Uplink:
-    """Its process ends with this one. The methods block."""
+    """The slirp4netns process, which exits with this one. The methods block."""
 
     def __init__(self) -> None:
         self._process: subprocess.Popen[bytes] | None = None
@@ -74,7 +74,7 @@ class Uplink:
                     stdout=subprocess.DEVNULL,
                     stderr=printed,
                     pass_fds=[writer],
-                    start_new_session=True,  # Ctrl-C is for the lab, whose Pods may still say goodbye
+                    start_new_session=True,  # Ctrl-C is for the lab, whose Pods may still close their connections
                 )
             except OSError as error:
                 raise LabError(f"connect the uplink: run {program}: {error}") from error

@@ -1,4 +1,4 @@
-"""What a Pod takes from ConfigMaps, Secrets, Services and its own fields: variables and files. Pure."""
+"""A Pod's environment and volume files, from ConfigMaps, Secrets, Services and the downward API. Pure."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def expand(text: str, variables: Mapping[str, str]) -> str:
 
 
 class PodConfiguration:
-    """All methods raise Invalid."""
+    """All methods raise InvalidReference."""
 
     def __init__(self, pod: Pod, spec: LabPodSpec, objects: Objects, address: str) -> None:
         """`address`: of the Pod."""
@@ -99,7 +99,7 @@ class PodConfiguration:
         return {os.path.normpath(path): file for path, file in found.items()}
 
     def _service_links(self) -> Iterator[tuple[str, str]]:
-        """Not for the API server: its clients would take the lab for a cluster, with TLS and tokens."""
+        """Not for the API server: its clients would assume a real cluster, with TLS and tokens."""
         for service in self._objects.all(Service):
             is_near = service.namespace == self._pod.namespace and service.name != "kubernetes"
             if is_near and service.has_cluster_ip and service.spec.ports:

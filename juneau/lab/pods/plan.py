@@ -41,7 +41,7 @@ class ContainerPlan:
     shown: str = ""
     """The command for the log: its variables are not replaced, because they may be secret."""
     restart: str = "Never"
-    """Always | OnFailure | Never. An init container with Always runs beside the others."""
+    """Always | OnFailure | Never. An init container with Always is a sidecar."""
     startup: Probe | None = None
     readiness: Probe | None = None
     liveness: Probe | None = None
@@ -84,7 +84,7 @@ def make_plan(
 ) -> PodPlan:
     """Plan a Pod of the lab named `lab`. `cluster_dns`: the DNS server of ordinary Pods.
 
-    `objects`: with the ConfigMaps, Secrets and Services; `address`: the Pod's. Raises Invalid.
+    `objects`: with the ConfigMaps, Secrets and Services; `address`: the Pod's. Raises InvalidReference.
     """
     spec = LabPodSpec.of(pod.spec)
     configuration = PodConfiguration(pod, spec, objects or Objects(), address)

@@ -14,7 +14,7 @@ from juneau.control.api.resources import core, workloads
 from juneau.lab.pods import pod_spec
 
 
-class _Others(NamedTuple):
+class _UnmodelledFields(NamedTuple):
     """The fields that Kubernetes has beside those of our model, separated by spaces."""
 
     harmless: str = ""
@@ -23,28 +23,28 @@ class _Others(NamedTuple):
 
 
 _REPLICAS: Final = "revisionHistoryLimit progressDeadlineSeconds"
-_OTHERS: Final[dict[type[BaseModel], _Others]] = {
-    res.ObjectMeta: _Others("generateName managedFields selfLink deletionGracePeriodSeconds"),
-    res.Namespace: _Others("spec"),
-    res.ConfigMap: _Others("immutable"),
-    res.Secret: _Others("immutable"),
-    core.ServiceSpec: _Others(
+_OTHERS: Final[dict[type[BaseModel], _UnmodelledFields]] = {
+    res.ObjectMeta: _UnmodelledFields("generateName managedFields selfLink deletionGracePeriodSeconds"),
+    res.Namespace: _UnmodelledFields("spec"),
+    res.ConfigMap: _UnmodelledFields("immutable"),
+    res.Secret: _UnmodelledFields("immutable"),
+    core.ServiceSpec: _UnmodelledFields(
         "clusterIPs ipFamilies ipFamilyPolicy healthCheckNodePort loadBalancerIP loadBalancerClass"
         " trafficDistribution"
     ),
-    core.ContainerPort: _Others(ignored="hostPort hostIP"),
-    workloads.TemplateMeta: _Others("name namespace generateName creationTimestamp", "finalizers"),
-    workloads.ClaimTemplate: _Others("apiVersion kind spec status"),
-    workloads.ReplicasSpec: _Others(f"{_REPLICAS} strategy", "minReadySeconds paused"),
-    workloads.StatefulSetSpec: _Others(
+    core.ContainerPort: _UnmodelledFields(ignored="hostPort hostIP"),
+    workloads.TemplateMeta: _UnmodelledFields("name namespace generateName creationTimestamp", "finalizers"),
+    workloads.ClaimTemplate: _UnmodelledFields("apiVersion kind spec status"),
+    workloads.ReplicasSpec: _UnmodelledFields(f"{_REPLICAS} strategy", "minReadySeconds paused"),
+    workloads.StatefulSetSpec: _UnmodelledFields(
         f"{_REPLICAS} updateStrategy persistentVolumeClaimRetentionPolicy", "minReadySeconds"
     ),
-    workloads.JobSpec: _Others(
+    workloads.JobSpec: _UnmodelledFields(
         "selector manualSelector podReplacementPolicy ttlSecondsAfterFinished",
         "activeDeadlineSeconds completionMode podFailurePolicy successPolicy backoffLimitPerIndex"
         " maxFailedIndexes managedBy scheduling",
     ),
-    pod_spec.LabPodSpec: _Others(
+    pod_spec.LabPodSpec: _UnmodelledFields(
         "nodeName tolerations schedulerName priority priorityClassName preemptionPolicy imagePullSecrets os"
         " overhead",
         "activeDeadlineSeconds affinity automountServiceAccountToken ephemeralContainers evictionResponders"
@@ -53,24 +53,24 @@ _OTHERS: Final[dict[type[BaseModel], _Others]] = {
         " serviceAccountName setHostnameAsFQDN shareProcessNamespace terminationGracePeriodSeconds"
         " topologySpreadConstraints workloadRef",
     ),
-    pod_spec.Container: _Others(
+    pod_spec.Container: _UnmodelledFields(
         "imagePullPolicy terminationMessagePath terminationMessagePolicy resizePolicy",
         "lifecycle restartPolicyRules securityContext stdin stdinOnce tty volumeDevices",
     ),
-    pod_spec.Volume: _Others(  # `rules.limits` has a warning of its own for them
+    pod_spec.Volume: _UnmodelledFields(  # `rules.limits` has a warning of its own for them
         "awsElasticBlockStore azureDisk azureFile cephfs cinder csi ephemeral fc flexVolume flocker"
         " gcePersistentDisk gitRepo glusterfs hostPath image iscsi nfs photonPersistentDisk portworxVolume"
         " quobyte rbd scaleIO storageos vsphereVolume"
     ),
-    pod_spec.LabVolumeMount: _Others(ignored="mountPropagation recursiveReadOnly bindMountOptions"),
-    pod_spec.Probe: _Others(ignored="grpc terminationGracePeriodSeconds"),
-    pod_spec.HttpGetAction: _Others(ignored="protocol"),
-    pod_spec.ObjectFieldSelector: _Others("apiVersion"),
-    pod_spec.EnvVarSource: _Others(ignored="fileKeyRef"),
-    pod_spec.KeysVolumeSource: _Others(ignored="defaultUser"),
-    pod_spec.DownwardApiVolumeSource: _Others(ignored="defaultUser"),
-    pod_spec.ProjectedVolumeSource: _Others(ignored="defaultUser"),
-    pod_spec.EmptyDir: _Others("medium", "sizeLimit mode"),
+    pod_spec.LabVolumeMount: _UnmodelledFields(ignored="mountPropagation recursiveReadOnly bindMountOptions"),
+    pod_spec.Probe: _UnmodelledFields(ignored="grpc terminationGracePeriodSeconds"),
+    pod_spec.HttpGetAction: _UnmodelledFields(ignored="protocol"),
+    pod_spec.ObjectFieldSelector: _UnmodelledFields("apiVersion"),
+    pod_spec.EnvVarSource: _UnmodelledFields(ignored="fileKeyRef"),
+    pod_spec.KeysVolumeSource: _UnmodelledFields(ignored="defaultUser"),
+    pod_spec.DownwardApiVolumeSource: _UnmodelledFields(ignored="defaultUser"),
+    pod_spec.ProjectedVolumeSource: _UnmodelledFields(ignored="defaultUser"),
+    pod_spec.EmptyDir: _UnmodelledFields("medium", "sizeLimit mode"),
 }
 _DEFAULTS: Final = {
     "terminationGracePeriodSeconds": 30,
@@ -88,7 +88,7 @@ def misspelt(resource: res.Resource) -> Iterator[Refusal]:
     """Yield unknown fields that resemble known ones. Raises ValidationError."""
     for path, model, name, _ in _extras(resource):
         known = [field.alias or own for own, field in model.model_fields.items()]
-        known += " ".join(_OTHERS.get(model, _Others())).split()
+        known += " ".join(_OTHERS.get(model, _UnmodelledFields())).split()
         if name not in known and (close := difflib.get_close_matches(name, known, 1, _SIMILAR)):
             yield Refusal(f"{path}{name}: unknown field", f"did you mean {close[0]}?")
 
@@ -97,7 +97,7 @@ def ignored(resource: res.Resource) -> Iterator[str]:
     """Yield the paths of the fields that would have an effect on a cluster. Raises ValidationError."""
     for path, model, name, value in _extras(resource):
         is_default = value == _DEFAULTS[name] if name in _DEFAULTS else not value
-        if not is_default and name not in _OTHERS.get(model, _Others()).harmless.split():
+        if not is_default and name not in _OTHERS.get(model, _UnmodelledFields()).harmless.split():
             yield f"{path}{name}"
 
 
