@@ -25,7 +25,7 @@ from juneau.control.controllers.base import Controller
 from juneau.control.store.interface import AlreadyExists, Store
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 
-_FIRST: Final = (
+_FIRST: Final[tuple[type[Resource], ...]] = (
     res.AllocationPool,
     res.AllocationClaim,
     res.Vpc,
@@ -36,7 +36,7 @@ _FIRST: Final = (
     res.TransitGateway,
     res.TransitGatewayAttachment,
 )
-_LAST: Final = (res.Node, res.ServiceNATAttachment)
+_LAST: Final[tuple[type[Resource], ...]] = (res.Node, res.ServiceNATAttachment)
 
 CONTROLLERS: Final[tuple[type[Controller[Any]], ...]] = tuple(
     resolve_name(kind.registration.controller)

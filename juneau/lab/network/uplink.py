@@ -74,7 +74,7 @@ class Uplink:
                     stdout=subprocess.DEVNULL,
                     stderr=printed,
                     pass_fds=[writer],
-                    start_new_session=True,  # Ctrl-C is for the lab, whose Pods may still close their connections
+                    start_new_session=True,  # survives Ctrl-C, so that Pods can close their connections
                 )
             except OSError as error:
                 raise LabError(f"connect the uplink: run {program}: {error}") from error

@@ -25,7 +25,7 @@ class Reference(NamedTuple):
     reported: str
 
 
-_FIRST: Final = (
+_FIRST: Final[tuple[type[Resource], ...]] = (
     res.Subnet,
     res.RouteTable,
     res.VpcEndpoint,
