@@ -17,6 +17,7 @@ Expected: TypeAlias = Any
 """Value, range, set or frozenset of values, predicate, or ANY."""
 
 ANY: Final = object()
+_IPV6_FIELDS: Final = ("flow_label", "headers")
 
 
 def agrees(expected: Expected, got: object) -> bool:
@@ -42,11 +43,12 @@ class Layer:
         header = packet.ip if self.name == "ip" else getattr(packet, self.name)
         if header is None:
             return [f"{self.name}: expected, but the packet has none"]
-        found = [
-            f"{self.name}.{name}: expected {_show(name, expected)}, got {_show(name, getattr(header, name))}"
-            for name, expected in self.fields.items()
-            if not agrees(expected, getattr(header, name))
-        ]
+        found = []
+        for name, expected in self.fields.items():
+            if isinstance(header, packets.Ipv4) and name in _IPV6_FIELDS:
+                found.append(f"ip.{name}: expected, but the packet is IPv4")
+            elif not agrees(expected, got := getattr(header, name)):
+                found.append(f"{self.name}.{name}: expected {_show(name, expected)}, got {_show(name, got)}")
         if not packet.ip.checksum_ok:
             found.append("ip.checksum: wrong")
         if not packet.l4_checksum_ok:
@@ -72,7 +74,10 @@ class Layer:
 
 
 def ip(*inner: Layer, src: Expected = ANY, dst: Expected = ANY, **fields: Expected) -> Layer:
-    """Match an IPv4 header. `src`, `dst`: dotted quads or integers; for other fields see `packets.Ipv4`."""
+    """Match an IP header of either family, or of one with `version=4` or `version=6`.
+
+    `src`, `dst`: text or integers. For other fields see `packets.Ipv4` and `packets.Ipv6`.
+    """
     ends = {"src": _address(src), "dst": _address(dst)}
     return Layer("ip", {name: value for name, value in (ends | fields).items() if value is not ANY}, inner)
 
@@ -89,6 +94,7 @@ def udp(**fields: Expected) -> Layer:
 
 
 def icmp(**fields: Expected) -> Layer:
+    """Match an ICMP or ICMPv6 header. `type` and `code` are those on the wire."""
     return Layer("icmp", fields)
 
 

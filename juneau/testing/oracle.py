@@ -2,33 +2,50 @@
 
 from __future__ import annotations
 
+import importlib
 from typing import Any
 
 from juneau.netstack.types import TxPacket
 from juneau.testing.packets import to_wire
 
 
-def _inet() -> Any:
+def _layers(name: str) -> Any:
     try:
-        from scapy.layers import inet
+        return importlib.import_module(f"scapy.layers.{name}")
     except ImportError as missing:
         raise ImportError("scapy is not installed (pip install scapy)") from missing
-    return inet
 
 
 def dissect(packet: bytes) -> Any:
-    """Return scapy's IP layer for the raw bytes."""
-    return _inet().IP(packet)
+    """Return scapy's IP or IPv6 layer for the raw bytes."""
+    is_ipv6 = bool(packet) and packet[0] >> 4 == 6
+    return _layers("inet6").IPv6(packet) if is_ipv6 else _layers("inet").IP(packet)
 
 
 def rebuilt(packet: bytes) -> bytes:
     """Return the packet with lengths and checksums recomputed by scapy: unchanged if they were right."""
-    inet = _inet()
-    seen = inet.IP(packet)
+    inet, seen = _layers("inet"), dissect(packet)
+    if seen.version == 6:
+        return _rebuilt_ipv6(seen)
     del seen.len, seen.chksum
     for layer in (inet.TCP, inet.UDP, inet.ICMP):
         if layer in seen:
             del seen[layer].chksum
+    return bytes(seen)
+
+
+def _rebuilt_ipv6(seen: Any) -> bytes:
+    inet, inet6 = _layers("inet"), _layers("inet6")
+    del seen.plen
+    layer = seen.payload
+    while isinstance(layer, inet6._IPv6ExtHdr):
+        if isinstance(layer, inet6.IPv6ExtHdrFragment) and (layer.m or layer.offset):
+            return bytes(seen)  # the checksum covers the other fragments too
+        layer = layer.payload
+    if isinstance(layer, inet.TCP | inet.UDP):
+        del layer.chksum
+    elif isinstance(layer, inet6._ICMPv6):
+        del layer.cksum
     return bytes(seen)
 
 

@@ -1,20 +1,29 @@
-"""Build and decode raw IPv4 packets; arguments are named as in the RFCs.
+"""Build and decode raw IPv4 and IPv6 packets; arguments are named as in the RFCs.
 
 This module does not use juneau.netstack.wire, so that tests can check one against the other. Lengths and
-checksums are computed unless the caller passes them. Addresses are dotted quads or integers.
+checksums are computed unless the caller passes them. Addresses are text, or integers as `parse_ip` returns
+them. `tcp`, `udp`, `icmp` and `echo` build an IPv6 packet if `src` and `dst` are IPv6 addresses.
 """
 
 from __future__ import annotations
 
 import struct
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Final, NamedTuple, TypeAlias
+from typing import ClassVar, Final, NamedTuple, TypeAlias
 
-from juneau.netstack.types import Buffer, TxPacket, parse_ip
+from juneau.netstack.types import Buffer, TxPacket, format_ip, is_ipv6, pack_ip, parse_ip, unpack_ip
 
 ICMP: Final = 1
 TCP: Final = 6
 UDP: Final = 17
+ICMPV6: Final = 58
+
+HOP_BY_HOP: Final = 0
+ROUTING: Final = 43
+FRAGMENT: Final = 44
+NO_NEXT_HEADER: Final = 59
+DESTINATION_OPTIONS: Final = 60
 
 FLAG_LETTERS: Final = "FSRPAUEC"
 """From bit 0: FIN SYN RST PSH ACK URG ECE CWR (RFC 9293 3.1, RFC 3168)."""
@@ -53,7 +62,24 @@ def internet_checksum(data: bytes) -> int:
 
 
 def pseudo_header(src: Address, dst: Address, proto: int, length: int) -> bytes:
+    if _version(src, dst) == 6:  # RFC 8200 8.1
+        return pack_ip(address(src)) + pack_ip(address(dst)) + struct.pack("!II", length, proto)
     return struct.pack("!IIBBH", address(src), address(dst), 0, proto, length)
+
+
+def _version(src: Address, dst: Address) -> int:
+    """Return 4 or 6. Raises ValueError if the addresses are of different families."""
+    src, dst = address(src), address(dst)
+    if is_ipv6(src) != is_ipv6(dst):
+        raise ValueError(f"packet from {format_ip(src)} to {format_ip(dst)}: pass src and dst of one family")
+    return 6 if is_ipv6(src) else 4
+
+
+def destination(packet: bytes) -> int:
+    """Return the destination address of a packet of either family, without checking the packet."""
+    if len(packet) >= 40 and packet[0] >> 4 == 6:
+        return unpack_ip(packet[24:40])
+    return int.from_bytes(packet[16:20], "big")
 
 
 # --- IPv4 ---
@@ -89,21 +115,115 @@ def ipv4(
     return struct.pack("!BBHHHBBHII", *fields, value, *ends) + options + payload
 
 
-def fragments(packet: bytes, size: int) -> list[bytes]:
-    """Cut an IPv4 packet without options into fragments of `size` payload bytes (a multiple of 8)."""
-    ip, payload = Ipv4.decode(packet), packet[20:]
+# --- IPv6 ---
+
+
+class ExtensionHeader(NamedTuple):
+    """An IPv6 extension header of type `kind`. `data` follows its fields Next Header and Hdr Ext Len."""
+
+    kind: int
+    data: bytes
+    length: int | None = None
+    """Hdr Ext Len as on the wire: units of 8 bytes, without the first."""
+
+
+def hop_by_hop(options: bytes = b"") -> ExtensionHeader:
+    """`options`: type, length and value of each. Padding is added."""
+    return ExtensionHeader(HOP_BY_HOP, _padded(options))
+
+
+def destination_options(options: bytes = b"") -> ExtensionHeader:
+    """`options`: type, length and value of each. Padding is added."""
+    return ExtensionHeader(DESTINATION_OPTIONS, _padded(options))
+
+
+def routing(data: bytes = b"", *, type: int = 253, segments_left: int = 0) -> ExtensionHeader:
+    """The default type is one for experiments (RFC 4727)."""
+    return ExtensionHeader(ROUTING, bytes((type, segments_left)) + data + bytes((4 - len(data)) % 8))
+
+
+def fragment_header(*, frag_offset: int = 0, mf: bool = False, ident: int = 1) -> ExtensionHeader:
+    """`frag_offset` is in bytes, a multiple of 8."""
+    return ExtensionHeader(FRAGMENT, struct.pack("!HI", frag_offset & ~7 | mf, ident))
+
+
+def _padded(options: bytes) -> bytes:
+    """Append the option Pad1 or PadN (RFC 8200 4.2)."""
+    size = (6 - len(options)) % 8
+    return options + (bytes(size) if size < 2 else bytes((1, size - 2)) + bytes(size - 2))
+
+
+def ipv6(
+    payload: bytes = b"",
+    *,
+    src: Address = "2001:db8::2",
+    dst: Address = "2001:db8::1",
+    proto: int = TCP,
+    ttl: int = 64,
+    tos: int = 0,
+    flow_label: int = 0,
+    headers: Sequence[ExtensionHeader] = (),
+    version: int = 6,
+    payload_length: int | None = None,
+) -> bytes:
+    """Build an IPv6 packet. `proto`: the type of `payload`; `ttl`: Hop Limit; `tos`: Traffic Class."""
+    if _version(src, dst) != 6:
+        raise ValueError(f"ipv6 packet to {format_ip(address(dst))}: pass IPv6 addresses")
+    for kind, data, words in reversed(headers):
+        payload = bytes((proto, len(data) // 8 if words is None else words)) + data + payload
+        proto = kind
+    length = len(payload) if payload_length is None else payload_length
+    head = struct.pack("!IHBB", version << 28 | tos << 20 | flow_label, length, proto, ttl)
+    return head + pack_ip(address(src)) + pack_ip(address(dst)) + payload
+
+
+def with_headers(packet: bytes, *headers: ExtensionHeader) -> bytes:
+    """Insert extension headers after the fixed header of an IPv6 packet."""
+    return _with_payload(packet, packet[40:], headers)
+
+
+def _with_payload(packet: bytes, payload: bytes, headers: Sequence[ExtensionHeader]) -> bytes:
+    """Build a packet with the fixed header of `packet`, whose own extension headers may be malformed."""
+    ip = Ipv6.decode(packet[:4] + bytes((0, 0, NO_NEXT_HEADER)) + packet[7:40])
+    return ipv6(
+        payload, src=ip.src, dst=ip.dst, proto=packet[6], ttl=ip.ttl, tos=ip.tos, flow_label=ip.flow_label,
+        headers=headers,
+    )  # fmt: skip
+
+
+# --- both families ---
+
+
+def _ip(payload: bytes, *, src: Address, dst: Address, proto: int, ttl: int, tos: int) -> bytes:
+    build = ipv6 if _version(src, dst) == 6 else ipv4
+    return build(payload, src=src, dst=dst, proto=proto, ttl=ttl, tos=tos)
+
+
+def fragmentable(packet: bytes) -> bytes:
+    """Return all that follows the fixed header of an IPv6 packet, or of an IPv4 packet without options."""
+    return packet[40 if packet[0] >> 4 == 6 else 20 :]
+
+
+def fragment(packet: bytes, start: int, data: bytes, *, mf: bool, ident: int | None = None) -> bytes:
+    """Build a fragment of `packet` with `data` at the offset `start`, a multiple of 8.
+
+    By default, `ident` is that of an IPv4 packet, and 1 for IPv6.
+    """
+    if packet[0] >> 4 == 6:
+        header = fragment_header(frag_offset=start, mf=mf, ident=1 if ident is None else ident)
+        return _with_payload(packet, data, [header])
+    ip = Ipv4.decode(packet)
+    return ipv4(
+        data, src=ip.src, dst=ip.dst, proto=ip.proto, ttl=ip.ttl, ident=ip.ident if ident is None else ident,
+        df=False, mf=mf, frag_offset=start,
+    )  # fmt: skip
+
+
+def fragments(packet: bytes, size: int, *, ident: int | None = None) -> list[bytes]:
+    """Cut `fragmentable(packet)` into fragments of `size` bytes (a multiple of 8)."""
+    payload = fragmentable(packet)
     return [
-        ipv4(
-            payload[start : start + size],
-            src=ip.src,
-            dst=ip.dst,
-            proto=ip.proto,
-            ttl=ip.ttl,
-            ident=ip.ident,
-            df=False,
-            mf=start + size < len(payload),
-            frag_offset=start,
-        )
+        fragment(packet, start, payload[start : start + size], mf=start + size < len(payload), ident=ident)
         for start in range(0, len(payload), size)
     ]
 
@@ -152,12 +272,12 @@ def tcp(
     ttl: int = 64,
     tos: int = 0,
 ) -> bytes:
-    """Build an IPv4 packet with a TCP segment. `data_offset` is in 32-bit words, as on the wire."""
+    """Build an IP packet with a TCP segment. `data_offset` is in 32-bit words, as on the wire."""
     segment_bytes = tcp_segment(
         payload, src=src, dst=dst, sport=sport, dport=dport, seq=seq, ack=ack, flags=flags, wnd=wnd,
         urg=urg, options=options, data_offset=data_offset, checksum=checksum,
     )  # fmt: skip
-    return ipv4(segment_bytes, src=src, dst=dst, proto=TCP, ttl=ttl, tos=tos)
+    return _ip(segment_bytes, src=src, dst=dst, proto=TCP, ttl=ttl, tos=tos)
 
 
 def tcp_segment(
@@ -202,13 +322,13 @@ def udp(
     ttl: int = 64,
     tos: int = 0,
 ) -> bytes:
-    """Build an IPv4 packet with a UDP datagram. `checksum=0` means no checksum (RFC 768)."""
+    """Build an IP packet with a UDP datagram. `checksum=0` means no checksum, which only IPv4 allows."""
     size = 8 + len(payload) if length is None else length
     start = struct.pack("!HHH", sport, dport, size)
     if checksum is None:
         pseudo = pseudo_header(src, dst, UDP, 8 + len(payload))
         checksum = internet_checksum(pseudo + start + b"\0\0" + payload) or 0xFFFF
-    return ipv4(start + struct.pack("!H", checksum) + payload, src=src, dst=dst, proto=UDP, ttl=ttl, tos=tos)
+    return _ip(start + struct.pack("!H", checksum) + payload, src=src, dst=dst, proto=UDP, ttl=ttl, tos=tos)
 
 
 def icmp(
@@ -223,16 +343,22 @@ def icmp(
     ttl: int = 64,
     tos: int = 0,
 ) -> bytes:
-    """Build an IPv4 packet with an ICMP message. `rest` is the second 32-bit word of the ICMP header."""
+    """Build an IP packet with an ICMP or ICMPv6 message. `rest` is the second 32-bit word of its header.
+
+    `type` and `code` are not translated: for IPv6, pass those of RFC 4443.
+    """
+    proto = ICMPV6 if _version(src, dst) == 6 else ICMP
     body = struct.pack("!I", rest) + payload
     if checksum is None:
-        checksum = internet_checksum(bytes((type, code, 0, 0)) + body)
+        pseudo = pseudo_header(src, dst, proto, 4 + len(body)) if proto == ICMPV6 else b""
+        checksum = internet_checksum(pseudo + bytes((type, code, 0, 0)) + body)
     message = struct.pack("!BBH", type, code, checksum) + body
-    return ipv4(message, src=src, dst=dst, proto=ICMP, ttl=ttl, tos=tos)
+    return _ip(message, src=src, dst=dst, proto=proto, ttl=ttl, tos=tos)
 
 
 def echo(payload: bytes = b"", *, ident: int = 1, seq: int = 1, **ip: str | int) -> bytes:
-    return icmp(payload, type=8, rest=ident << 16 | seq, **ip)  # type: ignore[arg-type]
+    kind = 128 if is_ipv6(address(ip.get("dst", 0))) else 8
+    return icmp(payload, type=kind, rest=ident << 16 | seq, **ip)  # type: ignore[arg-type]
 
 
 # --- decoding ---
@@ -253,6 +379,8 @@ class Ipv4:
     header_length: int
     checksum_ok: bool
 
+    version: ClassVar[int] = 4
+
     @property
     def ecn(self) -> int:
         return self.tos & 3
@@ -272,6 +400,67 @@ class Ipv4:
             src, dst, proto, ttl, tos, ident, bool(fragment & 0x4000), bool(fragment & 0x2000),
             (fragment & 0x1FFF) * 8, length, size, internet_checksum(packet[:size]) == 0,
         )  # fmt: skip
+
+
+@dataclass(frozen=True, slots=True)
+class Ipv6:
+    """The IPv6 header and its extension headers. It has every attribute of `Ipv4`."""
+
+    src: int
+    dst: int
+    proto: int
+    """The Next Header field of the last header. In a fragment, the last one is the Fragment header."""
+    ttl: int
+    """Hop Limit."""
+    tos: int
+    """Traffic Class."""
+    flow_label: int
+    total_length: int
+    """Payload Length, and the 40 bytes of the header."""
+    header_length: int
+    """With the extension headers."""
+    headers: tuple[int, ...] = ()
+    """The types of the extension headers, in order."""
+    ident: int = 0
+    mf: bool = False
+    frag_offset: int = 0
+
+    version: ClassVar[int] = 6
+    df: ClassVar[bool] = True
+    """Routers never fragment IPv6."""
+    checksum_ok: ClassVar[bool] = True
+    """The header has no checksum."""
+
+    @property
+    def ecn(self) -> int:
+        return self.tos & 3
+
+    @classmethod
+    def decode(cls, packet: bytes) -> Ipv6:
+        """Decode all headers. Raises ValueError if the bytes are not an IPv6 packet."""
+        if len(packet) < 40 or packet[0] >> 4 != 6:
+            raise ValueError(f"not an IPv6 packet: {packet[:40].hex()}")
+        first, payload_length, proto, ttl, src, dst = struct.unpack_from("!IHBB16s16s", packet)
+        length = 40 + payload_length
+        if length > len(packet):
+            raise ValueError(f"ipv6 lengths: total {length}, packet {len(packet)}")
+        at, headers, fragment, ident = 40, [], 0, 0
+        while proto in (HOP_BY_HOP, ROUTING, FRAGMENT, DESTINATION_OPTIONS) and not fragment & 0xFFF9:
+            size = 8 if proto == FRAGMENT or at + 8 > length else 8 + 8 * packet[at + 1]
+            if at + size > length:
+                raise ValueError(f"ipv6 extension header {proto}: {size} bytes, {length - at} left")
+            if proto == FRAGMENT:
+                fragment, ident = struct.unpack_from("!HI", packet, at + 2)
+            headers.append(proto)
+            proto, at = packet[at], at + size
+        return cls(
+            unpack_ip(src), unpack_ip(dst), proto, ttl, first >> 20 & 0xFF, first & 0xF_FFFF, length, at,
+            tuple(headers), ident, bool(fragment & 1), fragment & 0xFFF8,
+        )  # fmt: skip
+
+
+def _decode_ip(packet: bytes) -> Ipv4 | Ipv6:
+    return Ipv6.decode(packet) if packet and packet[0] >> 4 == 6 else Ipv4.decode(packet)
 
 
 class Option(NamedTuple):
@@ -382,7 +571,7 @@ class Packet:
     """A decoded packet. `tcp`, `udp` or `icmp` is set, unless it is a fragment or another protocol."""
 
     raw: bytes
-    ip: Ipv4
+    ip: Ipv4 | Ipv6
     tcp: Tcp | None = None
     udp: Udp | None = None
     icmp: Icmp | None = None
@@ -390,12 +579,12 @@ class Packet:
 
 
 def decode(packet: Buffer) -> Packet:
-    """Decode an IPv4 packet. Raises ValueError if it is malformed.
+    """Decode an IPv4 or IPv6 packet. Raises ValueError if it is malformed.
 
     A wrong checksum is not an error: see `ip.checksum_ok` and `l4_checksum_ok` of the result.
     """
     raw = bytes(packet)
-    ip = Ipv4.decode(raw)
+    ip = _decode_ip(raw)
     body = raw[ip.header_length : ip.total_length]
     if ip.frag_offset or ip.mf:
         return Packet(raw, ip)
@@ -403,16 +592,16 @@ def decode(packet: Buffer) -> Packet:
         return Packet(raw, ip, tcp=Tcp.decode(body), l4_checksum_ok=_l4_ok(ip, body))
     if ip.proto == UDP and len(body) >= 8:
         sport, dport, length, checksum = struct.unpack_from("!HHHH", body)
-        ok = checksum == 0 or _l4_ok(ip, body)
+        ok = _l4_ok(ip, body) if checksum else ip.version == 4
         return Packet(raw, ip, udp=Udp(sport, dport, length, checksum, body[8:]), l4_checksum_ok=ok)
-    if ip.proto == ICMP and len(body) >= 8:
-        ok = internet_checksum(body) == 0
+    if ip.proto == (ICMP if ip.version == 4 else ICMPV6) and len(body) >= 8:
+        ok = internet_checksum(body) == 0 if ip.version == 4 else _l4_ok(ip, body)
         rest = int.from_bytes(body[4:8], "big")
         return Packet(raw, ip, icmp=Icmp(body[0], body[1], rest, body[8:], ok), l4_checksum_ok=ok)
     return Packet(raw, ip)
 
 
-def _l4_ok(ip: Ipv4, body: bytes) -> bool:
+def _l4_ok(ip: Ipv4 | Ipv6, body: bytes) -> bool:
     return internet_checksum(pseudo_header(ip.src, ip.dst, ip.proto, len(body)) + body) == 0
 
 
@@ -429,13 +618,13 @@ def complete_checksum(packet: bytes, tx: TxPacket | None) -> bytes:
 
 
 def segment(tx: TxPacket) -> list[TxPacket]:
-    """Cut a superframe into complete packets with up to `gso_size` bytes of payload, as TSO does.
+    """Cut a GSO packet into complete packets with up to `gso_size` bytes of payload, as TSO does.
 
-    A superframe is one large TCP packet that the network card is to cut into segments. Only the last
+    A GSO packet is one large TCP packet that the network card is to cut into segments. Only the last
     segment keeps PSH and FIN, only the first one CWR; the IPv4 ident increases by 1 with each.
     """
     whole = decode(tx.to_bytes())
-    assert whole.tcp is not None, "only TCP has superframes"
+    assert whole.tcp is not None, "only TCP has GSO packets"
     payload, ip, head = whole.tcp.payload, whole.ip, whole.tcp
     option_bytes = tx.header[ip.header_length + 20 :]
     pieces = []
@@ -449,9 +638,11 @@ def segment(tx: TxPacket) -> list[TxPacket]:
             payload[start : start + tx.gso_size], src=ip.src, dst=ip.dst, sport=head.sport, dport=head.dport,
             seq=head.seq + start, ack=head.ack, flags=flags, wnd=head.wnd, urg=head.urg, options=option_bytes,
         )  # fmt: skip
-        raw = ipv4(
-            body, src=ip.src, dst=ip.dst, ttl=ip.ttl, tos=ip.tos, df=ip.df, ident=(ip.ident + number) % 65_536
-        )
+        if isinstance(ip, Ipv6):
+            raw = ipv6(body, src=ip.src, dst=ip.dst, ttl=ip.ttl, tos=ip.tos, flow_label=ip.flow_label)
+        else:
+            ident = (ip.ident + number) % 65_536
+            raw = ipv4(body, src=ip.src, dst=ip.dst, ttl=ip.ttl, tos=ip.tos, df=ip.df, ident=ident)
         pieces.append(TxPacket(tx.path, raw))
     return pieces
 

@@ -67,7 +67,7 @@ class SimHost:
         self.on_event: Callable[[Event], object] | None = None
         self.on_send: Callable[[TxPacket], object] | None = None
         self.cut_superframes = False
-        """Cut each superframe (one large TCP packet, as with TSO) into segments before it is sent."""
+        """Cut each GSO packet (one large TCP packet, as with TSO) into segments before it is sent."""
         self._timer: Timer | None = None
         net.wire.attach(name, self._receive)
 
@@ -80,6 +80,7 @@ class SimHost:
         return self.stack.tcp_listen(Endpoint(self.ip, port), **kw)
 
     def connect(self, remote: SimHost, port: int, **kw: Any) -> TcpConnection:
+        """Connect from this host's first address to the first address of `remote`."""
         local = Endpoint(self.ip, kw.pop("local_port", 0))
         now = self.net.now
         conn = self.stack.tcp_connect(Endpoint(remote.ip, port), local=local, path=OTHER_SIDE, now=now, **kw)
@@ -145,7 +146,7 @@ class SimNet:
         return self.clock.now
 
     def host(self, ip: str, *, name: str = "", link: Link | None = None, **kw: Any) -> SimHost:
-        """Add a host; `kw` are further arguments of its Stack."""
+        """Add a host with an IPv4 or IPv6 address; `kw` are further arguments of its Stack."""
         name = name or ip
         random = Random(f"{self.seed}/{name}")
         kw.setdefault("rng", random)

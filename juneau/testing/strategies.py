@@ -1,6 +1,7 @@
 """Hypothesis strategies: valid and damaged packets, impairments of a wire, and a client's behaviour.
 
 Packets are built by `juneau.testing.packets`. Sizes are small, so that failing examples shrink well.
+They are IPv4 unless `src` and `dst` are IPv6 addresses.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from typing import Any
 
 from hypothesis import strategies as st
 
+from juneau.netstack.types import is_ipv6
 from juneau.testing import packets
 from juneau.testing.wire import Impairment
 
@@ -46,7 +48,7 @@ def tcp_options(draw: st.DrawFn) -> bytes:
 
 @st.composite
 def tcp_packets(draw: st.DrawFn, /, **fixed: Any) -> bytes:
-    """Draw a TCP segment in a valid IPv4 packet. Fields passed in `fixed` keep their value."""
+    """Draw a TCP segment in a valid IP packet. Fields passed in `fixed` keep their value."""
     fields: dict[str, Any] = {
         "sport": ports, "dport": ports, "seq": seqs, "ack": seqs, "flags": flag_sets,
         "wnd": st.integers(0, 65_535), "urg": st.integers(0, 65_535), "options": tcp_options(),
@@ -63,9 +65,14 @@ def udp_packets(draw: st.DrawFn, /, **fixed: Any) -> bytes:
 
 @st.composite
 def icmp_packets(draw: st.DrawFn, /, **fixed: Any) -> bytes:
-    """Draw an ICMP message of any type and code. Its body is random or the start of a TCP packet."""
-    kind = draw(st.sampled_from([0, 3, 4, 5, 8, 11, 12, 13, 255]))
-    inside = draw(st.one_of(payloads, tcp_packets().map(lambda raw: raw[:28])))
+    """Draw an ICMP or ICMPv6 message of any type and code. Its body is random or quotes a TCP packet."""
+    if is_ipv6(packets.address(fixed.get("dst", 0))):
+        kind = draw(st.sampled_from([129, 1, 2, 3, 4, 100, 128, 135, 137, 255]))
+        quotes = tcp_packets(src=fixed["dst"], dst=fixed.get("src", fixed["dst"])).map(lambda raw: raw[:1232])
+    else:
+        kind = draw(st.sampled_from([0, 3, 4, 5, 8, 11, 12, 13, 255]))
+        quotes = tcp_packets().map(lambda raw: raw[:28])
+    inside = draw(st.one_of(payloads, quotes))
     rest = draw(st.integers(0, 2**32 - 1))
     return packets.icmp(inside, type=kind, code=draw(st.integers(0, 255)), rest=rest, **fixed)
 
@@ -73,6 +80,44 @@ def icmp_packets(draw: st.DrawFn, /, **fixed: Any) -> bytes:
 def any_packets(**fixed: Any) -> st.SearchStrategy[bytes]:
     """Draw a TCP, UDP or ICMP packet. `fixed` may set src, dst, ttl and tos, which all three have."""
     return st.one_of(tcp_packets(**fixed), udp_packets(**fixed), icmp_packets(**fixed))
+
+
+def extension_headers() -> st.SearchStrategy[packets.ExtensionHeader]:
+    """Draw an IPv6 extension header: mostly a valid one, sometimes with any type, length and content."""
+    # The two highest bits of an unknown option's type select the receiver's action (RFC 8200 4.2).
+    kinds = st.sampled_from([0x1E, 1, 5, 0x5E, 0x9E, 0xDE, 0xC2])
+    option = st.builds(lambda kind, value: bytes((kind, len(value))) + value, kinds, st.binary(max_size=10))
+    options = st.lists(option | st.just(b"\0"), max_size=4).map(b"".join)
+    return st.one_of(
+        options.map(packets.destination_options),
+        options.map(packets.hop_by_hop),
+        st.builds(
+            packets.routing,
+            st.binary(max_size=20),
+            type=st.sampled_from([253, 0, 2, 4]),
+            segments_left=st.sampled_from([0, 1, 255]),
+        ),
+        st.builds(
+            packets.fragment_header,
+            frag_offset=st.sampled_from([0, 8, 65_528]),
+            mf=st.booleans(),
+            ident=st.integers(0, 3),
+        ),
+        st.builds(
+            packets.ExtensionHeader,
+            st.sampled_from([60, 0, 43, 44, 50, 51, 59, 135, 253]),
+            st.binary(max_size=22),
+            st.none() | st.integers(0, 255),
+        ),
+    )
+
+
+@st.composite
+def extension_chains(draw: st.DrawFn, base: st.SearchStrategy[bytes]) -> bytes:
+    """Draw an IPv6 packet from `base` and insert extension headers, in any order and up to 1,000."""
+    packet, headers = draw(base), draw(st.lists(extension_headers(), min_size=1, max_size=5))
+    repeats = draw(st.sampled_from([1, 1, 1, 1, 3, 200]))
+    return packets.with_headers(packet, *headers * repeats)
 
 
 @st.composite
@@ -99,6 +144,24 @@ def fragmented(draw: st.DrawFn, base: st.SearchStrategy[bytes]) -> list[bytes]:
     pieces = packets.fragments(draw(base), 8 * draw(st.integers(1, 200)))
     picked = draw(st.lists(st.sampled_from(pieces), max_size=2 * len(pieces)))
     return picked if draw(st.booleans()) else draw(st.permutations(pieces))
+
+
+@st.composite
+def overlapping_fragments(draw: st.DrawFn, base: st.SearchStrategy[bytes]) -> list[bytes]:
+    """Draw a packet from `base` and return all its fragments and some forged ones, in any order.
+
+    A forged fragment overlaps others, with the same bytes or with different ones. It may also extend beyond
+    the end of the packet, or claim to be the last.
+    """
+    packet = draw(base)
+    payload = packets.fragmentable(packet)
+    pieces = packets.fragments(packet, 8 * draw(st.integers(1, 200)))
+    for _ in range(draw(st.integers(1, 4))):
+        start = 8 * draw(st.integers(0, max(len(payload) - 1, 0) // 8))
+        size = draw(st.integers(1, 20).map(lambda units: 8 * units) | st.integers(1, 160))
+        data = payload[start : start + size] if draw(st.booleans()) else b"\xff" * size
+        pieces.append(packets.fragment(packet, start, data, mf=draw(st.booleans())))
+    return list(draw(st.permutations(pieces)))
 
 
 @st.composite

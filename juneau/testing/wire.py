@@ -1,7 +1,7 @@
 """A simulated wire between endpoints in one process, in virtual time.
 
-Each direction has its own impairments. If the same packets are sent with the same seed, the same ones are
-lost, delayed, duplicated or corrupted.
+Each direction has its own impairments, for IPv4 and for IPv6. If the same packets are sent with the same
+seed, the same ones are lost, delayed, duplicated or corrupted.
 """
 
 from __future__ import annotations
@@ -11,14 +11,23 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Final, Literal, NamedTuple, TypeAlias
 
-from juneau.netstack.types import SECOND, Micros, Misuse, TxPacket, format_ip
+from juneau.netstack.types import SECOND, Micros, Misuse, TxPacket, format_ip, is_ipv6
 from juneau.testing.clock import VirtualClock
-from juneau.testing.packets import complete_checksum, segment
+from juneau.testing.packets import complete_checksum, destination, segment
 
 Receive: TypeAlias = Callable[[bytes, str, bool], None]
 """Called with the packet, the sender's name, and True if the checksums need not be verified."""
 
 Fate: TypeAlias = Literal["delivered", "lost", "queue_full", "no_route", "down", "duplicated", "corrupted"]
+
+Family: TypeAlias = Literal["ipv4", "ipv6"]
+
+
+def families(family: Family | None) -> tuple[Family, ...]:
+    """Return the address families that an argument `family` selects: None selects both."""
+    if family not in (None, "ipv4", "ipv6"):
+        raise Misuse(f'family {family!r}: pass "ipv4" or "ipv6", or None for both')
+    return ("ipv4", "ipv6") if family is None else (family,)
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +68,7 @@ class Trace(NamedTuple):
 
 @dataclass(slots=True)
 class _Direction:
-    """The state of one (source, target) pair."""
+    """The state of one (source, target) pair, for one address family."""
 
     random: Random
     impairment: Impairment | None = None
@@ -92,7 +101,7 @@ class SimulatedWire:
         self._endpoints: dict[str, _Endpoint] = {}
         self._owner: dict[tuple[str, int], str] = {}
         """By VPC and address."""
-        self._directions: dict[tuple[str, str], _Direction] = {}
+        self._directions: dict[tuple[str, str, Family], _Direction] = {}
 
     def attach(self, name: str, receive: Receive, *, vpc: str = "") -> None:
         if name in self._endpoints:
@@ -117,12 +126,15 @@ class SimulatedWire:
         endpoint.addresses.remove(ip)
         del self._owner[endpoint.vpc, ip]
 
-    def impair(self, impairment: Impairment | None, *, source: str, target: str) -> None:
-        """Set the impairments of one direction; None restores the wire's default.
+    def impair(
+        self, impairment: Impairment | None, *, source: str, target: str, family: Family | None = None
+    ) -> None:
+        """Set the impairments of one direction, for one address family or both; None restores the default.
 
         Packets that were already sent are not affected.
         """
-        self._direction(source, target).impairment = impairment
+        for each in families(family):
+            self._direction(source, target, each).impairment = impairment
 
     def partition(self, one: str, other: str) -> None:
         for source, target in ((one, other), (other, one)):
@@ -135,19 +147,20 @@ class SimulatedWire:
     def send_tx(self, source: str, packet: TxPacket, *, cut: bool = False) -> None:
         """Send a packet that a stack returned.
 
-        With `cut`, a superframe (one large TCP packet) is cut into segments, as a network card does.
+        With `cut`, a GSO packet (one large TCP packet) is cut into segments, as a network card does.
         """
         pieces = segment(packet) if cut and packet.gso_size else [packet]
         for piece in pieces:
             self.send(source, piece.to_bytes(), partial=piece if piece.csum_start else None)
 
     def send(self, source: str, packet: bytes, *, partial: TxPacket | None = None) -> None:
-        """Send one IPv4 packet. If its checksum is incomplete, `partial` says where the checksum field is."""
-        target = self._owner.get((self._endpoints[source].vpc, int.from_bytes(packet[16:20], "big")))
+        """Send one IP packet. If its checksum is incomplete, `partial` says where the checksum field is."""
+        ip = destination(packet)
+        target = self._owner.get((self._endpoints[source].vpc, ip))
         if target is None:
             self._record(source, "?", packet, "no_route")
             return
-        direction = self._direction(source, target)
+        direction = self._direction(source, target, "ipv6" if is_ipv6(ip) else "ipv4")
         impairment = direction.impairment or self.impairment
         fate = self._fate(direction, impairment, len(packet))
         if fate != "delivered":
@@ -189,7 +202,10 @@ class SimulatedWire:
         leaves = max(self.clock.now, direction.free_at)
         if impairment.bandwidth:
             leaves += len(packet) * 8 * SECOND // impairment.bandwidth
-            direction.free_at = leaves
+            for family in families(None):  # families with the same bandwidth share it
+                sharing = self._direction(source, target, family)
+                if (sharing.impairment or self.impairment).bandwidth == impairment.bandwidth:
+                    sharing.free_at = max(sharing.free_at, leaves)
         arrives = leaves + impairment.delay
         if impairment.jitter:
             arrives += direction.random.randrange(impairment.jitter + 1)
@@ -203,11 +219,12 @@ class SimulatedWire:
         if target in self._endpoints:
             self._endpoints[target].receive(packet, source, csum_ok)
 
-    def _direction(self, source: str, target: str) -> _Direction:
-        direction = self._directions.get((source, target))
+    def _direction(self, source: str, target: str, family: Family) -> _Direction:
+        direction = self._directions.get((source, target, family))
         if direction is None:
-            direction = _Direction(Random(f"{self._seed}/{source}/{target}"))
-            self._directions[source, target] = direction
+            suffix = "/ipv6" if family == "ipv6" else ""
+            direction = _Direction(Random(f"{self._seed}/{source}/{target}{suffix}"))
+            self._directions[source, target, family] = direction
         return direction
 
     def _record(self, source: str, target: str, packet: bytes, fate: Fate) -> None:
