@@ -81,7 +81,7 @@ class ServiceNetwork(Network):
         self._may_raise = may_raise
         self._claims = tuple(service.claim for service in services)
         self._services_known = {claim.name for claim in self._claims}
-        self._names_of: dict[str, Resolver] = defaultdict(Resolver)
+        self._names_of: dict[str, Resolver] = defaultdict(lambda: Resolver(self._names.impairments))
         """By Subnet."""
         self._stacks: dict[int, _VpcStack] = {}
         self._registry = _Registry(_Maps(), self._stack, metrics=self.metrics)

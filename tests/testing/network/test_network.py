@@ -129,10 +129,9 @@ def test_name_resolution():
             assert await loop.getnameinfo(("10.0.0.9", 80)) == ("server", "http")
             assert socket.gethostbyname("client") == "10.0.0.2"
             assert socket.gethostname() == "client"
-            for name in ("example.org", "::1"):
-                with pytest.raises(socket.gaierror, match="not a host of this network"):
-                    await loop.getaddrinfo(name, 80)
-            with pytest.raises(socket.gaierror, match="IPv4 only"):
+            with pytest.raises(socket.gaierror, match="not a host of this network"):
+                await loop.getaddrinfo("example.org", 80)
+            with pytest.raises(socket.gaierror, match="server has no IPv6 address"):
                 await loop.getaddrinfo("server", 80, family=socket.AF_INET6)
 
         net.run(main(), on=client)
@@ -176,7 +175,9 @@ def test_data_sent_during_a_partition_arrives_after_it_heals():
             assert net.wire.fates["down"] > 3
 
         net.run(main(), on=client, timeout=60)
-        assert net.wire._directions["client", "server"].impairment.delay == 5000  # the link is as it was
+        assert (
+            net.wire._directions["client", "server", "ipv4"].impairment.delay == 5000
+        )  # the link is as it was
 
 
 def test_a_one_way_partition_drops_one_direction_only():

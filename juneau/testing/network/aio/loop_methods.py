@@ -34,11 +34,10 @@ class NetworkLoop(SocketLoop):
     async def getaddrinfo(
         self, host: Any, port: Any, *, family: int = 0, type: int = 0, proto: int = 0, flags: int = 0
     ) -> Any:
-        """Resolve the names of simulated hosts. This sends no packets and takes no virtual time."""
-        return self.network.names.getaddrinfo(host, port, family, type, proto, flags)
+        return await self.network.names.getaddrinfo_async(host, port, family, type, proto, flags)
 
     async def getnameinfo(self, sockaddr: Any, flags: int = 0) -> tuple[str, str]:
-        return self.network.names.getnameinfo(sockaddr, flags)
+        return await self.network.names.getnameinfo_async(sockaddr, flags)
 
     # Streams
 
@@ -74,7 +73,7 @@ class NetworkLoop(SocketLoop):
         elif host is None and port is None:
             raise ValueError("Neither host/port nor sock were specified")
         else:
-            hosts = self._local(host, family, flags)
+            hosts = await self._local(host, family, flags)
         if not port and (len(hosts) > 1 or not start_serving):
             port = boot.ports.free()
         try:
@@ -96,13 +95,15 @@ class NetworkLoop(SocketLoop):
             message = f"error while attempting to bind on address {where!r}: {reason}"
             raise OSError(error.errno, message) from error
 
-    def _local(self, host: str | Sequence[str] | None, family: int, flags: int) -> list[str]:
+    async def _local(self, host: str | Sequence[str] | None, family: int, flags: int) -> list[str]:
         """Return the addresses to listen on."""
         names: Iterable[str | None] = [host] if host is None or isinstance(host, str | bytes) else host
         infos = [
             info
             for name in names
-            for info in self.network.names.getaddrinfo(name, 0, family, socket.SOCK_STREAM, 0, flags)
+            for info in await self.network.names.getaddrinfo_async(
+                name, 0, family, socket.SOCK_STREAM, 0, flags
+            )
         ]
         return list(dict.fromkeys(info[4][0] for info in infos))
 
@@ -145,7 +146,9 @@ class NetworkLoop(SocketLoop):
             )
         if host is None and port is None:
             raise ValueError("host and port was not specified and no sock specified")
-        infos = self.network.names.getaddrinfo(host, port, family, socket.SOCK_STREAM, proto, flags)
+        infos = await self.network.names.getaddrinfo_async(
+            host, port, family, socket.SOCK_STREAM, proto, flags
+        )
         errors: list[OSError] = []
         try:
             for info in infos:
@@ -179,7 +182,9 @@ class NetworkLoop(SocketLoop):
         ip = remote[0] if remote[0] != "0.0.0.0" else "127.0.0.1"
         local = (format_ip(boot.source(parse_ip(ip))), 0)
         if local_addr is not None:
-            info = self.network.names.getaddrinfo(*local_addr, family, socket.SOCK_STREAM, 0, 0)[0]
+            info = (await self.network.names.getaddrinfo_async(*local_addr[:2], family, socket.SOCK_STREAM))[
+                0
+            ]
             local = info[4]
             boot.ports.check(Endpoint(parse_ip(local[0]), local[1]), reuse=True)
         return await boot.aio.create_connection(
@@ -255,12 +260,14 @@ class NetworkLoop(SocketLoop):
         elif not (family or local_addr or remote_addr):
             raise ValueError("unexpected address family")
         names = self.network.names
-        local, remote = (
+        local, remote = [
             None
             if addr is None
-            else names.getaddrinfo(addr[0], addr[1], family, socket.SOCK_DGRAM, proto, flags)[0][4]
+            else (await names.getaddrinfo_async(addr[0], addr[1], family, socket.SOCK_DGRAM, proto, flags))[
+                0
+            ][4]
             for addr in (local_addr, remote_addr)
-        )
+        ]
         boot = current_boot()
         if remote is not None and (local is None or local[0] == "0.0.0.0"):
             local = (format_ip(boot.source(parse_ip(remote[0]))), 0 if local is None else local[1])

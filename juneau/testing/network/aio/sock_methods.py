@@ -114,6 +114,9 @@ class SocketLoop(VirtualLoop):
 
     async def sock_connect(self, sock: Any, address: Any) -> None:
         self._check_sock(sock)
+        if isinstance(address, tuple) and len(address) > 1 and address[0] not in ("", "<broadcast>"):
+            infos = await self.network.names.getaddrinfo_async(address[0], 0, sock.family)
+            address = (infos[0][4][0], *address[1:])
         try:
             sock.connect(address)
             return
