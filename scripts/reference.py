@@ -44,11 +44,11 @@ def _resources() -> Iterator[str]:
     for kind in ours:
         if kind in USER_KINDS:
             yield from _kind(kind)
-    yield "## Kinds that controllers make"
+    yield "## Kinds that controllers create"
     yield "Read them to find a cause; do not change them."
     made = {kind.__name__: _text(schema(kind)) for kind in ours if kind not in USER_KINDS}
     yield "\n".join(
-        f"- **{name}:** {text.removesuffix(' Made by controllers.')}" for name, text in made.items()
+        f"- **{name}:** {text.removesuffix(' Created by controllers.')}" for name, text in made.items()
     )
     yield "## Deletion"
     targets = (kind for kind in ALL if any(row.target is kind for row in REFERENCES))

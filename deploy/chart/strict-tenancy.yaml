@@ -1,5 +1,5 @@
-# With tenancy.strict, Pods and Services of a namespace that names a Subnet stay out of the cluster's own network.
-# juneau's controllers and nodes have no say there, so the API server checks this itself, also without the webhooks.
+# With tenancy.strict, Pods and Services of a namespace that names a Subnet stay out of the cluster network.
+# juneau's controllers and nodes cannot enforce anything there, so the API server does, also without the webhooks.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata: {name: juneau-tenancy}
@@ -13,7 +13,7 @@ spec:
       - {key: juneau.loutres.me/subnet, operator: NotIn, values: ["", default]}
       - {key: kubernetes.io/metadata.name, operator: NotIn, values: [kube-system, juneau-system]}
   matchConditions:
-  - name: is-not-a-kubelet  # it shows its static Pods
+  - name: is-not-a-kubelet  # it creates mirror Pods
     expression: "!('system:nodes' in request.userInfo.groups)"
   - name: is-not-the-api-server
     expression: "!(request.kind.kind == 'Service' && request.name == 'kubernetes' && request.namespace == 'default')"

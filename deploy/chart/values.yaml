@@ -1,22 +1,22 @@
 image:
   repository: juneau
-  tag: ""  # default: the version of the chart; the chart of a release knows the digest of its image
+  tag: ""  # default: the version of the chart; the chart of a release has the digest of its image
   digest: ""  # sha256:…; if it is set, the tag is not used
   pullPolicy: IfNotPresent
   pullSecrets: []  # names of Secrets in juneau-system
 
-# The IPv4 ranges and the DNS domain that your cluster already has.
+# The IPv4 CIDRs and the DNS domain that your cluster already has.
 serviceCIDR: 10.96.0.0/12
 extraServiceCIDRs: []  # if it has more than one ServiceCIDR
 podCIDR: 10.244.0.0/16
-extraPodCIDRs: []  # if ordinary Pods get addresses from several ranges; NAT gateways and the proxy reach none of them
+extraPodCIDRs: []  # if ordinary Pods get addresses from several CIDRs; NAT gateways and the proxy reach none of them
 clusterDomain: cluster.local
 
 # For tenants that must not reach each other: see docs/tenants.md.
 tenancy:
   strict: false
   allowedServers: []  # if strict: the syslog sinks, and servers for DNS and NTP, that Vpcs may name; HOST[:PORT] or CIDR[:PORT]
-  allowSubnetOverlap: false  # if strict: let new Subnets overlap the cluster's Pod and Service ranges, and its nodes
+  allowSubnetOverlap: false  # if strict: let new Subnets overlap the cluster's Pod and Service CIDRs, and its nodes
 
 networkPolicy:
   audit: false  # true: only count what NetworkPolicies deny in Subnets; see docs/network-policy.md
@@ -31,12 +31,12 @@ services: {}
 #  tally: registry.example/tally:1.0
 
 node:
-  tunnelPort: 14789  # UDP; nodes exchange the packets of VPCs there. A change separates them until all have the new port.
+  tunnelPort: 14789  # UDP, of the VXLAN tunnel between nodes. A change partitions them until all have the new port.
   metricsPort: 9477  # TCP; also for probes
   mtu: 0  # of Pods in Subnets; 0: that of the node's interface, less 50
   cniConfDir: /etc/cni/net.d
   cniBinDir: /opt/cni/bin
-  drainSeconds: 20  # how long connections to services may go on before a daemon is replaced
+  drainSeconds: 20  # how long connections to services may drain before a daemon is replaced
   maxUnavailable: 1  # how many daemons are replaced at once: a number or a percentage
   waitSeconds: 240  # how long Helm waits for all nodes to pull new images, or to remove juneau
   workerMemoryMiB: 1024  # for each package of third-party services
@@ -47,14 +47,14 @@ node:
   extraVolumeMounts: []
 
 controller:
-  replicas: 2  # one works, the other takes over
+  replicas: 2  # a leader and a standby
   resources: {requests: {cpu: 100m, memory: 128Mi}}  # docs/scale.md says what large clusters need
   nodeSelector: {kubernetes.io/os: linux}
   tolerations: []
 
 webhook:
   replicas: 2
-  port: 9443  # TCP; the API server calls the webhook's Pods there. Private clusters of GKE allow 10250.
+  port: 9443  # TCP; the API server connects to the webhook's Pods at this port. Private clusters of GKE allow 10250.
   resources: {requests: {cpu: 100m, memory: 128Mi}}
   nodeSelector: {kubernetes.io/os: linux}
   tolerations: []

@@ -1,6 +1,6 @@
 """The limits on the lists and maps that tenants write, and on the objects of one Vpc.
 
-Admission refuses creation and growth above them (`control/api/admission/size_limits.py`). They are not in the
+Admission rejects creation and growth above them (`control/api/admission/size_limits.py`). They are not in the
 schemas, so a stored object above a limit stays editable. A list without a limit, here or in its schema, must
 have linear cost everywhere; `tests/control/test_list_limits.py` names each of those.
 """

@@ -219,7 +219,7 @@ async def test_what_is_in_use_cannot_be_deleted(cluster: Cluster, before: set[Ke
 
 
 @rows("delete")
-async def test_what_belongs_to_an_object_goes_with_it(cluster: Cluster, before: set[Key], row: Reference):
+async def test_owned_objects_are_deleted_with_their_owner(cluster: Cluster, before: set[Key], row: Reference):
     made = scene(row)
     for _ in range(2):
         await create(cluster, made)

@@ -181,7 +181,7 @@ def annotated(document: Document, **annotations: str) -> Document:
     return document | {"metadata": document["metadata"] | {"annotations": notes}}
 
 
-def test_objects_of_the_cluster_s_own_network_have_no_limits():
+def test_objects_of_the_cluster_network_have_no_limits():
     service = with_list("Service", "spec.ports", 2_001, "plain")
     pod = with_list("Pod", "spec.containers", 251, "plain")
     assert not refusal(service)

@@ -1,6 +1,6 @@
-"""juneau's identities may do what they need, and users what their roles say.
+"""RBAC: the permissions of juneau's ServiceAccounts, and of the roles for users.
 
-The audit log says what the identities did in the tests before this one.
+The audit log shows what the ServiceAccounts did in the tests before this one.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ def asked(installed: Installed, account: str, decision: str) -> set[Right]:
 
 @pytest.mark.parametrize("account", ["juneau-controller", "juneau-webhook"])
 def test_nothing_that_juneau_does_is_forbidden(installed: Installed, account: str):
-    """Except for a moment, while an API server that was started again does not know the roles yet."""
+    """Except for a moment, while an API server that has restarted has not loaded the roles yet."""
     assert asked(installed, account, "forbid") <= asked(installed, account, "allow")
 
 
@@ -168,6 +168,6 @@ def test_roles_of_users(installed: Installed, role: str, allowed: list[str], ref
     def may(what: str) -> bool:
         return plane.kubectl("auth", "can-i", *what.split(), f"--as={role}", check=False).returncode == 0
 
-    wait_until(lambda: all(map(may, allowed)))  # the API server follows a new binding a moment later
+    wait_until(lambda: all(map(may, allowed)))  # the API server applies a new binding a moment later
     assert [what for what in refused if may(what)] == []
     plane.kubectl("delete", "clusterrolebinding", f"test-{role}")

@@ -1,4 +1,4 @@
-"""Debian's Chromium without a window, and the status page of a lab."""
+"""Headless Chromium, and the status page of a lab."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class Browser(webdriver.Chrome):
         super().__init__(options=options, service=webdriver.ChromeService("/usr/bin/chromedriver"))
 
     def texts(self, selector: str) -> Any:
-        """Return what a person reads in each of these elements. It is one step, because the page changes."""
+        """Return the visible text of each of these elements. It is one step, because the page changes."""
         script = "return [...document.querySelectorAll(arguments[0])].map((each) => each.innerText)"
         return [" ".join(text.split()) for text in self.execute_script(script, selector)]
 

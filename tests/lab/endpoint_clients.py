@@ -1,7 +1,7 @@
 """Many clients of one endpoint, as a program: ADDRESS PORT CLIENTS.
 
-Each connects, learns which backend it has, and asks it questions. It prints `up` when all are
-connected, and a Report when its input has ended.
+Each connects, reads its backend's name, and sends it requests. It prints `up` when all are
+connected, and a Report when its stdin is closed.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """A lab for tests of VpcEndpoints.
 
-Calls that change objects return when controllers and node have followed. Sockets of the test are in Pods.
+Calls that change objects return when controllers and node have applied the change. Sockets of the test are in
+Pods.
 """
 
 from __future__ import annotations
@@ -157,7 +158,7 @@ class EndpointLab:
         return self.start(step).result(_STEP_S)
 
     def apply(self, *documents: str) -> None:
-        """Returns when controllers and node have followed."""
+        """Returns when controllers and node have applied the change."""
         self.do(self.changed(*documents))
 
     async def changed(self, *documents: str) -> None:
@@ -169,7 +170,7 @@ class EndpointLab:
             await apply(self.lab.cluster.store, manifest.resource)
 
     def delete(self, kind: type[Resource], *names: str) -> None:
-        """Returns when they are gone, and controllers and node have followed."""
+        """Returns when they are gone, and controllers and node have applied that."""
         self.do(self.deleted(kind, *names))
 
     async def deleted(self, kind: type[Resource], *names: str, follow: bool = True) -> None:
@@ -201,7 +202,7 @@ class EndpointLab:
         return pid
 
     async def restarted(self, old: int) -> None:
-        """Return when the next one after `old` has followed."""
+        """Return when the next one after `old` has synced."""
         await asyncio.to_thread(wait_until, lambda: self.daemon() not in (0, old))
         await self.lab.settled()
 
@@ -234,7 +235,7 @@ class EndpointLab:
                     end.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
                 yield Connection(caller, server, seen[0])
 
-    # What becomes of a packet
+    # The outcome of a packet
 
     def fate(self, send: Callable[[], object], arrived: Callable[[], str]) -> str:
         """Send a packet. Return what `arrived` returns, or the counter of the drop: `bpf.no_endpoint`."""
@@ -262,7 +263,7 @@ class EndpointLab:
             return self.fate(lambda: asking.connect_ex((at, port)), partial(_state, asking))
 
     def repeated_syns(self, name: str) -> int:
-        """Return how many SYNs a Pod has sent again. It does so if the node daemon takes a second."""
+        """Return how many SYNs a Pod has retransmitted. It does so if the node daemon takes a second."""
         return int(self.run(name, "nstat", "-asz", "TcpExtTCPSynRetrans").stdout.split()[-2])
 
     def receive(self, name: str, port: int = 0) -> socket.socket:
@@ -290,7 +291,7 @@ class EndpointLab:
             return self.fate(lambda: asking.send(b"?"), answer)
 
     def carries(self, flow: Connection) -> str:
-        """Send a byte each way. Return `both ways`, or what became of the one that was lost."""
+        """Send a byte each way. Return `both ways`, or the outcome of the one that was lost."""
         there = self.send(flow.client, flow.server)
         back = self.send(flow.server, flow.client)
         return next((found for found in (there, back) if found != "x"), "both ways")

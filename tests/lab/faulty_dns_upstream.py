@@ -1,4 +1,4 @@
-"""A DNS server on the node's loopback. The first label of a name says how it answers."""
+"""A DNS server on the node's loopback. The first label of a name selects the fault in its reply."""
 
 from __future__ import annotations
 

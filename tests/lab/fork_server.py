@@ -29,7 +29,7 @@ from juneau.node.linux import podinit
 from juneau.node.linux.netns import run_inside
 
 EXTRA_FD: Final = 3
-"""The command's number for the file descriptor `extra`."""
+"""The fd number of `extra` in the command."""
 _PRELOADED: Final = (
     "juneau.cli.main",
     "juneau.control.apply",
@@ -74,7 +74,7 @@ class Command:
             sent.close()
             self._pid = self._report()
             self.close = kept.pop_all().close
-            """Let the command go on by itself."""
+            """Detach the command."""
 
     def wait(self, timeout: float) -> subprocess.CompletedProcess[str]:
         """As `subprocess.run`: the command is killed if this fails."""

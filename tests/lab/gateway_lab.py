@@ -52,7 +52,7 @@ MANIFESTS = TWO_VPCS + "".join(way_out(vpc) + pod(vpc, vpc, CLIENT) for vpc in (
 
 
 class GatewayLab:
-    """Places are the Pods, `node`, `router` and `servers`."""
+    """Sockets can be opened in the Pods, `node`, `router` and `servers`."""
 
     def __init__(self, lab):
         self.lab = lab
@@ -159,7 +159,8 @@ def exchange(pairs, size):
 
 
 def both_at_once(world, address, size):
-    """Blue and green call one server from the same address and port. Return the sources that it sees."""
+    """Blue and green connect to one server from the same address and port. Return the sources that it
+    sees."""
     with ExitStack() as opened:
         listener = opened.enter_context(world.socket("servers", at=(address, 0)))
         listener.listen()

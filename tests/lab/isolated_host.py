@@ -1,6 +1,6 @@
-"""A lab in a network namespace that stands for its machine.
+"""A lab in a network namespace that acts as its host.
 
-Other tests change neither its rules nor the numbers of its interfaces, and no packet can leave it.
+Other tests change neither its rules nor its interface indexes, and no packet can leave it.
 """
 
 from __future__ import annotations

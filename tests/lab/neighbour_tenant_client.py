@@ -1,6 +1,6 @@
-"""What a tenant does beside another one's objects. It runs in the tenant's Pod, until its input ends.
+"""A tenant's workload for test_noisy_neighbour.py. It runs in the tenant's Pod, until its stdin is closed.
 
-`dns` asks for names that are in no cache. `changes SOCKET` changes an EndpointSlice and a DNSRecord, and
+`dns` queries names that are in no cache. `changes SOCKET` changes an EndpointSlice and a DNSRecord, and
 waits for their effect. Both print how long each step took, in seconds.
 """
 

@@ -128,7 +128,8 @@ def old_ports(first):
 
 
 class ForgedTcp:
-    """A connection of which the Pod's kernel knows nothing. The service sends it many small segments."""
+    """A connection on a raw socket, without state in the Pod's kernel. The service sends it many small
+    segments."""
 
     PORT, BYTES = 9104, 4_000
 
@@ -175,7 +176,7 @@ class ForgedTcp:
 
 
 def undo():
-    """Each ACK makes the sender take thousands of segments for lost, or undo this."""
+    """Each ACK makes the sender mark thousands of segments as lost, or undo this."""
     tcp = ForgedTcp(30_000)
     prepared = acked = tcp.fill_window()
     last = b"\1\1" + tcp.packets.sack((tcp.number(tcp.BYTES - 1), tcp.number(tcp.BYTES)))

@@ -37,7 +37,8 @@ def python(name: str) -> str:
 
 
 def resolved(name: str) -> str:
-    """Ask as systemd-resolved does: with EDNS0 and DO, without DO, without EDNS0; if truncated, over TCP."""
+    """Query as systemd-resolved does: with EDNS0 and DO, without DO, without EDNS0; if truncated, over
+    TCP."""
     if not name.endswith("."):
         return "has no search list here"
     seen = set()

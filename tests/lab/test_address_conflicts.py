@@ -20,7 +20,7 @@ class Fourth(VirtualService):
 CLIENT = "import socket; print(socket.create_connection(('10.80.0.4', 7), 60).recv(99).decode())"
 
 
-def test_a_service_at_4_and_the_first_pod(lab: LabCli):
+def test_a_service_at_offset_4_does_not_collide_with_the_first_pod(lab: LabCli):
     service = lab.write(SERVICE, "fourth.py")
     status = lab.up(TWO_VPCS + pod("first", "blue"), "--service", f"{service}:Fourth")
     assert [row["ip"] for row in status["pods"]] == ["10.80.0.5"]
@@ -29,7 +29,7 @@ def test_a_service_at_4_and_the_first_pod(lab: LabCli):
     assert (done.returncode, done.stdout) == (0, "from .4\n"), done.stderr
 
 
-def test_an_address_that_a_service_has_is_refused_to_a_pod(lab: LabCli):
+def test_a_pod_cannot_request_the_address_of_a_service(lab: LabCli):
     service = lab.write(SERVICE, "fourth.py")
     manifest = lab.write(TWO_VPCS + pod("first", "blue", "10.80.0.4"))
     done = lab.run("lab", "up", "-f", manifest, "--detach", "--service", f"{service}:Fourth")
@@ -38,7 +38,7 @@ def test_an_address_that_a_service_has_is_refused_to_a_pod(lab: LabCli):
 
 
 def test_a_new_pod_at_a_used_address_is_reached_at_once(lab: LabCli):
-    """Neighbours still remember the MAC of the old one."""
+    """The ARP caches of its neighbours still have the MAC of the old one."""
     lab.up(TWO_VPCS + pod("first", "blue", "10.80.0.30") + pod("neighbour", "blue"))
     ping = "ping", "-c1", "-W60", "10.80.0.30"
     assert lab.in_pod("neighbour", *ping).returncode == 0

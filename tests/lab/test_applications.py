@@ -86,8 +86,8 @@ def test_a_pod_waits_for_its_config_map_and_sees_changes(shop: LabCli):
     wait_for_output(shop, "waits", ["1", " /of-an-image", "1", "2"])
 
 
-def test_containers_start_again_and_claims_outlive_pods(shop: LabCli):
-    """The first run fails, the second is ended by its probe, and the third stays."""
+def test_containers_restart_and_claims_outlive_pods(shop: LabCli):
+    """The first run fails, the second is killed by its probe, and the third stays."""
     script = "echo >> /data/runs; n=`wc -l < /data/runs`; echo $n; [ $n = 2 ] && touch /data/ill"
     script += "; [ $n != 1 ] && sleep infinity"
     probe = {"exec": {"command": ["sh", "-c", "! rm /data/ill"]}, "periodSeconds": 1}
@@ -114,7 +114,7 @@ def test_a_sidecar_starts_first_and_does_not_keep_a_job_running(shop: LabCli):
     assert row["containers"]["side"]["state"].startswith("exited")
 
 
-def test_the_start_of_a_lab_has_an_end(lab: LabCli):
+def test_lab_up_times_out(lab: LabCli):
     spec = pod_spec(spec={"initContainers": [{"name": "waits", "command": ["sleep", "infinity"]}]})
     done = lab.run(
         "lab", "run", "--timeout", "1s", "-f", lab.write(manifest("Pod", "p", spec=spec)), "--", "true"

@@ -48,7 +48,7 @@ pytestmark = pytest.mark.root
 
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EndpointLab]:
-    """The node never compares its maps, which could undo `damage` before the test has looked."""
+    """The node never resyncs its maps, which could undo `damage` before the test has looked."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("juneau.node.sync.reconciler._REPAIR_S", 86_400)
         with EndpointLab(tmp_path_factory.mktemp("lab"), *BASE, has_process=False).running() as lab:
@@ -84,7 +84,8 @@ CALLERS = {
     "consumer": {"default-shared", "default-listed", "shop-shared", "shop-listed"},
     "vendor": set(),
 }
-"""The Services that each VPC may call. `closed` and `consumer` consume; the others but `plain` provide."""
+"""The Services that each VPC may connect to. `closed` and `consumer` consume; the others but `plain`
+provide."""
 
 
 def resolved(lab: EndpointLab, caller: str) -> set[str]:
@@ -112,7 +113,7 @@ def fetched(lab: EndpointLab, caller: str, names: set[str], wait_s: int) -> set[
     return {urls[line.split()[0]] for line in lines if line.endswith(" 200")}
 
 
-def test_a_name_resolves_exactly_if_its_address_answers(lab: EndpointLab):
+def test_a_name_resolves_exactly_if_its_address_is_reachable(lab: EndpointLab):
     with ThreadPoolExecutor() as pool:
         names = dict(zip(CALLERS, pool.map(partial(resolved, lab), CALLERS), strict=True))
         addresses = dict(zip(CALLERS, pool.map(partial(answering, lab), CALLERS), strict=True))
@@ -129,7 +130,7 @@ def test_ordinary_pods_find_services_by_name(lab: EndpointLab):
 
 @pytest.mark.parametrize("caller", ["consumer", "cashier"])
 def test_what_the_backend_sees_as_the_source(lab: EndpointLab, caller: str):
-    """Of other VPCs: the address of the node in the `natSourceSubnet`. Of its own VPC: the caller's."""
+    """Of other VPCs: the address of the node in the `natSourceSubnet`. Of its own VPC: the client's."""
     lab.apply(pod("cashier", "", "shop"))
     attachments = lab.lab.cluster.store.objects.all(ServiceNATAttachment)
     [source] = (found.status.assigned_ip for found in attachments if found.spec.vpc == "shop")
@@ -170,7 +171,7 @@ CHANGES = {
 
 @pytest.mark.parametrize(("target", "change", "reason"), CHANGES.values(), ids=CHANGES)
 @pytest.mark.measures
-def test_a_change_ends_what_it_forbids_and_nothing_else(
+def test_a_change_ends_only_the_connections_that_it_forbids(
     lab: EndpointLab, target: str, change: Callable[[EndpointLab], None], reason: str
 ):
     backend = target.partition("-")[0]
@@ -248,7 +249,7 @@ class Fault(NamedTuple):
     target: str
     """A Service, or else a Pod."""
     result: str
-    """What becomes of a connection."""
+    """The outcome of a connection."""
     cause: str
     plant: Callable[[EndpointLab], object] = lambda lab: None
     port: int = 0
@@ -376,7 +377,7 @@ def test_trace_names_the_cause(lab: EndpointLab, fault: Fault):
         ("default", "10.81.0.10:80", "not carried by juneau", "the network of the node"),
     ],
 )
-def test_what_else_trace_says(lab: EndpointLab, source: str, target: str, result: str, text: str):
+def test_further_output_of_trace(lab: EndpointLab, source: str, target: str, result: str, text: str):
     found = trace(lab, source, target)
     assert found["result"] == result
     assert text in " ".join([*found["path"], found["cause"]])

@@ -1,4 +1,4 @@
-"""What flows of Vpcs leave in the node's conntrack table, with real packets."""
+"""The entries of Vpcs in the node's conntrack table, and their quota, with real packets."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def objects():
     yield from (pod("ordinary"), pod("node", on_node=True))
 
 
-class Scene:
+class ConntrackLab:
     """A lab whose node has a link to a server, in a namespace of its own."""
 
     def __init__(self, lab, netns):
@@ -115,7 +115,7 @@ def scene_in(folder, *, has_process):
             sysctl -qw net.netfilter.nf_conntrack_tcp_timeout_time_wait=3600
         """
         lab.run("node", "sh", "-ec", script).check_returncode()
-        yield Scene(lab, namespaces.path(name))
+        yield ConntrackLab(lab, namespaces.path(name))
 
 
 @pytest.fixture(scope="module")
@@ -202,7 +202,7 @@ def test_idle_flows_that_stay_revoked_lose_their_entries(scene, change):
 
 @pytest.fixture
 def small_table(scene, monkeypatch):
-    """nf_conntrack_max is the machine's, so only the daemon takes it for 4,096."""
+    """nf_conntrack_max is the machine's, so only the daemon assumes 4,096."""
     monkeypatch.setattr(conntrack, "table_size", lambda: 4_096)
     with scene.map(abi.CONFIG_MAP) as config:
         wait_until(lambda: abi.PlaneConfig.unpack(config.get(abi.u32(0))).max_conntrack == 2_048)
@@ -229,7 +229,7 @@ def test_tenants_cannot_fill_the_table_or_lock_each_other_out(scene):
     wait_until(lambda: lab.ask("blue", API) == "answered")
 
 
-def test_a_new_daemon_deletes_what_ended_meanwhile_and_what_an_earlier_version_left(tmp_path):
+def test_a_new_daemon_deletes_stale_entries_and_those_of_an_earlier_version(tmp_path):
     with (
         scene_in(tmp_path, has_process=True) as scene,
         scene.connections("blue", 5),

@@ -1,4 +1,4 @@
-"""Names and addresses change while Pods ask for them; and two VPCs use the same addresses and ports."""
+"""Names and addresses change while Pods resolve them; and two VPCs use the same addresses and ports."""
 
 from __future__ import annotations
 

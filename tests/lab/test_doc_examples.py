@@ -1,4 +1,4 @@
-"""The commands of pages that begin with an example, and what they print."""
+"""Runs the examples of manual pages, and compares their output."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""Where an endpoint can lead, and what its backends see. All VPCs here use the same addresses."""
+"""Which backends a VpcEndpoint can forward to, and the source address that they see. All VPCs here use the
+same addresses."""
 
 from __future__ import annotations
 
@@ -52,7 +53,7 @@ def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EndpointLab]:
 
 
 def test_one_address_leads_to_two_services_in_two_vpcs(lab: EndpointLab):
-    """Both clients have the same address and port, so only the VPC tells their packets apart."""
+    """Both clients have the same address and port, so only the VPC distinguishes their packets."""
     (address,) = {lab.address(f"{name}-own") for name in TENANTS}
     with (
         lab.listen("red-server") as red_server,

@@ -88,7 +88,7 @@ def test_an_endpoint_keeps_its_address_when_it_gets_another_service(lab: Endpoin
 
 @pytest.mark.measures
 def test_a_restart_of_the_node_daemon(lab: EndpointLab):
-    """It does not interrupt a download, and ends a permission that was revoked while the daemon was away."""
+    """It does not interrupt a download, and ends a permission that was revoked while the daemon was down."""
     lab.apply(*SHOP, endpoint("till", "red"))
     data, revoked = os.urandom(1 << 16), lab.address("till")
     with (

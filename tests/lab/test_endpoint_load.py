@@ -44,7 +44,7 @@ async def main():
         await server.serve_forever()
 asyncio.run(main())
 """
-"""Each of its addresses is a backend, which tells its name and repeats what it gets."""
+"""Each of its addresses is a backend, which sends its name and echoes what it receives."""
 
 
 @pytest.fixture(scope="module")
@@ -113,7 +113,8 @@ class Farm:
     def replace(self) -> dict[str, float]:
         """Replace the oldest backend every 100 ms. Return when each one went.
 
-        It stops to answer without a word, like a Pod whose node has lost power; the EndpointSlice follows.
+        It stops replying without a FIN or RST, like a Pod whose node has lost power; the EndpointSlice
+        follows.
         """
         gone = {}
         for _ in range(REPLACED):

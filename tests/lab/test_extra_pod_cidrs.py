@@ -1,4 +1,4 @@
-"""Further ranges of ordinary Pods, with real packets. gateway_lab.py has the picture."""
+"""Extra CIDRs of the cluster network, with real packets. gateway_lab.py shows the topology."""
 
 import pytest
 from gateway_lab import LISTED, MANIFESTS, NODE, UNLISTED, gateway, world_with
@@ -14,7 +14,7 @@ DATABASE, SECOND_POOL = LISTED, UNLISTED
 PROXY = "{virtualServices: {proxy: {enabled: true, allow: ['192.168.0.0/16:8080']}}}"
 
 
-def test_gateways_and_the_proxy_reach_a_database_but_no_range_of_pods(tmp_path):
+def test_gateways_and_the_proxy_reach_a_database_but_no_pod_cidr(tmp_path):
     with world_with(tmp_path, MANIFESTS, "--extra-pod-cidr=192.168.8.0/24") as world:
 
         def ask(what, **query):
@@ -37,6 +37,6 @@ def test_gateways_and_the_proxy_reach_a_database_but_no_range_of_pods(tmp_path):
         assert ask("drops")["plane"]["bpf.gateway_forbidden"] == 1
         assert "in the cluster's Pod range" in ask("trace", source="green", target=SECOND_POOL)["cause"]
 
-        # The proxy's sockets are in the namespace that stands for the machine, which has no route.
+        # The proxy's sockets are in the namespace that acts as the host, which has no route.
         assert wait_until(lambda: connect(SECOND_POOL)) == b"HTTP/1.1 403"
         assert connect(DATABASE) == b"HTTP/1.1 502"

@@ -1,4 +1,4 @@
-"""Vpcs that flood the tables which BPF fills do not take the entries of others."""
+"""A Vpc that floods the BPF flow tables does not evict the entries of other Vpcs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""The node daemon leaves ordinary Pods alone, and restores what other programs remove."""
+"""The node daemon leaves ordinary Pods alone, and restores the rules and routes that other processes
+remove."""
 
 from __future__ import annotations
 
@@ -50,8 +51,8 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LabCli]:
     assert lab.leftovers() == []
 
 
-def test_a_probe_port_that_no_pod_has_any_more_fails_at_once(shared: LabCli):
-    """The kubelet has no time limit for hooks. The daemon removes the route with its next comparison."""
+def test_a_stale_probe_port_fails_at_once(shared: LabCli):
+    """The kubelet has no time limit for hooks. The daemon removes the route with its next resync."""
     shared.ok("apply", "-f", shared.write(probed("blue", "20022=8080", 8080, name="gone", address=GONE)))
     wait_until(lambda: call(shared, "kubelet", GONE, 20022).startswith("blue:8080"))
     shared.ok("delete", "pod", "gone")
@@ -88,8 +89,8 @@ def test_an_ordinary_pod_with_the_same_address_keeps_its_ports(shared: LabCli):
         "sysctl -w net.ipv4.conf.juneau0.rp_filter=1 net.ipv4.conf.juneau0.forwarding=0",
     ],
 )
-def test_what_another_program_removes_is_restored(shared: LabCli, damage: str):
-    """Twice, because the comparison that the daemon makes every 30 seconds may be the first to notice."""
+def test_what_another_process_removes_is_restored(shared: LabCli, damage: str):
+    """Twice, because the daemon's resync every 30 seconds may be the first to notice."""
 
     def on_node(script: str) -> str:
         enter = ("ip", "netns", "exec", f"juneau.{shared.env['JUNEAU_LAB']}.node")

@@ -1,4 +1,4 @@
-"""What a lab does in the place of Kubernetes: ClusterIPs, EndpointSlices, and checks of Services and Pods."""
+"""A lab's emulation of Kubernetes: ClusterIPs, EndpointSlices, and checks of Services and Pods."""
 
 from __future__ import annotations
 
@@ -145,7 +145,7 @@ async def test_a_named_target_port_may_differ_between_pods(objects: Objects):
     assert len(found.endpoints or ()) == 2
 
 
-async def test_controllers_continue_after_a_defect(objects: Objects, caplog: pytest.LogCaptureFixture):
+async def test_controllers_restart_after_a_crash(objects: Objects, caplog: pytest.LogCaptureFixture):
     class Broken(EndpointSliceController):
         def related(self, changed: res.Resource) -> Iterator[res.Key | res.Resource]:
             if changed.name == "bad" and not caplog.records:

@@ -121,7 +121,7 @@ def test_a_second_up_is_an_error(shared: LabCli):
     assert shared.status()["pid"] == pid, "the first lab still runs"
 
 
-def test_commands_with_another_state_folder_do_not_touch_the_lab(shared: LabCli, tmp_path: Path):
+def test_commands_with_another_state_directory_do_not_touch_the_lab(shared: LabCli, tmp_path: Path):
     (tmp_path / "lab.yaml").write_text(PODS)
     other = LabCli(tmp_path / "other")
     other.env |= {"JUNEAU_LAB": shared.settings.name}

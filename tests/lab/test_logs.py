@@ -99,7 +99,7 @@ def test_logs_of_a_lab(lab: LabCli):
     assert "DEBUG [" in own
     assert "RuntimeError: on purpose\n" in own
     assert "juneau.node.daemon" not in own
-    last = lab.ok("lab", "logs", "talker", "--tail", "1")  # a worker that stalls adds where it stands
+    last = lab.ok("lab", "logs", "talker", "--tail", "1")  # a worker that stalls adds its stack trace
     later = lab.ok("lab", "logs", "talker").splitlines(keepends=True)
     assert last in later[len(own.splitlines()) - 1 :]
 

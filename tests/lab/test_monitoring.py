@@ -47,7 +47,7 @@ class Echo(VirtualService):
         while data := await reader.read(4096):
             writer.write(data)
 """
-"""A service of somebody else, with texts that could break the page and the metrics."""
+"""A third-party service, with texts that could break the page and the metrics."""
 LOAD = """
 import select, socket, sys
 tcp, udp = socket.create_connection(("10.80.0.5", 7)), socket.socket(type=socket.SOCK_DGRAM)
@@ -177,7 +177,7 @@ def has_numbers(query: str, labels: list[str]) -> str:
     return f"group(({query}) >= 0{''.join(f' unless on ({label}) vector(0)' for label in labels)})"
 
 
-def test_only_who_knows_the_address_sees_the_page(address: str):
+def test_the_status_page_needs_its_secret_url(address: str):
     def status(url: str) -> str:
         command = ["curl", "-s", "--noproxy", "*", "--path-as-is", "-o/dev/null", "-w%{http_code}", url]
         return subprocess.run(command, capture_output=True, text=True, timeout=20).stdout
@@ -225,7 +225,7 @@ def test_the_page_in_a_browser(shared: LabCli, address: str, require: Require):
 
 
 def check_looks(browser: Browser) -> None:
-    """Every colour of text has the contrast that WCAG asks for, and the page fits a telephone."""
+    """Every colour of text has the contrast that WCAG asks for, and the page fits a phone screen."""
 
     def luminance(name: str) -> float:
         script = "return getComputedStyle(document.body).getPropertyValue(arguments[0])"

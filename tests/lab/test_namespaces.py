@@ -22,7 +22,7 @@ def names() -> Iterator[list[str]]:
     assert [namespaces.remove(name) for name in found] == [True, True]
 
 
-def test_nobody_unmounts_the_folder_while_another_lab_uses_it(names: list[str]):
+def test_the_netns_directory_stays_mounted_while_another_lab_uses_it(names: list[str]):
     namespaces.create(names[0])
     folder = os.open(namespaces.FOLDER, os.O_RDONLY)
     fcntl.flock(folder, fcntl.LOCK_EX)  # as another lab does, or `ip netns add`

@@ -1,4 +1,4 @@
-"""NATGateways with real packets. gateway_lab.py has the picture."""
+"""Egress through NATGateways, with real packets. gateway_lab.py shows the topology."""
 
 import errno
 import os
@@ -91,7 +91,7 @@ def has_nothing(receiver):
     return True
 
 
-# What passes
+# Allowed traffic
 
 
 @pytest.mark.parametrize("address", [PUBLIC, LISTED, NARROW])
@@ -160,7 +160,7 @@ def test_metrics_count_for_each_gateway(world):
     assert grown("bytes", direction="to_backend") >= 1028 <= grown("bytes", direction="to_client")
 
 
-# What does not
+# Denied traffic
 
 
 def test_nothing_in_the_cluster_is_reachable_even_if_it_is_listed(world, restored):
@@ -193,7 +193,7 @@ def test_nothing_in_the_cluster_is_reachable_even_if_it_is_listed(world, restore
         assert all(map(has_nothing, (metadata, node, ordinary)))
 
 
-def test_a_private_address_is_closed_until_the_advice_is_followed(world, restored):
+def test_a_private_address_is_denied_until_it_is_listed(world, restored):
     with world.udp("servers", (UNLISTED, 0)) as server, world.udp("green") as sender:
         dropped(world, "bpf.gateway_private", lambda: sender.sendto(b"early", server.getsockname()))
         found = trace(world, "green", f"{UNLISTED}:80")
@@ -205,7 +205,7 @@ def test_a_private_address_is_closed_until_the_advice_is_followed(world, restore
 
 
 @pytest.mark.parametrize(("target", "reason"), [(ORDINARY, "rewritten"), (NODE, "to_node")])
-def test_what_the_node_rewrites_into_the_cluster_is_dropped(world, target, reason):
+def test_packets_that_the_node_dnats_into_the_cluster_are_dropped(world, target, reason):
     """As kube-proxy does for the address of a load balancer."""
     chain = f"type nat hook prerouting priority dstnat; ip daddr 11.0.0.99 dnat to {target};"
     world.shell("node", f"nft 'table ip balancer {{ chain a {{ {chain} }}; }}'")
@@ -223,7 +223,7 @@ def test_other_protocols_are_dropped(world):
         dropped(world, "bpf.gateway_protocol", lambda: raw.sendto(bytes(20), (PUBLIC, 0)))
 
 
-def test_only_the_called_server_and_port_can_answer(world):
+def test_only_the_destination_server_and_port_can_reply(world):
     with (
         world.udp("servers", (PUBLIC, 0)) as server,
         world.udp("servers", (PUBLIC, 0)) as other_port,
@@ -237,7 +237,7 @@ def test_only_the_called_server_and_port_can_answer(world):
         assert has_nothing(sender)
 
 
-def test_a_network_policy_chooses_servers_and_lets_their_answers_in(world):
+def test_an_egress_policy_selects_servers_and_allows_their_replies(world):
     allowed = f"[{{to: [{{ipBlock: {{cidr: {PUBLIC}/32}}}}], ports: [{{protocol: UDP, port: 53}}]}}]"
     policy = (
         "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {name: out}\n"
@@ -278,7 +278,7 @@ def test_a_new_gateway_in_a_lab_without_uplink_gets_a_warning(world):
     ],
     ids=["route", "range", "gateway"],
 )
-def test_running_flows_stop_with_their_permission(world, restored, revoked, reason, advice):
+def test_established_flows_stop_when_their_permission_is_revoked(world, restored, revoked, reason, advice):
     with (
         world.connection("green", LISTED) as (caller, called),
         world.connection("blue", LISTED) as (other, other_called),
@@ -321,7 +321,7 @@ def test_one_vpc_cannot_use_up_the_source_ports(world):
                         assert seen[1] < 20_000, "the node has the ports above for itself"
 
 
-def test_flows_go_on_while_the_node_daemon_restarts(world):
+def test_flows_continue_while_the_node_daemon_restarts(world):
     with world.connection("blue", PUBLIC) as (caller, called):
         before = world.lab.status()["nodePid"]
         os.kill(before, signal.SIGKILL)

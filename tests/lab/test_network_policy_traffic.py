@@ -53,7 +53,7 @@ def lab(shared):
     shared.apply(*PODS)
 
 
-def test_a_policy_follows_labels_and_ends_when_it_is_deleted(lab):
+def test_a_policy_tracks_label_changes_and_ends_when_it_is_deleted(lab):
     lab.apply(policy(WEB_TO_DB))
     calls = [("web", DB, 8080), ("web", DB, 8081), ("guest", DB, 8080), ("db", GUEST, 8080)]
     assert [lab.ask(*call) for call in calls] == ["answered", INGRESS, INGRESS, "refused"]
@@ -63,7 +63,7 @@ def test_a_policy_follows_labels_and_ends_when_it_is_deleted(lab):
     assert lab.ask("web", DB, 8080) == "answered"
 
 
-def test_a_policy_follows_the_labels_of_a_namespace(lab):
+def test_a_policy_tracks_the_labels_of_a_namespace(lab):
     lab.apply(policy("{ingress: [{from: [{namespaceSelector: {matchLabels: {team: a}}}]}]}"))
     for team, fate in ("a", "answered"), ("b", INGRESS):
         lab.apply(
@@ -72,7 +72,7 @@ def test_a_policy_follows_the_labels_of_a_namespace(lab):
         assert lab.ask("web", DB, 8080) == fate
 
 
-def test_egress_is_judged_against_the_backend(lab):
+def test_egress_rules_apply_to_the_backend_address(lab):
     at = lab.get(Service, "db").spec.cluster_ip
     for peer, port, fate in [
         (app("db"), "port: 8000, endPort: 8080", "answered"),
@@ -106,7 +106,7 @@ def test_a_connection_lasts_as_long_as_its_permission(lab):
         assert lab.send(flow.client, flow.server) in (INGRESS, "reset")
 
 
-def test_the_first_packet_of_a_new_pod_is_judged(lab):
+def test_policies_apply_to_the_first_packet_of_a_new_pod(lab):
     lab.apply(policy(f"{{{app('new')}, egress: [{{ports: [{{protocol: UDP, port: 9002}}]}}]}}"))
     send = f"echo > /dev/udp/{DB}/9001; echo > /dev/udp/{DB}/9002; sleep infinity"
     new = yaml.safe_load(pod("new", "blue", app="new"))
@@ -137,7 +137,7 @@ def test_pods_stay_isolated_while_the_daemon_is_replaced(lab):
         only_web_arrives()
 
 
-def test_trace_denials_and_metrics_name_what_isolates(lab):
+def test_trace_denials_and_metrics_name_the_isolating_policy(lab):
     lab.apply(policy(WEB_TO_DB), policy(f"{{{app('db')}}}", "closed"))
     lab.apply(policy(f"{{{app('web')}, policyTypes: [Egress], egress: [{{to: [{{{app('db')}}}]}}]}}", "out"))
 

@@ -78,7 +78,7 @@ def test_a_daemon_killed_during_a_change(shared: LabCli):
     wait_until(lambda: bound(shared) == {"default", "blue", "green"})
 
 
-def test_objects_deleted_while_the_daemon_was_away(shared: LabCli):
+def test_objects_deleted_while_the_daemon_was_down(shared: LabCli):
     path = shared.write(SUBNETS.split("---\n")[1] + "---\n" + pod("gone", "n0"), "one.yaml")
     shared.ok("apply", "-f", path)
     shared.ok("wait", "pod", "gone")
@@ -117,7 +117,7 @@ def test_maps_emptied_by_hand_are_filled_again(shared: LabCli):
     assert all(before.values())
     unknown = shared.json("drops")["plane"]["bpf.unknown_nic"]
     pid = shared.status()["nodePid"]
-    os.kill(pid, signal.SIGSTOP)  # its next comparison may be due at any moment
+    os.kill(pid, signal.SIGSTOP)  # its next resync may be due at any moment
     try:
         for name, keys in before.items():
             for key in keys:

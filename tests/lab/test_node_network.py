@@ -82,7 +82,7 @@ def test_ordinary_pods_reach_each_other(shared: LabCli):
     assert answer(shared, "client", "10.244.0.10", 80) == "10.244.0.11"
 
 
-def test_the_node_daemon_does_not_know_ordinary_pods(shared: LabCli):
+def test_the_node_daemon_ignores_ordinary_pods(shared: LabCli):
     endpoints = json.loads(shared.ok("get", "networkendpoints", "-o", "json"))["items"]
     assert [endpoint["spec"]["podRef"]["name"] for endpoint in endpoints] == ["tenant"]
 
@@ -94,7 +94,7 @@ def test_a_pod_on_the_node_serves_at_its_address(shared: LabCli):
     assert answer(shared, "exporter", "10.244.0.10", 80) == "10.244.0.1", "exec enters the node's network"
 
 
-def test_a_pod_on_the_node_takes_only_its_own_processes_along(shared: LabCli):
+def test_deleting_a_host_network_pod_kills_only_its_own_processes(shared: LabCli):
     stray = on_node("gone", "sh", "-c", f"setsid sleep {STRAY} & exec sleep {STRAY}")
     shared.ok("apply", "-f", shared.write(stray, "gone.yaml"))
     shared.ok("wait", "pod", "gone")
@@ -123,7 +123,7 @@ def test_a_replaced_pod_is_connected_again(shared: LabCli):
     assert shared.in_pod("client", "ping", "-c1", "-W30", address).returncode == 0, "its MAC is known already"
 
 
-def test_a_pod_that_has_ended_has_no_network(shared: LabCli):
+def test_a_completed_pod_has_no_network(shared: LabCli):
     """Another Pod may get its address."""
     end = shared.folder / "end"
     command = ["sh", "-c", f"until [ -e {end} ]; do sleep 0.1; done"]

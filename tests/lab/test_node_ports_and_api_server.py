@@ -94,7 +94,7 @@ def test_without_the_permission_connections_to_the_api_server_stop_and_trace_nam
 
 
 @pytest.mark.parametrize("caller", ["ordinary", "node"])
-def test_each_node_port_leads_to_its_own_vpc(lab, caller):
+def test_each_node_port_forwards_to_its_own_vpc(lab, caller):
     for name, port in PORTS.items():
         with lab.listen(name) as listener, lab.connection(caller, NODE, listener, port=port) as flow:
             assert lab.carries(flow) == "both ways"
@@ -132,7 +132,7 @@ def test_without_the_permission_connections_stop_and_trace_names_the_field(lab):
     assert "only their own" in trace(lab, "green-client", at)["cause"]
 
 
-def test_a_namespace_that_loses_its_right_loses_its_node_ports(lab):
+def test_a_namespace_that_is_no_longer_allowed_loses_its_node_ports(lab):
     with lab.listen("blue"):
         assert lab.ask("ordinary", NODE, PORTS["blue"]) == "answered"
         lab.apply(tenant("blue", more=", allowedNamespaces: {matchLabels: {team: none}}"))
@@ -153,7 +153,7 @@ def test_a_node_port_without_a_backend_refuses_and_counts(lab):
         lab.delete(Service, "idle")
 
 
-def test_a_udp_client_that_called_too_early_gets_in(lab):
+def test_a_udp_client_that_sent_before_the_node_port_existed_is_served(lab):
     lab.apply(tenant("blue", node_ports=False))
     with lab.receive("ordinary") as caller, lab.receive("blue", 8080) as backend:
         with lab.receive("node", PORTS["blue"]) as squatter:
@@ -164,7 +164,7 @@ def test_a_udp_client_that_called_too_early_gets_in(lab):
         assert wait_until(lambda: received(backend)) == "y"
 
 
-def test_a_load_balancer_serves_its_ranges_and_ends_the_connections_of_others(lab):
+def test_a_load_balancer_serves_its_source_ranges_and_ends_other_connections(lab):
     def balance(*pods):
         ranges = ", ".join(f"{lab.get(Pod, name).status.pod_ip}/32" for name in pods)
         lab.apply(web("blue", f", type: LoadBalancer, loadBalancerSourceRanges: [{ranges}]"))
@@ -207,7 +207,7 @@ def test_a_lab_serves_the_node_ports_of_ordinary_services_too(lab):
         assert lab.carries(flow) == "both ways"
 
 
-def test_a_gateway_leads_to_no_node_port_and_does_not_hide_those_of_its_vpc(lab):
+def test_a_gateway_reaches_no_node_port_and_does_not_shadow_those_of_its_vpc(lab):
     route = "{dst: 0.0.0.0/0, via: {type: natGateway, natGateway: blue}}"
     lab.apply(ours("NATGateway", "blue", "{vpc: blue}"), table(route))
     try:
@@ -233,7 +233,7 @@ def policy(lab, spec):
         lab.delete(NetworkPolicy, "only")
 
 
-def test_a_call_at_a_node_port_is_judged_like_any_also_if_the_node_makes_it(lab):
+def test_policies_apply_to_node_port_connections_also_from_the_node(lab):
     def answers():
         return {lab.ask(caller, NODE, PORTS["blue"]) for caller in ("ordinary", "node")}
 
@@ -247,7 +247,7 @@ def test_a_call_at_a_node_port_is_judged_like_any_also_if_the_node_makes_it(lab)
             assert lab.ask("blue-client", NODE, PORTS["blue"]) == "bpf.policy_ingress"
 
 
-def test_a_call_to_the_api_server_is_judged_by_its_real_address(lab):
+def test_policies_apply_to_the_real_address_of_the_api_server(lab):
     for address, port, wanted in ((API, 80, "bpf.policy_egress"), (NODE, 8001, "answered")):
         rule = f"{{to: [{{ipBlock: {{cidr: {address}/32}}}}], ports: [{{port: {port}}}]}}"
         with policy(lab, f"{{podSelector: {{}}, policyTypes: [Egress], egress: [{rule}]}}"):

@@ -1,4 +1,4 @@
-"""Beside the most expensive objects that admission accepts, another tenant's DNS and changes go on.
+"""The most expensive objects that admission accepts stall neither another tenant's DNS nor its changes.
 
 Each kind has a tenant of its own, whose objects stay. The test uses a small part of each limit, and the bench
 all of it.
@@ -110,7 +110,7 @@ def test_another_tenant_beside_the_worst_objects(shared, figure, kind):
 
 
 def test_another_tenant_beside_the_worst_objects_of_all_kinds_at_rest(shared, figure):
-    """The bench waits for the node's regular comparison of all maps."""
+    """The bench waits for the node's periodic resync of all maps."""
     with unharmed(shared, figure, "at rest"):
         time.sleep(effort(test=0, bench=35))
     assert "Traceback" not in (log := shared.log()), log

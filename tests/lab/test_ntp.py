@@ -1,4 +1,4 @@
-"""Real NTP clients in Pods without any way out. None of them changes the clock of this machine."""
+"""Real NTP clients in Pods without egress. None of them changes the clock of this machine."""
 
 from __future__ import annotations
 
@@ -142,7 +142,7 @@ def test_only_clients_get_an_answer(shared: LabCli):
     assert done.stdout == "3 48\n", done.stderr
 
 
-def test_the_status_of_the_subnet_says_where_the_server_answers(shared: LabCli):
+def test_the_status_of_the_subnet_has_the_address_of_the_server(shared: LabCli):
     status = shared.json("get", "subnet", "blue")["status"]
     assert status["ntp"] == SERVER
     done = shared.in_pod("blue", "sh", "-c", f"ntpdig {SERVER} && ip neighbour show {SERVER}")
@@ -165,7 +165,7 @@ def test_operators_see_where_the_time_comes_from(shared: LabCli):
     question = {"name": "ntp", "what": "sources"}
 
     def after_good_polls() -> dict[str, Any]:
-        """A reply is missed if its server stalls for a second. The next poll then mends that."""
+        """A reply is missed if its server stalls for a second. The next poll corrects that."""
         rows = {row["vpc"]: row for row in get(shared.state.control, "service", question)}
         return {} if any(row["error"] not in ("", "Connection refused") for row in rows.values()) else rows
 

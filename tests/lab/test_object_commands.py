@@ -98,7 +98,7 @@ def test_init_containers_and_volumes(shared: LabCli):
     shared.ok("delete", "pod", "files")
 
 
-def test_a_pod_that_ended_gives_its_address_back(shared: LabCli):
+def test_a_completed_pod_releases_its_address(shared: LabCli):
     shared.ok("apply", "-f", shared.write(pod("ended", "green", command=["true"]), "ended.yaml"))
     wait_until(lambda: "Succeeded" in shared.ok("get", "pod", "ended"))  # before, it may not exist yet
     shared.ok("wait", "networkinterface", "ended.eth0", "--for", "delete")
@@ -110,7 +110,7 @@ def test_a_pod_that_ended_gives_its_address_back(shared: LabCli):
     shared.ok("delete", "pod", "ended", "next")
 
 
-def test_a_pod_without_an_address_says_why(shared: LabCli):
+def test_a_pod_without_an_address_reports_why(shared: LabCli):
     small = f"{OURS}Subnet\nmetadata: {{name: small}}\nspec: {{vpc: blue, cidr: 10.81.0.0/28}}\n"
     path = shared.write(small + "".join(pod(f"s{n}", "small") for n in range(12)), "small.yaml")
     shared.ok("apply", "-f", path)
@@ -118,7 +118,7 @@ def test_a_pod_without_an_address_says_why(shared: LabCli):
     shared.ok("delete", "-f", path)
 
 
-def test_wait_gives_up(shared: LabCli):
+def test_wait_times_out(shared: LabCli):
     done = shared.run("wait", "vpc", "blue", "--for", "condition=Nonsense", "--timeout", "0.2")
     assert done.returncode == 1
     assert "not within 0.2 s: Vpc blue: no condition Nonsense (known: Ready)" in done.stderr
@@ -141,7 +141,7 @@ def test_a_deleted_pod_can_be_applied_at_once(shared: LabCli):
     shared.ok("wait", "pod", "a")
 
 
-def test_errors_say_what_exists(shared: LabCli):
+def test_errors_list_the_existing_objects(shared: LabCli):
     assert "only one kind" in shared.run("get", "pods,vpcs", "-w").stderr
     assert "unknown kind 'gateway'" in shared.run("get", "gateway").stderr
     assert "Vpc blu not found (did you mean blue?)" in shared.run("get", "vpc", "blu").stderr

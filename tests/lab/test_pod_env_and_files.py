@@ -76,7 +76,7 @@ def test_later_variables_win_and_see_earlier_ones():
         ({"resourceFieldRef": {"resource": "requests.memory", "divisor": "1Mi"}}, "1024"),
     ],
 )
-def test_values_from_elsewhere(source: dict, value: str | None):
+def test_variables_with_value_from(source: dict, value: str | None):
     resources = {"limits": {"cpu": "1500m", "memory": "1Gi"}}
     assert variables(env=[{"name": "X", "valueFrom": source}], resources=resources).get("X") == value
 
@@ -115,7 +115,7 @@ def test_files_of_volumes():
     assert all(mount.read_only for mount in found.containers[0].mounts)
 
 
-def test_what_cannot_be_given_is_an_error():
+def test_an_unresolvable_reference_is_an_error():
     with pytest.raises(InvalidReference, match="variable zero has a zero byte"):
         variables(envFrom=[{"configMapRef": {"name": "c"}}])
     mount = {"name": "v", "mountPath": "/v", "subPathExpr": "$(UP)/x"}

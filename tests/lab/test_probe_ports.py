@@ -1,4 +1,4 @@
-"""The node itself calls Pods of VPCs at their probe ports, as the kubelet does."""
+"""The node itself connects to Pods of VPCs at their probe ports, as the kubelet does."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def call(lab: LabCli, name: str, address: str, port: int) -> str:
     return done.stdout.strip() or done.stderr.strip().splitlines()[-1]
 
 
-def test_a_probe_port_stands_for_one_port_of_one_pod(shared: LabCli):
+def test_a_probe_port_maps_to_one_port_of_one_pod(shared: LabCli):
     """The Pod sees its gateway as the client."""
     assert call(shared, "kubelet", ADDRESS, 20020) == "blue:8080 10.80.0.1 4"
     assert call(shared, "kubelet", ADDRESS, 20021) == "blue:9090 10.80.0.1 4"
@@ -105,7 +105,7 @@ def test_only_the_node_itself_can_use_probe_ports(shared: LabCli):
 
 
 def test_a_pod_cannot_open_connections_to_the_node(shared: LabCli):
-    """From the port at which it is probed; its gateway stands for the node."""
+    """From the port at which it is probed; its gateway address represents the node."""
     code = (
         "import socket; s = socket.socket(); s.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1);"
         "s.bind(('', 8081)); s.settimeout(30); s.connect(('10.80.0.1', 10250))"

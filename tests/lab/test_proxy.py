@@ -1,7 +1,7 @@
-"""Real curl in Pods without any way out, through the HTTP proxy.
+"""Real curl in Pods without egress, through the HTTP proxy.
 
-The whole lab runs in a network namespace that leads only to the test's server. So even a proxy with a defect
-reaches nothing else.
+The whole lab runs in a network namespace whose only route is to the test's server. So even a proxy with a
+defect reaches nothing else.
 """
 
 from __future__ import annotations

@@ -138,7 +138,7 @@ def test_every_client_gets_the_right_answer(shared: LabCli, tmp_path: Path):
 # juneau dns
 
 
-def test_dns_query_says_who_answered(shared: LabCli):
+def test_dns_query_shows_the_source_of_the_answer(shared: LabCli):
     assert shared.ok("dns", "query", "web.default.svc.cluster.local", "--pod", "blue").splitlines()[1:] == [
         "; source: the cluster's Services and Pods",
         f"web.default.svc.cluster.local. 5       IN      A       {WEB_IP}",

@@ -87,7 +87,7 @@ def test_serve_shares_the_address_of_dns(lab: LabCli):
 
 
 @pytest.mark.root
-def test_a_worker_that_does_not_get_its_address_says_so_with_both_names(lab: LabCli):
+def test_an_address_conflict_of_a_worker_names_both_services(lab: LabCli):
     server = "(await asyncio.start_server(print, port=81))"
     code = f"import asyncio\nasync def main():\n    await {server}.serve_forever()"
     program = f"{lab.write(code, 'own.py')}:main"

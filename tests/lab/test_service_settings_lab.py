@@ -96,7 +96,7 @@ def test_a_service_of_another_package_is_changed_without_losing_a_connection(sha
         client.stdin.close()
 
 
-def test_dns_asks_the_servers_that_a_vpc_names(shared: LabCli, upstream: int):
+def test_dns_forwards_to_the_upstreams_of_a_vpc(shared: LabCli, upstream: int):
     def ask(where: str) -> str:
         return str(shared.in_pod(where, "dig", "+short", "+tries=1", "+time=2", "www.example.org").stdout)
 

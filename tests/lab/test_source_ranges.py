@@ -92,7 +92,7 @@ def test_a_missing_entry_fails_closed(lab, spec):
         [(key, value)] = opened.items().items()
         opened.delete(key)
         found = answers(lab)
-        is_repaired = opened.get(key)  # by the comparison every 30 s
+        is_repaired = opened.get(key)  # by the resync every 30 s
         opened.set(key, value)
         opened.close()
         assert found[1] == "bpf.no_endpoint"
@@ -116,7 +116,7 @@ def test_the_first_ranges_end_the_flows_of_other_clients_only(lab):
         assert lab.send(caller, backend) == lab.send(ends.client, ends.server) == "bpf.no_endpoint"
 
 
-def test_connections_continue_when_the_ranges_go(lab):
+def test_connections_continue_when_the_ranges_are_removed(lab):
     allow(lab, only(lab, "inside"))
     with lab.listen("web") as listener, lab.connection("inside", BALANCER, listener) as stays:
         allow(lab, [])

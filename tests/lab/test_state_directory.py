@@ -33,7 +33,7 @@ def record() -> LabRecord:
 
 
 @pytest.mark.root
-def test_the_folder_is_made_again_if_another_process_removes_it(
+def test_the_directory_is_made_again_if_another_process_removes_it(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ):
     mkdir, removed = Path.mkdir, []
@@ -86,7 +86,7 @@ def test_the_lock_ends_with_its_process(folder: Path):
     assert not StateDir(folder.parent / "node.sock").busy
 
 
-def test_the_lock_file_of_a_removed_folder_does_not_count(folder: Path, monkeypatch: pytest.MonkeyPatch):
+def test_the_lock_file_of_a_removed_directory_does_not_count(folder: Path, monkeypatch: pytest.MonkeyPatch):
     """Another lab ended after we opened its lock file and before we locked the file."""
     state = StateDir(folder)
     stale = state._open_lock()
@@ -97,7 +97,7 @@ def test_the_lock_file_of_a_removed_folder_does_not_count(folder: Path, monkeypa
 
 
 @pytest.mark.root
-def test_the_lock_covers_the_name_in_every_folder(folder: Path, tmp_path: Path):
+def test_the_lock_covers_the_name_in_every_directory(folder: Path, tmp_path: Path):
     """The names of kernel objects contain the lab's name, but not its directory."""
     other = StateDir(tmp_path / "elsewhere" / folder.name)
     with StateDir(folder).locked():
@@ -117,7 +117,7 @@ def test_other_users_cannot_lock_a_lab(folder: Path):
 @pytest.mark.root
 @pytest.mark.parametrize("place", ["lab", "base"])
 @pytest.mark.parametrize(("user", "mode"), [(65_534, 0o755), (0, 0o777), (0, 0o775)])
-def test_a_folder_that_other_users_can_change_is_refused(folder: Path, place: str, user: int, mode: int):
+def test_a_directory_that_other_users_can_change_is_refused(folder: Path, place: str, user: int, mode: int):
     folder.mkdir()
     shared = folder if place == "lab" else folder.parent
     os.chown(shared, user, user)
@@ -140,7 +140,7 @@ def test_records_of_other_users_are_ignored(folder: Path):
 
 
 @pytest.mark.root
-def test_a_lab_in_a_folder_like_tmp(folder: Path):
+def test_a_lab_in_a_directory_like_tmp(folder: Path):
     folder.parent.chmod(0o1777)
     with StateDir(folder).locked():
         pass

@@ -1,4 +1,4 @@
-"""logger and rsyslog in Pods without any way out send through juneau to rsyslog on the node."""
+"""logger and rsyslog in Pods without egress send through juneau to rsyslog on the node."""
 
 from __future__ import annotations
 
@@ -192,7 +192,7 @@ def test_all_messages_arrive_in_order(
 
 
 @pytest.mark.parametrize("away_s", [0, pytest.param(10, marks=pytest.mark.soak)])
-def test_while_the_sink_is_away_messages_wait_or_are_counted(shared: LabCli, tmp_path: Path, away_s: float):
+def test_while_the_sink_is_down_messages_are_queued_or_counted(shared: LabCli, tmp_path: Path, away_s: float):
     kept, before = {"secure": 3000, "small": QUEUE}, events(shared)
     with sink(shared, tmp_path):
         for name in kept:

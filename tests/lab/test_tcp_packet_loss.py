@@ -62,8 +62,8 @@ TC_H_CLSACT_INGRESS, TC_H_CLSACT_EGRESS = 0xFFFF_FFF2, 0xFFFF_FFF3
 ETH_P_ALL = 3
 
 
-class Way(NamedTuple):
-    """Number of IPv4 frames in one direction. A superframe counts once."""
+class FrameCounts(NamedTuple):
+    """Number of IPv4 frames in one direction. A GSO packet counts once."""
 
     seen: int
     lost: int
@@ -98,9 +98,11 @@ class LossyPod:
             for way in (0, 1):
                 self._set(table, way, 0)
 
-    def counts(self) -> tuple[Way, Way]:
+    def counts(self) -> tuple[FrameCounts, FrameCounts]:
         """Return the counts for uploads and downloads, as seen from the Pod."""
-        up, down = (Way(self._bpf[b"seen"][way].value, self._bpf[b"lost"][way].value) for way in (0, 1))
+        up, down = (
+            FrameCounts(self._bpf[b"seen"][way].value, self._bpf[b"lost"][way].value) for way in (0, 1)
+        )
         return up, down
 
     def _set(self, table: bytes, index: int, value: int) -> None:
@@ -157,7 +159,7 @@ def transfer(shared: LabCli, script: str) -> tuple[str, float]:
     return done.stdout.split()[0], time.monotonic() - started
 
 
-def figures(name: str, mib: int, seconds: float, way: Way) -> None:
+def figures(name: str, mib: int, seconds: float, way: FrameCounts) -> None:
     rate = mib * MIB * 8 / seconds / 1e6
     print(f"{name}: {seconds:.2f} s, {rate:.0f} Mbit/s, lost {way.lost} of {way.seen} frames")
 

@@ -1,4 +1,4 @@
-"""Servers of other projects run in two VPCs as their own documentation starts them."""
+"""Third-party servers run in two VPCs as their own documentation starts them."""
 
 from __future__ import annotations
 

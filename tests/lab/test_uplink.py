@@ -1,4 +1,4 @@
-"""A lab is closed until its user gives it an uplink. The machine is a namespace without a way out."""
+"""A lab has no egress without `--uplink`. The machine is a namespace without a default route."""
 
 import socket
 from pathlib import Path
@@ -17,7 +17,7 @@ from juneau.node.linux.netns import run_inside
 
 
 @pytest.mark.parametrize("is_open", [False, True])
-def test_a_gateway_in_a_closed_lab_gets_a_warning(is_open):
+def test_a_gateway_without_an_uplink_gets_a_warning(is_open):
     lab = Lab(LabSettings(uplink=is_open), manifests.parse(MANIFESTS), [])
     assert sum("--uplink" in line for line in lab.warnings) == (0 if is_open else 2)
 

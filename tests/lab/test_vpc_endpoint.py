@@ -273,7 +273,7 @@ def reasons(lab: EndpointLab, name: str) -> tuple[str, ...]:
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.reason)
-def test_each_reason_and_what_the_wire_does(lab: EndpointLab, case: Case):
+def test_each_reason_and_its_effect_on_packets(lab: EndpointLab, case: Case):
     address = lab.address("web")
     for step in case.steps:
         lab.apply(step) if isinstance(step, str) else step(lab)

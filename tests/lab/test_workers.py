@@ -109,7 +109,7 @@ def test_others_answer_while_a_service(shared: LabCli, what: str) -> None:
     wait_until(lambda: run(shared, "result = 'works'") == "works")
 
 
-def test_a_blocked_worker_is_counted_and_the_log_shows_where_it_stands(shared: LabCli) -> None:
+def test_a_blocked_worker_is_counted_and_its_stack_is_logged(shared: LabCli) -> None:
     before = worker(shared)["events"].get("worker.blocked", 0)
     run(shared, "def stands_here():\n    import time; time.sleep(4)\nstands_here()")
     wait_until(lambda: "line 2 in stands_here" in shared.log())
@@ -299,7 +299,7 @@ def test_the_nodes_own_connections_are_as_before(shared: LabCli) -> None:
 
 
 @pytest.mark.parametrize("message", ["'lend', vip=[[]]", "'services', names=['dns', 'neighbour']"])
-def test_nonsense_on_the_channel_only_ends_the_worker(shared: LabCli, message: str) -> None:
+def test_a_malformed_control_message_only_kills_the_worker(shared: LabCli, message: str) -> None:
     pid = worker(shared)["pid"]
     run(shared, MAPS + f"maps._tell({message})")
     wait_until(lambda: worker(shared)["pid"] not in (0, pid))
@@ -329,7 +329,7 @@ def test_serve_reloads_a_changed_file(lab: LabCli, tmp_path: Path) -> None:
     assert "b'new'" in output, errors
 
 
-def test_a_worker_that_cannot_start_is_reported_and_tried_ever_later(lab: LabCli, tmp_path: Path) -> None:
+def test_a_worker_that_cannot_start_is_reported_and_retried_with_backoff(lab: LabCli, tmp_path: Path) -> None:
     source, good = tmp_path / "eval_service.py", (_HERE / "eval_service.py").read_text()
     source.write_text(good)
     lab.up(TWO_VPCS + pod("blue1", "blue"), "--service", f"{source}:Anything")

@@ -1,4 +1,4 @@
-"""Which Pods a lab makes for Deployments, StatefulSets and Jobs. Here the test plays the runtime."""
+"""Which Pods a lab creates for Deployments, StatefulSets and Jobs. The test acts as the runtime."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from juneau.lab.kube import workloads
 ONCE = pod_spec(spec={"restartPolicy": "Never"})
 
 
-class World:
+class WorkloadCluster:
     def __init__(self) -> None:
         self.store = EmbeddedStore()
         self.workloads = workloads.WorkloadController(self.store, lambda namespace: asyncio.sleep(0))
@@ -48,16 +48,18 @@ class World:
 
 
 @pytest.fixture
-async def world(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> AsyncIterator[World]:
+async def world(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> AsyncIterator[WorkloadCluster]:
     monkeypatch.setattr(workloads, "_RETRY_S", 0)
-    made = World()
+    made = WorkloadCluster()
     running = asyncio.create_task(made.workloads.run())
     yield made
     running.cancel()
     assert not [record for record in caplog.get_records("call") if record.exc_info]
 
 
-async def test_a_deployment_keeps_its_pods(world: World):
+async def test_a_deployment_keeps_its_pods(world: WorkloadCluster):
     assert await world.apply(workload("Deployment", "web", replicas=2)) == {"web-d0", "web-d1"}
     first = world.pods["web-d0"].metadata.uid
     await world.store.delete(res.Pod, "web-d1", "default")
@@ -75,7 +77,7 @@ async def test_a_deployment_keeps_its_pods(world: World):
     assert not await world.settled()
 
 
-async def test_a_stateful_set_starts_its_pods_in_order(world: World):
+async def test_a_stateful_set_starts_its_pods_in_order(world: WorkloadCluster):
     assert await world.apply(workload("StatefulSet", "db", replicas=2, serviceName="dbs")) == {"db-0"}
     assert await world.report("db-0") == {"db-0", "db-1"}
     assert (world.pods["db-1"].spec.hostname, world.pods["db-1"].spec.subdomain) == ("db-1", "dbs")
@@ -83,7 +85,7 @@ async def test_a_stateful_set_starts_its_pods_in_order(world: World):
     assert await world.apply(parallel) >= {"p-5", "p-6"}
 
 
-async def test_a_job_runs_until_enough_pods_have_succeeded(world: World):
+async def test_a_job_runs_until_enough_pods_have_succeeded(world: WorkloadCluster):
     assert await world.apply(workload("Job", "j", ONCE, completions=3, parallelism=2)) == {"j-j0", "j-j1"}
     assert len(await world.report("j-j0", "Succeeded")) == 3
     assert len(await world.report("j-j1", "Failed")) == 4
@@ -93,7 +95,7 @@ async def test_a_job_runs_until_enough_pods_have_succeeded(world: World):
     assert world.conditions(res.Job) == {"Complete"}
 
 
-async def test_a_job_gives_up_and_a_changed_one_runs_again(world: World):
+async def test_a_job_fails_at_its_backoff_limit_and_a_changed_one_runs_again(world: WorkloadCluster):
     await world.apply(workload("Job", "j", ONCE, backoffLimit=1))
     await world.report("j-j0", "Failed")
     assert await world.report("j-j1", "Failed") == {"j-j0", "j-j1"}
@@ -104,5 +106,5 @@ async def test_a_job_gives_up_and_a_changed_one_runs_again(world: World):
     assert world.conditions(res.Job) == {"Failed"}
 
 
-async def test_a_suspended_job_makes_no_pods(world: World):
+async def test_a_suspended_job_makes_no_pods(world: WorkloadCluster):
     assert not await world.apply(workload("Job", "j", ONCE, suspend=True))

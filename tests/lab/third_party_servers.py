@@ -1,4 +1,4 @@
-"""Servers of other projects, started as their documentation says. juneau is named only in the class lines."""
+"""Third-party servers, started as their documentation says. juneau is named only in the class lines."""
 
 from __future__ import annotations
 

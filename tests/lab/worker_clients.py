@@ -30,7 +30,8 @@ def begin(code):
 
 
 def measure():
-    """Ask DNS and the neighbour until the input ends. Print their answers' median, p99 and maximum, in ms.
+    """Query DNS and the well-behaved service until stdin is closed. Print their answers' median, p99 and
+    maximum, in ms.
 
     It fails if an answer is lost.
     """

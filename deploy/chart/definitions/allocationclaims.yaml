@@ -41,7 +41,7 @@ spec:
       priority: 1
     schema:
       openAPIV3Schema:
-        description: Asks for one value of an AllocationPool. Made by controllers.
+        description: Requests one value of an AllocationPool. Created by controllers.
         properties:
           apiVersion:
             type: string
@@ -52,10 +52,10 @@ spec:
           metadata:
             type: object
           spec:
-            description: What is asked for.
+            description: The request.
             properties:
               poolRefs:
-                description: The pools to take a value from, tried in this order.
+                description: The pools to allocate from, tried in this order.
                 items:
                   properties:
                     name:
@@ -103,11 +103,11 @@ spec:
                 maxLength: 253
                 type: string
               requestedNumber:
-                description: 'Ask for this number; 0: any.'
+                description: 'Request this number; 0: any.'
                 minimum: 0
                 type: integer
               requestedIP:
-                description: 'Ask for this address; empty: any.'
+                description: 'Request this address; empty: any.'
                 maxLength: 15
                 pattern: ^([0-9]{1,3}(\.[0-9]{1,3}){3})?$
                 type: string
@@ -117,7 +117,7 @@ spec:
             - attribute
             type: object
           status:
-            description: What controllers report.
+            description: The observed state, written by the controller.
             properties:
               observedGeneration:
                 description: The generation of the object that this status describes.
@@ -140,12 +140,12 @@ spec:
                       - Unknown
                       type: string
                     reason:
-                      description: The cause in one word, for programs.
+                      description: The cause as a machine-readable CamelCase word.
                       maxLength: 1024
                       minLength: 1
                       type: string
                     message:
-                      description: The cause for people, and what to do next.
+                      description: The cause as human-readable text, and what to do next.
                       maxLength: 32768
                       type: string
                     observedGeneration:
@@ -167,7 +167,7 @@ spec:
                 - type
                 x-kubernetes-list-type: map
               phase:
-                description: Whether the claim has its value.
+                description: Whether a value is allocated.
                 enum:
                 - Pending
                 - Allocated

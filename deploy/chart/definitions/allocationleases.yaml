@@ -38,7 +38,7 @@ spec:
       priority: 1
     schema:
       openAPIV3Schema:
-        description: Marks one value of an AllocationPool as used. Made by controllers.
+        description: Marks one value of an AllocationPool as allocated. Created by controllers.
         properties:
           apiVersion:
             type: string
@@ -49,7 +49,7 @@ spec:
           metadata:
             type: object
           spec:
-            description: The value, and who uses it.
+            description: The value, and its claim.
             properties:
               poolRef:
                 description: The pool that the value belongs to.
@@ -120,12 +120,12 @@ spec:
                       - Unknown
                       type: string
                     reason:
-                      description: The cause in one word, for programs.
+                      description: The cause as a machine-readable CamelCase word.
                       maxLength: 1024
                       minLength: 1
                       type: string
                     message:
-                      description: The cause for people, and what to do next.
+                      description: The cause as human-readable text, and what to do next.
                       maxLength: 32768
                       type: string
                     observedGeneration:

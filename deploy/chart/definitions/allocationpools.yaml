@@ -41,7 +41,7 @@ spec:
       priority: 1
     schema:
       openAPIV3Schema:
-        description: Numbers or addresses to give out. Made by controllers.
+        description: An IPAM pool of ids or addresses. Created by controllers.
         properties:
           apiVersion:
             type: string
@@ -82,10 +82,10 @@ spec:
                 - max
                 type: object
               ip:
-                description: 'With type ip: its ranges.'
+                description: 'With type ip: its CIDRs.'
                 properties:
                   cidrs:
-                    description: Where addresses come from, in this order.
+                    description: The CIDRs to allocate from, in this order.
                     items:
                       maxLength: 18
                       type: string
@@ -96,7 +96,7 @@ spec:
                     minItems: 1
                     type: array
                   excluded:
-                    description: Addresses that are never given out.
+                    description: Addresses that are never allocated.
                     items:
                       maxLength: 15
                       pattern: ^([0-9]{1,3}(\.[0-9]{1,3}){3})?$
@@ -110,7 +110,7 @@ spec:
             - type
             type: object
           status:
-            description: What controllers report.
+            description: The observed state, written by the controller.
             properties:
               observedGeneration:
                 description: The generation of the object that this status describes.
@@ -133,12 +133,12 @@ spec:
                       - Unknown
                       type: string
                     reason:
-                      description: The cause in one word, for programs.
+                      description: The cause as a machine-readable CamelCase word.
                       maxLength: 1024
                       minLength: 1
                       type: string
                     message:
-                      description: The cause for people, and what to do next.
+                      description: The cause as human-readable text, and what to do next.
                       maxLength: 32768
                       type: string
                     observedGeneration:

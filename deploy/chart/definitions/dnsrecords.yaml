@@ -59,7 +59,7 @@ spec:
           metadata:
             type: object
           spec:
-            description: What the record should be.
+            description: The desired state.
             properties:
               zone:
                 description: The DNSZone that the name is in. Cannot be changed.
@@ -86,7 +86,7 @@ spec:
                 type: string
               ttl:
                 default: 30
-                description: How long Pods may keep the answer, in seconds.
+                description: How long Pods may cache the answer, in seconds.
                 maximum: 86400
                 minimum: 1
                 type: integer
@@ -212,7 +212,7 @@ spec:
             - sources
             type: object
           status:
-            description: What controllers report.
+            description: The observed state, written by the controller.
             properties:
               observedGeneration:
                 description: The generation of the object that this status describes.
@@ -235,12 +235,12 @@ spec:
                       - Unknown
                       type: string
                     reason:
-                      description: The cause in one word, for programs.
+                      description: The cause as a machine-readable CamelCase word.
                       maxLength: 1024
                       minLength: 1
                       type: string
                     message:
-                      description: The cause for people, and what to do next.
+                      description: The cause as human-readable text, and what to do next.
                       maxLength: 32768
                       type: string
                     observedGeneration:

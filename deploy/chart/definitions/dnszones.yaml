@@ -51,7 +51,7 @@ spec:
           metadata:
             type: object
           spec:
-            description: What the zone should be.
+            description: The desired state.
             properties:
               vpc:
                 description: The Vpc whose Pods can resolve the names. Cannot be changed.
@@ -63,7 +63,7 @@ spec:
                   rule: self == oldSelf
               domain:
                 description: The domain, in lower case and without a final dot, for example shop.internal. If a
-                  name is in several zones of the Vpc, the one with the longest domain answers. Cannot be changed.
+                  name is in several zones of the Vpc, the one with the longest domain is used. Cannot be changed.
                 maxLength: 253
                 pattern: ^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$
                 type: string
@@ -78,7 +78,7 @@ spec:
             - domain
             type: object
           status:
-            description: What controllers report.
+            description: The observed state, written by the controller.
             properties:
               observedGeneration:
                 description: The generation of the object that this status describes.
@@ -101,12 +101,12 @@ spec:
                       - Unknown
                       type: string
                     reason:
-                      description: The cause in one word, for programs.
+                      description: The cause as a machine-readable CamelCase word.
                       maxLength: 1024
                       minLength: 1
                       type: string
                     message:
-                      description: The cause for people, and what to do next.
+                      description: The cause as human-readable text, and what to do next.
                       maxLength: 32768
                       type: string
                     observedGeneration:

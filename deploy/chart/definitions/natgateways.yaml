@@ -44,8 +44,8 @@ spec:
       priority: 1
     schema:
       openAPIV3Schema:
-        description: Lets Pods of a Vpc call servers outside the cluster, from the address of their node. Their
-          RouteTable also needs a route of type natGateway.
+        description: Egress from a Vpc to servers outside the cluster, with SNAT to the address of the Pod's node.
+          The Pod's RouteTable also needs a route of type natGateway.
         properties:
           apiVersion:
             type: string
@@ -56,7 +56,7 @@ spec:
           metadata:
             type: object
           spec:
-            description: What the gateway should be.
+            description: The desired state.
             properties:
               vpc:
                 description: The Vpc whose RouteTables may use the gateway. Cannot be changed.
@@ -68,8 +68,8 @@ spec:
                   rule: self == oldSelf
               allowedPrivateCIDRs:
                 description: Private addresses outside the cluster that Pods may reach, such as 192.168.7.0/24.
-                  All other private addresses are closed. Nodes, the API server, ordinary Pods, Services and metadata
-                  addresses stay closed even if they are listed.
+                  All other private addresses are denied. Nodes, the API server, ordinary Pods, Services and metadata
+                  addresses are denied even if they are listed.
                 items:
                   maxLength: 18
                   type: string
@@ -82,7 +82,7 @@ spec:
             - vpc
             type: object
           status:
-            description: What controllers report.
+            description: The observed state, written by the controller.
             properties:
               observedGeneration:
                 description: The generation of the object that this status describes.
@@ -105,12 +105,12 @@ spec:
                       - Unknown
                       type: string
                     reason:
-                      description: The cause in one word, for programs.
+                      description: The cause as a machine-readable CamelCase word.
                       maxLength: 1024
                       minLength: 1
                       type: string
                     message:
-                      description: The cause for people, and what to do next.
+                      description: The cause as human-readable text, and what to do next.
                       maxLength: 32768
                       type: string
                     observedGeneration:
@@ -132,7 +132,7 @@ spec:
                 - type
                 x-kubernetes-list-type: map
               tableID:
-                description: 'The number of its table of destinations in the data path; 0: none yet.'
+                description: 'The id of its destination table in the data path; 0: not allocated yet.'
                 maximum: 4294967295
                 minimum: 0
                 type: integer

@@ -53,7 +53,7 @@ spec:
             properties:
               kind:
                 default: Pod
-                description: What has the address.
+                description: The kind of object that has the address.
                 enum:
                 - Pod
                 type: string
@@ -98,7 +98,7 @@ spec:
                 - name
                 type: object
               hostInterface:
-                description: The node's end of the interface.
+                description: The host end of the veth pair.
                 maxLength: 15
                 type: string
             required:
@@ -133,12 +133,12 @@ spec:
                       - Unknown
                       type: string
                     reason:
-                      description: The cause in one word, for programs.
+                      description: The cause as a machine-readable CamelCase word.
                       maxLength: 1024
                       minLength: 1
                       type: string
                     message:
-                      description: The cause for people, and what to do next.
+                      description: The cause as human-readable text, and what to do next.
                       maxLength: 32768
                       type: string
                     observedGeneration:

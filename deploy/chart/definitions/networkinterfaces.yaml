@@ -48,7 +48,7 @@ spec:
       priority: 1
     schema:
       openAPIV3Schema:
-        description: The interface of a Pod in a Subnet. Made by controllers.
+        description: The interface of a Pod in a Subnet. Created by controllers.
         properties:
           apiVersion:
             type: string
@@ -59,7 +59,7 @@ spec:
           metadata:
             type: object
           spec:
-            description: What the Pod needs.
+            description: The desired state.
             properties:
               podRef:
                 description: The Pod that the interface is for.
@@ -91,7 +91,7 @@ spec:
                 minLength: 1
                 type: string
               address:
-                description: 'The address that the Pod asks for; empty: any free one.'
+                description: 'The address that the Pod requests; empty: any free one.'
                 maxLength: 15
                 pattern: ^([0-9]{1,3}(\.[0-9]{1,3}){3})?$
                 type: string
@@ -100,7 +100,7 @@ spec:
             - subnet
             type: object
           status:
-            description: What controllers report.
+            description: The observed state, written by the controller.
             properties:
               observedGeneration:
                 description: The generation of the object that this status describes.
@@ -123,12 +123,12 @@ spec:
                       - Unknown
                       type: string
                     reason:
-                      description: The cause in one word, for programs.
+                      description: The cause as a machine-readable CamelCase word.
                       maxLength: 1024
                       minLength: 1
                       type: string
                     message:
-                      description: The cause for people, and what to do next.
+                      description: The cause as human-readable text, and what to do next.
                       maxLength: 32768
                       type: string
                     observedGeneration:

@@ -38,8 +38,7 @@ spec:
       priority: 1
     schema:
       openAPIV3Schema:
-        description: Where packets of the Subnets that use this table go. The main table of a Vpc has the Vpc's
-          name.
+        description: The routes of the Subnets that use this table. The main table of a Vpc has the Vpc's name.
         properties:
           apiVersion:
             type: string
@@ -50,7 +49,7 @@ spec:
           metadata:
             type: object
           spec:
-            description: What the table should contain.
+            description: The desired state.
             properties:
               vpc:
                 description: The Vpc that the table belongs to. Cannot be changed.
@@ -61,23 +60,23 @@ spec:
                 - message: cannot be changed (create another object instead)
                   rule: self == oldSelf
               routes:
-                description: Routes beside those that the controller adds. If two have the same destination, the
-                  first counts.
+                description: Static routes, in addition to the controller's. If two have the same destination, the
+                  first is used.
                 items:
                   properties:
                     dst:
-                      description: The destinations of this route. With type vpcPeering, exactly the CIDR of a Subnet
-                        on the other side.
+                      description: The destination CIDR. With type vpcPeering, exactly the CIDR of a Subnet on the
+                        other side.
                       maxLength: 18
                       type: string
                       x-kubernetes-validations:
                       - message: must be an IPv4 CIDR without host bits, for example 10.80.0.0/24
                         rule: isCIDR(self) && cidr(self).ip().family() == 4 && string(cidr(self).masked()) == self
                     via:
-                      description: Where packets to these destinations go.
+                      description: The target of this route.
                       properties:
                         type:
-                          description: Where packets go. The types connected, service and vpcEndpoint are added
+                          description: The type of target. The types connected, service and vpcEndpoint are added
                             by the controller; a route that you write with one of them is ignored.
                           enum:
                           - connected
@@ -113,7 +112,7 @@ spec:
             - vpc
             type: object
           status:
-            description: What controllers report.
+            description: The observed state, written by the controller.
             properties:
               observedGeneration:
                 description: The generation of the object that this status describes.
@@ -136,12 +135,12 @@ spec:
                       - Unknown
                       type: string
                     reason:
-                      description: The cause in one word, for programs.
+                      description: The cause as a machine-readable CamelCase word.
                       maxLength: 1024
                       minLength: 1
                       type: string
                     message:
-                      description: The cause for people, and what to do next.
+                      description: The cause as human-readable text, and what to do next.
                       maxLength: 32768
                       type: string
                     observedGeneration:
@@ -163,7 +162,7 @@ spec:
                 - type
                 x-kubernetes-list-type: map
               tableID:
-                description: 'The number of the table in the data path; 0: none yet.'
+                description: 'The table''s id in the data path; 0: not allocated yet.'
                 maximum: 4294967295
                 minimum: 0
                 type: integer
@@ -172,7 +171,7 @@ spec:
                 items:
                   properties:
                     dst:
-                      description: The destinations of this route.
+                      description: The destination CIDR.
                       maxLength: 18
                       type: string
                       x-kubernetes-validations:
@@ -183,10 +182,10 @@ spec:
                       maxLength: 253
                       type: string
                     via:
-                      description: Where packets to these destinations go.
+                      description: The target of this route.
                       properties:
                         type:
-                          description: Where packets go. The types connected, service and vpcEndpoint are added
+                          description: The type of target. The types connected, service and vpcEndpoint are added
                             by the controller; a route that you write with one of them is ignored.
                           enum:
                           - connected
@@ -220,7 +219,7 @@ spec:
                       - Blackhole
                       type: string
                     reason:
-                      description: Why packets are dropped, in one word, for programs. Releases before 0.2.0 did
+                      description: Why packets are dropped, as a machine-readable word. Releases before 0.2.0 did
                         not write it.
                       maxLength: 128
                       type: string

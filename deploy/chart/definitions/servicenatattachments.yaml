@@ -41,7 +41,7 @@ spec:
       priority: 1
     schema:
       openAPIV3Schema:
-        description: The source address of one node for calls to Services of a provider Vpc. Made by controllers.
+        description: A node's SNAT address for connections to Services of a provider Vpc. Created by controllers.
         properties:
           apiVersion:
             type: string
@@ -75,7 +75,7 @@ spec:
             - vpc
             type: object
           status:
-            description: What controllers report.
+            description: The observed state, written by the controller.
             properties:
               observedGeneration:
                 description: The generation of the object that this status describes.
@@ -98,12 +98,12 @@ spec:
                       - Unknown
                       type: string
                     reason:
-                      description: The cause in one word, for programs.
+                      description: The cause as a machine-readable CamelCase word.
                       maxLength: 1024
                       minLength: 1
                       type: string
                     message:
-                      description: The cause for people, and what to do next.
+                      description: The cause as human-readable text, and what to do next.
                       maxLength: 32768
                       type: string
                     observedGeneration:
@@ -125,8 +125,8 @@ spec:
                 - type
                 x-kubernetes-list-type: map
               assignedIP:
-                description: The source address that Services of the Vpc see for calls from other Vpcs through this
-                  node.
+                description: The source address that Services of the Vpc see for connections from other Vpcs through
+                  this node.
                 maxLength: 15
                 pattern: ^([0-9]{1,3}(\.[0-9]{1,3}){3})?$
                 type: string

@@ -50,7 +50,7 @@ spec:
       priority: 1
     schema:
       openAPIV3Schema:
-        description: A range of addresses of a Vpc, in which Pods get theirs.
+        description: A CIDR of a Vpc, from which Pod addresses are allocated.
         properties:
           apiVersion:
             type: string
@@ -61,7 +61,7 @@ spec:
           metadata:
             type: object
           spec:
-            description: What the Subnet should be.
+            description: The desired state.
             properties:
               vpc:
                 description: The Vpc that the Subnet belongs to. Cannot be changed.
@@ -148,7 +148,7 @@ spec:
             - cidr
             type: object
           status:
-            description: What controllers report.
+            description: The observed state, written by the controller.
             properties:
               observedGeneration:
                 description: The generation of the object that this status describes.
@@ -171,12 +171,12 @@ spec:
                       - Unknown
                       type: string
                     reason:
-                      description: The cause in one word, for programs.
+                      description: The cause as a machine-readable CamelCase word.
                       maxLength: 1024
                       minLength: 1
                       type: string
                     message:
-                      description: The cause for people, and what to do next.
+                      description: The cause as human-readable text, and what to do next.
                       maxLength: 32768
                       type: string
                     observedGeneration:
@@ -198,7 +198,7 @@ spec:
                 - type
                 x-kubernetes-list-type: map
               vni:
-                description: 'The number of the Subnet in the data path; 0: none yet.'
+                description: 'The Subnet''s VXLAN network identifier (VNI); 0: not allocated yet.'
                 maximum: 16777215
                 minimum: 0
                 type: integer
@@ -213,7 +213,7 @@ spec:
                 pattern: ^([0-9a-f]{2}(:[0-9a-f]{2}){5})?$
                 type: string
               dns:
-                description: 'The address for DNS: the second of the Subnet. Empty in the cluster''s own network.'
+                description: 'The address for DNS: the second of the Subnet. Empty in the cluster network.'
                 maxLength: 15
                 pattern: ^([0-9]{1,3}(\.[0-9]{1,3}){3})?$
                 type: string
@@ -223,7 +223,7 @@ spec:
                 pattern: ^([0-9a-f]{2}(:[0-9a-f]{2}){5})?$
                 type: string
               ntp:
-                description: 'The address for NTP: the third of the Subnet. Empty in the cluster''s own network.'
+                description: 'The address for NTP: the third of the Subnet. Empty in the cluster network.'
                 maxLength: 15
                 pattern: ^([0-9]{1,3}(\.[0-9]{1,3}){3})?$
                 type: string
@@ -242,7 +242,7 @@ spec:
                       minLength: 1
                       type: string
                     address:
-                      description: Where the service answers.
+                      description: The service's virtual address.
                       maxLength: 15
                       pattern: ^([0-9]{1,3}(\.[0-9]{1,3}){3})?$
                       type: string
@@ -259,7 +259,7 @@ spec:
                 maxItems: 256
                 type: array
               podCIDRs:
-                description: 'Only in Subnet default: the ranges of ordinary Pods, which NAT gateways and the HTTP
+                description: 'Only in Subnet default: the CIDRs of ordinary Pods, which NAT gateways and the HTTP
                   proxy never reach. They come from the chart''s podCIDR and extraPodCIDRs, and take precedence
                   over spec.cidr.'
                 items:

@@ -51,7 +51,7 @@ spec:
           metadata:
             type: object
           spec:
-            description: What the attachment should be.
+            description: The desired state.
             properties:
               transitGateway:
                 description: The TransitGateway. Cannot be changed.
@@ -88,7 +88,7 @@ spec:
             - vpc
             type: object
           status:
-            description: What controllers report.
+            description: The observed state, written by the controller.
             properties:
               observedGeneration:
                 description: The generation of the object that this status describes.
@@ -111,12 +111,12 @@ spec:
                       - Unknown
                       type: string
                     reason:
-                      description: The cause in one word, for programs.
+                      description: The cause as a machine-readable CamelCase word.
                       maxLength: 1024
                       minLength: 1
                       type: string
                     message:
-                      description: The cause for people, and what to do next.
+                      description: The cause as human-readable text, and what to do next.
                       maxLength: 32768
                       type: string
                     observedGeneration:

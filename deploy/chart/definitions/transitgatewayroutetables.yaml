@@ -40,7 +40,7 @@ spec:
       priority: 1
     schema:
       openAPIV3Schema:
-        description: Where packets go that reach a TransitGateway. The default table has the name of the gateway.
+        description: The routes of a TransitGateway. The default table has the name of the gateway.
         properties:
           apiVersion:
             type: string
@@ -51,7 +51,7 @@ spec:
           metadata:
             type: object
           spec:
-            description: What the table should contain.
+            description: The desired state.
             properties:
               transitGateway:
                 description: The TransitGateway that the table belongs to. Cannot be changed.
@@ -62,19 +62,19 @@ spec:
                 - message: cannot be changed (create another object instead)
                   rule: self == oldSelf
               routes:
-                description: Routes beside the propagated ones. They win over propagated routes to the same destination.
+                description: Static routes. They take precedence over propagated routes to the same destination.
                 items:
                   properties:
                     dst:
-                      description: The destinations of this route.
+                      description: The destination CIDR.
                       maxLength: 18
                       type: string
                       x-kubernetes-validations:
                       - message: must be an IPv4 CIDR without host bits, for example 10.80.0.0/24
                         rule: isCIDR(self) && cidr(self).ip().family() == 4 && string(cidr(self).masked()) == self
                     attachment:
-                      description: 'The TransitGatewayAttachment of the Vpc that packets go to; empty: packets are
-                        dropped.'
+                      description: 'The TransitGatewayAttachment of the Vpc that packets are forwarded to; empty:
+                        packets are dropped.'
                       maxLength: 253
                       type: string
                   required:
@@ -86,7 +86,7 @@ spec:
             - transitGateway
             type: object
           status:
-            description: What controllers report.
+            description: The observed state, written by the controller.
             properties:
               observedGeneration:
                 description: The generation of the object that this status describes.
@@ -109,12 +109,12 @@ spec:
                       - Unknown
                       type: string
                     reason:
-                      description: The cause in one word, for programs.
+                      description: The cause as a machine-readable CamelCase word.
                       maxLength: 1024
                       minLength: 1
                       type: string
                     message:
-                      description: The cause for people, and what to do next.
+                      description: The cause as human-readable text, and what to do next.
                       maxLength: 32768
                       type: string
                     observedGeneration:
@@ -136,7 +136,7 @@ spec:
                 - type
                 x-kubernetes-list-type: map
               tableID:
-                description: 'The number of the table in the data path; 0: none yet.'
+                description: 'The table''s id in the data path; 0: not allocated yet.'
                 maximum: 4294967295
                 minimum: 0
                 type: integer
@@ -145,18 +145,18 @@ spec:
                 items:
                   properties:
                     dst:
-                      description: The destinations of this route.
+                      description: The destination CIDR.
                       maxLength: 18
                       type: string
                       x-kubernetes-validations:
                       - message: must be an IPv4 CIDR without host bits, for example 10.80.0.0/24
                         rule: isCIDR(self) && cidr(self).ip().family() == 4 && string(cidr(self).masked()) == self
                     attachment:
-                      description: The TransitGatewayAttachment that packets go to.
+                      description: The TransitGatewayAttachment that packets are forwarded to.
                       maxLength: 253
                       type: string
                     vpc:
-                      description: The Vpc that packets go to.
+                      description: The Vpc that packets are forwarded to.
                       maxLength: 253
                       type: string
                     origin:
@@ -172,7 +172,7 @@ spec:
                       - Blackhole
                       type: string
                     reason:
-                      description: Why packets are dropped, in one word, for programs. Releases before 0.2.0 did
+                      description: Why packets are dropped, as a machine-readable word. Releases before 0.2.0 did
                         not write it.
                       maxLength: 128
                       type: string

@@ -55,7 +55,7 @@ spec:
           metadata:
             type: object
           spec:
-            description: What the endpoint should be.
+            description: The desired state.
             properties:
               vpc:
                 description: The Vpc whose Pods may use the endpoint. Cannot be changed.
@@ -94,15 +94,15 @@ spec:
                 type: array
                 x-kubernetes-list-type: set
               ingress:
-                description: 'Makes the Service NAME-juneau beside the Service, for Ingresses to name. Its only
-                  address is that of the endpoint. Needs vpc: default.'
+                description: 'Creates the Service NAME-juneau in the Service''s namespace, as a backend for Ingresses.
+                  Its only address is that of the endpoint. Needs vpc: default.'
                 type: boolean
             required:
             - vpc
             - service
             type: object
           status:
-            description: What controllers report.
+            description: The observed state, written by the controller.
             properties:
               observedGeneration:
                 description: The generation of the object that this status describes.
@@ -125,12 +125,12 @@ spec:
                       - Unknown
                       type: string
                     reason:
-                      description: The cause in one word, for programs.
+                      description: The cause as a machine-readable CamelCase word.
                       maxLength: 1024
                       minLength: 1
                       type: string
                     message:
-                      description: The cause for people, and what to do next.
+                      description: The cause as human-readable text, and what to do next.
                       maxLength: 32768
                       type: string
                     observedGeneration:
@@ -152,7 +152,7 @@ spec:
                 - type
                 x-kubernetes-list-type: map
               address:
-                description: Where Pods of the Vpc reach the Service.
+                description: The address at which Pods of the Vpc reach the Service.
                 maxLength: 15
                 pattern: ^([0-9]{1,3}(\.[0-9]{1,3}){3})?$
                 type: string

@@ -47,40 +47,40 @@ spec:
           metadata:
             type: object
           spec:
-            description: What the Vpc should be.
+            description: The desired state.
             properties:
               service:
                 description: How Pods use Kubernetes Services. Without it, they reach none except through VpcEndpoints.
                 properties:
                   provider:
-                    description: Lets other Vpcs call the Services of this Vpc.
+                    description: Lets other Vpcs connect to the Services of this Vpc.
                     properties:
                       natSourceSubnet:
-                        description: The Subnet of this Vpc from which each node takes its source address for calls
+                        description: The Subnet of this Vpc from which each node gets its SNAT address for connections
                           from other Vpcs.
                         maxLength: 253
                         minLength: 1
                         type: string
                       nodePorts:
-                        description: Lets Services of type NodePort and LoadBalancer answer at the nodes. Whoever
-                          may write a Service of the Vpc can then open it to all who reach a node.
+                        description: Allows ingress through Services of type NodePort and LoadBalancer. Anyone who
+                          may write a Service of the Vpc can then expose it to every client that reaches a node.
                         type: boolean
                     required:
                     - natSourceSubnet
                     type: object
                   consume:
-                    description: Lets Pods call shared Services of other Vpcs.
+                    description: Lets Pods connect to shared Services of other Vpcs.
                     type: boolean
                 type: object
               apiServer:
-                description: Lets Pods call the Kubernetes API server, at its usual address and name. It opens nothing
-                  else.
+                description: Lets Pods connect to the Kubernetes API server, at its usual address and name. It allows
+                  nothing else.
                 type: boolean
               enforceSecurityGroups:
                 description: 'Must be false: security groups are not supported.'
                 type: boolean
               endpointPool:
-                description: Where the addresses of VpcEndpoints come from.
+                description: The IPAM pool for the addresses of VpcEndpoints.
                 properties:
                   cidrs:
                     description: IPv4 CIDRs outside all Subnets of the Vpc. The prefix is /16 to /32.
@@ -159,7 +159,7 @@ spec:
                 type: object
             type: object
           status:
-            description: What controllers report.
+            description: The observed state, written by the controller.
             properties:
               observedGeneration:
                 description: The generation of the object that this status describes.
@@ -182,12 +182,12 @@ spec:
                       - Unknown
                       type: string
                     reason:
-                      description: The cause in one word, for programs.
+                      description: The cause as a machine-readable CamelCase word.
                       maxLength: 1024
                       minLength: 1
                       type: string
                     message:
-                      description: The cause for people, and what to do next.
+                      description: The cause as human-readable text, and what to do next.
                       maxLength: 32768
                       type: string
                     observedGeneration:
@@ -209,7 +209,7 @@ spec:
                 - type
                 x-kubernetes-list-type: map
               vpcID:
-                description: 'The number of the Vpc in the data path; 0: none yet.'
+                description: 'The Vpc''s id in the data path; 0: not allocated yet.'
                 maximum: 4294967295
                 minimum: 0
                 type: integer

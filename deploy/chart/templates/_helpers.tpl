@@ -74,7 +74,7 @@ metadata:
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 {{- end -}}
 
-{{- /* Arguments that all three programs need. Defaults need none, so the chart also runs images that lack these options. */}}
+{{- /* Arguments that all three components need. Defaults need none, so the chart also runs images that lack these options. */}}
 {{- define "juneau.cluster" }}
 {{- if dig "strict" false (.Values.tenancy | default dict) }}
         - --strict-tenancy
@@ -87,7 +87,7 @@ metadata:
 {{- end }}
 {{- end }}
 
-{{- /* Prints "true" if the IPv4 address (first argument) is in one of the ranges of ClusterIPs in the values (second). */}}
+{{- /* Prints "true" if the IPv4 address (first argument) is in one of the Service CIDRs in the values (second). */}}
 {{- define "juneau.isClusterIP" }}
 {{- $address := include "juneau.number" (first .) | int64 }}
 {{- $values := last . }}

@@ -5,7 +5,7 @@
 {{- fail "services: image volumes need Kubernetes 1.35 (on older clusters, add the packages to juneau's image)" }}
 {{- end }}
 {{- if lookup "apps/v1" "DaemonSet" "juneau-system" "juneau-uninstall" }}
-{{- fail "an earlier removal has not ended (try: kubectl delete -n juneau-system daemonset/juneau-uninstall)" }}
+{{- fail "an earlier uninstall has not finished (try: kubectl delete -n juneau-system daemonset/juneau-uninstall)" }}
 {{- end }}
 {{- $tenancy := .Values.tenancy | default dict }}
 {{- if and $tenancy.allowedServers (not $tenancy.strict) }}

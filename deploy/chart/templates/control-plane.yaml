@@ -58,7 +58,7 @@ spec:
         ports: [{name: https, containerPort: {{ $values.port | default 9443 }}}]
         readinessProbe: {httpGet: {path: /readyz, port: https, scheme: HTTPS}, periodSeconds: 2, timeoutSeconds: 5}
         livenessProbe: {httpGet: {path: /healthz, port: https, scheme: HTTPS}, periodSeconds: 30, timeoutSeconds: 15}
-        lifecycle: {preStop: {sleep: {seconds: 5}}}  # until no API server calls it any more
+        lifecycle: {preStop: {sleep: {seconds: 5}}}  # until API servers stop sending requests to it
         {{- end }}
         {{- include "juneau.restricted" $ | nindent 8 }}
         resources: {{ toJson $values.resources }}

@@ -1,5 +1,5 @@
 # Before an upgrade, each node pulls the new images and loads the services once. So services do not pause during a
-# download, and an image that is missing or broken stops the upgrade before any daemon has ended.
+# download, and an image that is missing or broken stops the upgrade before any daemon is stopped.
 apiVersion: apps/v1
 kind: DaemonSet
 {{ include "juneau.hook" (list "juneau-preflight" "pre-upgrade" 0) }}

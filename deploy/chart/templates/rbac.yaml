@@ -1,4 +1,5 @@
-# What juneau's own processes may do. role-policies.yaml narrows each right to write.
+# RBAC permissions of juneau's ServiceAccounts. role-policies.yaml narrows each write permission.
+# Here and in other templates, scripts/manifests writes the lists that are marked `generated`.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata: {name: juneau-controller}

@@ -52,7 +52,7 @@ kind: ValidatingAdmissionPolicyBinding
 metadata: {name: juneau-metadata}
 spec: {policyName: juneau-metadata, validationActions: [Deny]}
 ---
-# Whoever takes over a controller must not redirect the cluster's Services.
+# A compromised controller must not redirect the cluster's Services.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata: {name: juneau-controller}
@@ -148,7 +148,7 @@ kind: ValidatingAdmissionPolicyBinding
 metadata: {name: juneau-controller-networks}
 spec: {policyName: juneau-controller-networks, validationActions: [Deny]}
 ---
-# Whoever takes over a webhook must not make the API server send it other objects, such as Secrets.
+# A compromised webhook must not make the API server send it other objects, such as Secrets.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata: {name: juneau-webhook}
@@ -183,7 +183,7 @@ kind: ValidatingAdmissionPolicyBinding
 metadata: {name: juneau-webhook}
 spec: {policyName: juneau-webhook, validationActions: [Deny]}
 ---
-# Whoever takes over one node must not redirect the traffic of others.
+# A compromised node must not redirect the traffic of others.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata: {name: juneau-node}

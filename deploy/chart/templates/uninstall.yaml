@@ -1,4 +1,4 @@
-# Removes from each node what its daemon has made, once that has ended. A Pod is ready when it has done so.
+# Removes from each node what its daemon has created, once that has exited. A Pod is ready when it has done so.
 apiVersion: apps/v1
 kind: DaemonSet
 {{ include "juneau.hook" (list "juneau-uninstall" "post-delete" 0) }}
@@ -20,7 +20,7 @@ spec:
         - -ec
         - |
           until juneau node --uninstall --name="$(hostname)" --cni-conf-dir=/host/etc/cni/net.d; do sleep 1; done
-          # CRI-O calls the plugin with which a Pod has started when that Pod ends.
+          # When a Pod is deleted, CRI-O calls the CNI plugin that set it up.
           test -S /host/run/crio/crio.sock || rm -f /host/opt/cni/bin/juneau-cni
           rmdir --ignore-fail-on-non-empty /host/run/juneau /host/var/lib/juneau
           touch /tmp/done

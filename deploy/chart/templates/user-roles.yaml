@@ -1,4 +1,4 @@
-# Roles for people. `view`, `edit` and `admin` of Kubernetes include the first one. They do not include the others:
+# RBAC roles for users. `view`, `edit` and `admin` of Kubernetes include the first one. They do not include the others:
 # a VpcEndpoint opens a Service to another network, and a route or a peering opens a whole Vpc.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole

@@ -1,5 +1,5 @@
-# When the API server asks juneau. Without an answer, the change is refused; so only objects of juneau's networks
-# are listed. Other Pods, kube-system and juneau's own Pods never depend on it.
+# Which requests the API server sends to juneau's webhooks. They fail closed, so only objects of juneau's networks
+# are matched. Other Pods, kube-system and juneau's own Pods never depend on it.
 apiVersion: admissionregistration.k8s.io/v1
 kind: MutatingWebhookConfiguration
 metadata: {name: juneau}
@@ -36,7 +36,7 @@ webhooks:
   matchConditions:
   - name: has-our-annotation
     expression: object.metadata.?annotations.orValue({}).exists(key, key.startsWith('juneau.loutres.me/'))
-- name: probed-pods.juneau.loutres.me  # keeps probe ports, and all else that a Pod has got, if it is applied again
+- name: probed-pods.juneau.loutres.me  # keeps probe ports, and all other mutations of a Pod, if it is applied again
   clientConfig: *mutate
   admissionReviewVersions: [v1]
   sideEffects: None
@@ -193,8 +193,8 @@ webhooks:
       || request.kind.kind == 'Service' && object.spec != oldObject.spec
       && 'juneau.loutres.me/vpc' in object.metadata.?annotations.orValue({})
       || request.kind.kind == 'Service' && size(object.spec.?ports.orValue([])) > size(oldObject.spec.?ports.orValue([]))
-# Limits and warnings. No selector can tell which namespaces have Pods of a Vpc, so without an answer the policy is
-# admitted; nodes enforce the limits too. Webhook Pods of earlier releases answer 404 at this path, instead of applying a lab's rules.
+# Limits and warnings. No selector can tell which namespaces have Pods of a Vpc, so this webhook fails
+# open; nodes enforce the limits too. Webhook Pods of earlier releases answer 404 at this path, instead of applying a lab's rules.
 - name: networkpolicies.juneau.loutres.me
   clientConfig: {service: {namespace: juneau-system, name: juneau-webhook, path: /policies}}
   admissionReviewVersions: [v1]
@@ -221,7 +221,7 @@ webhooks:
   namespaceSelector:
     matchExpressions:
     - {key: kubernetes.io/metadata.name, operator: NotIn, values: [kube-system, juneau-system]}
-# Only for warnings, so nothing depends on an answer: our key as a label, and copies of Pods that have lost their annotations.
+# Only for warnings, so it fails open: our key as a label, and copies of Pods that have lost their annotations.
 - name: strays.juneau.loutres.me
   clientConfig: *validate
   admissionReviewVersions: [v1]

@@ -1,1 +1,1 @@
-"""What describes the kinds to clients: CRDs, names, printer columns, and `explain`."""
+"""API discovery for clients: CRDs, names, printer columns, and `explain`."""

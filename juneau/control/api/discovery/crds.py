@@ -1,6 +1,6 @@
-"""The CustomResourceDefinitions of juneau's kinds, made from their models.
+"""The CustomResourceDefinitions of juneau's kinds, generated from their models.
 
-The API server accepts only structural schemas: every field has one type, and nothing refers to another place.
+The API server accepts only structural schemas: every field has one type, and there is no `$ref`.
 """
 
 from __future__ import annotations
@@ -153,7 +153,7 @@ def _texts(module: str) -> dict[tuple[str, str], str]:
     """Return the text below each field of each class, by the names of both."""
     try:
         source = ast.parse(inspect.getsource(sys.modules[module]))
-    except OSError:  # a package of others without its source
+    except OSError:  # a third-party package without its source
         return {}
     found = {}
     for part in ast.walk(source):

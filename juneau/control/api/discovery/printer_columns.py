@@ -1,4 +1,4 @@
-"""Objects as rows of text, for `juneau get`. The kinds say which columns they have."""
+"""Formats objects as table rows for `juneau get`, with the printer columns of their kind."""
 
 from __future__ import annotations
 

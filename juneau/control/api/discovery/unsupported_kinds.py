@@ -1,4 +1,4 @@
-"""Tells kinds that juneau does not read, such as Ingress, from typing mistakes."""
+"""Distinguishes kinds that juneau does not read, such as Ingress, from typos."""
 
 from __future__ import annotations
 

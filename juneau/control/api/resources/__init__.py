@@ -1,6 +1,6 @@
-"""The kinds of resources: juneau's own, and those of Kubernetes that it reads.
+"""The kinds of resources: juneau's custom resources, and the built-in kinds of Kubernetes that it reads.
 
-Our own kinds refuse unknown fields, because a misspelt field could silently open or close a network.
+Custom resources reject unknown fields, because a misspelt field could silently open or close a network.
 """
 
 from __future__ import annotations
@@ -185,7 +185,7 @@ ALL: Final[tuple[type[Resource], ...]] = (
 """In the order in which the objects of a manifest are created: a kind comes after those it refers to."""
 
 USER_KINDS: Final = ALL[1 : ALL.index(Pod) + 1]
-"""What people write in manifests. Controllers and nodes make the others."""
+"""The kinds that users write in manifests. Controllers and nodes create the others."""
 
 KINDS: Final[dict[tuple[str, str], type[Resource]]] = {
     (model.model_fields["api_version"].default, model.__name__): model for model in ALL
@@ -206,7 +206,7 @@ LAB_KINDS: Final[tuple[type[Resource], ...]] = (
     Job,
     *ALL[ALL.index(Pod) :],
 )
-"""`ALL`, and the kinds of applications, for which a lab does Kubernetes' work; in `creation_order`."""
+"""`ALL`, and the workload and configuration kinds that a lab emulates; in `creation_order`."""
 
 
 def creation_order(resource: Resource) -> int:

@@ -1,6 +1,6 @@
-"""How numbers and addresses are given out: pools, a claim for each user, and a lease for each value in use.
+"""The kinds of IPAM: pools of ids or addresses, a claim for each request, and a lease for each allocation.
 
-The name of a lease is made of its pool and its value. So the store itself refuses to give a value out twice.
+The name of a lease consists of its pool and its value. So the store itself prevents a double allocation.
 """
 
 from __future__ import annotations
@@ -38,9 +38,9 @@ class NumberRange(StrictModel):
 
 class IpRange(StrictModel):
     cidrs: Annotated[tuple[Cidr, ...], Field(min_length=1, max_length=64)]
-    """Where addresses come from, in this order."""
+    """The CIDRs to allocate from, in this order."""
     excluded: Annotated[tuple[Address, ...], Field(max_length=4096)] = ()
-    """Addresses that are never given out."""
+    """Addresses that are never allocated."""
 
 
 class AllocationPoolSpec(StrictModel):
@@ -51,7 +51,7 @@ class AllocationPoolSpec(StrictModel):
     number: NumberRange | None = None
     """With type number: its range."""
     ip: IpRange | None = None
-    """With type ip: its ranges."""
+    """With type ip: its CIDRs."""
 
 
 class AllocationPoolStatus(Status):
@@ -62,7 +62,7 @@ class AllocationPoolStatus(Status):
 
 
 class AllocationPool(CustomResource):
-    """Numbers or addresses to give out. Made by controllers."""
+    """An IPAM pool of ids or addresses. Created by controllers."""
 
     plural: ClassVar[str] = "allocationpools"
     columns: ClassVar[tuple[Column, ...]] = (
@@ -81,7 +81,7 @@ class AllocationPool(CustomResource):
     spec: AllocationPoolSpec
     """What the pool contains."""
     status: AllocationPoolStatus = Field(default_factory=AllocationPoolStatus)
-    """What controllers report."""
+    """The observed state, written by the controller."""
 
 
 class PoolReference(StrictModel):
@@ -120,26 +120,26 @@ class AllocationValue(StrictModel):
 
 class AllocationClaimSpec(StrictModel):
     pool_refs: Annotated[tuple[PoolReference, ...], Field(min_length=1, max_length=16)]
-    """The pools to take a value from, tried in this order."""
+    """The pools to allocate from, tried in this order."""
     resource_ref: ResourceReference
     """The object that the value is for."""
     attribute: Annotated[str, Field(max_length=253)]
     """The field of the object that will have the value, for example status.vni."""
     requested_number: Annotated[int, Field(ge=0)] = 0
-    """Ask for this number; 0: any."""
+    """Request this number; 0: any."""
     requested_ip: Annotated[Address, Field(alias="requestedIP")] = ""
-    """Ask for this address; empty: any."""
+    """Request this address; empty: any."""
 
 
 class AllocationClaimStatus(Status):
     phase: Literal["Pending", "Allocated"] | None = None
-    """Whether the claim has its value."""
+    """Whether a value is allocated."""
     value: AllocationValue = Field(default_factory=AllocationValue)
     """The value."""
 
 
 class AllocationClaim(CustomResource):
-    """Asks for one value of an AllocationPool. Made by controllers."""
+    """Requests one value of an AllocationPool. Created by controllers."""
 
     plural: ClassVar[str] = "allocationclaims"
     columns: ClassVar[tuple[Column, ...]] = (
@@ -161,9 +161,9 @@ class AllocationClaim(CustomResource):
     kind: Literal["AllocationClaim"] = "AllocationClaim"
     metadata: ObjectMeta
     spec: AllocationClaimSpec
-    """What is asked for."""
+    """The request."""
     status: AllocationClaimStatus = Field(default_factory=AllocationClaimStatus)
-    """What controllers report."""
+    """The observed state, written by the controller."""
 
     @property
     def owners(self) -> tuple[OwnerReference, ...]:
@@ -192,7 +192,7 @@ class AllocationLeaseSpec(StrictModel):
 
 
 class AllocationLease(CustomResource):
-    """Marks one value of an AllocationPool as used. Made by controllers."""
+    """Marks one value of an AllocationPool as allocated. Created by controllers."""
 
     plural: ClassVar[str] = "allocationleases"
     columns: ClassVar[tuple[Column, ...]] = (
@@ -212,6 +212,6 @@ class AllocationLease(CustomResource):
     kind: Literal["AllocationLease"] = "AllocationLease"
     metadata: ObjectMeta
     spec: AllocationLeaseSpec
-    """The value, and who uses it."""
+    """The value, and its claim."""
     status: Status = Field(default_factory=Status)
     """Not used."""

@@ -1,4 +1,5 @@
-"""The kinds of Kubernetes that juneau reads. Fields that it does not use are kept, but not checked."""
+"""The built-in kinds of Kubernetes that juneau reads. Fields that it does not use are kept, but not
+checked."""
 
 from __future__ import annotations
 
@@ -28,7 +29,7 @@ from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 from juneau.model.netpol.semantics import NAME_LABEL
 
 VPC_OF_SUBNET: Final = "subnet:"
-"""In a Service's annotation `vpc`, this stands before the name of a Subnet."""
+"""In a Service's annotation `vpc`, the prefix of a Subnet's name."""
 NODE_READY: Final = f"{ANNOTATION}ready"
 """With tenancy.strict, a label of each Node that has juneau's CNI plugin."""
 SERVICE_READY: Final = f"{ANNOTATION}Ready"
@@ -161,7 +162,7 @@ class Pod(BuiltinResource):
 
     @property
     def stateful_set(self) -> tuple[OwnerReference, ...]:
-        """The StatefulSet that makes the Pod again, under the same name; () if there is none."""
+        """The StatefulSet that recreates the Pod, under the same name; () if there is none."""
         sets = (owner for owner in self.owners if owner.controller and owner.kind == "StatefulSet")
         return tuple(owner.model_copy(update={"controller": False}) for owner in sets)
 
@@ -273,7 +274,7 @@ class Service(BuiltinResource):
 
     @property
     def problem(self) -> CoreCondition | None:
-        """Why the Service does not answer in its Vpc, as the controller has reported it."""
+        """Why the Service is not served in its Vpc, as the controller has reported it."""
         return self.condition(SERVICE_READY)
 
     def condition(self, type_: str) -> CoreCondition | None:
@@ -403,7 +404,7 @@ class Endpoint(LenientModel):
     def is_ready(self) -> bool:
         """Whether it gets new connections. Kubernetes counts an endpoint without conditions as ready.
 
-        With `publishNotReadyAddresses` of the Service, a Pod is ready to its end.
+        With `publishNotReadyAddresses` of the Service, a Pod stays ready while it terminates.
         """
         return self.conditions.ready is not False
 

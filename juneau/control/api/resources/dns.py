@@ -33,9 +33,9 @@ from juneau.model.cluster import CLUSTER_DOMAIN
 APEX: Final = "@"
 """As the name of a DNSRecord: the domain itself."""
 MAX_ADDRESSES: Final = 100
-"""Of one DNSRecord. So many fit into an answer over TCP, and into the status."""
+"""Of one DNSRecord. This many fit into a response over TCP, and into the status."""
 RESERVED_DOMAINS: Final = (CLUSTER_DOMAIN, "in-addr.arpa", "ip6.arpa")
-"""The names of Services and Pods, and the names of addresses. juneau answers these itself."""
+"""The names of Services and Pods, and the reverse zones. juneau answers these itself."""
 
 _IS_RESERVED: Final = " || ".join(
     f"self == '{name}' || self.endsWith('.{name}')" for name in RESERVED_DOMAINS
@@ -74,7 +74,7 @@ class DNSZoneSpec(StrictModel):
         DnsName, CelRule(f"!({_IS_RESERVED})", f"must not be in {', '.join(RESERVED_DOMAINS)}"), IMMUTABLE
     ]
     """The domain, in lower case and without a final dot, for example shop.internal. If a name is in several
-    zones of the Vpc, the one with the longest domain answers."""
+    zones of the Vpc, the one with the longest domain is used."""
 
 
 class DNSZone(CustomResource):
@@ -97,9 +97,9 @@ class DNSZone(CustomResource):
     kind: Literal["DNSZone"] = "DNSZone"
     metadata: ObjectMeta
     spec: DNSZoneSpec
-    """What the zone should be."""
+    """The desired state."""
     status: Status = Field(default_factory=Status)
-    """What controllers report."""
+    """The observed state, written by the controller."""
 
 
 class InterfaceSource(StrictModel):
@@ -157,7 +157,7 @@ class DNSRecordSpec(StrictModel):
     type: Literal["A"] = "A"
     """The type of the record."""
     ttl: Annotated[int, Field(ge=1, le=86400)] = 30
-    """How long Pods may keep the answer, in seconds."""
+    """How long Pods may cache the answer, in seconds."""
     sources: Annotated[
         tuple[
             Annotated[
@@ -222,14 +222,14 @@ class DNSRecord(CustomResource):
     kind: Literal["DNSRecord"] = "DNSRecord"
     metadata: ObjectMeta
     spec: DNSRecordSpec
-    """What the record should be."""
+    """The desired state."""
     status: DNSRecordStatus = Field(default_factory=DNSRecordStatus)
-    """What controllers report."""
+    """The observed state, written by the controller."""
 
     @property
     def pod_selectors(self) -> list[PodSource]:
         return [source.pod_selector for source in self.spec.sources if source.pod_selector]
 
     def full_name(self, zone: DNSZone) -> str:
-        """Return the name that Pods ask for, without a final dot."""
+        """Return the name that Pods query, without a final dot."""
         return zone.spec.domain if self.spec.name == APEX else f"{self.spec.name}.{zone.spec.domain}"

@@ -71,7 +71,7 @@ def _cidr(value: object) -> IPv4Network:
 
 @dataclass(frozen=True, slots=True)
 class CelRule:
-    """A condition on a field that the API server checks. It stands in the field's `Annotated`."""
+    """A CEL validation rule that the API server enforces. Put it into the field's `Annotated`."""
 
     expression: str
     """In CEL."""
@@ -127,7 +127,7 @@ Cidr: TypeAlias = Annotated[
     BeforeValidator(_cidr),
     WithJsonSchema({"type": "string", "maxLength": 18}),
     CelRule(
-        # As text: Kubernetes 1.31 knows no bound for the cost of comparing two CIDRs or addresses.
+        # As text: Kubernetes 1.31 cannot estimate the cost of comparing two CIDRs or addresses.
         "isCIDR(self) && cidr(self).ip().family() == 4 && string(cidr(self).masked()) == self",
         "must be an IPv4 CIDR without host bits, for example 10.80.0.0/24",
     ),
@@ -141,13 +141,14 @@ MacText: TypeAlias = Annotated[str, Field(max_length=17, pattern="^([0-9a-f]{2}(
 
 
 class StrictModel(BaseModel):
-    """Refuses unknown fields: a misspelt field of our own kinds could silently open or close a network."""
+    """Rejects unknown fields: a misspelt field of a custom resource could silently open or close a
+    network."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, alias_generator=to_camel, populate_by_name=True)
 
 
 class LenientModel(BaseModel):
-    """Keeps unknown fields: Kubernetes' own kinds have many that juneau does not use but must not lose."""
+    """Keeps unknown fields: built-in kinds have many that juneau does not use but must not lose."""
 
     model_config = ConfigDict(extra="allow", frozen=True, alias_generator=to_camel, populate_by_name=True)
 
@@ -186,9 +187,9 @@ class Condition(StrictModel):
     status: Literal["True", "False", "Unknown"]
     """Whether the condition holds."""
     reason: Annotated[str, Field(min_length=1, max_length=1024)]
-    """The cause in one word, for programs."""
+    """The cause as a machine-readable CamelCase word."""
     message: Annotated[str, Field(max_length=32768)] = ""
-    """The cause for people, and what to do next."""
+    """The cause as human-readable text, and what to do next."""
     observed_generation: Annotated[int, Field(ge=0)] = 0
     """The generation of the object that this condition describes."""
     last_transition_time: datetime | None = None
@@ -196,7 +197,7 @@ class Condition(StrictModel):
 
 
 class Status(StrictModel):
-    """What controllers report of one of our objects."""
+    """The observed state of a custom resource."""
 
     observed_generation: Annotated[int, Field(ge=0)] = 0
     """The generation of the object that this status describes."""
@@ -305,7 +306,7 @@ class Resource(BaseModel):
     """The kind's name in URLs and on the command line."""
     short_names: ClassVar[tuple[str, ...]] = ()
     columns: ClassVar[tuple[Column, ...]] = (AGE,)
-    """What `get` shows beside the name."""
+    """The printer columns of `get`, after the name."""
     namespaced: ClassVar[bool] = False
     registration: ClassVar[Registration] = Registration()
     _omits_defaults: ClassVar[bool] = False
@@ -371,7 +372,7 @@ class Resource(BaseModel):
 
     @property
     def owners(self) -> tuple[OwnerReference, ...]:
-        """The objects that this one was made for."""
+        """The owners of this object."""
         return self.metadata.owner_references
 
     def is_owned_by(self, owner: Resource) -> bool:
@@ -379,13 +380,13 @@ class Resource(BaseModel):
 
 
 class CustomResource(Resource, StrictModel):
-    """Base of juneau's own kinds; cluster-scoped unless they say otherwise."""
+    """Base of juneau's custom resources. They are cluster-scoped unless they set `namespaced`."""
 
     _omits_defaults: ClassVar[bool] = True
     api_version: Literal["juneau.loutres.me/v1alpha1"] = API_VERSION
 
 
 class BuiltinResource(Resource, LenientModel):
-    """Base of Kubernetes' kinds."""
+    """Base of Kubernetes' built-in kinds."""
 
     api_version: Literal["v1"] = "v1"

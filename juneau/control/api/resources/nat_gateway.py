@@ -1,4 +1,4 @@
-"""NATGateway: the way from a Vpc to servers outside the cluster."""
+"""NATGateway: egress from a Vpc to servers outside the cluster, with SNAT."""
 
 from __future__ import annotations
 
@@ -27,18 +27,18 @@ class NATGatewaySpec(StrictModel):
     """The Vpc whose RouteTables may use the gateway."""
     allowed_private_cidrs: Annotated[tuple[Cidr, ...], Field(alias="allowedPrivateCIDRs", max_length=64)] = ()
     """Private addresses outside the cluster that Pods may reach, such as 192.168.7.0/24. All other private
-    addresses are closed. Nodes, the API server, ordinary Pods, Services and metadata addresses stay closed
+    addresses are denied. Nodes, the API server, ordinary Pods, Services and metadata addresses are denied
     even if they are listed."""
 
 
 class NATGatewayStatus(Status):
     table_id: Annotated[int, Field(alias="tableID", ge=0, le=2**32 - 1)] = 0
-    """The number of its table of destinations in the data path; 0: none yet."""
+    """The id of its destination table in the data path; 0: not allocated yet."""
 
 
 class NATGateway(CustomResource):
-    """Lets Pods of a Vpc call servers outside the cluster, from the address of their node. Their RouteTable
-    also needs a route of type natGateway."""
+    """Egress from a Vpc to servers outside the cluster, with SNAT to the address of the Pod's node. The Pod's
+    RouteTable also needs a route of type natGateway."""
 
     plural: ClassVar[str] = "natgateways"
     short_names: ClassVar[tuple[str, ...]] = ("natgw",)
@@ -58,6 +58,6 @@ class NATGateway(CustomResource):
     kind: Literal["NATGateway"] = "NATGateway"
     metadata: ObjectMeta
     spec: NATGatewaySpec
-    """What the gateway should be."""
+    """The desired state."""
     status: NATGatewayStatus = Field(default_factory=NATGatewayStatus)
-    """What controllers report."""
+    """The observed state, written by the controller."""

@@ -1,4 +1,4 @@
-"""The interfaces of Pods, and the addresses that nodes must know."""
+"""The network interfaces of Pods, their location on nodes, and the SNAT addresses of nodes."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from juneau.control.api.resources.meta import (
 )
 
 NAMESPACE_ALLOWED: Final = "NamespaceAllowed"
-"""A condition of the NetworkInterface of a running Pod whose namespace has lost the right to its Subnet."""
+"""A condition of the NetworkInterface of a running Pod whose namespace may no longer use its Subnet."""
 MAX_NAMED_PORTS: Final = 1024
 _PodLabels: TypeAlias = Annotated[
     dict[str, Annotated[str, Field(json_schema_extra={"maxLength": 63})]],
@@ -50,7 +50,7 @@ class NetworkInterfaceSpec(StrictModel):
     subnet: Name
     """The Subnet that the interface is in."""
     address: Address = ""
-    """The address that the Pod asks for; empty: any free one."""
+    """The address that the Pod requests; empty: any free one."""
 
 
 class NamedPort(StrictModel):
@@ -74,7 +74,7 @@ class NetworkInterfaceStatus(Status):
 
 
 class NetworkInterface(CustomResource):
-    """The interface of a Pod in a Subnet. Made by controllers."""
+    """The interface of a Pod in a Subnet. Created by controllers."""
 
     plural: ClassVar[str] = "networkinterfaces"
     columns: ClassVar[tuple[Column, ...]] = (
@@ -98,14 +98,14 @@ class NetworkInterface(CustomResource):
     kind: Literal["NetworkInterface"] = "NetworkInterface"
     metadata: ObjectMeta
     spec: NetworkInterfaceSpec
-    """What the Pod needs."""
+    """The desired state."""
     status: NetworkInterfaceStatus = Field(default_factory=NetworkInterfaceStatus)
-    """What controllers report."""
+    """The observed state, written by the controller."""
 
 
 class NetworkEndpointSpec(StrictModel):
     type: Annotated[Literal["Pod"], Field(alias="kind")] = "Pod"
-    """What has the address."""
+    """The kind of object that has the address."""
     node_name: Name
     """The node that has the interface."""
     subnet: Name
@@ -117,7 +117,7 @@ class NetworkEndpointSpec(StrictModel):
     pod_ref: PodReference
     """The Pod that has the address."""
     host_interface: Annotated[str, Field(max_length=15)]
-    """The node's end of the interface."""
+    """The host end of the veth pair."""
 
 
 class NetworkEndpoint(CustomResource):
@@ -155,11 +155,11 @@ class ServiceNATAttachmentSpec(StrictModel):
 
 class ServiceNATAttachmentStatus(Status):
     assigned_ip: Annotated[Address, Field(alias="assignedIP")] = ""
-    """The source address that Services of the Vpc see for calls from other Vpcs through this node."""
+    """The source address that Services of the Vpc see for connections from other Vpcs through this node."""
 
 
 class ServiceNATAttachment(CustomResource):
-    """The source address of one node for calls to Services of a provider Vpc. Made by controllers."""
+    """A node's SNAT address for connections to Services of a provider Vpc. Created by controllers."""
 
     plural: ClassVar[str] = "servicenatattachments"
     columns: ClassVar[tuple[Column, ...]] = (
@@ -182,4 +182,4 @@ class ServiceNATAttachment(CustomResource):
     spec: ServiceNATAttachmentSpec
     """The node and the Vpc."""
     status: ServiceNATAttachmentStatus = Field(default_factory=ServiceNATAttachmentStatus)
-    """What controllers report."""
+    """The observed state, written by the controller."""

@@ -49,21 +49,21 @@ class PolicyPort(StrictModel):
     protocol: str = "TCP"
     """TCP, UDP or SCTP."""
     port: StrictInt | StrictStr | None = None
-    """A number, or the name of a port of the Pod that is called. Without it: all ports."""
+    """A number, or the name of a port of the destination Pod. Without it: all ports."""
     end_port: int | None = None
     """The last port of a range that begins with `port`."""
 
 
 class IngressRule(StrictModel):
     peers: Annotated[tuple[PolicyPeer, ...], Field(alias="from")] = ()
-    """Who may call. Empty: everybody."""
+    """The allowed sources. Empty: all."""
     ports: tuple[PolicyPort, ...] = ()
     """Empty: all ports and protocols."""
 
 
 class EgressRule(StrictModel):
     peers: Annotated[tuple[PolicyPeer, ...], Field(alias="to")] = ()
-    """Who may be called. Empty: everybody."""
+    """The allowed destinations. Empty: all."""
     ports: tuple[PolicyPort, ...] = ()
     """Empty: all ports and protocols."""
 
@@ -74,9 +74,9 @@ class NetworkPolicySpec(StrictModel):
     policy_types: tuple[str, ...] = ()
     """Ingress, Egress or both. Empty: Ingress, and Egress if there is an egress rule."""
     ingress: tuple[IngressRule, ...] = ()
-    """The calls that the Pods accept."""
+    """The allowed incoming connections."""
     egress: tuple[EgressRule, ...] = ()
-    """The calls that the Pods may make."""
+    """The allowed outgoing connections."""
 
     @property
     def directions(self) -> tuple[str, ...]:

@@ -35,7 +35,7 @@ _ROUTES: Final = Column("Routes-Active", '.status.conditions[?(@.type=="RoutesAc
 
 class Via(StrictModel):
     type: ViaType
-    """Where packets go. The types connected, service and vpcEndpoint are added by the controller; a route
+    """The type of target. The types connected, service and vpcEndpoint are added by the controller; a route
     that you write with one of them is ignored."""
     vpc_peering: OptionalName = ""
     """With type vpcPeering: the VpcPeering."""
@@ -47,43 +47,43 @@ class Via(StrictModel):
 
 class Route(StrictModel):
     dst: Cidr
-    """The destinations of this route. With type vpcPeering, exactly the CIDR of a Subnet on the other
+    """The destination CIDR. With type vpcPeering, exactly the CIDR of a Subnet on the other
     side."""
     via: Via
-    """Where packets to these destinations go."""
+    """The target of this route."""
 
 
 class RouteTableSpec(StrictModel):
     vpc: Annotated[Name, IMMUTABLE]
     """The Vpc that the table belongs to."""
     routes: Annotated[tuple[Route, ...], Field(max_length=256)] = ()
-    """Routes beside those that the controller adds. If two have the same destination, the first counts."""
+    """Static routes, in addition to the controller's. If two have the same destination, the first is used."""
 
 
 class ResolvedRoute(StrictModel):
     dst: Cidr
-    """The destinations of this route."""
+    """The destination CIDR."""
     subnet: OptionalName = ""
     """The Subnet that contains the destinations."""
     via: Via
-    """Where packets to these destinations go."""
+    """The target of this route."""
     state: Literal["Active", "Blackhole"]
     """Blackhole: packets are dropped, because the target of the route is missing or not ready."""
     reason: Annotated[str, Field(max_length=128)] = ""
-    """Why packets are dropped, in one word, for programs. Releases before 0.2.0 did not write it."""
+    """Why packets are dropped, as a machine-readable word. Releases before 0.2.0 did not write it."""
     message: Annotated[str, Field(max_length=1024)] = ""
     """Why packets are dropped, and what to do."""
 
 
 class RouteTableStatus(Status):
     table_id: Annotated[int, Field(alias="tableID", ge=0, le=2**32 - 1)] = 0
-    """The number of the table in the data path; 0: none yet."""
+    """The table's id in the data path; 0: not allocated yet."""
     routes: Annotated[tuple[ResolvedRoute, ...], Field(max_length=MAX_RESOLVED_ROUTES)] = ()
     """All routes of the table, with those that the controller added."""
 
 
 class RouteTable(CustomResource):
-    """Where packets of the Subnets that use this table go. The main table of a Vpc has the Vpc's name."""
+    """The routes of the Subnets that use this table. The main table of a Vpc has the Vpc's name."""
 
     plural: ClassVar[str] = "routetables"
     columns: ClassVar[tuple[Column, ...]] = (Column("Vpc", ".spec.vpc"), READY, _ROUTES, *REASON_AND_AGE)
@@ -120,9 +120,9 @@ class RouteTable(CustomResource):
     kind: Literal["RouteTable"] = "RouteTable"
     metadata: ObjectMeta
     spec: RouteTableSpec
-    """What the table should contain."""
+    """The desired state."""
     status: RouteTableStatus = Field(default_factory=RouteTableStatus)
-    """What controllers report."""
+    """The observed state, written by the controller."""
 
 
 class VpcPeeringSpec(StrictModel):
@@ -149,9 +149,9 @@ class VpcPeering(CustomResource):
     kind: Literal["VpcPeering"] = "VpcPeering"
     metadata: ObjectMeta
     spec: VpcPeeringSpec
-    """What the peering should be."""
+    """The desired state."""
     status: Status = Field(default_factory=Status)
-    """What controllers report."""
+    """The observed state, written by the controller."""
 
 
 class TransitGatewaySpec(StrictModel):
@@ -179,7 +179,7 @@ class TransitGateway(CustomResource):
     spec: TransitGatewaySpec = Field(default_factory=TransitGatewaySpec)
     """Empty."""
     status: TransitGatewayStatus = Field(default_factory=TransitGatewayStatus)
-    """What controllers report."""
+    """The observed state, written by the controller."""
 
 
 class TransitGatewayAttachmentSpec(StrictModel):
@@ -229,9 +229,9 @@ class TransitGatewayAttachment(CustomResource):
     kind: Literal["TransitGatewayAttachment"] = "TransitGatewayAttachment"
     metadata: ObjectMeta
     spec: TransitGatewayAttachmentSpec
-    """What the attachment should be."""
+    """The desired state."""
     status: Status = Field(default_factory=Status)
-    """What controllers report."""
+    """The observed state, written by the controller."""
 
     @property
     def association(self) -> str:
@@ -252,44 +252,44 @@ class TransitGatewayAttachment(CustomResource):
 
 class TransitRoute(StrictModel):
     dst: Cidr
-    """The destinations of this route."""
+    """The destination CIDR."""
     attachment: OptionalName = ""
-    """The TransitGatewayAttachment of the Vpc that packets go to; empty: packets are dropped."""
+    """The TransitGatewayAttachment of the Vpc that packets are forwarded to; empty: packets are dropped."""
 
 
 class TransitGatewayRouteTableSpec(StrictModel):
     transit_gateway: Annotated[Name, IMMUTABLE]
     """The TransitGateway that the table belongs to."""
     routes: Annotated[tuple[TransitRoute, ...], Field(max_length=256)] = ()
-    """Routes beside the propagated ones. They win over propagated routes to the same destination."""
+    """Static routes. They take precedence over propagated routes to the same destination."""
 
 
 class ResolvedTransitRoute(StrictModel):
     dst: Cidr
-    """The destinations of this route."""
+    """The destination CIDR."""
     attachment: OptionalName = ""
-    """The TransitGatewayAttachment that packets go to."""
+    """The TransitGatewayAttachment that packets are forwarded to."""
     vpc: OptionalName = ""
-    """The Vpc that packets go to."""
+    """The Vpc that packets are forwarded to."""
     origin: Literal["static", "propagated"]
     """static: from `spec.routes`; propagated: a Subnet of an attached Vpc."""
     state: Literal["Active", "Blackhole"]
     """Blackhole: packets are dropped."""
     reason: Annotated[str, Field(max_length=128)] = ""
-    """Why packets are dropped, in one word, for programs. Releases before 0.2.0 did not write it."""
+    """Why packets are dropped, as a machine-readable word. Releases before 0.2.0 did not write it."""
     message: Annotated[str, Field(max_length=1024)] = ""
     """Why packets are dropped, and what to do."""
 
 
 class TransitGatewayRouteTableStatus(Status):
     table_id: Annotated[int, Field(alias="tableID", ge=0, le=2**32 - 1)] = 0
-    """The number of the table in the data path; 0: none yet."""
+    """The table's id in the data path; 0: not allocated yet."""
     routes: Annotated[tuple[ResolvedTransitRoute, ...], Field(max_length=MAX_RESOLVED_ROUTES)] = ()
     """All routes of the table."""
 
 
 class TransitGatewayRouteTable(CustomResource):
-    """Where packets go that reach a TransitGateway. The default table has the name of the gateway."""
+    """The routes of a TransitGateway. The default table has the name of the gateway."""
 
     plural: ClassVar[str] = "transitgatewayroutetables"
     short_names: ClassVar[tuple[str, ...]] = ("tgwrt",)
@@ -324,6 +324,6 @@ class TransitGatewayRouteTable(CustomResource):
     kind: Literal["TransitGatewayRouteTable"] = "TransitGatewayRouteTable"
     metadata: ObjectMeta
     spec: TransitGatewayRouteTableSpec
-    """What the table should contain."""
+    """The desired state."""
     status: TransitGatewayRouteTableStatus = Field(default_factory=TransitGatewayRouteTableStatus)
-    """What controllers report."""
+    """The observed state, written by the controller."""

@@ -54,17 +54,17 @@ ServiceSettingsMap: TypeAlias = Annotated[
 
 class Provider(StrictModel):
     nat_source_subnet: Name
-    """The Subnet of this Vpc from which each node takes its source address for calls from other Vpcs."""
+    """The Subnet of this Vpc from which each node gets its SNAT address for connections from other Vpcs."""
     node_ports: bool = False
-    """Lets Services of type NodePort and LoadBalancer answer at the nodes. Whoever may write a Service of the
-    Vpc can then open it to all who reach a node."""
+    """Allows ingress through Services of type NodePort and LoadBalancer. Anyone who may write a Service of
+    the Vpc can then expose it to every client that reaches a node."""
 
 
 class VpcService(StrictModel):
     provider: Provider | None = None
-    """Lets other Vpcs call the Services of this Vpc."""
+    """Lets other Vpcs connect to the Services of this Vpc."""
     consume: bool = False
-    """Lets Pods call shared Services of other Vpcs."""
+    """Lets Pods connect to shared Services of other Vpcs."""
 
 
 class EndpointPool(StrictModel):
@@ -80,11 +80,12 @@ class VpcSpec(StrictModel):
     service: VpcService | None = None
     """How Pods use Kubernetes Services. Without it, they reach none except through VpcEndpoints."""
     api_server: bool = False
-    """Lets Pods call the Kubernetes API server, at its usual address and name. It opens nothing else."""
+    """Lets Pods connect to the Kubernetes API server, at its usual address and name. It allows nothing
+    else."""
     enforce_security_groups: bool = False
     """Must be false: security groups are not supported."""
     endpoint_pool: EndpointPool | None = None
-    """Where the addresses of VpcEndpoints come from."""
+    """The IPAM pool for the addresses of VpcEndpoints."""
     virtual_services: ServiceSettingsMap = Field(default_factory=dict)
     """Settings of services in all Subnets of the Vpc, by the name of the service."""
     allowed_namespaces: LabelSelector | None = None
@@ -106,7 +107,7 @@ class VpcSpec(StrictModel):
 
 class VpcStatus(Status):
     vpc_id: Annotated[int, Field(alias="vpcID", ge=0, le=2**32 - 1)] = 0
-    """The number of the Vpc in the data path; 0: none yet."""
+    """The Vpc's id in the data path; 0: not allocated yet."""
     main_route_table: OptionalName = ""
     """The RouteTable of Subnets that name no other one."""
     restricted: bool = False
@@ -140,9 +141,9 @@ class Vpc(CustomResource):
     kind: Literal["Vpc"] = "Vpc"
     metadata: ObjectMeta
     spec: VpcSpec = Field(default_factory=VpcSpec)
-    """What the Vpc should be."""
+    """The desired state."""
     status: VpcStatus = Field(default_factory=VpcStatus)
-    """What controllers report."""
+    """The observed state, written by the controller."""
 
 
 class SubnetSpec(StrictModel):
@@ -166,35 +167,35 @@ class ServiceAddressStatus(StrictModel):
     name: Name
     """Name of the service package, for example dns."""
     address: Address
-    """Where the service answers."""
+    """The service's virtual address."""
     mac: MacText
     """The MAC address that Pods see for it."""
 
 
 class SubnetStatus(Status):
     vni: Annotated[int, Field(ge=0, le=2**24 - 1)] = 0
-    """The number of the Subnet in the data path; 0: none yet."""
+    """The Subnet's VXLAN network identifier (VNI); 0: not allocated yet."""
     gateway: Address = ""
     """The address of the gateway: the first of the Subnet."""
     gateway_mac: Annotated[MacText, Field(alias="gatewayMAC")] = ""
     """The gateway's MAC address."""
     dns: Address = ""
-    """The address for DNS: the second of the Subnet. Empty in the cluster's own network."""
+    """The address for DNS: the second of the Subnet. Empty in the cluster network."""
     dns_mac: Annotated[MacText, Field(alias="dnsMAC")] = ""
     """The MAC address for DNS."""
     ntp: Address = ""
-    """The address for NTP: the third of the Subnet. Empty in the cluster's own network."""
+    """The address for NTP: the third of the Subnet. Empty in the cluster network."""
     ntp_mac: Annotated[MacText, Field(alias="ntpMAC")] = ""
     """The MAC address for NTP."""
     services: Annotated[tuple[ServiceAddressStatus, ...], Field(max_length=256)] = ()
     """The addresses of all installed services in this Subnet."""
     pod_cidrs: Annotated[tuple[Cidr, ...], Field(alias="podCIDRs", max_length=128)] = ()
-    """Only in Subnet default: the ranges of ordinary Pods, which NAT gateways and the HTTP proxy never reach.
+    """Only in Subnet default: the CIDRs of ordinary Pods, which NAT gateways and the HTTP proxy never reach.
     They come from the chart's podCIDR and extraPodCIDRs, and take precedence over spec.cidr."""
 
 
 class Subnet(CustomResource):
-    """A range of addresses of a Vpc, in which Pods get theirs."""
+    """A CIDR of a Vpc, from which Pod addresses are allocated."""
 
     plural: ClassVar[str] = "subnets"
     columns: ClassVar[tuple[Column, ...]] = (
@@ -221,13 +222,13 @@ class Subnet(CustomResource):
     kind: Literal["Subnet"] = "Subnet"
     metadata: ObjectMeta
     spec: SubnetSpec
-    """What the Subnet should be."""
+    """The desired state."""
     status: SubnetStatus = Field(default_factory=SubnetStatus)
-    """What controllers report."""
+    """The observed state, written by the controller."""
 
 
 BOOTSTRAP_VPC: Final = Vpc(
     metadata=ObjectMeta(name=DEFAULT_VPC),
     spec=VpcSpec(service=VpcService(provider=Provider(nat_source_subnet=DEFAULT_SUBNET))),
 )
-"""Vpc `default` as juneau makes it: the cluster's own network."""
+"""Vpc `default` as juneau creates it: the cluster network."""

@@ -45,13 +45,13 @@ class VpcEndpointSpec(StrictModel):
     """Names that resolve to the endpoint's address for Pods of the Vpc: full names, in lower case and without
     a final dot."""
     ingress: bool = False
-    """Makes the Service NAME-juneau beside the Service, for Ingresses to name. Its only address is that of
-    the endpoint. Needs vpc: default."""
+    """Creates the Service NAME-juneau in the Service's namespace, as a backend for Ingresses. Its only
+    address is that of the endpoint. Needs vpc: default."""
 
 
 class VpcEndpointStatus(Status):
     address: Address = ""
-    """Where Pods of the Vpc reach the Service."""
+    """The address at which Pods of the Vpc reach the Service."""
     allocation_claim: OptionalName = ""
     """The AllocationClaim that holds the address."""
 
@@ -86,6 +86,6 @@ class VpcEndpoint(CustomResource):
     kind: Literal["VpcEndpoint"] = "VpcEndpoint"
     metadata: ObjectMeta
     spec: VpcEndpointSpec
-    """What the endpoint should be."""
+    """The desired state."""
     status: VpcEndpointStatus = Field(default_factory=VpcEndpointStatus)
-    """What controllers report."""
+    """The observed state, written by the controller."""

@@ -1,6 +1,6 @@
-"""The kinds of Kubernetes from which a lab makes Pods and their configuration.
+"""The workload and configuration kinds of Kubernetes, which a lab emulates.
 
-On a cluster they are Kubernetes' own business: juneau neither watches nor may read them there.
+On a cluster, juneau neither watches them nor has RBAC permissions to read them.
 """
 
 from __future__ import annotations
@@ -136,7 +136,7 @@ class StatefulSet(BuiltinResource):
 class JobSpec(LenientModel):
     template: PodTemplate
     completions: Count | None = None
-    """None: the Job is complete when its Pods have ended and one of them has succeeded."""
+    """None: the Job is complete when its Pods have exited and one of them has succeeded."""
     parallelism: Count = 1
     backoff_limit: Count = 6
     suspend: bool = False
@@ -166,4 +166,4 @@ class Job(BuiltinResource):
 
 
 Workload: TypeAlias = Deployment | StatefulSet | Job
-"""What makes Pods."""
+"""The kinds that create Pods."""
