@@ -52,7 +52,7 @@ def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EndpointLab]:
         yield lab
 
 
-def test_one_address_leads_to_two_services_in_two_vpcs(lab: EndpointLab):
+def test_one_address_forwards_to_different_services_in_two_vpcs(lab: EndpointLab):
     """Both clients have the same address and port, so only the VPC distinguishes their packets."""
     (address,) = {lab.address(f"{name}-own") for name in TENANTS}
     with (

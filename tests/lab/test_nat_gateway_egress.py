@@ -135,7 +135,7 @@ def test_icmp_errors_reach_the_sender_with_the_address_of_the_router(world):
             sender.recv(1)
 
 
-def test_a_pod_learns_a_smaller_mtu_on_the_way(world):
+def test_path_mtu_discovery_works_through_the_gateway(world):
     world.shell("green", "ip route flush cache")
     with world.udp("green") as sender:
         sender.connect((NARROW, 9))

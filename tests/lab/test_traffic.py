@@ -167,7 +167,7 @@ assert all(a[12:].startswith(queries[int.from_bytes(a[:2], "big")][12:]) for a i
 """
 
 
-def test_a_burst_of_queries_from_one_socket_is_answered_in_superframes(shared: LabCli):
+def test_a_burst_of_queries_from_one_socket_is_answered_in_gso_packets(shared: LabCli):
     answers, packets = stack_count(shared, "udp.sent"), stack_count(shared, "ip.sent")
     done = shared.in_pod("blue", "python3", "-c", BURST, str(shared.status()["nodePid"]))
     assert done.returncode == 0, done.stderr
