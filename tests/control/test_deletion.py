@@ -35,7 +35,7 @@ from juneau.control.store.embedded import EmbeddedStore
 from juneau.control.store.interface import Refused
 
 
-class Scene(NamedTuple):
+class ReferenceCase(NamedTuple):
     """Objects of which one refers to another."""
 
     documents: tuple[str, ...]
@@ -58,7 +58,7 @@ ATTACHED = ours("TransitGatewayAttachment", "x", "{transitGateway: hub, vpc: blu
 EXTRA = ours("RouteTable", "extra", "{vpc: blue}")
 NODE = "apiVersion: v1\nkind: Node\nmetadata: {name: n1}\n"
 WEB = service("web", "{clusterIP: 10.96.0.80, ports: [{port: 80}]}", "blue")
-WAY_OUT = ours("NATGateway", "out", "{vpc: blue}")
+NAT_GATEWAY = ours("NATGateway", "out", "{vpc: blue}")
 NUMBERS = ours("AllocationPool", "numbers", "{type: number, number: {min: 1, max: 9}}")
 _REF = "resourceRef: {apiVersion: v1, kind: Node, name: n1}, attribute: x"
 CLAIM = ours("AllocationClaim", "claim", f"{{poolRefs: [{{name: numbers}}], {_REF}}}")
@@ -85,71 +85,75 @@ SLICE = (
     "metadata: {name: web-1, labels: {kubernetes.io/service-name: web}}\n"
 )
 
-SCENES = {
-    ("Subnet", "Vpc"): Scene((BLUE, A), Key("Vpc", "blue"), Key("Subnet", "a")),
-    ("RouteTable", "Vpc"): Scene((BLUE, EXTRA), Key("Vpc", "blue"), Key("RouteTable", "extra")),
-    ("VpcEndpoint", "Vpc"): Scene(
+CASES = {
+    ("Subnet", "Vpc"): ReferenceCase((BLUE, A), Key("Vpc", "blue"), Key("Subnet", "a")),
+    ("RouteTable", "Vpc"): ReferenceCase((BLUE, EXTRA), Key("Vpc", "blue"), Key("RouteTable", "extra")),
+    ("VpcEndpoint", "Vpc"): ReferenceCase(
         (POOLED, endpoint("e", "green")), Key("Vpc", "green"), Key("VpcEndpoint", "e")
     ),
-    ("NATGateway", "Vpc"): Scene((BLUE, WAY_OUT), Key("Vpc", "blue"), Key("NATGateway", "out")),
-    ("VpcPeering", "Vpc"): Scene((BLUE, GREEN, BRIDGE), Key("Vpc", "green"), Key("VpcPeering", "bridge")),
-    ("TransitGatewayAttachment", "Vpc"): Scene(
+    ("NATGateway", "Vpc"): ReferenceCase((BLUE, NAT_GATEWAY), Key("Vpc", "blue"), Key("NATGateway", "out")),
+    ("VpcPeering", "Vpc"): ReferenceCase(
+        (BLUE, GREEN, BRIDGE), Key("Vpc", "green"), Key("VpcPeering", "bridge")
+    ),
+    ("TransitGatewayAttachment", "Vpc"): ReferenceCase(
         (BLUE, HUB, SPOKES, ATTACHED), Key("Vpc", "blue"), Key("TransitGatewayAttachment", "x")
     ),
-    ("DNSZone", "Vpc"): Scene((GREEN, ZONE), Key("Vpc", "green"), Key("DNSZone", "zone")),
-    ("DNSRecord", "DNSZone"): Scene(
+    ("DNSZone", "Vpc"): ReferenceCase((GREEN, ZONE), Key("Vpc", "green"), Key("DNSZone", "zone")),
+    ("DNSRecord", "DNSZone"): ReferenceCase(
         (GREEN, ZONE, record("{ip: 10.80.0.9}")), Key("DNSZone", "zone"), Key("DNSRecord", "www")
     ),
-    ("Pod", "Subnet"): Scene((BLUE, A, pod("p", "a")), Key("Subnet", "a"), Key("Pod", "p", "default")),
-    ("NetworkInterface", "Subnet"): Scene(
+    ("Pod", "Subnet"): ReferenceCase(
+        (BLUE, A, pod("p", "a")), Key("Subnet", "a"), Key("Pod", "p", "default")
+    ),
+    ("NetworkInterface", "Subnet"): ReferenceCase(
         (BLUE, A, INTERFACE), Key("Subnet", "a"), Key("NetworkInterface", "p.eth0", "default")
     ),
-    ("NetworkEndpoint", "Subnet"): Scene(
+    ("NetworkEndpoint", "Subnet"): ReferenceCase(
         (BLUE, A, NETWORK_ENDPOINT), Key("Subnet", "a"), Key("NetworkEndpoint", "p.eth0", "default")
     ),
-    ("Subnet", "RouteTable"): Scene(
+    ("Subnet", "RouteTable"): ReferenceCase(
         (BLUE, EXTRA, subnet("a", "blue", more=", routeTable: extra")),
         Key("RouteTable", "extra"),
         Key("Subnet", "a"),
     ),
-    ("TransitGatewayAttachment", "TransitGateway"): Scene(
+    ("TransitGatewayAttachment", "TransitGateway"): ReferenceCase(
         (BLUE, HUB, ours("TransitGatewayAttachment", "x", "{transitGateway: hub, vpc: blue}")),
         Key("TransitGateway", "hub"),
         Key("TransitGatewayAttachment", "x"),
     ),
-    ("TransitGatewayRouteTable", "TransitGateway"): Scene(
+    ("TransitGatewayRouteTable", "TransitGateway"): ReferenceCase(
         (HUB, SPOKES), Key("TransitGateway", "hub"), Key("TransitGatewayRouteTable", "spokes")
     ),
-    ("TransitGatewayAttachment", "TransitGatewayRouteTable"): Scene(
+    ("TransitGatewayAttachment", "TransitGatewayRouteTable"): ReferenceCase(
         (BLUE, HUB, SPOKES, ATTACHED),
         Key("TransitGatewayRouteTable", "spokes"),
         Key("TransitGatewayAttachment", "x"),
     ),
-    ("AllocationClaim", "AllocationPool"): Scene(
+    ("AllocationClaim", "AllocationPool"): ReferenceCase(
         (NUMBERS, CLAIM), Key("AllocationPool", "numbers"), Key("AllocationClaim", "claim")
     ),
-    ("AllocationLease", "AllocationPool"): Scene(
+    ("AllocationLease", "AllocationPool"): ReferenceCase(
         (NUMBERS, LEASE), Key("AllocationPool", "numbers"), Key("AllocationLease", "lease")
     ),
-    ("ServiceNATAttachment", "Vpc"): Scene(
+    ("ServiceNATAttachment", "Vpc"): ReferenceCase(
         (NODE, PROVIDER), Key("Vpc", "blue"), Key("ServiceNATAttachment", "n1--blue")
     ),
-    ("ServiceNATAttachment", "Node"): Scene(
+    ("ServiceNATAttachment", "Node"): ReferenceCase(
         (NODE, PROVIDER, A), Key("Node", "n1"), Key("ServiceNATAttachment", "n1--blue")
     ),
-    ("EndpointSlice", "Service"): Scene(
+    ("EndpointSlice", "Service"): ReferenceCase(
         (BLUE, WEB), Key("Service", "web", "default"), Key("EndpointSlice", "web-1", "default"), SLICE
     ),
-    ("NetworkInterface", "Pod"): Scene(
+    ("NetworkInterface", "Pod"): ReferenceCase(
         (BLUE, A, pod("p", "a")), Key("Pod", "p", "default"), Key("NetworkInterface", "p.eth0", "default")
     ),
-    ("NetworkEndpoint", "Pod"): Scene(
+    ("NetworkEndpoint", "Pod"): ReferenceCase(
         (BLUE, A, pod("p", "a")),
         Key("Pod", "p", "default"),
         Key("NetworkEndpoint", "p.eth0", "default"),
         NETWORK_ENDPOINT,
     ),
-    ("AllocationLease", "AllocationClaim"): Scene(
+    ("AllocationLease", "AllocationClaim"): ReferenceCase(
         (NUMBERS, CLAIM), Key("AllocationClaim", "claim"), Key("AllocationLease", "numbers--1")
     ),
 }
@@ -167,15 +171,15 @@ async def before(cluster: Cluster) -> set[Key]:
     return keys(cluster)
 
 
-def scene(row: Reference) -> Scene:
-    return SCENES[row.kind.__name__, row.target.__name__]
+def case(row: Reference) -> ReferenceCase:
+    return CASES[row.kind.__name__, row.target.__name__]
 
 
 def keys(cluster: Cluster) -> set[Key]:
     return {found.key for kind in ALL if kind is not Namespace for found in cluster.objects.all(kind)}
 
 
-async def create(cluster: Cluster, made: Scene) -> None:
+async def create(cluster: Cluster, made: ReferenceCase) -> None:
     await cluster.apply(*made.documents)
     if made.owned:
         (manifest,) = manifests.parse(made.owned)
@@ -205,7 +209,7 @@ async def delete_all(cluster: Cluster, documents: tuple[str, ...]) -> None:
 
 @rows("refuse")
 async def test_what_is_in_use_cannot_be_deleted(cluster: Cluster, before: set[Key], row: Reference):
-    made = scene(row)
+    made = case(row)
     for _ in range(2):  # afterwards, the same names work again
         await create(cluster, made)
         with pytest.raises(Refused) as caught:
@@ -220,7 +224,7 @@ async def test_what_is_in_use_cannot_be_deleted(cluster: Cluster, before: set[Ke
 
 @rows("delete")
 async def test_owned_objects_are_deleted_with_their_owner(cluster: Cluster, before: set[Key], row: Reference):
-    made = scene(row)
+    made = case(row)
     for _ in range(2):
         await create(cluster, made)
         await delete(cluster, made.target)
@@ -299,7 +303,7 @@ REPORTS = {
         "Blackhole",
     ),
     ("RouteTable", "NATGateway"): Report(
-        (BLUE, WAY_OUT, route("{type: natGateway, natGateway: out}")),
+        (BLUE, NAT_GATEWAY, route("{type: natGateway, natGateway: out}")),
         (Key("NATGateway", "out"),),
         _route,
         "Blackhole",
