@@ -25,8 +25,12 @@ def make(name: str) -> list[Path]:
 
 
 def for_programs(group: Path) -> Path:
-    """Return the group for a machine's own programs (`machine.sh` makes it)."""
-    return group / "init" if (group / "cgroup.controllers").exists() else group
+    """Return the cgroup for a machine's own processes, like systemd's system.slice. `machine.sh` creates it.
+
+    In cgroup v2, a group with processes cannot limit its children. In v1 it can, but each runnable thread of
+    containerd and runc would then have a CPU weight like that of all Pods together, and starve them.
+    """
+    return group / "init"
 
 
 def _make(hierarchy: Path, name: str) -> Path:

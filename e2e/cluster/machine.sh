@@ -25,8 +25,9 @@ mount -t bpf bpf sys/fs/bpf
 while read -r source target type options _; do
   mkdir -p ".$target"
   mount -t "$type" -o "$options" "$source" ".$target"
-  if [ "$type" = cgroup2 ]; then  # there, a group with processes cannot limit its children
-    mkdir ".$target/init"
+  if [ "$type" != tmpfs ]; then
+    [ ! -e ".$target/cgroup.clone_children" ] || echo 1 >".$target/cgroup.clone_children"  # inherit the cpuset
+    mkdir ".$target/init"  # see for_programs in groups.py
     echo 0 >".$target/init/cgroup.procs"
   fi
 done <<END
