@@ -61,6 +61,8 @@ class HostNetwork:
         self._has_rules = False
         """The nftables rules are written, with the current contents of both."""
         self._probed: set[Target] = set()
+        self._deleted: set[Target] = set()
+        """The subset of `_probed` whose Pods were already deleted at the last resync."""
         self._reserved: dict[str, frozenset[Target]] = {}
         """By ordinary Pod."""
         self._has_probes = False
@@ -157,15 +159,18 @@ class HostNetwork:
             targets = _targets([nic])
             await self._in_host_netns(partial(probe_routes.add, self._not_reserved(targets)))
             self._probed |= targets
+            self._deleted -= targets
 
     async def set_probed(self, nics: Iterable[Nic]) -> None:
-        """Keep probe routes for exactly these Pods. Raises PlaneError.
+        """Resync the probe routes with these Pods. Raises PlaneError.
 
-        The route to a deleted Pod stays until this call: the kubelet may still probe it, and its packets must
-        not leave the node.
+        The route to a deleted Pod stays until the second call, so for at least one resync period: the kubelet
+        may still probe the Pod, and these packets must not leave the node.
         """
         if self._link is not None:
-            known, self._probed = self._probed, _targets(nics)
+            known, current = self._probed, _targets(nics)
+            self._deleted = known - current - self._deleted
+            self._probed = current | self._deleted
             if await self._write_probes() and self._has_probes and self._probed <= known:
                 self._restored.append(_PROBES)
             self._has_probes = True
@@ -233,7 +238,7 @@ class HostNetwork:
         settings = self._plane.settings
         if self._nodes is None:
             return host_link.RULES
-        rules = host_link.RULES + nat_gateway_rules.rules(self._blocked, self._nodes.all)
+        rules = host_link.RULES + probe_routes.RULES + nat_gateway_rules.rules(self._blocked, self._nodes.all)
         if settings.tunnel_name:
             rules += underlay.rules(settings.tunnel_port, self._nodes.tunnel)
         return rules

@@ -20,11 +20,28 @@ from ipaddress import IPv4Address
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from juneau.model import probe_ports
-from juneau.node.linux import host_link, netlink
+from juneau.node.linux import host_link, netlink, nftables
 from juneau.packetplane.types import HOST_LINK_ADDRESS
 
 Target: TypeAlias = tuple[IPv4Address, int]
 """The address of a Pod, and one of its probe ports."""
+
+RULES: Final = nftables.Rules(
+    host_link.TABLE,
+    (
+        nftables.Chain(
+            "probes",
+            "filter hook output priority raw",
+            (
+                f"ip saddr {HOST_LINK_ADDRESS.ip} oifname != {host_link.IFNAME} oifname != lo"
+                f" tcp dport {probe_ports.ALL[0]}-{probe_ports.ALL[-1]} counter name probe_unrouted drop",
+            ),
+        ),
+    ),
+    counters=("probe_unrouted",),
+)
+"""A probe's socket retransmits for minutes after its Pod was deleted. Once the Pod's route is removed, these
+packets would take the node's default route."""
 
 _TABLE: Final = 77
 _PRIORITY: Final = 90

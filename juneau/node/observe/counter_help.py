@@ -110,6 +110,7 @@ bpf.to_peer            packets passed to a Pod in another VPC
 bpf.from_node          packets from other nodes, passed to a Pod here
 bpf.from_worker        packets passed from worker processes to Pods
 bpf.probe              packets of the kubelet's probes and hooks, in both directions
+nft.probe_unrouted     drop: a packet of a probe whose Pod was deleted; it would have left the node
 bpf.to_backend         packets passed from clients of endpoints to backends
 bpf.to_client          packets passed from backends to clients of endpoints
 bpf.opened             connections to endpoints opened; for UDP, flows between two ports

@@ -10,7 +10,7 @@ from waiting import until
 
 from juneau.model.cluster import ClusterView, Machine
 from juneau.model.ids import Mac
-from juneau.node.linux import host_link, nat_gateway_rules
+from juneau.node.linux import host_link, nat_gateway_rules, probe_routes
 from juneau.node.linux.host_network import HostNetwork
 from juneau.node.linux.netns import run_inside
 from juneau.packetplane import PlaneSettings
@@ -50,7 +50,7 @@ async def test_each_way_into_the_cluster_is_dropped_and_counted(connected, netwo
     connected.in_node("nft", f"table ip balancer {{ {rewrite} }}")
     connected.in_node("ip", "route", "add", "198.51.100.2", "dev", "juneau0")
     assert arrives(connected.plane, connected.machine, (SERVER[0], 53), SOURCE)
-    expected = dict.fromkeys(nat_gateway_rules.COUNTERS, 0)
+    expected = dict.fromkeys((*nat_gateway_rules.COUNTERS, *probe_routes.RULES.counters), 0)
     for netns, source, to, counter in (
         (connected.plane, SOURCE, NODE, "gateway_to_node"),  # no Node has this address
         (connected.plane, SOURCE, "169.254.77.1", "gateway_to_node"),

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from juneau.node.linux import nat_gateway_rules
+from juneau.node.linux import nat_gateway_rules, probe_routes
 from juneau.node.observe.counter_help import PLANE, SERVICE, STACK, explain, meaning
 from juneau.packetplane.bpf.abi import PlaneCounter
 
@@ -37,7 +37,7 @@ USED = {
     "stack": {*names("netstack", STACK_USE, STACK_CHOICE)},
     "plane": {*names("packetplane", PLANE_NAME)}
     | {f"bpf.{which.label}" for which in PlaneCounter}
-    | {f"nft.{name}" for name in nat_gateway_rules.COUNTERS},
+    | {f"nft.{name}" for name in (*nat_gateway_rules.COUNTERS, *probe_routes.RULES.counters)},
     "service": {name for name in names("services", SERVICE_NAME, PROXY_NAME) if not NO_COUNTERS.match(name)},
 }
 LINES = {"stack": STACK, "plane": PLANE, "service": SERVICE}
