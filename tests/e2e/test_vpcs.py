@@ -30,10 +30,15 @@ from e2e.cluster.client import Client, Host
 pytestmark = pytest.mark.cluster
 
 NUMBERS: Final = (1, 2)
+_FLOW: Final = "ip saddr . ip daddr . ip protocol . th sport . th dport"
 _COUNT_PACKETS: Final = f"""
 table netdev e2e {{
   counter leaving {{ }}
-  chain leaving {{ type filter hook egress device eth0 priority 0; ip daddr {CIDR} counter name leaving; }}
+  set flows {{ typeof {_FLOW}; flags dynamic; counter; }}
+  chain leaving {{
+    type filter hook egress device eth0 priority 0
+    ip daddr {CIDR} counter name leaving add @flows {{ {_FLOW} }}
+  }}
 }}
 """
 """For nft on a node: count packets that leave for addresses of the VPCs. Those in the tunnel do not count."""
@@ -135,7 +140,8 @@ def test_no_packet_for_a_vpc_leaves_by_the_default_route_of_a_node(vpcs: Client)
     for vpc in TENANTS:  # kube-proxy would translate these calls
         service_ip = vpcs.kubectl("get", "service", f"metrics-{vpc}", f"-n={NAMESPACE}", cluster_ip)
         assert "curl: (" in try_call(vpcs, "ordinary1", service_ip, port=80)
-    assert [_leaving(node) for node in vpcs.nodes] == [0, 0]
+    flows = [node.run("nft", "list set netdev e2e flows").stdout for node in vpcs.nodes]
+    assert [_leaving(node) for node in vpcs.nodes] == [0, 0], "".join(flows)
     for node in vpcs.nodes:  # the counters do count
         node.run("ping", "-c1", "-W1", str(CIDR[200]), check=False)
         assert _leaving(node) == 1
