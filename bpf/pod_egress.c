@@ -1,9 +1,8 @@
 // SPDX-License-Identifier: (GPL-2.0 OR BSD-2-Clause)
 /* Eight programs: pod_egress handles every frame that a Pod sends, at TC ingress of the host side of its veth;
  * node_ingress those that come from other nodes, at TC ingress of the tunnel; worker_ingress those that a worker
- * process writes to its TAP; tap_queue selects the TAP queue of a frame; remove_flows and remove_policy_flows
- * remove flows that are over; find_ended_conntrack and release_conntrack do so for the node's conntrack table. bcc
- * compiles them.
+ * process writes to its TAP; tap_queue selects the TAP queue of a frame; remove_flows and remove_policy_flows remove
+ * expired flows; find_ended_conntrack and release_conntrack do so for the node's conntrack table. bcc compiles them.
  *
  * No frame reaches the host's own network stack, except through the link for Vpc `default`, where this program runs
  * too: pod_egress answers a frame (ARP), sends it to the TAP, to another Pod, or to a backend of an endpoint, or drops
@@ -34,8 +33,8 @@
 
 #define BPF_LICENSE Dual BSD/GPL
 
-/* The steps are those of docs/architecture.md. A step that returns NEXT leaves the packet to the following ones.
- * Each step that passes it on asks NetworkPolicy first, but that of probes.
+/* The steps are those of docs/architecture.md. A step that returns NEXT leaves the packet to the following ones. Each
+ * step that forwards it checks NetworkPolicy first, except the one for probes.
  */
 static __always_inline int from_ipv4(struct __sk_buff *skb, const struct nic_value *nic)
 {
@@ -61,7 +60,7 @@ static __always_inline int from_ipv4(struct __sk_buff *skb, const struct nic_val
 		return drop(DROP_MALFORMED);
 
 	/* A virtual address, or a probe of the kubelet? The gateway is a virtual address, and probes come from it. */
-	if (is_whole(packet))
+	if (is_unfragmented_l4(packet))
 		service = find_virtual(nic, ip->daddr, packet->dst_port, packet->proto);
 	if (!service) {
 		if ((verdict = to_known_backend(skb, nic, ip, packet, config)) != NEXT)
@@ -76,16 +75,16 @@ static __always_inline int from_ipv4(struct __sk_buff *skb, const struct nic_val
 	if (!subnet)
 		return drop(DROP_UNKNOWN_SUBNET);
 
-	/* A Service or a NATGateway, or an answer from there? */
+	/* A Service or a NATGateway, or a reply from one? */
 	if ((verdict = to_client(skb, subnet, 0, ip, packet, config)) != NEXT)
 		return verdict;
 	to_gateway = nic->is_host || same_mac(destination_mac(ip), subnet->gateway_mac);
 	if (to_gateway)
 		route = find_route(subnet, ip->daddr);
-	if (leads_to_service(&route) || route.type == ROUTE_GATEWAY)
+	if (is_service_route(&route) || route.type == ROUTE_GATEWAY)
 		return to_endpoint(skb, nic, subnet, ip, packet, &route, config);
 	if (ip->daddr == subnet->nat_ip || (nic->is_host && ip->daddr == bpf_htonl(GATEWAY_SOURCE)))
-		return drop_stray(packet);
+		return drop_without_flow(packet);
 
 	/* Another Pod? */
 	if (nic->is_host && !route.type) /* no Pod has this probe port: the stack refuses the connection */
@@ -156,9 +155,9 @@ int tap_queue(struct __sk_buff *skb)
 	return bpf_ntohl(stamp.ifindex) & 0xffff;
 }
 
-/* Removes flows that are over, and those of clients whose interface is gone. The node finds them, and runs this
- * program (BPF_PROG_TEST_RUN) with a frame of their keys. If the node removed them itself, it could hit a new flow
- * with the same key.
+/* Removes expired flows, and those of clients whose interface is gone. The node finds them, and runs this program
+ * (BPF_PROG_TEST_RUN) with a frame of their keys. If the node removed them itself, it could delete a new flow with the
+ * same key.
  */
 int remove_flows(struct __sk_buff *skb)
 {
@@ -172,7 +171,7 @@ int remove_flows(struct __sk_buff *skb)
 			break;
 		ifindex = key.ifindex;
 		flow = endpoint_flow_map.lookup(&key);
-		if (flow && (is_over(flow->state, key.proto, flow->last_seen_ns, now) || !nic_map.lookup(&ifindex)))
+		if (flow && (is_expired(flow->state, key.proto, flow->last_seen_ns, now) || !nic_map.lookup(&ifindex)))
 			remove_flow(&key, flow);
 	}
 	return 0;
@@ -189,7 +188,7 @@ int remove_policy_flows(struct __sk_buff *skb)
 		if (bpf_skb_load_bytes(skb, ETH_HLEN + i * sizeof(key), &key, sizeof(key)))
 			break;
 		flow = policy_flow_map.lookup(&key);
-		if (flow && (is_over(flow->state, key.proto, flow->last_seen_ns, now) || !isolation_of(key.ifindex)))
+		if (flow && (is_expired(flow->state, key.proto, flow->last_seen_ns, now) || !isolation_of(key.ifindex)))
 			remove_policy_flow(&key, flow->vpc_id);
 	}
 	return 0;
@@ -222,7 +221,7 @@ int release_conntrack(struct __sk_buff *skb)
 	if (!next_tuple(skb, &batch, &tuple))
 		return 0;
 	entry = conntrack_map.lookup(&tuple);
-	if (!entry || !entry->is_ending) /* a client outside has used its port again */
+	if (!entry || !entry->is_ending) /* an external client has reused its port */
 		return 0;
 	account = entry->account;
 	if (!conntrack_map.delete(&tuple))

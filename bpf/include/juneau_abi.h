@@ -13,23 +13,23 @@
 #include <linux/types.h>
 
 #define JUNEAU_MAC_LEN 6
-#define JUNEAU_DEFAULT_VPC 1 /* the cluster's own network, which the node's kernel connects */
+#define JUNEAU_DEFAULT_VPC 1 /* the cluster network, reached through the node's kernel */
 
-/* Source ports of translated packets. ENDPOINT_LOCAL: from clients of the backend's own VPC, whose address the
- * backend sees; clients use smaller ports for connections of their own. ENDPOINT_NODE: from a node's address,
- * outside the ports of its own connections, of NodePorts and of probes.
+/* SNAT port ranges. ENDPOINT_LOCAL: from clients of the backend's own VPC, whose address the backend sees; clients use
+ * smaller ports for connections of their own. ENDPOINT_NODE: from a node's address, outside the ports of its own
+ * connections, of NodePorts and of probes.
  */
 #define ENDPOINT_LOCAL_PORT 61000
 #define ENDPOINT_LOCAL_PORTS 4536
 #define ENDPOINT_NODE_PORT 1024
 #define ENDPOINT_NODE_PORTS 18976
 
-/* How long an idle flow keeps its source port, in seconds. */
-#define ENDPOINT_CLOSED_S 2 /* for the last ACK, and for a FIN that is sent again */
-#define ENDPOINT_QUERY_S 10 /* UDP: a request and its answer, as of DNS */
+/* Idle timeouts, in seconds. A flow holds its source port until then. */
+#define ENDPOINT_CLOSED_S 2 /* for the last ACK, and for a retransmitted FIN */
+#define ENDPOINT_QUERY_S 10 /* UDP: one request and its reply, as in DNS */
 #define ENDPOINT_UNANSWERED_S 60
 /* These three are as on a node with kube-proxy's default settings. */
-#define ENDPOINT_STREAM_S 120 /* UDP: the client has sent again after an answer */
+#define ENDPOINT_STREAM_S 120 /* UDP: the client has sent again after a reply */
 #define ENDPOINT_HALF_CLOSED_S 3600
 #define ENDPOINT_OPEN_S 86400
 
@@ -57,7 +57,7 @@ struct plane_config {
 	__u32 host_ifindex; /* our end of the link to the node's kernel; 0: there is none */
 	__u8 host_mac[JUNEAU_MAC_LEN]; /* of the kernel's end */
 	__u16 max_segment; /* largest TCP segment (MSS) of connections to endpoints */
-	__u32 epoch; /* grows with each change that may end flows: they are then checked again */
+	__u32 epoch; /* incremented by each change that may end flows, which are then revalidated */
 	__u32 max_flows; /* of one VPC: in endpoint_flow_map, and in policy_flow_map */
 	__u32 host_peer; /* the ifindex of the kernel's end; 0: it is in another network namespace */
 	__u32 max_conntrack; /* the entries of the node's conntrack table that all VPCs share; 0: they are not counted */
@@ -79,7 +79,7 @@ struct subnet_value {
 	__u32 vpc_id;
 	__u32 table_id;
 	__be32 gateway_ip;
-	__be32 nat_ip; /* source address for calls from other VPCs; 0: this VPC's Services cannot be called */
+	__be32 nat_ip; /* SNAT address for clients in other VPCs; 0: they cannot reach this VPC's Services */
 	__u8 gateway_mac[JUNEAU_MAC_LEN];
 	__u8 pad[2];
 };
@@ -132,23 +132,23 @@ enum route_type {
 	ROUTE_BLACKHOLE = 3,
 	ROUTE_SERVICE = 4, /* ClusterIPs */
 	ROUTE_PEER = 5, /* a Subnet of another VPC */
-	ROUTE_TRANSIT = 6, /* to a TransitGateway, whose table has the route that counts */
+	ROUTE_TRANSIT = 6, /* to a TransitGateway, whose table is looked up next */
 	ROUTE_VPC = 7, /* only in transit_map: to the Subnets of a VPC */
-	ROUTE_GATEWAY = 8, /* out of the cluster, through a NATGateway */
+	ROUTE_GATEWAY = 8, /* egress from the cluster, through a NATGateway */
 };
 
 struct route_value {
 	__u32 type; /* 0: there is no route */
-	/* CONNECTED, PEER: the subnet_id; TRANSIT: the table_id in transit_map; VPC: that of the VPC's main table;
-	 * SERVICE: 1 if the VPC may call shared Services of others; GATEWAY: the table_id in gateway_map
+	/* CONNECTED, PEER: the subnet_id; TRANSIT: the table_id in transit_map; VPC: that of the VPC's main table; SERVICE: 1
+	 * if the VPC may connect to shared Services of others; GATEWAY: the table_id in gateway_map
 	 */
 	__u32 target;
 };
 
 /* transit_map: the route tables of TransitGateways, with the key and value of route_map. */
 
-/* gateway_map: where NATGateways lead, with the key and value of route_map. gateway_stats_map, per CPU: a struct
- * endpoint_stats for each of its tables.
+/* gateway_map: the destinations that NATGateways allow, with the key and value of route_map. gateway_stats_map, per
+ * CPU: a struct endpoint_stats for each of its tables.
  */
 #define GATEWAY_NEVER 0 /* the table that applies to all gateways */
 #define GATEWAY_SOURCE 0xa9fe4d04 /* 169.254.77.4: the source of their packets to the node's kernel */
@@ -168,7 +168,7 @@ struct virtual_service_value {
 	__u32 service_id;
 	__u8 service_mac[JUNEAU_MAC_LEN];
 	__u8 pad[2];
-	__u32 tap_ifindex; /* of the worker process that answers at the address; 0: the node daemon does */
+	__u32 tap_ifindex; /* of the worker process that serves the address; 0: the node daemon serves it */
 };
 
 /* virtual_service_flow_map, LRU: statistics for `juneau flows`, not used to forward packets. Ports are 0 for
@@ -191,14 +191,14 @@ struct flow_value {
 	__u8 pod_mac[JUNEAU_MAC_LEN];
 	__u8 service_mac[JUNEAU_MAC_LEN];
 	__u64 packets;
-	__u64 bytes; /* of IPv4 packets; a superframe (TSO, GSO) counts its headers once, not per segment */
+	__u64 bytes; /* of IPv4 packets; a GSO packet counts its headers once, not per segment */
 	__u64 first_seen_ns; /* CLOCK_MONOTONIC */
 	__u64 last_seen_ns;
 };
 
 /* endpoint_map: the addresses at which Pods of a VPC may reach a Service: those of accepted VpcEndpoints, and
- * ClusterIPs. An entry with the vpc_id 0 is for all VPCs that may call shared Services. Without an entry, packets are
- * dropped.
+ * ClusterIPs. An entry with the vpc_id 0 is for all VPCs that may connect to shared Services. Without an entry, packets
+ * are dropped.
  */
 struct endpoint_key {
 	__u32 vpc_id;
@@ -221,7 +221,7 @@ struct service_key {
 
 struct service_value {
 	__u32 slots;
-	__u32 affinity_s; /* how long a client without connections still gets the same backend; 0: not at all */
+	__u32 affinity_s; /* session affinity timeout; 0: no affinity */
 };
 
 struct slot_key {
@@ -253,11 +253,11 @@ enum backend_state {
 };
 
 /* The node's kernel DNATs a node port to NODE_PORT_BASE + port, which is an endpoint. It DNATs a load balancer with
- * loadBalancerSourceRanges to NODE_PORT_BASE itself, which stands for that endpoint if the client is in a range.
+ * loadBalancerSourceRanges to NODE_PORT_BASE itself, which stands for that endpoint if the client is in one of the
+ * CIDRs.
  *
- * balancer_map: the key is a node port, a __u32; the value is the ClusterIP of its Service.
- * source_range_map, a trie: the ranges of that Service. prefix_len includes the 32 bits of cluster_ip. The value, a
- * __u32, means nothing.
+ * balancer_map: the key is a node port, a __u32; the value is the ClusterIP of its Service. source_range_map, a trie:
+ * the source CIDRs of that Service. prefix_len includes the 32 bits of cluster_ip. The value, a __u32, is unused.
  */
 #define NODE_PORT_BASE 0x004d0000 /* 0.77.0.0 */
 
@@ -279,7 +279,7 @@ struct affinity_value {
 	__u64 last_used_ns;
 };
 
-/* endpoint_flow_map, LRU: a tracked connection from a client to a backend. The client's interface is part of
+/* endpoint_flow_map, LRU: the flow entry of a connection from a client to a backend. The client's interface is part of
  * the key, because other VPCs may use the same addresses.
  */
 struct endpoint_flow_key {
@@ -297,8 +297,8 @@ enum flow_state {
 	FLOW_CLIENT_FIN = 2,
 	FLOW_BACKEND_FIN = 4,
 	FLOW_CLOSED = 8, /* RST, or FIN from both */
-	FLOW_CONTINUED = 16, /* UDP: the client has sent again after an answer */
-	FLOW_ACK_SENT = 32, /* TCP, only in policy_flow_map: it is answered when both have been seen */
+	FLOW_CONTINUED = 16, /* UDP: the client has sent again after a reply */
+	FLOW_ACK_SENT = 32, /* TCP, only in policy_flow_map: ANSWERED is set when both have been seen */
 	FLOW_ACK_RECEIVED = 64,
 };
 
@@ -317,7 +317,7 @@ struct endpoint_flow {
 	__u8 backend_ether[2 * JUNEAU_MAC_LEN]; /* destination and source of frames to the backend */
 	__u8 client_ether[2 * JUNEAU_MAC_LEN];
 	__u32 backend_node; /* as in arp_value */
-	__u32 gateway; /* the table_id of its NATGateway; 0: it leads to a Service */
+	__u32 gateway; /* the table_id of its NATGateway; 0: a flow to a Service */
 	__u64 packets;
 	__u64 bytes;
 	__u64 reply_packets;
@@ -328,8 +328,8 @@ struct endpoint_flow {
 
 /* new_flow_map, per CPU: one struct endpoint_flow, in which a new flow is put together. */
 
-/* endpoint_reply_map, LRU: finds the flow of an answer. Its value is the flow's key. An entry without that flow
- * means nothing, and is replaced.
+/* endpoint_reply_map, LRU: finds the flow of a reply. Its value is the flow's key. An entry whose flow no longer exists
+ * is stale, and is replaced.
  */
 struct endpoint_reply_key {
 	__u32 vpc_id; /* the backend's */
@@ -348,7 +348,8 @@ struct endpoint_load {
 	__s32 flows;
 };
 
-/* total_load_map: the sum of all entries of a map of loads, as a struct endpoint_load. The key names that map. */
+/* total_load_map: the sum of all entries of one of the other load maps, as a struct endpoint_load. The key names that
+ * map. */
 enum load_table {
 	LOAD_ENDPOINT = 0,
 	LOAD_POLICY = 1,
@@ -373,13 +374,13 @@ struct conntrack_key {
 
 struct conntrack_entry {
 	__u32 account; /* the client's vpc_id, or CONNTRACK_INGRESS with the backend's */
-	__u32 is_ending; /* the node is deleting the kernel's entry, so no new flow may get this tuple */
-	__u64 revoked_ns; /* since when its idle flow is known to be no longer permitted; 0: it is permitted */
+	__u32 is_ending; /* the node is deleting the kernel's entry, so no new flow may use this tuple */
+	__u64 revoked_ns; /* when its idle flow was found to be no longer permitted; 0: it is permitted */
 };
 
 /* A frame for find_ended_conntrack and release_conntrack has this after its Ethernet header, and then keys. */
 struct conntrack_batch {
-	__u32 next; /* each run of the program handles this key, and counts it up */
+	__u32 next; /* each run of the program handles this key, and increments the index */
 	__u32 ended; /* keys that find_ended_conntrack has moved to the front */
 };
 
@@ -398,8 +399,8 @@ struct endpoint_stats {
 };
 
 /* probe_map: the kubelet probes a Pod at its address, which Pods of other VPCs may have too. So each probed port of a
- * Pod has a second number, its probe port, which no other Pod with this address has on the node. probe_reply_map has the
- * same entries, with key and value exchanged.
+ * Pod has a second port number, its probe port, which no other Pod with this address has on the node. probe_reply_map
+ * has the same entries, with key and value exchanged.
  */
 struct probe_key {
 	__be32 ip;
@@ -416,8 +417,8 @@ struct pod_port {
 /* packet_map, per CPU: the packet that a program is working on. On the stack, the verifier would follow the rest of
  * the program once for each kind of packet.
  *
- * An ICMP error about a packet has the addresses of an answer to that packet: so the same lookup finds the flow
- * of an answer and that of an error.
+ * An ICMP error about a packet has the addresses of a reply to that packet: so the same lookup finds the flow of a
+ * reply and that of an error.
  */
 struct packet {
 	__be32 src;
@@ -429,7 +430,7 @@ struct packet {
 	__u8 has_ports; /* the packet itself has an L4 header with ports: it is no later fragment */
 	__u8 error; /* enum error */
 	__u8 is_fragment;
-	__u8 problem; /* why it can belong to no flow: the counter of the drop, if it needs one */
+	__u8 problem; /* if it cannot belong to a flow: the drop reason, for paths that need one */
 	__u8 pad[2];
 };
 
@@ -450,13 +451,13 @@ struct fragment_value {
 	__be16 dst_port;
 };
 
-/* policy_nic_map: the Pods that a NetworkPolicy isolates. The key is that of nic_map. The node chooses the numbers of
- * rule sets and classes.
+/* policy_nic_map: the Pods that a NetworkPolicy isolates. The key is that of nic_map. The node chooses the ids of rule
+ * sets and classes.
  */
 struct policy_nic {
-	__u64 ingress; /* a rule set; 0: the Pod is open in this direction */
+	__u64 ingress; /* a rule set; 0: the Pod is not isolated in this direction */
 	__u64 egress;
-	__u32 audit; /* 1: denied packets are counted, but they pass */
+	__u32 audit; /* 1: denied packets are counted, but not dropped */
 	__u32 pad;
 };
 
@@ -488,7 +489,7 @@ struct policy_block_key {
 };
 
 /* policy_rule_map, a trie: the ports that a rule set allows for a peer. A range of ports is several prefixes; one that
- * ends before proto allows every protocol. The value, a __u32, means nothing.
+ * ends before proto allows every protocol. The value, a __u32, is unused.
  */
 struct policy_rule_key {
 	__u32 prefix_len;
@@ -521,7 +522,7 @@ struct policy_flow {
 	__u64 last_seen_ns;
 };
 
-/* policy_verdict_map, per CPU: what the rules were last asked about ingress (0) and egress (1), and their answer. */
+/* policy_verdict_map, per CPU: input and result of the last rule lookup for ingress (0) and egress (1). */
 struct policy_verdict {
 	__u64 rule_set;
 	__u64 peer_class;
@@ -535,7 +536,7 @@ struct policy_verdict {
 	__u8 allowed;
 };
 
-/* policy_denial_map, LRU: what was denied lately, for people. */
+/* policy_denial_map, LRU: recent denials, for diagnostics only. */
 struct policy_denial_key {
 	__u32 ifindex;
 	__be32 peer_ip;
@@ -579,10 +580,10 @@ enum plane_counter {
 	PASS_SWITCHED = 24,
 	DROP_BLACKHOLE = 25,
 	DROP_NO_ENDPOINT = 26, /* an address of an endpoint pool without an accepted VpcEndpoint */
-	DROP_IP_OPTIONS = 27, /* endpoints accept none: source routing would lead around the rules */
-	DROP_LOST_FRAGMENT = 28, /* the first fragment, which has the ports, did not come before */
-	DROP_NO_FLOW = 29, /* an answer or an ICMP error that belongs to no flow */
-	DROP_NO_SOURCE = 30, /* the node has no source address in the backend's VPC */
+	DROP_IP_OPTIONS = 27, /* endpoints accept none: source routing would bypass the rules */
+	DROP_LOST_FRAGMENT = 28, /* the first fragment, which has the ports, has not been seen */
+	DROP_NO_FLOW = 29, /* a reply or an ICMP error without a flow entry */
+	DROP_NO_SOURCE = 30, /* the node has no SNAT address in the backend's VPC */
 	DROP_NO_SOURCE_PORT = 31, /* all source ports towards the backend are in use */
 	DROP_TOO_MANY_FLOWS = 32, /* of one VPC */
 	DROP_NO_BACKEND_LINK = 33, /* the backend is not connected (yet) */
@@ -594,7 +595,7 @@ enum plane_counter {
 	DROP_NO_WAY_BACK = 39, /* the other VPC has no route to the sender */
 	PASS_TO_PEER = 40,
 	PASS_FROM_NODE = 41,
-	DROP_UNKNOWN_NODE = 42, /* a packet that claims to come from a node, but has no node's address */
+	DROP_UNKNOWN_NODE = 42, /* a VXLAN packet whose outer source is no node's address */
 	PASS_PROBE = 43, /* in both directions */
 	DROP_FOREIGN_SERVICE = 44, /* from a worker process, but not from an address of its services */
 	PASS_FROM_WORKER = 45,
@@ -602,13 +603,13 @@ enum plane_counter {
 	DROP_POLICY_EGRESS = 47,
 	POLICY_AUDITED_INGRESS = 48, /* it would have been dropped */
 	POLICY_AUDITED_EGRESS = 49,
-	FLOW_UNTRACKED = 50, /* an allowed packet for whose flow policy_flow_map had no room */
+	FLOW_UNTRACKED = 50, /* an allowed packet without an entry: policy_flow_map or its quota is full */
 	DROP_GATEWAY_FORBIDDEN = 51,
 	DROP_GATEWAY_PRIVATE = 52,
 	DROP_GATEWAY_PROTOCOL = 53,
 	DROP_GATEWAY_NOT_READY = 54,
 	DROP_CONNTRACK_QUOTA = 55,
-	PLANE_COUNTERS = 64, /* array size, with room for new counters: a pinned map cannot grow */
+	PLANE_COUNTERS = 64, /* array size, with spare slots for new counters: a pinned map cannot grow */
 };
 
 #endif

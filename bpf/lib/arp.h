@@ -26,7 +26,7 @@ static __always_inline int from_arp(struct __sk_buff *skb, struct nic_value *nic
 {
 	struct arp_frame arp;
 	struct arp_key key = {};
-	struct arp_value *answer;
+	struct arp_value *target;
 
 	if (bpf_skb_load_bytes(skb, 0, &arp, sizeof(arp)))
 		return drop(DROP_MALFORMED);
@@ -42,17 +42,17 @@ static __always_inline int from_arp(struct __sk_buff *skb, struct nic_value *nic
 		return drop(DROP_ARP_OWN_ADDRESS);
 	key.subnet_id = nic->subnet_id;
 	key.ip = arp.target_ip;
-	answer = arp_table.lookup(&key);
-	if (!answer)
+	target = arp_table.lookup(&key);
+	if (!target)
 		return drop(DROP_ARP_UNKNOWN);
 
 	arp.operation = bpf_htons(ARP_REPLY);
 	arp.target_ip = arp.sender_ip;
 	arp.sender_ip = key.ip;
 	__builtin_memcpy(arp.target_mac, nic->mac, JUNEAU_MAC_LEN);
-	__builtin_memcpy(arp.sender_mac, answer->mac, JUNEAU_MAC_LEN);
+	__builtin_memcpy(arp.sender_mac, target->mac, JUNEAU_MAC_LEN);
 	__builtin_memcpy(arp.ether.dst, nic->mac, JUNEAU_MAC_LEN);
-	__builtin_memcpy(arp.ether.src, answer->mac, JUNEAU_MAC_LEN);
+	__builtin_memcpy(arp.ether.src, target->mac, JUNEAU_MAC_LEN);
 	bpf_skb_store_bytes(skb, 0, &arp, sizeof(arp), 0);
 	return redirect(skb->ifindex, PASS_ARP_REPLY);
 }

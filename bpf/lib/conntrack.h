@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: (GPL-2.0 OR BSD-2-Clause)
-/* Connection tracking: how the packets of both directions find a translated flow, and how long the flow lives. */
+/* Connection tracking: lookup of a NATed flow from packets of both directions, and its timeouts. */
 #ifndef JUNEAU_CONNTRACK_H
 #define JUNEAU_CONNTRACK_H
 
@@ -33,10 +33,10 @@ static __always_inline void set_reply_key(struct endpoint_reply_key *reply, cons
 	reply->proto = proto;
 }
 
-/* Flows of a VPC are limited, so that one tenant cannot push out those of others. Closed ones count until they are
+/* Flows of a VPC are limited, so that one tenant cannot evict those of others. Closed ones count until they are
  * removed.
  */
-static __always_inline __s32 load_of(__u32 vpc_id)
+static __always_inline __s32 flow_count_of(__u32 vpc_id)
 {
 	struct endpoint_load *load = endpoint_load_map.lookup(&vpc_id);
 
@@ -45,12 +45,12 @@ static __always_inline __s32 load_of(__u32 vpc_id)
 
 static __always_inline int is_at_limit(__u32 vpc_id, const struct plane_config *config)
 {
-	__s32 load = load_of(vpc_id);
+	__s32 load = flow_count_of(vpc_id);
 
-	return load >= (__s32)config->max_flows || !is_within_share(LOAD_ENDPOINT, load, ENDPOINT_FLOWS);
+	return load >= (__s32)config->max_flows || !is_within_quota(LOAD_ENDPOINT, load, ENDPOINT_FLOWS);
 }
 
-/* Return an empty flow for `add_flow`. It is too large for the stack. */
+/* Return an empty flow for `add_flow`. It is too large for the BPF stack. */
 static __always_inline struct endpoint_flow *new_flow(void)
 {
 	__u32 zero = 0;
@@ -87,7 +87,8 @@ static __always_inline void delete_flow(struct endpoint_flow_key *key, __u32 vpc
 	count(FLOW_REMOVED);
 }
 
-/* An entry of an LRU map can disappear while its flow is idle, and another flow can take the port. */
+/* Whether the flow still owns its source port. An entry of an LRU map can be evicted while its flow is idle, and
+ * another flow can then take the port. */
 static __always_inline int has_port(const struct endpoint_flow_key *key, const struct endpoint_flow *flow)
 {
 	struct endpoint_reply_key reply = {};
@@ -110,8 +111,8 @@ static __always_inline void remove_flow(struct endpoint_flow_key *key, struct en
 	delete_flow(key, flow->vpc_id);
 }
 
-/* Whether a flow has been idle for too long. Its source port may then be given to another one. */
-static __always_inline int is_over(__u32 state, __u8 proto, __u64 last_seen_ns, __u64 now)
+/* Whether a flow has exceeded its idle timeout. Its source port may then be reused. */
+static __always_inline int is_expired(__u32 state, __u8 proto, __u64 last_seen_ns, __u64 now)
 {
 	__s64 idle_ns = now - last_seen_ns; /* negative if another CPU has just seen a packet */
 	__s64 limit_ns = ENDPOINT_UNANSWERED_S * SECOND;
@@ -125,12 +126,12 @@ static __always_inline int is_over(__u32 state, __u8 proto, __u64 last_seen_ns, 
 	return idle_ns > limit_ns;
 }
 
-/* Note what a packet means for the state of its TCP connection.
+/* Update the TCP state of a flow from a packet.
  *
- * A client whose connection is not open yet resets what the backend still has of an earlier one with the same ports.
- * Then it sends its SYN again, which must go the same way.
+ * A client in SYN-SENT resets a stale connection with the same ports on the backend. Then it retransmits its SYN, which
+ * must reach the same backend: so that RST does not close the flow.
  */
-static __always_inline void follow_tcp(struct endpoint_flow *flow, const struct packet *packet, __u32 fin)
+static __always_inline void track_tcp_state(struct endpoint_flow *flow, const struct packet *packet, __u32 fin)
 {
 	if (!(packet->tcp_flags & (TCP_FIN | TCP_RST)))
 		return;
@@ -141,41 +142,41 @@ static __always_inline void follow_tcp(struct endpoint_flow *flow, const struct 
 		flow->state |= FLOW_CLOSED;
 }
 
-static __always_inline void follow_request(struct endpoint_flow *flow, const struct __sk_buff *skb,
+static __always_inline void track_request(struct endpoint_flow *flow, const struct __sk_buff *skb,
 					   const struct packet *packet, __u64 now)
 {
-	/* Half-open connections are not answered: otherwise a SYN flood would take all ports for hours. */
+	/* Half-open connections are not ANSWERED: otherwise a SYN flood would hold all ports for hours. */
 	if (flow->reply_packets && !(flow->state & FLOW_ANSWERED) && !(packet->tcp_flags & (TCP_SYN | TCP_RST)))
 		flow->state |= FLOW_ANSWERED;
 	else if (packet->proto != IPPROTO_TCP && (flow->state & FLOW_ANSWERED))
 		flow->state |= FLOW_CONTINUED;
-	follow_tcp(flow, packet, FLOW_CLIENT_FIN);
+	track_tcp_state(flow, packet, FLOW_CLIENT_FIN);
 	flow->packets += packets_in(skb);
 	flow->bytes += bytes_in(skb);
 	flow->last_seen_ns = now;
 }
 
-static __always_inline void follow_answer(struct endpoint_flow *flow, const struct __sk_buff *skb,
+static __always_inline void track_reply(struct endpoint_flow *flow, const struct __sk_buff *skb,
 					  const struct packet *packet)
 {
 	if (packet->proto != IPPROTO_TCP && !(flow->state & FLOW_ANSWERED))
 		flow->state |= FLOW_ANSWERED;
-	follow_tcp(flow, packet, FLOW_BACKEND_FIN);
+	track_tcp_state(flow, packet, FLOW_BACKEND_FIN);
 	flow->reply_packets += packets_in(skb);
 	flow->reply_bytes += bytes_in(skb);
 	flow->last_seen_ns = bpf_ktime_get_ns();
 }
 
-/* Whether the packet can be an answer of an endpoint's backend, as told by its destination. */
-static __always_inline int may_be_answer(const struct subnet_value *subnet, __be32 dst, __be16 dst_port)
+/* Whether the packet's destination allows it to be a reply from an endpoint's backend. */
+static __always_inline int may_be_reply(const struct subnet_value *subnet, __be32 dst, __be16 dst_port)
 {
 	return dst == subnet->nat_ip || dst == bpf_htonl(GATEWAY_SOURCE) || bpf_ntohs(dst_port) >= ENDPOINT_LOCAL_PORT;
 }
 
-/* Find the flow of an answer, or of an ICMP error about a packet to a backend. `key` is set to the flow's key.
- * `node`: from which the packet came; 0: this one.
+/* Find the flow of a reply, or of an ICMP error about a packet to a backend. `key` is set to the flow's key. `node`:
+ * from which the packet came; 0: this one.
  */
-static __always_inline struct endpoint_flow *find_answered(struct __sk_buff *skb, __u32 vpc_id, __u32 node,
+static __always_inline struct endpoint_flow *find_flow_by_reply(struct __sk_buff *skb, __u32 vpc_id, __u32 node,
 							   const struct packet *packet, struct endpoint_flow_key *key)
 {
 	struct endpoint_reply_key reply = {.vpc_id = vpc_id,
@@ -191,7 +192,7 @@ static __always_inline struct endpoint_flow *find_answered(struct __sk_buff *skb
 		return 0;
 	*key = *found;
 	flow = endpoint_flow_map.lookup(key);
-	/* Interface and node tell the backend from a later Pod with its address. */
+	/* Interface and node distinguish the backend from a later Pod with its address. */
 	if (!flow || flow->nat_port != reply.nat_port || flow->backend_ifindex != ifindex_of(skb) ||
 	    flow->backend_node != node)
 		return 0;

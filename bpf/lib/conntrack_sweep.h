@@ -56,13 +56,15 @@ static __always_inline int is_permitted(const struct endpoint_flow_key *key, str
 		return 0;
 	if (!isolation || !is_enforced(isolation, EGRESS))
 		return 1;
-	verdict = verdict_of_call(isolation, key, flow);
+	verdict = service_egress_verdict(isolation, key, flow);
 	return verdict && is_allowed(verdict);
 }
 
-/* Whether the kernel's entry has no flow any more. It also ends idle flows, which no packet would make BPF look at.
+/* Whether the kernel's conntrack entry no longer has a flow. This also removes idle flows, which no packet would cause
+ * BPF to check.
  *
- * A revoked flow is given time: its permission may only be replaced, and its client may still be due for a reset.
+ * A revoked flow gets a grace period: its permission may be in the middle of being replaced, and its client may not
+ * have been reset yet.
  */
 static __always_inline int has_ended(struct conntrack_key *tuple, const struct plane_config *config)
 {
@@ -72,13 +74,13 @@ static __always_inline int has_ended(struct conntrack_key *tuple, const struct p
 	__u64 now = bpf_ktime_get_ns();
 	__u32 client = key.ifindex;
 
-	if (flow && !is_over(flow->state, key.proto, flow->last_seen_ns, now) && nic_map.lookup(&client)) {
+	if (flow && !is_expired(flow->state, key.proto, flow->last_seen_ns, now) && nic_map.lookup(&client)) {
 		if (!entry) { /* a version without the quota has opened it */
 			charge_conntrack(&key, flow);
 			return 0;
 		}
 		entry->is_ending = 0;
-		if (flow->epoch == config->epoch || is_permitted(&key, anew(flow))) {
+		if (flow->epoch == config->epoch || is_permitted(&key, barrier_ptr(flow))) {
 			entry->revoked_ns = 0;
 			return 0;
 		}

@@ -1,12 +1,12 @@
 // SPDX-License-Identifier: (GPL-2.0 OR BSD-2-Clause)
-/* VpcEndpoints and ClusterIPs: an address leads to the backends of one Service.
+/* VpcEndpoints and ClusterIPs: DNAT from an address to the backends of one Service, with SNAT.
  *
  * A new flow gets a backend and keeps it. Source and destination are replaced in both directions:
  *
  *   client:port → endpoint:port   becomes   nat_ip:nat_port → backend:port
  *
- * Flows are not searched for when an endpoint or a backend goes. Instead, a flow whose epoch is not the current one
- * is checked at its next packet.
+ * Flows are not scanned when an endpoint or a backend is removed. Instead, a flow whose epoch is not the current one is
+ * revalidated at its next packet.
  */
 #ifndef JUNEAU_ENDPOINT_H
 #define JUNEAU_ENDPOINT_H
@@ -23,7 +23,7 @@
 #include "routes.h"
 #include "virtual_service.h"
 
-/* Find the counters of a NATGateway, or without one, of the endpoint that a flow dials. */
+/* Find the counters of a NATGateway, or without one, of the flow's endpoint. */
 static __always_inline struct endpoint_stats *stats_of(__u32 gateway, __u32 vpc_id, const struct endpoint_flow_key *flow)
 {
 	struct endpoint_key key = {.vpc_id = vpc_id, .ip = endpoint_address(flow)};
@@ -31,7 +31,7 @@ static __always_inline struct endpoint_stats *stats_of(__u32 gateway, __u32 vpc_
 	return gateway ? gateway_stats_map.lookup(&gateway) : endpoint_stats_map.lookup(&key);
 }
 
-/* Whether the client's route still leads to the flow's backend. */
+/* Whether the client's route table still routes the flow to its backend. */
 static __always_inline int is_routed(const struct endpoint_flow_key *key, struct endpoint_flow *flow)
 {
 	__u32 client = key->ifindex;
@@ -42,11 +42,11 @@ static __always_inline int is_routed(const struct endpoint_flow_key *key, struct
 	if (!subnet)
 		return 0;
 	route = find_route(subnet, key->endpoint_ip);
-	return flow->gateway ? may_stay_outside(flow, &route) : has_backend(key, flow, &route);
+	return flow->gateway ? has_egress_route(flow, &route) : has_backend(key, flow, &route);
 }
 
-/* Check a flow after something has changed: is it still allowed, and is its backend still there? Returns 0,
- * DROP_NO_FLOW if the flow is over, or the counter of a denial. Then the flow stays, and each of its packets is checked.
+/* Revalidate a flow after a change: is it still allowed, and does its backend still exist? Returns 0, DROP_NO_FLOW if
+ * the flow has ended, or the drop reason of a policy denial. A denied flow is kept, and each of its packets is checked.
  */
 static __always_inline int check_flow(const struct endpoint_flow_key *key, struct endpoint_flow *flow,
 				      const struct plane_config *config)
@@ -57,18 +57,18 @@ static __always_inline int check_flow(const struct endpoint_flow_key *key, struc
 
 	if (!is_routed(key, flow))
 		return DROP_NO_FLOW;
-	if (link_backend(flow, config) != ifindex || flow->backend_node != node)
+	if (resolve_backend(flow, config) != ifindex || flow->backend_node != node)
 		return DROP_NO_FLOW; /* another Pod has the backend's address */
-	denied = judge_call(key, anew(flow));
+	denied = check_service_egress(key, barrier_ptr(flow));
 	if (denied)
-		flow->state &= ~FLOW_ANSWERED; /* its FIN will not pass either, so it must not stay for a day */
+		flow->state &= ~FLOW_ANSWERED; /* its FIN is dropped too, so use the short timeout */
 	else
 		flow->epoch = epoch;
 	return denied;
 }
 
-/* Give a new flow its Service and a backend. Returns 0, REFUSED, or the counter of the drop. */
-static __always_inline int aim_at_service(const struct nic_value *nic, const struct packet *packet,
+/* Give a new flow its Service and a backend. Returns 0, REFUSED, or the drop reason. */
+static __always_inline int target_service(const struct nic_value *nic, const struct packet *packet,
 					  const struct endpoint_flow_key *key, struct endpoint_flow *flow,
 					  const struct route_value *route, const struct plane_config *config)
 {
@@ -90,7 +90,7 @@ static __always_inline int aim_at_service(const struct nic_value *nic, const str
 	return choose_backend(nic, key, flow, service, flow->first_seen_ns);
 }
 
-/* Choose a backend, a source address and a port. Returns 0, REFUSED, or the counter of the drop. */
+/* Choose a backend, a source address and a port. Returns 0, REFUSED, or the drop reason. */
 static __always_inline int open_flow(const struct nic_value *nic, const struct subnet_value *subnet,
 				     const struct packet *packet, struct endpoint_flow_key *key,
 				     const struct route_value *route, const struct plane_config *config, __u64 now)
@@ -105,29 +105,30 @@ static __always_inline int open_flow(const struct nic_value *nic, const struct s
 	flow->first_seen_ns = flow->last_seen_ns = now;
 	__builtin_memcpy(flow->client_ether, nic->mac, JUNEAU_MAC_LEN);
 	__builtin_memcpy(flow->client_ether + JUNEAU_MAC_LEN, subnet->gateway_mac, JUNEAU_MAC_LEN);
-	problem = route->type == ROUTE_GATEWAY ? aim_outside(packet, flow, route->target, config) :
-						 aim_at_service(nic, packet, key, flow, route, config);
+	problem = route->type == ROUTE_GATEWAY ? target_gateway(packet, flow, route->target, config) :
+						 target_service(nic, packet, key, flow, route, config);
 	if (problem)
 		return problem;
-	flow = anew(flow);
-	if (!link_backend(flow, config))
+	flow = barrier_ptr(flow);
+	if (!resolve_backend(flow, config))
 		return DROP_NO_BACKEND_LINK;
-	problem = judge_call(key, anew(flow));
+	problem = check_service_egress(key, barrier_ptr(flow));
 	if (problem)
 		return problem;
 	if (is_charged(nic, flow, config) && !has_conntrack_quota(flow, config))
 		return DROP_CONNTRACK_QUOTA;
 	is_local = flow->backend_vpc_id == nic->vpc_id && !nic->is_host;
-	if (!take_port(key, flow, is_local ? ENDPOINT_LOCAL_PORT : ENDPOINT_NODE_PORT,
+	if (!allocate_port(key, flow, is_local ? ENDPOINT_LOCAL_PORT : ENDPOINT_NODE_PORT,
 		       is_local ? ENDPOINT_LOCAL_PORTS : ENDPOINT_NODE_PORTS, now))
 		return DROP_NO_SOURCE_PORT;
 	add_flow(key, flow);
-	if (is_charged(anew(nic), anew(flow), anew(config))) /* after the flow, or a sweep could take it for ended */
-		charge_conntrack(key, anew(flow));
+	/* After the flow is added, or a sweep could treat it as ended. */
+	if (is_charged(barrier_ptr(nic), barrier_ptr(flow), barrier_ptr(config)))
+		charge_conntrack(key, barrier_ptr(flow));
 	return 0;
 }
 
-static __always_inline void count_opening(struct endpoint_stats *stats, int problem)
+static __always_inline void count_new_flow(struct endpoint_stats *stats, int problem)
 {
 	if (!problem)
 		stats->connections += 1;
@@ -166,16 +167,16 @@ static __always_inline int to_backend(struct __sk_buff *skb, const struct nic_va
 {
 	struct packet to = for_backend(packet, flow);
 
-	/* The backend would use smaller packets for all clients of this node, because they have one address there. */
+	/* The backend would lower its path MTU for all clients of this node, because they share one SNAT address. */
 	if (packet->error == ICMP_TOO_BIG && flow->nat_ip != packet->src && !nic->is_host)
 		return drop(DROP_TOO_BIG_OF_CLIENT);
 	if (!packet->error)
-		follow_request(flow, skb, packet, now);
+		track_request(flow, skb, packet, now);
 	if (stats) {
 		stats->packets += packets_in(skb);
 		stats->bytes += bytes_in(skb);
 	}
-	translate(skb, anew(ip), anew(packet), &to, flow->backend_ether, config);
+	translate(skb, barrier_ptr(ip), barrier_ptr(packet), &to, flow->backend_ether, config);
 	if (flow->backend_ifindex == config->host_ifindex)
 		return to_host(skb, config, PASS_TO_BACKEND);
 	return to_neighbour(skb, flow->backend_subnet_id, flow->backend_ifindex, flow->backend_node, PASS_TO_BACKEND);
@@ -189,7 +190,7 @@ static __always_inline int to_known_backend(struct __sk_buff *skb, const struct 
 	struct endpoint_flow *flow;
 	__u64 now;
 
-	if (packet->proto != IPPROTO_UDP || !is_whole(packet) || packet->problem ||
+	if (packet->proto != IPPROTO_UDP || !is_unfragmented_l4(packet) || packet->problem ||
 	    bpf_ntohs(packet->dst_port) >= ENDPOINT_LOCAL_PORT || ip->ttl <= 1)
 		return NEXT;
 	set_flow_key(&key, skb, packet);
@@ -223,7 +224,7 @@ static __always_inline int to_endpoint(struct __sk_buff *skb, const struct nic_v
 	stats = stats_of(route->type == ROUTE_GATEWAY ? route->target : 0, nic->vpc_id, &key);
 	flow = endpoint_flow_map.lookup(&key);
 	if (flow && (flow->epoch != config->epoch || flow->last_seen_ns + SECOND < now)) {
-		problem = check_flow(&key, anew(flow), config);
+		problem = check_flow(&key, barrier_ptr(flow), config);
 		if (problem == DROP_NO_FLOW || !has_port(&key, flow)) {
 			if (stats)
 				stats->ended += 1;
@@ -231,21 +232,21 @@ static __always_inline int to_endpoint(struct __sk_buff *skb, const struct nic_v
 			flow = 0;
 		} else if (problem && !is_syn(packet)) {
 			return drop(problem);
-		} else if (problem) { /* the client uses its port again, and may get another backend */
+		} else if (problem) { /* port reuse: the client may get another backend */
 			remove_flow(&key, flow);
 			flow = 0;
 		}
 	}
-	if (flow && is_syn(packet) && (flow->state & FLOW_CLOSED)) { /* the client uses its port again */
+	if (flow && is_syn(packet) && (flow->state & FLOW_CLOSED)) { /* port reuse */
 		remove_flow(&key, flow);
 		flow = 0;
 	}
 	if (!flow) {
 		if (packet->error)
 			return drop(DROP_NO_FLOW);
-		problem = open_flow(anew(nic), subnet, anew(packet), &key, route, anew(config), now);
+		problem = open_flow(barrier_ptr(nic), subnet, barrier_ptr(packet), &key, route, barrier_ptr(config), now);
 		if (stats)
-			count_opening(stats, problem);
+			count_new_flow(stats, problem);
 		if (problem)
 			return problem == REFUSED ? to_tap(skb, nic->subnet_id, 0) : drop(problem);
 		flow = endpoint_flow_map.lookup(&key);
@@ -256,15 +257,15 @@ static __always_inline int to_endpoint(struct __sk_buff *skb, const struct nic_v
 	if (backend) {
 		struct packet to = for_backend(packet, flow);
 
-		problem = judge(backend, flow->backend_ifindex, &to, INGRESS, config);
+		problem = check_policy(backend, flow->backend_ifindex, &to, INGRESS, config);
 		if (problem)
 			return drop(problem);
 	}
 	return to_backend(skb, nic, ip, packet, flow, stats, now, config);
 }
 
-/* Send a backend's answer to its client. Returns NEXT for other packets. `subnet`: the sender's, or the tunnel's.
- * `node`: from which the packet came; 0: this one.
+/* Reverse the NAT of a backend's reply, and send it to its client. Returns NEXT for other packets. `subnet`: the
+ * sender's, or the tunnel's. `node`: from which the packet came; 0: this one.
  */
 static __always_inline int to_client(struct __sk_buff *skb, const struct subnet_value *subnet, __u32 node, struct iphdr *ip,
 				     const struct packet *packet, const struct plane_config *config)
@@ -275,22 +276,22 @@ static __always_inline int to_client(struct __sk_buff *skb, const struct subnet_
 	struct packet to;
 	int problem;
 
-	if (packet->problem || !may_be_answer(subnet, packet->dst, packet->dst_port))
+	if (packet->problem || !may_be_reply(subnet, packet->dst, packet->dst_port))
 		return NEXT;
-	flow = find_answered(skb, subnet->vpc_id, node, packet, &key);
+	flow = find_flow_by_reply(skb, subnet->vpc_id, node, packet, &key);
 	if (!flow)
 		return NEXT;
-	problem = flow->epoch == config->epoch ? 0 : check_flow(&key, anew(flow), config);
+	problem = flow->epoch == config->epoch ? 0 : check_flow(&key, barrier_ptr(flow), config);
 	if (problem == DROP_NO_FLOW)
 		remove_flow(&key, flow);
 	if (!problem && !node && key.ifindex != ifindex_of(skb)) /* whether the backend still admits the flow */
-		problem = judge(isolation_of(ifindex_of(skb)), ifindex_of(skb), packet, EGRESS, config);
+		problem = check_policy(isolation_of(ifindex_of(skb)), ifindex_of(skb), packet, EGRESS, config);
 	if (problem)
 		return drop(problem);
 	if (ip->ttl <= 1)
 		return drop(DROP_TTL_EXCEEDED);
 	if (!packet->error)
-		follow_answer(flow, skb, packet);
+		track_reply(flow, skb, packet);
 	stats = stats_of(flow->gateway, flow->vpc_id, &key);
 	if (stats) {
 		stats->reply_packets += packets_in(skb);
@@ -300,14 +301,14 @@ static __always_inline int to_client(struct __sk_buff *skb, const struct subnet_
 	to.dst = key.client_ip;
 	to.src_port = key.endpoint_port;
 	to.dst_port = key.client_port;
-	translate(skb, anew(ip), anew(packet), &to, flow->client_ether, config);
+	translate(skb, barrier_ptr(ip), barrier_ptr(packet), &to, flow->client_ether, config);
 	if (key.ifindex == config->host_ifindex)
 		return to_host(skb, config, PASS_TO_CLIENT);
 	return to_pod(skb, key.ifindex, PASS_TO_CLIENT);
 }
 
-/* A packet for a source address of the node that is no answer: this address accepts no connections. */
-static __always_inline int drop_stray(const struct packet *packet)
+/* A packet to a SNAT address of the node without a flow entry: this address accepts no connections. */
+static __always_inline int drop_without_flow(const struct packet *packet)
 {
 	return drop(packet->problem ? packet->problem : DROP_NO_FLOW);
 }

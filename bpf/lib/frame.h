@@ -1,17 +1,17 @@
 // SPDX-License-Identifier: (GPL-2.0 OR BSD-2-Clause)
-/* What all parts do with a frame: count it, drop it, or send it to another interface. */
+/* Frame helpers: count, drop, rewrite and redirect. */
 #ifndef JUNEAU_FRAME_H
 #define JUNEAU_FRAME_H
 
 #include "maps.h"
 
 #define NEXT TC_ACT_UNSPEC /* what a step returns if the packet is not for it */
-#define REFUSED (-1) /* instead of the counter of a drop: the VPC's stack refuses the packet */
+#define REFUSED (-1) /* instead of a drop reason: the VPC's stack refuses the packet */
 
-/* The same pointer, but the compiler does not know that. Otherwise it computes the address of each field once, and keeps
- * all of them on the stack until their last use.
+/* An optimization barrier: returns the same pointer, hidden from the compiler. Otherwise it computes the address of
+ * each field once, and keeps all of them on the BPF stack until their last use.
  */
-#define anew(pointer) ({ __typeof__(pointer) same = (pointer); asm volatile("" : "+r"(same)); same; })
+#define barrier_ptr(pointer) ({ __typeof__(pointer) same = (pointer); asm volatile("" : "+r"(same)); same; })
 
 struct ether_pair {
 	__u8 dst[JUNEAU_MAC_LEN];
@@ -25,13 +25,13 @@ static __always_inline struct plane_config *get_config(void)
 	return plane_config_map.lookup(&zero);
 }
 
-/* The verifier refuses a pointer to a field of `skb`. */
+/* The verifier rejects a pointer to a field of `skb`. */
 static __always_inline __u32 ifindex_of(const struct __sk_buff *skb)
 {
-	return anew(skb)->ifindex;
+	return barrier_ptr(skb)->ifindex;
 }
 
-/* A superframe counts as its segments. */
+/* A GSO packet counts as its segments. */
 static __always_inline __u64 packets_in(const struct __sk_buff *skb)
 {
 	return skb->gso_segs ? skb->gso_segs : 1;
@@ -56,7 +56,7 @@ static __always_inline int drop(__u32 reason)
 	return TC_ACT_SHOT;
 }
 
-/* The helper's own result is the same. With a constant, the verifier knows that it is not NEXT. */
+/* The helper's own result is the same. With a constant, the verifier can prove that it is not NEXT. */
 static __always_inline int redirect(__u32 ifindex, __u32 counter)
 {
 	count(counter);
@@ -64,8 +64,8 @@ static __always_inline int redirect(__u32 ifindex, __u32 counter)
 	return TC_ACT_REDIRECT;
 }
 
-/* Pass the frame on as if the Pod's own interface had received it: it need not wait in another queue. `ifindex`: of the
- * host side of its veth. The Pod has a network namespace of its own, as this needs.
+/* Deliver the frame as if the Pod's own interface had received it: this skips the backlog queue. `ifindex`: of the host
+ * side of its veth. The Pod has a network namespace of its own, as this needs.
  */
 static __always_inline int to_pod(struct __sk_buff *skb, __u32 ifindex, __u32 counter)
 {
@@ -88,7 +88,7 @@ static __always_inline int to_host(struct __sk_buff *skb, const struct plane_con
 /* The beginning of struct bpf_tunnel_key. The kernel accepts it alone. */
 struct tunnel {
 	__u32 subnet_id; /* the VNI */
-	__u32 node; /* the other one */
+	__u32 node; /* the remote node */
 };
 
 /* Send the frame to a Pod, or through the tunnel to the node that has the Pod. */

@@ -1,12 +1,13 @@
 // SPDX-License-Identifier: (GPL-2.0 OR BSD-2-Clause)
-/* NATGateways: a flow to a server outside is a flow to an endpoint whose backend is its own destination.
+/* NATGateways: a flow to an external server is a flow to an endpoint whose backend is its own destination.
  *
  *   client:port → server:port   becomes   GATEWAY_SOURCE:nat_port → server:port
  *
- * It goes to the node's kernel, whose rules check it again and give it the node's address.
+ * It goes to the node's kernel, whose nftables rules check it again and SNAT it to the node's address.
  *
- * gateway_map holds tables of destinations, in which ROUTE_GATEWAY means open. A destination must be open in the table
- * of its gateway, and in GATEWAY_NEVER. What has no entry is closed, so a table that is not written yet opens nothing.
+ * gateway_map holds tables of destinations, in which ROUTE_GATEWAY means allowed. A destination must be allowed in the
+ * table of its gateway, and in GATEWAY_NEVER. A destination without an entry is denied, so a table that is not written
+ * yet fails closed.
  */
 #ifndef JUNEAU_GATEWAY_H
 #define JUNEAU_GATEWAY_H
@@ -15,7 +16,7 @@
 #include "maps.h"
 #include "packet.h"
 
-/* Returns 0 if `dst` is open in a table of gateway_map, or else the counter of the drop: `closed` if the table says so. */
+/* Returns 0 if a table of gateway_map allows `dst`, or else the drop reason: `closed` if an entry denies it. */
 static __always_inline int check_in_table(__u32 table_id, __be32 dst, int closed)
 {
 	struct route_key to = {.prefix_len = 64, .table_id = table_id, .dst = dst};
@@ -26,7 +27,7 @@ static __always_inline int check_in_table(__u32 table_id, __be32 dst, int closed
 	return found->type == ROUTE_GATEWAY ? 0 : closed;
 }
 
-/* Returns 0 if the gateway leads to `dst`, or else the counter of the drop. */
+/* Returns 0 if the gateway allows `dst`, or else the drop reason. */
 static __always_inline int check_destination(__u32 gateway, __be32 dst)
 {
 	int problem = check_in_table(GATEWAY_NEVER, dst, DROP_GATEWAY_FORBIDDEN);
@@ -34,8 +35,8 @@ static __always_inline int check_destination(__u32 gateway, __be32 dst)
 	return problem ? problem : check_in_table(gateway, dst, DROP_GATEWAY_PRIVATE);
 }
 
-/* Send a new flow through a gateway. Returns 0, REFUSED, or the counter of the drop. */
-static __always_inline int aim_outside(const struct packet *packet, struct endpoint_flow *flow, __u32 gateway,
+/* Send a new flow through a gateway. Returns 0, REFUSED, or the drop reason. */
+static __always_inline int target_gateway(const struct packet *packet, struct endpoint_flow *flow, __u32 gateway,
 				       const struct plane_config *config)
 {
 	int problem = check_destination(gateway, packet->dst);
@@ -44,7 +45,8 @@ static __always_inline int aim_outside(const struct packet *packet, struct endpo
 
 	if (problem)
 		return problem;
-	/* Only ports tell the flows of different Pods apart. An echo request has one, a reply belongs to no new flow. */
+	/* Only ports distinguish the flows of different Pods. An echo request has its identifier; an echo reply opens no
+	 * flow. */
 	if (packet->proto != IPPROTO_TCP && packet->proto != IPPROTO_UDP &&
 	    !(packet->proto == IPPROTO_ICMP && packet->has_ports && !packet->dst_port))
 		return DROP_GATEWAY_PROTOCOL;
@@ -66,8 +68,8 @@ static __always_inline int aim_outside(const struct packet *packet, struct endpo
 	return 0;
 }
 
-/* Whether the client's route still leads to the flow's server. It may do so through another gateway. */
-static __always_inline int may_stay_outside(struct endpoint_flow *flow, const struct route_value *route)
+/* Whether the client still has an egress route to the flow's server, possibly through another gateway. */
+static __always_inline int has_egress_route(struct endpoint_flow *flow, const struct route_value *route)
 {
 	if (route->type != ROUTE_GATEWAY || check_destination(route->target, flow->backend_ip))
 		return 0;

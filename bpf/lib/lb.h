@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: (GPL-2.0 OR BSD-2-Clause)
-/* Load balancing: which Service an address leads to, and which of its backends gets a flow. */
+/* Load balancing: finds the Service of an address, and selects the backend for a flow. */
 #ifndef JUNEAU_LB_H
 #define JUNEAU_LB_H
 
@@ -9,7 +9,7 @@
 
 #define GOLDEN_RATIO 0x9e3779b97f4a7c15ull
 
-/* Return the address of the endpoint that a flow dials: for a load balancer, that of its node port. */
+/* Return the endpoint address of a flow: for a load balancer, that of its node port. */
 static __always_inline __be32 endpoint_address(const struct endpoint_flow_key *key)
 {
 	return key->endpoint_ip == bpf_htonl(NODE_PORT_BASE) ? bpf_htonl(NODE_PORT_BASE | bpf_ntohs(key->endpoint_port)) :
@@ -29,14 +29,14 @@ static __always_inline int is_in_source_range(const struct endpoint_flow_key *ke
 	return !!source_range_map.lookup(&range);
 }
 
-/* Find the Service that a client in a VPC may reach with `flow`. `route`: the client's to the address that it dials. */
+/* Find the Service that a client in a VPC may reach with `flow`. `route`: the client's route to the destination. */
 static __always_inline struct endpoint_value *find_endpoint(__u32 vpc_id, const struct endpoint_flow_key *flow,
 							    const struct route_value *route)
 {
 	struct endpoint_key key = {.vpc_id = vpc_id, .ip = endpoint_address(flow)};
 	struct endpoint_value *found;
 
-	if (!leads_to_service(route) || (flow->endpoint_ip == bpf_htonl(NODE_PORT_BASE) && !is_in_source_range(flow)))
+	if (!is_service_route(route) || (flow->endpoint_ip == bpf_htonl(NODE_PORT_BASE) && !is_in_source_range(flow)))
 		return 0;
 	found = endpoint_map.lookup(&key);
 	if (found || !route->target)
@@ -100,8 +100,7 @@ static __always_inline struct backend_value *pick_backend(struct backend_key *ke
 	return backend_map.lookup(key);
 }
 
-/* Give a new flow a backend of its Service, and the source address that this sees. Returns 0, or the counter of the
- * drop.
+/* Select a backend of its Service for a new flow, and the SNAT address. Returns 0, or the drop reason.
  */
 static __always_inline int choose_backend(const struct nic_value *nic, const struct endpoint_flow_key *key,
 					  struct endpoint_flow *flow, const struct service_value *service, __u64 now)
@@ -111,7 +110,7 @@ static __always_inline int choose_backend(const struct nic_value *nic, const str
 	struct backend_value *backend = pick_backend(&at, service, nic->vpc_id, key->client_ip, now);
 	struct subnet_value *subnet;
 
-	if (!backend) /* the node is replacing it at this moment: the client tries again */
+	if (!backend) /* the node is replacing it at this moment: the client retransmits */
 		return DROP_NO_BACKEND_LINK;
 	flow->backend_vpc_id = backend->vpc_id;
 	flow->backend_subnet_id = backend->subnet_id;
@@ -121,13 +120,13 @@ static __always_inline int choose_backend(const struct nic_value *nic, const str
 	if (!subnet)
 		return DROP_UNKNOWN_SUBNET;
 	flow->nat_ip = subnet->nat_ip;
-	/* In its own VPC, the backend sees the client's address; if it is the client itself, that of the endpoint. */
+	/* Inside a VPC the client's address is kept. Hairpin traffic is SNATed to the endpoint's address. */
 	if (backend->vpc_id == nic->vpc_id && !nic->is_host)
 		flow->nat_ip = key->client_ip == at.at.ip ? key->endpoint_ip : key->client_ip;
 	return flow->nat_ip ? 0 : DROP_NO_SOURCE;
 }
 
-/* Whether the flow's address still leads to its Service, and this still has the backend. `route`: the client's. */
+/* Whether the flow's address still maps to its Service, and that still has the backend. `route`: the client's. */
 static __always_inline int has_backend(const struct endpoint_flow_key *key, struct endpoint_flow *flow,
 				       const struct route_value *route)
 {
@@ -136,21 +135,21 @@ static __always_inline int has_backend(const struct endpoint_flow_key *key, stru
 		.at = {.ip = flow->backend_ip, .port = flow->backend_port}};
 	struct endpoint_value *endpoint = find_endpoint(flow->vpc_id, key, route);
 	struct backend_value *backend;
-	struct subnet_value *behind;
+	struct subnet_value *backend_subnet;
 
 	if (!endpoint || endpoint->cluster_ip != flow->cluster_ip)
 		return 0;
 	backend = backend_map.lookup(&at);
 	if (!backend || (backend->ready == BACKEND_NOT_READY && key->proto != IPPROTO_TCP))
 		return 0;
-	/* Another Pod may have the address that was this node's. */
-	behind = subnet_map.lookup(&flow->backend_subnet_id);
-	return behind &&
-	       (flow->nat_ip == behind->nat_ip || flow->nat_ip == key->client_ip || flow->nat_ip == key->endpoint_ip);
+	/* The node's former SNAT address may belong to a Pod by now. */
+	backend_subnet = subnet_map.lookup(&flow->backend_subnet_id);
+	return backend_subnet &&
+	       (flow->nat_ip == backend_subnet->nat_ip || flow->nat_ip == key->client_ip || flow->nat_ip == key->endpoint_ip);
 }
 
 /* Find the interface, the node and the Ethernet addresses for the backend. Returns 0 if it is not connected. */
-static __always_inline int link_backend(struct endpoint_flow *flow, const struct plane_config *config)
+static __always_inline int resolve_backend(struct endpoint_flow *flow, const struct plane_config *config)
 {
 	struct arp_key at = {.subnet_id = flow->backend_subnet_id, .ip = flow->backend_ip};
 	struct subnet_value *subnet = subnet_map.lookup(&flow->backend_subnet_id);

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: (GPL-2.0 OR BSD-2-Clause)
-/* Translation: takes a source port for a flow, and replaces the addresses and ports of its packets. */
+/* NAT: allocates a source port for a flow, and rewrites the addresses and ports of its packets. */
 #ifndef JUNEAU_NAT_H
 #define JUNEAU_NAT_H
 
@@ -11,10 +11,10 @@
 
 #define PORT_TRIES 16
 
-/* How many flows the VPC has that uses the source port `reply->nat_port`; 0 if the port is free, -1 if nobody may
- * take it now.
+/* The flow count of the VPC that holds the source port `reply->nat_port`; 0 if the port is free, -1 if it cannot be
+ * allocated now.
  */
-static __always_inline __s32 load_of_holder(struct endpoint_reply_key *reply, __u64 now)
+static __always_inline __s32 flow_count_of_holder(struct endpoint_reply_key *reply, __u64 now)
 {
 	struct endpoint_flow_key *holder = endpoint_reply_map.lookup(reply), key;
 	struct endpoint_flow *flow;
@@ -23,18 +23,18 @@ static __always_inline __s32 load_of_holder(struct endpoint_reply_key *reply, __
 		return is_conntrack_ending(reply) ? -1 : 0;
 	key = *holder;
 	flow = endpoint_flow_map.lookup(&key);
-	if (!flow || flow->nat_port != reply->nat_port || is_over(flow->state, reply->proto, flow->last_seen_ns, now))
+	if (!flow || flow->nat_port != reply->nat_port || is_expired(flow->state, reply->proto, flow->last_seen_ns, now))
 		return 0;
-	return load_of(flow->vpc_id) | 1; /* not 0, also if the number is wrong at this moment */
+	return flow_count_of(flow->vpc_id) | 1; /* not 0, even if the count has drifted */
 }
 
-/* Take a source port towards the flow's backend; returns 0 if none was found. All VPCs share these ports. So if none is
- * free, take that of a VPC with more than twice as many flows: no tenant can lock out the others.
+/* Allocate a source port towards the flow's backend; returns 0 if none was found. All VPCs share these ports. So if
+ * none is free, take that of a VPC with more than twice as many flows: no tenant can lock out the others.
  */
-static __always_inline int take_port(struct endpoint_flow_key *key, struct endpoint_flow *flow, __u32 first, __u32 ports,
+static __always_inline int allocate_port(struct endpoint_flow_key *key, struct endpoint_flow *flow, __u32 first, __u32 ports,
 				     __u64 now)
 {
-	__s32 load, most = 2 * load_of(flow->vpc_id);
+	__s32 load, most = 2 * flow_count_of(flow->vpc_id);
 	struct endpoint_reply_key reply = {};
 	struct endpoint_flow_key *holder, old;
 	struct endpoint_flow *other;
@@ -42,7 +42,7 @@ static __always_inline int take_port(struct endpoint_flow_key *key, struct endpo
 	set_reply_key(&reply, flow, key->proto);
 	for (int i = 0; i < PORT_TRIES; i++) {
 		reply.nat_port = bpf_htons(first + bpf_get_prandom_u32() % ports);
-		load = load_of_holder(&reply, now);
+		load = flow_count_of_holder(&reply, now);
 		if (!load || load > most)
 			flow->nat_port = reply.nat_port;
 		if (!load)
@@ -64,8 +64,8 @@ static __always_inline int take_port(struct endpoint_flow_key *key, struct endpo
 	return !endpoint_reply_map.insert(&reply, key); /* it fails if another CPU has just taken the port */
 }
 
-/* Limit the segments that the sender of a SYN accepts to what fits into the network between the two. */
-static __always_inline void limit_segment(struct __sk_buff *skb, __u16 largest)
+/* MSS clamping: limit the MSS option of a SYN to what fits the MTU between both ends. */
+static __always_inline void clamp_mss(struct __sk_buff *skb, __u16 largest)
 {
 	__u32 tcp = ETH_HLEN + sizeof(struct iphdr), at = tcp + sizeof(struct tcphdr);
 	__u8 option[4], header;
@@ -109,7 +109,7 @@ static __always_inline void translate_echo(struct __sk_buff *skb, __u32 at, cons
 	bpf_skb_store_bytes(skb, at + offsetof(struct icmp_echo, id), &id, sizeof(id), 0);
 }
 
-/* Replace the addresses and ports of the packet that an ICMP error is about. */
+/* Replace the addresses and ports of the packet that an ICMP error quotes. */
 static __always_inline void translate_error(struct __sk_buff *skb, const struct packet *packet, const struct packet *to)
 {
 	struct icmp_error error;
@@ -150,7 +150,7 @@ static __always_inline void translate(struct __sk_buff *skb, struct iphdr *ip, c
 				      const struct packet *to, const __u8 *ether, const struct plane_config *config)
 {
 	__builtin_memcpy((void *)ip - ETH_HLEN, ether, 2 * JUNEAU_MAC_LEN);
-	/* If the source is not translated, an error keeps the address of the router that sent it. */
+	/* If the source is not SNATed, an error keeps the address of the router that sent it. */
 	forward(ip, to->src == packet->src ? ip->saddr : to->src, to->dst);
 	if (packet->error)
 		translate_error(skb, packet, to);
@@ -159,7 +159,7 @@ static __always_inline void translate(struct __sk_buff *skb, struct iphdr *ip, c
 	else if (packet->has_ports) {
 		translate_ports(skb, packet, to);
 		if (packet->tcp_flags & TCP_SYN)
-			limit_segment(skb, config->max_segment);
+			clamp_mss(skb, config->max_segment);
 	}
 }
 

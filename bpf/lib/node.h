@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: (GPL-2.0 OR BSD-2-Clause)
-/* Packets that another node has sent through the tunnel. The Pod's own node has checked the sender, and found the
+/* Packets that another node has sent through the VXLAN tunnel. The Pod's own node has checked the sender, and found the
  * receiver's Subnet and MAC address.
  */
 #ifndef JUNEAU_NODE_H
@@ -32,13 +32,13 @@ static __always_inline int from_node(struct __sk_buff *skb, const struct tunnel 
 	if (verdict != NEXT)
 		return verdict;
 	if (ip->daddr == subnet->nat_ip)
-		return drop_stray(packet);
+		return drop_without_flow(packet);
 	__builtin_memcpy(key.mac, destination_mac(ip), JUNEAU_MAC_LEN);
 	port = fdb_map.lookup(&key);
 	if (!port || port->node)
 		return drop(DROP_UNKNOWN_MAC);
-	distrust_error(packet, ip);
-	denied = judge(isolation_of(port->ifindex), port->ifindex, packet, INGRESS, config);
+	demote_unrelated_error(packet, ip);
+	denied = check_policy(isolation_of(port->ifindex), port->ifindex, packet, INGRESS, config);
 	return denied ? drop(denied) : to_pod(skb, port->ifindex, PASS_FROM_NODE);
 }
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: (GPL-2.0 OR BSD-2-Clause)
-/* The quota on the conntrack table of the node's kernel, which tracks each flow from or to the node's own network.
+/* The quota on the conntrack table of the node's kernel, which tracks each flow from or to the cluster network.
  *
  * The kernel's entry can outlive the flow by days, so it is charged from the first packet until the node has deleted it
  * (conntrack_sweep.h). See decision 0040.
@@ -32,7 +32,7 @@ static __always_inline int has_conntrack_quota(const struct endpoint_flow *flow,
 	__u32 account = account_of(flow);
 	struct endpoint_load *load = conntrack_load_map.lookup(&account);
 
-	return is_within_share(LOAD_CONNTRACK, load ? load->flows : 0, config->max_conntrack);
+	return is_within_quota(LOAD_CONNTRACK, load ? load->flows : 0, config->max_conntrack);
 }
 
 static __always_inline void add_to_account(__u32 account, __s32 change)
@@ -62,7 +62,8 @@ static __always_inline void charge_conntrack(const struct endpoint_flow_key *key
 		add_to_account(entry.account, 1);
 }
 
-/* Whether the node is deleting the kernel's entry for a source port. It would hit a new flow with this port. */
+/* Whether the node is deleting the kernel's entry for a source port. That would also delete the entry of a new flow
+ * with this port. */
 static __always_inline int is_conntrack_ending(const struct endpoint_reply_key *reply)
 {
 	struct conntrack_key tuple = {reply->nat_ip, reply->backend_ip, reply->nat_port, reply->backend_port, reply->proto};

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: (GPL-2.0 OR BSD-2-Clause)
-/* The addresses and ports by which flows are found. */
+/* Packet parsing: the addresses and ports by which flows are looked up. */
 #ifndef JUNEAU_PACKET_H
 #define JUNEAU_PACKET_H
 
@@ -29,7 +29,7 @@ struct icmp_echo {
 	__be16 id;
 };
 
-/* An ICMP error up to the ports of the packet that it is about. */
+/* An ICMP error up to the ports of the packet that it quotes. */
 struct icmp_error {
 	__u8 type, code;
 	__be16 check;
@@ -45,7 +45,7 @@ static __always_inline int is_syn(const struct packet *packet)
 }
 
 /* Whether it is a TCP segment or a UDP datagram in one piece. */
-static __always_inline int is_whole(const struct packet *packet)
+static __always_inline int is_unfragmented_l4(const struct packet *packet)
 {
 	return packet->has_ports && !packet->is_fragment && packet->proto != IPPROTO_ICMP;
 }
@@ -84,16 +84,17 @@ static __always_inline int is_icmp_error(__u8 type)
 }
 
 /* Whether the checksum of a header without options is correct. */
-static __always_inline int is_intact(const struct iphdr *ip)
+static __always_inline int has_valid_checksum(const struct iphdr *ip)
 {
 	const __u32 *words = (const void *)ip;
 
 	return folded((__u64)words[0] + words[1] + words[2] + words[3] + words[4]) == 0xffff;
 }
 
-/* Later fragments have no ports: remember those of the first one. Returns 0, or the counter of the drop.
+/* Later fragments have no ports: store those of the first one. Returns 0, or the drop reason.
  *
- * The receiver discards a damaged first fragment, and could then put later ones behind the first one of another client.
+ * The receiver discards a damaged first fragment, and could then reassemble later ones with the first fragment of
+ * another client.
  */
 static __always_inline int read_fragment(__u32 sender, const struct iphdr *ip, struct packet *packet)
 {
@@ -102,7 +103,7 @@ static __always_inline int read_fragment(__u32 sender, const struct iphdr *ip, s
 	struct fragment_value ports = {.src_port = packet->src_port, .dst_port = packet->dst_port}, *first;
 
 	if (!is_later_fragment(ip)) {
-		if (!is_intact(ip))
+		if (!has_valid_checksum(ip))
 			return DROP_MALFORMED;
 		fragment_map.update(&key, &ports);
 		return 0;
@@ -149,7 +150,7 @@ static __always_inline void read_icmp(struct __sk_buff *skb, struct packet *pack
 	packet->dst_port = error.src_port;
 }
 
-/* Read a TCP or UDP header. Returns 0, or the counter of the drop. */
+/* Read a TCP or UDP header. Returns 0, or the drop reason. */
 static __always_inline int read_ports(struct __sk_buff *skb, const struct iphdr *ip, struct packet *packet)
 {
 	__be16 head[TCP_PORTS_AND_FLAGS / 2] = {};
@@ -164,7 +165,7 @@ static __always_inline int read_ports(struct __sk_buff *skb, const struct iphdr 
 	packet->src_port = head[0];
 	packet->dst_port = head[1];
 	packet->tcp_flags = ((__u8 *)head)[13];
-	/* A backend sees clients of different VPCs at one address, and may join their fragments. Only the checksum shows
+	/* A backend sees clients of different VPCs at one address, and may reassemble their fragments. Only the checksum shows
 	 * that they do not belong together.
 	 */
 	return packet->is_fragment && ip->protocol == IPPROTO_UDP && !head[3] ? DROP_MALFORMED : 0;
@@ -191,7 +192,7 @@ static __always_inline struct packet *read_packet(struct __sk_buff *skb, __u32 s
 		packet->problem = DROP_IP_OPTIONS;
 	else if (has_flows && packet->is_fragment && !packet->problem)
 		packet->problem = read_fragment(sender, ip, packet);
-	return anew(packet);
+	return barrier_ptr(packet);
 }
 
 #endif

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: (GPL-2.0 OR BSD-2-Clause)
-/* Between Pods: inside a Subnet by MAC address, between Subnets by route, also to those of other VPCs. */
+/* Forwarding between Pods: switched inside a Subnet, routed between Subnets, also to those of other VPCs. */
 #ifndef JUNEAU_PODS_H
 #define JUNEAU_PODS_H
 
@@ -13,7 +13,7 @@ struct hop {
 	__u32 subnet_id, ifindex, node, counter;
 };
 
-/* Returns 0, or the counter of the drop. */
+/* Returns 0, or the drop reason. */
 static __always_inline int switch_frame(const struct __sk_buff *skb, const struct nic_value *nic, const struct iphdr *ip,
 					struct hop *hop)
 {
@@ -28,7 +28,7 @@ static __always_inline int switch_frame(const struct __sk_buff *skb, const struc
 	return 0;
 }
 
-/* Change the frame as the gateway of its Subnet would. Returns 0, or the counter of the drop. */
+/* Change the frame as the gateway of its Subnet would. Returns 0, or the drop reason. */
 static __always_inline int route_frame(const struct nic_value *nic, struct iphdr *ip, const struct route_value *route,
 				       struct hop *hop)
 {
@@ -47,7 +47,7 @@ static __always_inline int route_frame(const struct nic_value *nic, struct iphdr
 		return DROP_UNKNOWN_SUBNET;
 	if ((subnet->vpc_id != nic->vpc_id) != to_peer)
 		return DROP_CROSS_VPC;
-	if (to_peer && !has_way_back(nic, subnet))
+	if (to_peer && !has_return_route(nic, subnet))
 		return DROP_NO_WAY_BACK;
 	if (subnet->gateway_ip == ip->daddr)
 		return DROP_TO_GATEWAY;
@@ -76,11 +76,11 @@ static __always_inline int to_other_pod(struct __sk_buff *skb, const struct nic_
 
 	if (problem)
 		return drop(problem);
-	if (hop.ifindex != ifindex_of(skb)) { /* a Pod may always call itself */
-		distrust_error(packet, ip);
-		if ((!to_gateway && (problem = judge_mac(sender, ifindex_of(skb), nic, ip, packet))) ||
-		    (problem = judge(sender, ifindex_of(skb), packet, EGRESS, config)) ||
-		    (!hop.node && (problem = judge(isolation_of(hop.ifindex), hop.ifindex, packet, INGRESS, config))))
+	if (hop.ifindex != ifindex_of(skb)) { /* a Pod may always reach itself */
+		demote_unrelated_error(packet, ip);
+		if ((!to_gateway && (problem = check_mac_binding(sender, ifindex_of(skb), nic, ip, packet))) ||
+		    (problem = check_policy(sender, ifindex_of(skb), packet, EGRESS, config)) ||
+		    (!hop.node && (problem = check_policy(isolation_of(hop.ifindex), hop.ifindex, packet, INGRESS, config))))
 			return drop(problem);
 	}
 	return to_neighbour(skb, hop.subnet_id, hop.ifindex, hop.node, hop.counter);

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: (GPL-2.0 OR BSD-2-Clause)
-/* NetworkPolicy for packets. Egress is judged on the sender's node, ingress on the receiver's.
+/* NetworkPolicy enforcement. Egress is checked on the sender's node, ingress on the receiver's.
  *
- * Each isolated Pod has flows of its own, so what the sender may do says nothing about the receiver. A flow remembers
- * in which direction it was opened: after a change, all its packets are judged as the first one would be.
+ * Each isolated Pod has its own flow entries, so the sender's verdict does not affect the receiver's. A flow entry
+ * records the direction in which it was opened: after a change, all its packets are checked as the first one would be.
  */
 #ifndef JUNEAU_POLICY_H
 #define JUNEAU_POLICY_H
@@ -14,21 +14,22 @@
 #include "quota.h"
 #include "rules.h"
 
-#define EPHEMERAL_PORT 32768 /* the first one that Linux gives to clients */
+#define EPHEMERAL_PORT 32768 /* start of Linux's default ip_local_port_range */
 
 /* An ICMP error shares the permission of its flow only between the two ends of that flow. Others are plain ICMP. */
-static __always_inline void distrust_error(struct packet *packet, const struct iphdr *ip)
+static __always_inline void demote_unrelated_error(struct packet *packet, const struct iphdr *ip)
 {
 	if (packet->error && (packet->src != ip->saddr || packet->dst != ip->daddr))
 		*packet = (struct packet){.src = ip->saddr, .dst = ip->daddr, .proto = IPPROTO_ICMP};
 }
 
-/* Return the directions in which the flow of a packet may have been opened, if nothing is known of it.
+/* Return the directions in which the flow of a packet may have been opened, if it has no flow entry.
  *
- * TCP connections may be older than a Pod's first policy. Their ports tell the client from the server; if they do not,
- * both directions must allow the connection. No guess lets a connection begin: a segment without ACK needs none.
+ * TCP connections may be older than a Pod's first policy. Their ports distinguish client from server; if they do not,
+ * both directions must allow the connection. A guess never admits a new connection: a segment without ACK has a known
+ * direction.
  */
-static __always_inline __u32 guess_opening(const struct policy_flow_key *key, const struct packet *packet, __u32 direction)
+static __always_inline __u32 guess_direction(const struct policy_flow_key *key, const struct packet *packet, __u32 direction)
 {
 	if (key->proto != IPPROTO_TCP || (packet->has_ports && !(packet->tcp_flags & (TCP_ACK | TCP_RST))))
 		return direction;
@@ -37,7 +38,7 @@ static __always_inline __u32 guess_opening(const struct policy_flow_key *key, co
 	return bpf_ntohs(key->peer_port) < EPHEMERAL_PORT ? EGRESS : INGRESS | EGRESS;
 }
 
-static __always_inline int judge_direction(const struct policy_nic *isolation, const struct policy_flow_key *key,
+static __always_inline int check_direction(const struct policy_nic *isolation, const struct policy_flow_key *key,
 					   __u64 peer_class, __u8 proto, __u32 direction)
 {
 	struct policy_verdict *verdict = new_verdict(isolation, key->ifindex, direction);
@@ -51,8 +52,8 @@ static __always_inline int judge_direction(const struct policy_nic *isolation, c
 	return decide(verdict);
 }
 
-/* Ask the rules of the directions `opened` about a flow. Returns 0, or the counter of the drop. */
-static __always_inline int judge_opening(const struct policy_nic *isolation, const struct nic_value *nic,
+/* Check a flow against the rules of the directions `opened`. Returns 0, or the drop reason. */
+static __always_inline int check_new_flow(const struct policy_nic *isolation, const struct nic_value *nic,
 					 const struct policy_flow_key *key, __u8 proto, __u32 opened)
 {
 	__u64 peer_class;
@@ -61,9 +62,9 @@ static __always_inline int judge_opening(const struct policy_nic *isolation, con
 	if (!opened)
 		return 0;
 	peer_class = class_of_peer(nic, key->peer_ip);
-	if ((opened & INGRESS) && judge_direction(isolation, key, peer_class, proto, INGRESS))
+	if ((opened & INGRESS) && check_direction(isolation, key, peer_class, proto, INGRESS))
 		return DROP_POLICY_INGRESS;
-	return opened & EGRESS ? judge_direction(isolation, key, peer_class, proto, EGRESS) : 0;
+	return opened & EGRESS ? check_direction(isolation, key, peer_class, proto, EGRESS) : 0;
 }
 
 static __always_inline void remove_policy_flow(struct policy_flow_key *key, __u32 vpc_id)
@@ -78,14 +79,15 @@ static __always_inline void remove_policy_flow(struct policy_flow_key *key, __u3
 	add_to_total(LOAD_POLICY, -1);
 }
 
-/* Without room, the packet passes all the same. Its answers are then judged without the flow, which allows no more. */
+/* If the map or the quota is full, the packet still passes. Its replies are then checked without a flow entry, which
+ * allows nothing more. */
 static __always_inline void add_policy_flow(struct policy_flow_key *key, struct policy_flow *flow,
 					    const struct plane_config *config)
 {
 	struct endpoint_load *load = policy_load_map.lookup(&flow->vpc_id), first = {.flows = 1};
 	__s32 own = load ? load->flows : 0;
 
-	if (own >= (__s32)config->max_flows || !is_within_share(LOAD_POLICY, own, ENDPOINT_FLOWS) ||
+	if (own >= (__s32)config->max_flows || !is_within_quota(LOAD_POLICY, own, ENDPOINT_FLOWS) ||
 	    policy_flow_map.insert(key, flow)) {
 		count(FLOW_UNTRACKED);
 		return;
@@ -98,7 +100,7 @@ static __always_inline void add_policy_flow(struct policy_flow_key *key, struct 
 }
 
 /* Whether an allowed packet without a flow gets one. Only what the rules allow as a request does, and what the Pod
- * itself sends: so nobody else can use up the flows of its VPC.
+ * itself sends: so no other sender can exhaust the flow quota of its VPC.
  */
 static __always_inline int starts_flow(const struct packet *packet, __u32 direction, __u32 opened)
 {
@@ -109,8 +111,8 @@ static __always_inline int starts_flow(const struct packet *packet, __u32 direct
 	return direction == EGRESS || (opened & INGRESS);
 }
 
-/* Note a packet in the state of its flow. Returns whether it is the last one: closed connections need no upkeep. */
-static __always_inline int follow_policy_flow(struct policy_flow *flow, const struct packet *packet, __u32 direction)
+/* Update a flow's state from a packet. Returns whether it closes the connection: then the entry is removed at once. */
+static __always_inline int track_policy_flow(struct policy_flow *flow, const struct packet *packet, __u32 direction)
 {
 	__u32 state = flow->state;
 
@@ -135,10 +137,10 @@ static __always_inline int follow_policy_flow(struct policy_flow *flow, const st
 	return 0;
 }
 
-/* Judge a packet that a Pod sends (EGRESS) or gets (INGRESS), with the addresses that the Pod sees. Returns 0, or the
- * counter of the drop. A known flow costs one lookup.
+/* Check a packet that a Pod sends (EGRESS) or receives (INGRESS), with the addresses that the Pod sees. Returns 0, or
+ * the drop reason. A known flow costs one lookup.
  */
-static __always_inline int judge(const struct policy_nic *isolation, __u32 ifindex, const struct packet *packet,
+static __always_inline int check_policy(const struct policy_nic *isolation, __u32 ifindex, const struct packet *packet,
 				 __u32 direction, const struct plane_config *config)
 {
 	struct policy_flow_key key;
@@ -150,7 +152,7 @@ static __always_inline int judge(const struct policy_nic *isolation, __u32 ifind
 
 	if (!isolation)
 		return 0;
-	packet = anew(packet);
+	packet = barrier_ptr(packet);
 	if (packet->problem)
 		return is_enforced(isolation, direction) ? packet->problem : 0;
 	key = (struct policy_flow_key){.ifindex = ifindex,
@@ -160,16 +162,16 @@ static __always_inline int judge(const struct policy_nic *isolation, __u32 ifind
 				       .proto = packet->proto};
 	now = bpf_ktime_get_coarse_ns();
 	flow = policy_flow_map.lookup(&key);
-	is_known = flow && !is_syn(packet) && !is_over(flow->state, key.proto, flow->last_seen_ns, now);
+	is_known = flow && !is_syn(packet) && !is_expired(flow->state, key.proto, flow->last_seen_ns, now);
 	epoch = config->epoch; /* before the rules are read: they may change meanwhile */
 	if (!is_known || flow->epoch != epoch) {
 		nic = nic_map.lookup(&ifindex);
 		if (!nic)
 			return DROP_UNKNOWN_NIC;
-		opened = is_known ? flow->opened : packet->error ? direction : guess_opening(&key, packet, direction);
-		problem = judge_opening(isolation, nic, &key, packet->error && !is_known ? IPPROTO_ICMP : key.proto, opened);
+		opened = is_known ? flow->opened : packet->error ? direction : guess_direction(&key, packet, direction);
+		problem = check_new_flow(isolation, nic, &key, packet->error && !is_known ? IPPROTO_ICMP : key.proto, opened);
 		if (problem) {
-			if (is_known) /* it stays for a minute, or its next answer would count as a request */
+			if (is_known) /* keep it for a minute, or its next reply would count as a request */
 				flow->state = 0;
 			return problem;
 		}
@@ -178,7 +180,7 @@ static __always_inline int judge(const struct policy_nic *isolation, __u32 ifind
 
 			if (!starts_flow(packet, direction, opened))
 				return 0;
-			follow_policy_flow(&fresh, packet, direction);
+			track_policy_flow(&fresh, packet, direction);
 			if (flow)
 				*flow = fresh;
 			else
@@ -190,13 +192,13 @@ static __always_inline int judge(const struct policy_nic *isolation, __u32 ifind
 	if (packet->error)
 		return 0;
 	flow->last_seen_ns = now;
-	if (follow_policy_flow(flow, packet, direction))
+	if (track_policy_flow(flow, packet, direction))
 		remove_policy_flow(&key, flow->vpc_id);
 	return 0;
 }
 
 /* Return a verdict for `decide` about the egress of a flow to a Service. */
-static __always_inline struct policy_verdict *verdict_of_call(const struct policy_nic *isolation,
+static __always_inline struct policy_verdict *service_egress_verdict(const struct policy_nic *isolation,
 							      const struct endpoint_flow_key *key,
 							      const struct endpoint_flow *flow)
 {
@@ -205,7 +207,7 @@ static __always_inline struct policy_verdict *verdict_of_call(const struct polic
 
 	if (!verdict)
 		return 0;
-	/* An address of another VPC means nothing in the client's rules. Those of the cluster's own network do. */
+	/* Addresses of another VPC are not matched against the client's rules. Those of the cluster network are. */
 	by_backend = flow->backend_vpc_id == flow->vpc_id ||
 		     (flow->backend_vpc_id == JUNEAU_DEFAULT_VPC && key->endpoint_ip == flow->cluster_ip);
 	verdict->peer_class = class_seen_from(flow->vpc_id, flow->backend_subnet_id, flow->backend_ip);
@@ -216,24 +218,24 @@ static __always_inline struct policy_verdict *verdict_of_call(const struct polic
 	return verdict;
 }
 
-/* Judge a flow to a Service against its backend, also if that is on another node. Its endpoint flow tracks it. Returns
- * 0, or the counter of the drop.
+/* Check the egress of a flow to a Service against its backend, also if that is on another node. Its endpoint flow
+ * tracks it. Returns 0, or the drop reason.
  */
-static __always_inline int judge_call(const struct endpoint_flow_key *key, const struct endpoint_flow *flow)
+static __always_inline int check_service_egress(const struct endpoint_flow_key *key, const struct endpoint_flow *flow)
 {
 	struct policy_nic *isolation = isolation_of(key->ifindex);
 	struct policy_verdict *verdict;
 
 	if (!isolation || !isolation->egress || flow->backend_ifindex == key->ifindex)
 		return 0;
-	verdict = verdict_of_call(isolation, key, flow);
+	verdict = service_egress_verdict(isolation, key, flow);
 	return verdict ? decide(verdict) : DROP_POLICY_EGRESS;
 }
 
-/* A frame inside a Subnet goes to its MAC address, but rules are about its IP address: both must be of one Pod. Returns
- * 0, or the counter of the drop.
+/* A frame inside a Subnet goes to its MAC address, but rules match its IP address: both must belong to one Pod. Returns
+ * 0, or the drop reason.
  */
-static __always_inline int judge_mac(const struct policy_nic *isolation, __u32 ifindex, const struct nic_value *nic,
+static __always_inline int check_mac_binding(const struct policy_nic *isolation, __u32 ifindex, const struct nic_value *nic,
 				     const struct iphdr *ip, const struct packet *packet)
 {
 	struct arp_key at = {.subnet_id = nic->subnet_id, .ip = ip->daddr};

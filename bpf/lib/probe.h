@@ -4,7 +4,7 @@
  *
  *   node:port → pod:probe port   becomes   gateway:port → pod:its own port
  *
- * Nothing is remembered about a connection, so this works without the node daemon.
+ * This NAT is stateless, so it works without the node daemon.
  */
 #ifndef JUNEAU_PROBE_H
 #define JUNEAU_PROBE_H
@@ -14,7 +14,7 @@
 #include "nat.h"
 #include "packet.h"
 
-/* Pass a packet of the node to a probed Pod, or its answer. Returns NEXT for other packets. `subnet`: the sender's. */
+/* Pass a packet of the node to a probed Pod, or its reply. Returns NEXT for other packets. `subnet`: the sender's. */
 static __always_inline int pass_probe(struct __sk_buff *skb, const struct nic_value *nic, const struct subnet_value *subnet,
 				      struct iphdr *ip, const struct packet *packet, const struct plane_config *config)
 {
@@ -23,8 +23,8 @@ static __always_inline int pass_probe(struct __sk_buff *skb, const struct nic_va
 	struct packet to;
 	__u32 ifindex;
 
-	if (!(nic->is_host || packet->dst == subnet->gateway_ip) || packet->proto != IPPROTO_TCP || !is_whole(packet) ||
-	    packet->problem)
+	if (!(nic->is_host || packet->dst == subnet->gateway_ip) || packet->proto != IPPROTO_TCP ||
+	    !is_unfragmented_l4(packet) || packet->problem)
 		return NEXT;
 	to = *packet;
 	if (nic->is_host) {
@@ -42,18 +42,18 @@ static __always_inline int pass_probe(struct __sk_buff *skb, const struct nic_va
 		to.dst_port = probed->port;
 	} else {
 		struct pod_port from = {.ifindex = ifindex_of(skb), .port = packet->src_port};
-		struct probe_key *asked = probe_reply_map.lookup(&from);
+		struct probe_key *probe = probe_reply_map.lookup(&from);
 
 		ifindex = config->host_ifindex;
 		receiver = nic_map.lookup(&ifindex);
-		if (!asked || !receiver || is_syn(packet)) /* a Pod cannot open connections to the node in this way */
+		if (!probe || !receiver || is_syn(packet)) /* a Pod cannot open connections to the node in this way */
 			return NEXT;
 		to.dst = receiver->ip;
-		to.src_port = asked->port;
+		to.src_port = probe->port;
 	}
 	__builtin_memcpy(ether, receiver->mac, JUNEAU_MAC_LEN);
 	__builtin_memcpy(ether + JUNEAU_MAC_LEN, subnet->gateway_mac, JUNEAU_MAC_LEN);
-	translate(skb, anew(ip), anew(packet), &to, ether, config);
+	translate(skb, barrier_ptr(ip), barrier_ptr(packet), &to, ether, config);
 	if (ifindex == config->host_ifindex)
 		return to_host(skb, config, PASS_PROBE);
 	return to_pod(skb, ifindex, PASS_PROBE);

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: (GPL-2.0 OR BSD-2-Clause)
-/* How VPCs share a table that packets fill. No VPC evicts entries of another: above its share, it gets no new ones. */
+/* Per-VPC quotas on flow tables. No VPC evicts entries of another: above its quota, it gets no new ones. */
 #ifndef JUNEAU_QUOTA_H
 #define JUNEAU_QUOTA_H
 
@@ -23,7 +23,7 @@ static __always_inline void add_to_total(__u32 table, __s32 change)
  * Of three quarters of the table, it may hold as many entries as are still free (a dynamic threshold, as in the buffers
  * of switches), so the largest VPC is refused first. The last quarter is for VPCs below their guaranteed share.
  */
-static __always_inline int is_within_share(__u32 table, __s32 own, __u32 capacity)
+static __always_inline int is_within_quota(__u32 table, __s32 own, __u32 capacity)
 {
 	struct endpoint_load *load = total_load_map.lookup(&table);
 	__s32 total = load ? load->flows : 0;

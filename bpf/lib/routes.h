@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: (GPL-2.0 OR BSD-2-Clause)
-/* Where the routes of a Subnet lead. */
+/* Route lookup for the Pods of a Subnet. */
 #ifndef JUNEAU_ROUTES_H
 #define JUNEAU_ROUTES_H
 
@@ -23,22 +23,22 @@ static __always_inline struct route_value find_route(const struct subnet_value *
 		return *route;
 	to.table_id = route->target;
 	route = route_map.lookup(&to);
-	if (!route || route->type != ROUTE_CONNECTED) /* the gateway leads to Subnets of the VPC only, not through it */
+	if (!route || route->type != ROUTE_CONNECTED) /* a gateway reaches a VPC's own Subnets only: no transit */
 		return none;
 	none.type = ROUTE_PEER;
 	none.target = route->target;
 	return none;
 }
 
-/* Whether the other VPC has a route to the sender. Without one, not even a single datagram gets through. */
-static __always_inline int has_way_back(const struct nic_value *nic, const struct subnet_value *peer)
+/* Whether the other VPC has a return route to the sender. Without one, even one-way traffic is dropped. */
+static __always_inline int has_return_route(const struct nic_value *nic, const struct subnet_value *peer)
 {
 	struct route_value back = find_route(peer, nic->ip);
 
 	return back.type == ROUTE_PEER && back.target == nic->subnet_id;
 }
 
-static __always_inline int leads_to_service(const struct route_value *route)
+static __always_inline int is_service_route(const struct route_value *route)
 {
 	return route->type == ROUTE_ENDPOINT || route->type == ROUTE_SERVICE;
 }

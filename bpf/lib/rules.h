@@ -41,8 +41,8 @@ static __always_inline __u64 class_at(__u32 subnet_id, __be32 ip)
 }
 
 /* The class of a Pod that may be in another VPC than `vpc_id`. Without an entry for that VPC, its class in its own VPC
- * counts: the maps of release 129327f have no other. That allows nothing wrong, because a class's number stands for
- * selectors that the Pod matches, whichever VPC has them.
+ * counts: the maps of release 129327f have no other. That allows nothing wrong, because a class id stands for selectors
+ * that the Pod matches, whichever VPC has them.
  */
 static __always_inline __u64 class_seen_from(__u32 vpc_id, __u32 subnet_id, __be32 ip)
 {
@@ -52,7 +52,7 @@ static __always_inline __u64 class_seen_from(__u32 vpc_id, __u32 subnet_id, __be
 	return found ? *found : class_at(subnet_id, ip);
 }
 
-/* An address means the Pod that `nic` reaches at it. So a Pod of another VPC counts only if a route leads there. */
+/* An address means the Pod that `nic` reaches at it. So a Pod of another VPC counts only if there is a route to it. */
 static __always_inline __u64 class_of_peer(const struct nic_value *nic, __be32 ip)
 {
 	__u64 neighbour = class_at(nic->subnet_id, ip);
@@ -67,7 +67,7 @@ static __always_inline __u64 class_of_peer(const struct nic_value *nic, __be32 i
 	return route.type == ROUTE_CONNECTED ? class_at(route.target, ip) : 0;
 }
 
-/* Return a verdict for `decide`, in which the caller names the peer. */
+/* Return a verdict for `decide`, in which the caller sets the peer. */
 static __always_inline struct policy_verdict *new_verdict(const struct policy_nic *isolation, __u32 ifindex, __u32 direction)
 {
 	__u32 index = direction == EGRESS;
@@ -101,7 +101,7 @@ static __always_inline __u64 block_of(const struct policy_verdict *verdict)
 	return found ? *found : 0;
 }
 
-/* Record a denial. Returns the counter of the drop, or 0 if denials are only counted. */
+/* Record a denial. Returns the drop reason, or 0 if denials are only counted. */
 static __always_inline int deny(const struct policy_verdict *verdict)
 {
 	struct policy_denial_key key = {.ifindex = verdict->ifindex,
@@ -130,7 +130,7 @@ static __always_inline int is_allowed(const struct policy_verdict *verdict)
 	return has_rule(verdict, verdict->peer_class, verdict->class_port) || has_rule(verdict, block_of(verdict), verdict->port);
 }
 
-/* Returns 0, or the counter of the drop. */
+/* Returns 0, or the drop reason. */
 static __always_inline int decide(struct policy_verdict *verdict)
 {
 	verdict->allowed = is_allowed(verdict);

@@ -17,14 +17,14 @@ static __always_inline struct virtual_service_value *find_virtual(const struct n
 	return virtual_service_map.lookup(&key);
 }
 
-static __always_inline void note_flow(struct __sk_buff *skb, const struct nic_value *nic, const struct iphdr *ip,
+static __always_inline void record_flow(struct __sk_buff *skb, const struct nic_value *nic, const struct iphdr *ip,
 				      const struct packet *packet, const struct virtual_service_value *service)
 {
 	struct flow_key key = {.subnet_id = nic->subnet_id, .src_ip = ip->saddr, .dst_ip = ip->daddr, .proto = ip->protocol};
 	__u64 now = bpf_ktime_get_ns();
 	struct flow_value *flow;
 
-	if (is_whole(packet)) {
+	if (is_unfragmented_l4(packet)) {
 		key.src_port = packet->src_port;
 		key.dst_port = packet->dst_port;
 	}
@@ -69,36 +69,36 @@ static __always_inline int to_tap(struct __sk_buff *skb, __u32 subnet_id, __u32 
 }
 
 /* Whether a segment can only belong to a connection that a service has opened: none listens at its port. */
-static __always_inline int answers_stack(const struct nic_value *nic, const struct packet *packet)
+static __always_inline int is_reply_to_stack(const struct nic_value *nic, const struct packet *packet)
 {
-	return packet->proto == IPPROTO_TCP && is_whole(packet) && (packet->tcp_flags & (TCP_ACK | TCP_RST)) &&
+	return packet->proto == IPPROTO_TCP && is_unfragmented_l4(packet) && (packet->tcp_flags & (TCP_ACK | TCP_RST)) &&
 	       !find_virtual(nic, packet->dst, packet->dst_port, IPPROTO_TCP);
 }
 
-/* Packets from virtual addresses are not filtered, so this needs no flows. Returns 0, or the counter of the drop. */
-static __always_inline int judge_for_virtual(const struct __sk_buff *skb, const struct nic_value *nic, const struct iphdr *ip,
+/* Packets from virtual addresses are not filtered, so this needs no flows. Returns 0, or the drop reason. */
+static __always_inline int check_virtual_egress(const struct __sk_buff *skb, const struct nic_value *nic, const struct iphdr *ip,
 					     struct packet *packet)
 {
 	struct policy_flow_key key = {.ifindex = ifindex_of(skb), .peer_ip = ip->daddr};
 	struct policy_nic *isolation = isolation_of(key.ifindex);
 
-	if (!isolation || !isolation->egress || answers_stack(nic, packet))
+	if (!isolation || !isolation->egress || is_reply_to_stack(nic, packet))
 		return 0;
 	if (packet->problem)
 		return is_enforced(isolation, EGRESS) ? packet->problem : 0;
-	distrust_error(packet, ip);
+	demote_unrelated_error(packet, ip);
 	key.peer_port = packet->dst_port;
-	return judge_direction(isolation, &key, class_at(nic->subnet_id, key.peer_ip), packet->proto, EGRESS);
+	return check_direction(isolation, &key, class_at(nic->subnet_id, key.peer_ip), packet->proto, EGRESS);
 }
 
 static __always_inline int to_virtual(struct __sk_buff *skb, const struct nic_value *nic, const struct iphdr *ip,
 				      struct packet *packet, const struct virtual_service_value *service)
 {
-	int denied = judge_for_virtual(skb, nic, ip, packet);
+	int denied = check_virtual_egress(skb, nic, ip, packet);
 
 	if (denied)
 		return drop(denied);
-	note_flow(skb, nic, ip, packet, service);
+	record_flow(skb, nic, ip, packet, service);
 	return to_tap(skb, nic->subnet_id, service->tap_ifindex);
 }
 
