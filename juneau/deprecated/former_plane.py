@@ -23,6 +23,15 @@ def subnet_entry(new: Function) -> Function:
     return call
 
 
+def receive_train(stack: Any, error: AttributeError) -> Function:
+    """Return the method of a StackInput that predates `receive_batch`. For any other, raise `error`."""
+    if hasattr(stack, "receive_batch") or not hasattr(stack, "receive_train"):
+        raise error
+    warn("a StackInput with receive_train", "receive_batch")
+    method: Function = stack.receive_train
+    return method
+
+
 def apply(self: Any, desired: Any, bound: Function | None = None) -> None:
     """Make maps and filters follow a DesiredState. `bound` returns the virtual addresses and services."""
     find("juneau.deprecated.desired_state:apply")(self, desired, bound)

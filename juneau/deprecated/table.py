@@ -36,6 +36,8 @@ RENAMED_MEMBERS: Final = {
     "juneau.netstack.udp:UdpSocket.on_train": "on_batch",
     "juneau.netstack.udp:UdpSocket.send_train": "send_batch",
     "juneau.packetplane.plane:PacketPlane.drop_tap": "drop_observer",
+    "juneau.packetplane:StackInput.receive_train": "receive_batch",
+    "juneau.services:Listener.handle_train": "handle_batch",
     "juneau.testing.machine:TwoStacks.lose_contact": "partition_briefly",
     "juneau.testing.machine:TwoStacks.what_arrives_is_what_was_sent": "received_bytes_are_the_sent_bytes",
 }
@@ -86,6 +88,10 @@ CALLS: Final[dict[str, Adapter]] = {
     "juneau.netstack.types:Link.__init__": renamed_argument("Link", "max_superframe", "gso_max_size"),
     "juneau.packetplane:SubnetEntry.__new__": former_plane.subnet_entry,
     "juneau.packetplane.plane:PacketPlane.path_to": renamed_argument("path_to", "tenant_vpc", "vpc_id"),
+    "juneau.services:Listener.__init__": renamed_argument("Listener", "handle_train", "handle_batch"),
+    "juneau.services:Registry.register_udp_handler": renamed_argument(
+        "register_udp_handler", "handle_train", "handle_batch"
+    ),
     "juneau.services:ServiceContext.__init__": former.service_context,
     "juneau.services.load:load_service": former.load_service,
     "juneau.services.load:load_services": former.load_services,

@@ -46,13 +46,13 @@ from juneau.packetplane.types import (
     ReturnPath,
 )
 
-_MAX_SUPERFRAME: Final = 65_521
-"""Largest superframe (one buffer that the kernel cuts into segments), in bytes. With the Ethernet header it
-stays below 64 KiB: larger ones would be cut in software."""
+_GSO_MAX_SIZE: Final = 65_521
+"""Largest GSO packet, in bytes. With the Ethernet header it stays below 64 KiB: larger ones would be
+segmented in software."""
 _TCP_HEADERS: Final = 40
 _NO_MAC: Final = b"\x02\x4a\0\0\0\0"
 VPC_SHARE: Final = 0.25
-"""How much of the map of flows to endpoints one VPC may fill. So it does not push out flows of others."""
+"""The fraction of `endpoint_flow_map` that one VPC may fill, so that it cannot evict flows of others."""
 _WOKEN_PER_S: Final = 800
 """Clients. A stack sends at most 1,000 RSTs a second."""
 
@@ -66,7 +66,7 @@ class PacketPlane:
         """Called on the event loop after a Pod's interface was removed."""
         self._program = program
         self.tunnel_ifindex = tunnel.open_tunnel(settings, program.tunnel_fd) if settings.tunnel_name else 0
-        """The interface to other nodes; 0: there is none."""
+        """The VXLAN interface to other nodes; 0: there is none."""
         self.maps = Reconciler(settings, self.counters)
         """The plane's own owners are numbers (interfaces) and bytes (virtual addresses and their ports)."""
         max_flows = int(self.maps.opened[abi.ENDPOINT_FLOW_MAP].max_entries * VPC_SHARE)
@@ -78,7 +78,7 @@ class PacketPlane:
         self._filtered: set[int] = set()
         """Interfaces with a filter that runs the program of this process."""
         self._unfiltered: list[Nic] = []
-        """Those to which the latest `resync` could not attach it."""
+        """Interfaces to which the latest `resync` could not attach the filter."""
         self._loop: asyncio.AbstractEventLoop | None = None
         self._sender = Sender(settings, self.counters, self._source_mac)
         self._dispatcher = Dispatcher(
@@ -127,7 +127,7 @@ class PacketPlane:
         """The MTU and the offloads that the stacks can use."""
         offload = self.settings.offload
         uso = self._reader.tap.uso  # packet sockets support it since the same kernel release
-        return Link(self.settings.mtu, offload, offload, gso_max_size=_MAX_SUPERFRAME, uso=uso)
+        return Link(self.settings.mtu, offload, offload, gso_max_size=_GSO_MAX_SIZE, uso=uso)
 
     @property
     def program(self) -> loader.LoadedProgram:
@@ -187,7 +187,7 @@ class PacketPlane:
     def put_nic(self, nic: Nic) -> None:
         """Connect a Pod's interface, and replace any with the same ifindex or address. Blocking.
 
-        An unchanged one keeps its entries all the time, because flows to endpoints end without them.
+        An unchanged one keeps its entries throughout, because flows to endpoints end without them.
         """
         if self._get(abi.SUBNET_MAP, abi.u32(nic.tenant.subnet_id)) is None:
             raise PlaneError(f"program {nic.ip}: subnet {nic.tenant} is not programmed")
@@ -267,7 +267,7 @@ class PacketPlane:
         return tap
 
     async def wake_clients(self, services: Collection[ServiceSpec]) -> None:
-        """Let Pods with connections to these TCP `services` find out that they are forgotten."""
+        """Send a wakeup segment on each former connection to these TCP `services`, so that it is reset."""
         for flows in pinned.clients_of(self.maps.opened[abi.FLOW_MAP], services) if services else ():
             segments = [
                 wakeup_segment.segment(path, *ends, random.getrandbits(32))
@@ -329,7 +329,7 @@ class PacketPlane:
         return counter not in _NOT_DROPS
 
     def passes(self) -> dict[str, int]:
-        """Return the other counters of BPF: packets passed on, and connections to endpoints."""
+        """Return the other counters of BPF: forwarded packets, and connections to endpoints."""
         return {which.label: n for which, n in self._bpf_counters().items() if not which.is_drop}
 
     def flows(self, limit: int | None = None) -> list[FlowRecord]:
@@ -437,7 +437,7 @@ class PacketPlane:
         self.on_path_removed(path)
 
     def _source_mac(self, path: ReturnPath, source: bytes) -> bytes:
-        """For an address that is no longer bound it is the gateway's, so its last packets reach the Pod."""
+        """Return the source MAC; the gateway's for an unbound address, so that its last packets arrive."""
         if found := self._get(abi.VIRTUAL_SERVICE_MAP, map_entries.vip_key(path.subnet_id, source)):
             return abi.VirtualServiceValue.unpack(found).service_mac
         subnet = self._get(abi.SUBNET_MAP, abi.u32(path.subnet_id))

@@ -1,4 +1,4 @@
-"""Makes folders that other users cannot change."""
+"""Makes directories that other users cannot change."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 
 
 class NotOurs(OSError):
-    """Another user made the folder, or can replace it or what is in it."""
+    """Another user made the directory, or can replace it or what is in it."""
 
     def __init__(self, path: Path) -> None:
         super().__init__(errno.EPERM, "other users can change this folder", str(path))
@@ -26,8 +26,8 @@ def make(path: Path, mode: int) -> None:
 
 
 def check(path: Path) -> None:
-    """Raises NotOurs if other users can change the folder, or another OSError if there is none."""
-    _check(path.parent, path.parent.stat(), stat.S_ISVTX)  # as in /tmp: others cannot replace our folder
+    """Raises NotOurs if other users can change the directory, or another OSError if there is none."""
+    _check(path.parent, path.parent.stat(), stat.S_ISVTX)  # as in /tmp: others cannot replace it
     _check(path, path.lstat(), 0)
 
 

@@ -1,6 +1,6 @@
-"""The tunnel to other nodes: one VXLAN interface for all Subnets, whose numbers are the VNIs.
+"""The VXLAN tunnel to other nodes: one interface for all Subnets, whose ids are the VNIs.
 
-BPF chooses the other node for each packet, so the kernel keeps no table of addresses, and floods nothing.
+BPF chooses the remote node for each packet, so the kernel keeps no forwarding database, and floods nothing.
 
 All functions block, as those of `tc_filters`.
 """

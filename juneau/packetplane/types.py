@@ -27,19 +27,19 @@ class PlaneSettings:
     mtu: int = 1450
     """Largest IPv4 packet in bytes: the MTU of the Pods' interfaces (1500 minus 50 for VXLAN)."""
     pin_path: str = "/sys/fs/bpf/juneau"
-    """Folder of the pinned maps, on a BPF file system; each packet plane needs its own."""
+    """Directory of the pinned maps, on a BPF file system; each packet plane needs its own."""
     bpf_source: FilePath | None = None
-    """Folder of pod_egress.c; None: that of this installation."""
+    """Directory of pod_egress.c; None: that of this installation."""
     cache_path: FilePath | None = None
-    """Folder for compiled BPF programs; None: /var/cache/juneau, or the user's cache folder."""
+    """Directory for compiled BPF programs; None: /var/cache/juneau, or the user's cache directory."""
     flow_entries: int = abi.FLOW_MAP.max_entries
     """Records of `virtual_service_flow_map` (LRU, 76 bytes each)."""
     offload: bool = True
-    """Exchange superframes (buffers of up to 64 KiB that the kernel cuts into segments) and partial checksums
-    with the kernel. False is slow: kernel and stack then segment and checksum in software."""
+    """Exchange GSO packets (up to 64 KiB) and partial checksums with the kernel. False is slow: kernel and
+    stack then segment and checksum in software."""
     frame_budget: int = 64
-    """Frames to read from a queue before other queues and callbacks run. A TCP superframe counts as four:
-    reading 16 of 64 KiB takes a third of a millisecond. A UDP superframe counts as its datagrams."""
+    """Frames to read from a queue before other queues and callbacks run. A TCP GSO packet counts as four:
+    reading 16 of 64 KiB takes a third of a millisecond. A UDP GSO packet counts as its datagrams."""
     quick_us: int = 200
     """A batch that used up its `frame_budget` in less time gets another, up to four in total."""
     turn_us: int = 1_000
@@ -50,7 +50,7 @@ class PlaneSettings:
     """Queues of the TAP, 1..256. A Pod's ifindex selects one, so a flood affects only Pods that share it."""
     tap_queue_frames: int = 2_500
     """Frames that fit into a queue before the kernel drops more. A Pod may send 2,000 DNS queries at once.
-    One that sends superframes faster than they are read holds 160 MB of the kernel's memory."""
+    One that sends GSO packets faster than they are read holds 160 MB of the kernel's memory."""
     send_buffer_bytes: int = 8 << 20
     """Bytes that may be queued for one Pod before further packets are dropped (`tx.would_block`)."""
     slow_send_us: int = 200
@@ -58,15 +58,15 @@ class PlaneSettings:
     tunnel_name: str = ""
     """Name of the VXLAN interface to other nodes, up to 15 characters. Empty: there are no other nodes."""
     tunnel_port: int = 14_789
-    """UDP port of the tunnel, the same on all nodes. Other network plugins use 4789 and 8472."""
+    """UDP port of the tunnel, the same on all nodes. Other CNI plugins use 4789 and 8472."""
     audit_policies: bool = False
-    """What NetworkPolicies deny is counted, and passes."""
+    """Audit mode: packets that NetworkPolicies deny are counted, but not dropped."""
 
 
 HOST_LINK_ADDRESS: Final = IPv4Interface("169.254.77.1/30")
 """The address of `juneau0`, the interface through which the node's kernel reaches the packet plane."""
 HOST_NAT_SOURCE: Final = IPv4Address("169.254.77.2")
-"""The source of translated packets to the node's own network. There the kernel puts the node's address."""
+"""The SNAT address of packets to the cluster network. The kernel SNATs them again, to the node's address."""
 
 
 class Nic(NamedTuple):
@@ -82,7 +82,7 @@ class Nic(NamedTuple):
     peer: int = 0
     """The ifindex of the other end of that link, if it is in the same network namespace."""
     probes: tuple[tuple[int, int], ...] = ()
-    """The Pod's probe ports, each with the port that it stands for (juneau/model/probe_ports.py)."""
+    """The Pod's probe ports, each with the port that it maps to (juneau/model/probe_ports.py)."""
 
     @property
     def name(self) -> str:
@@ -91,7 +91,7 @@ class Nic(NamedTuple):
 
 
 class Neighbour(NamedTuple):
-    """An address that another node has: that of a Pod there, or the node's own source address in the VPC."""
+    """An address on another node: that of a Pod there, or that node's SNAT address in the VPC."""
 
     tenant: TenantId
     ip: IPv4Address
@@ -109,7 +109,7 @@ class SubnetEntry(NamedTuple):
     table_id: int
     """The route table that the Pods of this Subnet use."""
     nat_source: IPv4Address | None = None
-    """This node's address in the VPC, from which it calls Services there. None: the VPC is no provider."""
+    """This node's SNAT address in the VPC, for connections to its Services. None: the VPC is no provider."""
 
 
 class RouteEntry(NamedTuple):
@@ -117,7 +117,7 @@ class RouteEntry(NamedTuple):
     type: RouteType
     target: int = 0
     """PEER: the id of the Subnet; TRANSIT: of the gateway's table; VPC: of the VPC's main table; SERVICE: 1
-    if the VPC may call shared Services of others."""
+    if the VPC may connect to shared Services of others."""
 
 
 class Backend(NamedTuple):
@@ -135,14 +135,14 @@ class ServicePortEntry(NamedTuple):
     proto: IpProtocol
     backends: tuple[Backend, ...] = ()
     affinity_s: int = 0
-    """How long a client without connections still gets the same backend; 0: it does not."""
+    """Session affinity timeout: how long an idle client keeps its backend; 0: no affinity."""
 
 
 class ServiceEntry(NamedTuple):
     cluster_ip: IPv4Address
     ports: tuple[ServicePortEntry, ...] = ()
     callers: tuple[int, ...] = ()
-    """The VPCs whose Pods may call the ClusterIP. 0 stands for all that may call shared Services."""
+    """The VPCs whose Pods may connect to the ClusterIP. 0 stands for all consumers of shared Services."""
 
 
 class EndpointEntry(NamedTuple):
@@ -205,7 +205,7 @@ class EndpointStatus(NamedTuple):
     source_ports: int
     """In use, also for connections that closed in the last seconds. Counted every few seconds."""
     service: ServiceEntry | None
-    """Where the endpoint leads; None: nowhere, or the Service is gone."""
+    """The Service that the endpoint forwards to; None: it has none, or the Service was deleted."""
 
 
 @dataclass(eq=False, slots=True)

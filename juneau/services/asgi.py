@@ -13,7 +13,7 @@ from juneau.services.framework import FunctionService
 PORT: Final = 8000
 """That of uvicorn."""
 _GRACE_S: Final = 2
-"""Time for open requests when a service ends."""
+"""Grace period for open requests when a service stops."""
 
 
 class AsgiService(FunctionService):
@@ -29,7 +29,7 @@ class AsgiService(FunctionService):
         class Server(uvicorn.Server):
             @contextmanager
             def capture_signals(self) -> Iterator[None]:
-                yield  # the node decides when a service ends
+                yield  # the node decides when a service stops
 
         options: dict[str, Any] = {"log_config": None, "timeout_graceful_shutdown": _GRACE_S}
         server = Server(uvicorn.Config(self._app, host="0.0.0.0", port=self._port, **options))

@@ -41,7 +41,7 @@ class PacketRequest(NamedTuple):
 
 
 class Responder(NamedTuple):
-    """Sends answers to the client of one request. It may be kept for later and used more than once."""
+    """Sends responses to the client of one request. It may be kept for later and used more than once."""
 
     binding: DatagramBinding
     client: tuple[str, int]
@@ -55,11 +55,11 @@ Answer: TypeAlias = bytes | bytearray | memoryview | None
 """None: nothing is sent."""
 
 PacketHandler: TypeAlias = Callable[[PacketRequest, Responder], Awaitable[Answer] | Answer]
-"""Called for each datagram. It may be an `async` function, and may return the answer."""
+"""Called for each datagram. It may be an `async` function, and may return the response."""
 
-TrainHandler: TypeAlias = Callable[[list[bytes], TenantId, Counter[str]], tuple[list[bytes], list[bytes]]]
-"""Gets one or more payloads of one client, its tenant, and the service's counters for that tenant.
-Returns the answers that it knows at once, and the payloads that are left for the PacketHandler."""
+BatchHandler: TypeAlias = Callable[[list[bytes], TenantId, Counter[str]], tuple[list[bytes], list[bytes]]]
+"""Gets a batch of payloads of one client, its tenant, and the service's counters for that tenant. Returns the
+responses that are available at once, and the payloads that are left for the PacketHandler."""
 
 
 class DatagramBinding(asyncio.DatagramProtocol):
@@ -77,10 +77,10 @@ class DatagramBinding(asyncio.DatagramProtocol):
         limits: UdpLimits,
         events: Counter[str],
         reporter: Reporter,
-        handle_train: TrainHandler | None = None,
+        handle_batch: BatchHandler | None = None,
     ) -> None:
         self._tenant, self._service_id, self._addr = spec.tenant, spec.service_id, spec.addr
-        self._handle, self._handle_train = handle, handle_train
+        self._handle, self._handle_batch = handle, handle_batch
         self.events, self._reporter = events, reporter
         self._queue = JobQueue(at_once=limits.workers, depth=limits.queue, timeout_s=limits.timeout_s)
         self._transport: Any = None
@@ -96,7 +96,7 @@ class DatagramBinding(asyncio.DatagramProtocol):
         request = _tuple(PacketRequest, (self._tenant, self._service_id, self._addr, addr, data))
         try:
             answer = self._handle(request, _tuple(Responder, (self, addr)))
-            if type(answer) is bytes:  # `isawaitable` is slow, so the usual answers come first
+            if type(answer) is bytes:  # `isawaitable` is slow, so the usual case comes first
                 self.send(answer, addr)
             elif answer is not None and inspect.isawaitable(answer):
                 self._enqueue(answer, addr)
@@ -108,9 +108,9 @@ class DatagramBinding(asyncio.DatagramProtocol):
     @property
     def on_batch(self) -> Callable[[list[bytes], object], list[bytes]] | None:
         """For the transport, which calls it before `datagram_received`."""
-        return None if self._handle_train is None else partial(self._train_received, self._handle_train)
+        return None if self._handle_batch is None else partial(self._batch_received, self._handle_batch)
 
-    def _train_received(self, handle: TrainHandler, payloads: list[bytes], flow: object) -> list[bytes]:
+    def _batch_received(self, handle: BatchHandler, payloads: list[bytes], flow: object) -> list[bytes]:
         transport, left = self._transport, payloads
         try:
             answers, rest = handle(payloads, self._tenant, self.events)

@@ -27,7 +27,7 @@ from juneau.model import addressing
 from juneau.model.addressing import InstalledService, PodFile
 from juneau.model.cluster import DEFAULT_VPC, ClusterView, Subnet, Vpc
 from juneau.model.ids import Mac, Protocol, TenantId
-from juneau.services.datagrams import Answer, PacketHandler, PacketRequest, Responder, TrainHandler
+from juneau.services.datagrams import Answer, BatchHandler, PacketHandler, PacketRequest, Responder
 from juneau.services.limits import TcpLimits, UdpLimits
 from juneau.services.metrics import Metrics
 from juneau.services.streams import StreamHandler
@@ -52,8 +52,8 @@ class Listener:
     """TCP only: TLS from the first byte."""
     options: Mapping[str, Any] = field(default_factory=dict)
     """With a protocol factory: further arguments of `loop.create_server`, such as `backlog`."""
-    handle_train: TrainHandler | None = None
-    """UDP only: answers several datagrams of a client in one call, for example from a cache."""
+    handle_batch: BatchHandler | None = None
+    """UDP only: handles a batch of datagrams of a client in one call, for example from a cache."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +61,7 @@ class ServiceContext:
     """Access to the node. The host sets it as `context` of each service."""
 
     view: Callable[[], ClusterView]
-    """Returns the cluster as the node knows it now. Do not keep the result: it may be replaced."""
+    """Returns the node's current view of the cluster. Do not keep the result: it may be replaced."""
     metrics: Metrics
     settings_of: Callable[[TenantId], Any]
     find_service: Callable[[str], VirtualService | None]
@@ -69,7 +69,7 @@ class ServiceContext:
 
 
 HANDLER_OFFSET: Final = 3
-"""Where handler functions answer, because the VPC of `juneau serve` has no NTP service."""
+"""The offset of handler functions' address. It is free because the VPC of `juneau serve` has no NTP."""
 
 
 def foreign_service_id(name: str) -> int:
@@ -78,7 +78,7 @@ def foreign_service_id(name: str) -> int:
 
 
 class QuestionError(ValueError):
-    """A service cannot answer a question, see `VirtualService.questions`. The text says why."""
+    """A diagnostic query to a service is invalid, see `VirtualService.questions`. The text says why."""
 
 
 class VirtualService:
@@ -103,7 +103,7 @@ class VirtualService:
     tcp_limits: TcpLimits = TcpLimits()
     udp_limits: UdpLimits = UdpLimits()
     udp_unordered: bool = False
-    """True: answers to one client may leave in another order than they were written, which is faster."""
+    """True: responses to one client may be sent in another order than they were written, which is faster."""
     stream_limit: int = 2**16
     """The `limit` of the StreamReader, in bytes."""
 
@@ -127,7 +127,7 @@ class VirtualService:
 
     @property
     def view(self) -> ClusterView:
-        """The VPCs, Subnets, Services and Pods of the cluster, as the node knows them now."""
+        """The VPCs, Subnets, Services and Pods of the cluster, in the node's current view."""
         return self.context.view()
 
     def events_of(self, tenant: TenantId) -> Counter[str]:
@@ -140,7 +140,7 @@ class VirtualService:
 
     @property
     def claim(self) -> InstalledService:
-        """What the control plane needs to know about the service."""
+        """The description of the service for the control plane."""
         return InstalledService(self.name, self.offset, self.pod_file, self.pod_env, self.settings_class)
 
     def settings_of(self, tenant: TenantId) -> Any:
@@ -153,7 +153,7 @@ class VirtualService:
     def applies_to(self, subnet: Subnet, vpc: Vpc) -> bool:
         """Return whether the service runs in `subnet`. Override it to choose Subnets.
 
-        By default it runs everywhere but in Vpc `default`, the cluster's own network.
+        By default it runs everywhere but in Vpc `default`, the cluster network.
         """
         return vpc.name != DEFAULT_VPC
 
@@ -176,14 +176,14 @@ class VirtualService:
         """Called once, before the first port is bound. If it raises, the host retries at the next change of
         the cluster.
 
-        TCP servers that it opens with asyncio's functions answer in every Subnet.
+        TCP servers that it opens with asyncio's functions listen in every Subnet.
         """
 
     async def serve(self, vpc: Vpc) -> None:
         """Override it to run an asyncio server that is not written for juneau, as its documentation says.
 
         It is called once for each VPC where the service runs. The servers that it opens with asyncio's
-        functions answer at the service's address in every Subnet of the VPC. They stay open if it returns. If
+        functions listen at the service's address in every Subnet of the VPC. They stay open if it returns. If
         it raises, it is called again.
         """
 
@@ -191,10 +191,10 @@ class VirtualService:
         """Called once, after the last port was unbound."""
 
     def questions(self) -> Mapping[str, Callable[..., Awaitable[Any]]]:
-        """Return functions that answer questions about the running service, by name. Override it.
+        """Return handlers for diagnostic queries about the running service, by name. Override it.
 
         The node's control socket calls them for `GET /v1/service?name=SERVICE&what=QUESTION&…`. All arguments
-        are text, and the result must fit into JSON. For wrong arguments, they raise QuestionError.
+        are text, and the result must be JSON-serializable. For wrong arguments, they raise QuestionError.
         """
         return {}
 
@@ -206,7 +206,7 @@ class VirtualService:
         raise NotImplementedError(f"service {self.name}: no handle_tcp for its tcp_ports")
 
     def handle_udp(self, request: PacketRequest, responder: Responder) -> Awaitable[Answer] | Answer:
-        """Handle one datagram to one of `udp_ports`. Return the answer, or send it with `responder`.
+        """Handle one datagram to one of `udp_ports`. Return the response, or send it with `responder`.
 
         The method may be `async`. Any other method blocks the event loop, so it must be quick.
         """

@@ -68,8 +68,8 @@ async def cancel_and_wait(tasks: set[asyncio.Task[None]]) -> int:
         task.cancel()
     if not others:
         return 0
-    _, stubborn = await asyncio.wait(others, timeout=STOP_GRACE_S)
-    return len(stubborn)
+    _, still_running = await asyncio.wait(others, timeout=STOP_GRACE_S)
+    return len(still_running)
 
 
 def _being_cancelled() -> bool:

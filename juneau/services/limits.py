@@ -28,7 +28,7 @@ class UdpLimits:
     workers: int = 128
     """Asynchronous handlers that run at the same time. They are tasks, not worker processes."""
     queue: int = 1024
-    """Requests that wait for their turn; further ones are dropped."""
+    """Requests that wait for a free handler; further ones are dropped."""
     timeout_s: float = 30.0
     """Seconds after which an asynchronous handler is cancelled. No UDP client waits that long."""
 

@@ -25,7 +25,7 @@ from juneau.services.framework import (
 
 GROUP: Final = "juneau.services"
 NODE_DAEMON: Final = 0
-"""As the place of a package: it has no worker."""
+"""The process number of a package that runs in the node daemon, without a worker."""
 _ASGI: Final = 3
 """Arguments of an ASGI application: scope, receive, send."""
 
@@ -46,7 +46,7 @@ class Reference(NamedTuple):
 
     @property
     def source(self) -> Path | None:
-        """The file with its code, or with the beginning of its package. Nothing of it is run."""
+        """The file with its code, or the `__init__.py` of its top-level package. Nothing is imported."""
         if self.file is not None:
             return self.file
         try:
@@ -57,7 +57,7 @@ class Reference(NamedTuple):
 
 
 class Package(NamedTuple):
-    """Services of others that run in one process."""
+    """Third-party services that run in one process."""
 
     name: str
     references: tuple[Reference, ...]
@@ -116,7 +116,7 @@ def packages(references: Sequence[Reference] = (), *, installed: bool = True) ->
 def placed(found: Sequence[Package], places: Mapping[str, int]) -> tuple[list[Package], list[Package]]:
     """Return the packages for workers, and those for the node daemon. Only a lab gives them `places`.
 
-    Packages whose names have the same number there become one.
+    Packages with the same process number in `places` are merged into one.
     """
     groups: dict[int, list[Package]] = {}
     for package in found:
@@ -248,7 +248,7 @@ def _is_file(where: str) -> bool:
 
 
 def _import_file(reference: str, path: Path) -> ModuleType:
-    """Import a file as a module. Like a script, it can import modules of its folder."""
+    """Import a file as a module. Like a script, it can import modules of its directory."""
     path = path.expanduser().absolute()
     if not path.is_file():
         raise LoadError(f"load {reference}: no file {path}")

@@ -31,7 +31,7 @@ class Metrics:
     def __init__(self) -> None:
         self._events: dict[tuple[TenantId, str], Counter[str]] = {}  # keys are Labels or equal tuples
         self.collectors: dict[str, Callable[[], Iterable[Family]]] = {}
-        """Further metrics for Prometheus, by who has them. Only those in the node daemon are read."""
+        """Further metrics for Prometheus, by service. Only those in the node daemon are read."""
 
     def of(self, tenant: TenantId, service: str) -> Counter[str]:
         """Return the counters of one service in one Subnet. The caller increments them directly."""
@@ -87,7 +87,7 @@ class Family(NamedTuple):
 
     @property
     def kind(self) -> str:
-        """It follows from the name."""
+        """The metric type, derived from the name."""
         if self.name.endswith(("_duration_seconds", "_size_bytes")):
             return "histogram"
         return "counter" if self.name.endswith("_total") else "gauge"

@@ -96,8 +96,8 @@ class StreamBinding(ClientCount):
         return tasks
 
     async def wait(self, tasks: set[asyncio.Task[None]]) -> None:
-        if stubborn := await cancel_and_wait(tasks):
-            self.events["tcp.handler_would_not_stop"] += stubborn
+        if still_running := await cancel_and_wait(tasks):
+            self.events["tcp.handler_would_not_stop"] += still_running
 
     def _arm(self) -> None:
         if self.limits.idle_s > 0:

@@ -243,3 +243,12 @@ def test_todays_calls_give_no_warning_and_objects_can_be_pickled():
         subnet = Subnet(*PLACE, (("ntp", IPv4Address("10.80.0.3")),))
         assert pickle.loads(pickle.dumps(subnet)).address_of("ntp") == IPv4Address("10.80.0.3")
         assert replace(Limits(1, 2), half_open=3).connections_per_client == 2
+
+
+def test_a_listener_takes_its_batch_handler_as_handle_train():
+    with old("handle_batch="):
+        listener = juneau.services.Listener(juneau.services.Protocol.UDP, 53, handle_train=print)
+    with old("handle_batch="):
+        changed = replace(listener, handle_train=repr)
+    with old("Listener.handle_batch"):
+        assert (listener.handle_train, changed.handle_batch) == (print, repr)

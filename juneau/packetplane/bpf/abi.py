@@ -27,23 +27,23 @@ ENDPOINT_UNANSWERED_S: Final = 60
 ENDPOINT_STREAM_S: Final = 120
 ENDPOINT_HALF_CLOSED_S: Final = 3_600
 ENDPOINT_OPEN_S: Final = 86_400
-"""How long an idle flow to an endpoint keeps its source port: if it is closed; if it is UDP with a request
-and its answer only; if nobody has answered; if it is other UDP; if it is TCP with one FIN; or with none."""
+"""Idle timeouts of a flow to an endpoint, in this order: closed; UDP with one request and its reply;
+unreplied; other UDP; half-closed TCP; established TCP. The flow holds its source port until then."""
 ENDPOINT_REMOVED_AT_ONCE: Final = 64
-"""Flows in a frame for the programs `remove_flows` and `remove_policy_flows`."""
+"""Maximum number of flow keys in one input frame of `remove_flows` and `remove_policy_flows`."""
 ENDPOINT_FLOWS: Final = 262_144
 ENDPOINT_REVOKED_S: Final = 30
-"""Until an idle flow that is no longer permitted loses its entry in the node's conntrack table."""
+"""Grace period before the conntrack entry of an idle flow that is no longer permitted is deleted."""
 
 NODE_PORT_BASE: Final = 0x004D0000
-"""0.77.0.0. With a node port added, it is the endpoint of that port."""
+"""0.77.0.0. This address plus a node port is the endpoint address of that node port."""
 CONNTRACK_INGRESS: Final = 0x8000_0000
-"""With a vpc_id, the account for flows from the node's network into that VPC."""
+"""ORed with a vpc_id: the quota account for ingress flows from the node's network into that VPC."""
 
 GATEWAY_NEVER: Final = 0
 """The table of `gateway_map` that applies to all NATGateways."""
 GATEWAY_SOURCE: Final = 0xA9FE4D04
-"""169.254.77.4: the source of their packets to the node's kernel."""
+"""169.254.77.4: the source address of NATGateway packets that BPF passes to the node's kernel."""
 
 
 class PlaneCounter(IntEnum):
@@ -379,7 +379,7 @@ class BackendValue(NamedTuple):
 
 class SourceRangeKey(NamedTuple):
     length: int
-    """Of the range's prefix."""
+    """The prefix length of the source CIDR."""
     cluster_ip: bytes
     client_ip: bytes
 
@@ -625,7 +625,7 @@ VIRTUAL_SERVICE_MAP: Final = MapSpec(
     "virtual_service_map", _VIRTUAL_SERVICE_KEY.size, _VIRTUAL_SERVICE_VALUE.size, 131_072
 )
 FLOW_MAP: Final = MapSpec("virtual_service_flow_map", _FLOW_KEY.size, _FLOW_VALUE.size, 131_072)
-"""The oldest flows are replaced when it is full."""
+"""The oldest flows are evicted when it is full."""
 
 ENDPOINT_MAP: Final = MapSpec("endpoint_map", _ENDPOINT_KEY.size, _U32.size, 262_144)
 """A shared Service has two entries: for its own VPC, and for all others. With a list of consumers, it has one
@@ -656,7 +656,7 @@ CONNTRACK_LOAD_MAP: Final = MapSpec("conntrack_load_map", _U32.size, _U32.size, 
 ENDPOINT_STATS_MAP: Final = MapSpec("endpoint_stats_map", _ENDPOINT_KEY.size, _ENDPOINT_STATS.size, 65_536)
 
 POLICY_NIC_MAP: Final = MapSpec("policy_nic_map", _U32.size, policy.NIC.size, 2 * NIC_MAP.max_entries)
-"""It is never full, because a Pod without an entry would be open."""
+"""Sized so that it never fills up: a Pod without an entry would not be isolated."""
 POLICY_CLASS_MAP: Final = MapSpec("policy_class_map", _ARP_KEY.size, _U64.size, ARP_TABLE.max_entries)
 POLICY_REMOTE_MAP: Final = MapSpec("policy_remote_map", policy.REMOTE_KEY.size, _U64.size, 262_144)
 POLICY_BLOCK_MAP: Final = MapSpec("policy_block_map", policy.BLOCK_KEY.size, _U64.size, 131_072)
@@ -704,12 +704,12 @@ RECONCILED: Final = (
     SOURCE_RANGE_MAP,
     BALANCER_MAP,
 )
-"""The maps whose entries only the node adds, in the order of writing: BPF never finds an entry without those
-that it needs. Entries are deleted in the reverse order."""
+"""The maps whose entries only the node adds, in the order of writing: BPF never finds an entry without the
+entries that it refers to. Entries are deleted in the reverse order."""
 
 DELETED_LAST: Final = (POLICY_RULE_MAP, POLICY_BLOCK_MAP, POLICY_CLASS_MAP, GATEWAY_MAP, SOURCE_RANGE_MAP)
-"""A full comparison deletes their old entries after it has written all new ones, if there is room for both:
-a new entry may allow or forbid the same packets under another key. In other maps, it deletes first."""
+"""In these maps a resync deletes stale entries after it has written all new ones, if both fit: a new entry
+may allow or deny the same packets under another key. In other maps, it deletes first."""
 
 WRITTEN_BY_BPF: Final = (
     COUNTER_MAP,
@@ -794,7 +794,7 @@ def column(struct: str, field: str) -> Callable[[memoryview], list[int]]:
 
 
 def node_number(address: IPv4Address | None) -> int:
-    """Return a node's address as the maps have it: in host order. 0: this node."""
+    """Return a node's address as the maps store it, in host byte order. 0: this node."""
     return int(address) if address else 0
 
 

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from juneau.model.netpol.semantics import Direction
 
 NUMBER: Final = Struct("=Q")
-"""The number of a rule set, a class or a list of ports."""
+"""The id of a rule set, a class or a list of ports."""
 NIC: Final = Struct("=QQI4x")
 REMOTE_KEY: Final = Struct("=II4s")
 BLOCK_KEY: Final = Struct("=I4xQ4s4x")
@@ -30,12 +30,12 @@ DIRECTIONS: Final = {1: Direction.INGRESS, 2: Direction.EGRESS}
 
 
 class Isolation(NamedTuple):
-    """Value of `policy_nic_map`: a Pod's rule set for each direction; 0: it is open."""
+    """Value of `policy_nic_map`: a Pod's rule set for each direction; 0: not isolated."""
 
     ingress: int = 0
     egress: int = 0
     audit: bool = False
-    """Denied packets are counted, but they pass."""
+    """Audit mode: denied packets are counted, but not dropped."""
 
     def pack(self) -> bytes:
         return NIC.pack(*self)

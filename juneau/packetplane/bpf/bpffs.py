@@ -21,15 +21,15 @@ log = logging.getLogger(__name__)
 
 MOUNT_POINT: Final = "/sys/fs/bpf"
 _UNFINISHED: Final = "new_map"
-"""A map is pinned under this name first, so that it replaces the old one in one step."""
+"""A map is pinned under this name first, so that it replaces the old one atomically."""
 
 
 def ensure_folder(pin_path: str) -> None:
-    """Create the folder `pin_path`; mount bpffs at /sys/fs/bpf if it is not mounted. Raises PlaneError."""
+    """Create the directory `pin_path`; mount bpffs at /sys/fs/bpf if it is not mounted. Raises PlaneError."""
     if not is_on_bpffs(pin_path):
         if not Path(pin_path).is_relative_to(MOUNT_POINT):
             raise PlaneError(
-                f"pin maps in {pin_path}: not on a bpf file system (choose a folder below {MOUNT_POINT})"
+                f"pin maps in {pin_path}: not on a bpf file system (choose a directory below {MOUNT_POINT})"
             )
         _mount()
     try:
@@ -37,7 +37,7 @@ def ensure_folder(pin_path: str) -> None:
     except private_directories.NotOurs as err:
         raise PlaneError(f"pin maps in {err.filename}: {err.strerror} (remove it)") from err
     except OSError as err:
-        raise PlaneError(f"make folder {pin_path}: {err.strerror} (needs root)") from err
+        raise PlaneError(f"make directory {pin_path}: {err.strerror} (needs root)") from err
 
 
 def is_on_bpffs(path: str) -> bool:
@@ -94,8 +94,8 @@ def open_maps(
                 _take_over(pin_path, old, new, switch)
 
 
-def _take_over(folder: str, old: dict[str, int], new: dict[str, int], switch: Callable[[], None]) -> None:
-    """The pins change last: if this process is killed before, the next one does it all again."""
+def _take_over(directory: str, old: dict[str, int], new: dict[str, int], switch: Callable[[], None]) -> None:
+    """The pins are replaced last: if this process is killed before, the next one repeats the migration."""
     migrations = {name: Migration(name, old[name], new[name]) for name in sorted(old.keys() & new)}
     if migrations:
         for migration in migrations.values():
@@ -104,18 +104,18 @@ def _take_over(folder: str, old: dict[str, int], new: dict[str, int], switch: Ca
         for migration in migrations.values():
             migration.catch_up()
         log.info("converted to the layout of this version: %s", ", ".join(migrations))
-    for pin in _pins(folder):
-        if pin.name not in old:  # of another version; its entries would be outdated when that comes back
+    for pin in _pins(directory):
+        if pin.name not in old:  # of another version: stale after a rollback to it
             pin.unlink()
     for name, fd in new.items():
-        maps.pin(fd, f"{folder}/{_UNFINISHED}")
-        os.replace(f"{folder}/{_UNFINISHED}", f"{folder}/{name}")
+        maps.pin(fd, f"{directory}/{_UNFINISHED}")
+        os.replace(f"{directory}/{_UNFINISHED}", f"{directory}/{name}")
 
 
-def _pins(folder: str) -> list[Path]:
+def _pins(directory: str) -> list[Path]:
     """Return the pins of all versions of juneau. The names of new maps must end with `_map`."""
     names = {spec.name for spec in abi.MAPS}
-    return sorted(pin for pin in Path(folder).glob("*") if pin.name in names or pin.name.endswith("_map"))
+    return sorted(pin for pin in Path(directory).glob("*") if pin.name in names or pin.name.endswith("_map"))
 
 
 @contextmanager
@@ -127,7 +127,7 @@ def _failing(what: str) -> Iterator[None]:
 
 
 def remove_pins(pin_path: str) -> list[str]:
-    """Remove our pins, and the folder if it is then empty; return the removed paths."""
+    """Remove our pins, and the directory if it is then empty; return the removed paths."""
     removed = []
     for pin in _pins(pin_path):
         pin.unlink()
@@ -135,5 +135,5 @@ def remove_pins(pin_path: str) -> list[str]:
     try:
         os.rmdir(pin_path)
     except OSError:
-        return removed  # the folder does not exist, or contains other files
+        return removed  # the directory does not exist, or contains other files
     return [*removed, pin_path]

@@ -1,4 +1,4 @@
-"""Files that only this user can have written, in a folder that others may share."""
+"""File cache for compiled BPF programs. It trusts only files that no other user can have written."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 _KEPT: Final = 8
-"""Files for other versions of the sources, which another installation may use."""
+"""Number of files to keep: another installation may use those of other source versions."""
 
 
 def default_folder() -> Path:
@@ -32,7 +32,7 @@ def read(path: Path) -> bytes:
 
 
 def write(path: Path, content: bytes) -> None:
-    """Replace `path` in one step, and remove the oldest files with the same suffix. Raises OSError."""
+    """Replace `path` atomically, and remove the oldest files with the same suffix. Raises OSError."""
     path.parent.mkdir(parents=True, exist_ok=True)
     fd, name = tempfile.mkstemp(prefix=".", dir=path.parent)
     try:

@@ -1,7 +1,7 @@
 """Compile the BPF programs with bcc. No other module imports bcc.
 
 It runs in a process of its own, whose `main` reads the source from stdin and writes the result to stdout. In
-our process, bcc would change the working folder of all threads and leave 100 MB of LLVM in memory.
+our process, bcc would change the working directory of all threads and leave 100 MB of LLVM in memory.
 """
 
 from __future__ import annotations
@@ -47,8 +47,8 @@ def key(text: str, version: bytes = b"") -> str:
 
 def find_bcc() -> ModuleSpec | None:
     """Find bcc without importing it: in this environment, or else among the packages of the system."""
-    for folder in (*sys.path, *(found for pattern in _SYSTEM for found in sorted(glob(pattern)))):
-        spec = PathFinder.find_spec("bcc", [folder])
+    for directory in (*sys.path, *(found for pattern in _SYSTEM for found in sorted(glob(pattern)))):
+        spec = PathFinder.find_spec("bcc", [directory])
         if spec and spec.origin and Path(spec.origin).with_name("libbcc.py").exists():  # PyPI's bcc has none
             return spec
     return None
@@ -72,7 +72,7 @@ def compile_source(text: str) -> Compiled:
     done = subprocess.run(command, input=text.encode(), capture_output=True, check=False)
     compiled = objects.from_bytes(done.stdout, "") if done.returncode == 0 else None
     if compiled is None:
-        cause = done.stdout.decode() or f"the compiler ended with {done.returncode}"
+        cause = done.stdout.decode() or f"the compiler exited with {done.returncode}"
         raise PlaneError(f"{cause}{tail(done.stderr)}")
     return compiled
 

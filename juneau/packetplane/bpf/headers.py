@@ -33,8 +33,8 @@ def provided() -> Iterator[Path]:
     if chosen or is_complete(own):
         yield Path(chosen or own)
         return
-    with tempfile.TemporaryDirectory(prefix="juneau-headers-") as folder:
-        found = find(Path("/usr/src"), Path(folder))
+    with tempfile.TemporaryDirectory(prefix="juneau-headers-") as directory:
+        found = find(Path("/usr/src"), Path(directory))
         os.environ[BCC_KERNEL_SOURCE] = str(found)
         try:
             yield found
@@ -46,17 +46,18 @@ def is_complete(tree: Path) -> bool:
     return all((tree / name).exists() for name in _COMPLETE)
 
 
-def find(sources: Path, folder: Path) -> Path:
-    """Return the newest tree in `sources`; a split one is merged in the empty `folder`. Raises PlaneError."""
+def find(sources: Path, directory: Path) -> Path:
+    """Return the newest tree in `sources`; a split one is merged in the empty `directory`. Raises
+    PlaneError."""
     trees = sorted(sources.glob("linux-headers-*"), key=lambda tree: _version(tree.name), reverse=True)
     for tree in trees:
         if is_complete(tree):
             return tree
         common = _common_of(tree)
         if common is not None:
-            merge(folder / tree.name, [tree, common])
-            if is_complete(folder / tree.name):
-                return folder / tree.name
+            merge(directory / tree.name, [tree, common])
+            if is_complete(directory / tree.name):
+                return directory / tree.name
     package = _PACKAGES.get(platform.machine(), "linux-headers-generic")
     raise PlaneError(f"find kernel headers in {sources}: none (apt install {package}; any version will do)")
 
@@ -78,9 +79,10 @@ def _common_of(tree: Path) -> Path | None:
 
 
 def merge(target: Path, trees: list[Path]) -> None:
-    """Fill the new folder `target` with symbolic links to the files of all `trees`.
+    """Fill the new directory `target` with symbolic links to the files of all `trees`.
 
-    If several trees have a file, the first one wins. A folder that only one tree has becomes a single link.
+    If several trees have a file, the first one wins. A directory that only one tree has becomes a single
+    link.
     """
     target.mkdir()
     for name in sorted({child.name for tree in trees for child in tree.iterdir()}):

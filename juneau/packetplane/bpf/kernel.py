@@ -1,6 +1,6 @@
 """The oldest Linux that juneau supports. `make test-kernels` runs the packet plane on it.
 
-An older one is not refused: distributions add features to their kernels without changing the number.
+An older one is not refused: distributions add features to their kernels without changing the version.
 """
 
 from __future__ import annotations

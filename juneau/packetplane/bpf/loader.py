@@ -65,7 +65,7 @@ class LoadedProgram:
 
 
 def source_folder() -> Path:
-    """Return the folder of the C sources: inside the installed package, or `bpf/` of the checkout."""
+    """Return the directory of the C sources: inside the installed package, or `bpf/` of the checkout."""
     packaged = Path(__file__).parent / "src"
     return packaged if packaged.is_dir() else Path(__file__).parents[3] / "bpf"
 

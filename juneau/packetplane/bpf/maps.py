@@ -58,7 +58,7 @@ def possible_cpus(path: str = "/sys/devices/system/cpu/possible") -> int:
 
 
 class MapInfo(NamedTuple):
-    """What the kernel needs to know to create a map."""
+    """The attributes with which the kernel creates a map."""
 
     map_type: int
     key_size: int
@@ -106,8 +106,8 @@ class BpfMap:
         self._value_size = spec.value_size if not per_cpu else -(-spec.value_size // 8) * 8 * per_cpu
 
     @classmethod
-    def open(cls, folder: str, spec: MapSpec, *, per_cpu: int = 0) -> BpfMap:
-        fd = open_pin(f"{folder}/{spec.name}")
+    def open(cls, directory: str, spec: MapSpec, *, per_cpu: int = 0) -> BpfMap:
+        fd = open_pin(f"{directory}/{spec.name}")
         return cls(fd, spec, max_entries=map_info(fd).max_entries, per_cpu=per_cpu)
 
     def get(self, key: bytes) -> bytes | None:
@@ -177,7 +177,7 @@ class BpfMap:
     def batches(self, entries: int) -> Iterator[tuple[memoryview, memoryview]]:
         """Yield the keys and the values of up to `entries` entries. The next step overwrites both arrays.
 
-        A hash map may change meanwhile: this yields every entry that exists all the time, and none twice.
+        A hash map may change meanwhile: this yields every entry that exists throughout, and none twice.
         """
         entries = min(entries, self.max_entries)
         keys = ctypes.create_string_buffer(self.spec.key_size * entries)

@@ -1,6 +1,6 @@
 """Compiled BPF programs, and how they are written to a file.
 
-They fit any folder of pins and any size of the maps, so all packet planes can use the same file.
+They fit any directory of pins and any size of the maps, so all packet planes can use the same file.
 """
 
 from __future__ import annotations
@@ -58,13 +58,13 @@ def to_bytes(compiled: Compiled, key: str) -> bytes:
     """`key` identifies what was compiled, see `compiler.key`."""
     programs = {name: (program.code.hex(), program.map_places) for name, program in compiled.programs.items()}
     body = json.dumps([compiled.license, compiled.maps, programs]).encode()
-    return _seal(key, body) + body
+    return _digest(key, body) + body
 
 
 def from_bytes(raw: bytes, key: str) -> Compiled | None:
     """Return None if `raw` is damaged or was made with another `key`."""
-    body = raw[_SEAL_BYTES:]
-    if raw[:_SEAL_BYTES] != _seal(key, body):
+    body = raw[_DIGEST_BYTES:]
+    if raw[:_DIGEST_BYTES] != _digest(key, body):
         return None
     license_, maps, programs = json.loads(body)
     return Compiled(
@@ -77,8 +77,8 @@ def from_bytes(raw: bytes, key: str) -> Compiled | None:
     )
 
 
-_SEAL_BYTES: Final = 65
+_DIGEST_BYTES: Final = 65
 
 
-def _seal(key: str, body: bytes) -> bytes:
+def _digest(key: str, body: bytes) -> bytes:
     return hashlib.sha256(key.encode() + body).hexdigest().encode() + b"\n"

@@ -1,4 +1,4 @@
-"""Load BPF programs into the kernel, whose verifier may refuse them."""
+"""Load BPF programs into the kernel, whose verifier may reject them."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Verified(NamedTuple):
 
     instructions: int
     processed: int
-    """Instructions on all paths that the verifier followed. The kernel refuses more than a million."""
+    """Instructions on all paths that the verifier followed. The kernel rejects more than a million."""
     stack_bytes: int
 
 
@@ -88,7 +88,7 @@ class _Loading:
     def log(self, level: int) -> bytes:
         """Load the program once more, to return what the verifier writes."""
         log = ctypes.create_string_buffer(_LOG_BYTES)
-        with suppress(OSError):  # the verifier refuses it again, or the log is too long
+        with suppress(OSError):  # the verifier rejects it again, or the log is too long
             os.close(self.load(level, len(log), ctypes.addressof(log)))
         return log.value
 

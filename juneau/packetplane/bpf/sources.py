@@ -19,21 +19,21 @@ def inlined(main: Path) -> str:
     return "".join(_lines(main, main.parent, {main}))
 
 
-def _lines(path: Path, folder: Path, seen: set[Path]) -> Iterator[str]:
-    name = path.relative_to(folder)
+def _lines(path: Path, directory: Path, seen: set[Path]) -> Iterator[str]:
+    name = path.relative_to(directory)
     yield f'#line 1 "{name}"\n'
     for number, line in enumerate(path.read_text(encoding="utf-8").splitlines(), 1):
         include = _INCLUDE.match(line)
-        header = _find(include[1], path.parent, folder / "include") if include else None
+        header = _find(include[1], path.parent, directory / "include") if include else None
         if header is None:
             yield f"{line}\n"
         elif header not in seen:
             seen.add(header)
-            yield from _lines(header, folder, seen)
+            yield from _lines(header, directory, seen)
         if header or line == "{":  # bcc inserts a line before each function
             yield f'#line {number + 1} "{name}"\n'
 
 
-def _find(name: str, *folders: Path) -> Path | None:
-    """Return the first file of this name; None: leave it to the compiler to complain."""
-    return next((folder / name for folder in folders if (folder / name).is_file()), None)
+def _find(name: str, *directories: Path) -> Path | None:
+    """Return the first file of this name; None: the compiler reports the missing file."""
+    return next((directory / name for directory in directories if (directory / name).is_file()), None)

@@ -1,4 +1,4 @@
-"""Upkeep of the flows that BPF tracks."""
+"""Garbage collection and accounting for the flow tables that BPF fills."""
 
 from juneau.deprecated import forward
 

@@ -1,4 +1,4 @@
-"""Ends the charge for entries of the node's conntrack table whose flows are over. See decision 0040.
+"""Garbage-collects the node's conntrack entries of ended flows, and releases their quota (decision 0040).
 
 BPF finds them, the caller deletes the kernel's entries, and BPF releases their charge. After a crash between
 two of these steps, the next pass repeats them. Everything here blocks, but holds the GIL only briefly.
@@ -16,7 +16,7 @@ from juneau.packetplane.flows import flow_counts
 from juneau.packetplane.maps.reconciler import Reconciler
 
 TABLE_SHARE: Final = 0.5
-"""How much of nf_conntrack_max all VPCs share. The rest is for the node and its ordinary Pods."""
+"""The fraction of nf_conntrack_max that all VPCs share. The rest is for the node and ordinary Pods."""
 AT_ONCE: Final = 64
 
 Delete: TypeAlias = Callable[[list[abi.ConntrackKey]], None]
@@ -42,11 +42,11 @@ class ConntrackSweep:
             self._maps.configure(max_conntrack=shared)
 
     def run(self) -> None:
-        """Go through all charged entries once, and correct the numbers of the accounts."""
+        """Scan all charged entries once, and correct the count of each quota account."""
         opened = self._maps.opened
         accounts, found = opened[abi.CONNTRACK_LOAD_MAP], Counter[int]()
         before = flow_counts.read(accounts)
-        if not before:  # an account stays until a pass has found none of its entries
+        if not before:  # an account is deleted only after a scan finds no entry of it
             return
         for keys, values in opened[abi.CONNTRACK_MAP].batches(AT_ONCE):
             found.update(_ACCOUNT(values))

@@ -1,4 +1,4 @@
-"""What NetworkPolicies have denied lately, from the pinned maps of a packet plane."""
+"""Reads the recent NetworkPolicy denials from the pinned maps of a packet plane."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ class Denial(NamedTuple):
     direction: Direction
     peer: IPv4Address
     port: int
-    """The one that was called; 0: the protocol has none."""
+    """The destination port; 0: the protocol has none."""
     proto: int
     packets: int
     """Dropped."""
     audited: int
-    """Flows that were only counted."""
+    """Flows that audit mode counted but did not drop."""
     idle_s: float
 
 
 def read_denials(settings: PlaneSettings) -> list[Denial]:
-    """Return the latest first. The map forgets the oldest ones when it is full. Raises PlaneError."""
+    """Return the latest first. The map evicts the oldest ones when it is full. Raises PlaneError."""
     with closing(pinned.open_map(settings, abi.POLICY_DENIAL_MAP)) as opened:
         entries = opened.items()
     now = time.monotonic_ns()

@@ -1,8 +1,8 @@
-"""Wakes clients that wait for an answer of a backend that is gone.
+"""Resets idle client connections whose backend was removed.
 
-BPF ends a connection to a VpcEndpoint at its next packet. A client that has sent its request sends none, and
-would wait for ever. So after a change, it gets a segment from the endpoint's address (`wakeup_segment`):
-its kernel answers, and that is the next packet.
+BPF ends a connection to a VpcEndpoint at its next packet. A client that is waiting for a response sends none,
+and would wait forever. So after a change, it is sent an out-of-window segment from the endpoint's address
+(`wakeup_segment`). Its kernel replies with an ACK, which is that next packet.
 
 If the endpoint itself is not permitted any more, its clients get nothing.
 """
@@ -24,7 +24,7 @@ from juneau.packetplane.maps import pinned
 from juneau.packetplane.types import PlaneSettings, ReturnPath
 
 SHARE: Final = 0.15
-"""How much of the event loop's time this may take."""
+"""The fraction of the event loop's time that this may take."""
 _EVERY_S: Final = 1.0
 _BATCH_ENTRIES: Final = 128
 _TRIES: Final = 2
@@ -48,7 +48,7 @@ _OF_FLOW = [
     )
 ]
 _OF_KEY = [abi.column("endpoint_flow_key", name) for name in ("endpoint_ip", "endpoint_port", "proto")]
-"""The fields that tell whether a flow still has its backend. Many flows have the same ones."""
+"""The fields that determine whether a flow still has its backend. Many flows have the same values."""
 
 
 class Wakeups:
@@ -68,9 +68,9 @@ class Wakeups:
         self._addresses = pinned.open_map(settings, abi.ARP_TABLE)
         self._subnets = pinned.open_map(settings, abi.SUBNET_MAP)
         self._epoch = -1
-        """The last one whose flows were checked. It grows with each change."""
+        """The last epoch in which the flows were checked. Each map change increments the epoch."""
         self._tries: dict[bytes, int] = {}
-        """By the flow's key: how often its client was woken in vain."""
+        """By flow key: the wakeup segments sent so far without effect."""
         self._woken: Counter[int] = Counter()
         """Clients of each VPC in this pass."""
         self._is_unfinished = False
@@ -101,7 +101,7 @@ class Wakeups:
         return abi.PlaneConfig.unpack(config) if config else abi.PlaneConfig()
 
     def run(self) -> Iterator[None]:
-        """Go through all flows once, in short steps."""
+        """Scan all flows once, in short steps."""
         before, self._tries, self._is_unfinished = self._tries, {}, False
         self._woken.clear()
         lost: dict[tuple[int, ...], bool] = {}
@@ -127,26 +127,26 @@ class Wakeups:
         BPF decides the same at the next packet: see `has_backend` in lb.h.
         """
         addresses = (abi.EndpointKey(vpc_id, key.endpoint_address) for vpc_id in (flow.vpc_id, 0))
-        leads_to = next(filter(None, (self._endpoints.get(address.pack()) for address in addresses)), None)
-        if key.proto != Protocol.TCP or leads_to is None:
+        cluster_ip = next(filter(None, (self._endpoints.get(address.pack()) for address in addresses)), None)
+        if key.proto != Protocol.TCP or cluster_ip is None:
             return False
         service = abi.ServiceKey(flow.cluster_ip, key.endpoint_port, key.proto)
         backend = abi.BackendAddress(flow.backend_ip, flow.backend_port)
         return (
-            leads_to != flow.cluster_ip
+            cluster_ip != flow.cluster_ip
             or self._backends.get(service.backend(backend)) is None
-            or self._way_to(flow) != (flow.backend_ifindex, flow.backend_node)
+            or self._location_of(flow) != (flow.backend_ifindex, flow.backend_node)
             or not self._has_source(key, flow)
         )
 
     def _has_source(self, key: abi.EndpointFlowKey, flow: abi.EndpointFlowValue) -> bool:
-        """Return whether the backend's answers still come back: to the client's address, or to the node's."""
+        """Return whether the flow's source address is still valid: the client's, or the node's for SNAT."""
         subnet = self._subnets.get(abi.u32(flow.backend_subnet_id))
         return flow.nat_ip in (key.client_ip, key.endpoint_ip) or (
             subnet is not None and abi.SubnetValue.unpack(subnet).nat_ip == flow.nat_ip
         )
 
-    def _way_to(self, flow: abi.EndpointFlowValue) -> tuple[int, int]:
+    def _location_of(self, flow: abi.EndpointFlowValue) -> tuple[int, int]:
         """Return the interface and the node that have the backend's address now; interface 0: none."""
         if flow.backend_vpc_id == DEFAULT_VPC_ID:
             return self._read_config().host_ifindex, 0

@@ -1,7 +1,7 @@
-"""Removes flows to VpcEndpoints that are over, and counts the others.
+"""Garbage-collects expired flows to VpcEndpoints, and counts the remaining ones.
 
-BPF does without this: it looks at a flow when it has a packet for it or needs its source port. But flows that
-nobody uses any more would use up the share of their VPC.
+Forwarding does not depend on this: BPF checks a flow when it has a packet for it or needs its source port.
+But unused flows would exhaust the quota of their VPC.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class Upkeep:
             opened.close()
 
     def source_ports(self, vpc_id: int, endpoint: IPv4Address) -> int:
-        """Return how many the connections to an endpoint use, according to the last pass."""
+        """Return the number of source ports that connections to an endpoint used in the last pass."""
         return self._source_ports.get((vpc_id, abi.address_number(endpoint.packed)), 0)
 
     def begin(self) -> Iterator[None] | None:
@@ -65,7 +65,7 @@ class Upkeep:
         return self.run()
 
     def run(self) -> Iterator[None]:
-        """Go through all flows once, in short steps."""
+        """Scan all flows once, in short steps."""
         loaded = flow_counts.read(self._loads)
         before = self._read_totals()
         found: Counter[_Group] = Counter()
@@ -101,7 +101,7 @@ class Upkeep:
     def _publish(
         self, found: Counter[_Group], removed: Counter[_Group], loaded: Mapping[int, int]
     ) -> Iterator[None]:
-        """`loaded`: the numbers of flows of each VPC that BPF had at the start of the pass."""
+        """`loaded`: BPF's flow count of each VPC at the start of the pass."""
         ports: Counter[tuple[int, int]] = Counter()
         flows: Counter[int] = Counter()
         gone = set()
@@ -127,7 +127,7 @@ class _Totals(NamedTuple):
 class _Evictions:
     """Estimates how many flows the full map has evicted: they were opened, and neither removed nor found.
 
-    Flows come and go during a pass. So there are a lowest and a highest number of missing flows.
+    Flows are added and removed during a pass, so the number of missing flows has a lower and an upper bound.
     """
 
     def __init__(self, max_entries: int) -> None:

@@ -1,4 +1,4 @@
-"""Finds the flows of a map that are over, and lets BPF remove them."""
+"""Finds the expired flows of a flow map, and runs a BPF program to remove them."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from juneau.packetplane.bpf import abi, programs
 from juneau.packetplane.bpf.maps import BpfMap, element
 
 SHARE: Final = 0.02
-"""How much of the event loop's time the passes over one map may take."""
+"""The fraction of the event loop's time that the passes over one map may take."""
 EVERY_S: Final = 5.0
 BATCH_ENTRIES: Final = 128
 
@@ -26,7 +26,7 @@ _CONTINUED: Final = int(abi.FlowState.CONTINUED)
 def finder(key: str, value: str) -> Callable[[memoryview, memoryview, set[int]], list[int]]:
     """Return a function for a batch of keys and values, which are the structs with these names.
 
-    It returns the places of flows that are over, and of those whose interface is in its last argument.
+    It returns the indexes of expired flows, and of flows whose interface is in its last argument.
     """
     ifindexes, protos = abi.column(key, "ifindex"), abi.column(key, "proto")
     states, times = abi.column(value, "state"), abi.column(value, "last_seen_ns")
@@ -45,7 +45,7 @@ def finder(key: str, value: str) -> Callable[[memoryview, memoryview, set[int]],
 
 
 def remove(removal_fd: int, flows: BpfMap, keys: memoryview, places: list[int]) -> Iterator[list[int]]:
-    """Give the keys at `places` to a program that removes flows. Yield the places of each step."""
+    """Pass the keys at the indexes `places` to a flow removal program. Yield the indexes of each step."""
     for start in range(0, len(places), abi.ENDPOINT_REMOVED_AT_ONCE):
         some = places[start : start + abi.ENDPOINT_REMOVED_AT_ONCE]
         frame = [_ETHERNET, *(element(keys, place, flows.spec.key_size) for place in some)]
@@ -54,7 +54,7 @@ def remove(removal_fd: int, flows: BpfMap, keys: memoryview, places: list[int]) 
 
 
 def is_over(proto: int, state: int, idle_ns: int) -> bool:
-    """Return whether a flow has been idle for too long: as `is_over` in conntrack.h."""
+    """Return whether a flow has exceeded its idle timeout, as `is_expired` in conntrack.h does."""
     if state & _CLOSED:
         limit_s = abi.ENDPOINT_CLOSED_S
     elif proto == _TCP and state & _ANSWERED:

@@ -1,4 +1,4 @@
-"""How many flows each VPC has in a map. BPF counts them, and a pass over the flows corrects the numbers."""
+"""Per-VPC flow counts. BPF maintains them, and a periodic scan of the flow map corrects drift."""
 
 from __future__ import annotations
 
@@ -14,9 +14,10 @@ def read(loads: BpfMap) -> dict[int, int]:
 
 
 def correct(loads: BpfMap, before: Mapping[int, int], counted: Mapping[int, int]) -> Iterator[None]:
-    """Correct the numbers, in short steps. `before`: as they were at the start of the pass.
+    """Correct the counts, in short steps. `before`: the counts at the start of the scan.
 
-    They have changed since. What the pass has counted is only better if it does not lie in between.
+    BPF has changed them since. The scan's result corrects a count only if it lies outside the interval
+    between the old and the current value.
     """
     for vpc_id in before.keys() | counted.keys():
         key, found = abi.u32(vpc_id), counted.get(vpc_id, 0)
@@ -31,10 +32,10 @@ def correct(loads: BpfMap, before: Mapping[int, int], counted: Mapping[int, int]
 
 
 def correct_total(totals: BpfMap, table: abi.LoadTable, loads: BpfMap) -> None:
-    """Make the total of a table the sum of its `loads` again."""
+    """Set the total of a table to the sum of its per-VPC counts, `loads`."""
     totals.set(abi.u32(table), abi.u32(sum(max(0, load) for load in read(loads).values())))
 
 
 def _signed(raw: bytes) -> int:
-    """Read a number that BPF may have counted down to below 0."""
+    """Read a count that BPF may have decremented below 0."""
     return int.from_bytes(raw, sys.byteorder, signed=True)

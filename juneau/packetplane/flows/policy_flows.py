@@ -1,7 +1,7 @@
-"""Removes the flows of isolated Pods that are over, and those of Pods that are not isolated any more.
+"""Garbage-collects NetworkPolicy flow entries: expired ones, and those of Pods that are no longer isolated.
 
 BPF removes a TCP connection itself when it is closed, and ignores a flow that has been idle for too long. But
-such flows would use up the share of their VPC.
+such flows would exhaust the quota of their VPC.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class PolicyUpkeep:
         return self.run()
 
     def run(self) -> Iterator[None]:
-        """Go through all flows once, in short steps. A node without isolated Pods has nothing to do."""
+        """Scan all flows once, in short steps. Does nothing on a node without isolated Pods."""
         if next(self._loads.keys(), None) is None and next(self._isolated.keys(), None) is None:
             return
         before = flow_counts.read(self._loads)

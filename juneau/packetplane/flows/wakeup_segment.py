@@ -1,4 +1,4 @@
-"""A segment that makes the client of a connection send one."""
+"""Builds an out-of-window TCP segment, which makes an idle client send an ACK."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from juneau.packetplane.types import ReturnPath
 def segment(path: ReturnPath, server: Endpoint, client: Endpoint, seq: int) -> TxPacket:
     """Return an ACK with a sequence number that is most likely outside the client's receive window.
 
-    The client's kernel answers with an ACK (RFC 9293 3.10.7.4, first step). If the server has forgotten the
-    connection, it resets the client then, which could otherwise wait for ever.
+    The client's kernel replies with an ACK (RFC 9293 3.10.7.4, first step). If the server no longer has the
+    connection, it responds with RST. Otherwise the client could wait forever.
     """
     emitter = Emitter(*server, *client, Link(), ipv4.DEFAULT_TTL, Timestamps(on=False))
     return emitter.packet(path, seq, seq, tcp.ACK, 0, now=0)

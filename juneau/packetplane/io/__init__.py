@@ -1,1 +1,1 @@
-"""Frames between the Pods and the stacks: the TAP in, packet sockets out, and their offloads."""
+"""Packet I/O between Pods and stacks: receive from the TAP, transmit on packet sockets, and offloads."""

@@ -1,10 +1,10 @@
 """Delivers frames from the TAP to the stacks.
 
 The stamp of a frame selects its stack: BPF writes the tenant and the Pod's interface into the Ethernet
-addresses. Frames are read in batches, after which each stack that received packets settles once. Nothing here
-blocks: stacks queue data, and the event loop runs the handlers later.
+addresses. Frames are read in batches, after which `settle` is called once on each stack that received
+packets. Nothing here blocks: stacks queue data, and the event loop runs the handlers later.
 
-A superframe is one buffer of up to 64 KiB that the kernel would cut into segments (TSO, GSO).
+A GSO packet is one buffer of up to 64 KiB that the kernel would split into segments (TSO, GSO).
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from math import inf
 from struct import Struct
 from typing import Final
 
+from juneau.deprecated import former_plane
 from juneau.netstack.aio.scheduler import monotonic_us
 from juneau.netstack.observer import Observer
 from juneau.netstack.types import COPY_BYTES, Buffer, Micros
@@ -37,7 +38,7 @@ _BULK_BYTES: Final = 16_384
 PROLONGED: Final = 4
 _CLOCK_EVERY: Final = 16
 """Frames after which the clock is read."""
-_FEWEST: Final = 20
+_MIN_TIMED_FRAMES: Final = 20
 """A batch with fewer datagrams is not timed, and none is shortened to fewer."""
 _GSO_UDP: Final = frozenset({vnet.GSO_UDP_L4, vnet.GSO_UDP_L4 | vnet.GSO_ECN})
 _GSO_KINDS: Final = _GSO_UDP | {
@@ -72,11 +73,11 @@ class Dispatcher:
         """Size of the last frame."""
         self._counters = counters
         self._vnet_header = vnet_header
-        self._train_protocol = PROTO_UDP if vnet_header else -1
-        """The protocol that travels in trains. Without a vnet header, each checksum must be verified."""
+        self._gro_protocol = PROTO_UDP if vnet_header else -1
+        """The protocol that `gro` batches; none without a vnet header, as each checksum must be verified."""
         self._had_more = False
-        """The last batch had several frames. If not, gathering starts with the second: it may never come."""
-        self._affordable: dict[Callable[[], bytes | None], float] = {}
+        """The last batch had several frames. Otherwise GRO starts at the second frame: there may be none."""
+        self._frame_limits: dict[Callable[[], bytes | None], float] = {}
         """By queue, if its last batch had many datagrams: how many frames would have taken `turn_us`."""
         self._quick_us = quick_us
         self._turn_us = turn_us
@@ -95,8 +96,8 @@ class Dispatcher:
         return 1
 
     def read_batch(self, read: Callable[[], bytes | None], budget: int) -> int:
-        """Read and deliver up to `budget` frames; return their number. A TCP superframe counts as four, a UDP
-        superframe as its datagrams. After `turn_us` the batch ends in any case, so that others can run.
+        """Read and deliver up to `budget` frames; return their number. A TCP GSO packet counts as four, a UDP
+        GSO packet as its datagrams. After `turn_us` the batch ends in any case, so that others can run.
 
         If the budget is used up in less than `quick_us`, the batch continues with a new one, up to
         `PROLONGED` budgets in total: packets that are read together are also answered together.
@@ -109,9 +110,9 @@ class Dispatcher:
         """
         now = monotonic_us()
         touched: dict[int, StackInput] = {}
-        trains: gro.Trains = {}
+        flows: gro.BatchesByFlow = {}
         spare = (PROLONGED - 1) * budget
-        if read in self._affordable:
+        if read in self._frame_limits:
             budget, spare = self._shortened(read, budget)
         left, taken, gathered, clock_at = budget, 0, 0, _CLOCK_EVERY
         path: ReturnPath | None = None
@@ -122,16 +123,16 @@ class Dispatcher:
                 if (
                     (taken or self._had_more)
                     and size > gro.PROTOCOL_AT
-                    and frame[gro.PROTOCOL_AT] == self._train_protocol
+                    and frame[gro.PROTOCOL_AT] == self._gro_protocol
                 ):
-                    count, frame = gro.gather(trains, chain((frame,), islice(iter(read, None), left - 1)))
+                    count, frame = gro.gather(flows, chain((frame,), islice(iter(read, None), left - 1)))
                     taken, gathered, left = taken + count, gathered + count, left - count
                     if frame is not None:
                         self.last_bytes = size = len(frame)
                     elif left:
                         break  # the queue is empty
-                if trains and (frame is not None or len(trains) > _CLOCK_EVERY):
-                    self._deliver_trains(trains, now, touched)  # before the time limits are checked
+                if flows and (frame is not None or len(flows) > _CLOCK_EVERY):
+                    self._deliver_flows(flows, now, touched)  # before the time limits are checked
                 if frame is not None:
                     taken += 1
                     # A queue mostly has frames of one Pod, whose headers are equal.
@@ -146,33 +147,33 @@ class Dispatcher:
                     if monotonic_us() - now >= self._turn_us:
                         break
         finally:
-            if trains:
-                self._deliver_trains(trains, now, touched)
+            if flows:
+                self._deliver_flows(flows, now, touched)
             self._settle(touched)
         self._had_more = taken > 1
-        if gathered >= _FEWEST:
-            self._affordable[read] = taken * self._turn_us / max(1, monotonic_us() - now)
+        if gathered >= _MIN_TIMED_FRAMES:
+            self._frame_limits[read] = taken * self._turn_us / max(1, monotonic_us() - now)
         return taken
 
     def _shortened(self, read: Callable[[], bytes | None], budget: int) -> tuple[int, int]:
         """Return the budget for the next batch of a queue, and the frames by which it may be prolonged."""
-        most = int(min(max(self._affordable.pop(read), _FEWEST + 1.0), float(PROLONGED * budget)))
+        most = int(min(max(self._frame_limits.pop(read), _MIN_TIMED_FRAMES + 1.0), float(PROLONGED * budget)))
         return min(budget, most), most - budget
 
-    def _deliver_trains(self, trains: gro.Trains, now: Micros, touched: dict[int, StackInput]) -> None:
-        """Deliver all trains and empty `trains`. A stack that refuses a train gets its frames one by one."""
+    def _deliver_flows(self, flows: gro.BatchesByFlow, now: Micros, touched: dict[int, StackInput]) -> None:
+        """Deliver and clear `flows`. If a stack rejects a flow's batch, it gets the frames one by one."""
         path: ReturnPath | None = None
         front = b""
-        for train in trains.values():
-            frames = train.frames
+        for batch in flows.values():
+            frames = batch.frames
             for index, frame in enumerate(frames):
-                if path is None or train.front != front:
-                    path, front = self._path_of(frame), train.front
+                if path is None or batch.front != front:
+                    path, front = self._path_of(frame), batch.front
                 if path is not None:
                     whole = None if index else frames
                     if self._deliver(frame, len(frame), path, now, touched, whole) > 1:
-                        break  # the stack took the whole train
-        trains.clear()
+                        break  # the stack accepted the whole batch
+        flows.clear()
 
     def _path_of(self, frame: bytes) -> ReturnPath | None:
         """Return the path to the Pod that sent `frame`, from its stamp; None if the frame was dropped."""
@@ -211,11 +212,11 @@ class Dispatcher:
         path: ReturnPath,
         now: Micros,
         touched: dict[int, StackInput],
-        train: list[bytes] | None = None,
+        datagrams: list[bytes] | None = None,
     ) -> int:
-        """Pass a frame of `size` bytes to its stack, if possible with the train that it begins.
+        """Pass a frame of `size` bytes to its stack; if possible, together with the `datagrams` of its flow.
 
-        Return the number of packets, 1 for a TCP superframe.
+        Return the number of packets, 1 for a TCP GSO packet.
         """
         vpc_id = path.vpc_id
         try:
@@ -226,13 +227,18 @@ class Dispatcher:
                     self._drop(frame, "rx.no_stack")
                     return 1
                 touched[vpc_id] = stack
-            if train is not None and stack.receive_batch(train, self._ip_at, path, now):
-                return len(train)
+            if datagrams is not None:
+                try:
+                    is_accepted = stack.receive_batch(datagrams, self._ip_at, path, now)
+                except AttributeError as error:
+                    is_accepted = former_plane.receive_train(stack, error)(datagrams, self._ip_at, path, now)
+                if is_accepted:
+                    return len(datagrams)
             packet = frame[self._ip_at :] if size <= COPY_BYTES else memoryview(frame)[self._ip_at :]
             if not self._vnet_header:
                 stack.receive(packet, path, now, False)
             elif frame[1] not in _GSO_UDP:
-                # A superframe has only partial checksums: there is nothing to verify.
+                # A GSO packet has only partial checksums: there is nothing to verify.
                 stack.receive(packet, path, now, bool(frame[0] & vnet.F_CSUM_OK or frame[1]))
             elif count := _receive_datagrams(stack, packet, vnet.HEADER.unpack_from(frame)[3], path, now):
                 return count
@@ -260,7 +266,7 @@ class Dispatcher:
 
 
 def _receive_datagrams(stack: StackInput, packet: Buffer, size: int, path: ReturnPath, now: Micros) -> int:
-    """Deliver a UDP superframe as datagrams of `size` payload bytes. Return their number, 0 if malformed."""
+    """Deliver a UDP GSO packet as datagrams of `size` payload bytes. Return their number, 0 if malformed."""
     pieces = uso.split(memoryview(packet), size) or ()
     for piece in pieces:
         stack.receive(piece, path, now, True)

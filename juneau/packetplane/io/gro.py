@@ -1,7 +1,7 @@
-"""Sorts UDP datagrams that wait in a queue by flow, as GRO does in a kernel.
+"""Groups the UDP datagrams of a TAP queue by flow, as GRO does in the kernel.
 
-A *train* is several datagrams of one flow whose headers are equal, except for lengths, identification and
-checksums. What is true of the first one's headers is true of all, so each layer looks at them only once.
+A `DatagramBatch` holds datagrams of one flow whose headers are equal, except for lengths, identification and
+checksums. Checks of the first one's headers hold for all, so each layer parses them only once.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _MAX_BYTES: Final = 2_048
 """With larger frames, copying costs more than the headers do."""
 
 
-class Train:
+class DatagramBatch:
     __slots__ = ("frames", "front", "middle", "sum")
 
     def __init__(self, frame: bytes, front: bytes, middle: bytes, varying_sum: int) -> None:
@@ -35,14 +35,14 @@ class Train:
         """Total length + identification + checksum. With equal sums, all checksums are right or all wrong."""
 
 
-Trains: TypeAlias = dict[bytes, Train]
+BatchesByFlow: TypeAlias = dict[bytes, DatagramBatch]
 """By addresses and ports."""
 
 
-def gather(trains: Trains, frames: Iterable[bytes]) -> tuple[int, bytes | None]:
-    """Add frames to `trains` until one does not fit. Return how many were added, and that frame.
+def gather(flows: BatchesByFlow, frames: Iterable[bytes]) -> tuple[int, bytes | None]:
+    """Add frames to `flows` until one does not fit. Return how many were added, and that frame.
 
-    The caller delivers the trains before that frame, so each flow keeps its order.
+    The caller delivers the batches before that frame, so each flow keeps its order.
     """
     count = 0
     for frame in frames:
@@ -53,13 +53,13 @@ def gather(trains: Trains, frames: Iterable[bytes]) -> tuple[int, bytes | None]:
         if total_length + _IP_AT != size or udp_length + _UDP_AT != size:
             return count, frame
         varying_sum = (total_length + ident + checksum) % 0xFFFF
-        train = trains.get(flow)
-        if train is None:
+        batch = flows.get(flow)
+        if batch is None:
             if not _is_plain(frame):
                 return count, frame
-            trains[flow] = Train(frame, front, middle, varying_sum)
-        elif varying_sum == train.sum and front == train.front and middle == train.middle:
-            train.frames.append(frame)
+            flows[flow] = DatagramBatch(frame, front, middle, varying_sum)
+        elif varying_sum == batch.sum and front == batch.front and middle == batch.middle:
+            batch.frames.append(frame)
         else:
             return count, frame
         count += 1

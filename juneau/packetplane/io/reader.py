@@ -1,4 +1,4 @@
-"""Reads the TAP on the event loop, one batch per queue and turn; attaches again if the device fails."""
+"""Reads the TAP, one batch per queue and event loop iteration; reattaches if the device fails."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _RETRIES: Final = Backoff(0.05, 5.0)
 _CLOSE_US: Final = 200
 """If two batches arrive within this time, the event loop polls for the next one instead of sleeping."""
 _SMALL_BYTES: Final = 2_048
-"""Larger frames are superframes, which carry bulk data."""
+"""Larger frames are GSO packets, which carry bulk data."""
 
 
 class TapReader:
@@ -49,7 +49,7 @@ class TapReader:
         self._close_us = _CLOSE_US if settings.busy_poll_us else -1
         self._is_polling = False
         self._polls = 0
-        """Turns of the loop since the last batch, while it polls."""
+        """Event loop iterations since the last batch, while busy polling."""
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -75,7 +75,7 @@ class TapReader:
 
     def _on_readable(self, read: Callable[[], bytes | None]) -> None:
         try:
-            if self._polls > 1:  # the last turn found nothing, so this frame is new and probably alone
+            if self._polls > 1:  # the last poll found nothing, so this frame is probably alone
                 taken = self._dispatcher.read_one(read)
             else:
                 taken = self._dispatcher.read_batch(read, self._settings.frame_budget)
@@ -99,7 +99,7 @@ class TapReader:
             self._loop.call_soon(self._poll)
 
     def _poll(self) -> None:
-        """Keep the loop awake: sleeping and waking up would take as long as all the work of a round trip."""
+        """Busy-poll: sleeping and waking up would take as long as all the work of a round trip."""
         self._is_polling = False
         if monotonic_us() - self._last_at < self._settings.busy_poll_us:
             self._polls += 1
@@ -139,6 +139,6 @@ class TapReader:
 
 class WorkerTapReader(TapReader):
     def _on_broken(self, err: OSError) -> None:
-        """End this worker. Only the node daemon can open the TAP again: it starts a new process."""
+        """Exit the worker. Only the node daemon can reopen the TAP: it starts a new process."""
         _log.error("read the TAP: %s", err)
         os._exit(1)

@@ -40,7 +40,7 @@ _REASONS: Final = {
 }
 
 _GSO_BY_CHECKSUM: Final = {tcp.CHECKSUM_OFFSET: vnet.GSO_TCPV4, udp.CHECKSUM_OFFSET: vnet.GSO_UDP_L4}
-"""The offset of the checksum in the L4 header tells TCP from UDP."""
+"""The offset of the checksum in the L4 header distinguishes TCP from UDP."""
 
 MacOf = Callable[[ReturnPath, bytes], bytes]
 """Returns the Ethernet source address for a path and an IPv4 source address (4 bytes)."""
@@ -88,7 +88,7 @@ class Sender:
             began = ended
 
     def _suspect(self, path: ReturnPath, took_ns: int, now: int) -> None:
-        """Find out whether the Pod is the reason why a call was slow."""
+        """Start measuring the link, to determine whether the Pod causes the slow calls."""
         link = self._sockets.get(path)
         if link is not None and not isinstance(link, SlowLink) and self._slow_calls.add(took_ns, now):
             self._sockets[path] = SlowLink(

@@ -1,4 +1,5 @@
-"""Keeps a Pod that makes receiving expensive from taking the event loop's time.
+"""Moves transmission to a thread for a Pod whose receive path is slow, so that it cannot block the event
+loop.
 
 The kernel delivers a packet to a Pod within the sender's system call. That includes the filters of all packet
 sockets in the Pod, which may take milliseconds. So when calls are often slow, the link that had the last slow
@@ -20,16 +21,16 @@ from typing import Final, Protocol
 from juneau.netstack.types import Buffer
 from juneau.packetplane.types import PlaneSettings
 
-_MEMORY: Final = 20
-"""A slow call is remembered this many times as long as it took. So a Pod that waits until it is forgotten can
-take 5 % of the loop's time."""
+_DECAY_FACTOR: Final = 20
+"""A slow call counts for this multiple of its duration (a leaky bucket). So a Pod that paces its slow calls
+can take 5 % of the loop's time."""
 _LONGEST_NS: Final = 10 * 10**9
 _TOLERATED_NS: Final = 5 * 10**6
-"""Total time of remembered calls that is ignored: interrupts or a hypervisor can make any call slow."""
+"""Total time of recent slow calls that is ignored: interrupts or a hypervisor can make any call slow."""
 _TOLERATED_CALLS: Final = 3
 """A link gets a thread only after more slow calls than this, and only if they reach `_TOLERATED_NS`."""
 _PAUSE: Final = 3
-"""The thread rests this many times as long as a call was too slow: it takes about a quarter of a CPU."""
+"""The thread sleeps for this multiple of a call's excess time, so it uses about a quarter of a CPU."""
 _FRAME_OVERHEAD: Final = 1_024
 """Bytes that each waiting frame counts in addition, as in the send buffer of a socket."""
 
@@ -50,16 +51,16 @@ class SlowCalls:
     """
 
     def __init__(self) -> None:
-        self._remembered_until = 0
+        self._counted_until = 0
 
     def add(self, took_ns: int, now: int) -> bool:
         """Count a call. Return whether its link should be measured."""
-        self._remembered_until = _remembered(self._remembered_until, took_ns, now)
-        return _is_too_much(self._remembered_until, now)
+        self._counted_until = _extend(self._counted_until, took_ns, now)
+        return _is_too_much(self._counted_until, now)
 
 
 class SlowLink:
-    """Takes the place of a link on which a call took `took_ns`. Its methods are for the event loop."""
+    """Wraps a link on which a call took `took_ns`. Its methods are for the event loop."""
 
     def __init__(
         self,
@@ -74,7 +75,7 @@ class SlowLink:
         """`on_error`: the thread could not send a frame. `on_cheap`: use `link` itself again."""
         self._link, self._settings = link, settings
         self._on_queued, self._on_error, self._on_cheap = on_queued, on_error, on_cheap
-        self._suspect_until = _remembered(0, took_ns, time.monotonic_ns())
+        self._suspect_until = _extend(0, took_ns, time.monotonic_ns())
         self._expensive_until = self._slow_calls = 0
         self._frames: SimpleQueue[bytes | None] | None = None
         """None until there is a thread."""
@@ -152,20 +153,20 @@ class SlowLink:
             took = time.thread_time_ns() - cpu
         excess = max(took - allowed, 0)
         self._slow_calls += excess > 0
-        self._expensive_until = _remembered(self._expensive_until, excess, now)
+        self._expensive_until = _extend(self._expensive_until, excess, now)
         return excess
 
 
-def _remembered(until: int, took_ns: int, now: int) -> int:
-    """Return when a slow call is forgotten, if those before it are forgotten at `until`."""
-    return min(max(until, now) + _MEMORY * took_ns, now + _LONGEST_NS)
+def _extend(until: int, took_ns: int, now: int) -> int:
+    """Return when a slow call stops counting, if the earlier ones do so at `until`."""
+    return min(max(until, now) + _DECAY_FACTOR * took_ns, now + _LONGEST_NS)
 
 
-def _is_too_much(remembered_until: int, now: int) -> bool:
-    return remembered_until - now >= _MEMORY * _TOLERATED_NS
+def _is_too_much(counted_until: int, now: int) -> bool:
+    return counted_until - now >= _DECAY_FACTOR * _TOLERATED_NS
 
 
 def _switches() -> int:
-    """Return how often this thread has given up its CPU."""
+    """Return the number of context switches of this thread."""
     usage = resource.getrusage(resource.RUSAGE_THREAD)
     return usage.ru_nvcsw + usage.ru_nivcsw

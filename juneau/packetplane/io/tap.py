@@ -1,4 +1,4 @@
-"""The TAP device, to which BPF redirects frames for services. It is only read: `sender` writes the answers.
+"""The TAP device, to which BPF redirects frames for services. It is only read: `sender` writes the replies.
 
 The device has several queues, and all frames of a Pod use the same one: a Pod that sends faster than we read
 overflows only its own queue. Everything here uses ioctls, not netlink, and may be called on the event loop.
@@ -37,7 +37,7 @@ _IFREQ_FLAGS: Final = Struct("16sH22x")
 
 
 class Tap:
-    """An open TAP. A persistent device keeps its ifindex when this process ends."""
+    """An open TAP. A persistent device keeps its ifindex when this process exits."""
 
     def __init__(self, fds: list[int], claimed: int, name: str, *, vnet_header: bool, uso: bool) -> None:
         self.fds = fds
@@ -152,7 +152,7 @@ def _open_queue(name: str, flags: int) -> int:
 
 
 def remedy(err: OSError) -> str:
-    """Return what helps if a queue cannot be opened."""
+    """Return a hint for the error message if a queue cannot be opened."""
     if isinstance(err, FileNotFoundError):
         return "modprobe tun"
     if isinstance(err, PermissionError):
@@ -161,7 +161,7 @@ def remedy(err: OSError) -> str:
 
 
 def _set_offload(fd: int, offload: bool) -> bool:
-    """Enable or disable superframes; return whether they include UDP (from Linux 6.2)."""
+    """Enable or disable GSO packets; return whether they include UDP (from Linux 6.2)."""
     if not offload:
         fcntl.ioctl(fd, _TUNSETOFFLOAD, 0)
         return False

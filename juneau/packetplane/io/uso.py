@@ -1,6 +1,6 @@
-"""Splits UDP superframes into datagrams.
+"""Splits UDP GSO packets into datagrams.
 
-A superframe is one buffer with many datagrams, as applications such as QUIC create with UDP_SEGMENT. The TAP
+A GSO packet is one buffer with many datagrams, as applications such as QUIC create with UDP_SEGMENT. The TAP
 delivers it in one read.
 """
 

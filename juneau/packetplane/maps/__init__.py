@@ -1,1 +1,1 @@
-"""Writes and reads what the BPF maps hold."""
+"""Writes and reads the entries of the BPF maps."""

@@ -1,4 +1,4 @@
-"""Max-min fair shares of the BPF maps: which tenant has how many entries, and which must give some up."""
+"""Max-min fair shares of the BPF maps: entry counts per tenant, and whose entries are evicted."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from collections.abc import Hashable
 class Shares:
     """In a full map, a tenant may evict entries of those that have more than it will have itself.
 
-    So each of n tenants is guaranteed an n-th of the map, and no share binds while there is room. The tenant
-    None is the node itself: its entries evict those of any tenant, and are never evicted.
+    So each of n tenants is guaranteed an n-th of the map, and no limit applies until the map is full. The
+    tenant None is the node itself: its entries evict those of any tenant, and are never evicted.
     """
 
     def __init__(self) -> None:
@@ -59,7 +59,7 @@ class Shares:
     def victim(self, map_name: str, owner: Hashable) -> tuple[Hashable, int] | None:
         """Return the newest owner of the largest tenant, and by how much that exceeds the one of `owner`.
 
-        None: nobody must make room for one more entry of `owner`.
+        None: no tenant can be evicted for one more entry of `owner`.
         """
         used, level = self._used[map_name], self._level(map_name, owner, 1)
         largest = max((tenant for tenant in used if tenant is not None), key=used.__getitem__, default=None)

@@ -38,7 +38,7 @@ COUNTERS: Final = b""
 
 
 class _Holder(IntEnum):
-    """Who has an address or a MAC that several claim: the ranks in `arp_table` and `fdb_map`."""
+    """Precedence among claims to one IP or MAC address: the ranks in `arp_table` and `fdb_map`."""
 
     NODE = 0
     VIP = 1
@@ -50,7 +50,7 @@ class _Holder(IntEnum):
 
 
 def of_subnet(subnet: SubnetEntry) -> Iterator[MapEntry]:
-    """The node itself answers for the gateway, and for its source address."""
+    """The node itself answers ARP for the gateway and for its SNAT address."""
     (vpc_id, subnet_id), source, mac = subnet.tenant, subnet.nat_source, subnet.gateway_mac
     nat_ip = source.packed if source else bytes(4)
     value = abi.SubnetValue(vpc_id, subnet.table_id, subnet.gateway.packed, nat_ip, mac)
@@ -83,7 +83,7 @@ def of_nic(nic: Nic) -> Iterator[MapEntry]:
 
 
 def of_neighbour(neighbour: Neighbour, tunnel: int) -> Iterator[MapEntry]:
-    """`tunnel`: the ifindex of the one to other nodes."""
+    """`tunnel`: the ifindex of the VXLAN interface."""
     subnet_id, node = neighbour.tenant.subnet_id, abi.node_number(neighbour.node)
     if neighbour.is_pod:  # packets to a node's own address go to the gateway
         yield _fdb(_Holder.NEIGHBOUR, subnet_id, neighbour.mac, abi.FdbValue(tunnel, node))
@@ -91,7 +91,7 @@ def of_neighbour(neighbour: Neighbour, tunnel: int) -> Iterator[MapEntry]:
 
 
 def of_node(address: IPv4Address) -> Iterator[MapEntry]:
-    """Packets from the tunnel are accepted only from these."""
+    """Packets from the VXLAN tunnel are accepted only from these addresses."""
     yield MapEntry(abi.NODE_MAP, abi.u32(abi.node_number(address)), abi.u32(1))
 
 
@@ -107,7 +107,7 @@ def _arp(holder: _Holder, subnet_id: int, ip: IPv4Address, value: abi.ArpValue) 
 
 
 def of_vip(vip: Vip) -> Iterator[MapEntry]:
-    """Through the first entry, ICMP, closed ports and fragments reach the stack too."""
+    """The first entry sends ICMP, fragments and packets to closed ports to the stack too."""
     subnet_id, value = vip.tenant.subnet_id, abi.VirtualServiceValue(ServiceId.ICMP, vip.mac, vip.tap)
     yield MapEntry(abi.VIRTUAL_SERVICE_MAP, vip_key(subnet_id, vip.ip.packed), value.pack())
     yield _arp(_Holder.VIP, subnet_id, vip.ip, abi.ArpValue(0, vip.mac))
@@ -130,9 +130,9 @@ def of_binding(spec: ServiceSpec) -> MapEntry:
 
 
 def of_service(service: ServiceEntry) -> Iterator[MapEntry]:
-    """Yield the backends of a Service, the numbers of the ready ones, how many there are, and the callers.
+    """Yield a Service's backends, the slots of the ready ones, the slot count, and the client VPCs.
 
-    In this order BPF never finds a number without a backend, or a caller without a Service.
+    In this order BPF never finds a slot without a backend, or a client VPC without a Service.
     """
     cluster_ip = service.cluster_ip.packed
     for port in service.ports:
@@ -163,7 +163,7 @@ def of_endpoint(endpoint: EndpointEntry) -> Iterator[MapEntry]:
     yield MapEntry(abi.ENDPOINT_MAP, key, endpoint.cluster_ip.packed, rank=1)
 
 
-# Everything at once
+# All bindings
 
 
 def of_bound(bound: Bound) -> Iterator[Owned]:

@@ -1,4 +1,4 @@
-"""Which owner wants which entries in the BPF maps, within the maps' capacity.
+"""Tracks which owner claims which entries of the BPF maps, within the maps' capacity.
 
 Several owners may claim one key: the entry with the highest rank counts, and of equal ranks the newest.
 
@@ -38,9 +38,9 @@ _CLAIM: Final = attrgetter("value", "rank")
 _RANK: Final = itemgetter(1)
 
 _PREFIX_MAPS: Final = (abi.ROUTE_MAP.name, abi.TRANSIT_MAP.name, abi.GATEWAY_MAP.name)
-"""Without one of its prefixes a table means something else, so an owner's entries are evicted together."""
+"""Removing one prefix changes what a table matches, so an owner's entries are evicted together."""
 _FAIL_CLOSED: Final = (abi.GATEWAY_MAP.name,)
-"""Entries here may forbid something, so an update that does not fit keeps none."""
+"""Entries here may deny traffic, so an update that does not fit fails closed: it keeps none."""
 _INDEXES: Final = (abi.SLOT_MAP.name, abi.SERVICE_MAP.name)
 """Entries here permit nothing, and are valid only together. An update that does not fit changes none."""
 
@@ -97,7 +97,7 @@ class Claims:
         return missing <= 0 or missing <= self._shares.evictable(name, owner, growth)
 
     def is_unchanged(self, owner: Hashable, new: Sequence[MapEntry]) -> bool:
-        """A shortcut for small owners. It may be False although it is so."""
+        """A shortcut for small owners. It may return False for unchanged entries."""
         return self._owned.get(owner, ()) == new
 
     def replace(self, owner: Hashable, new: Sequence[MapEntry], write: _Write) -> Iterator[None]:
@@ -137,7 +137,7 @@ class Claims:
         for batch in batches(different):
             for place in batch:
                 if place not in held:
-                    self._make_room(owner, place, growth[place[0]], write)
+                    self._evict_for(owner, place, growth[place[0]], write)
                     growth[place[0]] -= 1
                     added.append(place)
                 self._set(owner, held, place, wanted[place], write)
@@ -147,7 +147,7 @@ class Claims:
     def _plan(
         self, owner: Hashable, different: list[Place], stale: list[Place]
     ) -> Generator[None, None, tuple[Counter[str], set[str]]]:
-        """Return the new keys in each map, and the maps without room for both old and new. Raises MapFull."""
+        """Return the new keys per map, and the maps where old and new do not both fit. Raises MapFull."""
         growth: Counter[str] = Counter()
         for batch in batches(different):
             growth.update(name for name, key in batch if key not in self.by_map[name])
@@ -165,7 +165,7 @@ class Claims:
     def _keep_wanted(
         self, owner: Hashable, wanted: _Held, added: list[Place], write: _Write
     ) -> Iterator[None]:
-        """What has worked goes on working, but what the update revokes is gone."""
+        """After a failed update: keep the old entries that it still contains, and delete those it revokes."""
         held, is_new = self._open(owner), set(added).__contains__
         for batch in batches(list(reversed(held))):
             for place in filter(held.__contains__, batch):
@@ -183,8 +183,9 @@ class Claims:
                 self._set(owner, held, place, None, write)
             yield
 
-    def _make_room(self, owner: Hashable, place: Place, needed: int, write: _Write) -> None:
-        """`needed`: new keys in this map, this one included. Searching for a victim's entries is not free."""
+    def _evict_for(self, owner: Hashable, place: Place, needed: int, write: _Write) -> None:
+        """Evict entries until `place` fits. `needed`: new keys in this map, this one included. Their victims
+        are evicted together, because each search costs time."""
         name, key = place
         while key not in self.by_map[name] and self._free(name) <= 0:
             full, found = MapFull(self.specs[name], self._capacity[name]), self._shares.victim(name, owner)

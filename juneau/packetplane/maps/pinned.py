@@ -75,7 +75,7 @@ def clients_of(flows: BpfMap, services: Iterable[ServiceSpec]) -> Iterator[list[
 
 
 def _without_client(key: bytes) -> bytes:
-    """Return what a packed FlowKey says of the service: Subnet, address, port and protocol."""
+    """Return the service's part of a packed FlowKey: Subnet, address, port and protocol."""
     return key[:4] + key[8:12] + key[14:17]
 
 
@@ -137,7 +137,7 @@ def endpoint_flow(key: abi.EndpointFlowKey, value: abi.EndpointFlowValue, now: i
         backend_port=value.backend_port,
         source=IPv4Address(value.nat_ip),
         source_port=value.nat_port,
-        state=_word_for(value.state),
+        state=_state_name(value.state),
         packets=value.packets,
         bytes=value.bytes_,
         reply_packets=value.reply_packets,
@@ -147,7 +147,7 @@ def endpoint_flow(key: abi.EndpointFlowKey, value: abi.EndpointFlowValue, now: i
     )
 
 
-def _word_for(state: int) -> str:
+def _state_name(state: int) -> str:
     if state & abi.FlowState.CLOSED:
         return "closed"
     if state & (abi.FlowState.CLIENT_FIN | abi.FlowState.BACKEND_FIN):

@@ -1,6 +1,6 @@
 """Packs rule sets, classes and the isolation of Pods into entries of the BPF maps. All functions are pure.
 
-Every entry but a Pod's isolation only allows. So a map that is full, or half written, denies.
+Every entry except a Pod's isolation only allows. So a full or half-written map fails closed.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def of_isolation(ifindex: int, isolation: abi_policy.Isolation) -> MapEntry:
 
 
 def of_class(place: int, number: int, seen_from: int | None = None) -> MapEntry:
-    """`seen_from`: the id of another Vpc than the Pod's."""
+    """`seen_from`: the id of the Vpc whose selectors define the class, if it is not the Pod's own."""
     subnet_id, address = split_peer_key(place)
     ip, value = address.packed, abi_policy.NUMBER.pack(number)
     if seen_from is None:
@@ -63,7 +63,7 @@ def of_addresses(rule_set: int, addresses: AddressGrants) -> Iterator[MapEntry]:
 
 
 def of_ports(rule_set: int, peer: int, ports: PortSet) -> Iterator[MapEntry]:
-    """`peer`: a class, or the number of the ports of some addresses."""
+    """`peer`: a class, or the id of the port set of an address block."""
     if ports is ALL_PORTS:
         key = abi_policy.RuleKey(abi_policy.PEER_BITS, rule_set, peer, 0, 0)
         yield MapEntry(abi.POLICY_RULE_MAP, key.pack(), _ALLOWED)

@@ -1,7 +1,7 @@
-"""Finds out what BPF does with the first packet of a connection, without sending one. For `juneau trace`.
+"""Dry-runs the BPF data path on the first packet of a connection, for `juneau trace`.
 
-The kernel runs a second copy of `pod_egress` on a made-up frame and passes the frame nowhere. That copy reads
-the node's maps, but has maps of its own for all that it writes. Those then tell what has happened.
+The kernel runs a second copy of `pod_egress` on a synthetic frame (BPF_PROG_TEST_RUN), and does not forward
+the frame. That copy reads the node's maps, but writes only to private maps, from which the result is read.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ from juneau.packetplane.bpf.objects import EGRESS, Compiled
 from juneau.packetplane.types import PlaneError
 
 _CHOSEN: Final = (abi.SERVICE_MAP, abi.SLOT_MAP)
-"""BPF picks a backend at random. So the copy gets a Service with one backend after the other."""
-_OWN: Final = {*abi.WRITTEN_BY_BPF, *abi.PER_CPU, *_CHOSEN}
-_OWN_ENTRIES: Final = 256
+"""BPF picks a backend at random. So the copy is run once for each backend, as the Service's only one."""
+_PRIVATE_MAPS: Final = {*abi.WRITTEN_BY_BPF, *abi.PER_CPU, *_CHOSEN}
+_PRIVATE_ENTRIES: Final = 256
 _OUTCOMES: Final = {abi.u32(n): n for n in PlaneCounter if n.is_drop or n.name.startswith("PASS_")}
 """Each frame increases one of these."""
 _FIRST_PORT, _PORTS = 40_000, 20_000
@@ -46,11 +46,11 @@ class Probe(NamedTuple):
     port: int = 0
     proto: int = Protocol.ICMP
     is_local: bool = False
-    """`dst` is in the sender's own Subnet: it asks for the MAC of `dst`, and sends the packet there."""
+    """`dst` is in the sender's own Subnet: it resolves `dst` by ARP, and sends the packet there."""
 
 
 class Verdict(NamedTuple):
-    """What the NetworkPolicies of a Pod on this node say about a packet."""
+    """The NetworkPolicy verdict on a packet for one Pod of this node."""
 
     direction: Direction
     ifindex: int
@@ -58,9 +58,9 @@ class Verdict(NamedTuple):
     peer_class: int
     peer: IPv4Address
     port: int
-    """Address and port as `ipBlock` sees them."""
+    """Address and port that `ipBlock` rules are matched against."""
     class_port: int
-    """The port as selectors see it: that of the backend, also if `port` is the one that was dialled."""
+    """The port that rules with selectors are matched against: the backend's, even if `port` is not."""
     proto: int
     allowed: bool
     audit: bool
@@ -71,22 +71,22 @@ class Prediction(NamedTuple):
     counter: PlaneCounter
     """The counter that the packet increases."""
     route: abi.RouteValue | None = None
-    """The first one, of the sender's table. None: it has none, or needs none."""
+    """The matching route of the sender's table. None: it has none, or needs none."""
     is_refused: bool = False
     """The VPC's stack gets the packet, and refuses it."""
     cluster_ip: IPv4Address | None = None
     """The Service that the packet reaches."""
     backend: IPv4Address | None = None
-    """The backend with which there is a problem."""
+    """The backend to which the packet would be dropped."""
     verdicts: tuple[Verdict, ...] = ()
-    """Of the sender, then of the receiver, if they are isolated; without a problem, for each backend."""
+    """Of the sender, then of the receiver, if they are isolated; for each backend if nothing is dropped."""
 
 
 class Predictor:
     def __init__(self, maps: Mapping[abi.MapSpec, BpfMap], compiled: Compiled) -> None:
         """The copy of the program is loaded when it is first needed."""
         self._maps, self._compiled = maps, compiled
-        self._own: dict[abi.MapSpec, BpfMap] = {}
+        self._private: dict[abi.MapSpec, BpfMap] = {}
         self._fd = -1
         self._closing = ExitStack()
         self._lock = threading.Lock()
@@ -95,7 +95,8 @@ class Predictor:
         self._closing.close()
 
     def predict(self, probe: Probe) -> Prediction:
-        """Of a Service's backends, the first one with a problem counts. Raises PlaneError."""
+        """For a Service, return the result of the first backend whose packet is dropped. Raises
+        PlaneError."""
         found = self._maps[abi.NIC_MAP].get(abi.u32(probe.ifindex))
         if found is None:
             return Prediction(PlaneCounter.DROP_UNKNOWN_NIC)
@@ -115,12 +116,12 @@ class Predictor:
         subnet = abi.SubnetValue.unpack(found)
         mac = subnet.gateway_mac
         if probe.is_local:
-            counter, answer = self._run(probe.ifindex, _arp_request(nic, probe.dst))
+            counter, reply = self._run(probe.ifindex, _arp_request(nic, probe.dst))
             if counter.is_drop:
                 return Prediction(counter)
-            mac = answer[6:12]
+            mac = reply[6:12]
         first = self._send(probe, nic, mac, 0)
-        if mac == subnet.gateway_mac and not self._own[abi.FLOW_MAP].items():
+        if mac == subnet.gateway_mac and not self._private[abi.FLOW_MAP].items():
             key = abi.RouteKey(abi.ROUTE_TABLE_BITS + 32, subnet.table_id, probe.dst.packed)
             route = self._maps[abi.ROUTE_MAP].get(key.pack())
             first = first._replace(route=abi.RouteValue.unpack(route) if route else None)
@@ -135,25 +136,25 @@ class Predictor:
         return last._replace(verdicts=tuple(verdicts))
 
     def _offer_backends(self, service: abi.ServiceKey) -> Iterator[int]:
-        """Yield the number of each ready backend, while it is the only one of the copy."""
+        """Yield the slot of each ready backend, while it is the only one of the copy."""
         found = self._maps[abi.SERVICE_MAP].get(service.pack())
-        self._own[abi.SERVICE_MAP].set(service.pack(), abi.ServiceValue(slots=1).pack())
+        self._private[abi.SERVICE_MAP].set(service.pack(), abi.ServiceValue(slots=1).pack())
         for number in range(abi.ServiceValue.unpack(found).slots if found else 0):
             self._copy(abi.SLOT_MAP, service.slot(number), service.slot(0))
             yield number
 
     def _send(self, probe: Probe, nic: abi.NicValue, mac: bytes, number: int) -> Prediction:
-        """`number`: each packet of a probe has another, and so a flow of its own."""
+        """`number`: selects the source port, so that each packet of a probe has its own flow."""
         for spec, key in (
             (abi.ENDPOINT_LOAD_MAP, nic.vpc_id),
             (abi.CONNTRACK_LOAD_MAP, nic.vpc_id),
             *((abi.TOTAL_LOAD_MAP, table) for table in abi.LoadTable),
         ):
             self._copy(spec, abi.u32(key), abi.u32(key))
-        counter, _ = self._run(probe.ifindex, _opening(probe, nic, mac, _FIRST_PORT + number % _PORTS))
+        counter, _ = self._run(probe.ifindex, _first_packet(probe, nic, mac, _FIRST_PORT + number % _PORTS))
         raw = self._take(abi.NEW_FLOW_MAP, 0) or bytes(abi.NEW_FLOW_MAP.value_size)
         flow = abi.EndpointFlowValue.unpack(raw)
-        records = map(abi.FlowValue.unpack, self._own[abi.FLOW_MAP].items().values())
+        records = map(abi.FlowValue.unpack, self._private[abi.FLOW_MAP].items().values())
         is_served = probe.proto == Protocol.ICMP or any(each.service_id != ServiceId.ICMP for each in records)
         return Prediction(
             counter,
@@ -166,29 +167,29 @@ class Predictor:
     # The copy of the program
 
     def _prepare(self) -> None:
-        """Load the copy, or make it forget the last probe."""
+        """Load the copy, or clear the state that the last probe left in its maps."""
         if self._fd < 0:
             self._load()
-        for spec in _OWN.difference(abi.PER_CPU):
-            for key in list(self._own[spec].keys()):
-                self._own[spec].delete(key)
+        for spec in _PRIVATE_MAPS.difference(abi.PER_CPU):
+            for key in list(self._private[spec].keys()):
+                self._private[spec].delete(key)
 
     def _load(self) -> None:
         with ExitStack() as opened:
-            for spec in _OWN:
-                entries = min(spec.max_entries, _OWN_ENTRIES)
+            for spec in _PRIVATE_MAPS:
+                entries = min(spec.max_entries, _PRIVATE_ENTRIES)
                 fd = create_map(spec.name, self._compiled.maps[spec.name]._replace(max_entries=entries))
                 cpus = possible_cpus() if spec in abi.PER_CPU else 0
                 made = BpfMap(fd, spec, max_entries=entries, per_cpu=cpus)
-                self._own[spec] = opened.enter_context(closing(made))
-            fds = {spec.name: each.fd for spec, each in {**self._maps, **self._own}.items()}
+                self._private[spec] = opened.enter_context(closing(made))
+            fds = {spec.name: each.fd for spec, each in {**self._maps, **self._private}.items()}
             self._fd = programs.load(self._compiled, EGRESS, fds)
             opened.callback(os.close, self._fd)
             self._closing = opened.pop_all()
 
     def _run(self, ifindex: int, frame: bytes) -> tuple[PlaneCounter, bytes]:
         """Return the counter that the frame increases, and the frame as the program leaves it."""
-        counters = self._own[abi.COUNTER_MAP]
+        counters = self._private[abi.COUNTER_MAP]
         left = programs.run(self._fd, frame, ifindex)
         zero = counters.zero()
         [key] = (key for key, value in counters.items().items() if value != zero and key in _OUTCOMES)
@@ -199,13 +200,13 @@ class Predictor:
         """Give the copy the node's entry with `key`, at the key `to`."""
         value = self._maps[spec].get(key)
         if value is None:
-            self._own[spec].delete(to)
+            self._private[spec].delete(to)
         else:
-            self._own[spec].set(to, value)
+            self._private[spec].set(to, value)
 
     def _take(self, spec: abi.MapSpec, index: int) -> bytes:
         """Return what the program has written into an array on any CPU, and erase it; b"": nothing."""
-        array = self._own[spec]
+        array = self._private[spec]
         values = cut(memoryview(array.get(abi.u32(index)) or b""), spec.value_size)
         array.set(abi.u32(index), array.zero())
         return next(filter(any, values), b"")
@@ -215,7 +216,7 @@ def _arp_request(nic: abi.NicValue, wanted: IPv4Address) -> bytes:
     return _ARP.pack(b"\xff" * 6, nic.mac, 0x0806, 1, 0x0800, 6, 4, 1, nic.mac, nic.ip, wanted.packed)
 
 
-def _opening(probe: Probe, nic: abi.NicValue, mac: bytes, port: int) -> bytes:
+def _first_packet(probe: Probe, nic: abi.NicValue, mac: bytes, port: int) -> bytes:
     """Return a SYN, a datagram or an echo request. BPF looks at no checksum of it."""
     words = (0x0800, 0, port) if probe.proto == Protocol.ICMP else (port, probe.port, _TRANSPORT.size)
     addresses = probe.src.packed, probe.dst.packed

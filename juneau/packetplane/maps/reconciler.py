@@ -1,7 +1,7 @@
-"""Keeps the BPF maps equal to the entries that their owners want. It knows nothing of what entries mean.
+"""Reconciles the BPF maps with the entries that their owners declare. Keys and values are opaque to it.
 
-An owner is any name for entries that come and go together, such as those of one Service. `ownership.py`
-decides between owners, and which entries fit.
+An owner is any key for entries that are added and removed together, such as those of one Service.
+`ownership.py` resolves conflicts between owners, and decides which entries fit.
 
 All methods may be called from any thread: one lock covers the maps.
 """
@@ -38,7 +38,7 @@ class _Unchanged(tuple[MapEntry, ...]):
 
 
 UNCHANGED: Final = _Unchanged()
-"""For `resync`, in the place of an owner's entries: it keeps those that it has."""
+"""For `resync`, instead of an owner's entries: its current entries are kept."""
 
 
 class Reconciler:
@@ -54,10 +54,10 @@ class Reconciler:
         capacity = {spec: self.opened[spec].max_entries for spec in abi.RECONCILED}
         self._claims = Claims(capacity, self._report)
         self._unwritten: set[Place] = set()
-        """Where the kernel has refused a write."""
+        """The keys whose write failed in the kernel."""
         self._nearly_full: set[abi.MapSpec] = set()
         self._verified: set[str] = set()
-        """The next `resync` need not read them."""
+        """Names of the maps that the next `resync` need not read."""
         self._written: dict[str, set[bytes]] = {}
         """Of the map that is being verified: the keys that were written meanwhile."""
 
@@ -71,11 +71,12 @@ class Reconciler:
     ) -> None:
         """Write `entries` in their order. Then delete the owner's other entries, the last ones first.
 
-        This trusts that the maps are right, so its cost does not depend on other owners. If the entries do
-        not fit, the owner keeps those of its old keys that it still wants, and PlaneError is raised.
+        This assumes that the kernel's maps are in sync, so its cost does not depend on other owners. If the
+        entries do not fit, the owner keeps those of its old keys that are in `entries`, and PlaneError is
+        raised.
 
-        `tenant`: whose share of the maps they use; None: the node's. `ends_flows` False: no flow depends on
-        these entries.
+        `tenant`: whose fair share of the maps they are charged to; None: the node's. `ends_flows` False: no
+        flow depends on these entries.
         """
         new = tuple(entries)
         with self._lock:
@@ -125,7 +126,7 @@ class Reconciler:
     def verifying(self) -> Iterator[None]:
         """Compare the large maps with their entries in short steps, between which owners may change.
 
-        The next `resync` skips those that are right, so it holds the lock only briefly.
+        The next `resync` skips those that are in sync, so it holds the lock only briefly.
         """
         self._verified = set()
         for spec in [spec for spec in abi.RECONCILED if len(self._claims.by_map[spec.name]) > _LARGE]:
@@ -140,7 +141,7 @@ class Reconciler:
         """Replace all owners, compare the maps in the kernel with their entries, and correct the differences.
 
         `owners` is read while the maps are locked, so no `replace` gets lost between that and the comparison.
-        If a map is full, what fits is written all the same, then PlaneError is raised.
+        If a map is full, what fits is still written, then PlaneError is raised.
         """
         with self._lock:
             wanted = {owner: each if each is UNCHANGED else tuple(each) for owner, each in owners}
@@ -168,7 +169,7 @@ class Reconciler:
         return self._claims.is_large(owner)
 
     def has_room(self, owner: Hashable, shortage: MapFull) -> bool:
-        """Return whether the map has room now for the update of an owner that has raised `shortage`."""
+        """Return whether the update of an owner that has raised `shortage` would fit now."""
         with self._lock:
             return self._claims.has_room(owner, shortage.spec.name, shortage.growth)
 
@@ -208,7 +209,7 @@ class Reconciler:
     # The kernel
 
     def _differences(self) -> list[Place]:
-        """Return what to delete and to write, in that order: so permissions go first, and come last."""
+        """Return the keys to delete, then those to write: permissions are revoked first, and granted last."""
         stale: list[Place] = []
         wrong: list[Place] = []
         late: list[Place] = []
@@ -280,7 +281,7 @@ class Reconciler:
             raise PlaneError(f"delete from {spec.name}: {err.strerror}") from err
 
     def _raise_epoch(self) -> None:
-        """Make BPF check each tracked flow again, at its next packet."""
+        """Make BPF revalidate each flow entry at its next packet."""
         self.configure(epoch=(self.config.epoch + 1) & 0xFFFF_FFFF)
 
     def _warn_if_nearly_full(self, spec: abi.MapSpec) -> None:

@@ -1,4 +1,4 @@
-"""Complete answers, found by the bytes of the query: nothing is parsed or built for them.
+"""Cache of complete answers in wire format, keyed by the bytes of the query: a hit parses and builds nothing.
 
 Queries and answers are without their id here. Each Subnet has its own limit.
 """
@@ -15,14 +15,14 @@ from juneau.services.dns.message import HEADER, U16
 from juneau.services.dns.zone import Zone
 
 NEVER: Final = math.inf
-"""When answers from the cluster's own data expire. Compared with `is`, which saves reading the clock."""
+"""The expiry of answers from the cluster's own data. Compared with `is`, which saves reading the clock."""
 HOT_PER_TENANT: Final = 4096
 HOT_IN_ALL: Final = 100_000
 """About 40 MB."""
 HOT_MAX_QUERY: Final = 300
 """Bytes. A longer query has options that differ each time, so its answer would not be used again."""
 MAX_PATTERNS: Final = 256
-"""For one Subnet. A client needs one for each type and each length of a missing name."""
+"""NXDOMAIN templates per Subnet. A client needs one for each query type and each length of a name."""
 _NAME_AT: Final = HEADER.size - U16.size
 
 Hot: TypeAlias = tuple[bytes, str, bytes, float]
@@ -35,20 +35,20 @@ HotKey: TypeAlias = bytes | tuple[bytes]
 
 
 class MissingNames:
-    """Answers for names that the cluster zone lacks and that nobody has asked for before.
+    """NXDOMAIN answers for names in the cluster zone that were never queried before.
 
     Two such queries that differ only in the name, and not in its length, get answers that differ only in the
-    name. So the resolver's answer to one is the pattern for all others.
+    name. So the resolver's answer to one is the template for all others.
     """
 
     def __init__(self, zone: Zone, vpc: Vpc, endpoints: Container[bytes]) -> None:
-        """`endpoints`: names of the VPC that come before those of the zone."""
+        """`endpoints`: names of the VPC that take precedence over those of the zone."""
         self._zone, self._vpc, self._endpoints = zone, vpc, endpoints
         self._patterns: dict[tuple[bytes, int, bytes], tuple[bytes, bytes, str, bytes]] = {}
         """By header, end of the name and rest of a query: header and rest of the answer, event and shape."""
 
     def learn(self, query: bytes, name: bytes, hot: Hot) -> None:
-        """`hot` says that the zone lacks `name`, for which `query` asks."""
+        """Store `hot`, the NXDOMAIN answer to `query` for `name`, as a template."""
         if len(self._patterns) >= MAX_PATTERNS:
             self._patterns.clear()
         wire, event, shape, _ = hot
@@ -75,7 +75,7 @@ class TenantAnswers:
     def __init__(self) -> None:
         self.recent: dict[HotKey, Hot] = {}
         self.older: dict[HotKey, Hot] = {}
-        """Those that `recent` had before it was full. What is asked again returns there."""
+        """The previous generation of `recent`. An entry that is hit moves back there."""
         self.missing: MissingNames | None = None
 
 
@@ -89,7 +89,7 @@ class HotAnswers:
         self.tenants: dict[TenantId, TenantAnswers] = {}
         self._tenants_by_vpc: dict[int, set[TenantId]] = {}
         self._stored = 0
-        """Answers, also those that were replaced or forgotten since the last `clear`."""
+        """The number of answers stored since the last `clear`, including replaced and dropped ones."""
 
     def of(self, tenant: TenantId) -> TenantAnswers:
         if tenant not in self.tenants:
@@ -98,7 +98,7 @@ class HotAnswers:
         return self.tenants[tenant]
 
     def recall(self, answers: TenantAnswers, key: HotKey) -> Hot | None:
-        """Return an answer that is not in `answers.recent`, and put it there."""
+        """Look up an answer that is not in `answers.recent`, and promote it there."""
         hot = answers.older.pop(key, None)
         if hot is None and answers.missing is not None and isinstance(key, bytes):
             hot = answers.missing.answer(key)

@@ -30,7 +30,7 @@ class CachedReply:
     asked: int = 0
     """How often it was looked up. The same query within a second counts once."""
     retry_at: float = 0.0
-    """Until then, no server is asked for a newer reply, because the last attempt failed."""
+    """Until then, the reply is not refreshed, because the last attempt failed."""
 
 
 class Known(NamedTuple):
@@ -44,7 +44,7 @@ class Known(NamedTuple):
 
 
 class Source(NamedTuple):
-    """Where queries of a VPC are forwarded. Replies are cached for it."""
+    """The upstream servers and cache settings for queries of a VPC. Part of the cache key."""
 
     vpc_id: int
     servers: tuple[Upstream, ...]
@@ -53,9 +53,9 @@ class Source(NamedTuple):
     stale_s: int = 3600
     """These three are set by operators, see DnsSettings."""
     is_chosen: bool = True
-    """An operator has chosen the servers for this VPC."""
+    """An operator has configured the servers for this VPC."""
     has_rule: bool = False
-    """They are asked for some names only."""
+    """They come from a forward rule, and so serve some domains only."""
 
 
 class Cache:

@@ -23,15 +23,15 @@ from juneau.services.metrics import Family
 
 PREFETCH_ASKED: Final = 3
 PREFETCH_SHARE: Final = 0.1
-"""A reply that was used so often is renewed in this last part of its lifetime."""
+"""A reply with so many hits is prefetched in this last fraction of its lifetime."""
 PREFETCH_LIFETIME_S: Final = 10
-"""Replies that expire sooner are not renewed."""
+"""Replies that expire sooner are not prefetched."""
 STALE_WAIT_S: Final = 1.8
-"""Time for servers to renew an expired reply, before a client gets the old one (RFC 8767 section 5)."""
+"""Time for servers to refresh an expired reply, before a client gets the stale one (RFC 8767 section 5)."""
 FAILING_WAIT_S: Final = 0.1
-"""The same if none of them has replied lately."""
+"""The same if none of them has replied recently."""
 STALE_TTL: Final = 30
-"""Seconds that clients may use it, and until servers are asked again (RFC 8767)."""
+"""Seconds that clients may use it, and until servers are queried again (RFC 8767)."""
 ROUNDS: Final = 2
 """Attempts per server, because a lost datagram is more likely than a dead server."""
 TRY_NEXT: Final = frozenset({Rcode.SERVFAIL, Rcode.REFUSED, Rcode.NOTIMP})
@@ -41,7 +41,7 @@ Count: TypeAlias = Callable[[str], None]
 
 
 class Forwarder:
-    """Asks upstream servers. Call `lookup` first: the reply may be cached."""
+    """Queries upstream servers. Call `lookup` first: the reply may be cached."""
 
     def __init__(self, settings: ResolverSettings, *, clock: Callable[[], float]) -> None:
         self._settings, self._clock = settings, clock
@@ -56,7 +56,7 @@ class Forwarder:
         )
 
     def lookup(self, query: Query, source: Source) -> Known | None:
-        """Return the cached reply, if there is one. If it is used often and expires soon, renew it."""
+        """Return the cached reply, if there is one. If it is used often and expires soon, prefetch it."""
         now = self._clock()
         entry = self._cache.get(source, _key(query), now)
         if entry is None or now >= entry.expires:
@@ -73,7 +73,7 @@ class Forwarder:
         return Known(entry.reply, age, min(entry.expires, entry.stored + age + 1))
 
     def refusal(self, vpc_id: int, client: str) -> str:
-        """Return the counter of the limit that forbids to forward another query of `client`, or "".
+        """Return the counter of the limit that another forwarded query of `client` would exceed, or "".
 
         A client may have as many queries in flight as its VPC has left for other clients, and a VPC as many
         as the node has left for other VPCs. So a client or VPC that has none in flight always gets some.
@@ -87,32 +87,33 @@ class Forwarder:
     async def ask(
         self, query: Query, source: Source, client: str, count: Count, *, tcp: bool
     ) -> Reply | None:
-        """Ask the servers in turn. Return the first reply without an error, otherwise the last one received.
+        """Query the servers in order. Return the first reply without an error, otherwise the last one
+        received.
 
         None: no server replied. With `tcp`, a truncated reply is requested again over TCP. If the same query
-        of the same VPC is already under way, this call waits for its reply.
+        of the same VPC is already in flight, this call waits for its reply.
         """
         joins = (source, _key(query), tcp) in self._pending
-        if joins:  # the task that asks counts for the first client
+        if joins:  # the shared task is charged to the first client
             count("dns.forward.joined")
             self._add(source.vpc_id, client, 1)
         try:
             entry = self._cache.get(source, _key(query), self._clock())
             if entry is None:
                 return await asyncio.shield(self._start(query, source, client, count, tcp=tcp))
-            return await self._renew(entry, query, source, client, count, tcp=tcp)
+            return await self._refresh(entry, query, source, client, count, tcp=tcp)
         finally:
             if joins:
                 self._add(source.vpc_id, client, -1)
 
-    async def _renew(
+    async def _refresh(
         self, entry: CachedReply, query: Query, source: Source, client: str, count: Count, *, tcp: bool
     ) -> Reply:
-        """Ask for a new reply. Return the expired one if no server gives an answer in time."""
+        """Refresh an expired reply. Return the stale one if no server replies in time."""
         if self._clock() >= entry.retry_at:
             asking = self._start(query, source, client, count, tcp=tcp)
-            patience = FAILING_WAIT_S if self.health.all_fail(source.servers) else STALE_WAIT_S
-            done, _ = await asyncio.wait([asking], timeout=patience)
+            timeout_s = FAILING_WAIT_S if self.health.all_fail(source.servers) else STALE_WAIT_S
+            done, _ = await asyncio.wait([asking], timeout=timeout_s)
             reply = asking.result() if done else None
             if reply is not None and reply.rcode not in TRY_NEXT:
                 return reply
@@ -123,7 +124,7 @@ class Forwarder:
     def _start(
         self, query: Query, source: Source, client: str, count: Count, *, tcp: bool
     ) -> asyncio.Task[Reply | None]:
-        """Return the task that asks: the same one for all who wait for this. It goes on without them."""
+        """Return the task that forwards the query. Its waiters share it, and it outlives them."""
         key = (source, _key(query), tcp)
         task = self._pending.get(key)
         if task is None:
@@ -152,7 +153,7 @@ class Forwarder:
         return entry.reply.server if entry else None
 
     def flush(self, vpc_id: int) -> int:
-        """Forget the cached replies of a VPC. Return how many there were."""
+        """Drop the cached replies of a VPC. Return how many there were."""
         found = sum(source.vpc_id == vpc_id for source, _, _ in self.cached())
         self._cache.drop(vpc_id)
         return found
@@ -160,8 +161,10 @@ class Forwarder:
     def families(self) -> Iterator[Family]:
         yield self._times.family()
         yield Family.single("dns_cache_entries", "Cached replies.", self._cache.size)
-        yield Family.single("dns_cache_evictions_total", "Replies removed for room.", self._cache.evictions)
-        yield Family.single("dns_cache_prefetch_total", "Replies renewed early.", self._prefetched)
+        yield Family.single(
+            "dns_cache_evictions_total", "Replies evicted from a full cache.", self._cache.evictions
+        )
+        yield Family.single("dns_cache_prefetch_total", "Replies that were prefetched.", self._prefetched)
         text = "Queries forwarded while none of their servers worked."
         yield Family.single("dns_forward_healthcheck_broken_total", text, self._all_failing)
 
@@ -223,7 +226,7 @@ class Forwarder:
     async def _exchange(self, query: Query, server: Upstream, count: Count, *, tcp: bool) -> Reply:
         reply = await _exchange_udp(query, server, count)
         if reply.rcode == Rcode.FORMERR:
-            reply = await _exchange_udp(query, server, count, edns=False)  # it does not know EDNS
+            reply = await _exchange_udp(query, server, count, edns=False)  # the server lacks EDNS
         if reply.truncated and tcp:
             count("dns.forward.tcp")
             reply = await _exchange_tcp(query, server)

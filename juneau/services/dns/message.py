@@ -224,16 +224,16 @@ def build_answer(query: Query, answer: Answer, limit: int) -> bytes:
     Additional records may be missing without TC (RFC 2181 section 9).
     """
     opt = build_opt(answer.rcode, do=query.do) if query.edns is not None else b""
-    room = limit - HEADER.size - len(query.question) - len(opt)
+    space = limit - HEADER.size - len(query.question) - len(opt)
     flags = QR | query.flags & (RD | CD) | RA | (AA if answer.aa else 0) | answer.rcode & RCODE
     body: list[bytes] = []
     counts = [0, 0, 0]
     for section, records in enumerate(answer[2:]):
         if records:
-            fitting = _encoded(records, query.qname, room)
+            fitting = _encoded(records, query.qname, space)
             body += fitting
             counts[section] = len(fitting)
-            room -= sum(map(len, fitting))
+            space -= sum(map(len, fitting))
             if len(fitting) < len(records):
                 flags |= TC if section < 2 else 0
                 break
@@ -242,13 +242,13 @@ def build_answer(query: Query, answer: Answer, limit: int) -> bytes:
     return b"".join((head, query.question, *body, opt))
 
 
-def _encoded(records: Iterable[Record], qname: bytes, room: int) -> list[bytes]:
-    """Return the first records in wire form, as many as fit into `room` bytes."""
+def _encoded(records: Iterable[Record], qname: bytes, space: int) -> list[bytes]:
+    """Return the first records in wire form, as many as fit into `space` bytes."""
     found = []
     for owner, rtype, ttl, data in records:
         record = names.compress(owner, qname) + RR.pack(rtype, CLASS_IN, ttl, len(data)) + data
-        room -= len(record)
-        if room < 0:
+        space -= len(record)
+        if space < 0:
             break
         found.append(record)
     return found

@@ -101,7 +101,7 @@ def skip(message: bytes, at: int) -> int:
 def read(message: bytes, at: int) -> tuple[bytes, int]:
     """Return the uncompressed name at `at`, and the offset after it. Raises Malformed.
 
-    Each pointer must lead to a lower offset than the previous one, so there are no loops.
+    Each pointer must point to a lower offset than the previous one, so there are no loops.
     """
     parts: list[bytes] = []
     total, end, start, pointers = 1, -1, at, 0

@@ -23,7 +23,7 @@ log = logging.getLogger(__name__)
 ENDPOINT_TTL: Final = 30
 """Seconds. The address of a VpcEndpoint never changes."""
 _MINIMUM_TTL: Final = 30
-"""How long clients may remember that a name of a private zone does not exist."""
+"""The negative caching TTL of private zones, in seconds."""
 _APEX: Final = "@"
 _IS_READY: Final = attrgetter("ready")
 
@@ -75,7 +75,7 @@ class _Endpoints:
 
 
 class _Names(NamedTuple):
-    """What one VPC has."""
+    """The private names of one VPC."""
 
     endpoints: _Endpoints
     zones: Mapping[str, _Zone]
@@ -164,5 +164,5 @@ class PrivateNames:
 
 
 def _labels(name: bytes) -> list[str]:
-    """A label with a dot gets a character instead that no name of an object has."""
+    """A dot inside a label is replaced by a character that no object's name has."""
     return [label.decode("latin-1").replace(".", "/") for label in names.labels_of(name)]

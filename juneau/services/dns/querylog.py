@@ -1,4 +1,4 @@
-"""The latest queries of the VPCs whose operators want to see them."""
+"""Query log: the latest queries of the VPCs that have `queryLog` enabled."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from typing import Any, Final, NamedTuple
 KEPT: Final = 10_000
 """Of all VPCs together. About 2 MiB."""
 _DROPPED_AT_ONCE: Final = 100
-"""So the longest log is rarely looked for."""
+"""Entries evicted at a time, so that the search for the longest log is rare."""
 
 
 class Logged(NamedTuple):
     number: int
-    """Counts the queries, so that a reader can ask for those that are new."""
+    """A sequence number, so that a reader can request only new entries."""
     time: float
     """Seconds since 1970."""
     vpc: str
@@ -29,7 +29,7 @@ class Logged(NamedTuple):
 
 
 class QueryLog:
-    """When it is full, the VPC with the most queries loses its oldest: none can take the share of another."""
+    """When it is full, the oldest entries of the VPC with the most are evicted (max-min fair shares)."""
 
     def __init__(self) -> None:
         self._by_vpc: dict[str, deque[Logged]] = {}
@@ -42,9 +42,9 @@ class QueryLog:
         entry = Logged(self._count, *fields)
         self._by_vpc.setdefault(entry.vpc, deque()).append(entry)
         if self._kept > KEPT:
-            self._make_room()
+            self._evict()
 
-    def _make_room(self) -> None:
+    def _evict(self) -> None:
         longest = max(self._by_vpc.values(), key=len)
         vpc, share = longest[0].vpc, KEPT // len(self._by_vpc)
         for _ in range(min(len(longest) - share, _DROPPED_AT_ONCE)):

@@ -1,6 +1,6 @@
 """Replies of upstream servers. Their records are kept as received; only the TTLs are changed.
 
-Compression pointers stay valid, because the question, to which they lead, keeps its offset and length.
+Compression pointers stay valid, because the question, to which they point, keeps its offset and length.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class Reply:
     is_corrected: bool = False
     """`ttls` are not all as in `body`."""
     server: Upstream | None = None
-    """Who sent it."""
+    """The server that sent it."""
 
     @property
     def truncated(self) -> bool:
@@ -151,9 +151,9 @@ def build_from_reply(query: Query, reply: Reply, limit: int, *, age: int = 0) ->
     """
     body, counts, flags = reply.body, reply.counts, reply.flags & (TC | AD)
     opt = build_opt(reply.rcode, do=query.do) if query.edns is not None else b""
-    room = limit - HEADER.size - len(query.question) - len(opt)
-    if len(body) > room:
-        fitting = [end for end in reply.answer_ends if end <= room]
+    space = limit - HEADER.size - len(query.question) - len(opt)
+    if len(body) > space:
+        fitting = [end for end in reply.answer_ends if end <= space]
         body, counts, flags = body[: fitting[-1] if fitting else 0], (len(fitting), 0, 0), flags | TC
     if age or reply.is_corrected:
         body = _aged(body, reply.ttls, age)

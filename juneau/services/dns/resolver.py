@@ -1,8 +1,9 @@
-"""The resolver: answers queries from local data at once, and others after asking an upstream server.
+"""The resolver: answers queries from local data at once, and others by forwarding them to an upstream server.
 
 It looks for a name in this order: names of the VPC's endpoints, the cluster zone as the VPC may see it,
-private reverse zones, private zones of the VPC. Then it asks servers: those of the forward rule with the
-longest domain, or those for all other names. The target of an alias (CNAME) is looked for in the same order.
+private reverse zones, private zones of the VPC. Then it forwards to servers: those of the forward rule with
+the longest domain, or those for all other names. The target of an alias (CNAME) is looked for in the same
+order.
 """
 
 from __future__ import annotations
@@ -72,7 +73,7 @@ _NO_ANSWERS: Final = TenantAnswers()
 _DEFAULT: Final = DnsSettings()
 
 Pending: TypeAlias = Callable[[], Awaitable[bytes]]
-"""Asks an upstream server for the answer. It may be dropped without being called."""
+"""Gets the answer from an upstream server. It may be dropped without being called."""
 
 Outcome: TypeAlias = bytes | Pending | None
 """The answer, a function that gets it from an upstream server, or None if there must be no answer."""
@@ -87,7 +88,7 @@ class Caller(NamedTuple):
 
 
 class Alias(NamedTuple):
-    """CNAME records that lead from the requested name to `target`, a name outside the cluster."""
+    """CNAME records from the requested name to `target`, a name outside the cluster."""
 
     records: tuple[Record, ...]
     target: bytes
@@ -169,12 +170,12 @@ class Resolver:
             self._zone.forget(vpc.name, serial=serial)
             self._private.forget(vpc.name, serial=serial)
             self._hot.forget(vpc.vpc_id)
-            if vpc.vpc_id not in self._view().vpc_by_id:  # another VPC may get the number
+            if vpc.vpc_id not in self._view().vpc_by_id:  # another VPC may get the id
                 self.forwarder.flush(vpc.vpc_id)
                 self._statistics.forget(vpc.vpc_id)
 
     def flush(self, vpc: Vpc) -> int:
-        """Forget all replies of upstream servers for a VPC. Return how many there were."""
+        """Drop all cached replies of upstream servers for a VPC. Return how many there were."""
         self._hot.forget(vpc.vpc_id)
         return self.forwarder.flush(vpc.vpc_id)
 
@@ -250,7 +251,7 @@ class Resolver:
     def _logged(
         self, query: Query, caller: Caller, outcome: Answer | Known | Pending, count: Count, *, tcp: bool
     ) -> bytes | Pending:
-        """Note the query and its result for `juneau dns log`."""
+        """Record the query and its result for `juneau dns log`."""
         began = self._clock()
 
         def note(wire: bytes, source: str) -> bytes:
@@ -284,7 +285,7 @@ class Resolver:
         source = self.source(query.qname, caller)
         if (known := self.forwarder.lookup(query, source)) is not None:
             count("dns.cache.hits")
-            return self._judged(query, known.reply, caller, age=known.age) or known
+            return self._resolve_local_alias(query, known.reply, caller, age=known.age) or known
         count("dns.cache.misses")
         return self._refusal(source, caller, count) or partial(self._forward, query, caller, count, tcp=tcp)
 
@@ -372,7 +373,7 @@ class Resolver:
     # Upstream servers
 
     def _refusal(self, source: Source, caller: Caller, count: Count) -> Answer | None:
-        """Return an error answer if no upstream server may be asked now."""
+        """Return an error answer if no upstream server may be queried now."""
         if not source.servers:
             if source.is_chosen:
                 return Answer(Rcode.REFUSED)
@@ -387,16 +388,16 @@ class Resolver:
         reply = await self._ask(query, caller, count, tcp=tcp)
         if reply is None:
             return self._finish(query, Answer(Rcode.SERVFAIL), count, tcp=tcp)
-        if (answer := self._judged(query, reply, caller)) is not None:
+        if (answer := self._resolve_local_alias(query, reply, caller)) is not None:
             return self._finish(query, answer, count, tcp=tcp)
         return self._finish_reply(query, reply, count, tcp=tcp)
 
-    def _judged(self, query: Query, reply: Reply, caller: Caller, age: int = 0) -> Answer | None:
-        """If an alias in a reply leads to a local name, return what this VPC knows of it; otherwise None."""
+    def _resolve_local_alias(self, query: Query, reply: Reply, caller: Caller, age: int = 0) -> Answer | None:
+        """If a CNAME in a reply points to a local name, return this VPC's local answer; otherwise None."""
         if not reply.has_alias:
             return None
         tenant = TenantId(caller.vpc.vpc_id, caller.subnet.vni)
-        now = self.caller(tenant, caller.client)  # the VPC may have changed while the server was asked
+        now = self.caller(tenant, caller.client)  # the VPC may have changed during the query
         if now is None:
             return Answer(Rcode.SERVFAIL)
         chain: list[Record] = []
@@ -427,7 +428,7 @@ class Resolver:
             answer = Answer(Rcode.SERVFAIL, True, alias.records)
         else:
             question = with_qname(query, alias.target)._replace(edns=None)
-            if (found := self._judged(question, reply, caller)) is not None:
+            if (found := self._resolve_local_alias(question, reply, caller)) is not None:
                 answer = found._replace(answers=(*alias.records, *found.answers))
             else:
                 answer = _completed(alias, build_from_reply(question, reply, TCP_MAX), query.qtype)

@@ -1,6 +1,6 @@
 """Reverse zones of private addresses. Queries for them must not be sent to upstream servers (RFC 6303).
 
-VPCs may use the same addresses, so a PTR query is answered with names that the caller's VPC may see.
+VPCs may use the same addresses, so a PTR query is answered with names that the client's VPC may see.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ def _node(zone: Zone, name: bytes, prefix: IPv4Network, caller: Vpc) -> Node | N
 
 
 def _local_network(zone: Zone, prefix: IPv4Network, caller: Vpc) -> IPv4Network | None:
-    """Return the private network, or the Subnet of the caller's VPC, that contains `prefix`."""
+    """Return the private network, or the Subnet of the client's VPC, that contains `prefix`."""
     own = (subnet.cidr for subnet in zone.view.subnets_by_vpc.get(caller.name, {}).values())
     return next((network for network in (*LOCAL_NETWORKS, *own) if prefix.subnet_of(network)), None)
 

@@ -37,7 +37,7 @@ class DnsService(VirtualService):
     def __init__(self, **settings: Any) -> None:
         """Takes the fields of ResolverSettings."""
         self.settings = ResolverSettings(**settings)
-        # With fewer handlers at a time, queries that may be forwarded would wait for their turn.
+        # With fewer handlers at a time, queries that may be forwarded would be queued.
         self.udp_limits = UdpLimits(workers=self.settings.in_flight_per_vpc)
         self._resolver: Resolver | None = None
 
@@ -65,13 +65,13 @@ class DnsService(VirtualService):
 
     def listeners(self) -> tuple[Listener, ...]:
         """A subclass that overrides `handle_udp` gets every query there."""
-        train = self._handle_train if type(self).handle_udp is DnsService.handle_udp else None
+        handle = self._handle_batch if type(self).handle_udp is DnsService.handle_udp else None
         return tuple(
-            replace(each, handle_train=train) if each.proto == Protocol.UDP else each
+            replace(each, handle_batch=handle) if each.proto == Protocol.UDP else each
             for each in super().listeners()
         )
 
-    def _handle_train(
+    def _handle_batch(
         self, queries: list[bytes], tenant: TenantId, events: Counter[str]
     ) -> tuple[list[bytes], list[bytes]]:
         assert self._resolver is not None, "bound before start"
@@ -96,7 +96,8 @@ class DnsService(VirtualService):
         return self._resolver.resolve(message, tenant, client, events, tcp=True)
 
     async def addresses(self, name: str, tenant: TenantId, client: str, *, limit: int) -> list[IPv4Address]:
-        """Resolve a name for another service, as if this Pod had asked. After an error, the list is empty."""
+        """Resolve a name for another service, as if this Pod had queried it. After an error, the list is
+        empty."""
         outcome = self.resolve_tcp(build_query(names.encode(name), Type.A), tenant, client)
         answer = await outcome() if callable(outcome) else outcome
         assert answer is not None, "only malformed queries get no answer"

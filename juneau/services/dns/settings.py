@@ -56,7 +56,8 @@ UpstreamText: TypeAlias = Annotated[
 
 
 def _first_servers(given: object) -> object:
-    """Admission refuses more, but a stored list may be longer. Each forwarded query costs its length."""
+    """Admission rejects longer lists, but a stored one may be longer. A forwarded query's cost grows with
+    it."""
     return tuple(given[:DNS_UPSTREAMS]) if isinstance(given, list | tuple) else given
 
 
@@ -115,13 +116,12 @@ class DnsSettings(ServiceSettings):
 
 @dataclass(frozen=True)
 class ResolverSettings:
-    """What is the same for all VPCs of a node."""
+    """The settings that are the same for all VPCs of a node."""
 
     domain: str = CLUSTER_DOMAIN
-    """The domain of cluster names. The default gives way to the domain that the node was told."""
+    """The domain of cluster names. If it is the default, the node's configured cluster domain applies."""
     ttl_s: int = 5
-    """TTL of cluster names, also of the answer that a name does not exist. Clients may notice a change this
-    much later."""
+    """TTL of cluster names, also of NXDOMAIN answers. Clients may notice a change this much later."""
     upstreams: Sequence[str] | None = None
     """Upstream servers as `ADDRESS[:PORT]`, tried in this order. None: the nameservers of `resolv_conf`.
     Empty: queries for names outside the cluster get SERVFAIL."""
@@ -129,16 +129,17 @@ class ResolverSettings:
     server_timeout_s: float = 1.5
     """Time for one server to reply before the next one is tried."""
     probe_s: float = 1.0
-    """How often a server that did not reply is asked whether it works again."""
+    """Interval of health checks of a server that did not reply."""
     finds_loops: bool = True
-    """Ask each new server something that shows whether it sends queries back to this node."""
+    """Detect forwarding loops: probe whether a new server forwards queries back to this node."""
     budget_s: float = 4.5
     """Time for all servers together. Clients give up after 5 s."""
     in_flight: int = 1024
     """Queries that may wait for upstream servers, per node; further ones get SERVFAIL. Each takes about 4 KiB
     and a socket."""
     in_flight_per_vpc: int = 200
-    """The same per VPC. A single Pod gets at most half of them, so that its VPC's other Pods can ask too."""
+    """The same per VPC. A single Pod gets at most half of them, so that its VPC's other Pods are not
+    starved."""
     cache_entries: int = 1024
     """Cached upstream replies per VPC."""
     tcp_idle_s: float = 10.0

@@ -1,4 +1,4 @@
-"""What the resolver measures for Prometheus. The names are those of CoreDNS."""
+"""The resolver's Prometheus metrics. Their names are those of CoreDNS."""
 
 from __future__ import annotations
 
@@ -27,7 +27,8 @@ _RCODES: Final = {int(each): each.name for each in Rcode}
 class Statistics:
     def __init__(self) -> None:
         self.shapes: defaultdict[bytes, int] = defaultdict(int)
-        """Answers that are not in the metrics yet. So a repeated answer costs one addition, not five."""
+        """Counts of answers that are not in the metrics yet. So a repeated answer costs one addition, not
+        five."""
         self._requests: defaultdict[int, Counter[tuple[str, ...]]] = defaultdict(Counter)
         self._responses: defaultdict[int, Counter[tuple[str, ...]]] = defaultdict(Counter)
         self._query_bytes = {("udp",): Histogram(_BYTES), ("tcp",): Histogram(_BYTES)}
@@ -37,18 +38,18 @@ class Statistics:
     def add(self, vpc_id: int, tcp: bool, qtype: int, query: bytes, answer: bytes, seconds: float) -> bytes:
         """Count an answer. Return the key in `shapes` with which to count it again."""
         if len(self.shapes) >= _MAX_SHAPES:
-            self._sort_in()
+            self._aggregate()
         shape = _SHAPE.pack(vpc_id, tcp, qtype, answer[3] & 0x0F, len(query), len(answer))
         self.shapes[shape] += 1
         self._durations.observe(seconds)
         return shape
 
     def forget(self, vpc_id: int) -> None:
-        self._sort_in()
+        self._aggregate()
         self._requests.pop(vpc_id, None)
         self._responses.pop(vpc_id, None)
 
-    def _sort_in(self) -> None:
+    def _aggregate(self) -> None:
         for shape, times in self.shapes.items():
             vpc_id, tcp, qtype, rcode, query_bytes, answer_bytes = _SHAPE.unpack(shape)
             proto = "tcp" if tcp else "udp"
@@ -59,7 +60,7 @@ class Statistics:
         self.shapes.clear()
 
     def families(self, view: ClusterView) -> Iterator[Family]:
-        self._sort_in()
+        self._aggregate()
         # Repeated answers take less than a microsecond. Reading the clock would double that.
         untimed = sum(each.count for each in self._query_bytes.values()) - self._durations.count
         self._durations.observe(0, untimed)
@@ -78,8 +79,8 @@ class UpstreamTimes:
     def add(self, server: Upstream, rcode: int | None, seconds: float) -> None:
         """`rcode` None: there was no valid reply."""
         to, result = str(server), "none" if rcode is None else _RCODES.get(rcode, "other")
-        has_room = (to, result) in self._times or len(self._times) < _MAX_UPSTREAMS
-        self._times[to if has_room else "other", result].observe(seconds)
+        has_series = (to, result) in self._times or len(self._times) < _MAX_UPSTREAMS
+        self._times[to if has_series else "other", result].observe(seconds)
 
     def family(self) -> Family:
         text = "Time that an upstream server took."

@@ -1,4 +1,5 @@
-"""Which upstream servers work. One that did not reply is tried last, until it answers a probe."""
+"""Health checks and loop detection for upstream servers. A failed server is tried last, until it answers a
+probe."""
 
 from __future__ import annotations
 
@@ -18,12 +19,12 @@ from juneau.services.dns.settings import Upstream
 log = logging.getLogger(__name__)
 
 PROBES: Final = 300
-"""After so many without an answer, the server is tried again like the others."""
+"""After so many unanswered probes, the server is tried again like the others."""
 LOOP_S: Final = 60.0
-"""How long a server is left out that sends queries back to us."""
+"""How long a server that forwards queries back to this node is skipped."""
 MOST_KNOWN: Final = 4096
 MOST_PROBED: Final = 64
-"""Failed servers for each VPC. Its further ones are not probed, and keep their place in the order."""
+"""Failed servers that are probed for each VPC. Further ones keep their place in the order."""
 
 Ask = Callable[[Query, Upstream], Awaitable[object]]
 
@@ -34,21 +35,21 @@ class Health:
         self._ask, self._probe_s, self._finds_loops, self._clock = ask, probe_s, finds_loops, clock
         self._failing: dict[Upstream, asyncio.Task[None]] = {}
         self._probed: Counter[int] = Counter()
-        """By VPC: how many of those its queries have added."""
+        """By VPC: how many of the failing servers its queries have added."""
         self._known: dict[Upstream, asyncio.Task[None]] = {}
-        """Servers that were asked whether they send queries back."""
+        """Servers that were probed for a forwarding loop."""
         self._probes: dict[bytes, Upstream] = {}
         """By the name in the query."""
         self._looping: dict[Upstream, float] = {}
-        """Until when a server is left out."""
+        """Until when a looping server is skipped."""
 
     def all_fail(self, servers: Iterable[Upstream]) -> bool:
         return all(server in self._failing for server in servers)
 
     def in_order(self, servers: Sequence[Upstream], *, may_loop: bool) -> Sequence[Upstream]:
-        """Return the servers to try: those that work first, and none that sends queries back.
+        """Return the servers to try: healthy ones first, and none that causes a forwarding loop.
 
-        `may_loop`: they are asked for all names. One that is asked for a single domain may send others back.
+        `may_loop`: they serve all names. A server for a single domain may forward other names back here.
         """
         if not may_loop:
             return sorted(servers, key=self._failing.__contains__)
@@ -58,7 +59,7 @@ class Health:
             if server not in self._known:
                 if len(self._known) >= MOST_KNOWN:
                     self._known.pop(next(iter(self._known))).cancel()
-                self._known[server] = asyncio.create_task(self._look_for_loop(server))
+                self._known[server] = asyncio.create_task(self._probe_for_loop(server))
         return sorted(found, key=self._failing.__contains__)
 
     def has_failed(self, server: Upstream, vpc_id: int = 0) -> None:
@@ -67,11 +68,11 @@ class Health:
             self._failing[server] = asyncio.create_task(self._watch(server, vpc_id))
 
     def is_own(self, query: Query) -> bool:
-        """Return whether this query was sent to a server by this class, so that the server sends it back."""
+        """Return whether this query is one of our loop probes, which a server has forwarded back."""
         server = self._probes.get(query.qname) if query.qtype == Type.HINFO else None
         if server is None:
             return False
-        if self._known.pop(server, None) is not None:  # after this time it is asked again
+        if self._known.pop(server, None) is not None:  # it is probed again after LOOP_S
             self._looping[server] = self._clock() + LOOP_S
             log.error("DNS server %s sends queries back to this node: it is left out for a minute", server)
         return True
@@ -96,7 +97,7 @@ class Health:
             if not self._probed[vpc_id]:
                 del self._probed[vpc_id]
 
-    async def _look_for_loop(self, server: Upstream) -> None:
+    async def _probe_for_loop(self, server: Upstream) -> None:
         name = names.join(secrets.token_hex(8).encode(), b"loop", b"juneau")
         self._probes[name] = server
         try:

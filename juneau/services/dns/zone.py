@@ -1,7 +1,7 @@
 """The cluster's DNS zone, as Pods of one VPC may see it (Kubernetes DNS specification 1.1.0).
 
 A name that exists has a *node*, which contains its record sets. So an answer contains records, or says that
-the name has none of this type (NODATA), or that the name does not exist (NXDOMAIN). Names that the caller's
+the name has none of this type (NODATA), or that the name does not exist (NXDOMAIN). Names that the client's
 VPC may not reach are answered with NXDOMAIN too.
 """
 
@@ -25,7 +25,7 @@ from juneau.services.dns.message import U16, Answer, Rcode, Record, Type
 SPEC_VERSION: Final = "1.1.0"
 NS_LABELS: Final = (b"ns", b"dns")
 PROTOCOLS: Final = {b"_tcp": Protocol.TCP, b"_udp": Protocol.UDP}
-ALWAYS_THERE: Final = frozenset({"default", "kube-system", "kube-public"})
+BUILT_IN_NAMESPACES: Final = frozenset({"default", "kube-system", "kube-public"})
 """Namespaces of every cluster. Any other exists only for VPCs that have a Pod or a reachable Service in
 it."""
 _LABELS: Final = "latin-1"
@@ -41,14 +41,14 @@ RFC8482: Final = b"\x07RFC8482\x00"
 RFC8482_TTL: Final = 8482
 
 _MOST_SRV: Final = 2048
-"""No message has room for so many records, so the answer is truncated anyway."""
+"""So many records fit into no message, so the answer is truncated anyway."""
 _MOST_GLUE: Final = 64
-"""Hosts whose addresses are added to an answer. Clients ask for the others."""
+"""Hosts whose addresses are added to an answer. Clients query the others."""
 _MOST_SHUFFLED: Final = 256
 """More addresses are shuffled once, and rotated for each answer."""
 
 _SERVICES: Final = Groups(Service, lambda each: "" if each.shared or is_api_server(each) else each.vpc)
-"""By the only VPC that may call them; "": those that others may call too."""
+"""By the only VPC that may connect to them; "": those that other VPCs may reach too."""
 
 
 class Endpoint(NamedTuple):
@@ -81,7 +81,7 @@ class _Hosts:
         return found
 
     def targets(self, port_name: str, proto: Protocol) -> Iterator[tuple[int, bytes]]:
-        """Yield where SRV records lead: the number of the port, and the name of the host."""
+        """Yield the port and the target host of each SRV record."""
         for ports, hosts in self._slices:
             if number := ports.get((port_name, proto)):
                 yield from ((number, host) for host in hosts)
@@ -128,7 +128,7 @@ class Zone:
         return at == start
 
     def answer(self, name: bytes, qtype: int, caller: Vpc, server: IPv4Address | None) -> Answer:
-        """Answer for a name inside the zone. `server` is the resolver's address in the caller's Subnet."""
+        """Answer for a name inside the zone. `server` is the resolver's address in the client's Subnet."""
         found = self.node(name, caller, server)
         return answer_from(
             found, name, qtype, self.soa(self.origin), self._glue(found, qtype, caller, server)
@@ -290,7 +290,7 @@ class Zone:
     # Pods and namespaces
 
     def _pod_node(self, name: bytes, dashed: str, namespace: str, caller: Vpc) -> Node | None:
-        """The name exists only if the caller's VPC has such a Pod, like `pods verified` of CoreDNS."""
+        """The name exists only if the client's VPC has such a Pod, like `pods verified` of CoreDNS."""
         try:
             ip = IPv4Address(dashed.replace("-", ".")) if dashed.count("-") == 3 else None
         except AddressValueError:
@@ -303,7 +303,7 @@ class Zone:
     def _is_visible(self, namespace: str, caller: Vpc) -> bool:
         if caller.name not in self._namespaces:
             of_services = frozenset(service.namespace for service in self._callable(caller))
-            self._namespaces[caller.name] = of_services | (ALWAYS_THERE & self.view.namespaces)
+            self._namespaces[caller.name] = of_services | (BUILT_IN_NAMESPACES & self.view.namespaces)
         return (
             namespace in self._namespaces[caller.name] or (caller.name, namespace) in self.view.pods_by_place
         )

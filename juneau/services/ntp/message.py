@@ -10,7 +10,7 @@ SECOND: Final = 10**9
 SIZE: Final = 48
 VERSION: Final = 4
 UNSYNCHRONISED: Final = 3
-"""Leap indicator of a server that does not know the time."""
+"""Leap indicator of a server whose clock is not synchronised."""
 MAX_STRATUM: Final = 15
 MAX_DISPERSION: Final = 16 * SECOND
 PRECISION: Final = -20

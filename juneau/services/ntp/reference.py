@@ -1,6 +1,6 @@
-"""Where our time comes from, and how wrong it may be.
+"""Reference clocks: their offsets and error bounds, and the selection among them.
 
-All clocks here are relative to `steady_ns`. It never jumps, also if somebody sets the node's clock.
+All clocks here are relative to `steady_ns`. It never jumps, even if the node's clock is stepped.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from juneau.libc import libc
 from juneau.services.ntp.message import SECOND
 
 NODE_STRATUM: Final = 5
-"""The kernel does not know the stratum of the node's clock. Time servers of a data centre have less."""
+"""The kernel does not report the stratum of the node's clock. A data centre's servers have a lower one."""
 _TIME_ERROR: Final = 5
 _LEAPS: Final = {1: 1, 2: 2}
 """Leap indicator by the kernel's clock state: TIME_INS and TIME_DEL."""
@@ -25,12 +25,12 @@ def steady_ns() -> int:
 
 
 class Reference(NamedTuple):
-    """What a clock shows. Times are in nanoseconds."""
+    """A reading of a clock. Times are in nanoseconds."""
 
     offset: int
     """Add it to `steady_ns` to get the time since 1970."""
     updated: int
-    """When it was last compared with a better clock, in the time of `steady_ns`."""
+    """When it was last synchronised, in the time of `steady_ns`."""
     stratum: int
     leap: int = 0
     root_delay: int = 0
@@ -38,12 +38,12 @@ class Reference(NamedTuple):
 
     @property
     def distance(self) -> int:
-        """The largest possible error."""
+        """The root distance: the largest possible error."""
         return self.root_delay // 2 + self.root_dispersion
 
 
 def agreeing(found: Sequence[Reference]) -> list[Reference]:
-    """Return the clocks that may all be right, best first; none unless they are more than half of `found`.
+    """Return the truechimers, best first; none unless they are more than half of `found`.
 
     Like RFC 5905 section 11.2.1: it looks for a time that lies within the error bounds of most clocks.
     """
@@ -83,7 +83,7 @@ def adjtimex() -> tuple[int, int]:
 
 
 def node_clock() -> Reference | None:
-    """Return what the node's clock shows; None if nobody synchronises it."""
+    """Return a reading of the node's clock; None if it is not synchronised."""
     state, error_us = adjtimex()
     if state < 0 or state == _TIME_ERROR:
         return None

@@ -33,16 +33,16 @@ from juneau.services.ntp.upstream import PORT, REPLY_S, Upstream, Upstreams
 REFERENCE_ID: Final = bytes((127, 127, 1, 1))
 """Not the address of our own server: a Pod may have the same one, and would see a loop."""
 SMEARED_ID: Final = bytes((127, 127, 1, 255))
-"""How chrony marks a time that spreads leap seconds."""
+"""The reference id with which chrony marks leap-smeared time."""
 LATENCY: Final = SECOND // 2000
-"""How long a packet may take between a Pod and this code, in one direction more than in the other."""
+"""The largest asymmetry of the delay between a Pod and this code."""
 WINDOW_S: Final = 16.0
 REQUESTS: Final = 32
-"""Answered requests of a Pod in this time."""
+"""Rate limit: the requests of a Pod that are answered in `WINDOW_S`."""
 FIRST_REPLY_S: Final = 1.5 * REPLY_S
-"""How long a request waits for upstream servers that were never asked before."""
+"""How long a request waits for upstream servers that were never polled before."""
 _BELOW_PRECISION: Final = 2**12
-"""The lowest bits of a timestamp are random, because the clock does not know them."""
+"""The lowest bits of a timestamp are random, because they are below the clock's precision."""
 
 
 class NtpService(VirtualService):
@@ -56,7 +56,7 @@ class NtpService(VirtualService):
     def __init__(self) -> None:
         self._upstreams = Upstreams()
         self._requests: Counter[tuple[TenantId, str]] = Counter()
-        """Since `_window`. BPF refuses forged addresses, so there are at most as many keys as Pods."""
+        """Since `_window`. BPF drops spoofed addresses, so there are at most as many keys as Pods."""
         self._window = 0.0
 
     async def stop(self) -> None:
@@ -83,7 +83,7 @@ class NtpService(VirtualService):
         return _serve_later(upstreams, serve)
 
     def _count(self, request: PacketRequest) -> int:
-        """Return how many requests this Pod has sent lately."""
+        """Return how many requests this Pod has sent in the current window."""
         now, client = time.monotonic(), (request.tenant, request.client[0])
         if now - self._window >= WINDOW_S:
             self._requests.clear()
@@ -143,7 +143,7 @@ def _row(vpc: str, server: str, found: Reference | None, *, used: bool, error: s
 
 
 def _is_client(packet: Packet, port: int) -> bool:
-    """Modes 6 and 7 would let others use us to amplify traffic, and 4 would let two servers talk forever."""
+    """Modes 6 and 7 would allow amplification attacks, and mode 4 a packet loop between two servers."""
     is_old = packet.version == 1 and packet.mode == Mode.UNDEFINED and port != PORT
     return is_old or (packet.version > 0 and packet.mode == Mode.CLIENT)
 

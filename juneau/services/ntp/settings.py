@@ -29,8 +29,8 @@ class NtpSettings(ServiceSettings):
     enabled: bool = False
     """Whether Pods get the time at `.3` of their Subnet."""
     upstreams: Annotated[tuple[Server, ...], Field(max_length=10)] = ()
-    """IP addresses of NTP servers that know the time. If there are several, most of them must agree. Default:
-    the clock of the node."""
+    """IP addresses of upstream NTP servers. If there are several, most of them must agree. Default: the clock
+    of the node."""
     leap_smear: bool = False
     """Whether these clocks spread a leap second over many hours, as those of AWS and Google do. Pods can see
     that, and a clock that announces a leap second is not used."""

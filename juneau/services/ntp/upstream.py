@@ -1,4 +1,4 @@
-"""Asks NTP servers for the time, from the node. VPCs with the same server share one client."""
+"""NTP client: polls upstream servers from the node. VPCs with the same server share one client."""
 
 from __future__ import annotations
 
@@ -35,11 +35,11 @@ LONGEST_S: Final = 256.0
 REFUSED_S: Final = 3600.0
 """The same if the server forbids queries."""
 HOLDOVER_S: Final = 3600.0
-"""A server that has not replied for so long is not used."""
+"""A server that has not replied for this long is not used."""
 UNUSED_S: Final = 3600.0
-"""A server is no longer asked when no Pod needed it for so long."""
+"""A server is no longer polled when no Pod has needed it for this long."""
 KEPT: Final = 8
-"""Replies of a server. The one with the smallest possible error counts."""
+"""Replies kept per server. The one with the smallest possible error counts."""
 DRIFT_PPM: Final = 50
 """How much faster or slower than real time a node's clock may run."""
 
@@ -49,11 +49,11 @@ class NoTime(Exception):
 
 
 class AskedTooOften(NoTime):
-    """The server wants fewer queries (RFC 5905 section 7.4)."""
+    """Kiss-o'-Death RATE: the client must poll less often (RFC 5905 section 7.4)."""
 
 
 class Refused(NoTime):
-    """The server wants no queries."""
+    """Kiss-o'-Death DENY or RSTR: the client must stop polling."""
 
 
 class Reply(NamedTuple):
@@ -63,7 +63,7 @@ class Reply(NamedTuple):
     """When, in the time of `steady_ns`."""
 
     def reference(self) -> Reference:
-        """Return what the server's clock shows (RFC 5905 section 8). Raises NoTime."""
+        """Return the reading of the server's clock (RFC 5905 section 8). Raises NoTime."""
         packet = self.packet
         if packet.stratum == 0 and packet.reference_id == b"RATE":
             raise AskedTooOften("the server wants fewer queries (RATE)")
@@ -137,7 +137,7 @@ async def ask(server: str) -> Reference:
 
 
 class Upstream:
-    """One server, asked regularly from now on."""
+    """One server, polled regularly from now on."""
 
     def __init__(self, server: str) -> None:
         self.server, self.error = server, ""
@@ -149,7 +149,7 @@ class Upstream:
         self.task = asyncio.create_task(self._run())
 
     def reference(self) -> Reference | None:
-        """Return what the server's clock shows, with an error bound that grows with time."""
+        """Return the reading of the server's clock, with an error bound that grows with time."""
         now = steady_ns()
         if not self._kept or now - self._kept[-1].updated > HOLDOVER_S * SECOND:
             return None
@@ -186,7 +186,7 @@ class Upstream:
     def _keep(self, new: Reference) -> None:
         current = self.reference()
         if current and abs(current.offset - new.offset) > current.distance + new.distance:
-            self._kept.clear()  # one of the clocks was set, or there was a leap second
+            self._kept.clear()  # one of the clocks was stepped, or there was a leap second
         self._kept.append(new)
 
 
@@ -197,7 +197,7 @@ class Upstreams:
         self._known: dict[str, Upstream] = {}
 
     def of(self, servers: Sequence[str]) -> list[Upstream]:
-        """Return these servers. They are asked from now on, until nobody calls this for an hour."""
+        """Return these servers. They are polled from now on, until this is not called for an hour."""
         now, found = steady_ns(), []
         for server in dict.fromkeys(servers):
             upstream = self._known.get(server)

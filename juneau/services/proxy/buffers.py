@@ -1,7 +1,7 @@
-"""How large the buffers of a connection through the proxy are, in the kernel and in this process.
+"""Buffer sizing for connections through the proxy, in the kernel and in this process.
 
-They begin small. A direction that carries much borrows large ones while its Pod and its VPC have memory to
-spare, and gives them back when it is quiet and they are empty. So a transfer gets slower, but is not ended.
+Buffers begin small. A busy direction gets large ones while its Pod and its VPC have memory quota left, and
+shrinks them when it is idle and they are empty. So at the quota a transfer gets slower, but is not aborted.
 
     KiB at most                             small    large
     from a server, in the kernel              128     1024
@@ -35,7 +35,7 @@ CONNECTION_BYTES: Final = 448 * KIB
 LOAN_BYTES: Final = 3072 * KIB
 """The large buffers of one direction."""
 BUSY_BYTES: Final = 64 * KIB
-"""A direction borrows after so many bytes, and keeps its loan while it carries as many in `QUIET_S`."""
+"""A direction grows after so many bytes, and stays large while it carries as many in `QUIET_S`."""
 QUIET_S: Final = 2.0
 _FORCED: Final = {SO_SNDBUF: 32, SO_RCVBUF: 33}
 """SO_SNDBUFFORCE and SO_RCVBUFFORCE are not limited by `net.core.*mem_max`, but need CAP_NET_ADMIN."""
@@ -47,7 +47,7 @@ _TCP_CLOSE: Final = b"\x07"
 
 class Sizes(NamedTuple):
     piece: int
-    """Bytes that are passed on in one step."""
+    """Bytes that are forwarded in one step."""
     read: int
     """From a transport at once. A StreamReader stops the transport when it has half as many."""
     high_water: int
@@ -73,7 +73,7 @@ class Buffers:
         self._is_reserved = False
 
     def reserve(self) -> None:
-        """Take the memory for small buffers, unless that was done. Raises Failure."""
+        """Reserve the memory for small buffers, unless that was done. Raises Failure."""
         if not self._is_reserved and not self._memory.take(self._client, CONNECTION_BYTES):
             raise _no_memory("another connection")
         self._is_reserved = True
@@ -87,7 +87,7 @@ class Buffers:
 
 
 class Flow:
-    """One direction."""
+    """The buffers of one direction."""
 
     def __init__(self, memory: Memory, client: Client, events: Counter[str], *, is_upload: bool) -> None:
         self._memory, self._client, self._events, self._is_upload = memory, client, events, is_upload
@@ -97,13 +97,13 @@ class Flow:
         self._sink: Any = None
         self._unread = bytearray()
         self._carried = 0
-        self._keeps_loan = self._was_slowed = False
+        self._stays_large = self._was_slowed = False
         self._check: asyncio.TimerHandle | None = None
 
     def read_from(
         self, reader: asyncio.StreamReader, source: asyncio.BaseTransport, unread: bytearray
     ) -> None:
-        """`unread`: what was taken from the reader, but not passed on."""
+        """`unread`: what was taken from the reader, but not forwarded."""
         self._reader, self._source, self._unread = reader, source, unread
         self._size_source()
 
@@ -113,43 +113,38 @@ class Flow:
 
     def carried(self, size: int) -> None:
         self._carried += size
-        if (
-            self.sizes is SMALL
-            and self._carried >= BUSY_BYTES
-            and not self._borrow()
-            and not self._was_slowed
-        ):
+        if self.sizes is SMALL and self._carried >= BUSY_BYTES and not self._grow() and not self._was_slowed:
             self._was_slowed = True
             self._events["proxy.slowed"] += 1
 
     def hold_header(self, size: int) -> None:
-        """Make room for a header, or a line, of this size. Raises Failure."""
+        """Grow the buffers for a header, or a line, of this size. Raises Failure."""
         if size > SMALL.piece:
-            if self.sizes is SMALL and not self._borrow():
+            if self.sizes is SMALL and not self._grow():
                 raise _no_memory(f"a header of more than {SMALL.piece // KIB} KiB")
-            self._keeps_loan = True
+            self._stays_large = True
 
     def release(self) -> None:
         if self._check is not None:
             self._check.cancel()
             self._check = None
-            self._memory.take_back(self._client, LOAN_BYTES)
+            self._memory.release_large(self._client, LOAN_BYTES)
 
-    def _borrow(self) -> bool:
-        if not self._memory.lend(self._client, LOAN_BYTES):
+    def _grow(self) -> bool:
+        if not self._memory.take_large(self._client, LOAN_BYTES):
             return False
         self._resize(LARGE)
         self._check_later()
         return True
 
     def _check_later(self) -> None:
-        self._check = asyncio.get_running_loop().call_later(QUIET_S, self._give_back_if_quiet)
+        self._check = asyncio.get_running_loop().call_later(QUIET_S, self._shrink_if_idle)
 
-    def _give_back_if_quiet(self) -> None:
+    def _shrink_if_idle(self) -> None:
         carried, self._carried = self._carried, 0
         # While the reader is empty, it takes all that the kernel has.
         is_empty = not self._unread and not self._reader._buffer and not (self._sink and unsent(self._sink))
-        if carried >= BUSY_BYTES or self._keeps_loan or not is_empty:
+        if carried >= BUSY_BYTES or self._stays_large or not is_empty:
             self._check_later()
         else:
             self.release()

@@ -1,4 +1,4 @@
-"""Why a request fails."""
+"""The reasons why a proxy request fails, with their counters and status codes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Headers of HTTP/1.1 (RFC 9112). They are parsed and written anew, never passed on as they came."""
+"""Headers of HTTP/1.1 (RFC 9112). They are parsed and serialized again, never forwarded verbatim."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ CLOSE: Final = (b"Connection", b"close")
 _NOT_PASSED: Final = frozenset(
     (b"connection", b"keep-alive", b"te", b"trailer", b"upgrade")
     + (b"proxy-connection", b"proxy-authorization", b"proxy-authenticate")
-    + (b"host", b"content-length", b"transfer-encoding")  # written anew
+    + (b"host", b"content-length", b"transfer-encoding")  # regenerated
 )
 _URL: Final = re.compile(rb"http://([^/?#]*+)([^#]*+)", re.IGNORECASE)
 
@@ -62,7 +62,7 @@ class Message:
         if self.version not in ("1.0", "1.1"):
             raise ValueError("allowed HTTP/1.0 and HTTP/1.1")
         self.length = self._length()
-        """Of the body. None: the header does not say it."""
+        """Of the body. None: the header does not specify it."""
         self._options = self.tokens(b"connection")
         self.keeps_alive = self.version == "1.1" and b"close" not in self._options
 
@@ -81,7 +81,7 @@ class Message:
         return {token.strip() for token in tokens}
 
     def end_to_end(self, *without: bytes) -> Fields:
-        """Return the fields that are not only for this connection (RFC 9110 section 7.6.1)."""
+        """Return the fields that are not hop-by-hop (RFC 9110 section 7.6.1)."""
         dropped = _NOT_PASSED.union(self._options, without)
         return [field for field in self._fields if field[0].lower() not in dropped]
 
@@ -192,6 +192,6 @@ def encode(line: bytes, fields: Iterable[tuple[bytes, bytes]]) -> bytes:
 
 
 def own_response(status: int, field: tuple[bytes, bytes], body: bytes = b"") -> bytes:
-    """Return an answer of the proxy itself. The connection ends after it."""
+    """Return a response of the proxy itself. The connection ends after it."""
     fields = (field, (b"Content-Type", b"text/plain"), (b"Content-Length", b"%d" % len(body)), CLOSE)
     return encode(f"HTTP/1.1 {status} {HTTPStatus(status).phrase}".encode(), fields) + body

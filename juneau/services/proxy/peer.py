@@ -42,11 +42,11 @@ class Peer:
         side: Side,
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
-        turn: Callable[[], Awaitable[None]],
+        wait_for_slot: Callable[[], Awaitable[None]],
         buffers: Buffers,
     ) -> None:
-        """`turn` is awaited before each step: reading does not give way to others while there is data."""
-        self._side, self._reader, self.writer, self._turn = side, reader, writer, turn
+        """`wait_for_slot` is awaited before each step: a read of buffered data does not yield."""
+        self._side, self._reader, self.writer, self._wait_for_slot = side, reader, writer, wait_for_slot
         self._buffer = bytearray()
         self._flow, back = (buffers.up, buffers.down) if side is CLIENT else (buffers.down, buffers.up)
         self._flow.read_from(reader, writer.transport, self._buffer)
@@ -77,9 +77,10 @@ class Peer:
             raise self.gone(error) from None
 
     async def flush(self, idle_s: float = math.inf) -> None:
-        """Wait until this side has the last bytes. After `close` they would stay in memory, uncounted.
+        """Wait until this side has acknowledged all bytes. After `close` they would stay in memory,
+        uncounted.
 
-        Raises Failure if it takes none for `idle_s`.
+        Raises Failure if it acknowledges none for `idle_s`.
         """
         before, waited_s = 0, 0.0
         while left := unsent(self.writer.transport):
@@ -87,7 +88,7 @@ class Peer:
                 before, waited_s = left, 0.0
             elif waited_s >= idle_s:
                 raise Failure(Reason.IDLE, f"the {self._side.name} has read nothing for {idle_s:.0f} s")
-            pause_s = min(waited_s + 0.02, 1.0)  # no event tells of an acknowledgment
+            pause_s = min(waited_s + 0.02, 1.0)  # no event signals an acknowledgment
             await asyncio.sleep(pause_s)
             waited_s += pause_s
 
@@ -107,7 +108,7 @@ class Peer:
 
     async def read(self, limit: int = PIECE) -> bytes:
         data = self._take(limit) or await self._receive(limit)
-        await self._turn()
+        await self._wait_for_slot()
         return data
 
     async def has_request(self) -> bool:
@@ -126,7 +127,7 @@ class Peer:
             raise self._invalid(str(error)) from None
 
     async def copy(self, to: Peer, length: Length, *, chunked: bool = False, trailers: bool = False) -> None:
-        """Pass a body on. `chunked`: in chunks; `trailers`: with the fields after the last one."""
+        """Forward a body. `chunked`: in chunks; `trailers`: with the fields after the last one."""
         send = to._send_chunk if chunked else to.send
         fields: Fields = []
         if isinstance(length, int):
@@ -150,7 +151,7 @@ class Peer:
             await send(data)
 
     async def _copy_chunks(self, send: _Send) -> Fields:
-        """httptools cannot stop at the end of a message, nor after a share of many tiny chunks."""
+        """httptools cannot stop at the end of a message, nor yield in the middle of many tiny chunks."""
         while size := await self._chunk_size():
             await self._copy_exactly(send, size)
             await self._read_empty_line()
@@ -171,7 +172,7 @@ class Peer:
     async def _read_until(self, end: re.Pattern[bytes]) -> bytes:
         searched = 0
         while True:
-            await self._turn()
+            await self._wait_for_slot()
             if found := end.search(self._buffer, searched, MAX_HEADER):
                 self._flow.hold_header(found.end())
                 return self._take(found.end())

@@ -1,6 +1,6 @@
-"""Where the proxy may connect to. All checks raise Failure.
+"""The proxy's egress policy: the hosts and addresses that it may connect to. All checks raise Failure.
 
-Its sockets are in the node's own network. There, 10.0.0.5 is not the client's neighbour but somebody else.
+Its sockets are in the cluster network. There, 10.0.0.5 is not the Pod with that address in the client's VPC.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _SETTING: Final = "spec.virtualServices.proxy"
 
 
 def check_host(settings: ProxySettings, host: Host, port: int) -> None:
-    """Call it before a name is resolved: a DNS query can carry data out of the VPC too."""
+    """Call it before a name is resolved: a DNS query can exfiltrate data from the VPC too."""
     if _is_denied(settings, host, port):
         raise Failure(Reason.NOT_ALLOWED, f"forbidden by {_SETTING}.deny")
     if not any(_allows(rule, host, port) for rule in settings.allow):
@@ -46,7 +46,7 @@ def check_address(settings: ProxySettings, view: ClusterView, address: IPv4Addre
 
 
 def forbidden(reason: Reason, address: IPv4Address) -> Failure:
-    """The text does not tell the client who has the address."""
+    """The text does not reveal the owner of the address to the client."""
     hint = f"the proxy never connects into the cluster; other private addresses must be in {_SETTING}.allow"
     return Failure(reason, f"the address {address} is forbidden ({hint})")
 
@@ -54,7 +54,8 @@ def forbidden(reason: Reason, address: IPv4Address) -> Failure:
 def _never(view: ClusterView, address: IPv4Address) -> Reason | None:
     """Return why no setting can allow the address.
 
-    A Pod that sends an address of a VPC here has forgotten `no_proxy`: it does not mean a stranger outside.
+    A request for an address of a VPC comes from a Pod that lacks `no_proxy`: it does not mean an external
+    host.
     """
     if owner := external_addresses.owner_of(view, address):
         return _REASONS.get(owner, Reason.TENANT)

@@ -1,4 +1,5 @@
-"""How the proxy shares the node between Pods, and leaves time, sockets and memory to other services."""
+"""The proxy's quotas per Pod and VPC: event loop time, sockets, memory, and rates of connections and log
+lines."""
 
 from __future__ import annotations
 
@@ -11,7 +12,7 @@ from typing import Final, NamedTuple
 from juneau.model.ids import TenantId
 
 STEPS: Final = 2
-"""In one turn of the event loop, for all clients together. A step handles a header or a piece of data."""
+"""Per event loop iteration, for all clients together. A step handles a header or a piece of data."""
 SOCKETS: Final = 2048
 POD_BYTES: Final = 128 << 20
 VPC_BYTES: Final = 512 << 20
@@ -23,50 +24,50 @@ LOG_LINES: Final = 1000
 
 
 class Client(NamedTuple):
-    """A Pod's interface. BPF refuses forged addresses, so within a Subnet the address identifies it."""
+    """A Pod's interface. BPF drops spoofed addresses, so within a Subnet the address identifies it."""
 
     tenant: TenantId
     address: str
 
 
 class Turns:
-    """Lets VPCs take turns, and the Pods within each VPC, however many connections they have."""
+    """Round robin between VPCs, and between the Pods of each VPC, however many connections they have."""
 
     def __init__(self) -> None:
         self._waiting: dict[int, dict[Client, deque[asyncio.Future[None]]]] = {}
         """By VPC. In both dictionaries, the first one is next."""
         self._used = 0
 
-    async def take(self, client: Client) -> None:
+    async def wait(self, client: Client) -> None:
         """Wait until the client may do one step."""
         if self._used < STEPS:
             self._use()
             return
-        turn = asyncio.get_running_loop().create_future()
-        self._waiting.setdefault(client.tenant.vpc_id, {}).setdefault(client, deque()).append(turn)
-        await turn
+        waiter = asyncio.get_running_loop().create_future()
+        self._waiting.setdefault(client.tenant.vpc_id, {}).setdefault(client, deque()).append(waiter)
+        await waiter
 
     def _use(self) -> None:
         if not self._used:
-            asyncio.get_running_loop().call_soon(self._next_turn)
+            asyncio.get_running_loop().call_soon(self._next_iteration)
         self._used += 1
 
-    def _next_turn(self) -> None:
+    def _next_iteration(self) -> None:
         self._used = 0
         while self._waiting and self._used < STEPS:
-            if not (turn := self._pop()).cancelled():
-                turn.set_result(None)
+            if not (waiter := self._pop()).cancelled():
+                waiter.set_result(None)
                 self._use()
 
     def _pop(self) -> asyncio.Future[None]:
         clients = self._waiting.pop(vpc := next(iter(self._waiting)))
-        turns = clients.pop(client := next(iter(clients)))
-        turn = turns.popleft()
-        if turns:
-            clients[client] = turns
+        waiters = clients.pop(client := next(iter(clients)))
+        waiter = waiters.popleft()
+        if waiters:
+            clients[client] = waiters
         if clients:
             self._waiting[vpc] = clients
-        return turn
+        return waiter
 
 
 class Sockets:
@@ -98,7 +99,7 @@ class Memory:
 
     def __init__(self) -> None:
         self._held: Counter[int | Client] = Counter()
-        self._lent: Counter[int | Client] = Counter()
+        self._large: Counter[int | Client] = Counter()
 
     def take(self, client: Client, size: int) -> bool:
         if not _fits(self._held, client, size):
@@ -109,15 +110,15 @@ class Memory:
     def release(self, client: Client, size: int) -> None:
         _add(self._held, client, -size)
 
-    def lend(self, client: Client, size: int) -> bool:
-        """Like `take`, but loans leave half of each limit to new connections."""
-        if not _fits(self._lent, client, size, 0.5) or not self.take(client, size):
+    def take_large(self, client: Client, size: int) -> bool:
+        """Like `take`, for large buffers: they leave half of each quota to new connections."""
+        if not _fits(self._large, client, size, 0.5) or not self.take(client, size):
             return False
-        _add(self._lent, client, size)
+        _add(self._large, client, size)
         return True
 
-    def take_back(self, client: Client, size: int) -> None:
-        _add(self._lent, client, -size)
+    def release_large(self, client: Client, size: int) -> None:
+        _add(self._large, client, -size)
         self.release(client, size)
 
 
@@ -133,7 +134,7 @@ def _add(held: Counter[int | Client], client: Client, change: int) -> None:
 
 
 class Rate:
-    """Allows each VPC something `limit` times in `WINDOW_S`, and each Pod half as often."""
+    """Allows each VPC `limit` events in `WINDOW_S`, and each Pod half as many."""
 
     def __init__(self, limit: int) -> None:
         self._limit, self._since = limit, 0.0
@@ -152,5 +153,5 @@ class Rate:
 
 class Shares:
     def __init__(self) -> None:
-        self.turns, self.sockets, self.memory = Turns(), Sockets(), Memory()
+        self.scheduler, self.sockets, self.memory = Turns(), Sockets(), Memory()
         self.connects, self.log_lines = Rate(CONNECTS), Rate(LOG_LINES)

@@ -1,4 +1,4 @@
-"""An HTTP forward proxy in each Subnet that asks for it. Pods reach allowed servers through their node."""
+"""An HTTP forward proxy in each Subnet that enables it. Pods reach allowed servers through their node."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ class ProxyService(VirtualService):
     pod_env = MappingProxyType(_ENV | {name.upper(): value for name, value in _ENV.items()})
 
     async def start(self) -> None:
-        self._shares = Shares()
+        self._quotas = Shares()
 
     async def handle_tcp(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        # Not earlier: the control plane and every node load this class, also where nobody uses the proxy.
+        # Imported late: the control plane and every node load this class, even if the proxy is unused.
         from juneau.services.proxy.session import Session
 
-        await Session(self, self._shares, reader, writer).serve()
+        await Session(self, self._quotas, reader, writer).serve()

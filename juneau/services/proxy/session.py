@@ -37,17 +37,17 @@ class Session:
     def __init__(
         self,
         service: VirtualService,
-        shares: Shares,
+        quotas: Shares,
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
     ) -> None:
-        self.service, self.shares = service, shares
-        self.who = Client(writer.get_extra_info("tenant"), writer.get_extra_info("peername")[0])
-        self.turn = partial(shares.turns.take, self.who)
-        self.events = service.events_of(self.who.tenant)
-        self.buffers = Buffers(shares.memory, self.who, self.events)
-        self.client = Peer(CLIENT, reader, writer, self.turn, self.buffers)
-        self.upstream = Upstream(service, shares, self.who, self.buffers)
+        self.service, self.quotas = service, quotas
+        self.client_id = Client(writer.get_extra_info("tenant"), writer.get_extra_info("peername")[0])
+        self.wait_for_slot = partial(quotas.scheduler.wait, self.client_id)
+        self.events = service.events_of(self.client_id.tenant)
+        self.buffers = Buffers(quotas.memory, self.client_id, self.events)
+        self.client = Peer(CLIENT, reader, writer, self.wait_for_slot, self.buffers)
+        self.upstream = Upstream(service, quotas, self.client_id, self.buffers)
 
     async def serve(self) -> None:
         try:
@@ -149,7 +149,7 @@ class Exchange:
             await self._client.copy(server, request.length or 0, chunked=request.length is Framing.CHUNKED)
             self._is_uploaded = True
         except Failure as failure:
-            if failure.reason is not Reason.SERVER_GONE:  # it may have answered: `_download` finds out
+            if failure.reason is not Reason.SERVER_GONE:  # it may have responded: `_download` reads that
                 raise
 
     async def _download(self, request: Request, server: Peer) -> None:
@@ -170,7 +170,7 @@ class Exchange:
         idle_s = 0.0
         while True:
             await asyncio.sleep(WATCH_S)
-            await self._session.turn()
+            await self._session.wait_for_slot()
             idle_s = 0.0 if self._count_bytes() else idle_s + WATCH_S
             if idle_s and self._client.writer.is_closing():
                 raise self._client.gone()
@@ -183,7 +183,7 @@ class Exchange:
         reason = failure.reason
         self._session.events[reason.event] += 1
         if self._status:
-            self._client.writer.transport.abort()  # so that a part does not look like the whole
+            self._client.writer.transport.abort()  # so that a partial response is not taken as complete
         elif reason is Reason.SERVER_GONE and self._upstream.is_reused:
             pass  # as without a proxy, the client decides whether to repeat it (RFC 9112 section 9.3.1)
         else:
@@ -197,7 +197,7 @@ class Exchange:
             self._client.writer.write(own_response(status, field, body))
 
     def _count_bytes(self) -> int:
-        """Count the bytes that were passed on since the last call. Return how many."""
+        """Count the bytes that were forwarded since the last call. Return how many."""
         if self._server is None:
             return 0
         up, down = self._server.sent, self._client.sent
@@ -213,14 +213,14 @@ class Exchange:
             session.events[f"proxy.status.{self._status // 100}xx"] += 1
         if not self._upstream.settings.access_log:
             return
-        if session.shares.log_lines.take(session.who):
+        if session.quotas.log_lines.take(session.client_id):
             log.info("%s", " ".join(f"{key}={value}" for key, value in self._log_entry(result).items()))
         else:
             session.events["proxy.not_logged"] += 1
 
     def _log_entry(self, result: str) -> dict[str, object]:
         """Without the path of the URL, which may contain secrets."""
-        tenant, address = self._session.who
+        tenant, address = self._session.client_id
         pod = self._session.service.view.pod_at(tenant.vpc_id, IPv4Address(address))
         return {
             "vpc": self._client.writer.get_extra_info("vpc"),

@@ -32,8 +32,8 @@ ADDRESSES: Final = 4
 class Upstream:
     """Belongs to one connection of a client, so no response can reach another one. Raises Failure."""
 
-    def __init__(self, service: VirtualService, shares: Shares, client: Client, buffers: Buffers) -> None:
-        self._service, self._shares, self._client, self._buffers = service, shares, client, buffers
+    def __init__(self, service: VirtualService, quotas: Shares, client: Client, buffers: Buffers) -> None:
+        self._service, self._quotas, self._client, self._buffers = service, quotas, client, buffers
         self._peer: Peer | None = None
         self._target: Target | None = None
         self.address: IPv4Address | None = None
@@ -56,12 +56,12 @@ class Upstream:
             return self._peer
         self.close()
         policy.check_host(self.settings, *target)
-        if not self._shares.sockets.take(self._client):
+        if not self._quotas.sockets.take(self._client):
             raise Failure(Reason.TOO_MANY, "too many connections are open (close some, or try again later)")
         try:
             self._peer, self._target = await self._open(target), target
         except BaseException:
-            self._shares.sockets.release(self._client)
+            self._quotas.sockets.release(self._client)
             raise
         return self._peer
 
@@ -73,11 +73,11 @@ class Upstream:
         self._check(self.address, self._target.port)
 
     def close(self, *, reset: bool = False) -> None:
-        """`reset`: the server must not think that it has got everything."""
+        """`reset`: abort with RST, so that the server does not take a partial request as complete."""
         peer, self._peer, self.address, self.is_reused = self._peer, None, None, False
         if peer is None:
             return
-        self._shares.sockets.release(self._client)
+        self._quotas.sockets.release(self._client)
         transport = peer.writer.transport
         if reset or unsent(transport):  # after `close`, the bytes would wait for the server, uncounted
             set_option(transport, SOL_SOCKET, SO_LINGER, struct.pack("ii", 1, 0))
@@ -91,14 +91,14 @@ class Upstream:
 
     async def _open(self, target: Target) -> Peer:
         addresses = await self._resolve(target.host)
-        share_s = CONNECT_S / len(addresses)
+        timeout_s = CONNECT_S / len(addresses)
         for address in addresses[:-1]:
             try:
-                return await self._dial(address, target.port, share_s)
+                return await self._connect_to(address, target.port, timeout_s)
             except Failure as failure:
                 if failure.reason not in (Reason.CONNECT_FAILED, Reason.CONNECT_TIMEOUT):
                     raise
-        return await self._dial(addresses[-1], target.port, share_s)
+        return await self._connect_to(addresses[-1], target.port, timeout_s)
 
     async def _resolve(self, host: Host) -> list[IPv4Address]:
         """Not with getaddrinfo: a few slow names of one Pod would occupy the threads of the whole node."""
@@ -111,17 +111,17 @@ class Upstream:
             return found
         raise Failure(Reason.NO_ADDRESS, "the VPC's DNS finds no IPv4 address (see `juneau dns query`)")
 
-    async def _dial(self, address: IPv4Address, port: int, timeout_s: float) -> Peer:
-        turn = partial(self._shares.turns.take, self._client)
-        await turn()
+    async def _connect_to(self, address: IPv4Address, port: int, timeout_s: float) -> Peer:
+        wait_for_slot = partial(self._quotas.scheduler.wait, self._client)
+        await wait_for_slot()
         self._check(address, port)
-        if not self._shares.connects.take(self._client):
+        if not self._quotas.connects.take(self._client):
             raise Failure(Reason.RATE_LIMITED, "too many new connections (use keep-alive, or slow down)")
         try:
             async with asyncio.timeout(timeout_s):
                 if _is_local(address):
                     raise policy.forbidden(Reason.NODE, address)
-                return Peer(SERVER, *await _open_streams(address, port), turn, self._buffers)
+                return Peer(SERVER, *await _open_streams(address, port), wait_for_slot, self._buffers)
         except TimeoutError:
             raise Failure(Reason.CONNECT_TIMEOUT, f"connect to {address}: no answer") from None
         except OSError as error:
@@ -147,7 +147,7 @@ def _is_local(address: IPv4Address) -> bool:
 
 
 class _Reader(asyncio.StreamReader):
-    """Reports a reset only after the data before it: a server may answer, and not read the whole request."""
+    """Reports a reset only after the data before it: a server may respond, and not read the whole request."""
 
     _error: BaseException | None = None
 

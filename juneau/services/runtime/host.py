@@ -43,7 +43,7 @@ log = logging.getLogger(__name__)
 
 _START_S: Final = 30.0
 _RETRIES: Final = RESTARTS._replace(first_s=1.0)
-"""Between the attempts to start a service."""
+"""Backoff between the attempts to start a service."""
 _PER_TURN: Final = 16
 _RETRIED_AT_ONCE: Final = 4
 """Subnets. A tenant with thousands of failed bindings must not slow down each change of the others."""
@@ -129,7 +129,7 @@ def desired_bindings(
                 continue
             ip = _address(service, subnet, view)
         except ValueError as error:
-            refused |= dict.fromkeys(names or [_whole(service.name, subnet.name)], str(error))
+            refused |= dict.fromkeys(names or [_without_port(service.name, subnet.name)], str(error))
             continue
         vpcs[subnet.name] = vpc.name
         tenant, mac = view.tenant(subnet), service.mac(subnet, ip)
@@ -139,7 +139,7 @@ def desired_bindings(
     return Desired(specs, refused, vpcs)
 
 
-def _whole(service: str, subnet: str) -> Name:
+def _without_port(service: str, subnet: str) -> Name:
     """Stands for a service whose ports are not known yet."""
     return Name(service, subnet, Protocol.TCP, 0)
 
@@ -162,7 +162,7 @@ class _Hosted:
         self.settings = SettingsReader(service.name, service.settings_class, lambda: host.view)
         self.is_starting = False
         self.servers = Servers(_Binder(host, self, ""))
-        self.programs: dict[str, Program] = {}
+        self.serve_tasks: dict[str, Program] = {}
         """By VPC."""
         self.subnets: dict[str, set[str]] = {}
         """By VPC: the Subnets where the service has an address."""
@@ -171,8 +171,8 @@ class _Hosted:
 
     def listeners(self, vpc: str) -> Collection[Listener]:
         opened = [*self.servers.listeners.values()]
-        if (program := self.programs.get(vpc)) is not None:
-            opened += program.servers.listeners.values()
+        if (task := self.serve_tasks.get(vpc)) is not None:
+            opened += task.servers.listeners.values()
         return (*self.service.listeners(), *opened)
 
     def listener(self, vpc: str, proto: Protocol, port: int) -> Listener | None:
@@ -196,7 +196,7 @@ class _Hosted:
 
 
 class _Binder:
-    """Makes the servers answer that a program of a service opens."""
+    """Binds the servers that the code of a service opens."""
 
     def __init__(self, host: ServiceHost, hosted: _Hosted, vpc: str) -> None:
         self.vpc = vpc
@@ -205,7 +205,7 @@ class _Binder:
     def is_taken(self, proto: Protocol, port: int) -> bool:
         return self._hosted.listener(self.vpc, proto, port) is not None
 
-    async def follow(self) -> None:
+    async def sync(self) -> None:
         if not self._hosted.is_starting:  # otherwise the host binds them afterwards
             await self._host.update_soon(self._hosted.subnets_of(self.vpc))
 
@@ -221,7 +221,7 @@ class _Binder:
         return self._host.drain([Name(name, subnet, listener.proto, listener.port) for subnet in subnets])
 
     async def reset(self) -> None:
-        await self.follow()
+        await self.sync()
         await self._host.end_drained(self._hosted.service.name, self._hosted.subnets_of(self.vpc))
 
 
@@ -244,7 +244,7 @@ class ServiceHost:
         self._failed: dict[str, str] = {}
         """Services that did not start, with the reason."""
         self._lock = asyncio.Lock()
-        self._ending: set[asyncio.Task[None]] = set()
+        self._background: set[asyncio.Task[None]] = set()
         self._draining: dict[Name, Binding] = {}
         """Closed listeners that still have connections."""
         self._closed = False
@@ -274,10 +274,10 @@ class ServiceHost:
     @property
     def is_starting(self) -> bool:
         """The `serve` of a service has not opened its first server yet."""
-        return any(p.is_starting for hosted in self._services.values() for p in hosted.programs.values())
+        return any(p.is_starting for hosted in self._services.values() for p in hosted.serve_tasks.values())
 
     def view_changed(self, vpcs: Collection[Vpc]) -> None:
-        """Tell the services at once that the view has changed for Pods of these VPCs."""
+        """Notify the services at once that the view has changed for Pods of these VPCs."""
         for hosted in self._services.values():
             hosted.settings.forget()
         for name in self._started:
@@ -287,7 +287,7 @@ class ServiceHost:
                 log.exception("service %s: view_changed failed", name)
 
     async def update(self, view: ClusterView, subnets: Collection[str] | None = None) -> None:
-        """Make the bindings in `subnets` follow `view`; None means all Subnets.
+        """Reconcile the bindings in `subnets` with `view`; None means all Subnets.
 
         Services see a new view at once. Errors are logged, counted and listed by `status`; every update tries
         the oldest failed bindings again.
@@ -309,11 +309,11 @@ class ServiceHost:
                 self._plan_retry()
 
     def update_soon(self, subnets: Collection[str]) -> asyncio.Future[None]:
-        """Do it in a task of the host, which goes on if the caller is cancelled."""
-        return asyncio.shield(self._end(self.update(self._view, subnets)))
+        """Run `update` in a task of the host, which continues if the caller is cancelled."""
+        return asyncio.shield(self._in_background(self.update(self._view, subnets)))
 
     def _plan_retry(self) -> None:
-        """Start the services again that have failed to."""
+        """Schedule another attempt for the services that failed to start."""
         if not self._failed:
             self._delay = _RETRIES.first_s
         elif self._again is None or self._again.when() < asyncio.get_running_loop().time():
@@ -328,11 +328,11 @@ class ServiceHost:
             if self._again is not None:
                 self._again.cancel()
             for hosted in self._services.values():
-                for vpc in list(hosted.programs):
-                    self._stop_program(hosted, vpc)
+                for vpc in list(hosted.serve_tasks):
+                    self._stop_serve_task(hosted, vpc)
             await self._stop_bindings([name for running in self._running.values() for name in running])
             await asyncio.gather(*(binding.unregister() for binding in self._draining.values()))
-        await asyncio.gather(*self._ending, return_exceptions=True)  # some may wait for the lock
+        await asyncio.gather(*self._background, return_exceptions=True)  # some may wait for the lock
         async with self._lock:
             for name in sorted(self._started):
                 await self._stop_service(name)
@@ -346,15 +346,15 @@ class ServiceHost:
             rows |= {name: (str(b.spec.addr), "") for name, b in self._running.get(subnet, {}).items()}
             rows |= {name: (_port(name), why) for name, why in self._errors.get(subnet, {}).items()}
             for service, hosted in self._services.items():
-                if (program := hosted.programs.get(hosted.vpcs.get(subnet, ""))) and program.error:
-                    rows[_whole(service, subnet)] = "", program.error
+                if (task := hosted.serve_tasks.get(hosted.vpcs.get(subnet, ""))) and task.error:
+                    rows[_without_port(service, subnet)] = "", task.error
         return [
             Status(name.service, self._vpc_of(name.subnet), name.subnet, address, error)
             for name, (address, error) in sorted(rows.items())
         ]
 
     async def ask(self, name: str = "", what: str = "", **arguments: str) -> Any:
-        """Ask a running service one of its `questions`. Raises QuestionError."""
+        """Run one of the diagnostic `questions` of a running service. Raises QuestionError."""
         if name not in self._started:
             raise QuestionError(
                 f"no service {name!r} runs here (services: {', '.join(sorted(self._started))})"
@@ -391,10 +391,10 @@ class ServiceHost:
                 )
             except Exception as error:  # of the service's own code
                 log.exception("service %s: find out where it runs", service)
-                self._add_errors({_whole(service, each.name): repr(error) for each in present})
+                self._add_errors({_without_port(service, each.name): repr(error) for each in present})
                 continue
             if service in self._failed:
-                names = desired.specs or [_whole(service, subnet) for subnet in desired.vpcs]
+                names = desired.specs or [_without_port(service, subnet) for subnet in desired.vpcs]
                 self._add_errors(dict.fromkeys(names, self._failed[service]))
             else:
                 self._add_errors(desired.refused)
@@ -417,35 +417,35 @@ class ServiceHost:
             self._errors.setdefault(name.subnet, {})[name] = why
 
     def _place(self, hosted: _Hosted, subnets: Iterable[str], vpcs: Mapping[str, str]) -> None:
-        """Remember where a service has an address, and run its program in these VPCs.
+        """Record where a service has an address, and run its `serve` in these VPCs.
 
         `vpcs`: the VPC by Subnet, for those of `subnets` in which the service has an address.
         """
         before = {vpc for subnet in subnets if (vpc := hosted.move(subnet, vpcs.get(subnet, "")))}
-        for vpc in (before - hosted.subnets.keys()) & hosted.programs.keys():
-            self._stop_program(hosted, vpc)
+        for vpc in (before - hosted.subnets.keys()) & hosted.serve_tasks.keys():
+            self._stop_serve_task(hosted, vpc)
         if type(hosted.service).serve is VirtualService.serve:
             return
         for name in sorted(set(vpcs.values())):
-            current, running = self._view.vpcs[name], hosted.programs.get(name)
+            current, running = self._view.vpcs[name], hosted.serve_tasks.get(name)
             if running is not None and running.vpc_id != current.vpc_id:  # another VPC has the name now
-                self._stop_program(hosted, name)
+                self._stop_serve_task(hosted, name)
                 running = None
             if running is None:
                 assert self._context is not None  # since the first update
                 servers = Servers(_Binder(self, hosted, name))
                 settled, context = (lambda: self.on_settled()), self._context.copy()
-                hosted.programs[name] = Program(hosted.service, current, servers, settled, context)
+                hosted.serve_tasks[name] = Program(hosted.service, current, servers, settled, context)
 
-    def _stop_program(self, hosted: _Hosted, vpc: str) -> None:
-        """This forgets its servers at once. The caller must unbind them."""
-        self._end(hosted.programs.pop(vpc).stop())
+    def _stop_serve_task(self, hosted: _Hosted, vpc: str) -> None:
+        """This drops its servers at once. The caller must unbind them."""
+        self._in_background(hosted.serve_tasks.pop(vpc).stop())
 
-    def _end(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    def _in_background(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Do in the background what may take seconds."""
         task = asyncio.create_task(work, context=self._context.copy() if self._context else None)
-        self._ending.add(task)
-        task.add_done_callback(self._ending.discard)
+        self._background.add(task)
+        task.add_done_callback(self._background.discard)
         return task
 
     async def _start_binding(self, step: Start, view: ClusterView) -> None:
@@ -453,7 +453,7 @@ class ServiceHost:
         if subnet is None:  # it was deleted while other bindings were made; another update follows
             return
         listener = hosted.listener(subnet.vpc, step.name.proto, step.name.port)
-        if listener is None:  # its program has closed it meanwhile
+        if listener is None:  # the service has closed it meanwhile
             return
         extra: dict[str, object] = {"vpc": subnet.vpc, "subnet": subnet.name}
         if (drained := self._draining.pop(step.name, None)) is not None:
@@ -495,7 +495,7 @@ class ServiceHost:
                 handle,
                 limits=service.udp_limits,
                 unordered=service.udp_unordered,
-                handle_train=listener.handle_train,
+                handle_batch=listener.handle_batch,
                 name=name,
                 extra=extra,
             )
@@ -512,7 +512,7 @@ class ServiceHost:
     async def _stop_bindings(self, names: Sequence[Name]) -> None:
         async for name in in_turns(names):
             if (binding := self._pop(name)) is not None:
-                self._end(binding.unregister())
+                self._in_background(binding.unregister())
         await asyncio.sleep(0)  # now the addresses are free; handlers may take seconds to end
 
     def drain(self, names: Iterable[Name]) -> Awaitable[None]:
@@ -533,7 +533,7 @@ class ServiceHost:
         async def end_all() -> None:
             await asyncio.gather(*(end(*item) for item in bindings.items()))
 
-        return self._end(end_all())
+        return self._in_background(end_all())
 
     async def end_drained(self, service: str, subnets: Collection[str]) -> None:
         """Reset the connections of closed listeners."""

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple, Protocol, Self, TypeVar
 
 from juneau.model.ids import MAX_VNI, Bound, ServiceId, ServiceSpec, Vip
 from juneau.model.ids import Protocol as IpProtocol
-from juneau.services.datagrams import DatagramBinding, PacketHandler, TrainHandler
+from juneau.services.datagrams import BatchHandler, DatagramBinding, PacketHandler
 from juneau.services.limits import TcpLimits, UdpLimits
 from juneau.services.log import Reporter
 from juneau.services.metrics import Labels, Metrics
@@ -82,7 +82,7 @@ class Binding:
         return self._done is None
 
     async def unregister(self) -> None:
-        """Stop answering, then cancel the handlers and wait a few seconds for them to end.
+        """Stop listening, then cancel the handlers and wait a few seconds for them to end.
 
         The address can be bound again as soon as this call first suspends. Further calls wait for the first.
         """
@@ -155,7 +155,7 @@ class _HeldVip:
     holders: int = 0
     undo: ExitStack = field(default_factory=ExitStack)
     borrower: str = ""
-    """The worker process that answers there; "": this process does."""
+    """The worker process that the address is assigned to; "": the node daemon itself."""
 
 
 class Registry:
@@ -202,7 +202,7 @@ class Registry:
             self._drop_vip(vip)
 
     def lend(self, vip: Vip, borrower: str) -> None:
-        """Let a worker process answer at an address: the one that reads `vip.tap`.
+        """Assign a virtual address to a worker process: the one that reads `vip.tap`.
 
         A later call may change the TAP. Raises BindError if the address is in use.
         """
@@ -218,12 +218,12 @@ class Registry:
             raise BindError(str(error)) from error
 
     def owner(self, subnet_id: int, ip: IPv4Address) -> str:
-        """Say which process answers at an address."""
+        """Return the process that serves an address, for messages."""
         held = self._vips.get((subnet_id, ip))
         return f"the worker {held.borrower}" if held and held.borrower else "the node daemon"
 
     def take_back(self, vip: Vip, borrower: str) -> None:
-        """End a loan. Idempotent."""
+        """End the assignment of an address to a worker. Idempotent."""
         at = vip.tenant.subnet_id, vip.ip
         held = self._vips.get(at)
         if held is not None and held.borrower == borrower:
@@ -231,7 +231,7 @@ class Registry:
             self._maps.remove_vip(vip)
 
     def program(self, spec: ServiceSpec) -> None:
-        """Count flows to a port of a lent address under its service."""
+        """Count flows to a port of a worker's address under its service."""
         self._programmed[_key(spec)] = spec
         try:
             self._maps.bind_service(spec)
@@ -307,14 +307,14 @@ class Registry:
         *,
         limits: UdpLimits = UdpLimits(),  # noqa: B008 - frozen
         unordered: bool = False,
-        handle_train: TrainHandler | None = None,
+        handle_batch: BatchHandler | None = None,
         name: str = "",
         extra: Mapping[str, object] | None = None,
     ) -> Binding:
         """Run `handle(request, responder)` for every datagram; it may be a plain or an `async` function.
 
-        `unordered` allows answers to one client to leave in another order than they were written, so that one
-        system call sends more of them. Raises BindError.
+        `unordered` allows responses to one client to be sent in another order than they were written, so that
+        one system call sends more of them. Raises BindError.
         """
         _check(spec, IpProtocol.UDP, handle)
         async with self._reserved(Binding(self, spec, _name(spec, name)), extra) as (binding, stack, info):
@@ -324,7 +324,7 @@ class Registry:
                 limits=limits,
                 events=self._events(binding),
                 reporter=_reporter(binding),
-                handle_train=handle_train,
+                handle_batch=handle_batch,
             )
             await stack.create_datagram_endpoint(
                 lambda: endpoint, _local(spec), unordered=unordered, extra=info

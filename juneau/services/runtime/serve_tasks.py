@@ -1,4 +1,4 @@
-"""Runs `serve` of a service once in each VPC where the service answers."""
+"""Runs `serve` of a service once in each VPC where the service has an address."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from juneau.services.runtime.servers import Servers
 log = logging.getLogger(__name__)
 
 _SLOW_S: Final = 30.0
-"""After this time, nobody waits any longer for a program to open its first server."""
+"""The timeout for `serve` to open its first server. After it, the service no longer counts as starting."""
 
 
 class Program:
@@ -31,7 +31,7 @@ class Program:
         settled: Callable[[], None],
         context: Context,
     ) -> None:
-        """`settled` is called when the program has opened a server, or has failed."""
+        """`settled` is called when `serve` has opened a server, or has failed."""
         self.error = ""
         """Why it does not serve."""
         self.is_starting = True

@@ -1,6 +1,6 @@
 """Servers that the code of a service opens with asyncio's own functions.
 
-They answer at the service's virtual address in every Subnet of one VPC, or of all VPCs if `start` opens them.
+They listen at the service's virtual address in every Subnet of one VPC, or of all VPCs if `start` opens them.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ Port: TypeAlias = tuple[Protocol, int]
 
 
 class Binder(typing.Protocol):
-    """Makes the listeners of a program answer."""
+    """Binds the listeners that the code of a service opens."""
 
     vpc: str
     """"": all VPCs."""
@@ -34,21 +34,21 @@ class Binder(typing.Protocol):
     def is_taken(self, proto: Protocol, port: int) -> bool:
         """Return whether the service listens there already."""
 
-    async def follow(self) -> None:
+    async def sync(self) -> None:
         """Bind new listeners, and unbind those that are gone."""
 
     def problem(self, listener: Listener) -> str:
-        """Return the reason if `listener` answers nowhere."""
+        """Return the reason if `listener` is bound in no Subnet."""
 
     def drain(self, listener: Listener) -> Awaitable[None]:
         """Accept no more connections. Await the result to wait for the last one to end."""
 
     async def reset(self) -> None:
-        """Unbind all that the program has opened, and reset its connections."""
+        """Unbind all that the service's code has opened, and reset its connections."""
 
 
 class Servers:
-    """The open servers of one program."""
+    """The open servers of one call of `serve` or `start`."""
 
     def __init__(self, binder: Binder) -> None:
         self.listeners: dict[Port, Listener] = {}
@@ -90,13 +90,13 @@ class Servers:
         return transport, protocol
 
     async def add(self, listener: Listener) -> None:
-        """Make `listener` answer. Raises OSError if it answers nowhere."""
+        """Bind `listener`. Raises OSError if that fails in every Subnet."""
         port = listener.proto, listener.port
         if self._binder.is_taken(*port):
             raise OSError(errno.EADDRINUSE, f"port {listener.port}: this service has opened it already")
         self.listeners[port] = listener
         try:
-            await self._binder.follow()
+            await self._binder.sync()
             if problem := self._binder.problem(listener):
                 raise OSError(errno.EADDRINUSE, problem)
         except BaseException:
@@ -186,7 +186,7 @@ class SharedTransport(asyncio.DatagramTransport):
         self._closing: asyncio.Task[None] | None = None
 
     def sendto(self, data: Any, addr: Any = None) -> None:
-        """Answer a client. As no route leads to Pods, nothing is sent to one that has not sent anything."""
+        """Reply to a client. There is no route to Pods, so nothing is sent to one that has sent nothing."""
         if self._closing is None and (transport := self.by_client.get(addr[0])) is not None:
             transport.sendto(data, addr)
 

@@ -30,7 +30,7 @@ class SettingsReader:
         """The same, each with what it was read from. So a change of others does not parse them again."""
 
     def forget(self) -> None:
-        """The cluster has changed."""
+        """Invalidate the cached settings, because the cluster has changed."""
         self._known.clear()
         if len(self._parsed) > 2 * len(subnets := self._view().subnet_by_vni):
             self._parsed = {vni: each for vni, each in self._parsed.items() if vni in subnets}

@@ -22,10 +22,11 @@ NODE_BYTES: Final = 2**27
 RETRY_S: Final = 5.0
 """The longest time between two attempts to connect."""
 IDLE_S: Final = 60.0
-"""An unused connection is closed before a firewall forgets it, which would lose the next messages."""
+"""An unused connection is closed before a firewall's state for it expires, which would lose the next
+messages."""
 _BATCH_MESSAGES: Final = 256
 _BATCH_BYTES: Final = 2**16
-"""Sent in one turn of the event loop."""
+"""Sent per event loop iteration."""
 _DESTINATION: Final = attrgetter("sink", "sink_framing", "sink_ca", "sink_client_certificate")
 
 

@@ -1,4 +1,4 @@
-"""Where messages begin and end in a TCP stream (RFC 6587 section 3.4)."""
+"""Framing of syslog messages in a TCP stream: octet counting or line ends (RFC 6587 section 3.4)."""
 
 from __future__ import annotations
 

@@ -29,7 +29,7 @@ async def addresses(host: str) -> list[str]:
 
 
 def _resolve(host: str) -> list[str] | OSError:
-    """An error is returned, because asyncio would log one for which nobody waits any more."""
+    """An error is returned, because asyncio would log one that is no longer awaited."""
     try:
         return [str(each[4][0]) for each in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)]
     except OSError as error:

@@ -1,4 +1,4 @@
-"""Turns whatever a Pod sends into a message of RFC 5424 that names the Pod."""
+"""Normalizes whatever a Pod sends into an RFC 5424 message that names the Pod."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ _RFC_3164: Final = re.compile(
 
 
 class Origin(NamedTuple):
-    """Who has sent a message. "": unknown. Kubernetes allows no name that would need escaping."""
+    """The sender of a message. "": unknown. Kubernetes allows no name that would need escaping."""
 
     vpc: str
     subnet: str

@@ -1,4 +1,4 @@
-"""Takes the messages of one Subnet's Pods, no faster than each Pod may send them."""
+"""Receives the syslog messages of one Subnet's Pods, with a rate limit for each Pod."""
 
 from __future__ import annotations
 
@@ -22,29 +22,29 @@ from juneau.services.syslog.settings import MAX_MESSAGE_BYTES, TLS_PORT
 log = logging.getLogger(__name__)
 
 BURST_S: Final = 5.0
-"""A Pod that was quiet may send at once what it is allowed in this time."""
+"""The burst size of a Pod's token bucket, in seconds of its rate."""
 HANDSHAKE_S: Final = 0.05
 """A TLS handshake uses up as much of a Pod's rate as the messages of this time."""
 READ_BYTES: Final = 2**13
-PER_TURN: Final = 32
-"""Messages that all TCP connections of a node together deliver in one turn of the event loop."""
+PER_ITERATION: Final = 32
+"""Messages that all TCP connections of a node together deliver per event loop iteration."""
 _DATAGRAM_BYTES: Final = 60_000
-"""The longest message for a UDP sink. It leaves room for the origin."""
+"""The longest message for a UDP sink. It leaves space for the origin."""
 _ENDS: Final = b"\r\n\0"
 _address: Final = lru_cache(1024)(IPv4Address)
 
 
 class Receiver:
     def __init__(
-        self, vpc: str, forwarder: Forwarder, view: Callable[[], ClusterView], turn: asyncio.Lock
+        self, vpc: str, forwarder: Forwarder, view: Callable[[], ClusterView], loop_slot: asyncio.Lock
     ) -> None:
-        """`turn`: the same for all receivers of the node."""
-        self.vpc, self.forwarder, self._view, self._turn = vpc, forwarder, view, turn
+        """`loop_slot`: the same for all receivers of the node."""
+        self.vpc, self.forwarder, self._view, self._loop_slot = vpc, forwarder, view, loop_slot
         self.is_open = True
         self._number = 0
         self._logged = ""
         self._full_at: dict[str, float] = {}
-        """A token bucket for each Pod, as the time when it is full again. BPF refuses forged addresses."""
+        """A token bucket for each Pod, as the time when it is full again. BPF drops spoofed addresses."""
 
     def datagram(self, data: bytes, client: str) -> None:
         if self._wait_s(client) > 0:
@@ -99,10 +99,10 @@ class Receiver:
     async def _deliver(self, frames: Frames, origin: Origin, size: int) -> None:
         """Accept all complete messages. `size`: the bytes that have just arrived."""
         while True:
-            messages = list(islice(iter(frames.take, None), PER_TURN))
+            messages = list(islice(iter(frames.take, None), PER_ITERATION))
             for message in messages:
                 self._accept(message, origin)
-            is_last = len(messages) < PER_TURN
+            is_last = len(messages) < PER_ITERATION
             used = size if is_last else min(size, sum(map(len, messages)))
             self._charge(origin.ip, self._cost_s(len(messages), used))
             if is_last:
@@ -111,11 +111,11 @@ class Receiver:
             await self._pause(origin.ip)
 
     async def _pause(self, client: str) -> None:
-        """Wait for the Pod's rate, and then for a turn of the event loop that no other connection uses."""
+        """Wait for the Pod's rate limit, then for an event loop iteration that no other connection uses."""
         if (wait_s := self._wait_s(client)) > 0:
             self.forwarder.events["syslog.slowed"] += 1
             await asyncio.sleep(wait_s)
-        async with self._turn:
+        async with self._loop_slot:
             await asyncio.sleep(0)
 
     def _accept(self, data: bytes, origin: Origin, *, is_cut: bool = False) -> None:
@@ -150,6 +150,6 @@ class Receiver:
 
     def _charge(self, client: str, cost_s: float) -> None:
         now = time.monotonic()
-        if client not in self._full_at:  # forget Pods that may be gone
+        if client not in self._full_at:  # drop the buckets of Pods that may be deleted
             self._full_at = {ip: at for ip, at in self._full_at.items() if at > now - BURST_S}
         self._full_at[client] = max(self._full_at.get(client, now), now) + cost_s

@@ -19,7 +19,7 @@ from juneau.services.syslog.receiver import READ_BYTES, Receiver
 from juneau.services.syslog.settings import PORT, TLS_PORT, SyslogSettings
 
 LINGER_S: Final = 300.0
-"""Time to send what still waits when the service leaves a Subnet, for example after the node's last Pod."""
+"""Time to send queued messages when the service leaves a Subnet, for example after the node's last Pod."""
 STOP_S: Final = 2.0
 """The same when the node daemon stops."""
 
@@ -40,7 +40,7 @@ class SyslogService(VirtualService):
         self._receivers: dict[TenantId, Receiver] = {}
         """Only of Subnets whose Pods have sent something on this node."""
         self._leaving: dict[Forwarder, asyncio.Task[None]] = {}
-        self._turn = asyncio.Lock()
+        self._loop_slot = asyncio.Lock()
 
     async def start(self) -> None:
         self.context.metrics.collectors[self.name] = self._families
@@ -56,7 +56,7 @@ class SyslogService(VirtualService):
         return {"sinks": self.sinks}
 
     async def sinks(self) -> list[dict[str, Any]]:
-        """Return what waits for the sink of each Subnet. `error`: why the sink cannot be reached."""
+        """Return the queue for the sink of each Subnet. `error`: why the sink cannot be reached."""
         return [
             {
                 "vpc": each.vpc,
@@ -83,7 +83,7 @@ class SyslogService(VirtualService):
         ids = {vpc.vpc_id for vpc in vpcs}
         for tenant in [each for each in self._receivers if each.vpc_id in ids]:
             receiver, settings = self._receivers[tenant], self._settings(tenant)
-            # The numbers may belong to another Subnet now, whose sink must not get these messages.
+            # The ids may belong to another Subnet now, whose sink must not get these messages.
             if settings and self._names(tenant) == (receiver.vpc, receiver.forwarder.subnet):
                 receiver.forwarder.events = self.events_of(tenant)
                 receiver.forwarder.configure(settings)
@@ -120,7 +120,7 @@ class SyslogService(VirtualService):
         if settings := self._settings(tenant):
             vpc, subnet = self._names(tenant)
             forwarder = Forwarder(subnet, settings, self.events_of(tenant))
-            self._receivers[tenant] = Receiver(vpc, forwarder, self.context.view, self._turn)
+            self._receivers[tenant] = Receiver(vpc, forwarder, self.context.view, self._loop_slot)
             self._share_memory()
         return self._receivers.get(tenant)
 

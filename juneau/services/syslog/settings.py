@@ -51,13 +51,13 @@ def _authorities(text: str) -> str:
     return text
 
 
-def _folder(text: str) -> str:
+def _directory(text: str) -> str:
     if text and not re.fullmatch(r"[a-z0-9][a-z0-9.-]{0,252}", text):
-        raise ValueError("allowed the name of a folder, of lower case letters, digits, '-' and '.'")
+        raise ValueError("allowed the name of a directory, of lower case letters, digits, '-' and '.'")
     return text
 
 
-Certificate: TypeAlias = Annotated[str, AfterValidator(_folder)]
+Certificate: TypeAlias = Annotated[str, AfterValidator(_directory)]
 
 
 class SyslogSettings(ServiceSettings):
@@ -68,11 +68,11 @@ class SyslogSettings(ServiceSettings):
     sink_framing: Literal["OctetCounting", "Lines"] = "OctetCounting"
     """How a TCP or TLS sink finds the end of a message: by a length in front of it, or by a line end."""
     sink_ca: Annotated[str, Field(max_length=2**15), AfterValidator(_authorities)] = ""
-    """The authorities that may have signed the sink's certificate, as PEM text. Default: the system's."""
+    """The CAs that may have signed the sink's certificate, as PEM text. Default: the system's."""
     sink_client_certificate: Certificate = ""
-    """For a sink that requires a certificate of its clients: a folder in /etc/juneau/tls of the node."""
+    """For a sink that requires a certificate of its clients: a directory in /etc/juneau/tls of the node."""
     certificate: Certificate = "syslog"
-    """The certificate that Pods see at port 6514: a folder in /etc/juneau/tls of the node."""
+    """The certificate that Pods see at port 6514: a directory in /etc/juneau/tls of the node."""
     queue_messages: Annotated[int, Field(ge=100, le=1_000_000)] = 50_000
     """Messages of a Subnet that may wait for the sink on each node. Above that, the oldest are dropped."""
     queue_bytes: Annotated[int, Field(ge=2**17, le=2**27)] = 2**23

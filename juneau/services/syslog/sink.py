@@ -36,7 +36,7 @@ class Connection(asyncio.Protocol, asyncio.DatagramProtocol):
             try:
                 return await self._open(address, timeout_s)
             except ssl.SSLError:
-                raise  # it says more than the error of another address
+                raise  # more informative than the error of another address
             except OSError:
                 self.error = None
         return await self._open(last, timeout_s)

@@ -11,13 +11,13 @@ from pathlib import Path
 from typing import Final
 
 FOLDER: Final = "/etc/juneau/tls"
-"""Has a folder for each certificate, with the files of a Kubernetes Secret of the type TLS."""
+"""Has a directory for each certificate, with the files of a Kubernetes Secret of the type TLS."""
 _RECORD_BYTES: Final = 2**14
 
 
 class NoCertificate(OSError):
-    def __init__(self, folder: Path, error: OSError) -> None:
-        super().__init__(f"read certificate {folder}: {error.strerror} (put tls.crt and tls.key there)")
+    def __init__(self, directory: Path, error: OSError) -> None:
+        super().__init__(f"read certificate {directory}: {error.strerror} (put tls.crt and tls.key there)")
 
 
 def server_context(certificate: str) -> ssl.SSLContext:
@@ -26,45 +26,48 @@ def server_context(certificate: str) -> ssl.SSLContext:
 
 
 def client_context(authorities: str, certificate: str) -> ssl.SSLContext:
-    """Raises NoCertificate. Call it in a thread: reading the system's authorities takes long."""
+    """Raises NoCertificate. Call it in a thread: reading the system's CAs takes long."""
     return _client_context(authorities, *(_find(certificate) if certificate else (None, 0)))
 
 
 def _find(certificate: str) -> tuple[Path, int]:
-    """Return its folder, and a number that changes when it is renewed."""
-    folder = Path(os.environ.get("JUNEAU_TLS_DIR", FOLDER), certificate)
+    """Return its directory, and a number that changes when it is renewed."""
+    directory = Path(os.environ.get("JUNEAU_TLS_DIR", FOLDER), certificate)
     try:
-        return folder, (folder / "tls.crt").stat().st_mtime_ns
+        return directory, (directory / "tls.crt").stat().st_mtime_ns
     except OSError as error:
-        raise NoCertificate(folder, error) from None
+        raise NoCertificate(directory, error) from None
 
 
 @lru_cache
-def _server_context(folder: Path, version: int) -> ssl.SSLContext:
+def _server_context(directory: Path, version: int) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.options |= ssl.OP_NO_RENEGOTIATION
     context.num_tickets = 0  # clients never read; closing with unread data would reset the connection
-    return _with_certificate(context, folder)
+    return _with_certificate(context, directory)
 
 
 @lru_cache
-def _client_context(authorities: str, folder: Path | None, version: int) -> ssl.SSLContext:
+def _client_context(authorities: str, directory: Path | None, version: int) -> ssl.SSLContext:
     context = ssl.create_default_context(cadata=authorities or None)
-    return _with_certificate(context, folder) if folder else context
+    return _with_certificate(context, directory) if directory else context
 
 
-def _with_certificate(context: ssl.SSLContext, folder: Path) -> ssl.SSLContext:
+def _with_certificate(context: ssl.SSLContext, directory: Path) -> ssl.SSLContext:
     try:
-        context.load_cert_chain(folder / "tls.crt", folder / "tls.key", password="")  # None would prompt
+        context.load_cert_chain(
+            directory / "tls.crt", directory / "tls.key", password=""
+        )  # None would prompt
     except OSError as error:
-        raise NoCertificate(folder, error) from None
+        raise NoCertificate(directory, error) from None
     return context
 
 
 class Decrypter:
     """The server's side of a connection on which only the client sends data.
 
-    asyncio's TLS works whenever packets arrive. This one works when it is called, so limits apply to it.
+    asyncio's TLS decrypts whenever packets arrive. This one does so only when called, so rate limits apply to
+    it.
     """
 
     def __init__(self, context: ssl.SSLContext, write: Callable[[bytes], None]) -> None:

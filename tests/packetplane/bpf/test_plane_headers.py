@@ -16,11 +16,11 @@ COMPLETE = ("include/linux/kconfig.h", "include/uapi/linux/bpf.h")
 GENERATED = "include/generated/autoconf.h"
 
 
-def tree(folder: Path, *names: str) -> Path:
+def tree(directory: Path, *names: str) -> Path:
     for name in names:
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        (folder / name).write_text(f"{folder.name}/{name}")
-    return folder
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).write_text(f"{directory.name}/{name}")
+    return directory
 
 
 def debian(sources: Path, version: str, flavour: str = "amd64") -> None:
@@ -110,5 +110,7 @@ def test_the_file_system_of_a_path(path: str, kind: str) -> None:
 
 
 def test_pins_outside_a_bpf_file_system_are_refused(tmp_path: Path) -> None:
-    with pytest.raises(PlaneError, match=r"not on a bpf file system \(choose a folder below /sys/fs/bpf\)"):
+    with pytest.raises(
+        PlaneError, match=r"not on a bpf file system \(choose a directory below /sys/fs/bpf\)"
+    ):
         bpffs.ensure_folder(str(tmp_path))

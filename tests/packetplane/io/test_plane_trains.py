@@ -154,8 +154,8 @@ async def answers_of(protocol: asyncio.DatagramProtocol) -> bytes:
     return b"".join(sorted(payload for packet in sent for payload in packet.payload))
 
 
-def echo_with(handle_train: Any) -> DatagramBinding:
-    options = {"limits": UdpLimits(), "events": Counter(), "reporter": Mock(), "handle_train": handle_train}
+def echo_with(handle_batch: Any) -> DatagramBinding:
+    options = {"limits": UdpLimits(), "events": Counter(), "reporter": Mock(), "handle_batch": handle_batch}
     return DatagramBinding(Mock(), lambda request, _: request.payload, **options)
 
 
@@ -190,13 +190,23 @@ async def test_a_protocol_for_the_trains_of_an_earlier_release_works() -> None:
         assert await answers_of(Echo()) == b"aabbccddee"
 
 
+def test_a_stack_input_of_an_earlier_release_gets_batches_by_receive_train() -> None:
+    rig = new_rig()
+    receiver = rig.stacks[1]
+    receiver.receive_train = vars(receiver).pop("receive_batch")
+    with pytest.warns(DeprecationWarning, match="receive_batch"):
+        feed(rig.dispatcher, *[datagram(b"query")] * 5)
+    assert [len(payloads) for payloads, *_ in receiver.socket.receive_burst(9)] == [1, 4]
+    assert not rig.counters
+
+
 def answer_digits(payloads: list[bytes], *_: object) -> tuple[list[bytes], list[bytes]]:
     return [each for each in payloads if each.isdigit()], [each for each in payloads if not each.isdigit()]
 
 
-async def echoed(batches: list[list[bytes]], handle_train: Any, unordered: bool) -> object:
+async def echoed(batches: list[list[bytes]], handle_batch: Any, unordered: bool) -> object:
     """Return the answers by client, and all counters."""
-    rig, sent, binding = Rig(), [], echo_with(handle_train)
+    rig, sent, binding = Rig(), [], echo_with(handle_batch)
     stack = Stack(link=Link(checksum_offload=True, uso=True), rng=random.Random(0), secret=bytes(16))
     stack.add_address(SERVICE)
     driver = rig.stacks[1] = AsyncStack(stack, sent.extend)

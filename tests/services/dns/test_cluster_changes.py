@@ -51,7 +51,7 @@ NAMES: Final = (
 QUERIES: Final = {
     name: dns.message.make_query(name, "PTR" if name.endswith("arpa.") else "A").to_wire() for name in NAMES
 }
-WEB, GIVEN, DB_0 = (VIEW.services["default", n] for n in ("web", "given", "db"))
+WEB, GIVEN = (VIEW.services["default", n] for n in ("web", "given"))
 ZONE = DnsZone("corp", "alpha", "corp.internal")
 RECORD = DnsRecord("db", "corp", "db", 60, (IPv4Address("10.80.0.10"),))
 ENDPOINT = VpcEndpoint(

@@ -14,10 +14,10 @@ from juneau.services.proxy.quotas import STEPS, WINDOW_S, Client, Turns
 
 
 async def test_vpcs_and_pods_take_turns_and_the_loop_goes_on():
-    turns, order = Turns(), []
+    scheduler, order = Turns(), []
 
     async def step(vpc: int, pod: str) -> None:
-        await turns.take(Client(TenantId(vpc, vpc), pod))
+        await scheduler.wait(Client(TenantId(vpc, vpc), pod))
         order.append((vpc, pod))
 
     tasks = [asyncio.create_task(step(*who)) for who in [(1, "a")] * 100 + [(1, "b"), (2, "a")]]

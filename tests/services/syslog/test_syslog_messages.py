@@ -123,7 +123,7 @@ def test_sinks_have_default_ports():
     ("field", "value", "error"),
     [
         *(("sink", url, "allowed tcp://") for url in ("logs", "tcp://a..b", "tcp://a:0", "tcp://me:pw@a")),
-        ("certificate", "../../kubernetes/pki", "name of a folder"),
+        ("certificate", "../../kubernetes/pki", "name of a directory"),
         ("sinkCa", "-----BEGIN EC PRIVATE KEY-----", "contains a private key"),
         ("sinkCa", "/etc/ca.crt", "PEM text"),
         ("sinkClientCertificate", "client", "need a sink with tls://"),

@@ -20,7 +20,7 @@ from self_signed import certificate
 
 from juneau.netstack.types import parse_ip
 from juneau.services.syslog import forwarder
-from juneau.services.syslog.receiver import PER_TURN
+from juneau.services.syslog.receiver import PER_ITERATION
 from juneau.services.syslog.service import LINGER_S, SyslogService
 from juneau.services.syslog.settings import SyslogSettings
 from juneau.testing.services import ServiceNetwork
@@ -335,7 +335,7 @@ def test_a_flood_leaves_the_event_loop_to_others(world: World, monkeypatch: pyte
 
     monkeypatch.setattr(forwarder.Forwarder, "put", counting)
     world.net.run(flood(), on=world.pods["blue"])
-    assert (len(steps), max(steps)) == (5000, PER_TURN)
+    assert (len(steps), max(steps)) == (5000, PER_ITERATION)
 
 
 def test_pods_use_tls_with_the_current_certificate(
