@@ -18,7 +18,8 @@ from statistics import median
 from typing import Any, Final, NamedTuple
 
 from bench import cpus
-from bench.model import MTU, ROOT, BenchError, Settings, ip, namespace, run, within
+from bench.model import ROOT, BenchError, Settings, run
+from bench.netns import VethEnd, add_veth, ip, namespace, within
 from bench.peers.juneau import lab
 from bench.peers.process import installed, serving
 from juneau.lab.pods.plan import node_netns
@@ -92,14 +93,9 @@ def get(up: LabSettings, kind: str, name: str) -> dict[str, Any]:
 def attached(router: str, number: int) -> Iterator[str]:
     """Make a namespace with the address 10.9.NUMBER.2, for which another one routes."""
     with namespace("end") as name:
-        near, far = (*within(router), "ip"), (*within(name), "ip")
-        link = f"bench{number} mtu {MTU} netns {router} type veth peer eth0 mtu {MTU} netns {name}"
-        ip("link", "add", *link.split())
-        run(*near, "address", "add", f"10.9.{number}.1/24", "dev", f"bench{number}")
-        run(*near, "link", "set", f"bench{number}", "up")
-        run(*far, "address", "add", f"10.9.{number}.2/24", "dev", "eth0")
-        run(*far, "link", "set", "eth0", "up")
-        run(*far, "route", "add", "default", "via", f"10.9.{number}.1")
+        gateway = VethEnd(f"bench{number}", router, f"10.9.{number}.1/24")
+        add_veth(gateway, VethEnd("eth0", name, f"10.9.{number}.2/24"))
+        ip(name, f"route add default via 10.9.{number}.1")
         yield name
 
 

@@ -10,7 +10,8 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
 from bench.endpoint import Pair, Route, attached, compare
-from bench.model import ROOT, Settings, namespace, run, within
+from bench.model import ROOT, Settings, run
+from bench.netns import namespace, within
 from bench.peers.juneau import lab
 from juneau.lab.pods.plan import node_netns
 from juneau.lab.state import find_pod

@@ -6,7 +6,6 @@ Peers are defined in `bench.peers`, workloads in `bench.workloads`; this module 
 from __future__ import annotations
 
 import os
-import secrets
 import signal
 import subprocess
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -19,8 +18,6 @@ ROOT: Final = Path(__file__).resolve().parent.parent
 """The checkout."""
 CACHE: Final = Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache")) / "juneau" / "bench"
 """Programs that were built or downloaded for the bench, outside the checkout."""
-MTU: Final = 1450
-"""MTU of every peer's veth: the same as for a Pod behind VXLAN."""
 
 JUNEAU: Final = "juneau"
 COMPILED: Final = "juneau, compiled"
@@ -188,50 +185,6 @@ class Target:
     def text(self) -> str:
         bounds = ((self.at_least, "≥"), (self.at_most, "≤"))
         return " and ".join(f"{sign} {bound:g}" for bound, sign in bounds if bound is not None)
-
-
-@contextmanager
-def namespace(what: str) -> Iterator[str]:
-    """Create a network namespace, and yield its name."""
-    name = f"jbench-{what}-{secrets.token_hex(3)}"
-    ip("netns", "add", name)
-    try:
-        yield name
-    finally:
-        ip("netns", "del", name)
-
-
-@contextmanager
-def network(what: str) -> Iterator[tuple[str, str]]:
-    """Yield two namespaces, joined by a veth: the server's has 10.80.0.3, the client's 10.80.0.10."""
-    with namespace(f"{what}-server") as server, namespace(f"{what}-client") as client:
-        ip(*f"link add eth0 mtu {MTU} netns {server} type veth peer eth0 mtu {MTU} netns {client}".split())
-        for netns, address in ((server, "10.80.0.3/24"), (client, "10.80.0.10/24")):
-            inside = within(netns)
-            run(*inside, "ip", "link", "set", "lo", "up")
-            run(*inside, "ip", "link", "set", "eth0", "up")
-            run(*inside, "ip", "address", "add", address, "dev", "eth0")
-        many_ports(client)
-        yield server, client
-
-
-def within(netns: str) -> list[str]:
-    """Return a command prefix. (`ip netns exec` remounts `/`, which fails in a chroot.)"""
-    return ["nsenter", f"--net=/run/netns/{netns}"]
-
-
-MANY_PORTS: Final = (
-    "echo 1024 65535 >/proc/sys/net/ipv4/ip_local_port_range; echo 1 >/proc/sys/net/ipv4/tcp_tw_reuse"
-)
-"""Shell command that gives a client more ports: TIME-WAIT blocks the port of a closed connection for 60 s."""
-
-
-def many_ports(netns: str) -> None:
-    run(*within(netns), "sh", "-c", MANY_PORTS)
-
-
-def ip(*words: str) -> None:
-    run("ip", *words)
 
 
 def run(*command: str, timeout: float = 60) -> str:

@@ -21,7 +21,7 @@ from typing import Final
 
 import uvloop
 
-from bench.model import run
+from bench.netns import HOST, VethEnd, add_veth, ip
 from bench.service import Bench
 from juneau.model import addressing
 from juneau.model.cluster import ClusterView, Pod, Subnet, Vpc
@@ -84,11 +84,11 @@ async def change(node: Node, ifname: str) -> float:
 
 @contextmanager
 def veth(name: str) -> Iterator[None]:
-    run("ip", "link", "add", name, "type", "veth", "peer", "name", f"{name}p")
+    add_veth(VethEnd(name), VethEnd(f"{name}p"), up=False)
     try:
         yield
     finally:
-        run("ip", "link", "del", name)
+        ip(HOST, f"link del {name}")
 
 
 def main() -> None:

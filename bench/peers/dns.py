@@ -14,7 +14,8 @@ from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Final
 
-from bench.model import MTU, BenchError, Peer, Settings, namespace, network, run, within
+from bench.model import BenchError, Peer, Settings, run
+from bench.netns import VethEnd, add_veth, namespace, network, within
 from bench.peers.kernel import SERVER_ADDRESS
 from bench.peers.process import installed, made, serving
 
@@ -69,20 +70,19 @@ spec: {{clusterIP: {address}, selector: {{app: none}}, ports: [{{port: 80}}]}}
     return "---".join((head, *pods, *services))
 
 
-def _join(enter: list[str], near: str, netns: str, far: str) -> None:
-    """Join `netns`, with the address `far`, to the namespace of the command prefix `enter` by a veth."""
-    link = f"jb{secrets.token_hex(5)}"
-    run(*enter, *f"ip link add {link} mtu {MTU} type veth peer eth0 mtu {MTU} netns {netns}".split())
-    for prefix, name, own, other in ((enter, link, near, far), (within(netns), "eth0", far, near)):
-        run(*prefix, "ip", "address", "add", own, "peer", other, "dev", name)
-        run(*prefix, "ip", "link", "set", name, "up")
+def _join(netns: str, address: str, other: str, other_address: str) -> None:
+    """Join two namespaces by a point-to-point link, which is `eth0` of `other`."""
+    add_veth(
+        VethEnd(f"jb{secrets.token_hex(5)}", netns, f"{address} peer {other_address}"),
+        VethEnd("eth0", other, f"{other_address} peer {address}"),
+    )
 
 
 @contextmanager
-def upstream(settings: Settings, enter: list[str]) -> Iterator[str]:
+def upstream(settings: Settings, client: str) -> Iterator[str]:
     """Run the server of the names in `OUTSIDE` in a namespace of its own, and yield its address.
 
-    `enter` is the command prefix for the namespace that can reach it.
+    `client`: the namespace that can reach it.
     """
     first = 2 * secrets.randbelow(_LINKS.num_addresses // 2)  # random, so that several benches can run
     near, far = str(_LINKS[first]), str(_LINKS[first + 1])
@@ -91,7 +91,7 @@ def upstream(settings: Settings, enter: list[str]) -> Iterator[str]:
     options += [f"auth-ttl={OUTSIDE_TTL}", *(f"host-record={name},{at}" for name, at in OUTSIDE.items())]
     dnsmasq = [installed("dnsmasq"), *(f"--{option}" for option in options)]
     with namespace("upstream") as netns:
-        _join(enter, near, netns, far)
+        _join(client, near, netns, far)
         with serving([*settings.client(), *within(netns), *dnsmasq]) as process:
             process.until(lambda: bool(run(*within(netns), "ss", "-Hlun")))
             yield far
@@ -173,8 +173,8 @@ class NameServer:
         ):
             pods = [stack.enter_context(namespace(name)) for name in PODS]
             for netns, address in zip(pods, PODS.values(), strict=True):
-                _join(within(server), SERVER_ADDRESS, netns, address)
-            outside = stack.enter_context(upstream(settings, within(server)))
+                _join(server, SERVER_ADDRESS, netns, address)
+            outside = stack.enter_context(upstream(settings, server))
             config = Path(folder, "conf")
             config.write_text(self.config(Path(folder), outside))
             words = [program, *self.arguments.format(config).split()]

@@ -8,7 +8,8 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from bench.handler import STREAMS_PORT
-from bench.model import GVISOR, Peer, PeerFactory, Settings, network, run, within
+from bench.model import GVISOR, Peer, PeerFactory, Settings, run
+from bench.netns import network, within
 from bench.peers.kernel import SERVER_ADDRESS
 from bench.peers.process import made, serving
 

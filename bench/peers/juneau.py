@@ -14,18 +14,8 @@ from typing import Final
 
 from bench import build
 from bench.handler import PORTS
-from bench.model import (
-    COMPILED,
-    JUNEAU,
-    ROOT,
-    BenchError,
-    Peer,
-    Settings,
-    Unavailable,
-    many_ports,
-    run,
-    within,
-)
+from bench.model import COMPILED, JUNEAU, ROOT, BenchError, Peer, Settings, Unavailable, run
+from bench.netns import HOST, many_ports, within
 from bench.peers import dns
 from bench.peers.extra import EXTRAS
 from juneau.lab.settings import LabSettings, lab_settings
@@ -43,7 +33,7 @@ def juneau(settings: Settings, *, name: str = JUNEAU, package: Path | None = Non
     """Start juneau. `package` is the folder to import it from, if not from this checkout."""
     services = ["bench.service:Bench", *(extra.juneau for extra in EXTRAS)]
     with (
-        dns.upstream(settings, []) as upstream,
+        dns.upstream(settings, HOST) as upstream,
         _names(upstream) as names,
         lab(settings, MANIFESTS, services, also=[names], package=package) as up,
     ):

@@ -9,7 +9,8 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import Final
 
 from bench.handler import PORTS
-from bench.model import ASYNCIO, ROOT, UVLOOP, BenchError, Peer, Settings, network, within
+from bench.model import ASYNCIO, ROOT, UVLOOP, BenchError, Peer, Settings
+from bench.netns import network, within
 from bench.peers.extra import EXTRAS
 
 SERVER_ADDRESS: Final = "10.80.0.3"

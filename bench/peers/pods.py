@@ -18,7 +18,8 @@ from typing import Final, NamedTuple, TypeAlias
 from unittest.mock import Mock
 
 from bench.handler import PORTS
-from bench.model import MTU, BenchError, Peer, PeerFactory, Settings, ip, namespace, run, within
+from bench.model import BenchError, Peer, PeerFactory, Settings
+from bench.netns import MTU, VethEnd, add_veth, ip, namespace, within
 from bench.peers import kernel
 from bench.targets import BRIDGE, ONE_NODE, TWO_NODES, VXLAN
 from juneau.model import addressing
@@ -34,6 +35,7 @@ from juneau.services.runtime.registry import Registry
 _CIDR: Final = IPv4Network("10.80.0.0/24")
 _SERVER, _CLIENT = _CIDR[11], _CIDR[10]
 _NODES: Final = IPv4Address("192.0.2.1"), IPv4Address("192.0.2.2")
+_NODE_MTU: Final = 1500
 _TENANT: Final = TenantId(2, 2)
 
 
@@ -43,7 +45,7 @@ class Node(NamedTuple):
     pods: Sequence[IPv4Address]
 
     def ip(self, command: str) -> str:
-        return run(*within(self.netns), "ip", *command.split())
+        return ip(self.netns, command)
 
 
 Switch: TypeAlias = Callable[[Node, Sequence[Node]], AbstractContextManager[None]]
@@ -57,7 +59,7 @@ def pods(name: str, switch: Switch, count: int, settings: Settings) -> Iterator[
         placed = [[_SERVER, _CLIENT]] if count == 1 else [[_SERVER], [_CLIENT]]
         nodes = [Node(stack.enter_context(namespace("node")), _NODES[n], placed[n]) for n in range(count)]
         if count > 1:
-            _join(*nodes)
+            add_veth(*(VethEnd("eth0", node.netns, f"{node.address}/24") for node in nodes), mtu=_NODE_MTU)
         netns = {pod: stack.enter_context(_pod(node, pod)) for node in nodes for pod in node.pods}
         for node in nodes:
             stack.enter_context(switch(node, [other for other in nodes if other is not node]))
@@ -66,20 +68,11 @@ def pods(name: str, switch: Switch, count: int, settings: Settings) -> Iterator[
         yield Peer(name=name, address=str(_SERVER), ports=PORTS, enter=enter, pids=lambda: [server.pid])
 
 
-def _join(one: Node, other: Node) -> None:
-    ip(*f"link add eth0 netns {one.netns} type veth peer eth0 netns {other.netns}".split())
-    for node in (one, other):
-        node.ip(f"address add {node.address}/24 dev eth0")
-        node.ip("link set eth0 up")
-
-
 @contextmanager
 def _pod(node: Node, address: IPv4Address) -> Iterator[str]:
     with namespace("pod") as netns:
-        peer = f"eth0 mtu {MTU} address {addressing.pod_mac(address)} netns {netns}"
-        node.ip(f"link add {_ifname(address)} mtu {MTU} up type veth peer {peer}")
-        run(*within(netns), "ip", "address", "add", f"{address}/24", "dev", "eth0")
-        run(*within(netns), "ip", "link", "set", "eth0", "up")
+        mac = str(addressing.pod_mac(address))
+        add_veth(VethEnd(_ifname(address), node.netns), VethEnd("eth0", netns, f"{address}/24", mac))
         yield netns
 
 

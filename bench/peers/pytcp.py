@@ -7,7 +7,8 @@ from contextlib import contextmanager
 from typing import Final
 
 from bench.handler import STREAMS_PORT
-from bench.model import MTU, ROOT, Peer, Settings, many_ports, namespace, run, within
+from bench.model import ROOT, Peer, Settings, run
+from bench.netns import MTU, many_ports, namespace, within
 from bench.peers.kernel import SERVER_ADDRESS
 from bench.peers.process import made, serving
 

@@ -9,7 +9,8 @@ from itertools import cycle
 from typing import Final
 
 from bench.load import run_load
-from bench.model import COMPILED, JUNEAU, Metric, Peer, Workload, run, within
+from bench.model import COMPILED, JUNEAU, Metric, Peer, Workload, run
+from bench.netns import within
 from bench.peers import dns
 from juneau.packetplane.types import PlaneSettings
 

@@ -25,7 +25,7 @@ from test_workers import CLIENTS, worker  # noqa: E402
 
 sys.path.insert(0, str(ROOT))
 from bench.load import program  # noqa: E402
-from bench.model import MANY_PORTS  # noqa: E402
+from bench.netns import MANY_PORTS  # noqa: E402
 
 pytestmark = [pytest.mark.soak, pytest.mark.root]
 
