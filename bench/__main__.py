@@ -1,7 +1,7 @@
-"""`make bench`: measure juneau and its peers in one run, taking turns in each round; print the ratios.
+"""`make bench`: measure juneau and its peers in one run, interleaved in each round; print the ratios.
 
 Needs root. A complete run writes bench/results and the tables in the documents. A partial run (--only,
---peers, --no-offload) writes files only if --results names a folder.
+--peers, --no-offload) writes files only if --results names a directory.
 """
 
 from __future__ import annotations
@@ -70,8 +70,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     _print_report(found, about)
     if stolen > STOLEN_PERCENT:
         print(f"bench: the hypervisor took {stolen:g} % of the CPUs: results are unreliable", file=sys.stderr)
-    if folder := _folder(options):
-        _write(folder, found, about)
+    if directory := _results_directory(options):
+        _write(directory, found, about)
         if not options.results:
             document.write()
     failed = JUNEAU in found.missing or any(f", {JUNEAU}: " in failure for failure in found.failed)
@@ -116,7 +116,7 @@ def _names(text: str) -> list[str]:
     return [name.strip() for name in re.split(r",(?! )", text) if name.strip()]
 
 
-def _folder(options: argparse.Namespace) -> Path | None:
+def _results_directory(options: argparse.Namespace) -> Path | None:
     if options.results:
         return Path(options.results)
     return None if options.only or options.peers or options.no_offload else RESULTS
@@ -133,11 +133,11 @@ def _print_report(found: Found, about: dict[str, object]) -> None:
         print("\ntargets not checked in this run:\n  " + "\n  ".join(left))
 
 
-def _write(folder: Path, found: Found, about: dict[str, object]) -> None:
+def _write(directory: Path, found: Found, about: dict[str, object]) -> None:
     rows = report.rows(found, TARGETS)
-    written = [report.write(folder, report.document(found, rows, about))]
+    written = [report.write(directory, report.document(found, rows, about))]
     try:
-        written += plots.draw(folder, found, rows)
+        written += plots.draw(directory, found, rows)
     except ImportError:
         print("\nno charts: matplotlib is missing (bench/prepare installs it)")
     print("\nwrote " + ", ".join(str(path) for path in written))

@@ -14,7 +14,7 @@ from bench.model import CACHE, ROOT, Unavailable
 
 
 def package() -> Path:
-    """Return the build's folder, for PYTHONPATH. Raises Unavailable with the reason from bench/prepare."""
+    """Return the build's directory, for PYTHONPATH. Raises Unavailable with the reason from bench/prepare."""
     built = CACHE / f"compiled-{digest()}"
     if built.exists():
         return built

@@ -1,8 +1,8 @@
 """Measure VpcEndpoints with iperf3: `python -m bench.endpoint [--rounds 5] [--seconds 2]`.
 
-The baseline is the same flow without translation: the kernel routes it to a Pod like the backend, or to the
-backend itself if that is in the cluster's own network. Both take turns, and a ratio is the median of those of
-the rounds. The last column is the ratio of bytes per second of CPU time, which other load hardly changes.
+The baseline is the same flow without NAT: the kernel routes it to a Pod like the backend, or to the backend
+itself if that is in the cluster network. Both are interleaved, and a ratio is the median of those of the
+rounds. The last column is the ratio of bytes per second of CPU time, which other load hardly changes.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ def get(up: LabSettings, kind: str, name: str) -> dict[str, Any]:
 
 @contextmanager
 def attached(router: str, number: int) -> Iterator[str]:
-    """Make a namespace with the address 10.9.NUMBER.2, for which another one routes."""
+    """Make a namespace with the address 10.9.NUMBER.2, whose default gateway is the namespace `router`."""
     with namespace("end") as name:
         gateway = VethEnd(f"bench{number}", router, f"10.9.{number}.1/24")
         add_veth(gateway, VethEnd("eth0", name, f"10.9.{number}.2/24"))

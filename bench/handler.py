@@ -17,8 +17,8 @@ PORTS: Final = {"streams": STREAMS_PORT, "protocol": PROTOCOL_PORT, "udp": UDP_P
 
 _READ: Final = 65_536
 _BLOCK: Final = bytes(65_536)
-_BLOCKS_A_TURN: Final = 16
-"""Blocks that a Protocol writes per turn of the event loop, so that other connections are served too."""
+_BLOCKS_PER_ITERATION: Final = 16
+"""Blocks that a Protocol writes per event loop iteration, so that other connections are served too."""
 
 
 async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -91,7 +91,7 @@ class Handler(asyncio.Protocol):
 
     def _send(self) -> None:
         self._scheduled = False
-        for _ in range(_BLOCKS_A_TURN):
+        for _ in range(_BLOCKS_PER_ITERATION):
             if self._count <= 0:
                 self._transport.close()
             if self._paused or self._transport.is_closing():

@@ -14,13 +14,13 @@ _HELD, _MISSED, _TARGET = "#2a7f62", "#b3443c", "#222222"
 _COLUMNS: Final = 4
 
 
-def draw(folder: Path, found: Found, rows: Sequence[Row]) -> list[Path]:
+def draw(directory: Path, found: Found, rows: Sequence[Row]) -> list[Path]:
     """Write the charts and return their paths. Raises ImportError if matplotlib is not installed."""
     import matplotlib as mpl
 
     mpl.use("Agg")
-    folder.mkdir(parents=True, exist_ok=True)
-    return [*_ratios(folder / "ratios.png", rows), *_samples(folder / "samples.png", found)]
+    directory.mkdir(parents=True, exist_ok=True)
+    return [*_ratios(directory / "ratios.png", rows), *_samples(directory / "samples.png", found)]
 
 
 def _ratios(path: Path, rows: Sequence[Row]) -> list[Path]:

@@ -1,9 +1,9 @@
 """Measure NetworkPolicy in a lab: `python -m bench.policy [--rounds 40] [--seconds 0.05] [--changes 10]`.
 
 Three namespaces have a client, a server, and 0, 10 or 1,000 policies. Each policy selects both Pods, in both
-directions. One thread plays both ends, so there is no waiting that could hide a cost. The namespaces take
-turns in short rounds, and a ratio is the median of those of the rounds. Rates are per second of that thread's
-CPU time, which includes the kernel's work for its packets, and which other load hardly changes.
+directions. One thread plays both ends, so there is no waiting that could hide a cost. The namespaces are
+interleaved in short rounds, and a ratio is the median of those of the rounds. Rates are per second of that
+thread's CPU time, which includes the kernel's work for its packets, and which other load hardly changes.
 """
 
 from __future__ import annotations

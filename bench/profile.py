@@ -91,8 +91,8 @@ def profile(peer: Peer, workload: str, seconds: float) -> Profile:
     unit, per_second = _PER_UNIT[workload]
     node, worker = peer.server_pids()
     pid = node if workload.startswith("dns") else worker
-    with tempfile.TemporaryDirectory() as folder:
-        raw = Path(folder, "raw")
+    with tempfile.TemporaryDirectory() as directory:
+        raw = Path(directory, "raw")
         started, before = time.monotonic(), peer.cpu_s()
         measured = measure(peer, seconds)  # without py-spy, which would add to the CPU time
         cpu_s, elapsed = peer.cpu_s() - before, time.monotonic() - started

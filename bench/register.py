@@ -1,8 +1,8 @@
 """Measure a node with COUNT Subnets: `python -m bench.register COUNT`.
 
 Prints, as JSON, how many seconds it takes to bind three listeners in every Subnet, and how many milliseconds
-one more Subnet with a Pod then takes to come and go. The process has a packet plane of its own and no lab,
-because reading manifests is not part of the measurement.
+one more Subnet with a Pod then takes to be added and removed. The process has a packet plane of its own and
+no lab, because reading manifests is not part of the measurement.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ BINDINGS: Final = 3
 PER_VPC: Final = 10
 CHANGES: Final = 50
 CIDR: Final = IPv4Network("192.168.0.0/24")
-"""Of the Subnet that comes and goes; no other one uses it."""
+"""Of the Subnet that is added and removed; no other one uses it."""
 
 
 def view_of(count: int) -> ClusterView:

@@ -185,8 +185,8 @@ def document(found: Found, found_rows: Sequence[Row], machine: Mapping[str, Any]
     }
 
 
-def write(folder: Path, contents: Mapping[str, Any]) -> Path:
-    folder.mkdir(parents=True, exist_ok=True)
-    path = folder / "latest.json"
+def write(directory: Path, contents: Mapping[str, Any]) -> Path:
+    directory.mkdir(parents=True, exist_ok=True)
+    path = directory / "latest.json"
     path.write_text(json.dumps(contents, indent=1, ensure_ascii=False) + "\n", encoding="utf-8")
     return path

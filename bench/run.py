@@ -1,4 +1,5 @@
-"""Run every workload on its peers in rounds: peers take turns, so that a busy minute affects all of them."""
+"""Run every workload on its peers in rounds: peers are interleaved, so that a busy minute affects all of
+them."""
 
 from __future__ import annotations
 
@@ -111,7 +112,7 @@ def _measure_all(
 def _memory_mib(peers: Mapping[str, Peer]) -> float | None:
     try:
         return peers[JUNEAU].rss_kib() / 1024
-    except (KeyError, OSError):  # juneau was not started, or has ended
+    except (KeyError, OSError):  # juneau was not started, or has exited
         return None
 
 

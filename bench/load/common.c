@@ -25,7 +25,7 @@ double seconds(nanos duration)
 	return (double)duration / 1e9;
 }
 
-int goes_on(const struct options *options, nanos elapsed, size_t answers)
+int should_continue(const struct options *options, nanos elapsed, size_t answers)
 {
 	return elapsed < options->duration || answers < options->answers;
 }
@@ -52,9 +52,9 @@ void *allocate(size_t bytes)
 
 void samples_add(struct samples *samples, nanos duration)
 {
-	if (samples->count == samples->room) {
-		samples->room = samples->room ? 2 * samples->room : 65536;
-		samples->ns = realloc(samples->ns, samples->room * sizeof(*samples->ns));
+	if (samples->count == samples->capacity) {
+		samples->capacity = samples->capacity ? 2 * samples->capacity : 65536;
+		samples->ns = realloc(samples->ns, samples->capacity * sizeof(*samples->ns));
 		if (!samples->ns)
 			die("allocate");
 	}
@@ -127,9 +127,9 @@ void send_all(int fd, const void *data, size_t size)
 	}
 }
 
-size_t receive(int fd, void *data, size_t room)
+size_t receive(int fd, void *data, size_t capacity)
 {
-	ssize_t received = recv(fd, data, room, 0);
+	ssize_t received = recv(fd, data, capacity, 0);
 	if (received < 0)
 		die("receive");
 	return (size_t)received;

@@ -31,12 +31,12 @@ struct options {
 /* All measured durations; none is discarded, so that percentiles are exact. */
 struct samples {
 	uint32_t *ns;
-	size_t count, room;
+	size_t count, capacity;
 };
 
 nanos now(void);
 double seconds(nanos duration);
-int goes_on(const struct options *options, nanos elapsed, size_t answers);
+int should_continue(const struct options *options, nanos elapsed, size_t answers);
 _Noreturn void die(const char *what); /* prints `what` and the text of errno */
 _Noreturn void fail(const char *what);
 void *allocate(size_t bytes); /* zeroed */
@@ -47,7 +47,7 @@ void samples_print(struct samples *samples); /* , "count": …, "p50_us": …, �
 int tcp_connect(const struct options *options);
 int tcp_socket(void); /* non-blocking, with TCP_NODELAY */
 void send_all(int fd, const void *data, size_t size);
-size_t receive(int fd, void *data, size_t room); /* 0: the server closed the connection */
+size_t receive(int fd, void *data, size_t capacity); /* 0: the server closed the connection */
 void receive_exactly(int fd, void *data, size_t size);
 void raise_file_limit(int connections);
 void enter_namespace(const char *path); /* moves the calling thread into a network namespace */

@@ -15,7 +15,7 @@
 #define MISSING "000000000000.default.svc.cluster.local"
 #define DIGITS 12
 #define LEAD ((nanos)200 * 1000000)       /* for the flood to fill the queues */
-#define PATIENCE ((nanos)20 * 1000000000) /* for the last answers */
+#define TIMEOUT ((nanos)20 * 1000000000) /* for the last answers */
 #define IDS 65536
 #define BURST 8 /* queries of the flood between two looks at the clock and for answers */
 
@@ -80,7 +80,7 @@ void run_flood(const struct options *options)
 	struct samples samples = {0};
 	nanos start = now() + LEAD;
 	while (samples.count < total) {
-		if (now() - start > options->duration + PATIENCE)
+		if (now() - start > options->duration + TIMEOUT)
 			fail("flood: a query of the other Pod got no answer");
 		send_burst(&flood);
 		if (sent < total && now() >= start + (nanos)sent * interval) {

@@ -33,9 +33,9 @@ static int new_epoll(void)
 }
 
 /* Returns -1 if no data has arrived yet. */
-static ssize_t receive_now(int fd, void *room, size_t size)
+static ssize_t receive_now(int fd, void *buffer, size_t size)
 {
-	ssize_t received = recv(fd, room, size, MSG_DONTWAIT);
+	ssize_t received = recv(fd, buffer, size, MSG_DONTWAIT);
 	if (received < 0 && errno == EAGAIN)
 		return -1;
 	if (received < 0)
@@ -66,8 +66,8 @@ static void ask(struct client *client, size_t size)
 /* Returns 1 when the answer is complete. */
 static int take_answer(struct client *client, size_t size, struct samples *samples)
 {
-	char room[1400];
-	ssize_t received = receive_now(client->fd, room, size - client->answered);
+	char buffer[1400];
+	ssize_t received = receive_now(client->fd, buffer, size - client->answered);
 	if (received < 0)
 		return 0;
 	client->answered += (size_t)received;
@@ -101,7 +101,7 @@ void run_many(const struct options *options)
 	nanos start = now();
 	for (int i = 0; i < n; i++)
 		ask(&clients[i], options->size);
-	while (goes_on(options, now() - start, samples.count)) {
+	while (should_continue(options, now() - start, samples.count)) {
 		struct epoll_event events[EPOLL_BATCH];
 		int ready = epoll_wait(epoll, events, EPOLL_BATCH, 100);
 		for (int i = 0; i < ready; i++)
@@ -152,7 +152,7 @@ static void run_crr_at_once(const struct options *options)
 	nanos start = now();
 	for (int i = 0; i < n; i++)
 		open_one(epoll, &clients[i], options);
-	while (goes_on(options, now() - start, samples.count)) {
+	while (should_continue(options, now() - start, samples.count)) {
 		struct epoll_event events[EPOLL_BATCH];
 		int ready = epoll_wait(epoll, events, EPOLL_BATCH, 100);
 		for (int i = 0; i < ready; i++) {
@@ -173,7 +173,7 @@ static void run_crr_in_a_row(const struct options *options)
 	struct samples samples = {0};
 	char byte;
 	nanos start = now(), at = start;
-	while (goes_on(options, at - start, samples.count)) {
+	while (should_continue(options, at - start, samples.count)) {
 		int fd = tcp_connect(options);
 		send_all(fd, HELLO, sizeof(HELLO) - 1);
 		receive_exactly(fd, &byte, 1);

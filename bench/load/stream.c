@@ -67,7 +67,7 @@ void run_rr(const struct options *options)
 	char byte = 'x';
 	int fd = tcp_connect(options);
 	send_all(fd, "echo\n", 5);
-	for (nanos start = now(), sent = start; goes_on(options, sent - start, samples.count);) {
+	for (nanos start = now(), sent = start; should_continue(options, sent - start, samples.count);) {
 		send_all(fd, &byte, 1);
 		receive_exactly(fd, &byte, 1);
 		nanos answered = now();
@@ -96,9 +96,9 @@ static void wait_readable(int fd, nanos until)
 }
 
 /* Returns the number of bytes received. Answers arrive in order, so the total identifies the last one. */
-static size_t take_answers(int fd, char *room, size_t size)
+static size_t take_answers(int fd, char *buffer, size_t size)
 {
-	ssize_t received = recv(fd, room, size, MSG_DONTWAIT);
+	ssize_t received = recv(fd, buffer, size, MSG_DONTWAIT);
 	if (received == 0)
 		fail("paced: the server closed the connection too early");
 	if (received < 0 && errno != EAGAIN)
@@ -109,7 +109,7 @@ static size_t take_answers(int fd, char *room, size_t size)
 /* Late answers do not delay requests. Latency counts from the time at which a request was due. */
 void run_paced(const struct options *options)
 {
-	static char request[1400], room[BLOCK];
+	static char request[1400], buffer[BLOCK];
 	struct samples samples = {0};
 	size_t size = options->size, sent = 0, answered_bytes = 0;
 	nanos interval = (nanos)(1e9 / options->rate);
@@ -125,7 +125,7 @@ void run_paced(const struct options *options)
 			continue;
 		}
 		wait_readable(fd, sent < total ? due : now() + 1000000000);
-		answered_bytes += take_answers(fd, room, sizeof(room));
+		answered_bytes += take_answers(fd, buffer, sizeof(buffer));
 		while (samples.count < answered_bytes / size)
 			samples_add(&samples, now() - (start + (nanos)samples.count * interval));
 	}

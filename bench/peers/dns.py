@@ -97,7 +97,7 @@ def upstream(settings: Settings, client: str) -> Iterator[str]:
             yield far
 
 
-def unbound_conf(folder: Path, upstream: str) -> str:
+def unbound_conf(directory: Path, upstream: str) -> str:
     data = "\n".join(f'  local-data: "{name}. {TTL} A {address}"' for name, address in addresses())
     return f"""\
 server:
@@ -121,7 +121,7 @@ remote-control:
 """
 
 
-def dnsmasq_conf(folder: Path, upstream: str) -> str:
+def dnsmasq_conf(directory: Path, upstream: str) -> str:
     data = "\n".join(f"host-record={name},{address},{TTL}" for name, address in addresses())
     return f"""\
 keep-in-foreground
@@ -137,9 +137,9 @@ listen-address={SERVER_ADDRESS}
 """
 
 
-def corefile(folder: Path, upstream: str) -> str:
+def corefile(directory: Path, upstream: str) -> str:
     """With a cache of 30 s, as Kubernetes installs CoreDNS."""
-    zone = folder / "zone"
+    zone = directory / "zone"
     data = "".join(f"{name}. {TTL} IN A {address}\n" for name, address in addresses())
     zone.write_text(f"{SOA}\n{data}")
     return f"""\
@@ -158,7 +158,7 @@ class NameServer:
     program: Callable[[], str]
     """Return the program's path. Raises Unavailable."""
     config: Callable[[Path, str], str]
-    """Return the configuration. It gets a folder for further files, and the upstream server's address."""
+    """Return the configuration. It gets a directory for further files, and the upstream server's address."""
     arguments: str
     """Command-line arguments; {} is the path of the configuration."""
     environment: Mapping[str, str] = field(default_factory=dict)
@@ -168,15 +168,15 @@ class NameServer:
         program = self.program()
         with (
             network("dns") as (server, client),
-            tempfile.TemporaryDirectory() as folder,
+            tempfile.TemporaryDirectory() as directory,
             ExitStack() as stack,
         ):
             pods = [stack.enter_context(namespace(name)) for name in PODS]
             for netns, address in zip(pods, PODS.values(), strict=True):
                 _join(server, SERVER_ADDRESS, netns, address)
             outside = stack.enter_context(upstream(settings, server))
-            config = Path(folder, "conf")
-            config.write_text(self.config(Path(folder), outside))
+            config = Path(directory, "conf")
+            config.write_text(self.config(Path(directory), outside))
             words = [program, *self.arguments.format(config).split()]
             command = [*settings.server(), *within(server), *words]
             with serving(command, environment=self.environment) as process:

@@ -30,7 +30,7 @@ _TIMEOUT_S: Final = 180.0
 
 @contextmanager
 def juneau(settings: Settings, *, name: str = JUNEAU, package: Path | None = None) -> Iterator[Peer]:
-    """Start juneau. `package` is the folder to import it from, if not from this checkout."""
+    """Start juneau. `package` is the directory to import it from, if not from this checkout."""
     services = ["bench.service:Bench", *(extra.juneau for extra in EXTRAS)]
     with (
         dns.upstream(settings, HOST) as upstream,
@@ -78,8 +78,8 @@ def lab(
     up += [word for service in services for word in ("--service", _absolute(service))]
     up += [] if settings.offload else ["--no-offload"]
     # services may import `bench`
-    folders = [*([str(package)] if package else []), str(ROOT), os.environ.get("PYTHONPATH", "")]
-    environment = ["env", f"PYTHONPATH={os.pathsep.join(folders).rstrip(os.pathsep)}"]
+    directories = [*([str(package)] if package else []), str(ROOT), os.environ.get("PYTHONPATH", "")]
+    environment = ["env", f"PYTHONPATH={os.pathsep.join(directories).rstrip(os.pathsep)}"]
     down = (*command, "down", "--name", name)
     try:
         run(*environment, *up, timeout=_TIMEOUT_S)

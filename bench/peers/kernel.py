@@ -46,7 +46,7 @@ def server(
 
 @contextmanager
 def serving(command: Sequence[str]) -> Iterator[subprocess.Popen[str]]:
-    """Run a server and wait until it prints a line. Raises BenchError if it ends before that."""
+    """Run a server and wait until it prints a line. Raises BenchError if it exits before that."""
     pipe = subprocess.PIPE
     with subprocess.Popen(command, stdout=pipe, text=True, cwd=ROOT) as process:
         try:

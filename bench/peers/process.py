@@ -44,7 +44,7 @@ class Server:
     def until(self, ready: Callable[[], bool]) -> None:
         """Wait until `ready` returns True.
 
-        Raises Unavailable, with the last line of output, if the server ends or needs more than START_S.
+        Raises Unavailable, with the last line of output, if the server exits or needs more than START_S.
         """
         give_up = time.monotonic() + START_S
         while not ready():

@@ -19,8 +19,8 @@ _PER_VPC: Final = 10
 
 @contextmanager
 def many_subnets(settings: Settings) -> Iterator[Peer]:
-    with tempfile.TemporaryDirectory() as folder:
-        path = Path(folder) / "subnets.yaml"
+    with tempfile.TemporaryDirectory() as directory:
+        path = Path(directory) / "subnets.yaml"
         path.write_text(manifests(SUBNETS))
         with lab(settings, path, ["bench.service:Bench"]) as up:
             yield pod(up, "client", settings, MANY_SUBNETS, PORTS, vip=vip(SUBNETS // 2))

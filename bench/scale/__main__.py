@@ -39,7 +39,7 @@ def main() -> None:
 
 def _options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m bench.scale", description=__doc__)
-    parser.add_argument("binaries", type=Path, help="the folder that e2e/binaries prints")
+    parser.add_argument("binaries", type=Path, help="the directory that e2e/binaries prints")
     parser.add_argument("--nodes", type=int, nargs="+", default=[10, 100, 1000], help="sizes of the cluster")
     parser.add_argument("--full", type=int, default=3, help="how many nodes run juneau's code (3)")
     options = parser.parse_args()

@@ -1,4 +1,4 @@
-"""A Kubernetes API server that has the objects of the simulated cluster."""
+"""A Kubernetes API server, loaded with the objects of the simulated cluster."""
 
 from __future__ import annotations
 
@@ -21,15 +21,15 @@ from juneau.control.api.graph.objects import Objects
 
 _TRANSACTION: Final = 128
 """Writes that etcd accepts in one request."""
-_FOLDERS: Final = {"Node": "minions", "Service": "services/specs"}
+_ETCD_PREFIXES: Final = {"Node": "minions", "Service": "services/specs"}
 """Where the API server keeps a kind in etcd, if not under its plural."""
 _EXISTS: Final = res.Key("Namespace", "default")
 
 
 @contextmanager
 def started(binaries: Path, objects: Objects) -> Iterator[ControlPlane]:
-    with TemporaryDirectory(prefix="juneau-scale-") as folder:
-        plane = ControlPlane(Path(folder), binaries)
+    with TemporaryDirectory(prefix="juneau-scale-") as directory:
+        plane = ControlPlane(Path(directory), binaries)
         try:
             plane.start()
             plane.kill("kube-controller-manager")  # it would take CPU time, and the load does its work
@@ -63,7 +63,13 @@ def _restore(plane: ControlPlane, objects: Objects) -> None:
 
 def _write(resource: res.Resource) -> dict[str, Any]:
     group = res.GROUP if isinstance(resource, res.CustomResource) else ""
-    path = "/registry", group, _FOLDERS.get(resource.kind, resource.plural), resource.namespace, resource.name
+    path = (
+        "/registry",
+        group,
+        _ETCD_PREFIXES.get(resource.kind, resource.plural),
+        resource.namespace,
+        resource.name,
+    )
     body = resource.to_json()
     del body["metadata"]["resourceVersion"]
     fields = {"key": "/".join(filter(None, path)), "value": json.dumps(body)}

@@ -1,4 +1,5 @@
-"""BPF maps in memory and a TAP without frames, so that a whole node runs without root. Tests use them too."""
+"""A fake kernel: BPF maps in memory and a TAP without frames, so that a whole node runs without root. Tests
+use it too."""
 
 from __future__ import annotations
 

@@ -29,7 +29,7 @@ _CHANGES: Final = 10
 """Of each sort."""
 _QUIET_S: Final = 1.2
 """The controllers delay some writes by up to a second."""
-_PATIENCE_S: Final = 3000.0
+_TIMEOUT_S: Final = 3000.0
 
 
 async def measure(binaries: Path, nodes: int, full: int) -> dict[str, float]:
@@ -37,7 +37,7 @@ async def measure(binaries: Path, nodes: int, full: int) -> dict[str, float]:
 
     `full`: how many of the nodes run juneau's code.
     """
-    async with asyncio.timeout(_PATIENCE_S), AsyncExitStack() as stack:
+    async with asyncio.timeout(_TIMEOUT_S), AsyncExitStack() as stack:
         enter = stack.enter_async_context
         numbers = [n * nodes // full for n in range(full)]
         plane = stack.enter_context(api_server.started(binaries, await world.build(nodes, numbers)))
@@ -47,9 +47,9 @@ async def measure(binaries: Path, nodes: int, full: int) -> dict[str, float]:
         daemons = {n: await enter(process.started(plane.admin, world.node_name(n))) for n in numbers}
         connector = TCPConnector(limit=0, ssl=api_server.tls(plane))
         session = await enter(ClientSession(connection.where, connector=connector, timeout=ClientTimeout()))
-        crowd = Crowd(session, await enter(asyncio.TaskGroup()))
-        stack.callback(crowd.leave)
-        return await _Load(connection, nodes, controller, daemons, crowd).run()
+        light_nodes = Crowd(session, await enter(asyncio.TaskGroup()))
+        stack.callback(light_nodes.leave)
+        return await _Load(connection, nodes, controller, daemons, light_nodes).run()
 
 
 class _Load:
@@ -59,16 +59,21 @@ class _Load:
         nodes: int,
         controller: process.Process,
         daemons: dict[int, process.Process],
-        crowd: Crowd,
+        light_nodes: Crowd,
     ) -> None:
         self._connection, self._store = connection, ApiStore(connection)
-        self._nodes, self._controller, self._daemons, self._crowd = nodes, controller, daemons, crowd
+        self._nodes, self._controller, self._daemons, self._light_nodes = (
+            nodes,
+            controller,
+            daemons,
+            light_nodes,
+        )
         self._found: dict[str, float] = {}
         self._last: dict[str, float] = {}
 
     async def run(self) -> dict[str, float]:
         await self._record("start", 1)
-        await self._crowd.join(range(self._nodes), (await self._daemons[0].ask())["watches"])
+        await self._light_nodes.join(range(self._nodes), (await self._daemons[0].ask())["watches"])
         self._last = await self._settled()
         spread = range(0, self._nodes, self._nodes // _CHANGES)
         await self._step("pod", self._start_backend, spread)
@@ -89,7 +94,7 @@ class _Load:
 
     async def _start_backend(self, node: int) -> None:
         vpc = world.vpcs_of(node)[0]
-        with suppress(AlreadyExists):  # admission refuses Pods without it
+        with suppress(AlreadyExists):  # admission rejects Pods without it
             account = {"metadata": {"name": "default"}}
             await self._connection.request("POST", f"/api/v1/namespaces/{vpc}/serviceaccounts", account)
         interface = await self._start(world.pod(f"new-{node}", f"{vpc}-0", node, world.APPS[0], vpc))
@@ -142,13 +147,13 @@ class _Load:
     # Measuring
 
     async def _delay(self, number: int) -> float:
-        """Return the seconds from creating a Pod that all nodes can reach until the last one knows it."""
+        """Return the seconds from creating a Pod that all nodes can reach until the last one has it."""
         pod = world.pod(f"timed-{number}", world.PROVIDER, self._nodes)  # on a node that has just joined
-        self._crowd.expect(pod.name)
+        self._light_nodes.expect(pod.name)
         began = time.monotonic()
         interface = await self._create(pod)
         await self._ask_nodes(f"await {pod.subnet} {interface.status.address}")
-        await until(lambda: len(self._crowd.reached) == self._nodes)
+        await until(lambda: len(self._light_nodes.reached) == self._nodes)
         return time.monotonic() - began
 
     async def _policy_check(self) -> float:
@@ -182,7 +187,7 @@ class _Load:
 
     async def _counters(self) -> dict[str, float]:
         """`node`: the mean of the full nodes. `node0`: the first of them. `all`: the sum of all nodes."""
-        found: dict[str, float] = {f"all.{key}": value for key, value in self._crowd.counts.items()}
+        found: dict[str, float] = {f"all.{key}": value for key, value in self._light_nodes.counts.items()}
         controller, *nodes = await asyncio.gather(
             *(each.ask() for each in (self._controller, *self._daemons.values()))
         )

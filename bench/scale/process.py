@@ -41,7 +41,7 @@ CONTROLLER: Final = "controller"
 
 
 class Process:
-    """As the simulator sees it."""
+    """The simulator's handle of such a process."""
 
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         assert process.stdin is not None

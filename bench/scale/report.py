@@ -12,8 +12,8 @@ from bench.model import ROOT
 
 RESULTS: Final = ROOT / "bench/results/scale.json"
 DOCUMENT: Final = ROOT / "docs/scale.md"
-ON_PAPER: Final = 5000
-"""Nodes."""
+EXTRAPOLATED_NODES: Final = 5000
+"""The number of nodes to which the curves are extrapolated."""
 _UNITS: Final = {"": 1, "s": 1, "ms": 1e-3, "kB": 1e3, "MB": 1e6}
 
 Results: TypeAlias = dict[int, dict[str, float]]
@@ -36,10 +36,10 @@ class Curve(NamedTuple):
         (few, many), (low, high) = list(results)[-2:], self.values(results)[-2:]
         return round(math.log(high / low, many / few), 2) + 0.0  # never -0.0
 
-    def on_paper(self, results: Results) -> float:
+    def extrapolated(self, results: Results) -> float:
         """Continue the straight line through the last two points, unless it falls."""
         (few, many), (low, high) = list(results)[-2:], self.values(results)[-2:]
-        return high + max(high - low, 0) / (many - few) * (ON_PAPER - many)
+        return high + max(high - low, 0) / (many - few) * (EXTRAPOLATED_NODES - many)
 
 
 CURVES: Final = (
@@ -82,10 +82,10 @@ def document(results: Results) -> str:
 
 
 def _curves(results: Results) -> Iterator[Sequence[str]]:
-    yield "nodes", *map(_number, results), "exponent", f"{ON_PAPER:,}, calculated"
+    yield "nodes", *map(_number, results), "exponent", f"{EXTRAPOLATED_NODES:,}, calculated"
     for curve in CURVES:
         values, exponent = map(_number, curve.values(results)), f"{curve.exponent(results):.2f}"
-        yield str(curve), *values, exponent, _number(curve.on_paper(results))
+        yield str(curve), *values, exponent, _number(curve.extrapolated(results))
 
 
 def _number(value: float) -> str:

@@ -23,7 +23,7 @@ BLOCK: Final = 10
 APPS: Final = ("web", "db")
 """The Services of each VPC. Each has one Pod on each node of the block."""
 PROVIDER: Final = "provider"
-"""A Vpc, its Subnet and its Service, to which all VpcEndpoints lead."""
+"""A Vpc, its Subnet and its Service, to which all VpcEndpoints forward."""
 UNUSED: Final = "unused"
 """A Vpc and its Subnet, without Pods."""
 EXPOSED: Final = tuple(f"exposed-{n}" for n in range(4))
@@ -58,7 +58,7 @@ def pod(name: str, subnet: str, node: int, service: str = "", namespace: str = N
 
 
 def policy(name: str, namespace: str, port: int) -> res.NetworkPolicy:
-    """Return a policy that lets the first app of a namespace call the second."""
+    """Return a policy that lets the first app of a namespace connect to the second."""
     client, server = ({"podSelector": {"matchLabels": {"app": app}}} for app in APPS)
     spec = server | {"ingress": [{"from": [client], "ports": [{"port": port}]}]}
     return _make(res.NetworkPolicy, name, namespace, spec=spec)

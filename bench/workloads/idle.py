@@ -52,7 +52,7 @@ def _quiet(peer: Peer) -> tuple[float, int]:
 def _wakeups(peer: Peer) -> int:
     """Return how often the process with the connections has gone to sleep; each sleep ends in a wake-up.
 
-    The node daemon is not counted: its periodic repair adds over a hundred wake-ups to some measurements.
+    The node daemon is not counted: its periodic resync adds over a hundred wake-ups to some measurements.
     """
     count = 0
     for status in Path(f"/proc/{peer.server_pids()[-1]}/task").glob("*/status"):

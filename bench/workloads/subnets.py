@@ -14,7 +14,7 @@ _TIMEOUT_S: Final = 180.0
 
 
 def _register(peer: Peer, seconds: float) -> Sample:
-    """Takes as long as it takes, whatever `seconds` says."""
+    """Ignores `seconds`: it runs until all bindings are made."""
     environment = f"PYTHONPATH={ROOT}{os.pathsep}{os.environ.get('PYTHONPATH', '')}".rstrip(os.pathsep)
     command = ("env", environment, sys.executable, "-m", "bench.register")
     found = {count: json.loads(run(*command, str(count), timeout=_TIMEOUT_S)) for count in COUNTS}
@@ -42,6 +42,6 @@ WORKLOADS: Final = (
             Metric("change-10", "ms", "lower"),
         ),
         what="three listeners bound in each of 1,000 Subnets; in 100; in one. "
-        "`change`: one Subnet with a Pod comes and goes beside 1,000 others; beside 10",
+        "`change`: one Subnet with a Pod is added and removed beside 1,000 others; beside 10",
     ),
 )

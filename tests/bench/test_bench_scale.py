@@ -15,11 +15,11 @@ def test_the_document_has_the_table_of_the_results():
     assert all(f"| {curve} |" in text for curve in report.CURVES)
 
 
-def test_exponents_and_figures_on_paper():
+def test_exponents_and_extrapolated_figures():
     results = {n: {"flat": 7, "linear": 3000 * n, "square": n * n} for n in (10, 100, 1000)}
     curves = [report.Curve(key, key, "kB") for key in results[10]]
     assert [curve.exponent(results) for curve in curves] == [0, 1, 2]
-    assert [curve.on_paper(results) for curve in curves[:2]] == [0.007, 15_000]
+    assert [curve.extrapolated(results) for curve in curves[:2]] == [0.007, 15_000]
 
 
 def test_the_document_has_the_limits_of_the_code():
