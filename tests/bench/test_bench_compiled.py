@@ -46,7 +46,7 @@ def test_the_digest_changes_with_every_source(path: str, tmp_path: Path, monkeyp
 
 @pytest.mark.root
 def test_a_lab_that_runs_the_interpreted_stack_is_refused(cache: Path):
-    """The build's folder is empty, so the lab imports the interpreted juneau of the checkout."""
+    """The build's directory is empty, so the lab imports the interpreted juneau of the checkout."""
     (cache / f"compiled-{build.digest()}").mkdir()
     with pytest.raises(Unavailable, match="does not run"), compiled(Settings()) as up:
         pytest.fail(f"{COMPILED} is up with {os.environ.get('PYTHONPATH')}, {up.pids()}")

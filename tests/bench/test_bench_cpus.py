@@ -20,7 +20,7 @@ def test_a_latency_of_zero_is_requested_until_the_measurement_ends(tmp_path, mon
     assert not holders(device)
 
 
-def test_without_the_device_the_measurement_goes_on_with_a_warning(tmp_path, monkeypatch, capsys):
+def test_without_the_device_the_measurement_continues_with_a_warning(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(cpus, "WAKE_UP_LATENCY", tmp_path / "latency")
     with cpus.awake() as is_awake:
         assert not is_awake

@@ -89,7 +89,7 @@ def test_a_program_that_is_not_installed_is_reported():
         process.installed("no-such-program")
 
 
-def test_a_server_that_ends_is_reported_with_its_last_line():
+def test_a_server_that_exits_is_reported_with_its_last_line():
     command = ["sh", "-c", "echo first; echo last >&2; exit 3"]
     with process.serving(command) as server, pytest.raises(Unavailable, match="ended: last"):
         server.until(lambda: server.has_printed("ready"))

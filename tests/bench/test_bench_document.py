@@ -1,4 +1,4 @@
-"""The documents show the stored results, judged by today's targets."""
+"""The documents show the stored results, checked against today's targets."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`make limits` gets the figures of the tests, and judges them."""
+"""`make limits` gets the figures of the tests, and checks them against the limits."""
 
 from __future__ import annotations
 

@@ -39,7 +39,7 @@ def run_quietly(factories: dict[str, PeerFactory], workloads: list[Workload], ro
     return run(factories, workloads, Settings(), rounds=rounds, seconds=0.1, log=lambda text: None)
 
 
-def test_peers_take_turns_and_the_order_rotates():
+def test_peers_are_interleaved_and_the_order_rotates():
     log: list[str] = []
     factories = {name: peer_named(name, log) for name in ("a", "b", "c")}
     found = run_quietly(factories, [workload("w", ("a", "b", "c"), log), workload("v", ("a",), log)], 3)

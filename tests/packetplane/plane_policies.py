@@ -1,4 +1,4 @@
-"""NetworkPolicies in packet planes, and frames that the real program judges without sending them."""
+"""NetworkPolicies in packet planes, and frames that the real program checks without sending them."""
 
 from __future__ import annotations
 
@@ -106,10 +106,10 @@ def frame_to(
 
 
 class Flow:
-    """The packets of a client, and the answers of the Pod that gets them. Each returns as `send` does."""
+    """The packets of a client, and the replies of the Pod that gets them. Each returns as `send` does."""
 
     def __init__(self, made: World, client: Pod, server: Pod, port: int, proto: int = TCP, **more) -> None:
-        """`more`: `via`, the address that the client dials; `src_port`."""
+        """`more`: `via`, the address that the client connects to; `src_port`."""
         self._made, self._client, self._server, self._proto = made, client, server, proto
         self._to = more.get("via", server)
         self.ports = more.get("src_port") or new_port(), port

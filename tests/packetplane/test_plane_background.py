@@ -43,7 +43,7 @@ def loop(monkeypatch: pytest.MonkeyPatch) -> FakeLoop:
     return made
 
 
-def test_turns_are_short_and_take_their_share_of_the_time(loop: FakeLoop) -> None:
+def test_time_slices_are_short_and_take_their_share_of_the_time(loop: FakeLoop) -> None:
     def work() -> Iterator[None]:
         while True:
             loop.now += STEP_S

@@ -27,7 +27,7 @@ def scene() -> Iterator[Tenants]:
 
 @pytest.fixture
 def ports(scene: Tenants) -> Iterator[tuple[int, int]]:
-    """Source ports of a connection of the victim, which must survive: of the client, and translated."""
+    """Source ports of a connection of the victim, which must survive: of the client, and after SNAT."""
     with running(scene.victim.pod, TALK) as process:
         assert process.stdout is not None
         nat_port = int(process.stdout.readline().split()[1].partition(":")[2])
@@ -85,7 +85,7 @@ def open_udp(scene: Tenants, wire: Wire, port: int) -> int:
 
 
 def test_a_client_cannot_shrink_the_packets_to_other_clients(scene: Tenants) -> None:
-    """For the backend, all clients of a node have one address, so it would remember one path MTU for all."""
+    """For the backend, all clients of a node have one address, so it would cache one path MTU for all."""
     translated = open_udp(scene, scene.attacker, 5_000)
     answer = ipv4(ENDPOINT, scene.attacker.pod.ip, pack("!HHHH", PORT, 5_000, 8, 0))
     unreachable = scene.attacker.ip(ENDPOINT, icmp(3, 3, answer), proto=1)
@@ -117,22 +117,23 @@ def test_fragments_of_others_with_the_same_identification_stay_apart(scene: Tena
     assert scene.changes(scene.attacker, later) == {"lost_fragment": 1}
 
 
-def test_a_first_fragment_that_the_backend_discards_opens_no_way_for_later_ones(scene: Tenants) -> None:
-    """Otherwise the backend would put the attacker's later fragment behind a first fragment of its victim."""
+def test_a_first_fragment_that_the_backend_discards_admits_no_later_ones(scene: Tenants) -> None:
+    """Otherwise the backend would reassemble the attacker's later fragment with a first fragment of its
+    victim."""
     first, later = fragments(scene.attacker, 8, b"wrong" * 8, 16)
     broken = first[:24] + b"\xbe\xef" + first[26:]
     assert scene.changes(scene.attacker, broken, later) == {"malformed": 1, "lost_fragment": 1}
 
 
 def test_fragments_without_a_checksum_are_dropped(scene: Tenants) -> None:
-    """A backend could put a fragment of another VPC behind them: both come from the same address."""
+    """A backend could reassemble them with a fragment of another VPC: both come from the same address."""
     first, later = fragments(scene.attacker, 9, bytes(24), 16, checksum=0)
     assert scene.changes(scene.attacker, first, later) == {"malformed": 1, "lost_fragment": 1}
 
 
 @pytest.mark.parametrize(("size", "reason"), [(8, "malformed"), (0, "malformed"), (16, "to_backend")])
 def test_tcp_flags_must_be_in_the_first_fragment(scene: Tenants, size: int, reason: str) -> None:
-    """RFC 1858 section 3: a filter would otherwise judge a segment without knowing what it is."""
+    """RFC 1858 section 3: a filter would otherwise pass a segment without seeing its flags."""
     segment = tcp(scene.attacker.pod.ip, ENDPOINT, 5_002, PORT, SYN)[:size]
     frame = scene.attacker.ip(ENDPOINT, segment, 6, ident=9, fragment=0x2000)
     assert scene.changes(scene.attacker, frame)[reason] == 1
@@ -146,7 +147,7 @@ def test_a_fragment_that_looks_like_an_icmp_error_is_none(scene: Tenants) -> Non
     assert scene.backend not in scene.after(scene.attacker, frame)
 
 
-def test_a_syn_that_is_sent_again_goes_to_the_same_port(scene: Tenants) -> None:
+def test_a_retransmitted_syn_goes_to_the_same_port(scene: Tenants) -> None:
     """If the backend still has an old connection there, the client sends RST, and then its SYN again."""
     frames = [scene.attacker.tcp(ENDPOINT, 5_004, PORT, flags) for flags in (SYN, RST, SYN)]
     assert scene.changes(scene.attacker, *frames)["opened"] == 1
@@ -173,7 +174,7 @@ def test_half_open_connections_are_not_open(scene: Tenants) -> None:
 
 
 def test_data_of_a_syn_stays_as_it_is(scene: Tenants) -> None:
-    """With TCP Fast Open, data follows the options, where the largest segment is limited."""
+    """With TCP Fast Open, data follows the options, in which the MSS is clamped."""
     frame = scene.attacker.tcp(ENDPOINT, 5_008, PORT)
     largest = b"\x02\x04\xff\xff"
     packet = ipv4(scene.attacker.pod.ip, ENDPOINT, frame[34:] + largest, proto=6)

@@ -1,4 +1,4 @@
-"""Random frames of Pods: backends get translated packets only, other tenants get nothing."""
+"""Random frames of Pods: backends get NATed packets only, other tenants get nothing."""
 
 from __future__ import annotations
 
@@ -123,7 +123,7 @@ def test_frames_of_a_client(scene: Tenants, victim: Victim) -> None:
     backend, attacker = scene.backend.pod, scene.attacker.pod
 
     def is_translated(packet: Packet) -> bool:
-        """An ICMP error has the ports of the answer that it is about."""
+        """An ICMP error has the ports of the reply that it quotes."""
         ports = packet.src_port, packet.dst_port
         translated, target = reversed(ports) if packet.proto == ICMP else ports
         is_later_fragment = packet.raw[20:22] not in (b"\0\0", b"\x20\0", b"\x40\0")

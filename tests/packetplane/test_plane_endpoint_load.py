@@ -19,7 +19,7 @@ from juneau.packetplane.maps import pinned
 
 pytestmark = pytest.mark.root
 
-ROOM = 8_192
+CAPACITY = 8_192
 """Flows that fit into the map."""
 NODE_PORTS = range(1_024, 20_000)
 """ENDPOINT_NODE_PORT and ENDPOINT_NODE_PORTS."""
@@ -39,7 +39,7 @@ while word := input():
 
 def small_maps(monkeypatch: pytest.MonkeyPatch) -> None:
     sizes = abi.map_sizes
-    small = dict.fromkeys((abi.ENDPOINT_FLOW_MAP.name, abi.ENDPOINT_REPLY_MAP.name), ROOM)
+    small = dict.fromkeys((abi.ENDPOINT_FLOW_MAP.name, abi.ENDPOINT_REPLY_MAP.name), CAPACITY)
     monkeypatch.setattr(abi, "map_sizes", lambda flow_entries: sizes(flow_entries) | small)
 
 
@@ -74,11 +74,11 @@ def datagrams(wire: Wire, ports: Iterable[int]) -> Iterator[bytes]:
 def test_idle_connections_of_others_survive_a_flood(
     scene: Tenants, flood: Callable[[Wire, range], Iterator[bytes]]
 ) -> None:
-    """When the map of connections is full, the kernel replaces those that nobody has used for longest."""
+    """When the map of connections is full, the kernel evicts the least recently used."""
     with running(scene.victim.pod, HOLD) as process:
         assert process.stdout is not None
         assert process.stdout.readline().strip() == "open"
-        scene.attacker.send(*flood(scene.attacker, range(1_024, 1_024 + 2 * ROOM)))
+        scene.attacker.send(*flood(scene.attacker, range(1_024, 1_024 + 2 * CAPACITY)))
         assert say(process, "still") == "100"
         assert hello(scene.victim.pod, ENDPOINT)[0] == "provider"
     assert scene.world.counts()["too_many_flows"] > 0
@@ -152,7 +152,7 @@ def five_backends(large: Tenants) -> Iterator[None]:
 
 
 def test_fifty_thousand_flows(large: Tenants, five_backends: None) -> None:
-    """Each flow keeps its backend, and each answer finds its way back."""
+    """Each flow keeps its backend, and each reply reaches its client."""
     settle()
     large.drain()  # what is left of other tests
     before = large.world.counts()

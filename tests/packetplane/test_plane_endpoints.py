@@ -76,7 +76,7 @@ def made() -> Iterator[Scene]:
 
 @pytest.fixture
 def scene(made: Scene) -> Scene:
-    """Both endpoints lead to one backend each."""
+    """Both endpoints forward to one backend each."""
     made.serve("10.96.0.1", made.backend)
     made.serve("10.96.0.2", made.neighbour)
     made.permit(TO_PROVIDER, "10.96.0.1")
@@ -97,7 +97,7 @@ def test_backend_of_the_own_vpc_sees_the_client(scene: Scene) -> None:
     assert int(port) >= 61_000
 
 
-def test_a_backend_can_call_itself(scene: Scene) -> None:
+def test_a_backend_can_reach_itself_by_hairpin_nat(scene: Scene) -> None:
     assert hello(scene.neighbour, TO_OWN)[:2] == ["own", TO_OWN]
     assert ask(scene.neighbour, TO_OWN)[:2] == ["own", TO_OWN]
 
@@ -110,7 +110,7 @@ def test_datagrams_of_any_size_pass_both_ways(scene: Scene, ip: str, size: int) 
     assert int(length) == len(f"{name} {seen} ") + size
 
 
-def test_segments_are_limited_to_the_mtu_of_the_vpc(scene: Scene) -> None:
+def test_the_mss_is_clamped_to_the_mtu_of_the_vpc(scene: Scene) -> None:
     """This client's interface has an MTU of 1500, the plane one of 1450."""
     assert int(hello(scene.other_client, TO_PROVIDER)[3]) <= 1450 - 40
 
@@ -165,7 +165,7 @@ def test_a_wrong_checksum_stays_wrong(scene: Scene) -> None:
 
 
 def test_an_icmp_error_of_the_backend_reaches_the_client(scene: Scene) -> None:
-    """Nobody listens on this port of the backend: its kernel says so."""
+    """No socket listens on this port of the backend, so its kernel sends an ICMP error."""
     scene.serve("10.96.0.1", scene.backend, target=7171)
     code = ASK.replace('b"x" * %d); answer', 'b"x" * %d)\ntry: answer') % (TO_PROVIDER, PORT, 1)
     found = scene.client.python(code + "\nexcept OSError as error: print(error.errno)")
@@ -193,7 +193,7 @@ except OSError as error: print(error.errno)
 
 
 def test_path_mtu_discovery_passes_an_endpoint(scene: Scene) -> None:
-    """A router behind the backend's side says that the packet was too big."""
+    """A router behind the backend's side reports that the packet was too big."""
     code = f"""
 import socket
 link = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); link.setsockopt(0, 10, 2)
@@ -237,7 +237,7 @@ while True:
         assert hello(scene.client, TO_OWN)[0] == "other"
 
 
-def test_a_connection_ends_when_its_backend_goes(scene: Scene) -> None:
+def test_a_connection_ends_when_its_backend_is_removed(scene: Scene) -> None:
     """Its next segment goes to the VPC's stack, which resets the connection."""
     code = f"""
 import socket
@@ -286,7 +286,7 @@ def test_a_datagram_of_an_open_flow_needs_the_route_and_the_gateway(scene: Scene
 
 
 def test_flows_do_not_use_an_old_address_of_the_node(scene: Scene) -> None:
-    """A Pod of the provider may have it by now, and would get the answers."""
+    """A Pod of the provider may have it by now, and would get the replies."""
     code = f"""
 import socket
 udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); udp.settimeout(60)
@@ -303,7 +303,7 @@ while True: input(); udp.send(b"x"); print(udp.recv(99).split()[1].decode())
 
 
 def test_another_pod_with_the_backends_address_gets_nothing_of_its_flows(scene: Scene) -> None:
-    """The node hears of the new Pod before it hears that the old one is no backend any more."""
+    """The node gets the event of the new Pod before the old one is removed from the backends."""
     found = scene.world
     first = found.pod(scene.guest, "10.80.0.30")
     found.plane.put_nic(first.nic)
@@ -320,13 +320,13 @@ while True: input(); udp.sendto(b"secret", ("{TO_OWN}", {PORT})); print("sent")
             assert opened == {first.nic.ifindex}
             found.plane.remove_nic(first.nic.ifindex)
             found.remove_pod(first)
-            stranger = found.pod(scene.guest, "10.80.0.30")
-            found.plane.put_nic(stranger.nic)
+            unknown_peer = found.pod(scene.guest, "10.80.0.30")
+            found.plane.put_nic(unknown_peer.nic)
             scene.serve("10.96.0.2")  # the old Pod is gone from the list
             say(process)
-            assert stranger.snmp("Udp", "NoPorts") == 0
-            found.plane.remove_nic(stranger.nic.ifindex)
-            found.remove_pod(stranger)
+            assert unknown_peer.snmp("Udp", "NoPorts") == 0
+            found.plane.remove_nic(unknown_peer.nic.ifindex)
+            found.remove_pod(unknown_peer)
     finally:
         found.pods[:] = [pod for pod in found.pods if pod.ip != "10.80.0.30"]
 

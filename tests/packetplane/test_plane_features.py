@@ -1,4 +1,4 @@
-"""These tests judge what nodes write: a wrong entry of a feature changes what the program does."""
+"""These tests check what nodes write: a wrong entry of a feature changes what the program does."""
 
 from __future__ import annotations
 

@@ -51,7 +51,7 @@ def two_pods(settings: PlaneSettings) -> Iterator[World]:
 
 
 def kernel_objects(made: World) -> list[str]:
-    """Return the TAP, pin folder, filters and qdiscs of this packet plane that exist."""
+    """Return the TAP, pin directory, filters and qdiscs of this packet plane that exist."""
     settings = made.settings
     found = [settings.tap_name] if os.path.exists(f"/sys/class/net/{settings.tap_name}") else []
     found += [settings.pin_path] if os.path.exists(settings.pin_path) else []
@@ -178,12 +178,12 @@ def test_other_users_cannot_attach_to_the_tap() -> None:
         plane.close()
 
 
-def test_a_folder_for_pins_that_other_users_can_change_is_refused() -> None:
+def test_a_directory_for_pins_that_other_users_can_change_is_refused() -> None:
     settings = new_settings()
-    folder = Path(settings.pin_path)
-    folder.mkdir()  # as every user can below /sys/fs/bpf
-    os.chown(folder, 65_534, 65_534)
-    text = f"pin maps in {folder}: other users can change this folder \\(remove it"
+    directory = Path(settings.pin_path)
+    directory.mkdir()  # as every user can below /sys/fs/bpf
+    os.chown(directory, 65_534, 65_534)
+    text = f"pin maps in {directory}: other users can change this folder \\(remove it"
     with pytest.raises(PlaneError, match=text):
         PacketPlane.open(settings)
     cleanup(settings)

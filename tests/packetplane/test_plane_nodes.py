@@ -1,4 +1,5 @@
-"""Two nodes, each with a packet plane in a network namespace of its own, and the tunnel between them."""
+"""Two nodes, each with a packet plane in a network namespace of its own, and the VXLAN tunnel between
+them."""
 
 from __future__ import annotations
 
@@ -80,7 +81,7 @@ class Cluster:
         self.nodes = nodes
 
     def apply(self) -> None:
-        """Let each node know the Pods and the source address of the other."""
+        """Give each node the Pods and the SNAT address of the other."""
         for node, other in (self.nodes, self.nodes[::-1]):
             source = objects.nat_source(PROVIDER, other.nat_source, other.machine.name)
             for item in (node.machine, other.machine, source, *map(other.object_of, other.world.pods)):
@@ -116,7 +117,7 @@ class Pods:
         first, second = made.nodes
         self.client, self.server = first.pod(ONE, "10.80.0.10"), second.pod(ONE, "10.80.0.11")
         self.upstairs = second.pod(UPSTAIRS, "10.80.1.10")
-        self.stranger, self.twin = first.pod(TWO, "10.80.0.10"), second.pod(TWO, "10.80.0.11")
+        self.unknown_peer, self.twin = first.pod(TWO, "10.80.0.10"), second.pod(TWO, "10.80.0.11")
         self.provider = second.pod(PROVIDER, "10.80.0.10")
         made.apply()
 
@@ -130,13 +131,13 @@ def pods() -> Iterator[Pods]:
 def test_vpcs_with_equal_addresses_are_separate_networks_across_nodes(pods: Pods) -> None:
     with echo(pods.server, "one"), echo(pods.twin, "two"):
         assert hello(pods.client, "10.80.0.11", TARGET)[:2] == ["one", "10.80.0.10"]
-        assert hello(pods.stranger, "10.80.0.11", TARGET)[:2] == ["two", "10.80.0.10"]
+        assert hello(pods.unknown_peer, "10.80.0.11", TARGET)[:2] == ["two", "10.80.0.10"]
 
 
 def test_subnets_of_a_vpc_reach_each_other_across_nodes(pods: Pods) -> None:
     assert pods.client.pings("10.80.1.10")
     assert pods.upstairs.pings("10.80.0.10")
-    assert not pods.stranger.pings("10.80.1.10", "-W1")
+    assert not pods.unknown_peer.pings("10.80.1.10", "-W1")
 
 
 def test_large_packets_fit_and_much_data_arrives(pods: Pods) -> None:
@@ -153,7 +154,7 @@ def test_large_packets_fit_and_much_data_arrives(pods: Pods) -> None:
     ],
     ids=["in another VPC", "in the same VPC"],
 )
-def test_an_endpoint_leads_to_a_backend_on_another_node(
+def test_an_endpoint_forwards_to_a_backend_on_another_node(
     pods: Pods, tenant: TenantId, name: str, seen: str
 ) -> None:
     backend = getattr(pods, name)

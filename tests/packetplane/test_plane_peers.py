@@ -109,7 +109,7 @@ def test_spokes_reach_the_hub_but_not_each_other(vpcs: Vpcs) -> None:
     assert vpcs.reached(ONE, TWO) == (True, set())
 
 
-def test_a_gateway_leads_to_the_subnets_of_a_vpc_and_not_through_it(vpcs: Vpcs) -> None:
+def test_a_gateway_routes_to_the_subnets_of_a_vpc_and_not_through_it(vpcs: Vpcs) -> None:
     """The wide route of the gateway covers another VPC, which only this VPC could reach."""
     vpcs.world.put(objects.transit_table(1, (ALL, HUB), behind(ONE)))
     vpcs.attach(ONE, 1)

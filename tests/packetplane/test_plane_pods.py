@@ -1,4 +1,4 @@
-"""Which frames between Pods BPF passes on, and how it counts those that it drops."""
+"""Which frames between Pods BPF forwards, and how it counts those that it drops."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def test_pods_of_other_subnets_of_the_vpc_are_one_hop_away(vpcs: TwoVpcs) -> Non
 
 
 def test_large_transfers_are_routed(vpcs: TwoVpcs) -> None:
-    """The Pods' kernels send superframes with partial checksums, which BPF must route too."""
+    """The Pods' kernels send GSO packets with partial checksums, which BPF must route too."""
     answer = f"hello{'x' * 3_000_000}"
     serve = LISTEN.replace("c.recv(99)", "c.recv(99) + b'x' * 3000000")
     dial = DIAL.replace("c.recv(99).decode()", "len(b''.join(iter(lambda: c.recv(99999), b'')))")
@@ -159,7 +159,7 @@ def test_the_own_gateway_gets_packets_only_while_the_stack_answers_there(vpcs: T
         assert counter_changes(vpcs, probe) == {"to_gateway": 1}
 
 
-def test_arp_answers_come_from_the_table(vpcs: TwoVpcs) -> None:
+def test_arp_replies_come_from_the_table(vpcs: TwoVpcs) -> None:
     for ip, mac in (("10.80.0.1", GATEWAY_MAC), ("10.80.0.3", VIP_MAC), (vpcs.a2.ip, vpcs.a2.nic.mac)):
         vpcs.a1.exec("ip", "neigh", "flush", "dev", "eth0")
         vpcs.a1.pings(ip, "-W", "0.1")

@@ -84,7 +84,7 @@ async def download(plane: PacketPlane, pod: Pod, answer: bytes = ANSWER) -> None
     assert result.stdout.strip() == hashlib.sha256(answer).hexdigest()
 
 
-async def test_superframes_of_two_tenants_with_the_same_addresses_stay_apart(vpcs: TwoVpcs) -> None:
+async def test_gso_packets_of_two_tenants_with_the_same_addresses_stay_apart(vpcs: TwoVpcs) -> None:
     plane = vpcs.world.plane
     stacks = {7: stack_of(plane), 8: stack_of(plane)}
     async with serving(plane, stacks):
@@ -98,7 +98,7 @@ async def test_superframes_of_two_tenants_with_the_same_addresses_stay_apart(vpc
         assert stacks[vpc_id].settled <= len(seen)
 
 
-async def test_a_download_in_superframes_reaches_the_pod(vpcs: TwoVpcs) -> None:
+async def test_a_download_in_gso_packets_reaches_the_pod(vpcs: TwoVpcs) -> None:
     plane = vpcs.world.plane
     await download(plane, vpcs.a1)
     assert not [name for name in plane.counters if name.startswith("tx.")]
@@ -141,7 +141,7 @@ async def test_the_stamp_survives_fragmentation(vpcs: TwoVpcs) -> None:
     assert sum(packet.size - 20 for packet in stack.seen) == 4_008
 
 
-async def test_udp_superframes_arrive_as_datagrams(vpcs: TwoVpcs) -> None:
+async def test_udp_gso_packets_arrive_as_datagrams(vpcs: TwoVpcs) -> None:
     plane = vpcs.world.plane
     stack = stack_of(plane)
     code = (
@@ -293,7 +293,7 @@ def plain() -> Iterator[World]:
 
 
 async def test_the_stamp_survives_segmentation(plain: World) -> None:
-    """This TAP accepts no superframes, so the kernel cuts them; each segment has the stamp."""
+    """This TAP accepts no GSO packets, so the kernel segments them; each segment has the stamp."""
     stack, before = stack_of(plain.plane), plain.plane.passes()["to_service"]
     async with serving(plain.plane, {8: stack}):
         expected = await upload(plain.pods[0], stack)
@@ -303,5 +303,5 @@ async def test_the_stamp_survives_segmentation(plain: World) -> None:
     assert not plain.plane.counters.keys() - {"rx.frames", "rx.batches"}
 
 
-async def test_answers_without_offload(plain: World) -> None:
+async def test_replies_without_offload(plain: World) -> None:
     await download(plain.plane, plain.pods[0], ANSWER[:20_000])

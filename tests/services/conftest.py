@@ -1,4 +1,4 @@
-"""Every asynchronous test in this folder runs on asyncio's event loop and on uvloop.
+"""Every asynchronous test in this directory runs on asyncio's event loop and on uvloop.
 
 Both have the changes that workers make, so that services can open servers themselves.
 """

@@ -202,9 +202,9 @@ class FakeStack:
         return transport
 
 
-async def settle(turns: int = 20) -> None:
+async def settle(iterations: int = 20) -> None:
     """Run the event loop until callbacks and tasks that are ready have finished."""
-    for _ in range(turns):
+    for _ in range(iterations):
         await asyncio.sleep(0)
 
 

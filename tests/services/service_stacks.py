@@ -22,7 +22,7 @@ POD_IP = "10.80.0.10"
 
 
 class Wire:
-    """Two connected AsyncStacks. Packets arrive in the next turn of the event loop."""
+    """Two connected AsyncStacks. Packets arrive in the next event loop iteration."""
 
     def __init__(self, vpc: str, offload: bool) -> None:
         self.service, self.pod = (self._end(f"{vpc} {name}", offload) for name in ("service", "pod"))

@@ -20,7 +20,7 @@ from juneau.services.syslog.sink import Connection
 
 
 @pytest.mark.parametrize(("address", "expected"), [("127.0.0.1", True), ("203.0.113.77", False)])
-async def test_the_proxy_knows_the_addresses_of_the_machine(address: str, expected: bool):
+async def test_the_proxy_detects_the_addresses_of_the_machine(address: str, expected: bool):
     assert _is_local(IPv4Address(address)) is expected
 
 

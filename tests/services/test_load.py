@@ -31,7 +31,7 @@ def test_load_the_class_and_the_function_of_the_example():
     assert (handle.name, handle.tcp_ports, handle.udp_ports, handle.offset) == ("hello", (80, 81), (), 9)
 
 
-def test_a_file_may_import_from_its_folder_and_contain_an_instance(source):
+def test_a_file_may_import_from_its_directory_and_contain_an_instance(source):
     source("PORT = 1234", "module_in_same_folder.py")
     path = source(
         "import module_in_same_folder as n\nfrom juneau.services import FunctionService\n"

@@ -1,4 +1,4 @@
-"""Two VPCs with one address and port each send 1 GB to a server outside, and get 1 GB back."""
+"""Two VPCs with one address and port each send 1 GB to an external server, and get 1 GB back."""
 
 import sys
 from pathlib import Path

@@ -1,7 +1,7 @@
 """`make soak`: put a lab under load for JUNEAU_SOAK_S seconds (default 300).
 
-No packet may be lost, no connection may remain, and memory may not grow, also while another service is ended,
-blocked and loaded again all the time.
+No packet may be lost, no connection may remain, and memory may not grow, also while another service is
+killed, blocked and loaded again all the time.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ def resolve(lab: LabCli, name: str, until: float) -> int:
 
 
 def disturb(lab: LabCli, until: float) -> int:
-    """End, block and reload the other service in turns."""
+    """Kill, block and reload the other service, one after the other."""
     rounds = 0
     while time.monotonic() < until:
         match rounds % 4:

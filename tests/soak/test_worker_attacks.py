@@ -1,4 +1,4 @@
-"""What a service could try against its neighbours: they answer all the same."""
+"""Attacks of a service on other services, which must keep responding."""
 
 from __future__ import annotations
 

@@ -285,10 +285,10 @@ class Reconciler:
         self.configure(epoch=(self.config.epoch + 1) & 0xFFFF_FFFF)
 
     def _warn_if_nearly_full(self, spec: abi.MapSpec) -> None:
-        needed, room = len(self._claims.by_map[spec.name]), self.opened[spec].max_entries
-        if needed <= _NEARLY_FULL * room:
+        needed, capacity = len(self._claims.by_map[spec.name]), self.opened[spec].max_entries
+        if needed <= _NEARLY_FULL * capacity:
             self._nearly_full.discard(spec)
         elif spec not in self._nearly_full:
             self._nearly_full.add(spec)
             hint = "docs/quotas.md says what fills it"
-            log.warning("%s needs %d of its %d entries (%s)", spec.name, needed, room, hint)
+            log.warning("%s needs %d of its %d entries (%s)", spec.name, needed, capacity, hint)

@@ -10,7 +10,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Final
 
-FOLDER: Final = "/etc/juneau/tls"
+DIRECTORY: Final = "/etc/juneau/tls"
 """Has a directory for each certificate, with the files of a Kubernetes Secret of the type TLS."""
 _RECORD_BYTES: Final = 2**14
 
@@ -32,7 +32,7 @@ def client_context(authorities: str, certificate: str) -> ssl.SSLContext:
 
 def _find(certificate: str) -> tuple[Path, int]:
     """Return its directory, and a number that changes when it is renewed."""
-    directory = Path(os.environ.get("JUNEAU_TLS_DIR", FOLDER), certificate)
+    directory = Path(os.environ.get("JUNEAU_TLS_DIR", DIRECTORY), certificate)
     try:
         return directory, (directory / "tls.crt").stat().st_mtime_ns
     except OSError as error:

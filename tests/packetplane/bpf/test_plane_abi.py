@@ -25,8 +25,8 @@ needs_tools = pytest.mark.skipif(
 
 @pytest.fixture(scope="module")
 def btf(tmp_path_factory: pytest.TempPathFactory) -> list[dict[str, Any]]:
-    folder = tmp_path_factory.mktemp("btf")
-    source, built = folder / "layout.c", folder / "layout.o"
+    directory = tmp_path_factory.mktemp("btf")
+    source, built = directory / "layout.c", directory / "layout.o"
     declared = [
         f"struct {name} a_{name};" for name in re.findall(r"^struct (\w+) {", HEADER.read_text(), re.M)
     ]

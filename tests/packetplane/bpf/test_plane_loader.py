@@ -62,7 +62,7 @@ def settings(tmp_path: Path) -> Iterator[PlaneSettings]:
 
 @pytest.fixture
 def compilations(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """Replaces the compiler, and notes what it was asked to compile."""
+    """Replaces the compiler, and records what it was asked to compile."""
     texts: list[str] = []
 
     def compile_source(text: str) -> Compiled:
@@ -84,7 +84,7 @@ def test_programs_are_compiled_once(settings: PlaneSettings, compilations: list[
     assert len(compilations) == 1
 
 
-def test_a_changed_header_compiles_anew(settings: PlaneSettings, compilations: list[str]) -> None:
+def test_a_changed_header_compiles_again(settings: PlaneSettings, compilations: list[str]) -> None:
     loader.compiled(settings)
     assert settings.bpf_source
     (settings.bpf_source / "include/answer.h").write_text(HEADER.replace("__u32", "__u64"))
@@ -92,7 +92,7 @@ def test_a_changed_header_compiles_anew(settings: PlaneSettings, compilations: l
     assert ["__u64 value" in text for text in compilations] == [False, True]
 
 
-def test_another_version_of_bcc_compiles_anew(
+def test_another_version_of_bcc_compiles_again(
     settings: PlaneSettings, compilations: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     loader.compiled(settings)
@@ -222,7 +222,7 @@ def test_two_processes_fill_the_cache_and_the_next_one_needs_no_compiler(setting
 
 
 @pytest.mark.root
-def test_a_program_that_the_kernel_refuses(
+def test_a_program_that_the_kernel_rejects(
     settings: PlaneSettings, compilations: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As on another kernel than the one for which it was compiled."""

@@ -96,7 +96,7 @@ def test_each_cpu_keeps_its_value(pins: str) -> None:
         assert new.get(b"key1" + bytes(4)) == b"".join(value + bytes(8) for value in values)
 
 
-def test_programs_that_the_kernel_refuses_change_nothing(pins: str) -> None:
+def test_programs_that_the_kernel_rejects_change_nothing(pins: str) -> None:
     with take_over(pins, SHORT) as old:
         with pytest.raises(PlaneError), bpffs.open_maps({"nic_map": LONG}, pins):
             raise PlaneError("load program")
@@ -108,7 +108,7 @@ def test_programs_that_the_kernel_refuses_change_nothing(pins: str) -> None:
 def test_a_connection_through_an_endpoint_survives_if_all_maps_are_replaced(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The new plane knows nothing of the cluster, as if the API server were away."""
+    """The new plane has no objects of the cluster, as if the API server were unreachable."""
     tenant, cluster_ip = TenantId(7, 70), IPv4Address("10.96.0.1")
     with world() as made:
         subnet = made.subnet(tenant, "10.80.0.1/24")

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.root
 PROCESSED_LIMIT = 500_000
 """Half of what the kernel accepts: other versions of the kernel and the compiler need more."""
 STACK_LIMIT = 512 - 150
-"""The kernel allows 512 bytes. The rest is room for the next feature, and for other compilers."""
+"""The kernel allows 512 bytes. The rest is headroom for the next feature, and for other compilers."""
 
 
 def test_programs_stay_within_the_limits_of_the_verifier(

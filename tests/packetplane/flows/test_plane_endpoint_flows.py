@@ -1,4 +1,4 @@
-"""Flows to VpcEndpoints: those that are over are removed, the others counted, and waiting clients woken."""
+"""Flows to VpcEndpoints: expired ones are removed, the others counted, and waiting clients reset."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ GUEST, PROVIDER = TenantId(7, 70), TenantId(8, 80)
 ENDPOINT, CLUSTER_IP, NAT_SOURCE = IPv4Address("10.80.255.2"), IPv4Address("10.96.0.1"), "10.80.0.200"
 OTHER_SOURCE, OTHER_CLUSTER_IP = IPv4Address("10.80.0.201"), IPv4Address("10.96.0.2")
 PORT, TARGET = 7000, 7070
-ROOM = 2_048
+CAPACITY = 2_048
 """Flows that fit into the map."""
 
 SILENT = f"""
@@ -109,7 +109,7 @@ class Scene:
 @pytest.fixture(scope="module")
 def made() -> Iterator[Scene]:
     sizes = abi.map_sizes
-    small = dict.fromkeys((abi.ENDPOINT_FLOW_MAP.name, abi.ENDPOINT_REPLY_MAP.name), ROOM)
+    small = dict.fromkeys((abi.ENDPOINT_FLOW_MAP.name, abi.ENDPOINT_REPLY_MAP.name), CAPACITY)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(abi, "map_sizes", lambda flow_entries: sizes(flow_entries) | small)
         patch.setattr("juneau.packetplane.plane.VPC_SHARE", 4)  # a single VPC can fill the map
@@ -161,7 +161,7 @@ def aged(value: bytes, seconds: float, state: int | None = None) -> bytes:
     return value if state is None else value[:4] + abi.u32(state) + value[8:]
 
 
-def test_flows_that_are_over_are_removed_and_the_others_counted(scene: Scene) -> None:
+def test_expired_flows_are_removed_and_the_others_counted(scene: Scene) -> None:
     scene.send(20_000, 20_200)
     for key, value in scene.flows.items().items():
         if abi.EndpointFlowKey.unpack(key).client_port >= 20_003:
@@ -174,7 +174,7 @@ def test_flows_that_are_over_are_removed_and_the_others_counted(scene: Scene) ->
     assert scene.source_ports() == 3
 
 
-def test_user_space_and_bpf_agree_on_when_a_flow_is_over(scene: Scene) -> None:
+def test_user_space_and_bpf_agree_on_when_a_flow_expires(scene: Scene) -> None:
     scene.send(20_000, 20_001)
     [(key, value)] = scene.flows.items().items()
     limits = [
@@ -210,7 +210,7 @@ def test_idle_flows_last_as_long_as_with_kube_proxy(proto: int, state: int, seco
     assert expiry.is_over(proto, state, (seconds + 1) * 10**9)
 
 
-def test_a_request_and_its_answer_keep_the_port_for_a_short_time(scene: Scene) -> None:
+def test_a_request_and_its_reply_keep_the_port_for_a_short_time(scene: Scene) -> None:
     """Otherwise a few hundred DNS queries a second would take all source ports."""
     with running(scene.backend, ECHO):
         for requests in (1, 2):
@@ -224,7 +224,7 @@ def test_a_request_and_its_answer_keep_the_port_for_a_short_time(scene: Scene) -
 
 
 def test_a_flow_that_is_used_again_stays(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The client sends when the pass has already read the flow, and wants to remove it."""
+    """The client sends when the pass has already read the flow, and is about to remove it."""
     scene.send(20_000, 20_001)
     [(key, value)] = scene.flows.items().items()
     scene.flows.set(key, aged(value, 61))
@@ -243,7 +243,7 @@ def test_a_flow_that_is_used_again_stays(scene: Scene, monkeypatch: pytest.Monke
     assert len(scene.replies.items()) == 1
 
 
-def test_wrong_numbers_of_open_flows_are_corrected(scene: Scene) -> None:
+def test_wrong_flow_counts_are_corrected(scene: Scene) -> None:
     """BPF counts below 0 if the node has deleted an entry in between."""
     scene.send(20_000, 20_010)
     vpc_id = abi.u32(GUEST.vpc_id)
@@ -253,7 +253,7 @@ def test_wrong_numbers_of_open_flows_are_corrected(scene: Scene) -> None:
         assert scene.loads.get(vpc_id) == abi.u32(10)
 
 
-def test_flows_of_a_pod_that_is_gone_are_removed(scene: Scene) -> None:
+def test_flows_of_a_deleted_pod_are_removed(scene: Scene) -> None:
     """An open TCP connection would otherwise keep its source port for two hours."""
     found = scene.world
     pod = found.pod(found.subnets[0], "10.80.0.30")
@@ -272,7 +272,7 @@ def test_flows_of_a_pod_that_is_gone_are_removed(scene: Scene) -> None:
 def test_flows_that_a_full_map_has_evicted_are_counted(scene: Scene) -> None:
     counters = scene.world.plane.counters
     scene.upkeep()
-    before, most = counters["flows.evicted"], ROOM // 2
+    before, most = counters["flows.evicted"], CAPACITY // 2
     scene.send(20_000, 20_000 + most)
     scene.upkeep()
     assert counters["flows.evicted"] == before
@@ -284,7 +284,7 @@ def test_flows_that_a_full_map_has_evicted_are_counted(scene: Scene) -> None:
     assert not [key for key in scene.replies.items().values() if key not in flows]
 
 
-def test_records_show_both_sides_of_the_translation(scene: Scene) -> None:
+def test_records_show_both_sides_of_the_nat(scene: Scene) -> None:
     with running(scene.backend, SILENT), running(scene.client, WAIT % 5):
         scene.send(20_000, 20_001)
         plane = scene.world.plane
@@ -319,7 +319,7 @@ async def refusing(scene: Scene) -> AsyncIterator[None]:
 
 
 async def wait(scene: Scene, change: Callable[[Scene], None], most_s: float) -> tuple[str, float]:
-    """Change something while a client waits for an answer. Return its error, and after how many seconds."""
+    """Change something while a client waits for a response. Return its error, and after how many seconds."""
     with running(scene.backend, SILENT), running(scene.client, WAIT % most_s) as client:
         async with refusing(scene):
             change(scene)
@@ -350,7 +350,7 @@ async def test_a_client_that_only_waits_is_reset(scene: Scene, change: Callable[
     measure("change.waiting_client", seconds)
 
 
-async def test_clients_of_a_revoked_endpoint_hear_nothing(scene: Scene) -> None:
+async def test_clients_of_a_revoked_endpoint_get_no_packet(scene: Scene) -> None:
     before = scene.world.plane.counters["flows.woken"]
     permission = objects.endpoint(GUEST, ENDPOINT, CLUSTER_IP)
     revoke = lambda scene: scene.world.remove(permission)  # noqa: E731

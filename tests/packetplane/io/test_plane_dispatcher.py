@@ -202,13 +202,13 @@ def test_a_quick_batch_continues_with_a_new_budget(
     assert rig.stacks[1].settled == 1
 
 
-def test_a_superframe_counts_as_four_frames(rig: Rig) -> None:
+def test_a_gso_packet_counts_as_four_frames(rig: Rig) -> None:
     large = frame(ONE, 5, packet=PACKET + bytes(60_000))
     assert feed(rig.dispatcher, *[large] * 20, budget=16) == 4
     assert feed(rig.dispatcher, *[frame(ONE, 5)] * 20, budget=16) == 16
 
 
-def test_a_udp_superframe_counts_as_its_datagrams(rig: Rig) -> None:
+def test_a_udp_gso_packet_counts_as_its_datagrams(rig: Rig) -> None:
     packet = bytes.fromhex("45000000000040004011") + bytes(10) + bytes(8) + bytes(100)
     packet = packet[:2] + len(packet).to_bytes(2, "big") + packet[4:]
     head = vnet.HEADER.pack(vnet.F_NEEDS_CSUM, vnet.GSO_UDP_L4, 0, 1, 0, 0)

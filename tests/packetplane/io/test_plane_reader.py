@@ -55,15 +55,15 @@ class Rig:
         self.now += after_us
         self.fire()
 
-    def turns_until_asleep(self, us_each: int) -> int:
-        turns = 0
+    def iterations_until_asleep(self, us_each: int) -> int:
+        iterations = 0
         while self.soon:
             self.now += us_each
             self.soon.pop()()
             assert len(self.soon) <= 1
-            turns += 1
-            assert turns < 1_000
-        return turns
+            iterations += 1
+            assert iterations < 1_000
+        return iterations
 
 
 @pytest.fixture
@@ -82,7 +82,7 @@ def test_the_loop_sleeps_after_infrequent_frames(rig: Rig) -> None:
 def test_the_loop_polls_after_frames_in_quick_succession(rig: Rig) -> None:
     rig.frame(after_us=1_000)
     rig.frame(after_us=60)
-    assert rig.turns_until_asleep(us_each=2) == BUSY_POLL_US // 2
+    assert rig.iterations_until_asleep(us_each=2) == BUSY_POLL_US // 2
 
 
 @pytest.mark.interpreted
@@ -91,11 +91,11 @@ def test_each_frame_extends_the_polling(rig: Rig) -> None:
     for _ in range(20):
         rig.frame(after_us=40)
         assert len(rig.soon) == 1
-    assert rig.turns_until_asleep(us_each=10) == 5
+    assert rig.iterations_until_asleep(us_each=10) == 5
 
 
 @pytest.mark.interpreted
-def test_the_loop_sleeps_after_superframes(rig: Rig) -> None:
+def test_the_loop_sleeps_after_gso_packets(rig: Rig) -> None:
     rig.last_bytes = 65_000
     for _ in range(5):
         rig.frame(after_us=10)
@@ -107,7 +107,7 @@ def test_a_stopped_reader_ends_the_polling(rig: Rig) -> None:
     rig.frame(after_us=1_000)
     rig.frame(after_us=10)
     rig.reader.stop()
-    assert rig.turns_until_asleep(us_each=1) == 1
+    assert rig.iterations_until_asleep(us_each=1) == 1
 
 
 @pytest.mark.interpreted
@@ -119,12 +119,12 @@ def test_busy_poll_us_0_turns_polling_off(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 @pytest.mark.interpreted
-@pytest.mark.parametrize(("turns", "expected"), [(1, "batch"), (2, "one"), (BUSY_POLL_US, "batch")])
-def test_a_frame_that_polling_finds_is_read_alone(rig: Rig, turns: int, expected: str) -> None:
-    """Not if frames wait in every turn, and not after the loop has slept."""
+@pytest.mark.parametrize(("iterations", "expected"), [(1, "batch"), (2, "one"), (BUSY_POLL_US, "batch")])
+def test_a_frame_that_polling_finds_is_read_alone(rig: Rig, iterations: int, expected: str) -> None:
+    """Not if frames wait in every event loop iteration, and not after the loop has slept."""
     rig.frame(after_us=1_000)
     rig.frame(after_us=10)
-    for _ in range(turns):
+    for _ in range(iterations):
         rig.now += 1
         rig.soon.pop()()
     rig.frame(after_us=1)

@@ -59,14 +59,14 @@ def path() -> ReturnPath:
     return ReturnPath(Nic(5, "veth5", TenantId(7, 1), IPv4Address("10.80.0.10"), POD))
 
 
-def test_the_vnet_header_of_a_tcp_superframe(path: ReturnPath) -> None:
+def test_the_vnet_header_of_a_tcp_gso_packet(path: ReturnPath) -> None:
     sender = RecordingSender()
     sender.send([TxPacket(path, HEADER, (b"ab", memoryview(b"cd")), 1_398, 20, 16)])
     described = vnet.HEADER.pack(vnet.F_NEEDS_CSUM, vnet.GSO_TCPV4, 14 + len(HEADER), 1_398, 34, 16)
     assert sender.frames == [described + ETHER + HEADER + b"abcd"]
 
 
-def test_the_vnet_header_of_a_udp_superframe(path: ReturnPath) -> None:
+def test_the_vnet_header_of_a_udp_gso_packet(path: ReturnPath) -> None:
     sender = RecordingSender()
     sender.send([TxPacket(path, HEADER[:28], (b"ab", b"cd"), 2, 20, 6)])
     described = vnet.HEADER.pack(vnet.F_NEEDS_CSUM, vnet.GSO_UDP_L4, 14 + 28, 2, 34, 6)

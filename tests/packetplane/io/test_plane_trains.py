@@ -1,4 +1,4 @@
-"""Datagrams that are read together travel in trains. The result is the same as if each had come alone."""
+"""Datagrams that are read together are batched by flow (GRO), with the same result as one by one."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from juneau.services.limits import UdpLimits
 
 POD, SERVICE = parse_ip("10.80.0.10"), parse_ip("10.80.0.2")
 IP_AT, PAYLOAD_AT = 24, 52
-ROOMY = Limits()
+DEFAULT_LIMITS = Limits()
 
 
 class Receiver:
@@ -49,7 +49,7 @@ class Receiver:
         return flows, self.stack.counters.snapshot()
 
 
-def new_rig(limits: Limits = ROOMY) -> Any:
+def new_rig(limits: Limits = DEFAULT_LIMITS) -> Any:
     rig = Rig()
     rig.stacks.update({1: Receiver(limits), 2: Receiver(limits)})
     return rig
@@ -71,7 +71,7 @@ def damaged(whole: bytes, at: int, bit: int, mend_checksum: bool) -> bytes:
     return bytes(changed)
 
 
-def assert_as_alone(frames: list[bytes], limits: Limits = ROOMY) -> None:
+def assert_as_alone(frames: list[bytes], limits: Limits = DEFAULT_LIMITS) -> None:
     together, alone = new_rig(limits), new_rig(limits)
     assert feed(together.dispatcher, *frames) == len(frames)
     for each in frames:
@@ -104,7 +104,7 @@ def test_a_full_socket_takes_what_fits() -> None:
     assert_as_alone([datagram(bytes([n]) * 100) for n in range(20)], Limits(udp_socket_bytes=2_000))
 
 
-def test_flows_are_sorted_into_trains_within_the_budget() -> None:
+def test_flows_are_grouped_into_batches_within_the_budget() -> None:
     rig = new_rig()
     assert feed(rig.dispatcher, *(datagram(bytes(n), 1 + n % 2, n) for n in range(30)), budget=21) == 21
     socket = rig.stacks[1].socket
@@ -121,7 +121,7 @@ def test_a_capture_sees_every_datagram() -> None:
     assert len(seen) == 5
 
 
-def test_trains_are_delivered_if_reading_fails() -> None:
+def test_batches_are_delivered_if_reading_fails() -> None:
     rig, frames = new_rig(), [datagram(b"query")] * 5
 
     def read() -> bytes:
@@ -141,7 +141,7 @@ def test_many_slow_flows_get_no_second_budget() -> None:
 
 
 async def answers_of(protocol: asyncio.DatagramProtocol) -> bytes:
-    """Send `a`, and a train of `b` to `e`. Return the sorted answers."""
+    """Send `a`, and a batch of `b` to `e`. Return the sorted replies."""
     rig, sent = Rig(), []
     stack = Stack(link=Link(checksum_offload=True, uso=True), rng=random.Random(0), secret=bytes(16))
     stack.add_address(SERVICE)
@@ -174,7 +174,7 @@ async def test_each_request_is_handled_once(result: Any, answers: bytes, errors:
     assert (binding.events["udp.requests"], binding.events["udp.handler_errors"]) == (5, errors)
 
 
-async def test_a_protocol_for_the_trains_of_an_earlier_release_works() -> None:
+async def test_a_protocol_for_the_batches_of_an_earlier_release_works() -> None:
     class Echo(asyncio.DatagramProtocol):
         def connection_made(self, transport: Any) -> None:
             self.transport = transport
@@ -219,7 +219,7 @@ async def echoed(batches: list[list[bytes]], handle_batch: Any, unordered: bool)
         (p.path.ifindex, p.header[12:24], bytes(each)) for p in sent for each in p.payload or [b""]
     )
     counters = stack.counters.snapshot()
-    counters.pop("ip.sent", None)  # counts superframes
+    counters.pop("ip.sent", None)  # counts GSO packets
     return answers, counters, +binding.events, rig.counters
 
 
@@ -227,12 +227,12 @@ QUERIES = st.builds(datagram, st.sampled_from([b"", b"1", b"22", b"333", b"a", b
 
 
 @given(st.lists(st.lists(QUERIES, max_size=8), max_size=4), st.booleans())
-def test_answers_to_a_train_are_those_to_its_datagrams(batches: list[list[bytes]], unordered: bool) -> None:
+def test_replies_to_a_batch_are_those_to_its_datagrams(batches: list[list[bytes]], unordered: bool) -> None:
     at_once, queued = (asyncio.run(echoed(batches, handle, unordered)) for handle in (answer_digits, None))
     assert at_once == queued
 
 
-def test_what_is_left_of_a_train_is_queued_as_far_as_it_fits() -> None:
+def test_what_is_left_of_a_batch_is_queued_as_far_as_it_fits() -> None:
     rig = new_rig(Limits(udp_socket_bytes=600))
     socket = rig.stacks[1].socket
     socket.unordered, socket.on_batch = True, lambda payloads, _: answer_digits(payloads)[1]
@@ -241,7 +241,7 @@ def test_what_is_left_of_a_train_is_queued_as_far_as_it_fits() -> None:
     assert socket.drops == 2
 
 
-def test_a_train_does_not_overtake_the_queue_of_an_ordered_socket() -> None:
+def test_a_batch_does_not_overtake_the_queue_of_an_ordered_socket() -> None:
     rig = new_rig()
     socket = rig.stacks[1].socket
     socket.on_batch = lambda *_: []
@@ -249,7 +249,7 @@ def test_a_train_does_not_overtake_the_queue_of_an_ordered_socket() -> None:
     assert socket.queued_datagrams == 3
 
 
-def test_after_a_batch_of_several_frames_the_first_one_joins_the_train() -> None:
+def test_after_a_read_of_several_frames_the_first_one_is_batched_too() -> None:
     """As the two queries of a glibc lookup do."""
     rig = new_rig()
     for _ in range(2):
@@ -261,7 +261,7 @@ def test_after_a_batch_of_several_frames_the_first_one_joins_the_train() -> None
 @pytest.mark.parametrize(("handler_us", "later"), [(1, 256), (7, 128), (25, 40), (1_000, 21)])
 def test_slow_handlers_shorten_the_batches_of_their_queue(handler_us: int, later: int) -> None:
     rig, now = Rig(quick_us=200, turn_us=1_000), [0]
-    receiver = rig.stacks[1] = Receiver(ROOMY)
+    receiver = rig.stacks[1] = Receiver(DEFAULT_LIMITS)
 
     def handle() -> None:
         now[0] += handler_us * sum(len(each) for each, *_ in receiver.socket.receive_burst(999))

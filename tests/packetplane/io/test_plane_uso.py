@@ -1,4 +1,4 @@
-"""Splitting UDP superframes into datagrams."""
+"""Splitting UDP GSO packets into datagrams."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from juneau.netstack.wire.checksum import checksum
 from juneau.packetplane.io import uso
 
 
-def superframe(payload: bytes, *, options: bytes = b"", ident: int = 0xFFFF) -> memoryview:
+def gso_packet(payload: bytes, *, options: bytes = b"", ident: int = 0xFFFF) -> memoryview:
     ihl = 5 + len(options) // 4
     total = ihl * 4 + 8 + len(payload)
     head = bytes([0x40 | ihl, 0]) + total.to_bytes(2, "big") + ident.to_bytes(2, "big")
@@ -23,8 +23,8 @@ def superframe(payload: bytes, *, options: bytes = b"", ident: int = 0xFFFF) -> 
 
 
 @given(st.binary(min_size=1, max_size=300), st.integers(3, 100), st.sampled_from([b"", b"\x01\x01\x01\0"]))
-def test_a_superframe_is_split_into_complete_datagrams(payload: bytes, size: int, options: bytes) -> None:
-    pieces = uso.split(superframe(payload, options=options), size)
+def test_a_gso_packet_is_split_into_complete_datagrams(payload: bytes, size: int, options: bytes) -> None:
+    pieces = uso.split(gso_packet(payload, options=options), size)
     assert pieces is not None
     found = []
     for n, piece in enumerate(pieces):
@@ -40,8 +40,8 @@ def test_a_superframe_is_split_into_complete_datagrams(payload: bytes, size: int
 
 
 @pytest.mark.parametrize(("payload", "size"), [(b"", 100), (b"x", 0), (bytes(129), 1)])
-def test_impossible_superframes_are_refused(payload: bytes, size: int) -> None:
-    assert uso.split(superframe(payload), size) is None
+def test_impossible_gso_packets_are_refused(payload: bytes, size: int) -> None:
+    assert uso.split(gso_packet(payload), size) is None
 
 
 @given(st.binary(min_size=20, max_size=100), st.integers(0, 0xFFFF))

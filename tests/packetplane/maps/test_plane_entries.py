@@ -1,4 +1,5 @@
-"""Which entries Subnets, interfaces and virtual addresses get, and who wins an address that several have."""
+"""The map entries of Subnets, interfaces and virtual addresses, and precedence among claims to one
+address."""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ TENANTS = (TenantId(2, 20), TenantId(3, 30), TenantId(4, 40))
 POOL, SERVICES = IPv4Network("10.9.0.0/28"), IPv4Network("10.96.0.0/28")
 NAT_SOURCE = "10.3.0.200"
 HOSTS = (1, 3, 10, 11, 200)
-"""The gateway, a service, two Pods, and in VPC 3 the source address of the node."""
+"""The gateway, a service, two Pods, and in VPC 3 the SNAT address of the node."""
 PLACES = [f"10.{vpc}.0.{host}" for vpc in (2, 3, 4) for host in HOSTS] + [
     "10.9.0.2",
     "10.96.0.2",
@@ -69,7 +69,7 @@ def seen(found: World) -> set[str]:
 
 
 def mac_of(found: World, pod: Pod, place: str) -> bytes | None:
-    """Return the answer to an ARP request for `place`; None: there is none."""
+    """Return the reply to an ARP request for `place`; None: there is none."""
     macs = {str(vip.ip): vip.mac for vip in found.vips if vip.tenant == pod.nic.tenant}
     macs |= {other.ip: other.nic.mac for other in found.pods if other is not pod}
     return macs.get(place) or (GATEWAY_MAC if place.endswith(".1") or place == NAT_SOURCE else None)

@@ -24,7 +24,7 @@ some_entries = st.lists(st.builds(MapEntry, st.sampled_from(SMALL), few, few, st
 
 
 @given(st.lists(st.tuples(st.sampled_from("abc"), some_entries)), st.dictionaries(few, few, max_size=2))
-def test_single_changes_and_the_full_comparison_agree(steps, garbage):
+def test_single_changes_and_a_resync_agree(steps, garbage):
     """Of the entries with one key, one of the highest rank is written. An owner gets all new keys or none."""
     with fake_kernel() as maps:
         reconciler, owners = new_plane(maps, node_map=2).maps, {}
@@ -84,17 +84,17 @@ def test_counters_keep_what_bpf_has_counted(maps):
     assert stats == {b"1": b"counted"}
 
 
-def test_a_map_that_is_not_compared_takes_no_entries(maps):
+def test_a_map_that_is_not_reconciled_takes_no_entries(maps):
     with pytest.raises(ValueError, match=r"affinity_map.*RECONCILED"):
         new_plane(maps).maps.replace("a", [MapEntry(abi.AFFINITY_MAP, b"1", b"1")])
 
 
 @pytest.mark.parametrize(
-    ("spec", "room", "old_is_there"),
+    ("spec", "capacity", "old_is_there"),
     [(abi.ENDPOINT_MAP, 2, False), (abi.POLICY_RULE_MAP, 2, True), (abi.POLICY_RULE_MAP, 1, False)],
 )
-def test_whether_a_full_comparison_deletes_or_writes_first(maps, spec, room, old_is_there):
-    reconciler = new_plane(maps, **{spec.name: room}).maps
+def test_whether_a_resync_deletes_or_writes_first(maps, spec, capacity, old_is_there):
+    reconciler = new_plane(maps, **{spec.name: capacity}).maps
     opened, seen = maps[spec.name], []
     opened.held[b"old"], write = b"1", opened.set
     opened.set = lambda *entry: (seen.append(b"old" in opened.held), write(*entry))

@@ -1,4 +1,4 @@
-"""A packet finds its way to another VPC in a large route table. The bench judges what this costs."""
+"""Route lookup towards another VPC in a large route table. `make limits` checks what it costs."""
 
 from __future__ import annotations
 

@@ -32,7 +32,7 @@ def maps():
         yield opened
 
 
-def test_a_share_binds_only_when_the_map_is_full(maps):
+def test_fair_shares_apply_only_when_the_map_is_full(maps):
     reconciler, lost = new_plane(maps, backend_map=CAPACITY).maps, []
     reconciler.on_shortage = lambda owner, error: lost.append(owner)
     reconciler.replace("a", entries("a", range(58)), tenant="a")
@@ -80,7 +80,7 @@ def test_an_update_that_does_not_fit_adds_nothing_but_still_revokes(maps):
     assert list(maps["endpoint_map"].held) == [b"s 2"]
 
 
-def test_a_gateway_whose_update_does_not_fit_is_closed(maps):
+def test_a_gateway_whose_update_does_not_fit_fails_closed(maps):
     reconciler = new_plane(maps, gateway_map=2).maps
     reconciler.replace("g", entries("g", range(2), abi.GATEWAY_MAP), tenant="a")
     with pytest.raises(PlaneError):
@@ -95,7 +95,7 @@ def test_entries_are_exchanged_in_a_full_map(maps):
     assert sorted(maps["backend_map"].held) == [b"a 3", b"a 4", b"a 5"]
 
 
-def test_a_full_comparison_serves_the_small_tenant_in_any_order(maps):
+def test_a_resync_serves_the_small_tenant_in_any_order(maps):
     for order in ("ab", "ba"):
         reconciler = new_plane(maps, backend_map=CAPACITY).maps
         owners = {"a": {f"a{n}": 10 for n in range(9)}, "b": {"b": 20}}

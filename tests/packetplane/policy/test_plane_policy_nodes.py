@@ -51,7 +51,7 @@ class Scene:
         made.apply()
 
     def start(self) -> None:
-        """Both VPCs have a client and a stranger, in one namespace. Their addresses are exchanged."""
+        """Both VPCs have a client and an unknown peer, in one namespace. Their addresses are exchanged."""
         for node in self.cluster.nodes:
             node.do(lambda node=node: reset(node.world))
         self.policies = Policies(*(node.world for node in self.cluster.nodes))
@@ -134,7 +134,7 @@ def test_a_selector_matches_no_pod_of_another_vpc_with_the_same_address(scene: S
 
 
 @placements
-def test_egress_is_judged_by_the_receiver_in_the_own_vpc(scene: Scene, at: str) -> None:
+def test_egress_is_checked_against_the_receiver_in_the_own_vpc(scene: Scene, at: str) -> None:
     scene.policies.put(CALLS)
     scene.policies.pod(scene.pods[TWO, at], {"app": "other"})
     one, two = (scene.serve(scene.pods[tenant, at]) for tenant in (ONE, TWO))
@@ -162,27 +162,27 @@ def test_a_connection_ends_with_its_permission_and_no_sooner(scene: Scene, at: s
 
 @placements
 @pytest.mark.parametrize("is_service", [False, True])
-def test_large_datagrams_and_their_answers(scene: Scene, at: str, is_service: bool) -> None:
+def test_large_datagrams_and_their_replies(scene: Scene, at: str, is_service: bool) -> None:
     scene.policies.put(ADMITS)
     scene.policies.put(f"{{podSelector: {CLIENT}}}", "second")
     pod, data = scene.pods[ONE, at], bytes(range(250)) * 16
     server, to = scene.serve(pod, socket.SOCK_DGRAM), (str(CLUSTER_IPS[ONE, at]) if is_service else at, PORT)
-    client, stranger = (scene.open(scene.pods[ONE, ip], socket.SOCK_DGRAM) for ip in (FIRST, SECOND))
+    client, unknown_peer = (scene.open(scene.pods[ONE, ip], socket.SOCK_DGRAM) for ip in (FIRST, SECOND))
     client.sendto(data, to)
     server.sendto(*server.recvfrom(9_000))
     assert client.recv(9_000) == data
-    assert scene.is_denied(pod, lambda: stranger.sendto(data, to), server, packets=3)
+    assert scene.is_denied(pod, lambda: unknown_peer.sendto(data, to), server, packets=3)
 
 
 @placements
-def test_the_mac_of_a_neighbour_leads_around_neither_direction(scene: Scene, at: str) -> None:
+def test_the_mac_of_a_neighbour_bypasses_neither_direction(scene: Scene, at: str) -> None:
     def send(sender: Pod, to: str) -> None:
         sender.emit(frame_to(sender, to, UDP, transport(UDP, new_port(), PORT), mac=pod.nic.mac))
 
-    pod, client, stranger = (scene.pods[ONE, ip] for ip in (at, FIRST, SECOND))
+    pod, client, unknown_peer = (scene.pods[ONE, ip] for ip in (at, FIRST, SECOND))
     server = scene.serve(pod, socket.SOCK_DGRAM)
     scene.policies.put(ADMITS)
-    assert scene.is_denied(pod, lambda: send(stranger, FIRST), server)
+    assert scene.is_denied(pod, lambda: send(unknown_peer, FIRST), server)
     scene.policies.put(CALLS)
     scene.policies.pod(pod, {"app": "other"})
     assert scene.is_denied(client, lambda: send(client, NEAR if at == FAR else FAR), server)

@@ -1,4 +1,4 @@
-"""What NetworkPolicy does with single packets: the ways around it, special peers, flows and their limits."""
+"""NetworkPolicy on single packets: attempts to bypass it, special peers, flow entries and their quotas."""
 
 from __future__ import annotations
 
@@ -140,7 +140,7 @@ def scene(built: Scene) -> Scene:
     return built
 
 
-# Ways around a policy
+# Attempts to bypass a policy
 
 
 def test_the_senders_permission_is_not_the_receivers(scene: Scene) -> None:
@@ -168,7 +168,7 @@ def test_the_address_of_an_open_pod_does_not_cover_the_mac_of_an_isolated_one(sc
 
 
 @pytest.mark.parametrize("proto", [TCP, UDP])
-def test_fragments_are_judged_by_the_ports_of_the_first(scene: Scene, proto: int) -> None:
+def test_fragments_are_checked_by_the_ports_of_the_first(scene: Scene, proto: int) -> None:
     def fragments(ident: int, port: int) -> list[str]:
         first = transport(proto, new_port(), port)[:16]
         later = transport(proto, new_port(), 80)  # it looks like an allowed packet
@@ -201,7 +201,7 @@ def test_segments_without_a_connection_do_not_reach_a_closed_port(scene: Scene, 
 
 
 @pytest.mark.parametrize("flags", [SYN, SYN | FIN, FIN, 0])
-def test_only_what_can_be_an_answer_is_judged_as_one(scene: Scene, flags: int) -> None:
+def test_only_what_can_be_a_reply_is_treated_as_one(scene: Scene, flags: int) -> None:
     scene.policies.put(DENY_EGRESS)
     assert scene.send(scene.client, scene.server, TCP, transport(TCP, 80, 40_000, flags)) == "policy_egress"
     scene.policies.put(DENY_INGRESS)
@@ -249,7 +249,7 @@ def test_a_rule_for_ports_allows_no_other_protocol(scene: Scene) -> None:
 
 
 @pytest.mark.parametrize("proto", [TCP, UDP])
-def test_egress_is_judged_against_the_chosen_backend(scene: Scene, proto: int) -> None:
+def test_egress_is_checked_against_the_chosen_backend(scene: Scene, proto: int) -> None:
     scene.policies.put(CALLS_SERVER)
     assert {scene.call(scene.client, TO_BOTH, 443, proto) for _ in range(60)} == {
         "to_backend",
@@ -277,7 +277,7 @@ def test_a_flow_to_a_service_ends_with_its_permission(
     assert [flow.answer(), flow.request()] == ["to_client", "to_backend"]
 
 
-def test_a_pod_may_always_call_itself(scene: Scene) -> None:
+def test_a_pod_may_always_reach_itself(scene: Scene) -> None:
     scene.policies.put("{podSelector: {}, policyTypes: [Ingress, Egress]}")
     flow = scene.flow(scene.client, scene.client, 443, via=TO_CLIENT)
     assert [flow.open(), flow.answer(SYN | ACK)] == ["to_backend", "to_client"]
@@ -307,7 +307,7 @@ def test_the_api_server_is_allowed_by_its_own_address(scene: Scene) -> None:
     assert scene.call(scene.client, TO_API, 443) == "to_backend"
 
 
-def test_a_nat_gateway_leads_only_where_egress_is_allowed(scene: Scene) -> None:
+def test_a_nat_gateway_forwards_only_where_egress_is_allowed(scene: Scene) -> None:
     scene.policies.put(client_may_call("{ipBlock: {cidr: 203.0.113.0/24, except: [203.0.113.8/29]}}"))
     flow = scene.flow(scene.client, scene.host, 443, via=OUTSIDE)
     assert flow.open() == "to_backend"
@@ -404,7 +404,7 @@ def test_connections_that_are_older_than_the_first_policy(scene: Scene) -> None:
     assert {each() for flow in denied for each in (flow.answer, flow.request)} == {"policy_ingress"}
 
 
-def test_an_answer_does_not_revive_a_datagram_flow(scene: Scene) -> None:
+def test_a_reply_does_not_revive_a_datagram_flow(scene: Scene) -> None:
     scene.policies.put(ADMITS)
     flow = scene.flow(scene.client, scene.server, 80, UDP)
     assert [flow.open(), flow.answer()] == ["switched"] * 2
@@ -444,7 +444,7 @@ def test_idle_flows_admit_nothing_and_are_removed(scene: Scene) -> None:
     assert opened[abi.POLICY_LOAD_MAP].items() == {abi.u32(OWN.vpc_id): abi.u32(1)}
 
 
-def test_a_vpc_above_its_share_of_flows_gets_no_more_permissions(scene: Scene) -> None:
+def test_a_vpc_above_its_flow_quota_gets_no_more_permissions(scene: Scene) -> None:
     maps = scene.world.plane.maps
     scene.policies.put(ADMITS)
     scene.policies.put("{podSelector: {matchLabels: {app: peer}}}", "second")
@@ -470,7 +470,7 @@ def test_a_denied_peer_cannot_use_up_flows(scene: Scene) -> None:
     assert not scene.tracked()
 
 
-# Counting, full maps, and a daemon that is away
+# Counting, full maps, and a daemon that is down
 
 
 @pytest.mark.parametrize("audit", [False, True])
@@ -508,7 +508,7 @@ def test_audit_mode_drops_nothing(scene: Scene) -> None:
     ]
 
 
-def test_a_full_map_denies_and_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_full_map_fails_closed_and_reports_it(monkeypatch: pytest.MonkeyPatch) -> None:
     sizes = abi.map_sizes
     monkeypatch.setattr(abi, "map_sizes", lambda flows: sizes(flows) | {abi.POLICY_RULE_MAP.name: 2})
     with world() as made:

@@ -60,7 +60,7 @@ def is_port(entry, receiver, protocol, port):
 
 
 def denied_by(policies, namespaces, sender, receiver, protocol, port):
-    """Return the first side that does not allow the call, or None."""
+    """Return the first side that does not allow the connection, or None."""
     if sender is receiver:
         return None
     for side, peers, pod, other in (
@@ -85,13 +85,13 @@ def denied_by(policies, namespaces, sender, receiver, protocol, port):
     return None
 
 
-# What is drawn
+# Hypothesis strategies
 
 ADDRESSES = ["10.80.0.10", "10.80.0.11", "10.80.0.130", "10.80.1.10"]
 NUMBERS = [80, 81, 255, 256]
 CALLS = [*product((TCP, UDP), NUMBERS), (ICMP, 0)]
 SERVICE_PORT = 443
-"""At each Pod's ClusterIP. It leads to the first of NUMBERS."""
+"""At each Pod's ClusterIP. It forwards to the first of NUMBERS."""
 NAMESPACES = ["x", "y"]
 CIDRS = ["0.0.0.0/0", "10.80.0.0/23", "10.80.0.0/24", "10.80.0.128/25", "10.80.0.10/31", "10.80.0.11/32"]
 

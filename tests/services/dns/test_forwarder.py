@@ -372,7 +372,7 @@ async def test_queries_above_the_limit_of_a_vpc_get_servfail_and_other_vpcs_are_
 
 
 async def test_the_limit_also_applies_to_a_burst():
-    """Queries read in one turn of the event loop all pass the first check, but not the one before sending."""
+    """Queries read in one event loop iteration all pass the first check, but not the one before sending."""
     async with upstream(lambda *_: None) as server:
         world = World(upstreams=[server.address], in_flight_per_vpc=3, server_timeout_s=0.1, budget_s=0.1)
         queries = [dns.message.make_query(f"slow{n}.example.com", "A") for n in range(8)]
@@ -385,7 +385,7 @@ async def test_the_limit_also_applies_to_a_burst():
     assert world.events["dns.forward.too_many"] == 5
 
 
-async def test_whoever_has_no_query_in_flight_gets_a_share():
+async def test_a_client_or_vpc_without_queries_in_flight_is_not_starved():
     """Seven Pods in each of seven VPCs have as many as they may. New Pods and a new VPC can still ask."""
     forwarder = Forwarder(ResolverSettings(in_flight=600, in_flight_per_vpc=100), clock=lambda: 0.0)
     for _ in range(100):
@@ -563,7 +563,7 @@ def test_records_after_the_opt_are_left_out():
     assert (len(response.answer), response.additional) == (1, [])
 
 
-# Expired replies, renewal, and loops
+# Stale replies, prefetching, and forwarding loops
 
 
 async def test_a_slow_server_replaces_an_expired_reply_even_by_one_that_cannot_be_cached():
@@ -589,7 +589,7 @@ async def test_a_slow_server_replaces_an_expired_reply_even_by_one_that_cannot_b
     assert "dns.cache.stale" not in world.events
 
 
-async def test_a_client_that_goes_away_does_not_fail_those_who_wait_for_the_same():
+async def test_a_client_that_disconnects_does_not_fail_others_with_the_same_query():
     gate = asyncio.Event()
 
     async def later(query):
@@ -629,7 +629,7 @@ async def test_an_expired_reply_is_used_while_no_server_replies():
     assert world.events["dns.cache.stale"] == 2
 
 
-async def test_a_reply_that_is_used_often_is_renewed_before_it_expires():
+async def test_a_reply_that_is_used_often_is_prefetched_before_it_expires():
     async with upstream(www) as server:
         world = World(upstreams=[server.address])
         await world.ask_later(WWW)
@@ -643,8 +643,8 @@ async def test_a_reply_that_is_used_often_is_renewed_before_it_expires():
         assert len(server.asked) == 2
 
 
-async def test_a_server_that_sends_queries_back_is_left_out(caplog):
-    """It asks whoever has asked it, as a DNS server does that forwards to this node."""
+async def test_a_server_that_causes_a_forwarding_loop_is_skipped(caplog):
+    """It forwards each query back to its sender, as a DNS server does that forwards to this node."""
     async with upstream(www) as good:
 
         def back(query, tcp):

@@ -157,7 +157,7 @@ def test_the_cache_is_bounded() -> None:
 
 
 @given(st.lists(queries(), min_size=1, max_size=4))
-def test_a_train_gets_the_answers_that_its_queries_get_alone(asked: list[bytes]) -> None:
+def test_a_batch_gets_the_answers_that_its_queries_get_alone(asked: list[bytes]) -> None:
     world, asked = World(), [query(), *asked]
     alone = {wire: ask(world, wire, ALPHA, False) for wire in asked}
     events: Counter[str] = Counter()

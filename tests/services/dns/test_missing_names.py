@@ -1,4 +1,4 @@
-"""`MissingNames`: an answer that is made from a pattern is the one that the resolver would build."""
+"""`MissingNames`: an answer that is made from a template is the one that the resolver would build."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ def test_every_byte_of_a_query_counts() -> None:
         assert_as_built(taught, taught[:at], ALPHA)
 
 
-def test_an_alias_for_a_missing_name_is_no_pattern() -> None:
+def test_an_alias_for_a_missing_name_is_no_template() -> None:
     assert_as_built(*(query(names.encode(f"{n}.default.{SUFFIX}")) for n in ("dangling", "dangles2")), ALPHA)
 
 
@@ -112,7 +112,7 @@ def test_new_names_of_a_search_list_are_not_parsed(search: str) -> None:
     assert str(answer.authority[0].name) == "cluster.local."
 
 
-def test_a_change_of_the_vpc_ends_its_patterns() -> None:
+def test_a_change_of_the_vpc_drops_its_templates() -> None:
     world = World(changed(VIEW))
     world.ask(f"aaaaa.default.{SUFFIX}")
     world.view.put(service("alpha", "bbbbb", "10.96.0.99"))
@@ -131,7 +131,7 @@ def test_the_query_log_gets_every_missing_name() -> None:
     assert add.call_count == 2
 
 
-def test_patterns_are_bounded() -> None:
+def test_templates_are_bounded() -> None:
     world = World()
     for qtype in range(300, 310 + answer_cache.MAX_PATTERNS):
         world.raw(build_query(missing_of_length(40), qtype))

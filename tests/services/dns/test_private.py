@@ -1,4 +1,4 @@
-"""Names of VpcEndpoints, private zones, forward rules, and what upstream aliases lead to."""
+"""Names of VpcEndpoints, private zones, forward rules, and the targets of upstream CNAMEs."""
 
 from __future__ import annotations
 
@@ -93,8 +93,8 @@ def test_an_endpoint_that_is_not_accepted_has_no_name():
     assert outcome(found.ask("pay.corp.internal.")) == ["pay.corp.internal. A 10.80.0.13"]
 
 
-async def test_aliases_of_upstream_servers_lead_to_what_the_vpc_knows():
-    """The server's own idea of a private name is not used."""
+async def test_aliases_of_upstream_servers_resolve_to_the_vpcs_own_names():
+    """The upstream server's own record for a private name is not used."""
 
     def answer(query: Any, tcp: bool) -> Any:
         name = query.question[0].name
@@ -177,7 +177,7 @@ def test_the_query_log_of_a_vpc():
     assert found.resolver.log.after(0, vpc="beta") == []
 
 
-def test_a_vpc_cannot_push_others_out_of_the_query_log():
+def test_a_vpc_cannot_evict_others_from_the_query_log():
     log = QueryLog()
     for vpc in ["quiet"] * 10 + ["loud"] * 2 * KEPT + ["late"] * KEPT + ["loud"] * KEPT:
         log.add(0.0, vpc, "net", "10.80.0.10", "a.", "A", "NOERROR", "local", 0.1)

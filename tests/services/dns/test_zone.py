@@ -251,7 +251,7 @@ def test_the_domain_can_be_configured():
     ]
 
 
-def test_names_are_in_the_domain_that_the_node_was_told():
+def test_names_are_in_the_configured_domain_of_the_node():
     world = World(changed(VIEW, domain="k8s.corp"))
     assert outcome(world.ask("web.default.svc.k8s.corp.")) == ["web.default.svc.k8s.corp. A 10.96.0.10"]
     assert outcome(world.ask(f"web.default.{SUFFIX}")) == "SERVFAIL", "it is a name outside now"

@@ -29,7 +29,7 @@ def network(*upstreams: str) -> ServiceNetwork:
     return net
 
 
-def test_it_is_off_until_a_vpc_asks_for_it():
+def test_it_is_off_until_a_vpc_enables_it():
     with ServiceNetwork(NtpService()) as net:
         pod = net.pod("blue")
         with pytest.raises(OSError):
@@ -71,7 +71,7 @@ def test_the_error_bound_grows_until_the_time_is_unknown():
         assert (last.leap, last.stratum, last.reference_id) == (3, 0, b"INIT")
 
 
-def test_without_a_reply_we_say_that_we_do_not_know_the_time():
+def test_without_a_reply_the_time_is_marked_unsynchronised():
     with network(SERVER) as net:
         reply = net.run(ask(), on=net.hosts["blue-pod-1"])
         assert (reply.leap, reply.stratum, reply.dispersion_s) == (3, 0, 16)
@@ -100,7 +100,7 @@ def test_a_pause_while_reading_the_node_clock_is_part_of_the_error_bound(monkeyp
     assert found.distance == 5_001_000
 
 
-def test_the_kernel_tells_the_state_of_the_clock():
+def test_the_kernel_reports_the_state_of_the_clock():
     state, error_us = reference.adjtimex()
     assert 0 <= state <= 5
     assert 0 <= error_us <= 16_000_000
@@ -146,7 +146,7 @@ def test_a_server_that_looks_like_an_old_client_gets_no_answer():
         assert net.metrics.total("ntp.ignored") == 1
 
 
-def test_a_pod_that_asks_too_often_gets_one_warning():
+def test_a_pod_above_the_rate_limit_gets_one_kiss_of_death():
     with network() as net:
         pods = [net.hosts["blue-pod-1"], net.hosts["green-pod-1"]]
 

@@ -1,4 +1,4 @@
-"""Which servers are believed, and how often they are asked."""
+"""Which upstream NTP servers are trusted, and how often they are polled."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ def test_smeared_time_is_marked_and_not_mixed_with_leap_seconds():
         assert world.sources()[0]["error"] == "announces a leap second, but leapSmear is set"
 
 
-def test_servers_are_asked_less_often_when_they_want_it_or_do_not_reply():
+def test_servers_are_polled_less_often_after_a_kiss_of_death_or_no_reply():
     silent = TimeServer(change=lambda good: [])
     busy = TimeServer(change=lambda good: [good._replace(stratum=0, reference_id=b"RATE")])
     closed = TimeServer(change=lambda good: [good._replace(stratum=0, reference_id=b"DENY")])
@@ -111,7 +111,7 @@ def test_servers_are_asked_less_often_when_they_want_it_or_do_not_reply():
         assert len(closed.asked) == 1
 
 
-def test_a_server_is_asked_until_no_pod_needs_it():
+def test_a_server_is_polled_until_no_pod_needs_it():
     server = TimeServer()
     with World(server) as world:
         world.ask()
@@ -124,7 +124,7 @@ def test_a_server_is_asked_until_no_pod_needs_it():
         assert world.ask().stratum == 3
 
 
-def test_a_server_whose_clock_was_set_is_followed():
+def test_a_server_whose_clock_was_stepped_is_followed():
     """Even if its older replies have a smaller error bound."""
     server = TimeServer(3)
     server.change = lambda good: [good._replace(root_dispersion=2**12 if server.ahead_s == 4 else 0)]
@@ -153,7 +153,7 @@ errors = st.tuples(st.integers(0, 50), st.integers(-20, 20))
 
 
 @given(st.lists(errors, min_size=1, max_size=4), st.lists(st.integers(1000, 9000), max_size=3))
-def test_the_right_clocks_win_if_they_are_more(right: list[tuple[int, int]], wrong: list[int]):
+def test_a_majority_of_truechimers_wins(right: list[tuple[int, int]], wrong: list[int]):
     """A right clock's error is within its bound, whatever the wrong ones show."""
     good = [Reference(error, 0, 1, root_dispersion=abs(error) + slack) for slack, error in right]
     bad = [Reference(offset, 0, 1, root_dispersion=10) for offset in wrong]

@@ -1,4 +1,4 @@
-"""Who gets large buffers, and when they are given back. tests/lab/test_proxy_memory.py counts real bytes."""
+"""When buffers grow, and when they shrink. tests/lab/test_proxy_memory.py counts real bytes."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def held(monkeypatch: pytest.MonkeyPatch) -> Counter:
 
 @pytest.fixture
 def net(held: Counter, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
-    """A Pod has room for one loan."""
+    """A Pod's quota allows large buffers for one direction."""
     monkeypatch.setattr(quotas, "POD_BYTES", 2 * (LOAN_BYTES + 2 * CONNECTION_BYTES))
     with World() as made:
         yield made
@@ -54,7 +54,7 @@ def test_beside_a_stalled_download_another_is_slower_but_whole(net: World):
     net.run(main(), on=net.blue)
 
 
-def test_a_quiet_connection_gives_its_large_buffers_back_and_gets_them_again(net: World, held: Counter):
+def test_an_idle_connection_shrinks_its_buffers_and_grows_them_again(net: World, held: Counter):
     async def main() -> None:
         async with opened() as (reader, writer):
             for _ in range(2):

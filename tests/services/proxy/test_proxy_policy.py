@@ -26,7 +26,7 @@ NEVER = {
 }
 
 
-def test_it_is_off_until_a_vpc_asks_for_it_and_then_allows_nothing():
+def test_it_is_off_until_a_vpc_enables_it_and_then_allows_nothing():
     with ServiceNetwork(ProxyService()) as net:
         pod = net.pod("blue")
         with pytest.raises(OSError):
@@ -53,7 +53,7 @@ def test_no_setting_allows_addresses_of_the_cluster(reason: str):
         assert net.status(get()) == 200
 
 
-def test_a_range_stays_forbidden_until_its_last_subnet_has_gone():
+def test_a_cidr_stays_forbidden_until_its_last_subnet_is_deleted():
     with World() as net:
         for name in ("one", "two"):
             net.vpc(name, "93.184.216.0/24")
@@ -72,7 +72,7 @@ def test_other_ways_to_write_an_address_are_refused():
 
 
 @pytest.mark.parametrize("missing", ["everything", "services", "subnets"])
-def test_a_node_that_does_not_know_the_cluster_connects_nowhere(missing: str):
+def test_a_node_that_has_not_synced_connects_nowhere(missing: str):
     with World() as net:
         if missing == "everything":
             net.view.synced = False

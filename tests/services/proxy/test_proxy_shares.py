@@ -1,4 +1,4 @@
-"""No Pod can take the proxy, or the node, for itself."""
+"""The proxy's quotas: no Pod can monopolize the proxy or the node."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from juneau.services.proxy import quotas
 from juneau.services.proxy.quotas import STEPS, WINDOW_S, Client, Turns
 
 
-async def test_vpcs_and_pods_take_turns_and_the_loop_goes_on():
+async def test_vpcs_and_pods_are_served_round_robin_without_blocking_the_loop():
     scheduler, order = Turns(), []
 
     async def step(vpc: int, pod: str) -> None:

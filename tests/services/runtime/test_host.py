@@ -71,7 +71,7 @@ worlds = st.dictionaries(keys, specs, max_size=6)
 
 
 @given(worlds, worlds)
-def test_the_plan_leads_to_the_desired_bindings(desired, running):
+def test_the_plan_results_in_the_desired_bindings(desired, running):
     world = dict(running)
     plan = reconcile(desired, running)
     for step in plan:

@@ -379,7 +379,7 @@ async def test_an_async_udp_handler_can_return_its_answer(world):
     assert transport.sent == [(b"X", POD)]
 
 
-async def test_a_udp_handler_that_returns_text_is_told_to_return_bytes(world, caplog):
+async def test_a_udp_handler_that_returns_text_gets_an_error_that_names_bytes(world, caplog):
     async def late(request, responder):
         return "text"
 

@@ -109,7 +109,7 @@ def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
     assert world.count("received") == sum(map(world.count, ends)), "every message is counted once"
 
 
-def test_it_is_off_until_a_vpc_asks_for_it(world: World):
+def test_it_is_off_until_a_vpc_enables_it(world: World):
     with pytest.raises(OSError):
         world.net.run(send([]), on=world.net.pod("red"))
 
