@@ -217,7 +217,9 @@ class Route(NamedTuple):
     target: str = ""
     """vpcPeering: the Subnet on the other side. Other types: the object that the route names, if any."""
     problem: str = ""
-    """Why packets are dropped, and what to do."""
+    """Why packets are dropped, and what to do. For display only."""
+    declared_via: str = ""
+    """If `via` is blackhole: the type that the route has in the RouteTable."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -235,6 +237,8 @@ class TransitRoute(NamedTuple):
     """Where packets go; "": they are dropped."""
     problem: str = ""
     """As in `Route`."""
+    is_declared_blackhole: bool = False
+    """A static route without an attachment: it is meant to drop packets."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -113,7 +113,7 @@ def test_a_configuration_before_ours(node: CniSettings, caplog: pytest.LogCaptur
 
 async def test_it_follows_the_clusters_own_network(node: CniSettings, monkeypatch: pytest.MonkeyPatch):
     """Without another network, a node must not look ready. But that may restart, and remove its file."""
-    monkeypatch.setattr(install, "_LOOK_S", 0.01)
+    monkeypatch.setattr(install, "_POLL_S", 0.01)
     keeping = asyncio.create_task(keep_installed(node))
     async with asyncio.timeout(60):
         await until((node.bin_dir / PROGRAM).exists)
@@ -137,7 +137,7 @@ async def test_it_follows_the_clusters_own_network(node: CniSettings, monkeypatc
 async def test_a_problem_is_logged_once(
     node: CniSettings, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ):
-    monkeypatch.setattr(install, "_LOOK_S", 0.01)
+    monkeypatch.setattr(install, "_POLL_S", 0.01)
     write(node, "10-cluster.conflist", CLUSTER)
     node.bin_dir.rmdir()
     keeping = asyncio.create_task(keep_installed(node))

@@ -18,6 +18,7 @@ from juneau.node import affected
 from juneau.node.features import flow_metrics
 from juneau.node.features.base import Feature, FeatureContext, Kind
 from juneau.node.features.causes import BY_SERVICE, WRONG_MAPS, Cause, Reason
+from juneau.node.features.causes.routes import blackhole
 from juneau.node.features.causes.services import denied
 from juneau.node.features.causes.traced_packet import Stage, Step, TracedPacket
 from juneau.node.features.lookup import Lookup
@@ -163,9 +164,8 @@ def _not_routed(packet: TracedPacket) -> Cause | None:
     if packet.vpc or external_addresses.owner_of(view, address) or address in view.vpc_addresses:
         return None
     table = Key("RouteTable", packet.subnet.route_table)
-    if route and route.problem.startswith("NATGateway "):  # as the controller writes it
-        text, _, advice = route.problem.partition(": ")
-        return Cause(f"{table} drops packets to {route.dst}: {text}", advice)
+    if route and route.declared_via == "natGateway":
+        return blackhole(table, route.dst, route.problem, is_declared=False)
     gateway = min(view[_BY_VPC].get(packet.pod.vpc, ()), default=None)
     if route or gateway is None or table.name not in view.route_tables:
         return None

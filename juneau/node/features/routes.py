@@ -54,7 +54,7 @@ def _route_table(table: res.RouteTable, *_: object) -> RouteTable | None:
 def _route(route: res.ResolvedRoute) -> Route:
     """The field of `via` that names the target is called like the type."""
     if route.state != "Active":
-        return Route(route.dst, "blackhole", problem=route.message)
+        return Route(route.dst, "blackhole", problem=route.message, declared_via=route.via.type)
     return Route(route.dst, route.via.type, route.subnet or getattr(route.via, to_snake(route.via.type), ""))
 
 

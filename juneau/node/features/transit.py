@@ -31,8 +31,12 @@ from juneau.packetplane.maps.map_entries import MapEntry
 def _transit_table(table: res.TransitGatewayRouteTable, *_: object) -> TransitTable | None:
     if not table.status.table_id:
         return None
+    static = {route.dst: route for route in reversed(table.spec.routes)}  # the first for a CIDR counts
+    blackholes = {dst for dst, route in static.items() if not route.attachment}
     routes = (
-        TransitRoute(route.dst, route.vpc if route.state == "Active" else "", route.message)
+        TransitRoute(route.dst, route.vpc)
+        if route.state == "Active"
+        else TransitRoute(route.dst, "", route.message, route.dst in blackholes)
         for route in table.status.routes
     )
     return TransitTable(table.name, table.status.table_id, tuple(routes))

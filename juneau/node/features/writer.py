@@ -1,8 +1,8 @@
 """Writes the entries of all features into the BPF maps.
 
-The entries of a key are made from several objects. `MapWriter` remembers which, so after a change of one object
-it makes only those again that the change concerns. A change pays for the entries of its own tenant. Those of
-other tenants cannot fail it, and if they are many, they go into the `backlog` of those tenants.
+The entries of a key are made from several objects. `MapWriter` tracks which, so after a change of one
+object it recomputes only the entries that depend on it. A change pays for the entries of its own tenant.
+Those of other tenants cannot fail it, and if they are many, they go into the `backlog` of those tenants.
 """
 
 from __future__ import annotations

@@ -59,7 +59,7 @@ class Worker:
         kill_after_s: float,
         all_assignments: list[AddressAssignments] | None = None,
     ) -> None:
-        """`claim` returns which names of services a package may have. `all_assignments`: shared by all workers."""
+        """`claim` returns the service names that a package may use. All workers share `all_assignments`."""
         self.name = config.package.name
         self.counters: Counter[str] = Counter()
         """How often the process was started again, was blocked or killed, and asked for a foreign address."""

@@ -16,6 +16,8 @@ class Reason(StrEnum):
     """For `kubectl juneau`, which knows more objects than a node: where to look for the deeper cause."""
 
     OTHER = ""
+    BLACKHOLE = "blackhole"
+    """A route of the table `Cause.about` drops the packet."""
     DENIED = "denied"
     ISOLATED = "isolated"
     """The receiver's NetworkPolicies deny the packet, on this node or on its own."""

@@ -67,7 +67,7 @@ def _look_up(view: ClusterView, subnet: Subnet, address: IPv4Address) -> Subnet 
         return _Missing(f"{table}, which Subnet {subnet.name} uses, has no route to {address}")
     match route.via:
         case "blackhole":
-            return _blackhole(table, route.dst, route.problem)
+            return blackhole(table, route.dst, route.problem, is_declared=route.declared_via == "blackhole")
         case "connected" | "vpcPeering":
             return view.subnets.get(route.target) or unknown(Key("Subnet", route.target))
         case "transitGateway":
@@ -85,18 +85,20 @@ def _look_up_transit(
     if found is None:
         return _Missing(f"{table} has no route to {address}", transit, route.target)
     if not found.vpc:
-        return _blackhole(table, found.dst, found.problem)
+        return blackhole(table, found.dst, found.problem, is_declared=found.is_declared_blackhole)
     text = f"{table} leads to Vpc {found.vpc}, which has no Subnet with {address}"
     return view.subnet_at(found.vpc, address) or Cause(text, "correct its route")
 
 
-def _blackhole(table: Key, dst: IPv4Network, problem: str) -> Cause:
-    """`problem`: as controllers write it: `cause: what to do`."""
-    cause, _, advice = problem.partition(": ")
-    if not advice:
+def blackhole(table: Key, dst: IPv4Network, problem: str, *, is_declared: bool) -> Cause:
+    """`is_declared`: the route is meant to drop packets. Otherwise `problem` is shown: `cause: advice`."""
+    if is_declared:
+        text = f"{table} drops packets to {dst}, as its route of type blackhole says"
         advice = "if that is not wanted, remove this route, or add one with a longer prefix"
-        return Cause(f"{table} drops packets to {dst}, as its route of type blackhole says", advice)
-    return Cause(f"{table} drops packets to {dst}: {cause}", advice)
+    else:
+        cause, _, advice = problem.partition(": ")
+        text = f"{table} drops packets to {dst}: {cause}"
+    return Cause(text, advice, Reason.BLACKHOLE, table)
 
 
 def obstacle(
@@ -112,7 +114,7 @@ def obstacle(
     if found is None:
         return None
     is_own = view.subnet_at(subnet.vpc, address) or address in view.service_by_ip
-    if isinstance(found, Cause) and (is_own or found.about):
+    if isinstance(found, Cause) and (is_own or found.reason is Reason.NOT_READY):
         return found
     targets = _targets(view, subnet, source, address, vpc)
     if isinstance(targets, Cause):
