@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Hashable, Mapping
+from collections.abc import Generator, Hashable, Iterable, Iterator, Mapping
+from itertools import islice
 from typing import TypeAlias, TypeVar
 
 _T = TypeVar("_T")
@@ -20,6 +21,13 @@ def finish(steps: Steps[_T]) -> _T:
     except StopIteration as end:
         result: _T = end.value
         return result
+
+
+def batched(items: Iterable[_T], size: int) -> Iterator[list[_T]]:
+    """As itertools.batched of Python 3.12."""
+    rest = iter(items)
+    while batch := list(islice(rest, size)):
+        yield batch
 
 
 class OverQuota(Exception):

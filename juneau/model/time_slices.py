@@ -1,7 +1,14 @@
-"""Splits long work on an event loop into short turns, so that the loop handles packets and requests between.
+"""Splits long work on an event loop into time slices, so that packets and requests are handled in between.
 
-All tasks of a loop share one time budget for each turn. Twenty busy watches therefore delay a DNS query no
-longer than one does, except for the one step that each may always take.
+| to yield to the loop | use |
+|---|---|
+| when the time budget is used up | `checkpoint`; `paced` for items; `run_paced` for `Steps` |
+| after a fixed number of cheap items, without reading the clock | `paced_by_count` |
+| and to release the node's lock, after a number of map entries | `LockBudget` in `node/features` |
+| for periodic work with a limit on its CPU share | `BackgroundJob` in `packetplane` |
+
+All tasks of a loop share one time budget for each loop iteration. Twenty busy watches therefore delay a DNS
+query no longer than one does, except for the one step that each may always take.
 """
 
 from __future__ import annotations
@@ -15,13 +22,19 @@ from time import perf_counter
 from typing import Final, TypeVar
 from weakref import WeakKeyDictionary
 
+from juneau.model.steps import Steps
+
 BUDGET_S: Final = 0.002
 _STEPS: Final = 100
 """The budget under `reproducible`."""
+_ITEMS_PER_SLICE: Final = 16
+_FREE_STEPS: Final = 16
+"""Most work for `run_paced` has fewer steps, and never reads the clock."""
+_CHECK_EVERY_S: Final = 0.0005
 
 _T = TypeVar("_T")
 _deadlines: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, float]] = WeakKeyDictionary()
-"""When the budget of the current turn ends. Without an entry, nobody has asked in this turn."""
+"""When the budget of the current loop iteration ends. No entry: it has had no `checkpoint` yet."""
 _counted: Final[ContextVar[Iterator[int] | None]] = ContextVar("steps", default=None)
 
 
@@ -36,7 +49,7 @@ def reproducible() -> Iterator[None]:
 
 
 async def checkpoint() -> None:
-    """Call it before each step of long work. It yields to the loop if this turn's budget is used up."""
+    """Call it before each step of long work. It yields to the loop if this iteration's budget is used up."""
     if (steps := _counted.get()) is not None:
         if not next(steps) % _STEPS:
             await asyncio.sleep(0)
@@ -44,7 +57,7 @@ async def checkpoint() -> None:
     loop = asyncio.get_running_loop()
     if perf_counter() >= _deadline(loop):
         await asyncio.sleep(0)
-        _deadline(loop)  # the step that follows counts against the new turn
+        _deadline(loop)  # the step that follows counts against the new iteration
 
 
 async def paced(items: Iterable[_T]) -> AsyncIterator[_T]:
@@ -52,6 +65,30 @@ async def paced(items: Iterable[_T]) -> AsyncIterator[_T]:
     for item in items:
         await checkpoint()
         yield item
+
+
+async def paced_by_count(items: Iterable[_T]) -> AsyncIterator[_T]:
+    """As `paced`, but a fixed number of items in each loop iteration, whatever other tasks have used."""
+    for number, item in enumerate(items):
+        if number % _ITEMS_PER_SLICE == _ITEMS_PER_SLICE - 1:
+            await asyncio.sleep(0)
+        yield item
+
+
+async def run_paced(steps: Steps[_T]) -> _T:
+    """Run all steps and return their result. They may be too short to afford a `checkpoint` each."""
+    due = 0.0
+    try:
+        for _ in range(_FREE_STEPS):
+            next(steps)
+        while True:
+            if perf_counter() >= due:
+                await checkpoint()
+                due = perf_counter() + _CHECK_EVERY_S
+            next(steps)
+    except StopIteration as end:
+        result: _T = end.value
+        return result
 
 
 def _deadline(loop: asyncio.AbstractEventLoop) -> float:

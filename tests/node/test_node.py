@@ -72,7 +72,7 @@ async def start_handler(node: Node, subnet: str) -> None:
 
 
 @contextmanager
-def in_turns(limit: str, least: int, clock: Callable[[], float] = time.thread_time) -> Iterator[None]:
+def yields_to_loop(limit: str, least: int, clock: Callable[[], float] = time.thread_time) -> Iterator[None]:
     """Check that the body lets others run `least` times. The bench judges the CPU time of its longest turn.
 
     With `time.process_time`, this includes the time for which it waits until another thread releases the GIL.
@@ -363,7 +363,7 @@ async def test_a_vpc_with_many_subnets_is_added_in_short_turns(maps: Maps) -> No
     try:
         view.remove(vpc)
         await node.sync(view, [])
-        with in_turns("turn.new_vpc", 10):
+        with yields_to_loop("turn.new_vpc", 10):
             await node.put(vpc)
         assert len(node.registry.bindings()) == 3000
     finally:
@@ -391,7 +391,7 @@ async def test_many_connections_are_listed_in_short_turns(maps: Maps, tmp_path: 
         await control.start(tmp_path / "socket")
         try:
             for what, count in (("conns", 10_000), ("listeners", 2_000)):
-                with in_turns("turn.diagnostics", 10):
+                with yields_to_loop("turn.diagnostics", 10):
                     answer = await asyncio.to_thread(read_answer, tmp_path / "socket", what)
                 assert len(json.loads(answer)) == count
         finally:
@@ -403,7 +403,7 @@ async def test_a_thousand_subnets_are_added_up_in_short_turns(maps: Maps) -> Non
     async with node_of(new_plane(maps), Three(), 1000) as node:
         node.plane._reader.tap = Mock(fds=[], kernel_drops=lambda: 0, uso=False)
         connect_often(node, 1, 1000)
-        with in_turns("turn.diagnostics", 10):
+        with yields_to_loop("turn.diagnostics", 10):
             text = await metrics.text(node, Health(node))
             tables = Counter([table async for table, _ in overview.page(node, Health(node))])
         assert text.count(b'event="bound"') == 1000
@@ -433,6 +433,6 @@ async def test_a_full_table_of_flows_does_not_stop_the_event_loop(maps: Maps) ->
             ).pack()
             for n in range(1 << 17)
         }
-        with in_turns("turn.diagnostics", 10, time.process_time):
+        with yields_to_loop("turn.diagnostics", 10, time.process_time):
             rows = await ControlSocket(node).flows()
         assert [row["last_seen_ns"] for row in rows] == list(range((1 << 17) - 1, (1 << 17) - 1_001, -1))

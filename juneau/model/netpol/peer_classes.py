@@ -8,17 +8,17 @@ from __future__ import annotations
 
 import marshal
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from ipaddress import IPv4Address
-from itertools import chain, islice
+from itertools import chain
 from operator import itemgetter
 from typing import Final, NamedTuple, TypeAlias, TypeVar
 
 from juneau.model.netpol.port_sets import content_id
 from juneau.model.netpol.semantics import PeerSelector, PolicyPod, Selector
-from juneau.model.steps import Budget, Steps
+from juneau.model.steps import Budget, Steps, batched
 
 _PER_STEP: Final = 64
 _PORTS_PER_COMPARISON: Final = 8
@@ -187,7 +187,7 @@ class PeerClasses:
                 candidates, compare = (yield from self._covered(pods, covered, work)), pods.numbers
             work.spend(pods.cost * sum(map(len, candidates)))
             plain, members = (pods.number, (0,)), self.peers.members
-            for batch in _batches(chain.from_iterable(candidates), 1 + _PER_STEP // pods.cost):
+            for batch in batched(chain.from_iterable(candidates), 1 + _PER_STEP // pods.cost):
                 if pods.port:
                     work.spend(
                         sum(len(members[peer_key].ports) for peer_key in batch) // _PORTS_PER_COMPARISON
@@ -259,7 +259,7 @@ class PeerClasses:
     def _announce(self, number: int, matched: _Matches, *, is_there: bool) -> Steps[None]:
         self.moves.classes.add(number)
         by_selector, sign = self.by_selector, 1 if is_there else -1
-        for batch in _batches(matched, _PER_STEP):
+        for batch in batched(matched, _PER_STEP):
             self.moves.selectors.update(map(_SELECTOR_ID, batch))
             for selector_id, ports in batch:
                 if ports != (0,):
@@ -273,12 +273,6 @@ class PeerClasses:
                 else:
                     del by_selector[selector_id], self.named_ports[selector_id]
             yield
-
-
-def _batches(items: Iterable[_K], size: int) -> Iterator[list[_K]]:
-    left = iter(items)
-    while batch := list(islice(left, size)):
-        yield batch
 
 
 def _labels(member: PolicyPod) -> Iterator[tuple[str, str, str]]:

@@ -10,13 +10,13 @@ from juneau.control.api.graph.objects import Objects
 from juneau.control.api.resources import Key, Resource
 from juneau.model.cluster import ClusterView, Route, Vpc
 from juneau.model.index import Named
+from juneau.model.time_slices import paced_by_count
 from juneau.node.base.events import NodeEvents
 from juneau.node.features.causes import Cause
 from juneau.node.features.causes.traced_packet import Step, TracedPacket
 from juneau.node.features.lookup import Lookup
 from juneau.packetplane import RouteEntry
 from juneau.packetplane.maps.map_entries import MapEntry
-from juneau.services.runtime.host import in_turns
 
 if TYPE_CHECKING:  # commands that only make a view start faster without them
     from juneau.node.linux.host_network import Repair
@@ -101,7 +101,7 @@ class Feature(Generic[_K]):
     async def all_keys(self, view: ClusterView) -> Iterable[_K]:
         """Return the keys for a full comparison. Objects may have come and gone without a call of `keys`."""
         items = [item for kind in self.triggers for item in view.all(kind).values()]
-        return [key async for item in in_turns(items) for key in self.keys(view, item)]
+        return [key async for item in paced_by_count(items) for key in self.keys(view, item)]
 
     def entries(self, cluster: Lookup, key: _K) -> Iterable[MapEntry | None]:
         """Return the entries of a key, in the order in which to write them. None at all: it is removed.

@@ -13,11 +13,11 @@ from functools import partial
 from itertools import islice
 from typing import Final, TypeAlias, TypeVar
 
+from juneau.model.steps import batched
 from juneau.model.time_slices import paced
 from juneau.node.features.base import HostNetnsRunner
 from juneau.node.linux import nft_elements, node_port_rules
 from juneau.node.linux.host_link import failing
-from juneau.node.linux.nfnetlink import chunks
 from juneau.node.linux.nft_elements import AT_ONCE, Element
 
 log = logging.getLogger(__name__)
@@ -209,7 +209,7 @@ class Dnat:
 
 
 def _in_steps(items: Iterable[_T]) -> AsyncIterator[list[_T]]:
-    return paced(chunks(items, AT_ONCE))
+    return paced(batched(items, AT_ONCE))
 
 
 def _is_there(samples: Iterable[Element]) -> bool:

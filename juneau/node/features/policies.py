@@ -6,7 +6,6 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from ipaddress import IPv4Address
 from itertools import chain
-from time import perf_counter
 from typing import Final, NamedTuple, TypeAlias
 
 from juneau.control.api import resources as res
@@ -21,7 +20,7 @@ from juneau.model.netpol.policy_parts import Layer, PolicyChanges, PolicyPart
 from juneau.model.netpol.rule_sets import RuleSets
 from juneau.model.netpol.semantics import Direction, Policy, PolicyPod, dns_server
 from juneau.model.steps import Steps
-from juneau.model.time_slices import checkpoint
+from juneau.model.time_slices import run_paced
 from juneau.node.features.base import Feature, FeatureContext, Kind
 from juneau.node.features.causes import Cause
 from juneau.node.features.causes import policies as words
@@ -66,9 +65,6 @@ _DEFAULT_DENY: Final = policy_of(
     )
 )
 """Isolates the interfaces of Pods that the node has never known, while there is a policy that might."""
-_FREE_STEPS: Final = 16
-"""Most changes need fewer, and never look at the clock."""
-_CHECK_EVERY_S: Final = 0.0005
 
 
 def _peer(interface: res.NetworkInterface, objects: Objects, _: ClusterView) -> Peer | None:
@@ -102,11 +98,11 @@ class Policies(Feature[_Key]):
 
     async def changed_keys(self, view: ClusterView, versions: Sequence[Named]) -> list[_Key]:
         self._reach.view = view
-        return await _run(self._change(view, versions))
+        return await run_paced(self._change(view, versions))
 
     async def all_keys(self, view: ClusterView) -> list[_Key]:
         self._reach.view = view
-        return await _run(self._review(view))
+        return await run_paced(self._review(view))
 
     def entries(self, cluster: Lookup, key: _Key) -> Iterable[MapEntry]:
         if isinstance(key, _Attaching):
@@ -201,22 +197,6 @@ class Policies(Feature[_Key]):
                     key, "PolicyQuotaExceeded", f"node {view.node}: {problem}" if view.node else problem
                 )
         return changes
-
-
-async def _run(steps: Steps[list[_Key]]) -> list[_Key]:
-    """Let the event loop run between the steps."""
-    due = 0.0
-    try:
-        for _ in range(_FREE_STEPS):
-            next(steps)
-        while True:
-            if perf_counter() >= due:
-                await checkpoint()
-                due = perf_counter() + _CHECK_EVERY_S
-            next(steps)
-    except StopIteration as end:
-        keys: list[_Key] = end.value
-        return keys
 
 
 def _learn(rule_sets: RuleSets, view: ClusterView, item: Named) -> Steps[None]:

@@ -18,6 +18,7 @@ from juneau.model.cluster import (
     Vpc,
 )
 from juneau.model.ids import Vip
+from juneau.model.time_slices import paced_by_count
 from juneau.node import affected
 from juneau.node.base.tasks import postponed
 from juneau.node.features.base import Feature, Kind
@@ -29,7 +30,6 @@ from juneau.packetplane import (
 from juneau.packetplane.maps import map_entries
 from juneau.packetplane.maps.map_entries import MapEntry
 from juneau.packetplane.types import HOST_NAT_SOURCE
-from juneau.services.runtime.host import in_turns
 
 
 def _subnet(subnet: res.Subnet, _: Objects, view: ClusterView) -> Subnet | None:
@@ -90,7 +90,7 @@ class Subnets(Feature[int]):
         """Let the stacks answer at the gateways."""
         failed: list[PlaneError] = []
         gone = self.registry.gateways.keys() - set(keys) if is_all else ()
-        async for vni in in_turns([*gone, *keys]):
+        async for vni in paced_by_count([*gone, *keys]):
             subnet = view.subnet_by_vni.get(vni)
             with postponed(PlaneError, failed):
                 if subnet is not None and subnet.vpc in view.vpcs and view.uses(subnet.vpc):

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from juneau.model.steps import batched
 from juneau.node.linux import netlink, nfnetlink
 from juneau.node.linux.netlink import attribute
 from juneau.node.linux.nfnetlink import NESTED
@@ -110,5 +111,5 @@ def _packed(found: Tuple) -> bytes:
 
 def _delete(identities: Iterable[bytes]) -> None:
     """Each must have a tuple: without one, the request flushes the table."""
-    for some in nfnetlink.chunks(identities, _DELETED_AT_ONCE):
+    for some in batched(identities, _DELETED_AT_ONCE):
         nfnetlink.send((nfnetlink.message(_DELETE, _IPV4 + each) for each in some), missing_ok=True)

@@ -10,11 +10,11 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from juneau.model.steps import batched
 from juneau.node.base.tasks import in_thread
 from juneau.node.linux import conntrack, node_port_rules
 from juneau.node.linux.host_link import GATEWAY_SOURCE
 from juneau.node.linux.netns import run_inside
-from juneau.node.linux.nfnetlink import chunks
 from juneau.packetplane import PlaneError
 from juneau.packetplane.bpf.abi import ConntrackKey
 from juneau.packetplane.flows.conntrack import AT_ONCE, ConntrackSweep
@@ -55,7 +55,7 @@ class ConntrackQuota:
         self._sweep.set_table_size(conntrack.table_size())  # kube-proxy sets it when it starts
         self._sweep.run()
         if not self._has_adopted:
-            for some in chunks(_tuples_in_kernel(), AT_ONCE):
+            for some in batched(_tuples_in_kernel(), AT_ONCE):
                 self._sweep.adopt(some)
             self._has_adopted = True
         return time.thread_time() - started

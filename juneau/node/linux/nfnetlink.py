@@ -11,8 +11,7 @@ import socket
 import struct
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from itertools import islice
-from typing import Final, TypeVar
+from typing import Final
 
 from juneau.node.linux import netlink
 
@@ -21,7 +20,6 @@ CREATE: Final = 0x400
 _REQUEST: Final = 0x1
 _ERROR: Final = 2
 _HEADER: Final = struct.Struct("=IHHII")  # length, type, flags, sequence number, port
-_T = TypeVar("_T")
 
 
 def message(kind: int, body: bytes, flags: int = 0) -> bytes:
@@ -45,10 +43,3 @@ def _errors(kernel: socket.socket) -> Iterator[int]:
         while reply := kernel.recv(_HEADER.size + 4, socket.MSG_DONTWAIT):
             if _HEADER.unpack_from(reply)[1] == _ERROR:
                 yield -struct.unpack_from("=i", reply, _HEADER.size)[0]
-
-
-def chunks(items: Iterable[_T], size: int) -> Iterator[list[_T]]:
-    """As itertools.batched of Python 3.12."""
-    rest = iter(items)
-    while chunk := list(islice(rest, size)):
-        yield chunk

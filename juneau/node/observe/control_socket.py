@@ -17,6 +17,7 @@ from juneau.control.connection_quota import RUNNER_OPTIONS, QuotaListener
 from juneau.control.store.unix_sockets import listen
 from juneau.deprecated.lab_status import with_lab
 from juneau.model.ids import protocol_name
+from juneau.model.time_slices import paced_by_count
 from juneau.node.base import memory
 from juneau.node.node import Node
 from juneau.node.observe import connections, denials, endpoint_traffic, metrics, overview
@@ -28,7 +29,6 @@ from juneau.node.observe.trace import Untraceable, trace
 from juneau.packetplane import FlowRecord
 from juneau.services.framework import QuestionError
 from juneau.services.metrics import Family
-from juneau.services.runtime.host import in_turns
 
 _MAX_FLOWS: Final = 1_000
 _ROWS_AT_ONCE: Final = 64
@@ -149,7 +149,7 @@ class ControlSocket:
         if endpoint:
             return await endpoint_traffic.flows(self._node, endpoint)
         found = await asyncio.to_thread(self._node.plane.flows, _MAX_FLOWS)
-        return [self._flow_row(flow) async for flow in in_turns(found)]
+        return [self._flow_row(flow) async for flow in paced_by_count(found)]
 
     def _flow_row(self, flow: FlowRecord) -> dict[str, Any]:
         tenant = flow.tenant
@@ -181,7 +181,7 @@ def _json(answer: Callable[..., Any]) -> Callable[[web.Request], Any]:
             found = await found if isawaitable(found) else found
         except (UnknownEndpoint, Untraceable, QuestionError) as error:
             raise web.HTTPNotFound(text=str(error)) from None
-        rows = in_turns(found) if isinstance(found, list) else found
+        rows = paced_by_count(found) if isinstance(found, list) else found
         if not isinstance(rows, AsyncIterator):
             return web.json_response(found)
         elements = deque([json.dumps(row).encode() async for row in rows])

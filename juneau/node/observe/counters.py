@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from juneau.model.ids import TenantId
+from juneau.model.time_slices import paced_by_count
 from juneau.services.metrics import Labels
-from juneau.services.runtime.host import in_turns
 
 if TYPE_CHECKING:
     from juneau.node.node import Node
@@ -32,14 +32,14 @@ async def count(node: Node) -> NodeCounters:
     stacks: defaultdict[int, Counter[str]] = defaultdict(Counter)
     services: defaultdict[Labels, Counter[str]] = defaultdict(Counter)
     of_workers = await node.workers.counters()
-    async for (source, vpc_id, subnet_id, service), events in in_turns(of_workers.items()):
+    async for (source, vpc_id, subnet_id, service), events in paced_by_count(of_workers.items()):
         if source == "service":
             services[Labels(TenantId(vpc_id, subnet_id), service)].update(events)
         else:
             (plane if source == "plane" else stacks[vpc_id]).update(events)
-    async for vpc_id, stack in in_turns(node.stacks):
+    async for vpc_id, stack in paced_by_count(node.stacks):
         stacks[vpc_id].update(stack.stack.counters.snapshot())
-    async for labels, counts in in_turns(node.registry.metrics.snapshot().items()):
+    async for labels, counts in paced_by_count(node.registry.metrics.snapshot().items()):
         services[labels].update(counts)
     dropped = node.plane.drops()
     dropped["tap.overflow"] += node.workers.overflows()

@@ -7,11 +7,11 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 from juneau.model.ids import protocol_name
+from juneau.model.time_slices import paced_by_count
 from juneau.node.features.policies import Policies
 from juneau.node.node import Node
 from juneau.packetplane import Nic
 from juneau.packetplane.flows.denials import read_denials
-from juneau.services.runtime.host import in_turns
 
 
 async def rows(node: Node, most: int | None = None) -> AsyncIterator[dict[str, Any]]:
@@ -22,7 +22,7 @@ async def rows(node: Node, most: int | None = None) -> AsyncIterator[dict[str, A
     nics = {nic.ifindex: nic for nic in view.all(Nic).values()}
     found = await asyncio.to_thread(read_denials, node.plane.settings)
     isolating: dict[tuple[int, str], list[str]] = {}
-    async for denial in in_turns(
+    async for denial in paced_by_count(
         [each for each in found if each.direction in rule_sets.guard(each.ifindex)][:most]
     ):
         pod, nic = rule_sets.guarded(denial.ifindex), nics.get(denial.ifindex)

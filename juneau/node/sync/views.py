@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
 from ipaddress import IPv4Network
 from typing import Final
 
 from juneau.control.api import resources as res
 from juneau.control.api.graph.objects import Objects
 from juneau.model.cluster import CLUSTER_DOMAIN, ClusterView
+from juneau.model.steps import Steps
 from juneau.model.tenancy import TRUSTING, Tenancy
 from juneau.model.time_slices import checkpoint
 from juneau.node.features import registry
@@ -35,19 +35,19 @@ def view(
     found = ClusterView(
         node=node, service_cidr=service_cidr, only_used=only_used, domain=domain, tenancy=tenancy
     )
-    for _ in _fill(found, objects):
+    for _ in fill_in_steps(found, objects):
         pass
     return found
 
 
 async def fill(empty: ClusterView, objects: Objects) -> None:
-    """Add all objects to a view, in short turns. Those that change meanwhile must be followed afterwards."""
-    for _ in _fill(empty, objects):
+    """Add all objects to a view, in time slices. Those that change meanwhile must be applied afterwards."""
+    for _ in fill_in_steps(empty, objects):
         await checkpoint()
 
 
-def _fill(found: ClusterView, objects: Objects) -> Iterator[None]:
-    """Yield after each object. One that causes an error is left out: it must not take the others away."""
+def fill_in_steps(found: ClusterView, objects: Objects) -> Steps[None]:
+    """One step for each object. One that causes an error is skipped: it must not fail the others."""
     found.namespaces = namespaces(objects)
     for kind in registry.KINDS:
         for resource in objects.all(kind.resource):

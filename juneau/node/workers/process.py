@@ -21,6 +21,7 @@ from typing import Any, Final
 from juneau.model.cluster import ClusterView
 from juneau.model.event_counter import Counts
 from juneau.model.ids import Mac, ServiceSpec, Vip
+from juneau.model.time_slices import paced_by_count
 from juneau.netstack.observer import Direction
 from juneau.netstack.types import Buffer, Link, Micros, Path
 from juneau.node.base import logs, memory
@@ -38,7 +39,7 @@ from juneau.packetplane.io.sender import TapSender
 from juneau.packetplane.io.tap import ReceivedTap
 from juneau.services.framework import VirtualService
 from juneau.services.load import LoadError, load_package
-from juneau.services.runtime.host import ServiceError, ServiceHost, check, in_turns
+from juneau.services.runtime.host import ServiceError, ServiceHost, check
 from juneau.services.runtime.registry import Registry
 from juneau.services.runtime.servers import ServiceLoop, ServiceSocket
 
@@ -200,7 +201,7 @@ class WorkerProcess:
         piece: list[object] = []
         size = 0
         found = self._answers()[what]()
-        async for row in found if isinstance(found, AsyncIterator) else in_turns(found):
+        async for row in found if isinstance(found, AsyncIterator) else paced_by_count(found):
             length = len(json.dumps(row))
             if length > _ANSWER_BYTES:
                 continue  # the daemon would refuse it

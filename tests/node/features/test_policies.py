@@ -5,6 +5,7 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 from ipaddress import IPv4Network
 
+import node_view
 import pytest
 import yaml
 from large_policies import exceptions, resource
@@ -20,7 +21,6 @@ from juneau.model.netpol.semantics import PolicyPod
 from juneau.node.features import policies
 from juneau.node.features.policies import Peer
 from juneau.node.node import Node
-from juneau.node.sync import views
 from juneau.packetplane import PlaneError
 from juneau.packetplane.bpf import abi
 
@@ -117,7 +117,7 @@ async def test_a_namespace_cannot_use_up_the_map(monkeypatch):
 
 
 async def test_the_loop_runs_while_a_large_policy_is_compiled(monkeypatch):
-    monkeypatch.setattr(policies, "_CHECK_EVERY_S", 0)
+    monkeypatch.setattr(time_slices, "_CHECK_EVERY_S", 0)
     monkeypatch.setattr(time_slices, "BUDGET_S", 0)
     async with node_with(peer("web", 10), nics=[WEB]) as node:
         node.view.put(large := policy_of(resource(exceptions(10, 200))))
@@ -201,4 +201,4 @@ def test_labels_come_from_the_pod_or_else_from_its_interface(pod, copy, labels):
     objects.put(res.NetworkInterface(metadata={"name": "web.eth0"}, spec=spec, status=status))
     if pod:
         objects.put(res.Pod(metadata={"name": "web", "labels": pod}))
-    assert views.view(objects).all(Peer)["default", "web"].member.labels == labels
+    assert node_view.view(objects).all(Peer)["default", "web"].member.labels == labels

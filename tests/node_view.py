@@ -1,0 +1,18 @@
+"""Builds a node's view of the cluster synchronously."""
+
+from ipaddress import IPv4Network
+from typing import Any
+
+from juneau.control.api.graph.objects import Objects
+from juneau.model.cluster import ClusterView
+from juneau.model.steps import finish
+from juneau.node.sync.views import fill_in_steps
+
+
+def view(
+    objects: Objects, node: str = "", service_cidr: IPv4Network | None = None, **options: Any
+) -> ClusterView:
+    """`options`: as in ClusterView."""
+    found = ClusterView(node=node, service_cidr=service_cidr, **options)
+    finish(fill_in_steps(found, objects))
+    return found
