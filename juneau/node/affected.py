@@ -28,7 +28,7 @@ def vpcs(view: ClusterView, versions: Iterable[Named]) -> set[Vpc]:
 
 
 def subnets(view: ClusterView, versions: Iterable[Named], uses: Iterable[str]) -> set[str]:
-    """Return the Subnets where services may start or stop. `uses`: from `UsedVpcs.changed`."""
+    """Return the Subnets where services may start or stop. `uses`: from `UsedVpcs.update`."""
     found = {name for item in versions for name in _subnets(view, item)}
     return found.union(*(view.subnets_by_vpc.get(vpc, ()) for vpc in uses))
 
@@ -55,8 +55,8 @@ class UsedVpcs:
         self._view = view
         self._used = set(filter(view.uses, view.vpcs)) if view.only_used else set[str]()
 
-    def changed(self, versions: Iterable[Named]) -> set[str]:
-        """Return the VPCs that the node needs since the last change, or does not need any more."""
+    def update(self, versions: Iterable[Named]) -> set[str]:
+        """Apply a change. Return the VPCs that the node has started or stopped using."""
         if not self._view.only_used:
             return set()
         vpcs = {item.vpc for item in versions if isinstance(item, Pod | RouteTable)}

@@ -238,7 +238,7 @@ class Node:
     async def _program(self, versions: Sequence[Named], *, is_new: bool = True) -> None:
         """Update BPF maps and bindings after a change. `versions`: as in `_notify_services`."""
         failed: list[PlaneError] = []  # raised at the end, after the steps that can still be done
-        uses = self._uses.changed(versions)
+        uses = self._uses.update(versions)
         gone = await self._writer.write(self.view, versions, uses, failed, is_new=is_new)
         self._start_backlogs()
         await self._update_services(affected.subnets(self.view, versions, uses))

@@ -74,6 +74,9 @@ class Feature(Generic[_K]):
 
     The feature divides its map entries among keys of its choice, such as one for each Subnet. The entries of
     a key are made and written together.
+
+    `keys`, `all_keys`, `entries`, `tenant`, `subject`, `route`, `path` and `cause` are queries: they change
+    no state. A feature changes its own state only in `apply_change`, `apply_all`, `record` and `after_write`.
     """
 
     kinds: ClassVar[tuple[Kind[Any, Any], ...]] = ()
@@ -94,12 +97,8 @@ class Feature(Generic[_K]):
         """Return the keys that stand for an object. It may be an earlier version, or have left the view."""
         return ()
 
-    async def changed_keys(self, view: ClusterView, versions: Sequence[Any]) -> Iterable[_K]:
-        """Return the keys for a change: `versions` are the object before and after it, if there is one."""
-        return [key for item in versions for key in self.keys(view, item)]
-
     async def all_keys(self, view: ClusterView) -> Iterable[_K]:
-        """Return the keys for a full comparison. Objects may have come and gone without a call of `keys`."""
+        """Return the keys of all objects in the view."""
         items = [item for kind in self.triggers for item in view.all(kind).values()]
         return [key async for item in paced_by_count(items) for key in self.keys(view, item)]
 
@@ -127,7 +126,21 @@ class Feature(Generic[_K]):
         """Return where a route of a VPC leads; None: its target is missing."""
         return None
 
-    # What is not a map
+    # State changes
+
+    async def apply_change(self, view: ClusterView, versions: Sequence[Any]) -> Iterable[_K]:
+        """Update the feature's state after a change, and return the keys whose entries must be recomputed.
+
+        `versions`: the object before and after the change, as far as it exists.
+        """
+        return [key for item in versions for key in self.keys(view, item)]
+
+    async def apply_all(self, view: ClusterView) -> Iterable[_K]:
+        """Update the feature's state for a resync, and return all keys. Changes may have been missed."""
+        return await self.all_keys(view)
+
+    def record(self, key: _K, summary: Any) -> None:
+        """Called when `entries` has completed, with what it has left in `Lookup.summary`."""
 
     async def after_write(self, view: ClusterView, keys: Collection[_K], *, is_all: bool) -> None:
         """Called after the entries of these keys were written. `is_all`: there are no other keys.

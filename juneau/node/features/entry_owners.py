@@ -101,6 +101,9 @@ class EntryOwners:
         finally:
             del self.dependencies.in_progress[owner]
         self.dependencies.set(owner, cluster.reads)
+        feature.record(owner.key, cluster.summary)
+        for warning in cluster.warnings:
+            self._events.warn(*warning)
         return entries if len(entries) >= BATCH else tuple(entries)
 
     async def write(self, owner: EntryOwner, entries: Sequence[MapEntry], budget: LockBudget) -> None:

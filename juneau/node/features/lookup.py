@@ -9,6 +9,7 @@ from collections.abc import Collection, Hashable, Iterator
 from ipaddress import IPv4Address
 from typing import TypeAlias, TypeVar
 
+from juneau.control.api.resources import Key
 from juneau.model.cluster import ClusterView, Pod, Subnet, Vpc
 from juneau.model.index import Groups, Index, Named, name_of
 
@@ -24,6 +25,13 @@ class Lookup:
         self.view = view
         """What is read here is not noted."""
         self.reads: set[Dependency] = set()
+        self.warnings: list[tuple[Key, str, str]] = []
+        """A result of `Feature.entries` besides the entries: object, reason and message of Events."""
+        self.summary: object = None
+        """Another one, for `Feature.record`."""
+
+    def warn(self, key: Key, reason: str, message: str) -> None:
+        self.warnings.append((key, reason, message))
 
     def find(self, kind: type[_T], name: str | tuple[str, str]) -> _T | None:
         """`name`: with the namespace in front, if the kind has one."""

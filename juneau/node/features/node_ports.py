@@ -188,7 +188,7 @@ class NodePorts(PerServiceFeature):
         if not found or not table or not cluster.find(Machine, cluster.view.node):
             return
         exposure, service, vpc = found
-        warn = partial(self.events.warn, self.subject(cluster.view, key))
+        warn = partial(cluster.warn, self.subject(cluster.view, key))
         for port in node_ports_of(cluster, exposure, service, warn):
             if port is None:
                 yield None

@@ -92,15 +92,15 @@ class Policies(Feature[_Key]):
     def __init__(self, parts: FeatureContext) -> None:
         super().__init__(parts)
         self._reach = ReachableVpcs()
-        self.rule_sets = RuleSets(self._reach.of)
+        self.rule_sets = RuleSets(self._reach.track)
         self._backends = ExportedBackends(self.rule_sets.count_backend)
         self.registry.metrics.collectors["policies"] = self._families
 
-    async def changed_keys(self, view: ClusterView, versions: Sequence[Named]) -> list[_Key]:
+    async def apply_change(self, view: ClusterView, versions: Sequence[Named]) -> list[_Key]:
         self._reach.view = view
         return await run_paced(self._change(view, versions))
 
-    async def all_keys(self, view: ClusterView) -> list[_Key]:
+    async def apply_all(self, view: ClusterView) -> list[_Key]:
         self._reach.view = view
         return await run_paced(self._review(view))
 
@@ -144,7 +144,7 @@ class Policies(Feature[_Key]):
         yield Family.single("policies_enforced", text, int(not self.plane.settings.audit_policies))
 
     def _change(self, view: ClusterView, versions: Sequence[Named]) -> Steps[list[_Key]]:
-        for vpc in self._reach.concerned(versions):
+        for vpc in self._reach.invalidate(versions):
             self.rule_sets.reach_changed(vpc)
         for item in versions:
             if isinstance(item, Service | EndpointSlice | VpcEndpoint):

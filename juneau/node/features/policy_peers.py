@@ -24,7 +24,8 @@ class ReachableVpcs:
         self.view = ClusterView()
         self._readers: dict[Dependency, set[str]] = {}
 
-    def of(self, vpc: str) -> set[PeerGroup]:
+    def track(self, vpc: str) -> set[PeerGroup]:
+        """Return the groups that `vpc` can reach, and record the dependencies of this result."""
         cluster = Lookup(self.view)
         routed = set(_routed(cluster, vpc))
         groups = {PeerGroup(each, each not in routed) for each in (*routed, *_providers(cluster, vpc))}
@@ -32,8 +33,8 @@ class ReachableVpcs:
             self._readers.setdefault(dependency, set()).add(vpc)
         return {each for each in groups if each.vpc not in ("", vpc, DEFAULT_VPC)}
 
-    def concerned(self, versions: Sequence[Named]) -> set[str]:
-        """Return the Vpcs for which `of` must be called again after a change."""
+    def invalidate(self, versions: Sequence[Named]) -> set[str]:
+        """Drop the dependencies on a changed object. Return the Vpcs that need `track` again."""
         reads = (dependency for item in versions for dependency in dependencies_on(self.view, item))
         return set[str]().union(*(self._readers.pop(dependency, ()) for dependency in reads))
 

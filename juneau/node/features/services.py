@@ -78,10 +78,9 @@ class Services(Feature[IPv4Address]):
         service = cluster.view.service_by_ip.get(key)
         callers = _callers_here(cluster, service) if service else None
         if service is None or callers is None:
-            self.called.pop(key, None)
             return
         shown, count = [], 0
-        for port in ports_in_steps(cluster, service, partial(self.events.warn, key_of(service))):
+        for port in ports_in_steps(cluster, service, partial(cluster.warn, key_of(service))):
             if port is None:
                 yield None
                 continue
@@ -90,7 +89,13 @@ class Services(Feature[IPv4Address]):
                 shown.append(port)
                 count += len(port.backends)
         yield from map_entries.of_service(ServiceEntry(key, (), callers))
-        self.called[key] = ServiceEntry(key, tuple(shown), callers)
+        cluster.summary = ServiceEntry(key, tuple(shown), callers)
+
+    def record(self, key: IPv4Address, summary: ServiceEntry | None) -> None:
+        if summary is None:
+            self.called.pop(key, None)
+        else:
+            self.called[key] = summary
 
     async def after_write(self, view: ClusterView, keys: Collection[IPv4Address], *, is_all: bool) -> None:
         if is_all:

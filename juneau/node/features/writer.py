@@ -89,7 +89,7 @@ class MapWriter:
         before = set(view.all(Nic).values())
         for _ in self._plane.maps.verifying() if is_same else ():
             await self._hand_over()
-        keys = [dict.fromkeys(await feature.all_keys(view)) for feature in self.features]
+        keys = [dict.fromkeys(await feature.apply_all(view)) for feature in self.features]
         self._failed.clear()
         self._touched = touched = set(self._owners.busy)
         try:
@@ -191,7 +191,7 @@ class MapWriter:
         concerned = {
             EntryOwner(number, key): None
             for number in self._triggered_by.get(changed[0], ())
-            for key in await self.features[number].changed_keys(view, versions)
+            for key in await self.features[number].apply_change(view, versions)
         }
         again = dict.fromkeys(self._failed.pop(changed, ()))
         if is_new:

@@ -62,7 +62,7 @@ class ViewReplica:
     async def _update(self, versions: list[Item]) -> None:
         if vpcs := affected.vpcs(self.view, versions):
             self._host.view_changed(vpcs)
-        if subnets := affected.subnets(self.view, versions, self._uses.changed(versions)):
+        if subnets := affected.subnets(self.view, versions, self._uses.update(versions)):
             await self._host.update(self.view, subnets)
         if any(isinstance(item, Vpc) for item in versions):
             self._stacks.keep(self.view.vpc_by_id.keys())

@@ -55,7 +55,7 @@ def test_only_a_route_of_type_blackhole_is_called_one(via, message):
 
 
 @pytest.mark.parametrize("message", ["with: a colon", "without one"])
-@pytest.mark.parametrize("target", [{"blackhole": True}, {"attachment": "gone"}])
+@pytest.mark.parametrize("target", [{}, {"attachment": "gone"}])
 def test_the_same_in_a_transit_gateway_route_table(target, message):
     route = {"dst": CIDR, "origin": "static", "state": "Blackhole", "message": message}
     stored = {
@@ -68,4 +68,4 @@ def test_the_same_in_a_transit_gateway_route_table(target, message):
     view = view_with(via, "Active", "", table, Attachment("guest", "guest", "hub", "spokes"))
     found = obstacle(view, GUEST, CLIENT.ip, SERVER)
     assert found.text.startswith(f"TransitGatewayRouteTable spokes drops packets to {CIDR}")
-    assert (DECLARED in found.text) == ("blackhole" in target)
+    assert (DECLARED in found.text) == (not target)

@@ -122,7 +122,7 @@ async def test_the_loop_runs_while_a_large_policy_is_compiled(monkeypatch):
     async with node_with(peer("web", 10), nics=[WEB]) as node:
         node.view.put(large := policy_of(resource(exceptions(10, 200))))
         change, passed = (
-            asyncio.create_task(node.feature(policies.Policies).changed_keys(node.view, [large])),
+            asyncio.create_task(node.feature(policies.Policies).apply_change(node.view, [large])),
             0,
         )
         while not change.done():

@@ -19,6 +19,8 @@ from juneau.model.cluster import EndpointSlice, ServicePort, SliceAddress, Slice
 from juneau.model.ids import Protocol
 from juneau.node.base.tasks import until
 from juneau.node.features import backends, entry_owners, writer
+from juneau.node.features.lookup import Lookup
+from juneau.node.features.services import Services
 from juneau.node.node import Node
 from juneau.packetplane import PlaneError
 from juneau.packetplane.maps import ownership, reconciler
@@ -229,3 +231,17 @@ async def test_changes_that_overtake_each_other_end_where_a_sync_ends(maps, step
             before = writes(maps)
             await node.sync(view_of(*node.view.items(), network=()), [])
             assert writes(maps) == before
+
+
+async def test_computing_entries_changes_no_state_and_emits_no_event(maps, monkeypatch):
+    async with node_with(maps, large(1), slice_of("large", 1, hosts(2))) as node:
+        feature, events = node.feature(Services), []
+        [key] = feature.called
+        recorded = feature.called.pop(key)
+        node.events.sink = lambda *event: events.append(event)
+        monkeypatch.setattr(backends, "MAX_BACKENDS", 0)
+        cluster = Lookup(node.view)
+        assert any(list(feature.entries(cluster, key)))
+        assert (feature.called, events) == ({}, [])
+        assert cluster.summary.cluster_ip == recorded.cluster_ip
+        assert [reason for _, reason, _ in cluster.warnings] == ["TooManyBackends"]
