@@ -1,10 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
 /* The CNI plugin of juneau. The container runtime calls it for every Pod of the node.
  *
- * The node daemon connects a Pod of a VPC. All other Pods belong to the cluster's own network: this program calls the
- * plugins of that network as the runtime itself would, so that they work even while the daemon is away.
+ * The node daemon connects a Pod of a VPC. All other Pods are on the cluster network: this program delegates to that
+ * network's CNI plugins as the runtime itself would, so that they work even while the daemon is down.
  *
- * The daemon writes the configuration: see juneau/node/cni/install.py. This program frees no memory: it ends soon.
+ * The daemon writes the configuration: see juneau/node/cni/install.py. This program frees no memory: it exits soon.
  */
 #define _GNU_SOURCE
 #include <errno.h>
@@ -32,7 +32,7 @@
 #define DEPTH "JUNEAU_CNI_DEPTH"
 #define MAX_DEPTH 3 /* some plugins, such as Multus, call those of other configurations */
 #define MAX_ANSWER 65536
-#define BUSY_S 5 /* how long another program may take to write a plugin's file */
+#define BUSY_S 5 /* how long another process may take to write a plugin's file */
 
 /* Error codes of the CNI specification, section 5 */
 enum { BAD_ENVIRONMENT = 4, IO_FAILURE = 5, NOT_JSON = 6, BAD_CONFIGURATION = 7, TRY_AGAIN = 11 };
@@ -51,7 +51,7 @@ static const char *text(const json_t *object, const char *key)
 	return found ? found : "";
 }
 
-/* Print an error as the specification wants it, and end. */
+/* Print an error as the specification requires, and exit. */
 static _Noreturn void __attribute__((format(printf, 2, 3))) fail(int code, const char *format, ...)
 {
 	char message[1024];
@@ -76,7 +76,7 @@ static const char *variable(const char *name)
 	return value;
 }
 
-/* Plugins of the cluster's own network */
+/* Delegation to the cluster network's CNI plugins */
 
 static const char *find_plugin(const char *type)
 {
@@ -105,7 +105,7 @@ static _Noreturn void become(const char *plugin, int input, int output)
 {
 	char *const arguments[] = {(char *)plugin, NULL};
 
-	prctl(PR_SET_PDEATHSIG, SIGKILL); /* the runtime ends this program if a plugin takes too long */
+	prctl(PR_SET_PDEATHSIG, SIGKILL); /* the runtime kills this process if a plugin takes too long */
 	dup2(input, STDIN_FILENO);
 	dup2(output, STDOUT_FILENO);
 	for (int waited = 0; execv(plugin, arguments) && errno == ETXTBSY && waited < BUSY_S; waited++)
@@ -114,7 +114,7 @@ static _Noreturn void become(const char *plugin, int input, int output)
 	_exit(127);
 }
 
-/* Run a plugin. If it fails, end as it did. Return what it printed. */
+/* Run a plugin. If it fails, exit with its status. Return what it printed. */
 static char *run(const char *plugin, const json_t *its_config)
 {
 	int input = memory_file(), output = memory_file(), status;
@@ -221,7 +221,7 @@ static bool request(int daemon, int namespace)
 		struct cmsghdr aligned;
 	} rights = {0};
 
-	json_object_del(runtime, ANNOTATIONS); /* they may be large, and the daemon knows the Pod */
+	json_object_del(runtime, ANNOTATIONS); /* they may be large, and the daemon watches the Pod */
 	json_object_set(message, "runtimeConfig", runtime);
 	for (size_t i = 0; i < sizeof(variables) / sizeof(*variables); i++)
 		if (getenv(variables[i]))
@@ -248,13 +248,13 @@ static int ask_daemon(void)
 	if (is("ADD") && (namespace = open(variable("CNI_NETNS"), O_RDONLY | O_CLOEXEC)) < 0)
 		fail(BAD_ENVIRONMENT, "open CNI_NETNS %s: %m", getenv("CNI_NETNS"));
 	int daemon = dial(path);
-	errno = daemon < 0 ? errno : 0; /* it stays 0 if the daemon ends */
+	errno = daemon < 0 ? errno : 0; /* it stays 0 if the daemon exits */
 	if (daemon >= 0 && request(daemon, namespace) && recv(daemon, answer, sizeof(answer) - 1, 0) > 0) {
 		fputs(answer, stdout);
 		return json_object_get(json_loads(answer, 0, NULL), "code") ? 1 : 0;
 	}
 	if (is("DEL"))
-		return 0; /* the interface ends with its namespace, and the daemon looks for what is left */
+		return 0; /* the kernel deletes the interface with its namespace, and the daemon removes the rest */
 	const char *cause = errno == EAGAIN ? "no answer in time" : errno ? strerror(errno) : "it ended before its answer";
 	fail(TRY_AGAIN, "ask juneau's node daemon at %s: %s", path, cause);
 }

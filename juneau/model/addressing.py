@@ -1,5 +1,4 @@
-"""The owner of each address of a Subnet, and its MAC. Admission, address allocation and services use these
-rules.
+"""The address plan of a Subnet: the owner of each address, and its MAC. Admission, IPAM and services use it.
 
 An *offset* counts addresses from the start of the Subnet: 10.80.0.3 has offset 3 in 10.80.0.0/24.
 
@@ -31,25 +30,25 @@ DNS: Final = 2
 NTP: Final = 3
 _CLUSTER_DNS: Final = 10
 METADATA: Final = tuple(map(IPv4Network, ("169.254.0.0/16", "100.100.100.200", "168.63.129.16")))
-"""Link-local addresses, and others at which clouds tell a machine its credentials."""
+"""Link-local addresses, and the other addresses of clouds' metadata services, which serve credentials."""
 
 
 class PodFile(NamedTuple):
     """A file that Pods need to find a service, for example /etc/chrony/chrony.conf."""
 
     path: str
-    """Its folder is replaced by one with only this file."""
+    """Its directory is replaced by one with only this file."""
     text: str
     """`{address}` stands for the service's address."""
 
 
 class InstalledService(NamedTuple):
-    """What the control plane needs to know about a service."""
+    """The properties of a service that the control plane needs."""
 
     name: str
     offset: int | None = None
-    """Where it answers in every Subnet. None: at an address of the Subnet's pool, chosen when the Subnet is
-    created."""
+    """The offset of its address in every Subnet. None: at an address of the Subnet's pool, chosen when the
+    Subnet is created."""
     pod_file: PodFile | None = None
     pod_env: Mapping[str, str] = MappingProxyType({})
     """Environment variables of new Pods, by name, with the placeholders `{address}` and `{domain}`."""
@@ -68,7 +67,7 @@ def service_address(cidr: IPv4Network, offset: int) -> IPv4Address | None:
 
 
 def reserved(cidr: IPv4Network, services: Iterable[InstalledService] = ()) -> Mapping[IPv4Address, str]:
-    """Return the addresses that are never given to a Pod, each with its owner."""
+    """Return the addresses that are never allocated to a Pod, each with its owner."""
     owners = {s.offset: f"service {s.name}" for s in services if s.offset is not None}
     owners |= {GATEWAY: "the gateway", DNS: "DNS"}
     owners.setdefault(NTP, "NTP")
@@ -79,7 +78,7 @@ def reserved(cidr: IPv4Network, services: Iterable[InstalledService] = ()) -> Ma
 def first_free(
     cidr: IPv4Network, taken: Iterable[IPv4Address], services: Iterable[InstalledService] = ()
 ) -> IPv4Address:
-    """Return the lowest address that can be given to a Pod. Raises ValueError if there is none."""
+    """Return the lowest address that can be allocated to a Pod. Raises ValueError if there is none."""
     used = {int(ip) for ip in taken} | {int(ip) for ip in reserved(cidr, services)}
     for ip in range(int(cidr.network_address), int(cidr.broadcast_address) + 1):
         if ip not in used:
@@ -97,7 +96,7 @@ def gateway_mac(subnet: str) -> Mac:
 def pod_mac(address: IPv4Address) -> Mac:
     """Return the MAC of a Pod, as CNI plugins derive it from the address.
 
-    So a new Pod has the MAC of an earlier one with its address, which neighbours remember for a minute or so.
+    So a new Pod has the MAC of an earlier one with its address, which stays in ARP caches for about a minute.
     """
     return Mac(b"\x0a\x58" + address.packed)
 
@@ -112,5 +111,5 @@ def service_mac(vpc: str, subnet: str, offset: int) -> Mac:
 
 
 def _mac(first_byte: bytes, *names: str) -> Mac:
-    """`first_byte` must have the bit for locally administered addresses, and not the one for groups."""
+    """`first_byte` must have the bit for locally administered addresses, and not the multicast bit."""
     return Mac(first_byte + blake2b("\0".join(names).encode(), digest_size=5).digest())

@@ -1,13 +1,13 @@
-"""How long to wait before the next attempt: twice as long after each failure, up to a limit."""
+"""Exponential backoff: the delay before the next attempt doubles after each failure, up to a limit."""
 
 from __future__ import annotations
 
 from typing import Final, NamedTuple
 
 HEALTHY_S: Final = 10.0
-"""After something has run for so long, its delays begin again."""
+"""After a run of this length, the backoff is reset."""
 _DOUBLINGS: Final = 64
-"""More reach no limit that fewer do not, and at last overflow: an object may fail for months."""
+"""Caps the exponent, which would overflow: an object may fail for months."""
 
 
 class Backoff(NamedTuple):
@@ -19,9 +19,9 @@ class Backoff(NamedTuple):
         return min(max(self.first_s, 0 if ran_s > HEALTHY_S else 2 * delay_s), self.longest_s)
 
     def nth(self, number: int) -> float:
-        """Return the delay after so many others."""
+        """Return the delay after `number` earlier delays."""
         return min(self.first_s * 2.0 ** min(number, _DOUBLINGS), self.longest_s)
 
 
 RESTARTS: Final = Backoff(0.1, 30.0)
-"""For a process or a service that has ended."""
+"""For a process or a service that has exited."""

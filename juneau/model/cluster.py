@@ -1,4 +1,4 @@
-"""The objects of the cluster as nodes and services see them."""
+"""The informer's objects in the compact form that nodes and services use."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ class Vpc:
     name: str
     vpc_id: int
     nat_source_subnet: str = ""
-    """Not empty: the VPC is a provider, so other VPCs may call its Services."""
+    """Not empty: the VPC is a provider, so other VPCs may connect to its Services."""
     consume: bool = False
-    """Pods of this VPC may call shared Services of other VPCs."""
+    """Pods of this VPC may connect to shared Services of other VPCs."""
     endpoint_pool: tuple[IPv4Network, ...] = ()
-    """Where the addresses of its VpcEndpoints come from."""
+    """The CIDRs from which the addresses of its VpcEndpoints are allocated."""
     settings: Settings = field(default_factory=dict, hash=False)
     api_server: bool = False
-    """Pods of this VPC may call the API server of Kubernetes."""
+    """Pods of this VPC may connect to the API server of Kubernetes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,11 +62,11 @@ class Subnet:
     settings: Settings = field(default_factory=dict, hash=False)
     """They replace those of the VPC."""
     pod_cidrs: tuple[IPv4Network, ...] = ()
-    """Of Subnet `default`: the ranges of the cluster's own Pod network. Earlier controllers report none."""
+    """Of Subnet `default`: the Pod CIDRs of the cluster network. Earlier controllers report none."""
 
     @property
     def ranges(self) -> tuple[IPv4Network, ...]:
-        """Where its Pods have their addresses."""
+        """The CIDRs of its Pods' addresses."""
         return self.pod_cidrs or (self.cidr,)
 
     def address_of(self, service: str) -> IPv4Address | None:
@@ -94,12 +94,12 @@ class Service:
     selector: Mapping[str, str] = field(default_factory=dict)
     shared: bool = False
     allowed_consumers: frozenset[str] = frozenset()
-    """Names of the VPCs that may call it if it is shared. Empty: every VPC with `consume`."""
+    """Names of the VPCs that may connect to it if it is shared. Empty: every VPC with `consume`."""
     publish_not_ready: bool = False
     affinity_s: int = 0
-    """How long a client without connections still gets the same backend; 0: it does not."""
+    """The timeout of ClientIP session affinity; 0: no affinity."""
     only_local: bool = False
-    """Each node calls only the backends that it runs itself."""
+    """`internalTrafficPolicy: Local`: each node uses only its local backends."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,7 +127,7 @@ class Machine:
     name: str
     address: IPv4Address
     other_addresses: tuple[IPv4Address, ...] = ()
-    """Such as a public one."""
+    """Further node addresses, such as an ExternalIP."""
 
     @property
     def addresses(self) -> tuple[IPv4Address, ...]:
@@ -146,22 +146,25 @@ class SlicePort(NamedTuple):
 class SliceAddress(NamedTuple):
     ip: IPv4Address
     pod: tuple[str, str] | None = None
-    """Namespace and name of the Pod that has the address; None: not said."""
+    """Namespace and name of the Pod that has the address; None: the endpoint has no targetRef to a Pod."""
     node: str = ""
     ready: bool = True
     """False: it keeps its connections, and gets no new ones."""
     hostname: str = ""
     """Its name below that of the Service, if it has one."""
     draining: bool = False
-    """It is not ready, because it is being shut down, but it still serves."""
+    """The endpoint is terminating and not ready, but still serving."""
     for_nodes: tuple[str, ...] = ()
     for_zones: tuple[str, ...] = ()
-    """Hints of Kubernetes: which nodes, or the nodes of which zones, should prefer it."""
+    """Topology hints: which nodes, or the nodes of which zones, should prefer it."""
 
 
 @dataclass(frozen=True, slots=True)
 class EndpointSlice:
-    """Some of the backends of a Service. Kubernetes makes it, or whoever made a Service without selector."""
+    """Some of the backends of a Service.
+
+    Kubernetes creates it, or the author of a Service without selector.
+    """
 
     namespace: str
     name: str
@@ -181,7 +184,7 @@ class VpcEndpoint:
     accepted: bool = False
     """The owner of the Service lets the VPC reach it."""
     dns_names: tuple[str, ...] = ()
-    """Names with which Pods of the VPC find it."""
+    """Private DNS names that resolve to it in the VPC."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -234,7 +237,7 @@ class RouteTable:
 class TransitRoute(NamedTuple):
     dst: IPv4Network
     vpc: str = ""
-    """Where packets go; "": they are dropped."""
+    """The destination VPC; "": packets are dropped."""
     problem: str = ""
     """As in `Route`."""
     is_declared_blackhole: bool = False
@@ -263,7 +266,7 @@ class Attachment:
 
 @dataclass(frozen=True, slots=True)
 class NatSource:
-    """The address from which a node calls the Services of a provider VPC for Pods of other VPCs."""
+    """A node's SNAT address in a provider VPC, for connections to its Services from Pods of other VPCs."""
 
     name: str
     vpc: str
@@ -286,7 +289,7 @@ Item: TypeAlias = (
     | NatSource
     | Pod
 )
-"""The kinds that services see, those first to which others refer. Features of a node may add others."""
+"""The kinds that services see, referenced kinds first. Features of a node may add others."""
 
 
 def _prefix(subnet: Subnet) -> tuple[str, int, int]:
@@ -299,12 +302,13 @@ def _is_elsewhere(view: ClusterView, item: Pod | NatSource) -> bool:
 
 
 class ClusterView:
-    """The cluster as one node knows it, with the indexes that services and diagnostics need.
+    """One node's view of the cluster, with the indexes that services and diagnostics need.
 
     `put` and `remove` change one object at the cost of that object, however large the cluster is.
     Use it on one thread only. Read the mappings; change them only through these two methods.
 
-    If two objects have the same address or number, the index has the newer one: the other one is about to go.
+    If two objects have the same address or id, the index has the newer one: the other one is about to be
+    deleted.
     """
 
     vpc_by_id = Index(Vpc, lambda vpc: vpc.vpc_id)
@@ -352,7 +356,7 @@ class ClusterView:
         self.node = node
         """The name of the node."""
         self.service_cidr = service_cidr
-        """The ClusterIPs that Pods of Vpc `default` call through juneau too. None: through kube-proxy."""
+        """The Service CIDR, if juneau also replaces kube-proxy for Vpc `default`. None: kube-proxy runs."""
         self.only_used = only_used
         """The node leaves out VPCs that its Pods cannot reach, see `uses`. False: a lab has them all."""
         self.domain = domain
@@ -363,7 +367,8 @@ class ClusterView:
         self.vpc_addresses = AddressRanges()
         """The same for all VPCs, used here or not: Subnets, endpoint pools, and the Service CIDR."""
         self._uses: Counter[str] = Counter()
-        """By VPC: how many of its Pods are here, and how many of its RouteTables lead to other VPCs."""
+        """By VPC: how many of its Pods are here, and how many of its RouteTables have routes to other
+        VPCs."""
         self._items: defaultdict[type, dict[Any, Any]] = defaultdict(dict)
         self._indexes: defaultdict[type, dict[Index[Any, Any], dict[Any, Any]]] = defaultdict(dict)
         self.vpcs = self.all(Vpc)
@@ -391,7 +396,7 @@ class ClusterView:
         return self._items[kind]
 
     def __getitem__(self, index: Index[_K, _V]) -> dict[_K, _V]:
-        """Return the dictionary of an index. The first call makes it; then it follows all changes."""
+        """Return the dictionary of an index. The first call builds it; then each change updates it."""
         found = self._indexes[index.kind].get(index)
         if found is None:
             found = self._indexes[index.kind][index] = {}
@@ -439,7 +444,7 @@ class ClusterView:
                 self.node_addresses.count(map(IPv4Network, item.addresses), change)
 
     def items(self) -> list[Item]:
-        """Return all objects that services see, those first to which others refer."""
+        """Return all objects that services see, referenced kinds first."""
         return [item for kind in get_args(Item) for item in self._items[kind].values()]
 
     def is_elsewhere(self, item: Pod | NatSource) -> bool:
@@ -449,7 +454,7 @@ class ClusterView:
     def uses(self, vpc: str) -> bool:
         """Return whether Pods of this node may reach the VPC.
 
-        They may if some are in it, if its Services can be called, or if its routes lead to other VPCs.
+        They may if some are in it, if it is a provider, or if it has routes to other VPCs.
         """
         if not self.only_used or vpc == DEFAULT_VPC or self._uses[vpc]:
             return True

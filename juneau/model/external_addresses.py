@@ -1,6 +1,6 @@
-"""Which addresses count as outside the cluster. NATGateways and the HTTP proxy lead only to these.
+"""Which addresses count as outside the cluster. NATGateways and the HTTP proxy allow egress only to these.
 
-Both send from the node's own network, where servers and firewalls take their traffic for the node's.
+Both send from the host network, so servers and firewalls attribute their traffic to the node.
 """
 
 from __future__ import annotations
@@ -36,11 +36,12 @@ PRIVATE: Final = tuple(
         ),
     )
 )
-"""What the internet does not route, beside `SPECIAL`. It is closed unless a gateway or a proxy lists it."""
+"""CIDRs that the internet does not route, besides `SPECIAL`. Blocked unless a gateway or a proxy lists
+them."""
 
 
 class AddressOwner(Enum):
-    """Who has an address that is never reachable. The value completes "the address is …"."""
+    """The owner of an address that is always blocked. The value completes "the address is …"."""
 
     SPECIAL = "a link-local, metadata, loopback or multicast address"
     API = "the API server's"
@@ -56,18 +57,18 @@ class BlockedCidr(NamedTuple):
 
 
 def is_known(view: ClusterView) -> bool:
-    """Return whether the view has all closed addresses. Until then, nothing may leave."""
+    """Return whether the view has all blocked addresses. Until then, egress fails closed."""
     return view.synced and API_SERVER in view.services and DEFAULT_SUBNET in view.subnets
 
 
 def ranges(view: ClusterView) -> Iterator[BlockedCidr]:
-    """Yield what no setting can allow, except the addresses of nodes. The ranges may overlap."""
+    """Yield what no setting can allow, except the addresses of nodes. The CIDRs may overlap."""
     yield from _before_nodes(view)
     yield from _ranges(view)
 
 
 def depends_on(item: object) -> bool:
-    """Return whether a change of an object of the view can change what is closed."""
+    """Return whether a change of an object of the view can change what is blocked."""
     match item:
         case Vpc() | RouteTable():
             return item.name == DEFAULT_VPC
@@ -112,5 +113,5 @@ def _ranges(view: ClusterView) -> Iterator[BlockedCidr]:
         yield from (
             BlockedCidr(route.dst, AddressOwner.SERVICES) for route in table.routes if route.via == "service"
         )
-    if vpc := view.vpcs.get(DEFAULT_VPC):  # every node routes it, and it leads into other tenants
+    if vpc := view.vpcs.get(DEFAULT_VPC):  # every node routes it, and it forwards to other tenants
         yield from (BlockedCidr(cidr, AddressOwner.POOL) for cidr in vpc.endpoint_pool)

@@ -33,9 +33,9 @@ def protocol_name(number: int) -> str:
 
 
 class ServiceId(IntEnum):
-    """Built-in services. The number is a BPF map value: never reuse or change one.
+    """Built-in services. The id is a BPF map value: never reuse or change one.
 
-    Services outside this repository have numbers from 1000 up.
+    Services outside this repository have ids from 1000 up.
     """
 
     ICMP = 0
@@ -64,7 +64,7 @@ class Mac(bytes):
 
 
 class VirtualAddr(NamedTuple):
-    """A virtual address, which is an address of a Subnet at which a service answers, and a port."""
+    """A virtual address (an address of a Subnet at which a service listens) and a port."""
 
     ip: IPv4Address
     port: int
@@ -75,7 +75,7 @@ class VirtualAddr(NamedTuple):
 
 
 class ServiceSpec(NamedTuple):
-    """One binding: `service_id` answers at `addr` for `tenant`, from `service_mac`."""
+    """One binding: `service_id` listens at `addr` for `tenant`, from `service_mac`."""
 
     service_id: int
     tenant: TenantId
@@ -86,7 +86,7 @@ class ServiceSpec(NamedTuple):
 
 
 class Vip(NamedTuple):
-    """A virtual address of one Subnet, and the MAC that ARP answers for it."""
+    """A virtual address of one Subnet, and the MAC in ARP replies for it."""
 
     tenant: TenantId
     ip: IPv4Address

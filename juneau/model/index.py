@@ -17,13 +17,13 @@ class Named(Protocol):
 
 
 def name_of(item: Named) -> Hashable:
-    """Return what tells it from the others of its kind: its name, or (namespace, name)."""
+    """Return its key within its kind: its name, or (namespace, name)."""
     namespace = getattr(item, "namespace", None)
     return item.name if namespace is None else (namespace, item.name)
 
 
 class Index(Generic[_K, _V]):
-    """Key → object. If two have the same key, it has the newer one: the other one is about to go.
+    """Key → object. If two have the same key, it has the newer one: the other one is about to be deleted.
 
     `view[index]` is its dictionary. Of the index `ClusterView.x`, so is `view.x`.
     """

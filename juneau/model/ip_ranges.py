@@ -1,4 +1,4 @@
-"""A set of IPv4 ranges."""
+"""A set of IPv4 CIDRs."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from ipaddress import IPv4Address, IPv4Network
 
 
 class AddressRanges:
-    """Ranges may overlap, or be added several times. A lookup costs the same however many there are."""
+    """CIDRs may overlap, or be added several times. A lookup costs the same however many there are."""
 
     def __init__(self) -> None:
         self._counts: Counter[tuple[int, int]] = Counter()
         """By length and bits of the prefix."""
 
     def count(self, ranges: Iterable[IPv4Network], change: int) -> None:
-        """Add the ranges (1), or remove them (-1)."""
+        """Add the CIDRs (1), or remove them (-1)."""
         for each in ranges:
             key = each.prefixlen, int(each.network_address) >> (32 - each.prefixlen)
             self._counts[key] += change

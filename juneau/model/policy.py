@@ -27,11 +27,11 @@ class ServiceRole(Protocol):
 
     @property
     def consume(self) -> bool:
-        """Pods of this VPC may call shared Services of other VPCs."""
+        """Pods of this VPC may connect to shared Services of other VPCs."""
 
     @property
     def nat_source_subnet(self) -> str:
-        """Not empty: the VPC is a provider, so other VPCs may call its Services."""
+        """Not empty: the VPC is a provider, so other VPCs may connect to its Services."""
 
 
 def has_service_routing(vpc: ServiceRole) -> bool:
@@ -40,13 +40,13 @@ def has_service_routing(vpc: ServiceRole) -> bool:
 
 
 def node_ports_fields(vpc: ServiceRole) -> str:
-    """Return what to set in a Vpc so that its node ports answer, for advice."""
+    """Return what to set in a Vpc to enable its node ports, for use in messages."""
     field = "spec.service.provider.nodePorts: true"
     return field if vpc.nat_source_subnet else f"{field} and natSourceSubnet"
 
 
 class Denial(Enum):
-    """Why Pods of a VPC may not call a Service."""
+    """Why Pods of a VPC may not connect to a Service."""
 
     NO_ROUTING = "the caller's VPC has no Service routing"
     NO_CONSUMER = "the caller's VPC does not consume Services of other VPCs"
@@ -64,9 +64,10 @@ def is_api_server(service: Service) -> bool:
 
 
 def denial(service: Service, caller: Vpc, owner: Vpc | None) -> Denial | None:
-    """Return why Pods of `caller` may not call `service`; None: they may. `owner`: the VPC of the Service.
+    """Return why Pods of `caller` may not connect to `service`; None: they may. `owner`: the VPC of the
+    Service.
 
-    If they may not, DNS answers as if the Service did not exist, and its ClusterIP does not answer.
+    If they may not, DNS answers as if the Service did not exist, and its ClusterIP is unreachable.
     """
     if caller.api_server and is_api_server(service):
         return None
@@ -90,7 +91,7 @@ def may_call(service: Service, caller: Vpc, owner: Vpc | None) -> bool:
 
 
 def callers_of(service: Service, vpcs: Mapping[str, Vpc]) -> set[Vpc]:
-    """Return the VPCs whose Pods may call `service`."""
+    """Return the VPCs whose Pods may connect to `service`."""
     owner = vpcs.get(service.vpc)
     candidates = vpcs.values() if service.shared or is_api_server(service) else filter(None, [owner])
     return {vpc for vpc in candidates if may_call(service, vpc, owner)}
@@ -112,7 +113,7 @@ def is_shared(annotation: str) -> bool:
 
 
 class Places(Protocol):
-    """What `subnet_of` must know of the cluster, such as a ClusterView."""
+    """The lookups that `subnet_of` needs. A ClusterView has them."""
 
     def pod(self, namespace: str, name: str, /) -> Pod | None: ...
     def subnet(self, name: str, /) -> Subnet | None: ...
@@ -120,15 +121,15 @@ class Places(Protocol):
 
 
 def subnet_of(cluster: Places, vpc: str, address: SliceAddress) -> Subnet | None:
-    """Return the Subnet of `vpc` that has this address of a Service; None: it may lead to a stranger.
+    """Return the Subnet of `vpc` that has this address of a Service; None: another Pod may have it.
 
-    EndpointSlices list all Pods that the Service selects, whatever their VPC, and also those that have gone a
-    moment ago.
+    EndpointSlices list all Pods that the Service selects, whatever their VPC, and also those that were
+    deleted a moment ago.
     """
     pod = cluster.pod(*address.pod) if address.pod else None
     if pod is not None and (pod.vpc, pod.ip) != (vpc, address.ip):
         return None
-    if vpc == DEFAULT_VPC:  # another network plugin may have connected the Pod, or it uses the node's address
+    if vpc == DEFAULT_VPC:  # another CNI plugin may have connected the Pod, or it has hostNetwork
         return cluster.subnet(DEFAULT_SUBNET)
     if address.pod is None:
         return cluster.subnet_at(vpc, address.ip)

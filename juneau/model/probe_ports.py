@@ -1,8 +1,8 @@
 """Probe ports: how the kubelet reaches the Pods of VPCs for probes and hooks.
 
-It knows a Pod only by its address, which Pods of other VPCs may have too. So a Pod's probes and hooks name a
-probe port instead of its own port. Address and probe port together stand for one Pod of a node: each VPC has
-probe ports of its own.
+The kubelet identifies a Pod only by its address, which Pods of other VPCs may have too. So a Pod's probes and
+hooks name a probe port instead of its own port. Address and probe port together stand for one Pod of a node:
+each VPC has probe ports of its own.
 """
 
 from __future__ import annotations

@@ -37,7 +37,7 @@ class ServiceSettings(SettingsPart):
     once, not once for each Subnet."""
 
     def named_servers(self) -> Iterable[tuple[str, str, int]]:
-        """Return field, host and port of each server that these settings make the node call.
+        """Return field, host and port of each server that these settings make the node connect to.
 
         With `tenancy.strict`, the operator must have allowed each. Leave out the service's own defaults.
         """

@@ -1,4 +1,4 @@
-"""Pure work that can be interrupted, and quotas for it."""
+"""Pure work that can be interrupted (generators of short steps), and quotas for it."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def batched(items: Iterable[_T], size: int) -> Iterator[list[_T]]:
 
 
 class OverQuota(Exception):
-    """The message says what is needed, for the tenant."""
+    """The message is for the tenant, and names the exceeded quota."""
 
 
 class Budget:
@@ -47,7 +47,7 @@ class Budget:
 
 
 def largest_beyond(loads: Mapping[_K, int], quota: int) -> set[_K]:
-    """Return the largest users, without which the others fit. An equal share always fits."""
+    """Return the largest users, without which the others fit the quota. An equal share always fits."""
     excess, found = sum(loads.values()) - quota, set()
     for key in sorted(loads, key=lambda key: (loads[key], key), reverse=True) if excess > 0 else ():
         found.add(key)

@@ -23,7 +23,7 @@ class _Entry(NamedTuple):
             return self.hosts == host.lower().removesuffix(".")
         try:
             return ip_address(host) in self.hosts
-        except ValueError:  # a name, which may lead anywhere
+        except ValueError:  # a name, which may resolve to any address
             return False
 
 
@@ -46,19 +46,19 @@ class Tenancy:
     """Raises ValueError for a server that is written wrongly."""
 
     strict: bool = False
-    """A namespace may use only the Vpc that its label leads to, or one that selects it."""
+    """A namespace may use only the Vpc of the Subnet in its label, or one that selects it."""
     servers: tuple[str, ...] = ()
-    """If `strict`: the servers that the settings of services in Vpcs and Subnets may name, and the
-    private addresses that NATGateways may open."""
+    """If `strict`: the servers that the settings of services in Vpcs and Subnets may name, and the private
+    addresses that NATGateways may allow."""
     allow_subnet_overlap: bool = False
-    """Even if `strict`, new Subnets may overlap the cluster's own ranges. Nodes do not need it."""
+    """Even if `strict`, new Subnets may overlap the cluster's Pod and Service CIDRs. Nodes do not need it."""
 
     def __post_init__(self) -> None:
         for text in self.servers:
             _entry(text)
 
     def arguments(self) -> list[str]:
-        """Return the options with which another juneau command gets the same."""
+        """Return the options with which another juneau command gets the same settings."""
         flags = ["--strict-tenancy"] * self.strict + ["--allow-subnet-overlap"] * self.allow_subnet_overlap
         return flags + [f"--allowed-server={text}" for text in self.servers]
 

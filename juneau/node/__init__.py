@@ -6,8 +6,8 @@ from typing import Final
 from juneau.deprecated import forward
 
 CONTROL: Final = Path("/run/juneau/node.sock")
-"""Where the daemon of a cluster's node answers commands."""
+"""The control socket of the node daemon in a cluster."""
 TUNNEL: Final = "juneau-nodes0"
-"""The interface to the other nodes of a cluster."""
+"""The VXLAN interface to the other nodes of a cluster."""
 
 forward(globals())

@@ -23,7 +23,7 @@ from juneau.packetplane import Nic
 
 
 def vpcs(view: ClusterView, versions: Iterable[Named]) -> set[Vpc]:
-    """Return the VPCs for whose Pods services may answer otherwise."""
+    """Return the VPCs for whose Pods the responses of services may change."""
     return set[Vpc]().union(*(_vpcs(view, item) for item in versions))
 
 
@@ -34,7 +34,7 @@ def subnets(view: ClusterView, versions: Iterable[Named], uses: Iterable[str]) -
 
 
 def tenant(view: ClusterView, item: Named | None) -> str:
-    """Return who is charged for an object: its Vpc, or in Vpc `default` its namespace. "": nobody."""
+    """Return who is charged for an object: its Vpc, or in Vpc `default` its namespace. "": no tenant."""
     match item:
         case Vpc():
             return item.name
@@ -68,7 +68,7 @@ class UsedVpcs:
 
 def _vpcs(view: ClusterView, item: Named) -> set[Vpc]:
     match item:
-        case Vpc() if item.nat_source_subnet:  # the others may call its Services
+        case Vpc() if item.nat_source_subnet:  # other VPCs may connect to its Services
             return {item, *view.vpcs.values()}
         case Vpc():
             return {item}

@@ -1,4 +1,4 @@
-"""The node daemon: a node that follows a store, and answers on a control socket."""
+"""The node daemon: a node that watches a store, and serves a control socket."""
 
 from __future__ import annotations
 
@@ -45,12 +45,11 @@ class DaemonSettings:
     host_netns: Path | None = None
     """The network namespace of the node, where ordinary Pods are; None: the current one."""
     service_cidr: IPv4Network | None = None
-    """Carry calls of ordinary Pods to these ClusterIPs too, and answer their DNS queries. None: kube-proxy
-    and the cluster's own DNS do that."""
+    """Also serve these ClusterIPs and DNS for ordinary Pods. None: kube-proxy and the cluster DNS do that."""
     cni: CniSettings | None = None
     """Connect the Pods that kubelet starts. None: a lab starts them."""
     workers: WorkerSettings | None = None
-    """For services of others. None: the defaults."""
+    """For third-party services. None: the defaults."""
     metrics: tuple[str, int] | None = None
     """Address and TCP port for Prometheus. None: only the control socket has metrics."""
     drain_s: float = 0.0
@@ -126,11 +125,14 @@ class Daemon:
 
     @property
     def objects(self) -> Objects:
-        """The node's copy of the store's objects."""
+        """The node's informer cache."""
         return self._reconciler.informer.objects
 
     def progress(self) -> dict[str, Any]:
-        """Return how far the node has followed the store. Raises the error that ended this."""
+        """Return how far the node has applied the store's changes.
+
+        Raises the error that stopped the reconciler.
+        """
         if self._reconciling is not None and self._reconciling.done():
             self._reconciling.result()
         found = self._reconciler.progress()
@@ -138,13 +140,13 @@ class Daemon:
         return found | {"idle": found["idle"] and all(part.is_idle for part in parts)}
 
     async def wake_clients(self) -> None:
-        """Let Pods that wait for data from an earlier daemon find out that their connections are lost."""
+        """Reset the connections of Pods that still wait for data from an earlier daemon."""
         await self._reconciler.wait_synced()
         specs = [binding.spec for binding in self.node.registry.bindings()]
         await self.node.plane.wake_clients([spec for spec in specs if spec.addr.proto == Protocol.TCP])
 
     async def wait(self) -> None:
-        """Wait until following the store or sweeping the conntrack table fails, which is a defect."""
+        """Wait until the reconciler or sweeping the conntrack table fails, which is a defect."""
         assert self._reconciling is not None  # after `start`
         assert self._sweeping is not None
         done, _ = await asyncio.wait([self._reconciling, self._sweeping], return_when=asyncio.FIRST_COMPLETED)

@@ -1,8 +1,8 @@
 """A node: packet plane, one stack for each VPC, registry and services, on one event loop.
 
-`sync` makes everything follow a whole view of the cluster, compared with what the kernel holds. `put`,
-`remove`, `attach` and `detach` change one object or one Pod's interface, and cost the same however many
-others there are. Long changes hand the lock over between their steps, so short ones overtake them.
+`sync` reconciles the kernel and the services with a whole view of the cluster. `put`, `remove`, `attach` and
+`detach` change one object or one Pod's interface, and cost the same however many others there are. Long
+changes hand the lock over between their steps, so short ones overtake them.
 
 Nothing here is process-global: nodes with different TAP names can run side by side.
 """
@@ -41,7 +41,7 @@ from juneau.services.runtime.registry import Registry
 log = logging.getLogger(__name__)
 
 _SUBNETS_AT_ONCE: Final = 8
-"""In so many, services are started or stopped without a pause."""
+"""The number of Subnets whose services are started or stopped without releasing the lock."""
 _NIC_BY_IFINDEX: Final = Index(Nic, lambda nic: nic.ifindex)
 _T = TypeVar("_T")
 _F = TypeVar("_F", bound=Feature[Any])
@@ -58,21 +58,22 @@ class Node:
     ) -> None:
         """Call it on the event loop that will run the node. `close` also closes `plane`.
 
-        `host`: the link to the node's own network, which is in the namespace `host_netns` (None: the current
-        one). Without it, Vpc `default` has no connection to the others.
+        `host`: the link to the host network, which is in the namespace `host_netns` (None: the current one).
+        Without it, Vpc `default` has no connection to the others.
         """
         self.plane = plane
         self.view = ClusterView(synced=False)
-        """The cluster as this node knows it."""
+        """This node's view of the cluster."""
         self.has_synced = False
-        """Kernel and services have followed a whole view once."""
+        """The first `sync` has completed."""
         self._loop = asyncio.get_running_loop()
         self.stacks = Stacks(
             self._loop,
             lambda: plane.link,
             plane.send,
             lambda vpc_id, ip: plane.path_to(vpc_id, IPv4Address(ip)),
-            answers_everywhere=True,  # BPF sends them what no backend of an endpoint or a Service takes
+            # BPF also sends them the packets for which an endpoint or a Service has no backend
+            answers_everywhere=True,
         )
         self.registry = Registry(plane, self.stacks.get)
         self.host = ServiceHost(self.registry, services, self.view)
@@ -104,7 +105,7 @@ class Node:
 
     @uninterrupted
     async def sync(self, view: ClusterView, nics: Sequence[Nic]) -> None:
-        """Make kernel and services follow `view`; `nics` are the interfaces of this node's Pods.
+        """Reconcile kernel and services with `view`; `nics` are the interfaces of this node's Pods.
 
         The node keeps `view` and changes it from now on.
         """
@@ -199,15 +200,15 @@ class Node:
 
     @uninterrupted
     async def restore(self) -> list[str]:
-        """Bring back rules, routes and tables that another program has removed, and return what they were.
+        """Restore rules, routes and tables that another process has removed, and return their descriptions.
 
-        What `sync` has brought back since the last call is among them.
-        It is cheap if nothing is missing. Raises PlaneError, after it has restored all that it can.
+        What `sync` has restored since the last call is among them. It is cheap if nothing is missing. Raises
+        PlaneError, after it has restored all that it can.
         """
         if not await self._missing():
             return self._host_network.take_restored()
         async with self._lock:
-            repairs = await self._missing()  # the first look may have seen a change of our own
+            repairs = await self._missing()  # the first check may have seen a change of our own
             failed: list[PlaneError] = []
             for repair in repairs:
                 with postponed(PlaneError, failed):
@@ -312,7 +313,7 @@ class Node:
         await self.workers.close()
         await attempt("stop the services", self.host.close())
         await attempt("unbind the remaining listeners", self.registry.close())
-        await asyncio.sleep(0)  # the stacks send their last RSTs and FINs in this turn of the loop
+        await asyncio.sleep(0)  # the stacks send their last RSTs and FINs in this loop iteration
         self.stacks.close()
         await attempt("close the packet plane", self._close_plane(keep_kernel_state))
 

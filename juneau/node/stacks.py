@@ -31,9 +31,9 @@ class Stacks:
         *,
         answers_everywhere: bool = False,
     ) -> None:
-        """`path_to` returns the way to an address of a VPC, for connections that a stack opens.
+        """`path_to` returns the return path to an address of a VPC, for connections that a stack opens.
 
-        `answers_everywhere`: the stacks refuse what arrives for addresses that no service has.
+        `answers_everywhere`: the stacks reject (RST or ICMP) packets to addresses that no service has.
         """
         self.on_new: Callable[[AsyncStack], None] = lambda stack: None
         """Called with each new stack."""
@@ -61,7 +61,7 @@ class Stacks:
             self._stacks.pop(vpc_id).close()
 
     def path_removed(self, path: ReturnPath) -> None:
-        """End the connections of a Pod whose interface is gone: another Pod may get its address."""
+        """Abort the connections of a Pod whose interface is deleted: another Pod may get its address."""
         if (stack := self._stacks.get(path.vpc_id)) is not None:
             stack.remove_path(path)
 

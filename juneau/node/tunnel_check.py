@@ -1,4 +1,4 @@
-"""Tests whether packets pass the tunnel between two nodes, for `kubectl juneau trace`.
+"""Tests whether packets pass the VXLAN tunnel between two nodes, for `kubectl juneau trace`.
 
 `python3 -m juneau.node.tunnel_check OTHER_NODES_ADDRESS TOKEN` runs on both. It prints a number after
 each step, and waits for an empty line before the next one. So neither sends before the other listens.

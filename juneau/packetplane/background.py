@@ -1,4 +1,4 @@
-"""Long work on the event loop, in turns so short that packets of tenants hardly wait for it."""
+"""Periodic work on the event loop, in time slices so short that they hardly delay tenants' packets."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 SLICE_S: Final = 0.0004
-"""A turn ends with the first step after this time. Steps should take half of it at most."""
+"""A time slice ends with the first step after this time. Steps should take half of it at most."""
 _POLL_S: Final = 0.25
 
 
@@ -40,7 +40,7 @@ class BackgroundJob:
                 self._work = self._begin()
             if self._work is not None:
                 self._work = _advance(self._work, started + SLICE_S)
-        finally:  # also after an error, which the loop reports: the next turn begins something new
+        finally:  # also after an error, which the loop reports: the next slice begins new work
             pause = (time.thread_time() - started) / self._share if self._work else _POLL_S
             self._timer = loop.call_later(pause, self._run_slice, loop)
 

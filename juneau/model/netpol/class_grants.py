@@ -1,7 +1,7 @@
 """What the rule sets of one Vpc grant to classes of Pods, within quotas. Pure.
 
-The Pods of each other Vpc that it can reach have classes apart from its own, and quotas apart from those.
-However many they are, traffic inside the Vpc is not affected.
+The Pods of each other Vpc that it can reach have separate classes and separate quotas. However many they are,
+traffic inside the Vpc is not affected.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from juneau.model.netpol.semantics import PeerSelector, PolicyPod
 from juneau.model.steps import Budget, OverQuota, Steps, largest_beyond
 
 _Account: TypeAlias = tuple[PeerGroup, str]
-"""Stands for what the rule sets of a namespace grant to the classes of a Group."""
+"""A quota account: the entries that the rule sets of a namespace need for the classes of a PeerGroup."""
 TOO_MANY_ENTRIES: Final = f"more than {NAMESPACE_ENTRIES} map entries"
 
 
@@ -47,7 +47,7 @@ class _Scope:
         self.counted: dict[RuleSet, int] = {}
         """An upper bound of the entries that each needs."""
         self.outdated: set[RuleSet] = set()
-        """Those that ask for a class that has come or gone."""
+        """The rule sets with a selector that matches an added or removed class."""
 
 
 class ClassGrants:
@@ -56,9 +56,9 @@ class ClassGrants:
     def __init__(self, vpc: str, labels_of: LabelsOf) -> None:
         self._vpc, self._own, self._labels_of = vpc, PeerGroup(vpc), labels_of
         self.users_by_selector: dict[int, set[RuleSet]] = {}
-        """By `PeerSelector.number`."""
+        """The rule sets that use each selector, by `PeerSelector.number`."""
         self._selectors = PeerSelectorIndex()
-        """One without askers still tells classes apart for a while, so that fewer classes change."""
+        """An unused selector still distinguishes classes for a while, so that fewer classes change."""
         self._fresh: list[PeerSelector] = []
         self._changed: set[RuleSet] = set()
         self._scopes: dict[PeerGroup, _Scope] = {}
@@ -89,7 +89,7 @@ class ClassGrants:
             yield from self._parts(scope)
 
     def own_parts(self, number: int) -> Iterator[PolicyPart]:
-        """Yield those of a rule set for the Vpc's own Pods."""
+        """Yield the parts of a rule set for the Vpc's own Pods."""
         own = self._scopes.get(self._own)
         for each in own.granted.get(number, ()) if own else ():
             yield PolicyPart(Layer.GRANTS, self._vpc, (number, each))
@@ -167,7 +167,7 @@ class ClassGrants:
     def classify(self, *, retry: bool, forget: bool) -> Steps[bool]:
         """Return whether a Pod has changed its class.
 
-        `retry`: also in groups that were over quota. `forget`: the questions without askers.
+        `retry`: also in groups that were over quota. `forget`: drop the unused selectors.
         """
         unused = len(self._selectors.all) - len(self.users_by_selector)
         if unused and (forget or unused > VPC_SELECTORS or not self.users_by_selector):
@@ -180,7 +180,7 @@ class ClassGrants:
         return any(scope.classes.moves.peer_keys for scope in self._scopes.values())
 
     def count(self, address_entries: Mapping[str, int], namespaces: Collection[str]) -> Steps[bool]:
-        """Decide what fits, before any entry is made. Return whether something no longer does.
+        """Check the quotas before any entry is made. Return whether another account exceeds them.
 
         `address_entries`: what each namespace needs besides; it may have changed for `namespaces`.
         """

@@ -27,18 +27,18 @@ _NAME_COST: Final = 4
 
 
 class AddressGrants(NamedTuple):
-    """The longest prefix that has an address counts, so each also has the ports of those around it.
+    """The longest matching prefix counts, so each prefix also has the ports of those that contain it.
 
-    An exception is no entry, but a gap between entries.
+    An `except` CIDR is not an entry, but a gap between entries.
     """
 
     prefixes: Mapping[int, PortSet] = {}
     """By `first address << 8 | length`."""
     port_sets: Sequence[PortSet] = ()
-    """The different ones."""
+    """The distinct port sets."""
     entries: int = 0
     number: int = 0
-    """It differs if the prefixes or their ports do."""
+    """A content id: it differs if the prefixes or their ports do."""
 
 
 class Grants(NamedTuple):

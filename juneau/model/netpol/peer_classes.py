@@ -1,7 +1,7 @@
 """Sorts Pods into classes by the selectors of one Vpc's NetworkPolicies. Pure.
 
-A class stands for the Pods that the same selectors match. Its number follows from those selectors alone, so
-it means the same in every Vpc and in every daemon.
+A class stands for the Pods that the same selectors match. Its id is a hash of those selectors alone, so it
+means the same in every Vpc and in every daemon.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _K = TypeVar("_K")
 LabelsOf: TypeAlias = Callable[[str], Mapping[str, str] | None]
 """Returns the labels of a namespace."""
 _Match: TypeAlias = tuple[int, tuple[int, ...]]
-"""`PeerSelector.number` of some Pods that a peer is among, and `PeerSelector.numbers` of it."""
+"""The id of a PeerSelector that matches a peer, and the result of `PeerSelector.numbers` for that peer."""
 _Matches: TypeAlias = tuple[_Match, ...]
 """Sorted."""
 
@@ -39,7 +39,7 @@ def peer_key_of(subnet_id: int, address: IPv4Address) -> int:
 
 
 def split_peer_key(peer_key: int) -> tuple[int, IPv4Address]:
-    """Return the arguments of `peer_key_of`."""
+    """Return the Subnet id and the address that `peer_key_of` has packed."""
     return peer_key >> 32, IPv4Address(peer_key & 0xFFFF_FFFF)
 
 
@@ -48,17 +48,17 @@ class PeerGroup(NamedTuple):
 
     vpc: str
     only_backends: bool = False
-    """Only those behind the Services that other Vpcs may call."""
+    """Only those behind the Services that other Vpcs may connect to."""
 
 
 class PeerIndex:
-    """The Pods of a Group, on all nodes, by their places."""
+    """The Pods of a PeerGroup, on all nodes, by peer key (Subnet id and address)."""
 
     def __init__(self) -> None:
         self.members: dict[int, PolicyPod] = {}
         self.namespaces: dict[str, set[int]] = {}
         self.watchers: dict[str, PeerClasses] = {}
-        """By the Vpc whose selectors make them."""
+        """The classes of these Pods, by the Vpc whose selectors define them."""
         self._by_label: dict[tuple[str, str, str], set[int]] | None = None
         """By namespace or "", key and value. It is made on first use."""
 
@@ -74,7 +74,7 @@ class PeerIndex:
                 _index(self._by_label, peer_key, member)
 
     def labelled(self, pods: PeerSelector) -> Steps[list[set[int]] | None]:
-        """Return the places with a label that `pods` need, the rarest one. None: they need none."""
+        """Return the peer keys with the rarest label that `pods` requires. None: it requires no label."""
         needed = [each for each in pods.selector.requirements if each.operator == "In"]
         if not needed:
             return None
@@ -90,7 +90,7 @@ class PeerIndex:
 
 
 class PeerSelectorIndex:
-    """The sets of Pods that tell classes apart."""
+    """The PeerSelectors that define the classes."""
 
     def __init__(self) -> None:
         self.all: dict[int, PeerSelector] = {}
@@ -118,26 +118,26 @@ class ClassChanges:
     classes: set[int] = field(default_factory=set)
     """Those that have got their first member, or lost their last."""
     selectors: set[int] = field(default_factory=set)
-    """Those that the members of these classes are among."""
+    """The ids of the selectors that match these classes."""
 
 
 class PeerClasses:
-    """The classes of one Group for one Vpc."""
+    """The classes of one PeerGroup for one Vpc."""
 
     def __init__(self, peers: PeerIndex, labels_of: LabelsOf) -> None:
         self.peers, self._labels_of = peers, labels_of
         self.at: dict[int, int] = {}
-        """By place."""
+        """The class of each peer key."""
         self.by_selector: dict[int, dict[int, tuple[int, ...]]] = {}
-        """The classes whose members are among some Pods, each with `PeerSelector.numbers`."""
+        """By selector id: the classes that it matches, each with the result of `PeerSelector.numbers`."""
         self.named_ports: Counter[int] = Counter()
-        """By question: how many such numbers there are."""
+        """By selector id: how many such port numbers there are."""
         self.matches = 0
-        """Pairs of a Pod and a question that it is among."""
+        """The number of pairs of a Pod and a selector that matches it."""
         self.outdated: set[int] = set()
-        """The places whose Pods have changed."""
+        """The peer keys whose Pods have changed."""
         self.is_new = True
-        """All places are outdated."""
+        """All peer keys are outdated."""
         self.is_closed = False
         """It is over quota, so no Pod has a class."""
         self.moves = ClassChanges()
@@ -150,7 +150,7 @@ class PeerClasses:
     def update(
         self, selectors: PeerSelectorIndex, fresh: Collection[PeerSelector], work: Budget
     ) -> Steps[None]:
-        """Classify the outdated places, and all by the `fresh` questions. Raises OverQuota."""
+        """Classify the outdated peers, and all peers by the `fresh` selectors. Raises OverQuota."""
         outdated, self.outdated = self.outdated, set()
         if self.is_closed and not self.is_new:
             return
@@ -202,7 +202,7 @@ class PeerClasses:
     def _covered(
         self, pods: PeerSelector, known: dict[Selector, list[set[int]]], work: Budget
     ) -> Steps[list[set[int]]]:
-        """Return the places of each namespace that `pods` cover."""
+        """Return the peer keys of each namespace that `pods` covers."""
         wanted, namespaces = pods.namespaces, self.peers.namespaces
         if isinstance(wanted, str):
             return [namespaces.get(wanted, set())]

@@ -27,11 +27,11 @@ class Layer(IntEnum):
     """In the order of writing."""
 
     ADDRESSES = 1
-    """What a rule set grants to addresses. `PolicyPart.id` has its number."""
+    """What a rule set grants to addresses. `PolicyPart.id` has the rule set's id."""
     GRANTS = 2
-    """What it grants to a class: both numbers."""
+    """What it grants to a class: the ids of both."""
     CLASS = 3
-    """Of a place."""
+    """The class of a peer key."""
     GUARD = 4
     """The rule sets of an interface: its ifindex."""
 
@@ -39,7 +39,7 @@ class Layer(IntEnum):
 class PolicyPart(NamedTuple):
     layer: Layer
     vpc: str
-    """Whose policies need it."""
+    """The Vpc whose policies need it."""
     id: tuple[int, ...]
     remote: PeerGroup | None = None
     """The Pods of another Vpc that it is about."""
@@ -51,15 +51,15 @@ class RuleSet:
     namespace: str
     direction: Direction
     selectors: frozenset[int]
-    """The numbers of the `podSelector`s of its policies."""
+    """The ids of the `podSelector`s of its policies."""
     pod: PolicyPod
-    """One that uses it. All have the same named ports."""
+    """One Pod that uses the rule set. All of them have the same named ports."""
     users: int = 0
     policies: Sequence[Policy] = ()
     grants: Grants = field(default_factory=Grants)
     work: int = 0
     refusal: str = ""
-    """Not empty: it grants nothing, because it needs this."""
+    """Not empty: it grants nothing, because it exceeds the quota that this text names."""
 
 
 class PolicyChanges:
@@ -68,7 +68,7 @@ class PolicyChanges:
     def __init__(self) -> None:
         self._parts: dict[Layer, dict[PolicyPart, None]] = {layer: {} for layer in Layer}
         self.problems: dict[Policy, str] = {}
-        """Policies that allow less than they say, and why. They may have been reported before."""
+        """Policies whose enforcement fails closed, and why. They may have been reported before."""
 
     def add(self, part: PolicyPart) -> None:
         self._parts[part.layer][part] = None

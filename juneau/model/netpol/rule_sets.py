@@ -2,12 +2,13 @@
 
 A *rule set* is what the policies permit in one direction, for the Pods of this node that the same
 `podSelector`s select. A *class* stands for the peers that the same selectors match. Only the selectors count
-that one Vpc's Pods on this node need, so most peers have no class. The numbers of both follow from their
-meaning: a new daemon finds the same ones, and a number never gets another meaning.
+that one Vpc's Pods on this node need, so most peers have no class. The ids of both are hashes of their
+content: a new daemon computes the same ones, and an id never gets another meaning.
 
-The `set_` methods only note a change. `settle` does the work, in short steps, and returns the parts that have
-changed. Write them in their order, and remove the empty ones afterwards: then no packet is denied on the way
-that is allowed both before and after. Results may be read between the steps, but nothing may be set.
+The `set_` methods only record a change. `settle` does the work, in short steps, and returns the parts that
+have changed. Write them in their order, and remove the empty ones afterwards: then no packet is denied during
+the update that is allowed both before and after. Results may be read between the steps, but nothing may be
+set.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ class RuleSets:
         self.policies: dict[tuple[str, str], Policy] = {}
         self.namespaces: dict[str, Mapping[str, str]] = {}
         self.vpc_at: dict[int, str] = {}
-        """By the place of a peer."""
+        """By peer key."""
         self._selecting: dict[str, dict[int, _Selecting]] = {}
         """By namespace and `Selector.number`."""
         self._peers: defaultdict[PeerGroup, PeerIndex] = defaultdict(PeerIndex)
@@ -101,7 +102,7 @@ class RuleSets:
                 self.namespaces[name] = labels
 
     def set_peer(self, peer_key: int, vpc: str, pod: PolicyPod | None) -> None:
-        """Say who has an address, on this node or another. `peer_key`: from `place_of`."""
+        """Set the Pod that has an address, on this node or another. `peer_key`: from `peer_key_of`."""
         old, old_vpc = self.peer(peer_key), self.vpc_at.get(peer_key, "")
         if pod == old and (pod is None or vpc == old_vpc):
             return
@@ -118,7 +119,7 @@ class RuleSets:
                 self._put(PeerGroup(vpc, only_backends=True), peer_key, pod)
 
     def count_backend(self, vpc: str, address: IPv4Address, change: int) -> None:
-        """Count how often an address is a backend of a Service that other Vpcs may call."""
+        """Count how often an address is a backend of a Service that other Vpcs may connect to."""
         self._backends[vpc, address] += change
         count = self._backends[vpc, address]
         if not count:
@@ -127,7 +128,7 @@ class RuleSets:
             self._put(PeerGroup(vpc, only_backends=True), peer_key, self.peer(peer_key) if count else None)
 
     def set_guarded(self, ifindex: int, vpc: str, pod: PolicyPod | None) -> None:
-        """Say who has an interface of this node."""
+        """Set the Pod that has an interface of this node."""
         old = self._guarded.get(ifindex)
         self._new_guarded[ifindex] = wanted = (vpc, pod) if pod else None
         if wanted == (old and (old.vpc, old.pod)):
@@ -139,7 +140,7 @@ class RuleSets:
             self._unsettled.add(vpc)
 
     def review(self) -> None:
-        """Forget the selectors that are no longer used, and try again what is over quota."""
+        """Drop unused selectors, and retry what is over quota."""
         for name, rules in self._vpcs.items():
             rules.needs_review = True
             self.reach_changed(name)
@@ -199,7 +200,7 @@ class RuleSets:
         return {direction: each.number for direction, each in guarded.sets.items()}
 
     def problem(self, ifindex: int, direction: Direction, *, remote: bool = False) -> str:
-        """Return the quota because of which an interface is allowed less; `remote`: also to other Vpcs."""
+        """Return the quota whose excess makes an interface fail closed; `remote`: also for other Vpcs."""
         guarded = self._guarded.get(ifindex)
         if guarded is None or direction not in guarded.sets:
             return ""
@@ -240,7 +241,7 @@ class RuleSets:
         return sorted(_policies(matching, direction), key=lambda policy: policy.name)
 
     def allowing(self, pod: PolicyPod, direction: Direction, call: PolicyFlow) -> list[Policy]:
-        """Return those of `isolating` that permit a call."""
+        """Return those of `isolating` that permit a flow."""
         labels = self.labels_of(call.peer.namespace) if call.peer else None
         return [each for each in self.isolating(pod, direction) if each.allows(direction, pod, call, labels)]
 
@@ -275,7 +276,7 @@ class RuleSets:
         known: dict[object, int],
         changes: PolicyChanges,
     ) -> Steps[None]:
-        """Policies with these `podSelector`s have come, changed or gone."""
+        """Policies with these `podSelector`s were added, changed or deleted."""
         selecting = self._selecting.get(namespace, {})
         for rules in self._vpcs.values():
             for found in rules.sets_in[namespace].values() if namespace in rules.sets_in else ():
@@ -317,7 +318,7 @@ class RuleSets:
         known: dict[object, int],
         changes: PolicyChanges,
     ) -> Steps[None]:
-        """`known`: the numbers of rule sets that this change has computed."""
+        """`known`: the ids of rule sets that this change has computed."""
         pod, sets = new.pod, {}
         selecting = self._selecting.get(pod.namespace, {})
         for direction in Direction:
@@ -342,7 +343,7 @@ class RuleSets:
     def _switch(
         self, ifindex: int, old: _Guarded | None, new: _Guarded | None, changes: PolicyChanges
     ) -> None:
-        """In one step, so that nobody sees an isolated interface without its rule sets."""
+        """In one step, so that no reader sees an isolated interface without its rule sets."""
         if new is None:
             self._guarded.pop(ifindex, None)
         else:

@@ -1,6 +1,6 @@
 """What a NetworkPolicy means: which Pods it isolates, and what it permits them. Pure.
 
-Selectors, blocks and sets of Pods are compared and hashed by a number, so that costs the same for any size.
+Selectors and ipBlocks are compared and hashed by a content id (`number`), in constant time.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class Requirement(NamedTuple):
 
 @dataclass(slots=True, unsafe_hash=True)
 class Selector:
-    """Its `repr` is part of the numbers of rule sets. If they change, an upgrade drops packets."""
+    """Its `repr` is part of the ids of rule sets. If they change, an upgrade drops packets."""
 
     requirements: tuple[Requirement, ...] = field(default=(), compare=False)
     number: int = field(init=False, repr=False)
@@ -82,7 +82,7 @@ class Block:
 
     number: int
     prefixes: int = field(compare=False)
-    """How many cover it."""
+    """The number of prefixes that cover it."""
     bounds: tuple[int, ...] = field(compare=False)
     """Sorted: the first address of each range, and the one behind its last."""
 
@@ -119,7 +119,7 @@ class PortName(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class PolicyPod:
-    """What policies can know about a Pod."""
+    """The properties of a Pod that policies can match."""
 
     namespace: str
     address: IPv4Address
@@ -141,7 +141,7 @@ def dns_server(address: IPv4Address) -> PolicyPod:
 
 @dataclass(slots=True, unsafe_hash=True)
 class PeerSelector:
-    """Some of the Pods of the cluster; without arguments: all."""
+    """A rule's peer that selects Pods; without arguments: all Pods."""
 
     namespaces: str | Selector = field(default=EVERYTHING, compare=False)
     """The name of one, or a selector."""
@@ -195,7 +195,7 @@ class Rule(NamedTuple):
     peers: tuple[PeerSelector | Block, ...]
     ports: PortSet
     names: frozenset[PortName] = frozenset()
-    """Further ports, as the Pod that is called names them."""
+    """Named ports, which are resolved in the destination Pod."""
 
 
 class PolicyBody(typing.Protocol):
@@ -230,7 +230,7 @@ class Policy:
         call: PolicyFlow,
         namespace_labels: Mapping[str, str] | None,
     ) -> bool:
-        """Return whether it permits a call to or from a Pod that it selects. The labels are the peer's."""
+        """Return whether it permits a flow to or from a Pod that it selects. The labels are the peer's."""
         called = pod if direction is Direction.INGRESS else call.peer
         for rule in finish(self.body.rules(direction)):
             ports = called.ports if called else ()
@@ -258,9 +258,9 @@ class PolicyFlow(NamedTuple):
     """None: it is no Pod."""
     protocol: int
     port: int
-    """The one that is called."""
+    """The destination port."""
     peer_port: int
-    """The same as selectors see it. They differ for a call into another VPC through a Service."""
+    """The destination port as selectors see it. They differ for a flow through a Service of another VPC."""
 
 
 def _is_among(

@@ -21,7 +21,7 @@ from juneau.model.steps import Budget, OverQuota, Steps
 
 
 class NodeContext(NamedTuple):
-    """What a Vpc's rules need to know of the node."""
+    """The node's data that a Vpc's rules read."""
 
     policies: Callable[[RuleSet], list[Policy]]
     reach: Callable[[str], Mapping[PeerGroup, PeerIndex]]
@@ -30,7 +30,7 @@ class NodeContext(NamedTuple):
 
 
 class VpcRules:
-    """Say what has changed, then run `settle`."""
+    """Record changes with `use` and `outdated`, then run `settle`."""
 
     def __init__(self, name: str, context: NodeContext) -> None:
         self.name, self._context = name, context
@@ -42,7 +42,7 @@ class VpcRules:
         """Their policies have changed."""
         self.is_reach_outdated = True
         self.needs_review = False
-        """Forget what is unused, and try again what is over quota."""
+        """Drop what is unused, and retry what is over quota."""
         self._unused: set[RuleSet] = set()
         self._kept: set[RuleSet] = set()
         """Unused since the last change, in which Pods changed their classes. Until an interface had its new
@@ -63,12 +63,12 @@ class VpcRules:
         yield from self.classes.parts()
 
     def parts_of(self, number: int) -> Iterator[PolicyPart]:
-        """Yield those of a rule set, except for Pods of other Vpcs."""
+        """Yield the parts of a rule set, except for Pods of other Vpcs."""
         yield from self._address_part(self.sets[number])
         yield from self.classes.own_parts(number)
 
     def problem(self, found: RuleSet, *, remote: bool = False) -> str:
-        """Return why a rule set allows less than its policies say; `remote`: to Pods of other Vpcs."""
+        """Return why a rule set fails closed; `remote`: for Pods of other Vpcs."""
         need = found.refusal or self.classes.refusal(found, remote=remote)
         return need and f"the NetworkPolicies of namespace {found.namespace} need, on this node, {need}"
 
@@ -155,7 +155,7 @@ class VpcRules:
             del self._address_entries[namespace]
 
     def _report(self, namespaces: Collection[str], changes: PolicyChanges) -> Steps[None]:
-        """Of the policies of a rule set that is over quota, the largest is the one to look at."""
+        """Of the policies of a rule set that is over quota, the largest is reported."""
         for namespace in namespaces:
             for found in self.sets_in.get(namespace, {}).values():
                 problem = found.users and (self.problem(found) or self.problem(found, remote=True))

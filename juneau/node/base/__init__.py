@@ -1,4 +1,4 @@
-"""What every process of a node needs, and what needs nothing else of the node."""
+"""Utilities for all processes of a node. They import nothing else of `juneau.node`."""
 
 from juneau.deprecated import forward
 

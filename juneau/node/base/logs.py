@@ -1,4 +1,4 @@
-"""Log levels. The environment variable hands them on from a lab to its node daemon, and to workers."""
+"""Log levels. The environment variable passes them from a lab to its node daemon, and to workers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Signals this process when the one that started it ends."""
+"""Signals this process when its parent exits (PR_SET_PDEATHSIG)."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ _PR_SET_PDEATHSIG: Final = 1
 
 
 def signal_at_end(number: int) -> None:
-    """Let the kernel send this process the signal when the process that started it ends; 0: no signal."""
+    """Let the kernel send this process the signal when its parent exits; 0: no signal."""
     libc.prctl(_PR_SET_PDEATHSIG, number)
 
 
 def exit_with(parent: int) -> None:
-    """Let the kernel kill this process when the process `parent`, which started it, ends."""
+    """Let the kernel kill this process when the process `parent`, which started it, exits."""
     signal_at_end(signal.SIGKILL)
     if os.getppid() != parent:
         raise SystemExit(f"the parent process {parent} has ended")

@@ -27,7 +27,7 @@ def silent(_: str) -> None:
 
 
 async def until(condition: Callable[[], bool]) -> None:
-    """Wait for something that nobody reports."""
+    """Poll until `condition` holds."""
     while True:
         if condition():
             return
@@ -52,13 +52,13 @@ def postponed(kind: type[_Error], errors: list[_Error]) -> Iterator[None]:
 
 
 class TaskExit(Exception):
-    """A task raised SystemExit or KeyboardInterrupt, which must not end the process."""
+    """A task raised SystemExit or KeyboardInterrupt, which must not terminate the process."""
 
 
 def contain_exits(loop: asyncio.AbstractEventLoop) -> None:
     """Turn SystemExit and KeyboardInterrupt raised in a task into TaskExit.
 
-    Otherwise they would end the loop, and with it the services of all tenants.
+    Otherwise they would stop the loop, and with it the services of all tenants.
     """
 
     def factory(
@@ -124,10 +124,10 @@ def uninterrupted(method: Callable[_P, Coroutine[Any, Any, _T]]) -> Callable[_P,
 
 
 class HandoverLock(asyncio.Lock):
-    """A lock whose holder lets others in between the steps of long work."""
+    """A lock that its holder can release to waiters between the steps of long work."""
 
     async def hand_over(self) -> None:
-        """Give the event loop and all who wait a turn. The caller holds the lock again afterwards."""
+        """Let the event loop and all waiters run. The caller holds the lock again afterwards."""
         self.release()
         await finish(self.acquire())
 

@@ -1,6 +1,6 @@
-"""What the CNI plugin needs on a node: it connects the Pods of VPCs that kubelet starts.
+"""The node daemon's side of the CNI plugin: it connects the Pods of VPCs that the kubelet starts.
 
-The plugin, `cni/juneau-cni.c`, hands all other Pods to the cluster's own network.
+The plugin, `cni/juneau-cni.c`, delegates all other Pods to the cluster network's CNI plugins.
 """
 
 from juneau.deprecated import forward

@@ -1,7 +1,7 @@
 """Connects the Pods of VPCs that the container runtime starts on this node, and disconnects them.
 
-Controllers give a Pod its address, as a NetworkInterface. With it, this module makes the interface and a
-NetworkEndpoint, which the node's Follower connects.
+Controllers allocate a Pod's address (IPAM), as a NetworkInterface. With it, this module creates the veth pair
+and a NetworkEndpoint, which the NodeReconciler attaches.
 """
 
 from __future__ import annotations
@@ -36,11 +36,11 @@ from juneau.node.sync.reconciler import NodeReconciler
 log = logging.getLogger(__name__)
 
 _REPAIR_S: Final = 30.0
-"""How often to look for what is left over."""
+"""The interval of the garbage collection of interfaces, records and NetworkEndpoints."""
 _PREDECESSOR_S: Final = 0.2
-"""How often to look whether the NetworkEndpoint of an earlier Pod with the same name is gone."""
+"""How often to check whether the NetworkEndpoint of an earlier Pod with the same name is deleted."""
 _PUBLISH_S: Final = 5.0
-"""How long `repair` and the end of a Pod wait for the API server."""
+"""How long `repair` and CNI DEL wait for the API server."""
 
 _T = TypeVar("_T")
 
@@ -62,7 +62,7 @@ class Attachments:
         self._objects = reconciler.informer.objects
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._waiting: dict[str, set[asyncio.Event]] = {}
-        """Namespace and Pod → events of those who wait for a change of the Pod's interface."""
+        """Namespace and Pod → events of the requests that wait for a change of the Pod's interface."""
         reconciler.on_change = self._on_change
 
     async def add(self, request: Request, netns: Path) -> dict[str, Any]:
@@ -92,7 +92,7 @@ class Attachments:
             raise CniError(messages.TRY_AGAIN, f"{request.pod}: not connected")
 
     async def run(self) -> None:
-        """Remove what is left over, again and again, but nothing before the store's objects are known."""
+        """Remove leftovers periodically, but not before the informer cache has synced."""
         await self._reconciler.wait_synced()
         while True:
             try:
@@ -102,7 +102,7 @@ class Attachments:
             await asyncio.sleep(_REPAIR_S)
 
     async def repair(self) -> None:
-        """Compare records, interfaces and NetworkEndpoints."""
+        """Reconcile records, interfaces and NetworkEndpoints."""
         records = [record for record in self._records if not self._lock(record.container).locked()]
         found = {name for _, name in socket.if_nameindex() if name.startswith(IFNAME_PREFIX)}
         for record in records:
@@ -193,10 +193,10 @@ class Attachments:
             await self._store.delete(
                 NetworkEndpoint, endpoint.name, endpoint.namespace, uid=endpoint.metadata.uid
             )
-        except (NotFound, Conflict):  # it is gone, or was made again
+        except (NotFound, Conflict):  # it was deleted, or created again
             pass
 
-    # What the store says
+    # Lookups in the informer cache
 
     def _address(self, pod: PodName) -> tuple[NetworkInterface, Subnet] | None:
         interface = self._interface(pod)

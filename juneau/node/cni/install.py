@@ -1,8 +1,8 @@
-"""Installs the CNI plugin on the node, before the cluster's own network in the order of configurations.
+"""Installs the CNI plugin on the node, with a configuration that sorts before that of the cluster network.
 
-The container runtime uses the first configuration of its folder. Ours is a copy of the next one, with one
-plugin: `juneau-cni`, which knows the plugins of the next one. Name and version are the same, so the cluster's
-own network finds what it has stored under them, before and after juneau is installed.
+The container runtime uses the first configuration in its directory. Ours is a copy of the next one, with one
+plugin: `juneau-cni`, which delegates to the plugins of the next one. Name and version are the same, so those
+plugins find the state that they have stored under them, before and after juneau is installed.
 """
 
 from __future__ import annotations
@@ -24,15 +24,15 @@ log = logging.getLogger(__name__)
 PROGRAM: Final = "juneau-cni"
 CONFIGURATION: Final = "00-juneau.conflist"
 _POLL_S: Final = 2.0
-"""How often to look for changes of the cluster's own configuration."""
+"""How often to check the cluster network's CNI configuration for changes."""
 _MARGIN_S: Final = 10
-"""How much longer the plugin waits for an answer than the daemon needs at most."""
+"""How much longer the plugin waits for a response than the daemon needs at most."""
 _CAPABILITIES: Final = ("io.kubernetes.cri.pod-annotations", "portMappings", "bandwidth")
-"""What the plugin must know of each Pod: whether it is in a VPC, and asks for what VPCs do not support."""
+"""The runtimeConfig that the plugin needs: is the Pod in a VPC, and does it request what VPCs lack?"""
 
 
 async def keep_installed(settings: CniSettings) -> None:
-    """Install the plugin, and follow the cluster's own configuration until cancelled."""
+    """Install the plugin, and track the cluster network's CNI configuration until cancelled."""
     problem = ""
     while True:
         try:
@@ -51,7 +51,7 @@ async def keep_installed(settings: CniSettings) -> None:
 def configure(settings: CniSettings) -> None:
     """Write our configuration once the cluster has another: without one, the node must not look ready.
 
-    Ours stays while the cluster's own network restarts, which may remove its file and write it again.
+    Ours stays while the cluster network's CNI agent restarts, which may remove its file and write it again.
     Otherwise a Pod that starts in between would be outside of its VPC for ever.
     """
     ours = settings.conf_dir / CONFIGURATION
@@ -78,7 +78,7 @@ def _appended(text: str) -> list[dict[str, Any]]:
 
 
 def wrap(network: dict[str, Any], settings: CniSettings) -> dict[str, Any]:
-    """Return our configuration list for the cluster's own one."""
+    """Return our configuration list for that of the cluster network."""
     capabilities = {
         name
         for plugin in network["plugins"]
@@ -99,7 +99,7 @@ def wrap(network: dict[str, Any], settings: CniSettings) -> dict[str, Any]:
 def uninstall(settings: CniSettings) -> list[str]:
     """Remove our configuration, the socket and the records. Return what was there.
 
-    The program stays. It works without them, and CRI-O calls it when a Pod ends that started before.
+    The binary stays. It works without them, and CRI-O calls it for DEL of a Pod that started earlier.
     """
     files = [settings.conf_dir / CONFIGURATION, settings.socket]  # in this order
     removed = [str(path) for path in (*files, settings.records) if path.exists()]
@@ -113,7 +113,7 @@ def _others(directory: Path) -> Iterator[tuple[Path, dict[str, Any]]]:
     """Yield the other configuration lists, in the order of the container runtime.
 
     One that contains or names ours is left out: each would call the other for ever. Multus writes such a one
-    if it takes the first configuration for the cluster's own.
+    if it takes the first configuration as its default network.
     """
     for path in sorted(directory.iterdir()):
         if path.suffix in (".conflist", ".conf", ".json") and path.name != CONFIGURATION:
@@ -133,7 +133,7 @@ def _others(directory: Path) -> Iterator[tuple[Path, dict[str, Any]]]:
 
 
 def _is_copied(settings: CniSettings) -> bool:
-    """An upgrade of the cluster's own network may replace the whole folder."""
+    """An upgrade of the cluster network's CNI plugin may replace the whole directory."""
     program = settings.bin_dir / PROGRAM
     return program.exists() and filecmp.cmp(settings.plugin, program)
 
@@ -143,7 +143,7 @@ def copy_program(settings: CniSettings) -> None:
 
 
 def _replace(path: Path, content: bytes, mode: int) -> None:
-    """Write a file in one step: the container runtime may use it at any moment."""
+    """Write a file atomically: the container runtime may use it at any moment."""
     new = path.with_name(f".{path.name}.new")
     new.write_bytes(content)
     new.chmod(mode)

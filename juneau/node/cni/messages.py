@@ -55,7 +55,7 @@ class Request:
     version: str = ""
     """The version of the CNI specification."""
     runtime: Mapping[str, Any] = field(default_factory=dict)
-    """What the container runtime wants, by capability."""
+    """The `runtimeConfig`, by capability."""
 
     @property
     def pod(self) -> PodName:

@@ -1,6 +1,6 @@
 """The containers that the daemon has connected. They are files, because the daemon may be started again.
 
-The CNI plugin looks for them as well: a container without a record is not juneau's.
+The CNI plugin reads them too: a container without a record is not juneau's.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ class Records:
 
 def _files(directory: Path) -> Iterator[Path]:
     for path in directory.iterdir():
-        if path.name.startswith("."):  # the daemon ended while it wrote this
+        if path.name.startswith("."):  # the daemon exited while it wrote this
             path.unlink()
         else:
             yield path

@@ -1,4 +1,4 @@
-"""Answers the CNI plugin on its socket: one message with the request, one with what the plugin prints."""
+"""Serves the CNI plugin on a Unix socket: one message with the request, one with the plugin's output."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class CniServer:
         asyncio.get_running_loop().add_reader(listener, self._accept, listener)
 
     async def stop(self) -> None:
-        """End all requests. The runtime repeats those to connect a Pod."""
+        """Cancel all requests. The container runtime retries ADD."""
         if self._socket is not None:
             asyncio.get_running_loop().remove_reader(self._socket)
             self._socket.close()
@@ -72,7 +72,7 @@ class CniServer:
             finally:
                 for descriptor in descriptors:
                     os.close(descriptor)
-            with suppress(OSError):  # the runtime has ended the plugin
+            with suppress(OSError):  # the runtime has killed the plugin
                 client.send(json.dumps(answer).encode())
 
     async def _answer(self, data: bytes, descriptors: list[int]) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""The node daemon's part for Pods that kubelet starts: answers the CNI plugin, and keeps it installed."""
+"""The node daemon's part for Pods that the kubelet starts: serves the CNI plugin, and keeps it installed."""
 
 from __future__ import annotations
 

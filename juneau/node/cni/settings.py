@@ -1,4 +1,4 @@
-"""Where the CNI plugin and the node daemon find each other."""
+"""Paths and timeouts that the CNI plugin and the node daemon share."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ class CniSettings:
     """The plugin runs on the node itself: it must find `socket` and `records` under the same paths."""
 
     conf_dir: Path
-    """The folder with the configurations of the container runtime."""
+    """The directory with the container runtime's CNI configurations."""
     bin_dir: Path
-    """The folder with the CNI plugins."""
+    """The directory with the CNI plugins."""
     plugin: Path = Path("/usr/lib/juneau/juneau-cni")
-    """The program to install."""
+    """The binary to install."""
     socket: Path = Path("/run/juneau/cni.sock")
     """Where the plugin sends its requests."""
     records: Path = Path("/var/lib/juneau/cni")
-    """A folder with a file for each container that the daemon has connected."""
+    """A directory with a file for each container that the daemon has connected."""
     timeout_s: float = 20.0
     """How long a Pod may wait for its address. Then the runtime tries again with a new sandbox."""

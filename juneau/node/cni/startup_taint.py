@@ -1,7 +1,7 @@
-"""Lets Pods onto a new node when the CNI plugin is there.
+"""Removes a new node's startup taint once the CNI plugin is installed.
 
-Before that, Pods of VPCs would start in the cluster's own network. So new nodes can have a taint, as long as
-nobody removes it. With strict tenancy, Pods of VPCs also ask for a label that only such nodes have.
+Before that, Pods of VPCs would start on the cluster network, so new nodes can register with a taint. With
+strict tenancy, Pods of VPCs also require a label that only such nodes have.
 """
 
 from __future__ import annotations

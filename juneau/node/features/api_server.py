@@ -1,4 +1,4 @@
-"""`spec.apiServer`: Pods of a VPC call the API server at its ClusterIP. A controller adds the route."""
+"""`spec.apiServer`: Pods of a VPC reach the API server at its ClusterIP. A controller adds the route."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ from juneau.packetplane.maps.map_entries import MapEntry
 
 
 class ApiServer(Feature[str]):
-    """The key is the name of a Vpc. Each claims the Service's entries too, so these go with the last one."""
+    """The key is the name of a Vpc.
+
+    Each claims the Service's entries too, so these are removed with the last one.
+    """
 
     triggers = (Vpc,)
 

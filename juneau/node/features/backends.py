@@ -1,4 +1,4 @@
-"""The backends of a Service: which addresses its EndpointSlices give, and which get new connections."""
+"""The backends of a Service: the addresses in its EndpointSlices, and which get new connections."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def slice_addresses(found: res.EndpointSlice) -> tuple[SliceAddress, ...]:
 
 
 def _addresses(endpoint: res.Endpoint, found: res.EndpointSlice) -> Iterator[SliceAddress]:
-    """Yield the first address: if there are several, all lead to the same place.
+    """Yield the first address: Kubernetes treats several as interchangeable.
 
     Anybody who may write EndpointSlices chooses it. As in Kubernetes, it cannot be one that has another
     meaning on each machine, such as 169.254.169.254.
@@ -217,7 +217,8 @@ def _chosen(cluster: Lookup, service: Service, addresses: list[SliceAddress]) ->
 def _preferred(cluster: Lookup, ready: list[SliceAddress]) -> list[SliceAddress]:
     """Return the addresses with a hint for this node, or else for its zone.
 
-    Hints of a kind count only if all addresses have one. Otherwise Kubernetes is adding or removing them.
+    Topology hints of a kind count only if all addresses have one. Otherwise Kubernetes is adding or removing
+    them.
     """
     node = cluster.view.node
     if all(each.for_nodes for each in ready) and (here := [each for each in ready if node in each.for_nodes]):

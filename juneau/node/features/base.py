@@ -34,7 +34,7 @@ class Kind(Generic[_R, _T]):
     """A kind of resources that nodes watch, and the objects that stand for them in a node's view.
 
     An object has the `name` of its resource, and its `namespace` if that has one. That of a NetworkInterface
-    is named after the Pod, and is also made again when the Pod changes.
+    is named after the Pod, and is also rebuilt when the Pod changes.
     """
 
     resource: type[_R]
@@ -58,12 +58,12 @@ class HostNetnsRunner(Protocol):
 
 
 class FeatureContext(NamedTuple):
-    """The parts of a node that its features work with."""
+    """The components of a node that its features use."""
 
     plane: PacketPlane
     registry: Registry
     in_host_netns: HostNetnsRunner | None
-    """None: the node has no link to its own network."""
+    """None: the node has no link to the host network."""
     features: Sequence[Feature[Any]]
     """All of them. It is complete only after the last one was made."""
     events: NodeEvents
@@ -81,9 +81,10 @@ class Feature(Generic[_K]):
 
     kinds: ClassVar[tuple[Kind[Any, Any], ...]] = ()
     triggers: ClassVar[tuple[type[Named], ...]] = ()
-    """The kinds of objects that `keys` is asked about. They may be of other features, or `Nic`."""
+    """The kinds of objects whose changes `apply_change` and `keys` get. They may be of other features, or
+    `Nic`."""
     via: ClassVar[tuple[str, ...]] = ()
-    """The types of routes that `route` is asked about."""
+    """The route types that `route` handles."""
     is_preemptible: ClassVar[bool] = False
     """Other changes may be applied while `entries` is consumed, so it iterates over nothing that they change.
     Set it if a tenant can give one key thousands of entries."""
@@ -111,9 +112,9 @@ class Feature(Generic[_K]):
         return ()
 
     def tenant(self, view: ClusterView, key: _K) -> str:
-        """Return whose share of the maps the entries of a key use, as `affected.tenant` names it.
+        """Return the tenant whose map quota the entries of a key use, as `affected.tenant` names it.
 
-        "": the node's own entries, which take the room that they need from all tenants.
+        "": the node's own entries, which take priority over those of all tenants.
         """
         return ""
 
@@ -123,7 +124,7 @@ class Feature(Generic[_K]):
         return Key("Vpc", tenant) if tenant in view.vpcs else None
 
     def route(self, cluster: Lookup, vpc: Vpc, route: Route) -> RouteEntry | None:
-        """Return where a route of a VPC leads; None: its target is missing."""
+        """Return the map entry for a route of a VPC; None: its target is missing."""
         return None
 
     # State changes
@@ -149,13 +150,13 @@ class Feature(Generic[_K]):
         """
 
     async def missing(self) -> list[Repair]:
-        """Return what another program has removed, such as nftables rules. Called twice a second."""
+        """Return what another process has removed, such as nftables rules. Called twice a second."""
         return []
 
     # juneau trace
 
     def path(self, packet: TracedPacket) -> Iterable[Step]:
-        """Return what the packet passes of this feature."""
+        """Return the steps of the packet's path that belong to this feature."""
         return ()
 
     def cause(self, packet: TracedPacket) -> Cause | None:

@@ -1,4 +1,4 @@
-"""Which owners of map entries have read what through a `Lookup`."""
+"""Tracks which objects each owner of map entries has read through a `Lookup`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ class EntryOwner(NamedTuple):
     """A key of a feature, which owns entries in the maps."""
 
     feature: int
-    """Its place in the table."""
+    """Its index in `registry.FEATURES`."""
     key: Hashable
 
 
@@ -21,7 +21,7 @@ class Dependencies:
         self._reads: dict[EntryOwner, tuple[Dependency, ...]] = {}
         self._readers: dict[Dependency, dict[EntryOwner, None]] = {}
         self.in_progress: dict[EntryOwner, Set[Dependency]] = {}
-        """What owners have read so far whose entries are being made."""
+        """What has been read so far by the owners whose entries are being computed."""
 
     def owners(self) -> Set[EntryOwner]:
         return self._reads.keys()

@@ -1,7 +1,7 @@
 """Makes and writes the entries of one owner, in short steps between which other changes may be applied.
 
-The caller holds the node's lock. `hand_over` lends it to those who wait, so the view may change at each
-`await`. An owner is *busy* from its first step to its last; others who need it wait, and make it again.
+The caller holds the node's lock. `hand_over` releases it to waiters, so the view may change at each `await`.
+An owner is *busy* from its first step to its last; other changes that need it wait, and recompute it.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class EntryOwners:
         return self._features[owner.feature].tenant(self.view, owner.key)
 
     def account_of(self, owner: EntryOwner) -> Hashable:
-        """Return its tenant as the packet plane calls it, which knows a Vpc by its id."""
+        """Return its tenant as the packet plane identifies it: a Vpc by its id."""
         tenant = self.tenant_of(owner)
         vpc = self.view.vpcs.get(tenant)
         return vpc.vpc_id if vpc else tenant or None
@@ -84,7 +84,7 @@ class EntryOwners:
         budget: LockBudget,
         gives_up: Callable[[Sequence[MapEntry]], bool] | None = None,
     ) -> Sequence[MapEntry] | None:
-        """Return the entries of a held owner. None: `gives_up`, which is shown each batch, has said so."""
+        """Return the entries of a held owner. None: `gives_up`, which gets each batch, has returned True."""
         feature, cluster = self._features[owner.feature], Lookup(self.view)
         entries: list[MapEntry] = []
         shown = 0

@@ -1,4 +1,4 @@
-"""Metrics for the translated flows of a feature, other than those of VpcEndpoints."""
+"""Metrics for the NAT flows of a feature, other than those of VpcEndpoints."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class FlowMetrics:
     def __init__(self, plane: PacketPlane, prefix: str, what: str, labels: tuple[str, ...]) -> None:
         self._plane, self._prefix, self._what, self._labels = plane, prefix, what, labels
         self.endpoints: dict[Hashable, dict[tuple[str, ...], tuple[int, IPv4Address]]] = {}
-        """A key of the feature → values of the labels → the caller's VPC and the address that it dials."""
+        """A key of the feature → values of the labels → the client's VPC and its destination address."""
 
     def families(self) -> Iterator[Family]:
         places = (each for found in self.endpoints.values() for each in found.items())

@@ -1,6 +1,6 @@
-"""Reads the view of the cluster for a feature, and notes what it has asked for.
+"""Reads the view of the cluster for a feature, and records each read as a dependency.
 
-An object that does not exist is noted too, because it may come later.
+An object that does not exist is recorded too, because it may be created later.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _T = TypeVar("_T", bound=Named)
 class Lookup:
     def __init__(self, view: ClusterView) -> None:
         self.view = view
-        """What is read here is not noted."""
+        """What is read here is not recorded."""
         self.reads: set[Dependency] = set()
         self.warnings: list[tuple[Key, str, str]] = []
         """A result of `Feature.entries` besides the entries: object, reason and message of Events."""
@@ -46,7 +46,7 @@ class Lookup:
         return (self.at(groups, key) or {}).values()
 
     def all(self, kind: type[_T]) -> Collection[_T]:
-        """Every change of one of them makes the entries again: prefer an index."""
+        """Every change of one of them recomputes the entries: prefer an index."""
         self.reads.add((kind,))
         return self.view.all(kind).values()
 
@@ -77,12 +77,12 @@ class Lookup:
 
 
 def use_of(vpc: str) -> Dependency:
-    """Return the note of those who must look again when `ClusterView.uses` has another answer."""
+    """Return the dependency that is invalidated when the result of `ClusterView.uses` changes."""
     return "use", vpc
 
 
 def dependencies_on(view: ClusterView, item: Named) -> Iterator[Dependency]:
-    """Yield the notes of those who must look again when `item` comes, changes or goes."""
+    """Yield the dependencies that are invalidated when `item` is added, changed or deleted."""
     yield (type(item),)
     yield type(item), name_of(item)
     for index, _, key in view.places(item):

@@ -1,4 +1,4 @@
-"""NATGateways: which addresses outside the cluster each one leads to. bpf/lib/gateway.h reads the entries."""
+"""NATGateways: the external addresses to which each allows egress. bpf/lib/gateway.h reads the entries."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class Gateway:
     vpc: str
     table_id: int
     private: tuple[IPv4Network, ...] = ()
-    """The private ranges that it opens."""
+    """The private CIDRs that it allows."""
 
     @property
     def key(self) -> Key:
@@ -50,7 +50,7 @@ _BY_VPC: Final = Groups(Gateway, lambda gateway: gateway.vpc)
 
 
 def _gateway(gateway: res.NATGateway, _: Objects, view: ClusterView) -> Gateway | None:
-    """A range that the operator forbids is closed here at once, before the controller has refused it."""
+    """A CIDR that the operator forbids is blocked here at once, before the controller has rejected it."""
     if gateway.is_deleted or not gateway.status.table_id:
         return None
     private = tuple(filter(view.tenancy.allows_range, gateway.spec.allowed_private_cidrs))
@@ -95,7 +95,7 @@ class Gateways(Feature[int]):
 
     def route(self, cluster: Lookup, vpc: Vpc, route: Route) -> RouteEntry | None:
         gateway = cluster.find(Gateway, route.target)
-        if gateway is None or gateway.vpc != vpc.name:  # another Vpc may have made one of this name by now
+        if gateway is None or gateway.vpc != vpc.name:  # another Vpc may have created one of this name by now
             return None
         return RouteEntry(route.dst, RouteType.GATEWAY, gateway.table_id)
 
@@ -143,7 +143,7 @@ class Gateways(Feature[int]):
 
 
 def _table(table_id: int, opened: Iterable[IPv4Network], closed: Iterable[IPv4Network]) -> Iterator[MapEntry]:
-    """All other addresses are opened last, so a table that is half written opens too little."""
+    """The default route is written last, so a half-written table fails closed."""
     routes = [
         *(RouteEntry(cidr, RouteType.GATEWAY) for cidr in opened),
         *(RouteEntry(cidr, RouteType.BLACKHOLE) for cidr in closed),
@@ -159,7 +159,7 @@ def _on_route(packet: TracedPacket) -> Gateway | None:
 
 
 def _not_routed(packet: TracedPacket) -> Cause | None:
-    """Return a cause if the packet is meant for a server outside, and a gateway is all but there."""
+    """Return a cause if the destination is external, and the Vpc has a gateway but no active route to it."""
     view, address, route = packet.view, packet.probe.dst, packet.route
     if packet.vpc or external_addresses.owner_of(view, address) or address in view.vpc_addresses:
         return None

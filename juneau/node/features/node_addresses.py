@@ -1,4 +1,4 @@
-"""Closes the addresses of all nodes to NATGateways. `nat_gateways.py` writes the rest of this table."""
+"""Blocks NATGateway egress to the addresses of all nodes. `nat_gateways.py` writes the rest of this table."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What `juneau trace` says about a call to a node port, or to the address of a load balancer."""
+"""How `juneau trace` explains a connection to a node port, or to the address of a load balancer."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from juneau.packetplane.bpf.abi import PlaneCounter
 
 
 class NodePortCauses(Feature[None]):
-    """It comes before the routes, which would only say that none leads to a node."""
+    """It comes before the routes, which would only report that there is no route to a node."""
 
     def path(self, packet: TracedPacket) -> Iterator[Step]:
         found = _destination(packet)
@@ -83,7 +83,7 @@ def _destination(packet: TracedPacket) -> _NodePortTarget | None:
 
 
 def _arrives(packet: TracedPacket) -> bool:
-    """Return whether the maps lead the packet to the node ports of a VPC."""
+    """Return whether the maps forward the packet to the node ports of a VPC."""
     at = packet.predicted.cluster_ip
     return at is not None and int(at) in packet.view.vpc_by_id
 
@@ -116,7 +116,7 @@ def _not_in_range(packet: TracedPacket, found: _NodePortTarget) -> Cause | None:
 def dnat_target(
     view: ClusterView, address: IPv4Address, port: int, proto: int
 ) -> tuple[IPv4Address, int] | Cause | None:
-    """Return what a node's kernel makes of a call from its own network; None: it is no port of a Vpc."""
+    """Return the DNAT target for a connection from the host network; None: it is no node port of a Vpc."""
     own = machine.addresses if (machine := view.machines.get(view.node)) else ()
     for name, exposure in view.all(NodePortSpec).items():
         if (service := view.services.get(name)) is None:

@@ -1,4 +1,4 @@
-"""Keeps the nftables elements for node ports and load balancers equal to those that Services want.
+"""Keeps the nftables elements for node ports and load balancers in sync with the Services.
 
 A change costs as much as the elements of its own Service, and is done in short steps.
 """
@@ -35,11 +35,11 @@ _T = TypeVar("_T")
 
 class Dnat:
     def __init__(self, in_host_netns: HostNetnsRunner, admits: Callable[[int, bytes], bool]) -> None:
-        """`admits`: see `entrances.flush_outdated`."""
+        """`admits`: see `node_port_rules.flush_outdated`."""
         self._in_host_netns, self._admits = in_host_netns, admits
         self._owned: dict[ServiceName, dict[Element, bytes]] = {}
         self._claims: dict[Element, dict[ServiceName, bytes]] = {}
-        """If two Services ask for one address and port, the first by name gets it."""
+        """If two Services claim one address and port, the first by name gets it."""
         self._written: dict[Element, bytes] = {}
         self._is_known = False
         """The kernel has exactly `_written`, and rules unless that is empty. False at the start."""
@@ -79,7 +79,7 @@ class Dnat:
     async def write(self, changed: Sequence[Element]) -> None:
         """Write the first transaction, and leave the rest to the background, where later changes overtake it.
 
-        Raises PlaneError. The next call then compares everything.
+        Raises PlaneError. The next call then does a full resync.
         """
         if self._is_known and self._is_needed and changed:
             if not self._written:
@@ -92,13 +92,13 @@ class Dnat:
             await self.restore()
 
     async def restore(self) -> None:
-        """Compare everything with the kernel, and correct it. Raises PlaneError."""
+        """Resync all elements and rules with the kernel. Raises PlaneError."""
         await self._compare()
 
     async def is_there(self) -> bool:
-        """Return False if another program has flushed a chain or a map. Raises PlaneError.
+        """Return False if another process has flushed a chain or a map. Raises PlaneError.
 
-        It looks at one element of each map: one that was added after a flush is never the oldest.
+        It checks one element of each map: one that was added after a flush is never the oldest.
         """
         async with self._lock:
             if not self._written:
@@ -167,7 +167,7 @@ class Dnat:
             try:
                 if self._is_known and self._written:
                     await self._commit(elements)
-            except OSError as error:  # mostly, another program has removed something
+            except OSError as error:  # mostly, another process has removed something
                 log.debug("write elements of %s: %s", node_port_rules.TABLE, error)
                 self._is_known = False
 
@@ -192,7 +192,7 @@ class Dnat:
         try:
             while self._to_flush:
                 await asyncio.sleep(self._next_flush_at - time.monotonic())
-                async with self._lock:  # not in the middle of a comparison
+                async with self._lock:  # not in the middle of a resync
                     ports, self._to_flush, written = self._to_flush, set(), self._written
                 started = time.monotonic()
                 try:

@@ -1,7 +1,7 @@
 """Node ports and load balancers for the Services of Vpcs that allow them. See decision 0034.
 
-For the packet plane, all node ports of a VPC are the ports of one Service. Two kinds of endpoints lead there:
-for the node's own network, the addresses of `linux/node_port_rules.py`; for Pods of the VPC, those of the
+For the packet plane, all node ports of a VPC are the ports of one Service. Two kinds of endpoints forward to
+it: for the host network, the addresses of `linux/node_port_rules.py`; for Pods of the VPC, those of the
 nodes.
 """
 
@@ -57,14 +57,14 @@ class Port(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class NodePortSpec:
-    """What a Service asks for, whether its Vpc allows it or not."""
+    """The node ports and load balancers of a Service, whether its Vpc allows them or not."""
 
     namespace: str
     name: str
     ports: tuple[Port, ...]
     balancers: tuple[IPv4Address, ...]
     clients: tuple[str, ...]
-    """The source ranges of the load balancers, not parsed yet; none: all clients are allowed."""
+    """`loadBalancerSourceRanges`, not parsed yet; none: all clients are allowed."""
 
     def served_balancers(self, own: Collection[IPv4Address]) -> list[IPv4Address]:
         """`own`: the node's addresses. They come first, because some controllers list those of all nodes."""
@@ -169,7 +169,7 @@ class PerServiceFeature(Feature[Name]):
 
 
 class NodePorts(PerServiceFeature):
-    """Ingress from the node's own network."""
+    """Ingress from the host network."""
 
     kinds = (Kind(res.Vpc, NodePortVpc, _open_vpc), Kind(res.Service, NodePortSpec, _exposure))
 
@@ -258,7 +258,7 @@ class NodePorts(PerServiceFeature):
 
 
 class InVpcNodePorts(Feature[tuple[str, str]]):
-    """Pods of an open VPC call its node ports at any node's address, and reach nothing else there.
+    """Pods of a VPC with node ports reach these at any node's address, and nothing else there.
 
     The key is the names of the Vpc and of the node. Routes are scarce, so only VPCs with Pods here get them.
     """
@@ -284,7 +284,7 @@ class InVpcNodePorts(Feature[tuple[str, str]]):
         return [key for machine in view.machines.values() for key in self.keys(view, machine)]
 
     def entries(self, cluster: Lookup, key: tuple[str, str]) -> Iterator[MapEntry | None]:
-        """An address keeps another meaning that a Subnet or a route of the VPC gives it."""
+        """A Subnet or a route of the VPC that covers the address takes precedence."""
         name, node = key
         vpc = cluster.vpc(name) if cluster.find(NodePortVpc, name) else None
         for address in _addresses_of(cluster.find(Machine, node)):

@@ -64,7 +64,7 @@ _DEFAULT_DENY: Final = policy_of(
         spec=NetworkPolicySpec(policy_types=("Ingress", "Egress")),
     )
 )
-"""Isolates the interfaces of Pods that the node has never known, while there is a policy that might."""
+"""Isolates the interfaces of Pods whose labels the node has never had, while there is a policy that might."""
 
 
 def _peer(interface: res.NetworkInterface, objects: Objects, _: ClusterView) -> Peer | None:
@@ -115,7 +115,7 @@ class Policies(Feature[_Key]):
         return policy.entries_of(self.rule_sets, key, vpc_id, audit=self.plane.settings.audit_policies)
 
     def tenant(self, view: ClusterView, key: _Key) -> str:
-        """Isolation never waits for a share. Pods of other Vpcs cannot use up the share of a Vpc's own."""
+        """Isolation is exempt from map quotas. Pods of other Vpcs have a quota apart from a Vpc's own."""
         if isinstance(key, _Attaching) or key.layer is Layer.GUARD:
             return ""
         return f"{key.vpc}/remote" if key.remote else key.vpc
@@ -200,7 +200,7 @@ class Policies(Feature[_Key]):
 
 
 def _learn(rule_sets: RuleSets, view: ClusterView, item: Named) -> Steps[None]:
-    """Tell `rule_sets` what the view has in the place of `item` now."""
+    """Update `rule_sets` with the current version of `item` in the view."""
     match item:
         case NamespaceLabels():
             found = view.all(NamespaceLabels).get(item.name)
@@ -233,7 +233,7 @@ def _learn_place(rule_sets: RuleSets, view: ClusterView, subnet_id: int, address
 
 
 def _learn_guarded(rule_sets: RuleSets, view: ClusterView, nic: Nic) -> None:
-    """A Pod may still run when its objects are gone. Then it keeps the labels that it had."""
+    """A Pod may still run when its objects are deleted. Then it keeps the labels that it had."""
     pod = _member(view, nic.tenant.subnet_id, nic.ip)
     if pod is None or pod.labels is None:
         pod = rule_sets.guarded(nic.ifindex) or PolicyPod(_DEFAULT_DENY.namespace, nic.ip)
@@ -246,7 +246,7 @@ def _vpc_of(view: ClusterView, subnet_id: int) -> str:
 
 
 def _member(view: ClusterView, subnet_id: int, address: IPv4Address) -> PolicyPod | None:
-    """Ordinary Pods are nobody's peers: only a lab knows their labels."""
+    """Ordinary Pods never match selectors: only a lab has their labels."""
     subnet = view.subnet_by_vni.get(subnet_id)
     if subnet is None or subnet.vpc == DEFAULT_VPC:
         return None

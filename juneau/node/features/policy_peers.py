@@ -1,4 +1,4 @@
-"""Which Pods of other Vpcs the NetworkPolicies of a Vpc must tell apart: those that its Pods can reach."""
+"""Which Pods of other Vpcs the NetworkPolicies of a Vpc must classify: those that its Pods can reach."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _SHARED: Final = Groups(Service, lambda service: service.shared or None)
 
 
 class ReachableVpcs:
-    """Remembers which objects each answer depends on."""
+    """Computes the groups that each Vpc can reach, and tracks which objects each result depends on."""
 
     def __init__(self) -> None:
         self.view = ClusterView()
@@ -65,7 +65,7 @@ def _providers(cluster: Lookup, vpc: str) -> Iterator[str]:
 
 
 class ExportedBackends:
-    """Follows the addresses behind the Services that other Vpcs may call."""
+    """Tracks the backend addresses of the Services that other Vpcs may connect to."""
 
     def __init__(self, count: Callable[[str, IPv4Address, int], None]) -> None:
         """`count` gets a Vpc, an address, and 1 or -1."""

@@ -1,4 +1,4 @@
-"""The other nodes, and the addresses that they have in Subnets: those of Pods, and their source addresses."""
+"""The other nodes, and the addresses that they have in Subnets: those of Pods, and their SNAT addresses."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ class Nodes(Feature[IPv4Address]):
 
 
 def _pod(interface: res.NetworkInterface, objects: Objects, view: ClusterView) -> Pod | None:
-    """Of the Pods of other nodes, a node of a cluster knows only the interfaces."""
+    """Of the Pods of other nodes, a node of a cluster watches only the NetworkInterfaces."""
     spec, status = interface.spec, interface.status
     subnet = objects.get(res.Subnet, spec.subnet)
     if not status.address or subnet is None:
@@ -142,7 +142,7 @@ class Neighbours(Feature[tuple[int, int]]):
 
 
 def _neighbour(cluster: Lookup, subnet: Subnet, address: IPv4Address) -> Neighbour | None:
-    """Return the address as one of another node; None: it is none."""
+    """Return the remote neighbour at this address; None: no other node has it."""
     view = cluster.view
     pod = view.pods_elsewhere.get(subnet.name, {}).get(address)
     if pod is not None and (machine := cluster.find(Machine, pod.node)):
@@ -178,7 +178,7 @@ def _missing_pod(packet: TracedPacket) -> Cause:
 
 
 def not_connected(view: ClusterView, pod: Pod) -> Cause:
-    """Return why the maps do not lead to a Pod."""
+    """Return why the maps have no entry for a Pod."""
     key = Key("Pod", pod.name, pod.namespace)
     if not view.is_elsewhere(pod):
         why = "it has not started yet, or it has ended" if pod.node else "it has no node yet"

@@ -1,4 +1,4 @@
-"""The route tables of VPCs, and peerings. Other types of routes belong to the features that they lead to."""
+"""The route tables of VPCs, and peerings. Other route types belong to the features of their targets."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ _NO_ROUTE: Final = (
     PlaneCounter.DROP_NO_WAY_BACK,
     PlaneCounter.DROP_UNKNOWN_SUBNET,
 )
-"""A node leaves out Vpcs without a route to another one, so all of these can mean "no way back"."""
+"""A node leaves out Vpcs without a route to another one, so all of these can mean "no return route"."""
 
 
 def _route_table(table: res.RouteTable, *_: object) -> RouteTable | None:
@@ -109,7 +109,7 @@ class RouteTables(Feature[int]):
 
 
 class ConnectedRoutes(Feature[tuple[int, int]]):
-    """Each table of a VPC leads to each of its Subnets. The key is a table's id and a VNI.
+    """Each table of a VPC has a route to each of its Subnets. The key is a table's id and a VNI.
 
     So a new Subnet costs the same however many others there are.
     """

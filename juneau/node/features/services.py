@@ -1,4 +1,4 @@
-"""Services: which VPCs call a ClusterIP through this node. `backends.py` says where it leads."""
+"""Services: which VPCs may connect to a ClusterIP through this node. `backends.py` selects the backends."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ class Services(Feature[IPv4Address]):
     def __init__(self, context: FeatureContext) -> None:
         super().__init__(context)
         self.called: dict[IPv4Address, ServiceEntry] = {}
-        """The Services that somebody calls through this node, for diagnostics."""
+        """The Services that are reachable through this node, for diagnostics."""
 
     def keys(self, view: ClusterView, item: Service) -> Iterator[IPv4Address]:
         if item.cluster_ip is not None:
@@ -124,7 +124,8 @@ class Services(Feature[IPv4Address]):
 
 
 def service_entry(cluster: Lookup, service: Service) -> ServiceEntry | None:
-    """Return the ports, backends and callers of the Service; None: nobody calls it through this node."""
+    """Return the ports, backends and client VPCs of the Service; None: it is unreachable through this
+    node."""
     callers = _callers_here(cluster, service)
     if service.cluster_ip is None or callers is None:
         return None
@@ -132,14 +133,14 @@ def service_entry(cluster: Lookup, service: Service) -> ServiceEntry | None:
 
 
 def _callers_here(cluster: Lookup, service: Service) -> tuple[int, ...] | None:
-    """None: no VPC may call its ClusterIP through this node, and no accepted endpoint leads to it."""
+    """None: no VPC may connect to its ClusterIP through this node, and no accepted VpcEndpoint targets it."""
     callers = tuple(_callers(cluster, service))
     endpoints = cluster.group(ClusterView.endpoints_by_service, (service.namespace, service.name))
     return callers if callers or any(each.accepted and cluster.uses(each.vpc) for each in endpoints) else None
 
 
 def _callers(cluster: Lookup, service: Service) -> Iterator[int]:
-    """Yield the VPCs that may call the ClusterIP; DNS asks the same function.
+    """Yield the VPCs that may connect to the ClusterIP; DNS uses the same function.
 
     One entry stands for all consumers: thousands of shared Services times all VPCs would fill the map.
     """

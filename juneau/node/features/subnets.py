@@ -1,4 +1,4 @@
-"""Vpcs and their Subnets: what the packets of a Pod find first, and the gateway at which a stack answers."""
+"""Vpcs and their Subnets: the first map lookup for a Pod's packets, and the gateway address."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ class Subnets(Feature[int]):
         )
 
     async def after_write(self, view: ClusterView, keys: Collection[int], *, is_all: bool) -> None:
-        """Let the stacks answer at the gateways."""
+        """Bind the gateway addresses, so that the stacks reply there."""
         failed: list[PlaneError] = []
         gone = self.registry.gateways.keys() - set(keys) if is_all else ()
         async for vni in paced_by_count([*gone, *keys]):

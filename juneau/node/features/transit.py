@@ -1,4 +1,4 @@
-"""TransitGateways: their route tables, and the routes of VPCs that lead to them."""
+"""TransitGateways: their route tables, and the routes of VPCs that point to them."""
 
 from __future__ import annotations
 

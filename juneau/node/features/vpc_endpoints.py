@@ -96,7 +96,7 @@ class Endpoints(Feature[tuple[int, IPv4Address]]):
 
 
 def _service_behind(cluster: Lookup, endpoint: VpcEndpoint) -> Service | None:
-    """Return where an endpoint leads on this node; None: it is not accepted, or the Service is gone."""
+    """Return an endpoint's Service on this node; None: it is not accepted, or the Service is deleted."""
     service = cluster.find(Service, endpoint.service)
     if not endpoint.accepted or not cluster.used_vpc(endpoint.vpc) or not service or not service.cluster_ip:
         return None

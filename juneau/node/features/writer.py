@@ -39,7 +39,7 @@ log = logging.getLogger(__name__)
 _FOR_OTHERS: Final = 8 * BATCH
 """How much work a change does for other tenants before it leaves the rest to their backlogs."""
 _SMALL_TENANT: Final = 1 / 16
-"""A tenant with at most this part of a map is always written by the first comparison."""
+"""A tenant with at most this part of a map is always written by the first resync."""
 _FEATURE: Final = attrgetter("feature")
 
 
@@ -62,7 +62,7 @@ class MapWriter:
         self.backlog: dict[str, dict[EntryOwner, None]] = {}
         """By tenant: the owners that wait for `catch_up`."""
         self._triggered_by: dict[type[Named], list[int]] = {}
-        """The features that follow each kind."""
+        """The features that each kind triggers."""
         for number, feature in enumerate(self.features):
             for kind in feature.triggers:
                 self._triggered_by.setdefault(kind, []).append(number)
@@ -81,7 +81,7 @@ class MapWriter:
     # Everything
 
     async def resync(self, view: ClusterView, nics: Sequence[Nic], failed: list[PlaneError]) -> None:
-        """Compare everything in the kernel with `view` and `nics`, and correct it.
+        """Reconcile all BPF maps and filters with `view` and `nics`.
 
         If the view is the same as before, changes may be applied meanwhile, also of its interfaces.
         """
@@ -168,7 +168,7 @@ class MapWriter:
     def _for_resync(self, owner: EntryOwner, entries: Sequence[MapEntry]) -> Sequence[MapEntry]:
         self._plane.maps.charge(owner, self._owners.account_of(owner))
         known = self._plane.maps.entries_of(owner) if len(entries) < BATCH else ()
-        return known if known == entries else entries  # so a full comparison does not hold them all twice
+        return known if known == entries else entries  # so a resync does not hold them all twice
 
     # One change
 

@@ -1,4 +1,4 @@
-"""What the node makes in its kernel: links, namespaces, routes, rules and nftables tables."""
+"""The node's kernel state: links, namespaces, routes, rules and nftables tables."""
 
 from juneau.deprecated import forward
 

@@ -83,7 +83,7 @@ def _filter(proto: int, port: int | None) -> Mapping[int, bytes]:
 
 
 def delete(found: Iterable[Entry]) -> None:
-    """The next packet of each is translated like a first one."""
+    """The next packet of each flow passes the NAT rules again."""
     _delete(map(_identity, found))
 
 

@@ -62,7 +62,7 @@ class ConntrackQuota:
 
 
 def _tuples_in_kernel() -> Iterator[ConntrackKey]:
-    """Yield those of Vpcs. An earlier version has neither charged nor deleted them."""
+    """Yield the tuples of Vpcs. An earlier version has neither charged nor deleted them."""
     for original, reply, _ in conntrack.entries():
         if original.src in _SOURCES:
             yield ConntrackKey(*original, is_reply=0)

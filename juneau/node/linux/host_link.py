@@ -1,9 +1,9 @@
-"""The link between the packet plane and the network of the node's kernel, where ordinary Pods are.
+"""The link between the packet plane and the host network, where ordinary Pods are.
 
 It is a veth pair. The packet plane has one end, like that of a Pod. The other end is `juneau0`, in the node's
-network namespace: in a cluster that of the machine, in a lab one of its own. Translated packets come out of
-`juneau0` with the source HOST_NAT_SOURCE, which the kernel replaces by the address of the node. Those
-of NATGateways have the source GATEWAY_SOURCE, and rules of their own (`nat_gateway_rules`).
+network namespace: in a cluster that of the machine, in a lab one of its own. SNATed packets arrive on
+`juneau0` with the source HOST_NAT_SOURCE, and the kernel masquerades them to the node's address. Those of
+NATGateways have the source GATEWAY_SOURCE, and rules of their own (`nat_gateway_rules`).
 
 Everything here blocks: call it in a thread, never on the event loop.
 """
@@ -39,7 +39,7 @@ RULES: Final = nftables.Rules(
     (
         nftables.Chain(
             "postrouting",
-            # Before the rules of other network plugins, which would also replace the source of probes.
+            # Before the rules of other CNI plugins, which would also SNAT probes.
             "nat hook postrouting priority srcnat - 1",
             (
                 f"oifname {IFNAME} ip saddr {HOST_LINK_ADDRESS.ip} snat to {HOST_LINK_ADDRESS.ip}",
@@ -66,7 +66,7 @@ Cilium moves the rule for local addresses behind ours."""
 _LINK: Final = 253
 """The scope of addresses and routes that are valid on this link only (rtnetlink(7))."""
 _KERNEL, _STATIC = 2, 4
-"""The origins (rtnetlink(7), rtm_protocol) of the route to the link's own addresses, and of our others."""
+"""The rtm_protocol (rtnetlink(7)) of the route to the link's own addresses, and of our others."""
 _MAIN: Final = 254
 """The table of routes for all packets."""
 _UP: Final = 0x1
@@ -120,7 +120,7 @@ def connect(name: str, netns: Path | None, mtu: int) -> HostLink:
 
 
 def set_routes(netns: Path | None, cidrs: Iterable[IPv4Network]) -> bool:
-    """Route exactly these ranges from the node's network to the packet plane, after `connect`.
+    """Route exactly these CIDRs from the host network to the packet plane, after `connect`.
 
     Return whether a route or its rule was missing. Raises PlaneError.
     """
@@ -143,7 +143,8 @@ def write_rules() -> None:
 def is_configured() -> bool:
     """Return whether `juneau0` is as `connect` left it, in the current namespace. Raises OSError.
 
-    The route to its own addresses goes when the link goes, goes down or loses its address.
+    The kernel removes the route to its own addresses when the link is deleted, goes down or loses its
+    address.
     """
     return {KernelRoute(cidr, _KERNEL, has_carrier=True) for cidr in _OWN} <= set(routes()) and all(
         (_SYSCTL_DIR / name).read_text().strip() == value for name, value in _SETTINGS.items()
@@ -157,7 +158,7 @@ def has_routes(cidrs: Iterable[IPv4Network]) -> bool:
 
 
 def routes(table: int = _MAIN) -> list[KernelRoute]:
-    """Return the routes of a table that lead through `juneau0`, in the current namespace. Raises OSError."""
+    """Return the routes of a table that go through `juneau0`, in the current namespace. Raises OSError."""
     try:
         through = {_RTA_OIF: struct.pack("=I", socket.if_nametoindex(IFNAME))}
     except OSError:
@@ -229,7 +230,7 @@ def _set_routes(wanted: set[IPv4Network]) -> bool:
             )
         found = {route.cidr for route in routes() if route.origin == _STATIC}
         for verb, cidrs in (("del", found - wanted), ("add", wanted - found)):
-            for cidr in cidrs:  # adding fails if the node has another route to the same range
+            for cidr in cidrs:  # adding fails if the node has another route to the same CIDR
                 with failing(f"{verb} route {cidr} dev {IFNAME}", f"ip route show {cidr}"):
                     ipr.route(verb, dst=str(cidr), oif=index, scope=_LINK, proto=_STATIC)
     return ip_rules.keep({*_SOURCES, *wanted}) or not wanted <= found

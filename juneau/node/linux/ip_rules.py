@@ -1,7 +1,8 @@
-"""Routing rules that keep our routes through `juneau0` in force for every sender.
+"""Policy routing rules (ip rule) that apply our routes through `juneau0` to every sender.
 
-Some network plugins route a Pod's packets by a table of their own, which lacks our routes: that of EKS has
-a rule `from POD lookup ENI`. Answers to calls from VPCs, and calls to VpcEndpoints, would leave the node.
+Some CNI plugins route a Pod's packets by a table of their own, which lacks our routes: that of EKS has a rule
+`from POD lookup ENI`. Replies to connections from VPCs, and connections to VpcEndpoints, would leave the
+node.
 
 Everything here blocks and works in the current network namespace: that of the node.
 """
@@ -18,10 +19,10 @@ from typing import Final
 from juneau.node.linux import netlink
 
 _PRIORITY: Final = 89
-"""Before the rules of other network plugins."""
+"""Before the rules of other CNI plugins."""
 _MAIN: Final = 254
 _KERNEL: Final = 2
-"""The origin that we give our rules (rtnetlink(7), rtm_protocol): systemd-networkd removes all others."""
+"""The rtm_protocol of our rules (rtnetlink(7)): systemd-networkd removes rules with any other."""
 # From linux/rtnetlink.h and linux/fib_rules.h
 _GET_RULES: Final = 34
 _HEADER: Final = struct.Struct("=BB10x")  # family, length of the destination's prefix
@@ -30,7 +31,10 @@ _OURS: Final = {_FRA_PRIORITY: _PRIORITY, _FRA_TABLE: _MAIN, _FRA_PROTOCOL: _KER
 
 
 def keep(cidrs: Collection[IPv4Network]) -> bool:
-    """Have rules for exactly these, and return whether one was missing. Raises NetlinkError or OSError."""
+    """Keep rules for exactly these CIDRs, and return whether one was missing.
+
+    Raises NetlinkError or OSError.
+    """
     from pyroute2 import IPRoute
 
     wanted, found = set(cidrs), set(present())

@@ -1,7 +1,7 @@
-"""The node's nftables rules for packets from NATGateways, which come out of `juneau0` with GATEWAY_SOURCE.
+"""The nftables rules for NATGateway egress: filtering and SNAT of packets with the source GATEWAY_SOURCE.
 
-BPF has checked their destination. But kube-proxy may rewrite it afterwards, and the node may have addresses
-that Kubernetes does not list. So the rules check again. They are there before the first gateway is.
+BPF has checked their destination. But kube-proxy may DNAT it afterwards, and the node may have addresses that
+Kubernetes does not list. So the rules check again. They are installed before the first gateway exists.
 """
 
 from __future__ import annotations
@@ -48,5 +48,5 @@ _CHAINS: Final = (
 
 
 def rules(never: Iterable[IPv4Network], nodes: Iterable[IPv4Address] = ()) -> Rules:
-    """`never`: the ranges that `juneau.model.external_addresses` closes. `nodes`: all node addresses."""
+    """`never`: the CIDRs that `juneau.model.external_addresses` blocks. `nodes`: all node addresses."""
     return Rules(TABLE, _CHAINS, {NODES: frozenset(nodes)}, {"gateway_never": frozenset(never)}, COUNTERS)

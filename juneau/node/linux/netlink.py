@@ -1,4 +1,4 @@
-"""Reads lists from the kernel, which filters them. pyroute2 would take milliseconds for each entry.
+"""Netlink dumps that the kernel filters. pyroute2 would take milliseconds for each entry.
 
 Everything here blocks and works in the current network namespace.
 """
@@ -26,7 +26,7 @@ _RECEIVE_BYTES: Final = 1 << 16
 
 
 class Message(NamedTuple):
-    """Hashable, so that those who read the same entries again and again can cache their meaning."""
+    """Hashable, so that callers that poll the same entries can cache the parsed result."""
 
     header: bytes
     body: bytes

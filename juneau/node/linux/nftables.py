@@ -1,7 +1,8 @@
-"""Writes juneau's nftables tables, beside those that other programs write with other versions of nft.
+"""Writes juneau's nftables tables, beside those that other processes write with other versions of nft.
 
-From version 1.1.2 on, nft notes in a set that is declared with `type` something that crashes earlier versions
-when they read the set. They read the sets of all tables, even to add a rule to one. See decision 0023.
+From version 1.1.2 on, nft stores metadata in a set that is declared with `type`, which crashes earlier
+versions when they read the set. They read the sets of all tables, even to add a rule to one. See decision
+0023.
 
 Everything here blocks and works in the current network namespace.
 """
@@ -88,7 +89,7 @@ class Rules:
     chains: Sequence[Chain]
     sets: Mapping[str, Collection[IPv4Address]] = field(default_factory=dict)
     ranges: Mapping[str, Collection[IPv4Network]] = field(default_factory=dict)
-    """Sets of ranges, which may overlap."""
+    """Sets of CIDRs, which may overlap."""
     counters: Sequence[str] = ()
     """Names. They go on counting when the rules are written again."""
     declared: Mapping[str, str] = field(default_factory=dict)
@@ -103,7 +104,7 @@ class Rules:
     def write(self) -> None:
         """Replace them in one transaction. Raises PlaneError.
 
-        Flows continue: the kernel remembers how it translates each.
+        Flows continue: their NAT mappings are in conntrack.
         """
         try:
             done = self._run_nft()

@@ -26,7 +26,7 @@ class NodeSets:
         self.tunnel = Counter(each.address for each in machines.values())
         """For `underlay.rules`."""
         self.all = Counter(address for each in machines.values() for address in each.addresses)
-        """For `gateway_rules.rules`."""
+        """For `nat_gateway_rules.rules`."""
 
     def put(self, name: str, new: Machine | None) -> list[Change]:
         """Replace a node; None: remove it. Return the changes of the sets."""

@@ -26,10 +26,10 @@ RESTRICTED: Final = RANGE[0]
 """For load balancers with `loadBalancerSourceRanges`: BPF checks the client. Earlier versions drop it."""
 
 Port: TypeAlias = tuple[int, int]
-"""A protocol and a port that clients dial."""
+"""A protocol and a destination port before DNAT."""
 
 _PRIORITY: Final = -99
-"""After kube-proxy, so that the cluster's own Services always win."""
+"""After kube-proxy, so that Services of the cluster network take precedence."""
 _ADDRESSES, _NODE_PORTS, _BALANCERS = "addresses", "node_ports", "balancers"
 _PORT: Final = struct.Struct("!B3xH2x")
 _TARGET: Final = struct.Struct("!IH2x")
@@ -105,8 +105,9 @@ def flush_outdated(
 ) -> None:
     """Delete the conntrack entries to `ports` that `elements` would translate differently. Raises OSError.
 
-    The kernel translates a flow as it did the first packet, for as long as packets come. So a UDP client that
-    called too early would never get in, and one whose load balancer has gone would stay.
+    Conntrack keeps the NAT decision of a flow's first packet for as long as packets arrive. So a UDP client
+    that sent before the rule existed would never be DNATed, and one whose load balancer was deleted would
+    stay.
 
     `admits(node port, client)`: whether the source ranges of that Service allow the client.
     """
@@ -130,7 +131,7 @@ def _is_outdated(
     target = target or elements.get(Element(_BALANCERS, dialled + key))
     if reached == dialled:
         return proto == Protocol.UDP and target is not None
-    if not reached.startswith(_IN_RANGE):  # kube-proxy has translated it
+    if not reached.startswith(_IN_RANGE):  # kube-proxy has DNATed it
         return False
     if target is None or target[4:6] != entry.reply.src_port:
         return True

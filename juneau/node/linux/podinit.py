@@ -1,6 +1,6 @@
 """Enter a Pod's namespaces and run a command there.
 
-The node runs this module as a program (`python -I -S`), because forking a process that has threads is unsafe.
+The node runs this module as a script (`python -I -S`), because forking a process that has threads is unsafe.
 It uses the standard library only, so that commands start in milliseconds.
 """
 
@@ -28,10 +28,10 @@ MNT_DETACH = 2
 CANNOT_RUN = 126
 NOT_FOUND = 127
 _SCRATCH = "/proc/fs"
-"""A folder that always exists, and that no volume hides."""
+"""A directory that always exists, and that no volume hides."""
 
 _libc = ctypes.CDLL(None, use_errno=True)
-"""Not that of `juneau.libc`: as a program, this module cannot import juneau."""
+"""Not that of `juneau.libc`: as a script, this module cannot import juneau."""
 
 
 def _checked(what: str, result: int) -> None:
@@ -68,7 +68,7 @@ def set_netns(path: str) -> None:
 def enter(netns: str, resolv_conf: str, hostname: str, volumes: Sequence[tuple[str, str, bool]] = ()) -> None:
     """Give this process the Pod's network, host name, /sys, resolv.conf ("": keep the machine's) and volumes.
 
-    A volume is a folder or a file, where to mount it, and whether it is read-only.
+    A volume is a directory or a file, where to mount it, and whether it is read-only.
     """
     set_netns(netns)
     unshare(CLONE_NEWNS | CLONE_NEWUTS)
@@ -84,7 +84,7 @@ def enter(netns: str, resolv_conf: str, hostname: str, volumes: Sequence[tuple[s
     opened, writable = [], list[str]()
     for source, _, _ in volumes:  # all first, because a volume at /run or /tmp may hide the others
         if not os.path.exists(source):
-            os.makedirs(source, exist_ok=True)  # a folder inside a volume
+            os.makedirs(source, exist_ok=True)  # a directory inside a volume
         opened.append(os.open(source, os.O_PATH | os.O_CLOEXEC))
     for fd, (_, target, read_only) in zip(opened, volumes, strict=True):
         source, target = f"/proc/self/fd/{fd}", os.path.realpath(target)
@@ -99,7 +99,7 @@ def enter(netns: str, resolv_conf: str, hostname: str, volumes: Sequence[tuple[s
 
 
 def _make_mount_point(target: str, writable: Sequence[str] = (), *, is_file: bool = False) -> None:
-    """Make the folder or file `target` for this Pod only.
+    """Make the directory or file `target` for this Pod only.
 
     Unless its nearest existing parent is in one of the `writable` volumes, that is replaced by a tmpfs with
     the same entries, to which others can be added. The tmpfs is mounted at `_SCRATCH` meanwhile.
@@ -171,7 +171,7 @@ def run(argv: Sequence[str], env: Mapping[str, str]) -> int:
 
 
 def main(args: Sequence[str]) -> int:
-    """`args`: netns path, resolv.conf path or "", host name, working folder or "", volumes as JSON (see
+    """`args`: netns path, resolv.conf path or "", host name, working directory or "", volumes as JSON (see
     `enter`), then the command."""
     netns, resolv_conf, hostname, cwd, volumes, *argv = args
     try:

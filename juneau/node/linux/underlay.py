@@ -1,4 +1,4 @@
-"""The network between the nodes, through which the packet plane's tunnel leads.
+"""The underlay: the network between the nodes, which carries the packet plane's VXLAN tunnel.
 
 Everything here blocks: call it in a thread, never on the event loop.
 """
@@ -30,12 +30,12 @@ def mtu_at(address: IPv4Address) -> int:
 def rules(port: int, nodes: Iterable[IPv4Address]) -> nftables.Rules:
     """Return the rules that close the UDP port of the tunnel to ordinary Pods.
 
-    Nodes accept packets from the addresses of `nodes`. A Pod's packet to another node gets the address of its
-    own one: it is not forwarded. A Pod's packet to its own node may have the address of another one, but it
-    comes from an interface that does not lead there.
+    Nodes accept packets from the addresses of `nodes`. A Pod's packet to another node would be SNATed to the
+    address of its own node, so it is not forwarded. A Pod's packet to its own node may spoof another node's
+    address, but fails the reverse path check.
 
-    The tunnel's packets are not tracked. Their source port is a hash of the inner flow, so a tenant could
-    make thousands of conntrack entries for each other node.
+    The tunnel's packets bypass conntrack (notrack). Their source port is a hash of the inner flow, so a
+    tenant could make thousands of conntrack entries for each other node.
     """
     untracked = (f"udp dport {port} ip saddr @{NODES} ip daddr @{NODES} notrack",)
     forward = (f"ip daddr @{NODES} udp dport {port} drop",)

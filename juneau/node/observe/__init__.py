@@ -1,4 +1,4 @@
-"""What a running node tells: its control socket, metrics, health, captures and traces."""
+"""Observability of a running node: its control socket, metrics, health checks, captures and traces."""
 
 from juneau.deprecated import forward
 

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 QUEUE_BYTES: Final = 16 << 20
 """Limit of the packets queued for one reader: half a second at 250 Mbit/s. Further packets are left out."""
 WRITE_BYTES: Final = 1 << 20
-"""Most bytes written at once, so that a capture takes only a small part of a turn of the event loop."""
+"""Most bytes written at once, so that a capture takes only a small part of an event loop iteration."""
 ID_HEADER: Final = "Capture-Id"
 
 

@@ -15,7 +15,7 @@ _TIMEOUT_S: Final = 10.0
 
 
 class NodeError(Exception):
-    """The lab did not answer, or refused the request."""
+    """The lab did not respond, or rejected the request."""
 
 
 class _UnixConnection(http.client.HTTPConnection):
@@ -32,7 +32,7 @@ class _UnixConnection(http.client.HTTPConnection):
 def get(
     path: Path, what: str, query: Mapping[str, object] | None = None, *, timeout_s: float = _TIMEOUT_S
 ) -> Any:
-    """Return the lab's answer to `GET /v1/{what}`, for example `status` or `drops`. Raises NodeError."""
+    """Return the lab's response to `GET /v1/{what}`, for example `status` or `drops`. Raises NodeError."""
     with _request(path, "GET", what, query, timeout_s=timeout_s) as response:
         return json.loads(response.read())
 
@@ -52,7 +52,7 @@ class Stream:
             raise NodeError(f"read capture: the lab died ({error or type(error).__name__})") from error
 
     def end(self) -> None:
-        """Tell the lab to stop capturing. Queued packets can still be read. Raises NodeError."""
+        """Stop the capture. Queued packets can still be read. Raises NodeError."""
         with _request(self._path, "DELETE", f"capture/{self._key}"):
             pass
 

@@ -48,13 +48,14 @@ async def _free_answer(
 
 class ControlSocket:
     def __init__(self, node: Node, *, progress: Callable[[], dict[str, Any]] = dict) -> None:
-        """`progress` returns the answer to `/v1/progress`: how far the node has followed the store."""
+        """`progress` returns the response to `/v1/progress`: how far the node has applied the store's
+        changes."""
         self._node = node
         self._progress = progress
         self._captures = Captures(node)
         self._health = Health(node)
         self._scraping = asyncio.Lock()
-        """Anyone may ask for metrics. One at a time, they cannot crowd out the Pods' packets."""
+        """Scrapes are unauthenticated. Serialised, they cannot starve the Pods' packets."""
         self._runners: list[web.AppRunner] = []
         self._port = port = QuotaListener()
         node.registry.metrics.collectors["metrics port"] = lambda: [

@@ -37,7 +37,7 @@ def _table(*, failures: str, events: str, traffic: str = "") -> Mapping[str, Cou
 
 PLANE: Final = _table(
     failures="""
-bpf.unknown_node       drop: through the tunnel, but not from a node of the cluster
+bpf.unknown_node       drop: through the VXLAN tunnel, but not from a node of the cluster
 bpf.unknown_nic        drop: the interface belongs to no known Pod
 bpf.unknown_subnet     drop: the Subnet is not in the BPF maps (yet)
 bpf.malformed          drop: an Ethernet, IPv4 or ARP header is invalid or cut short
@@ -51,37 +51,37 @@ bpf.arp_not_request    drop: an ARP packet that is not a request; replies from P
 bpf.arp_own_address    drop: an ARP request for the Pod's own address (duplicate address detection)
 bpf.arp_unknown        drop: an ARP request for an address that does not exist in the Subnet
 bpf.broadcast          drop: IPv4 to a broadcast or multicast MAC
-bpf.ttl_exceeded       drop: the TTL ran out on the way to another Subnet
-bpf.no_route           drop: no route of the VPC, or of a TransitGateway, leads to the destination
+bpf.ttl_exceeded       drop: the TTL expired while routing to another Subnet
+bpf.no_route           drop: no route of the VPC, or of a TransitGateway, matches the destination
 bpf.to_gateway         drop: the destination is the gateway of another Subnet
 bpf.foreign_vip        drop: the destination is a virtual address of another Subnet
 bpf.no_neighbour       drop: no connected Pod has the destination address
-bpf.cross_vpc          drop: a wrong entry in the route map leads into another VPC
+bpf.cross_vpc          drop: a wrong entry in the route map points into another VPC
 bpf.unknown_mac        drop: no other Pod of the Subnet has the destination MAC
 bpf.no_tap             drop: sent to a service while juneau is not running
-bpf.blackhole          drop: a route of the VPC says so, or leads to something that does not exist
-bpf.no_endpoint        drop: no accepted VpcEndpoint, and no Service that the VPC may call, has the address
+bpf.blackhole          drop: a route of type blackhole, or one whose target does not exist
+bpf.no_endpoint        drop: no accepted VpcEndpoint, and no Service that the VPC may use, has the address
 bpf.ip_options         drop: IP options, such as source routing, to or from an endpoint or an isolated Pod
 bpf.lost_fragment      drop: a fragment before the first one, to or from an endpoint or an isolated Pod
-bpf.no_flow            drop: an answer of a backend to nobody, mostly because the connection is over
-bpf.no_source          drop: this node has no address in the backend's VPC (ServiceNATAttachment)
-bpf.no_source_port     drop: this node has no source port left for the backend
-bpf.too_many_flows     drop: a new connection of a VPC at its quota of flows, with those just closed
-bpf.conntrack_quota    drop: a new connection of a VPC that has used its share of the node's conntrack table
+bpf.no_flow            drop: a backend's reply without a conntrack entry, mostly after the connection closed
+bpf.no_source          drop: this node has no SNAT address in the backend's VPC (ServiceNATAttachment)
+bpf.no_source_port     drop: this node has no SNAT port left for the backend
+bpf.too_many_flows     drop: a new connection of a VPC at its flow quota, which includes just closed flows
+bpf.conntrack_quota    drop: a new connection of a VPC that is at its quota of the node's conntrack table
 bpf.no_backend_link    drop: the backend of an endpoint is not connected (yet)
-bpf.too_big_of_client  drop: a Pod asks a backend for smaller packets, which would affect other clients too
-bpf.no_way_back        drop: the other VPC has no route to the sender
+bpf.too_big_of_client  drop: a client's ICMP fragmentation needed, which would lower the MTU for others too
+bpf.no_way_back        drop: the other VPC has no return route to the sender
 bpf.policy_ingress     drop: NetworkPolicies isolate the receiver, and none allows the packet
 bpf.policy_egress      drop: NetworkPolicies isolate the sender, and none allows the packet
-bpf.gateway_forbidden  drop: no NATGateway leads to nodes, the API server, ordinary Pods, Services or metadata
+bpf.gateway_forbidden  drop: NATGateway egress to nodes, the API server, ordinary Pods, Services or metadata
 bpf.gateway_private    drop: a private address that the NATGateway does not list in spec.allowedPrivateCIDRs
 bpf.gateway_protocol   drop: a NATGateway carries only TCP, UDP and ping
-bpf.gateway_not_ready  drop: the node does not know the cluster's addresses or the NATGateway yet
+bpf.gateway_not_ready  drop: the node has not synced the cluster's addresses or the NATGateway yet
 nft.gateway_to_node    drop: from a NATGateway to an address of the node itself
-nft.gateway_rewritten  drop: from a NATGateway to an address that the node rewrites, as kube-proxy does
+nft.gateway_rewritten  drop: from a NATGateway to an address that the node DNATs, as kube-proxy does
 nft.gateway_never      drop: from a NATGateway into the cluster, although BPF let it pass
 nft.gateway_invalid    drop: from a NATGateway, but invalid or untracked for the node's conntrack
-nft.gateway_unasked    drop: to the source address of NATGateways, but no answer
+nft.gateway_unasked    drop: to the SNAT address of NATGateways, but not a reply
 bpf.foreign_service    drop: from a worker process, but not from an address of its own services
 maps.full              writes that failed because a BPF map was full; the log has its name
 tap.overflow           drop: juneau read the TAP too slowly; counted since the TAP was created
@@ -91,7 +91,7 @@ rx.not_ip              drop: not IPv4
 rx.unknown_nic         drop: from an interface that belongs to no Pod any more
 rx.wrong_subnet        drop: the frame is marked with another Subnet than the Pod's
 rx.no_stack            drop: the VPC does not exist any more
-rx.gso_kind            drop: a superframe of a kind that the stacks do not support
+rx.gso_kind            drop: a GSO packet of a kind that the stacks do not support
 rx.stack_error         drop: the stack raised an exception; the log has the traceback
 tx.would_block         drop: the send buffer of the Pod's interface is full (send_buffer_bytes)
 tx.no_buffers          drop: the kernel had no buffer for the packet
@@ -114,12 +114,12 @@ nft.probe_unrouted     drop: a packet of a probe whose Pod was deleted; it would
 bpf.to_backend         packets passed from clients of endpoints to backends
 bpf.to_client          packets passed from backends to clients of endpoints
 bpf.opened             connections to endpoints opened; for UDP, flows between two ports
-bpf.removed            connections to endpoints forgotten: over, or their backend is gone
+bpf.removed            connections to endpoints removed: closed, or their backend is deleted
 bpf.audited_ingress    flows that the receiver's NetworkPolicies would deny; they pass in audit mode
 bpf.audited_egress     flows that the sender's NetworkPolicies would deny; they pass in audit mode
-bpf.untracked          allowed packets above a VPC's quota of policy flows; answers may be denied
-flows.evicted          connections to endpoints forgotten because the table was full: the idle ones
-flows.woken            segments to clients that waited for a backend that is gone, to reset them
+bpf.untracked          allowed packets above a VPC's quota of policy flows; replies may be denied
+flows.evicted          connections to endpoints evicted because the table was full: the idle ones
+flows.woken            segments to clients that waited for a backend that is deleted, to reset them
 rx.frames              frames read from the TAP
 rx.batches             batches of frames read from the TAP
 rx.read_error          failures to read the TAP; juneau then opens it again
@@ -130,7 +130,7 @@ tx.slow_pod            packets sent by a thread, because the Pod makes receiving
 
 STACK: Final = _table(
     failures="""
-ip.bad_*               drop: this field of the IPv4 header is invalid
+ip.bad_*               drop: this field of the IP header or of an IPv6 extension header is invalid
 ip.bad_fragment        drop: a fragment without data, or with an invalid length
 ip.not_ours            drop: the destination is not an address of the stack
 ip.martian_source      drop: the source cannot be the address of a host
@@ -148,7 +148,7 @@ udp.closed_port        drop: no socket is bound to the port; answered by port un
 udp.socket_full        drop: the service reads too slowly; its queue is above udp_socket_bytes
 udp.stack_full         drop: the queues of all sockets of the VPC together are above udp_bytes
 udp.socket_limit       refused: a bind above udp_sockets
-udp.too_big            refused: a send above 65,507 bytes
+udp.too_big            refused: a send above 65,507 bytes (IPv6: 65,527)
 udp.no_path            refused: a send to an address that no Pod on this node has
 udp.icmp_error_unknown drop: an ICMP error for no open socket
 tcp.drop.malformed     drop: the segment is shorter than its header
@@ -184,7 +184,7 @@ udp.icmp_*             ICMP errors received for a socket, by meaning
 tcp.resets_sent        RSTs that answer a segment, for example one to a closed port
 tcp.resets_limited     such RSTs that were not sent because of the rate limit
 tcp.challenge_acks     challenge ACKs for a RST, SYN or ACK that may be forged (RFC 5961)
-tcp.challenge_ack_limited challenge ACKs and similar answers not sent because of the rate limit
+tcp.challenge_ack_limited challenge ACKs and similar replies not sent because of the rate limit
 tcp.connection_limit   active opens refused because of the limit of connections per VPC or Pod
 tcp.data_after_close   segments with data after the service closed the connection; answered by a RST
 tcp.embryo_expired     half-open connections that timed out without the last ACK of the handshake
@@ -192,7 +192,7 @@ tcp.embryo_reset       half-open connections that the peer reset
 tcp.out_of_order       segments with data that was not next in order
 tcp.path_mtu_lowered   ICMP messages that lowered a path MTU
 tcp.retransmission_timeouts retransmission timeouts (RTO)
-tcp.retransmitted_segments retransmissions; a superframe counts once
+tcp.retransmitted_segments retransmissions; a GSO packet counts once
 tcp.tail_loss_probes   tail loss probes sent (RFC 8985)
 tcp.syn_cookies_sent   SYNs answered with a SYN cookie
 tcp.syn_cookies_accepted connections opened by a SYN cookie
@@ -201,8 +201,8 @@ tcp.time_wait_reused   TIME-WAITs ended by a newer SYN
 tcp.fin_wait_2_timeout connections closed by the service whose peer sent no FIN in time
 """,
     traffic="""
-ip.received            packets received; a superframe counts once
-ip.sent                packets sent; a superframe counts once
+ip.received            packets received; a GSO packet counts once
+ip.sent                packets sent; a GSO packet counts once
 udp.received           datagrams delivered to sockets
 udp.sent               datagrams sent by sockets
 """,
@@ -217,10 +217,10 @@ udp.dropped_queue_full drop: too many requests wait for a handler
 udp.handler_errors     handlers that raised an exception; the log has the traceback
 udp.handler_timeouts   handlers cancelled because they took longer than timeout_s
 dns.ignored            drop: not a DNS query
-dns.forward.mismatched drop: an upstream server's answer to another query
+dns.forward.mismatched drop: an upstream server's response to another query
 ntp.ignored            drop: not the request of an NTP client
-ntp.rate_limited       drop: the Pod asks for the time too often; the first one is answered by RATE
-ntp.unsynchronised     answers that say that we do not know the time
+ntp.rate_limited       drop: the Pod sends requests too often; the first one is answered by RATE
+ntp.unsynchronised     replies that report an unsynchronised clock
 syslog.tls_errors      connections of Pods closed: TLS has failed, or the node has no certificate
 syslog.sink_errors     connections to the sink that failed or broke; the log has the reason
 syslog.dropped_rate_limited drop: the Pod sends datagrams faster than it may
@@ -237,7 +237,7 @@ proxy.bad_request      refused (400): invalid or ambiguous HTTP
 proxy.slow_request     refused (408): the header did not arrive in time
 proxy.large_header     refused (431): the header has too many bytes or fields
 proxy.rate_limited     refused (429): the Pod or its VPC opens connections to servers too often
-proxy.too_many         refused (503): the Pod or its VPC has its share of connections to servers
+proxy.too_many         refused (503): the Pod or its VPC is at its quota of connections to servers
 proxy.no_memory        refused (503): the buffers of the Pod or of its VPC may not grow any more
 proxy.not_ready        refused (503): Subnet default or Service default/kubernetes is not known (yet)
 proxy.no_address       answered by 502: the VPC's DNS finds no IPv4 address for the name
@@ -246,8 +246,8 @@ proxy.connect_timeout  answered by 504: the server did not accept the connection
 proxy.bad_response     responses with invalid or ambiguous HTTP
 proxy.server_gone      requests and tunnels whose server ended the connection too early
 proxy.idle             requests and tunnels ended after idleSeconds or tunnelIdleSeconds
-dns.SERVFAIL           answers with this response code
-dns.REFUSED            answers with this response code
+dns.SERVFAIL           responses with this response code
+dns.REFUSED            responses with this response code
 """,
     events="""
 bind_errors            listeners that could not be bound; the log has the reason
@@ -256,10 +256,10 @@ tcp.client_gone        handlers that ended because the client reset the connecti
 tcp.handler_outlived   handlers cancelled because they ran long after their connection had ended
 tcp.handler_would_not_stop handlers that went on although they were cancelled
 tcp.idle               connections reset after idle_s seconds without data in either direction
-udp.responses_too_late answers not sent, because the service was unbound in the meantime
+udp.responses_too_late responses not sent, because the service was unbound in the meantime
 dns.cache.stale        queries answered with an expired reply, because no upstream server answered
 dns.unknown_tenant     answered by SERVFAIL: the Subnet is not known (yet)
-dns.forward.joined     queries not forwarded, because the same one was already on its way
+dns.forward.joined     queries not forwarded, because the same one was already in flight
 dns.forward.tcp        queries forwarded again over TCP, because the answer was truncated
 dns.forward.timeouts   upstream servers that did not answer in time
 dns.forward.errors     upstream servers that could not be reached or sent an invalid answer
@@ -268,8 +268,8 @@ dns.forward.no_upstream answered by SERVFAIL: no upstream server is configured
 dns.forward.too_many   answered by SERVFAIL: too many forwarded queries are unanswered
 dns.forward.too_many_per_client answered by SERVFAIL: too many of them are from this Pod
 dns.forward.loop       our own test queries that an upstream server sent back; it is then left out
-dns.rcode_other        answers with a response code that has no name here
-dns.*                  answers with this response code
+dns.rcode_other        responses with a response code that has no name here
+dns.*                  responses with this response code
 syslog.received        messages taken from Pods
 syslog.forwarded       messages sent to the sink
 syslog.truncated       messages that are forwarded without their end
@@ -286,17 +286,17 @@ bound                  listeners bound so far
 tcp.accepted           connections passed to the service
 tcp.served             handlers that returned normally
 udp.requests           datagrams passed to the handler
-udp.responses          answers sent
+udp.responses          responses sent
 dns.queries_tcp        queries received over TCP
 dns.queries_udp        queries received over UDP
 dns.cache.hits         queries answered from the cache
-dns.cache.misses       queries for names outside whose answer was not in the cache
+dns.cache.misses       queries for external names whose answer was not in the cache
 dns.forward.queries    queries forwarded to upstream servers
 proxy.requests         requests to the HTTP proxy, CONNECT included
 proxy.tunnels          tunnels opened by CONNECT
 proxy.bytes_up         bytes passed on to servers
 proxy.bytes_down       bytes passed on to clients
-dns.NOERROR            answers with this response code
+dns.NOERROR            responses with this response code
 proxy.status.2xx       responses with such a status code
 proxy.status.3xx       responses with such a status code
 """,

@@ -1,4 +1,4 @@
-"""What NetworkPolicies have denied lately: for `juneau denials` and the status page."""
+"""The flows that NetworkPolicies have denied recently: for `juneau denials` and the status page."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from juneau.packetplane.flows.denials import read_denials
 
 
 async def rows(node: Node, most: int | None = None) -> AsyncIterator[dict[str, Any]]:
-    """Yield the latest first. Those of Pods that are gone, or no longer isolated, are left out."""
+    """Yield the latest first. Those of Pods that are deleted, or no longer isolated, are left out."""
     rule_sets, view = node.feature(Policies).rule_sets, node.view
     if not rule_sets.has_rules:
         return

@@ -32,11 +32,11 @@ _METRICS: Final[dict[str, tuple[str, ...]]] = {
 
 
 class UnknownEndpoint(Exception):
-    """The node knows no VpcEndpoint of this name."""
+    """The view has no VpcEndpoint of this name."""
 
 
 def find(node: Node, name: str) -> VpcEndpoint:
-    """Raises UnknownEndpoint, whose text says which ones there are."""
+    """Raises UnknownEndpoint, whose text lists the existing ones."""
     found = node.view.endpoints.get(name)
     if found is None:
         raise UnknownEndpoint(

@@ -1,7 +1,7 @@
-"""Whether the node daemon works: the answers to `/healthz`, `/readyz` and `/livez`.
+"""Whether the node daemon works: the checks of `/healthz`, `/readyz` and `/livez`.
 
-No check depends on the API server or on a server outside. A restart would not bring them back, and it would
-stop the services of all Pods.
+No check depends on the API server or on an external server. A restart would not fix them, and it would stop
+the services of all Pods.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class Health:
         return max(self._lag_s, self._loop.time() - self._due) if self._timer else 0.0
 
     def probes(self) -> dict[str, Callable[[], Checks]]:
-        """By path. For `/healthz` it is enough that the event loop answers."""
+        """By path. For `/healthz` it is enough that the event loop responds."""
         return {"/healthz": dict, "/readyz": self.ready, "/livez": self.live}
 
     def ready(self) -> Checks:

@@ -1,6 +1,6 @@
 """A node's metrics in the text format of Prometheus. docs/monitoring.md lists them.
 
-There may be tens of thousands of lines. `prometheus_client` would write them in one turn of the event loop.
+There may be tens of thousands of lines. `prometheus_client` would write them in one event loop iteration.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What a node does, added up: for `juneau services`, the status page and the metrics.
+"""Aggregated statistics of a node: for `juneau services`, the status page and the metrics.
 
 There may be thousands of Subnets, so everything is done a few rows at a time. Rows of workers are checked,
 because a worker can send anything.
@@ -56,7 +56,7 @@ def requests(service: str, events: Mapping[str, int]) -> int:
 
 
 async def services(node: Node, counted: NodeCounters) -> list[Row]:
-    """Return a row for each service in each Subnet. `error` says why it does not answer, or is empty."""
+    """Return a row for each service in each Subnet. `error` is why it is not bound, or is empty."""
     rows: dict[tuple[str, str], Row] = {}
     opened = await _open_connections(node)
     async for service, vpc, subnet, listener, error in _listeners(node):

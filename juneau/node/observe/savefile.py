@@ -38,7 +38,7 @@ def save(
             while data := stream.read():
                 _write(fd, cutter.feed(data))
         except BrokenPipeError:
-            pass  # the reader of our stdout, such as `head`, has ended
+            pass  # the reader of our stdout, such as `head`, has exited
         except OSError as error:
             raise NodeError(f"write {target}: {error.strerror}") from error
         except Malformed as error:
@@ -76,7 +76,7 @@ def _write(fd: int, blocks: bytes) -> None:
 
 @contextmanager
 def _ended_by_signal(stream: Stream) -> Iterator[None]:
-    """Within this context, the first signal ends the capture and a second one ends the process."""
+    """Within this context, the first signal ends the capture and a second one terminates the process."""
 
     def end(number: int, frame: FrameType | None) -> None:
         restore()

@@ -1,7 +1,7 @@
-"""Says what happens to a packet from a Pod, and why: for `juneau trace`.
+"""Predicts what happens to a packet from a Pod, and explains it: for `juneau trace`.
 
-What happens follows from the BPF maps of this node (`juneau.packetplane.maps.prediction`). Each feature says
-why, from the objects of the cluster. If these would let the packet pass, the maps are wrong.
+What happens follows from the BPF maps of this node (`juneau.packetplane.maps.prediction`). Each feature
+explains it, from the objects of the cluster. If these would let the packet pass, the maps are wrong.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _OLD_VIEW_S: Final = 2
 
 
 class Untraceable(Exception):
-    """The question cannot be answered, for example because there is no such Pod."""
+    """The packet cannot be traced, for example because there is no such Pod."""
 
 
 class Target(NamedTuple):
@@ -47,7 +47,7 @@ class Target(NamedTuple):
 
 
 def trace(node: Node, source: str, target: str, vpc: str = "", *, view_age_s: float = 0) -> dict[str, Any]:
-    """Return the answer to `juneau trace`, ready for JSON. `source`: NAMESPACE/NAME of a Pod.
+    """Return the result of `juneau trace`, ready for JSON. `source`: NAMESPACE/NAME of a Pod.
 
     `vpc`: the target is a Pod of this Vpc; "": whatever has its address. `view_age_s`: for how long no
     changes have reached the node. Raises Untraceable.
@@ -141,7 +141,7 @@ def _parse(target: str) -> Target:
 
 
 def _is_on_node(view: ClusterView, pod: Pod, address: IPv4Address) -> bool:
-    """Return whether the node's kernel carries the packet: no route there leads to the packet plane."""
+    """Return whether the node's kernel carries the packet: it has no route into the packet plane for it."""
     ranges = (*view.vpcs[pod.vpc].endpoint_pool, *([view.service_cidr] if view.service_cidr else []))
     return pod.vpc == DEFAULT_VPC and not any(address in cidr for cidr in ranges)
 

@@ -1,1 +1,1 @@
-"""The life of the node daemon: checks before it, its start, its replacement, its end, and its removal."""
+"""The lifecycle of the node daemon: preflight checks, start, respawn, drain and uninstall."""

@@ -1,4 +1,4 @@
-"""Gives connections to services time to end before the node daemon does."""
+"""Drains the connections to services before the node daemon exits."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _ENDS: Final = ("vpc", "local", "remote")
 
 
 async def drain(node: Node, seconds: float) -> None:
-    """Wait until the connections that are open now have ended, but at most `seconds`.
+    """Wait until the connections that are open now have closed, but at most `seconds`.
 
     New clients are served meanwhile, because the node has no other server for them.
     """
@@ -33,7 +33,7 @@ async def drain(node: Node, seconds: float) -> None:
 
 
 async def _open(node: Node, known: set[tuple[str, ...]]) -> set[tuple[str, ...]]:
-    """Return the open connections. A worker that is too busy to answer may have all of `known`."""
+    """Return the open connections. A worker that is too busy to respond may have all of `known`."""
     rows = [row async for row in connections.established(node)]
     rows += await node.workers.ask("conns", (dict(zip(_ENDS, each, strict=True)) for each in known))
     return {tuple(str(row.get(key)) for key in _ENDS) for row in rows if isinstance(row, dict)}

@@ -1,6 +1,6 @@
 """Replaces a node daemon that was killed, in a fraction of the time that a new container needs.
 
-The first process imports all modules and then only waits. The daemon is a copy of it.
+The first process imports all modules and then only waits. The daemon is a fork of it.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ log = logging.getLogger(__name__)
 _ENDING: Final = frozenset({signal.SIGTERM, signal.SIGINT})
 _AWAITED: Final = _ENDING | {signal.SIGCHLD}
 _MOST_KILLS, _WITHIN_S = 5, 60.0
-"""After this many kills in this time, the container ends, so that Kubernetes shows the failure."""
+"""After this many kills in this time, the container exits, so that Kubernetes shows the failure."""
 
 
 def continue_in_child() -> None:
@@ -43,7 +43,7 @@ def continue_in_child() -> None:
 
 
 def _wait_for(child: int) -> tuple[int, bool]:
-    """Return its exit status (-n: signal n), and whether somebody has asked us to end."""
+    """Return its exit status (-n: signal n), and whether SIGTERM or SIGINT has arrived."""
     is_ending = False
     while True:
         number = signal.sigwait(_AWAITED)

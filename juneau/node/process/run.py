@@ -40,7 +40,7 @@ def run(
     packages: Sequence[Package],
     plane: PacketPlane,
 ) -> None:
-    """Follow the store until SIGTERM or SIGINT. Pods stay connected afterwards."""
+    """Watch the store until SIGTERM or SIGINT. Pods stay connected afterwards."""
     import uvloop
 
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -76,7 +76,7 @@ async def _main(connection: Connection, settings: DaemonSettings, make: Callable
             await daemon.start()
             with memory.rare_collections():
                 await _first(ended.wait(), follow(), memory.trim_regularly())
-                ended.clear()  # a second signal ends the process at once
+                ended.clear()  # a second signal terminates the process at once
                 await _first(ended.wait(), drain(daemon.node, settings.drain_s))
         finally:
             await daemon.close(keep_kernel_state=True)
@@ -93,9 +93,10 @@ async def _first(*steps: Awaitable[object]) -> None:
 
 
 async def check_permissions(connection: Connection, name: str) -> None:
-    """Ask a Kubernetes API server whether this process may write the NetworkEndpoints of node `name`.
+    """Check with a dry run that this process has the RBAC permissions to write the NetworkEndpoints of node
+    `name`.
 
-    Raises StoreError if it refuses. Without this, the first Pod would find out.
+    Raises StoreError if the API server denies it. Otherwise only the first Pod's start would reveal that.
     """
     spec = NetworkEndpointSpec(
         node_name=name,

@@ -21,7 +21,7 @@ from juneau.packetplane.types import PlaneSettings
 def remove(plane: PlaneSettings, cni: CniSettings | None, control: Path) -> list[str]:
     """Return what was there. Pods of VPCs lose their network.
 
-    `control`: the control socket of the daemon, which must have ended. Raises NodeError or PlaneError.
+    `control`: the control socket of the daemon, which must have exited. Raises NodeError or PlaneError.
     """
     if _is_in_use(plane):
         raise NodeError("uninstall: the node daemon runs (end it first; in a cluster, delete its DaemonSet)")

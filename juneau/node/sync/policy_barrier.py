@@ -1,4 +1,4 @@
-"""Holds a new Pod back until the node enforces all NetworkPolicies that are older (decision 0041)."""
+"""Delays a new Pod until the node enforces all NetworkPolicies that are older (decision 0041)."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class PolicyBarrier:
     def on_change(self, old: Resource | None, new: Resource | None) -> None:
         """Call it for each change that is queued."""
         changed = new or old
-        # A Namespace that the node does not know yet matches no requirement of a selector.
+        # A Namespace that is not in the view yet matches no requirement of a selector.
         is_relabelled = isinstance(old, Namespace) and (not new or new.metadata.labels != old.metadata.labels)
         if changed is not None and (is_relabelled or isinstance(changed, NetworkPolicy)):
             self._queued.setdefault(changed.namespace, {}).setdefault(changed.key, asyncio.Event())
@@ -96,7 +96,7 @@ class PolicyBarrier:
             try:
                 await self._informer.catch_up(NetworkPolicy, key.namespace)
                 break
-            except Exception as error:  # nobody awaits this task, so a defect must be logged here too
+            except Exception as error:  # nothing awaits this task, so a defect must be logged here too
                 wait.error, is_defect = str(error), not isinstance(error, StoreError)
                 log.warning("%s: list its namespace's NetworkPolicies: %s", key, error, exc_info=is_defect)
                 await asyncio.sleep(delay + (error.seconds if isinstance(error, StoreError) else 0))

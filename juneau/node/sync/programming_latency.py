@@ -17,7 +17,7 @@ from juneau.control.controllers.fair_queue import WorkQueue
 from juneau.services.metrics import Family, Histogram
 
 TRIGGER_TIME: Final = "endpoints.kubernetes.io/last-change-trigger-time"
-"""Kubernetes notes in an EndpointSlice when the Pod or the Service changed that made it write the slice."""
+"""The annotation of an EndpointSlice with the time of the Pod or Service change that caused its update."""
 _new_histogram: Final = partial(Histogram, (0.001, 0.0025, 0.01, 0.025, 0.1, 0.25, 1, 2.5, 10, 30, 120))
 
 

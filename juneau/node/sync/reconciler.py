@@ -1,6 +1,6 @@
-"""Makes a node follow the objects in a store.
+"""The node's reconcile loop: it watches the objects in a store, and applies them to the node.
 
-After each change of an object, the node is compared with the object as it is now, not with the change. So the
+It is level-triggered: after a change, the current version of the object is applied, not the change. So the
 node may miss changes, for example while its process is restarted.
 """
 
@@ -40,9 +40,9 @@ from juneau.services.metrics import Family
 log = logging.getLogger(__name__)
 
 _REPAIR_S: Final = 30.0
-"""How often maps and filters in the kernel are compared with what they should be."""
+"""The resync interval for BPF maps and filters."""
 _RESTORE_S: Final = 0.5
-"""How often the node looks whether another program has removed its rules or routes."""
+"""How often the node checks whether another process has removed its rules or routes."""
 _WORKERS: Final = 16
 """How many tenants' changes are applied at once. The node interleaves them."""
 _RELABEL_S: Final = 30.0
@@ -86,15 +86,15 @@ class NodeReconciler:
         self._restorations, self._restore_problem = 0, ""
         self._synced = asyncio.Event()
         self.on_change: OnChange = lambda old, new: None
-        """Called with each change of an object, before the node follows it."""
+        """Called with each change of an object, before the node applies it."""
 
     @property
     def informer(self) -> Informer:
-        """The copy of the store's objects."""
+        """The informer, whose cache has the watched objects."""
         return self._informer
 
     async def run(self) -> None:
-        """Follow until cancelled."""
+        """Watch and reconcile until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._informer.run())
             await self._informer.wait_synced()
@@ -113,7 +113,7 @@ class NodeReconciler:
         await self._synced.wait()
 
     def progress(self) -> dict[str, Any]:
-        """Return how far the node has followed the store, ready for JSON."""
+        """Return how far the node has applied the store's changes, ready for JSON."""
         seen = {kind.__name__: version for kind, version in self._informer.seen.items()}
         parts = self._queue, self._selection, self.policy_barrier
         is_idle = self._synced.is_set() and all(each.is_idle for each in parts)
@@ -170,11 +170,11 @@ class NodeReconciler:
                 return view
 
     async def _sync(self) -> None:
-        """Compare everything once, before single objects are followed."""
+        """Do the initial resync, before single changes are applied."""
         self._node.view = await self._first_view()
         for endpoint in self._informer.objects.all(NetworkEndpoint):
             if endpoint.spec.node_name == self._name:
-                self._queue.add(endpoint.key)  # to tell the store, or to try again
+                self._queue.add(endpoint.key)  # to report its status, or to retry
                 with suppress(_NotYet):
                     if _is_connected(endpoint) and (nic := self._nic(endpoint)):
                         self._nics[endpoint.key] = nic
@@ -188,7 +188,7 @@ class NodeReconciler:
             await asyncio.sleep(_REPAIR_S)
             if self._only_used:
                 await self._selection.review()
-            await self._restore()  # the comparison needs the link
+            await self._restore()  # the resync needs the link
             await self._compare("repair maps and filters")
 
     async def _keep_restoring(self) -> None:
@@ -199,7 +199,7 @@ class NodeReconciler:
     async def _restore(self) -> None:
         try:
             restored, self._restore_problem = await self._node.restore(), ""
-        except Exception as error:  # that program may still be at work: try again
+        except Exception as error:  # that process may still be at work: retry
             if str(error) != self._restore_problem:
                 is_defect = not isinstance(error, PlaneError)
                 log.error("restore what another program has removed: %s", error, exc_info=is_defect)
@@ -210,7 +210,7 @@ class NodeReconciler:
             log.warning("restored what another program has removed: %s", "; ".join(restored))
 
     async def _compare(self, what: str) -> None:
-        """Of interfaces with one address, the newest has it: that of a Pod that has ended may still exist."""
+        """Resync the node. The newest interface wins an address: that of a terminated Pod may still exist."""
         nics = sorted(self._nics.values(), key=lambda nic: nic.ifindex)
         by_address = {(nic.tenant.subnet_id, nic.ip): nic for nic in nics}
         try:
@@ -255,7 +255,7 @@ class NodeReconciler:
             await self._apply_kinds(key, resource)
 
     async def _apply_kinds(self, key: Key, resource: Resource | None) -> None:
-        """Make the objects of the view again that stand for a resource."""
+        """Rebuild the objects of the view that are derived from a resource."""
         objects, view = self._informer.objects, self._node.view
         name = (key.namespace, key.name) if key.namespace else key.name
         sources = {key.kind: resource}
@@ -283,7 +283,7 @@ class NodeReconciler:
                 self._reserving.remove(key)
 
     async def _connect(self, key: Key, endpoint: Any) -> None:
-        """Connect or disconnect the interface of a Pod, and tell the store."""
+        """Connect or disconnect the interface of a Pod, and report it in the NetworkEndpoint's status."""
         wanted = self._nic(endpoint) if endpoint is not None else None
         old = self._nics.get(key)
         if old is not None and old != wanted:
@@ -371,4 +371,4 @@ def _pod_of(interface: res.NetworkInterface) -> Key:
 
 
 class _NotYet(Exception):
-    """Something else must come first."""
+    """The object depends on another one that has not been applied yet."""

@@ -50,7 +50,7 @@ class TenancyChanges:
         return (each.key for each in (*self._objects.referring(res.EndpointSlice, service), service))
 
     def _differs(self, versions: Sequence[Resource | None], vpc: str) -> bool:
-        """Return whether the versions may give different rights in a Vpc. Most labels give none."""
+        """Return whether the versions may give different permissions in a Vpc. Most labels give none."""
         namespaces = [each for each in versions if isinstance(each, res.Namespace)]
         return len(namespaces) < len(versions) or len({self._allowed(each, vpc) for each in namespaces}) > 1
 

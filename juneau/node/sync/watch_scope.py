@@ -18,7 +18,7 @@ _REASONS: Final = (res.Pod, res.Vpc, res.RouteTable, res.Service)
 
 
 class WatchGroup(NamedTuple):
-    """A group of objects that a node watches."""
+    """The objects of one VPC that a node watches together."""
 
     vpc: str
     nat_sources: bool = False
@@ -30,7 +30,7 @@ ALWAYS: Final = frozenset({WatchGroup(DEFAULT_VPC), WatchGroup(DEFAULT_VPC, nat_
 
 
 def selectors(node: str) -> dict[type[res.Resource], tuple[Selector, ...]]:
-    """Return what the node watches before it knows its VPCs. Of other kinds, it watches all objects."""
+    """Return what the node watches before it has found its VPCs. Of other kinds, it watches all objects."""
     here, by_vpc = (Selector(node=node),), (UNLABELLED, Selector(labels=frozenset({DEFAULT_VPC})))
     return {
         res.Pod: here,
@@ -52,7 +52,7 @@ class WatchScope:
     """Finds the VPCs that a node needs. They include those of `ClusterView.uses`."""
 
     def __init__(self, objects: Objects, node: str, *, carries_default: bool) -> None:
-        """`carries_default`: ordinary Pods call their Services through juneau."""
+        """`carries_default`: ordinary Pods reach their Services through juneau."""
         self._objects, self._node, self._carries_default = objects, node, carries_default
         self._subnets: dict[tuple[int, int], dict[str, str]] = {}
         """Length and bits of a prefix → Subnet → its VPC."""
@@ -79,7 +79,7 @@ class WatchScope:
         return found
 
     async def needs(self, resource: res.Resource | None) -> set[WatchGroup]:
-        """Return what the node must know before it applies `resource`."""
+        """Return the groups that must be in the view before `resource` is applied."""
         match resource:
             case res.NetworkEndpoint() if resource.spec.node_name != self._node:
                 pass  # the CRDs of earlier versions cannot select by node
@@ -114,14 +114,14 @@ class WatchScope:
         return found.spec.vpc if found else ""
 
     def _has_ordinary_backends(self, service: res.Service | None) -> bool:
-        """Return whether it is in Vpc `default`, and may be called through juneau."""
+        """Return whether it is in Vpc `default`, and may be reached through juneau."""
         if service is None or service.vpc != DEFAULT_VPC:
             return False
         has_endpoints = self._objects.count_referring(res.VpcEndpoint, service) > 0
         return self._carries_default or service.shared or has_endpoints
 
     def _of_backends(self, found: res.EndpointSlice) -> frozenset[WatchGroup]:
-        """`policy.subnet_of` takes a Pod that the node does not know for an ordinary one."""
+        """`policy.subnet_of` treats a Pod that is not in the view as an ordinary one."""
         key = found.key
         is_current = self._objects.at(key) is found
         if is_current and key in self._backends:

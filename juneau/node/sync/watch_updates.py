@@ -1,4 +1,5 @@
-"""Changes a node's watches as its needs change, and holds objects back until what they need is applied."""
+"""Updates a node's watches as it needs other VPCs, and delays objects until their dependencies are
+applied."""
 
 from __future__ import annotations
 
@@ -48,7 +49,7 @@ class WatchUpdater:
                     group.create_task(self._release(need))
 
     async def must_wait(self, resource: Resource) -> bool:
-        """Ask for what `resource` needs. If some of it is missing, it is queued again when that has come."""
+        """Watch what `resource` needs. If some of it is missing, it is queued again once that is applied."""
         needed = await self._scope.needs(resource)
         self._asked |= needed
         if not needed <= self._wanted:

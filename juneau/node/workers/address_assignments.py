@@ -1,4 +1,4 @@
-"""The virtual addresses at which one worker answers."""
+"""The virtual addresses that are assigned to one worker."""
 
 from __future__ import annotations
 
@@ -28,7 +28,8 @@ class _Assignment(NamedTuple):
 
 
 class AddressAssignments:
-    """While the worker is away for long, the node daemon answers instead: it refuses all connections."""
+    """During a longer outage of the worker, its addresses point to the node daemon, which refuses
+    connections."""
 
     def __init__(
         self,
@@ -38,7 +39,7 @@ class AddressAssignments:
         tap: int,
         peers: Sequence[AddressAssignments] = (),
     ) -> None:
-        """`peers`: those of all workers. Of several that ask for an address, the first by name gets it."""
+        """`peers`: those of all workers. Of several that request an address, the first by name gets it."""
         self.services: frozenset[str] = frozenset()
         """The names of the worker's services. It gets their addresses only."""
         self._registry, self._view, self._worker = registry, view, worker
@@ -46,9 +47,9 @@ class AddressAssignments:
         self._assignments: dict[_SubnetAddress, _Assignment] = {}
         self._peers = peers
         self._waiting: dict[_SubnetAddress, _Assignment] = {}
-        """What the worker has asked for, and another process has."""
+        """What the worker has requested, but another process holds."""
         self._unconfirmed: set[Vip | ServiceSpec] = set()
-        """Those of an earlier process that the current one has not asked for."""
+        """Assignments of an earlier process that the current one has not requested."""
 
     @property
     def specs(self) -> list[ServiceSpec]:
@@ -56,7 +57,7 @@ class AddressAssignments:
 
     @property
     def refused(self) -> dict[tuple[str, str], str]:
-        """Why the worker does not have addresses that it has asked for, by Subnet and address."""
+        """Why the worker does not have addresses that it has requested, by Subnet and address."""
         subnets = self._view().subnet_by_vni
         return {
             (subnets[vni].name, str(ip)): self._clash((vni, ip))
@@ -65,7 +66,7 @@ class AddressAssignments:
         }
 
     def lend(self, asked: Vip | ServiceSpec) -> None:
-        """Lend an address, or a port of a lent one. Raises BindError if the worker may not have it."""
+        """Assign an address, or a port of an assigned one. Raises BindError if the worker may not have it."""
         self._unconfirmed.discard(asked)
         if isinstance(asked, ServiceSpec):
             key = asked.tenant.subnet_id, asked.addr.ip
@@ -123,7 +124,7 @@ class AddressAssignments:
         )
 
     def take_back(self, asked: Vip | ServiceSpec) -> None:
-        """Idempotent. An address is taken back with its ports."""
+        """Idempotent. An address is released with its ports."""
         if isinstance(asked, ServiceSpec):
             key = asked.tenant.subnet_id, asked.addr.ip
             if key in self._waiting:
@@ -141,7 +142,7 @@ class AddressAssignments:
 
     def _pass_on(self, key: _SubnetAddress) -> None:
         for peer in sorted((p for p in self._peers if key in p._waiting), key=lambda p: p._worker):
-            with suppress(BindError):  # it may be about to lose its right too
+            with suppress(BindError):  # it may be about to lose its reservation too
                 peer._check(peer._waiting[key].vip)
                 peer._take(key, peer._waiting[key])
 
@@ -155,7 +156,8 @@ class AddressAssignments:
             raise BindError(f"{vip.ip} of Subnet {subnet.name} is not reserved for {names}")
 
     def subnet_changed(self, before: Subnet) -> None:
-        """Take back what the worker may not have any more, even if it does not give it back."""
+        """Revoke the addresses that are no longer reserved for the worker, even if it does not release
+        them."""
         for _, ip in before.services:
             if assignment := self._assignments.get((before.vni, ip)) or self._waiting.get((before.vni, ip)):
                 try:
@@ -164,19 +166,19 @@ class AddressAssignments:
                     self.take_back(assignment.vip)
 
     def begin(self) -> None:
-        """A new process starts: it asks for its addresses again."""
+        """A new process starts: it requests its addresses again."""
         self._waiting.clear()
         self._unconfirmed = {*(assignment.vip for assignment in self._assignments.values()), *self.specs}
 
     def finish(self) -> None:
-        """The new process has asked for all that it needs."""
+        """The new process has requested all that it needs."""
         for asked in self._unconfirmed:
             self.take_back(asked)
         self._unconfirmed = set()
         self._point(self._own_tap)
 
     def pause(self) -> None:
-        """The worker does not answer for now."""
+        """Point the addresses to the node daemon until the worker serves again."""
         self._point(_NODE_DAEMON)
 
     def clear(self) -> None:

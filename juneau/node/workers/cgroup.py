@@ -1,4 +1,4 @@
-"""A control group for a worker and all that it starts, where the node daemon can make one.
+"""A cgroup for a worker and its child processes, where the node daemon can create one.
 
 In a container with cgroup v2 it usually cannot. Then only the limits for each process apply (`sandbox`).
 """
@@ -40,18 +40,18 @@ class ControlGroup:
     def add(self, pid: int) -> None:
         """Add a process before it starts others."""
         for directory in self._directories:
-            with suppress(OSError):  # it has just ended
+            with suppress(OSError):  # it has just exited
                 (directory / "cgroup.procs").write_text(str(pid))
 
     def close(self) -> None:
-        """Remove the group. Its processes must have ended."""
+        """Remove the group. Its processes must have exited."""
         for directory in self._directories:
             with suppress(OSError):
                 directory.rmdir()
 
 
 def remove(prefix: str) -> None:
-    """Remove the groups whose names begin with `prefix`. Their processes must have ended."""
+    """Remove the groups whose names begin with `prefix`. Their processes must have exited."""
     for _, parent, _ in _controllers():
         for directory in parent.glob(f"{prefix}*"):
             with suppress(OSError):
@@ -59,7 +59,7 @@ def remove(prefix: str) -> None:
 
 
 def _controllers() -> list[tuple[str, Path, tuple[str, int | None]]]:
-    """Return name, folder of this process, and the file for the limit."""
+    """Return name, cgroup directory of this process, and the file for the limit."""
     found = []
     for line in Path("/proc/self/cgroup").read_text().splitlines():
         _, names, path = line.split(":", 2)

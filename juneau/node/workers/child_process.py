@@ -1,4 +1,4 @@
-"""Starts a program, waits for its end, and passes on what it prints."""
+"""Starts a child process, waits for its exit, and copies its output to stderr."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from juneau.node.linux import podinit
 
 _CLONE_NEWPID: Final = 0x2000_0000
 BYTES_PER_S: Final = 100_000
-"""What a program may print. The rest is left out, so that it cannot fill the disk quickly."""
+"""The rate limit for a process's output. The rest is dropped, so that it cannot fill the disk quickly."""
 _PIECE: Final = 1 << 16
 
 
 class ChildProcess:
-    """A program in a PID namespace of its own: all that it starts ends with it."""
+    """A process in its own PID namespace: its descendants are killed when it exits."""
 
     def __init__(self, arguments: Sequence[str], fds: tuple[int, ...]) -> None:
         loop = asyncio.get_running_loop()
@@ -34,11 +34,12 @@ class ChildProcess:
         self._is_killed = False
         self.pid = 0
         """0: it does not run."""
-        # The kernel kills the program when this thread ends, so it stays until then.
+        # The kernel kills the process when this thread exits (PR_SET_PDEATHSIG), so the thread stays until
+        # then.
         Thread(target=self._run, name="worker", daemon=True).start()
 
     def kill(self) -> None:
-        """End the program, also if it is still being started."""
+        """Kill the process, also if it is still being started."""
         self._is_killed = True
         if self._process is not None:
             self._process.kill()
@@ -78,7 +79,7 @@ def _resolve(future: asyncio.Future[int], outcome: int | OSError) -> None:
 
 
 def _pass_on(output: int) -> None:
-    """Write to stderr. The program has no descriptor of it, with which it could read or empty a log file."""
+    """Write to stderr. The child has no descriptor of it, with which it could read or empty a log file."""
     second, written, left_out = 0, 0, 0
     while piece := os.read(output, _PIECE):
         if (now := int(time.monotonic())) != second:

@@ -1,7 +1,7 @@
-"""What workers may reach with ordinary sockets: what is outside the node.
+"""The nftables egress rules for workers: their ordinary sockets reach only destinations outside the node.
 
-Their sockets are in the node's network namespace. The kernel's firewall refuses packets of their users to the
-node itself, to Pods of VPCs, and to the cloud's metadata service, which knows the node's credentials.
+Their sockets are in the node's network namespace. nftables rejects packets of their users to the node itself,
+to Pods of VPCs, and to the cloud's metadata service, which serves the node's credentials.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _METADATA: Final = (
     f"ip daddr {{ {', '.join(map(str, addressing.METADATA))} }}",
     "ip6 daddr { fd00:ec2::/32, fd20:ce::254 }",
 )
-"""Services of clouds that know the node's credentials. Some are DNS servers too."""
+"""The clouds' metadata services, which serve the node's credentials. Some are DNS servers too."""
 
 
 def uid_of(tap_ifindex: int) -> int:
@@ -42,7 +42,7 @@ def rules(tap_name: str, tunnel_port: int) -> nftables.Rules:
         *(f"{range_} {dns}" for range_ in _METADATA),
         *(f"{range_} reject" for range_ in _METADATA),
     ]
-    # kube-proxy may lead a packet to another interface than the output hook sees.
+    # kube-proxy may DNAT a packet to another interface than the output hook sees.
     dropped = [f"oifname {name} drop" for name in _INTERFACES]
     chains = [
         nftables.Chain(hook, f"filter hook {hook} priority filter", [f"{worker} {rule}" for rule in each])

@@ -1,7 +1,7 @@
 """What the node daemon and a worker send each other.
 
-The daemon sends pickled objects. It never unpickles what a worker sends, which is JSON: the worker runs code
-of others.
+The daemon sends pickled objects. It never unpickles what a worker sends, which is JSON: the worker runs
+third-party code.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ of a drop follows, a zero byte, and the packet."""
 _PACKET_MARK: Final = b"P"
 _MOST_PACKET_BYTES: Final = 70_000
 BEAT_S: Final = 0.25
-"""A worker's event loop writes a byte to a pipe this often."""
+"""The heartbeat interval: a worker's event loop writes a byte to a pipe this often."""
 BLOCKED_S: Final = 1.0
-"""If it does not turn for so long, it counts as blocked. After twice this time, the log says where."""
+"""Without a heartbeat for so long, it counts as blocked. After twice this time, its stack is logged."""
 BEAT, PAUSED = b"b", b"p"
 """PAUSED: a debugger stops the event loop."""
 _LENGTH: Final = Struct("!I")
@@ -41,11 +41,11 @@ class Sandbox(NamedTuple):
     uid: int
     """User and group id."""
     place: Path
-    """A folder that the worker does not need: its own view of the file system is built there."""
+    """A directory that the worker does not need: its own view of the file system is built there."""
     sources: tuple[Path, ...] = ()
-    """The folders with the code of its services."""
+    """The directories with the code of its services."""
     readable: tuple[Path, ...] = ()
-    """Other files and folders that it may read, besides those of Python and the system."""
+    """Other files and directories that it may read, besides those of Python and the system."""
     memory_bytes: int = 1 << 30
     has_network: bool = True
     """False: its ordinary sockets reach nothing."""
@@ -61,7 +61,7 @@ class WorkerConfig(NamedTuple):
     """The fields of a `Link`, which cannot be pickled when the stack is compiled."""
     tap_fds: tuple[int, ...]
     reload: bool = False
-    """End when a source file of the services has changed."""
+    """Exit when a source file of the services has changed."""
 
 
 class TooLong(Exception):
@@ -101,7 +101,7 @@ def is_packet(packed: bytes) -> bool:
 
 
 async def read_all(reader: asyncio.StreamReader) -> AsyncIterator[Any]:
-    """Yield messages from the node daemon until it ends."""
+    """Yield messages from the node daemon until it exits."""
     with suppress(EOFError, ConnectionError):
         while True:
             (size,) = _LENGTH.unpack(await reader.readexactly(_LENGTH.size))
@@ -109,7 +109,7 @@ async def read_all(reader: asyncio.StreamReader) -> AsyncIterator[Any]:
 
 
 def read_config(channel: socket.socket) -> WorkerConfig:
-    """Return the first message. Raises EOFError if the daemon has ended."""
+    """Return the first message. Raises EOFError if the daemon has exited."""
     with channel.makefile("rb", buffering=0) as file:
 
         def exactly(size: int) -> bytes:

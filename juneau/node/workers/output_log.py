@@ -1,4 +1,4 @@
-"""What a service prints becomes part of the log."""
+"""Redirects the stdout of services to the log."""
 
 from __future__ import annotations
 

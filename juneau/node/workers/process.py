@@ -1,4 +1,4 @@
-"""The program of a worker process."""
+"""The main module of a worker process."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ from juneau.services.runtime.servers import ServiceLoop, ServiceSocket
 log = logging.getLogger(__name__)
 
 _ANSWER_BYTES: Final = messages.MOST_BYTES // 2
-"""A longer answer is sent in several messages."""
+"""A longer response is sent in several messages."""
 _UNSENT_PACKETS: Final = 4 << 20
 """Bytes of captured packets that may wait for the node daemon."""
 _FAILED: Final = 1
@@ -54,7 +54,7 @@ _LONGEST_PROBLEM: Final = 1_000
 
 
 class _RemoteMaps:
-    """Asks the node daemon for addresses. The daemon reports those that it refuses."""
+    """Requests address assignments from the node daemon, which logs those that it refuses."""
 
     def __init__(self, tell: Callable[..., None]) -> None:
         self._tell = tell
@@ -119,7 +119,7 @@ class WorkerProcess:
         self._report()
 
     def _report(self) -> None:
-        """Tell the daemon how many changes the services have followed, once their servers are open."""
+        """Report to the daemon how many changes the services have applied, once their servers are open."""
         if not self.host.is_starting:
             self._tell("followed", count=self._count)
 
@@ -127,7 +127,7 @@ class WorkerProcess:
         self._send(messages.packed_json({"what": what} | values))
 
     def _send(self, packed: bytes) -> None:
-        """After the daemon has ended, asyncio would ignore a write, but uvloop raises RuntimeError."""
+        """After the daemon has exited, asyncio would ignore a write, but uvloop raises RuntimeError."""
         if not self._channel.is_closing():
             self._channel.write(packed)
 
@@ -136,7 +136,7 @@ class WorkerProcess:
         return self.replica.view
 
     def _new_path(self, ifindex: int, subnet_id: int) -> ReturnPath | None:
-        """Return the way back to a Pod that has sent its first packet. BPF has checked who it is."""
+        """Return the return path to a Pod that has sent its first packet. BPF has verified its source."""
         subnet = self.view.subnet_by_vni.get(subnet_id)
         if subnet is None or subnet.vpc not in self.view.vpcs:
             return None
@@ -146,7 +146,8 @@ class WorkerProcess:
 
     async def handle(self, message: tuple[Any, ...]) -> None:
         match message:
-            case ("serve",):  # before, BPF may drop answers: the daemon answers while a worker is away
+            # before, BPF may drop replies: during a worker's outage, its addresses point to the daemon
+            case ("serve",):
                 self._reader.start(asyncio.get_running_loop())
             case "gone", ifindex:
                 if (path := self._paths.pop(ifindex, None)) is not None:
@@ -169,7 +170,7 @@ class WorkerProcess:
         self._maps.is_ending = True
         await self.host.close()
         await self.registry.close()
-        await asyncio.sleep(0)  # the stacks send their last RSTs and FINs in this turn of the loop
+        await asyncio.sleep(0)  # the stacks send their last RSTs and FINs in this loop iteration
         self.stacks.close()
 
     # Diagnostics
@@ -177,7 +178,7 @@ class WorkerProcess:
     def _see(
         self, direction: Direction, pieces: tuple[Buffer, ...], path: Path, now: Micros, reason: str | None
     ) -> None:
-        """Show a packet to the captures in the node daemon."""
+        """Send a packet to the captures in the node daemon."""
         ifindex = path.ifindex if isinstance(path, ReturnPath) else 0
         if self._channel.transport.get_write_buffer_size() > _UNSENT_PACKETS:
             self._counters["capture.lost"] += 1
@@ -190,14 +191,14 @@ class WorkerProcess:
         self._send(packed)
 
     def _tell_missed(self) -> tuple[()]:
-        """Say how many packets the captures did not get. As an answer, this has no rows."""
+        """Report how many packets the captures have lost. As a response, this has no rows."""
         while self._missed:
             ifindex, count = self._missed.popitem()
             self._tell("missed", ifindex=ifindex, count=count)
         return ()
 
     async def _answer(self, number: int, what: str) -> None:
-        """Answer in pieces: neither process should be busy for long."""
+        """Respond in chunks: neither process should be busy for long."""
         piece: list[object] = []
         size = 0
         found = self._answers()[what]()
@@ -236,7 +237,7 @@ class WorkerProcess:
 
 
 class _Heartbeat:
-    """Lets the node daemon see that the event loop turns."""
+    """Shows the node daemon that the event loop is running."""
 
     def __init__(self, fd: int) -> None:
         self._fd, self._armed_at = fd, 0.0
@@ -370,7 +371,7 @@ def main(channel_fd: str, beat_fd: str) -> int:
         channel.sendall(messages.packed_json({"what": "problem", "text": str(error)[:_LONGEST_PROBLEM]}))
         if not config.reload:
             return _FAILED
-        while not changed():  # somebody is about to correct it
+        while not changed():  # the developer is about to correct it
             beat.beat()
             time.sleep(messages.BEAT_S)
         return 0

@@ -1,4 +1,4 @@
-"""Takes from a process what services of others do not need, before it loads their code.
+"""Sandboxes a worker process before it loads the code of third-party services.
 
 Afterwards it is an ordinary user in a file system of its own. It sees no other process.
 It keeps the file descriptors that it has.
@@ -66,7 +66,7 @@ def enter(sandbox: Sandbox) -> None:
 
 
 def _shown(more: Iterable[Path]) -> list[Path]:
-    """Return the files and folders that the process may read, without those inside others."""
+    """Return the files and directories that the process may read, without those inside others."""
     python = map(Path, (*sys.path, sys.prefix, sys.base_prefix, sys.exec_prefix))
     wanted = {each.resolve() for each in (*python, *more) if each.exists()}
     wanted |= {Path(each) for each in _SYSTEM if os.path.isdir(each) and not os.path.islink(each)}
@@ -112,7 +112,7 @@ def _build(root: Path, shown: Collection[Path], resolv_conf: str) -> None:
 
 
 def _show(root: Path, path: Path) -> None:
-    """Show a file or folder at the same place below `root`, if it exists."""
+    """Bind-mount a file or directory at the same place below `root`, if it exists."""
     if not path.exists():
         return
     target = root / path.relative_to("/")
@@ -127,7 +127,7 @@ def _show(root: Path, path: Path) -> None:
 def _drop_privileges(uid: int) -> None:
     """Become an ordinary user, who can read all that `_build` shows, and change none of it.
 
-    The folder of a service is often closed for other users. So one capability stays; it also permits
+    The directory of a service is often unreadable for other users. So one capability stays; it also permits
     open_by_handle_at, which `seccomp` refuses.
     """
     os.setgroups([])
@@ -137,7 +137,7 @@ def _drop_privileges(uid: int) -> None:
     _keep_only(_CAP_DAC_READ_SEARCH)
     libc.prctl(_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
     libc.prctl(_PR_SET_DUMPABLE, 1, 0, 0, 0)  # otherwise /proc/self would belong to root
-    signal_at_end(signal.SIGKILL)  # as setresuid ends what was set before
+    signal_at_end(signal.SIGKILL)  # as setresuid clears PR_SET_PDEATHSIG
 
 
 def _keep_only(capability: int) -> None:

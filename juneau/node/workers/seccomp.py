@@ -30,7 +30,7 @@ _TERMINAL_IOCTLS: Final = (0x5412, 0x541C)
 _SOCKET_TYPES: Final = 0xF
 """A pair of datagram sockets could be used to send to Unix sockets of others."""
 _PR_SET_PDEATHSIG: Final = 1
-"""The process must end with the node daemon."""
+"""The process must exit with the node daemon."""
 _FAMILIES: Final = (socket.AF_INET, socket.AF_INET6, socket.AF_NETLINK)
 """getaddrinfo needs netlink."""
 _INSTRUCTION: Final = Struct("=HBBI")

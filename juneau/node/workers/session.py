@@ -37,7 +37,7 @@ class CaptureSink(NamedTuple):
 
     see: Observer
     miss: Callable[[Path, int], None]
-    """Gets the number of packets that a worker has left out, because the daemon read too slowly."""
+    """Gets the number of packets that a worker has dropped, because the daemon read too slowly."""
 
 
 class Session:
@@ -57,29 +57,29 @@ class Session:
         self._waiting: list[bytes] | None = None
         """Changes that happen while the whole view is being sent."""
         self._view: ClusterView | None = None
-        """The one that the process has, or is getting."""
+        """The view that the process has, or is getting."""
         self._sent = self._followed = self._complete_at = 0
         """Numbers of changes. `_complete_at`: with this one, the process has the whole view."""
         self._questions: dict[int, tuple[list[Any], asyncio.Future[None]]] = {}
         self._asked, self._pid = 0, pid
         self._longest_s = timeouts.LONGEST_S
-        """Shorter after a missing answer, because one command asks several questions."""
+        """Shorter after a timeout, because one command sends several requests."""
 
     @property
     def is_idle(self) -> bool:
-        """The services have followed all changes."""
+        """The services have applied all changes."""
         return self._waiting is None and self._sent == self._followed > 0
 
     @property
     def is_ready(self) -> bool:
-        """The services have followed the view with which they began."""
+        """The services have applied their initial view."""
         return 0 < self._complete_at <= self._followed
 
     def write(self, message: object) -> None:
         self._write(messages.packed(message))
 
     def _write(self, packed: bytes) -> None:
-        if self._writer.is_closing():  # the process has just ended
+        if self._writer.is_closing():  # the process has just exited
             return
         if self._writer.transport.get_write_buffer_size() > _MOST_UNSENT:
             log.error("worker %s does not read: it is ended", self._name)
@@ -106,7 +106,7 @@ class Session:
         self._write(packed)
 
     async def send_view(self, current: Callable[[], ClusterView]) -> None:
-        """Send the whole cluster, in turns. If `current` returns another view afterwards, send that too."""
+        """Send the whole cluster, in batches. If `current` returns another view afterwards, send that too."""
         while self._waiting is None and current() is not self._view and current().synced:
             self._view = view = current()
             self._waiting = []
@@ -126,7 +126,7 @@ class Session:
     # Diagnostics
 
     async def ask(self, what: str) -> list[Any]:
-        """Return the rows of an answer. Raises NoAnswer."""
+        """Return the rows of a response. Raises NoAnswer."""
         self._asked += 1
         number, rows, done = self._asked, list[Any](), asyncio.get_running_loop().create_future()
         self._questions[number] = rows, done
@@ -148,7 +148,7 @@ class Session:
     # What the process sends
 
     async def listen(self) -> None:
-        """Handle messages until the process ends, or sends an invalid one."""
+        """Handle messages until the process exits, or sends an invalid one."""
         spent = 0.0
         while True:
             try:
@@ -157,7 +157,7 @@ class Session:
                 self._receive(packed)
             except (EOFError, ConnectionError):
                 return
-            except Exception as error:  # noqa: BLE001 - the code of others can send anything
+            except Exception as error:  # noqa: BLE001 - third-party code can send anything
                 log.error("worker %s sent an invalid message: %.200r", self._name, error)
                 return
             spent += time.perf_counter() - began
@@ -189,7 +189,7 @@ class Session:
                 self._handle(what, message)
 
     def _show(self, packed: bytes) -> None:
-        """Show a packet to the captures."""
+        """Pass a packet to the captures."""
         if self._watcher is not None:
             _, is_outgoing, ifindex, now = messages.PACKET.unpack_from(packed)
             reason, _, packet = packed[messages.PACKET.size :].partition(b"\0")

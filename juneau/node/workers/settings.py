@@ -9,13 +9,13 @@ from pathlib import Path
 @dataclass(frozen=True, slots=True)
 class WorkerSettings:
     place: Path
-    """A folder of the node daemon, with nothing for workers."""
+    """A directory of the node daemon, with nothing for workers."""
     memory_bytes: int = 1 << 30
     """What each worker may allocate."""
     kill_after_s: float = 10.0
     """A worker whose event loop is blocked for so long is replaced."""
     readable: tuple[Path, ...] = ()
-    """Files and folders that workers may read, besides their own code."""
+    """Files and directories that workers may read, besides their own code."""
     reload: bool = False
     """Start a worker again when its source files have changed."""
 

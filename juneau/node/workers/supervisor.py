@@ -41,7 +41,7 @@ class Workers:
         self._owners = dict.fromkeys(own, "")
         """The package of each service, by name."""
         self.rules: Rules | None = None
-        """Those that keep workers away from the node, if they were written."""
+        """The nftables rules that block workers' access to the node, if they were written."""
 
     async def start(self, packages: Sequence[Package], settings: WorkerSettings) -> None:
         """Start a worker for each package. What fails is logged: the other services are more important."""
@@ -103,7 +103,7 @@ class Workers:
 
     @property
     def is_idle(self) -> bool:
-        """All services have followed all changes, or cannot start."""
+        """All services have applied all changes, or cannot start."""
         return all(worker.is_idle for worker in self._workers)
 
     # Changes of the cluster
@@ -142,7 +142,7 @@ class Workers:
     # Diagnostics
 
     def observe(self, watcher: CaptureSink | None) -> None:
-        """Show `watcher` each packet of the workers' stacks. None: nobody."""
+        """Pass each packet of the workers' stacks to `watcher`. None: stop."""
         for worker in self._workers:
             worker.observe(watcher)
 
@@ -151,7 +151,7 @@ class Workers:
         await self.ask("captured")
 
     async def ask(self, what: str, instead: Iterable[Any] = ()) -> list[Any]:
-        """Return the rows of all workers. `instead`: the rows of one that does not answer in time."""
+        """Return the rows of all workers. `instead`: the rows of one that does not respond in time."""
         return await self._ask(what, lambda worker, error: list(instead))
 
     async def status(self) -> list[dict[str, Any]]:
@@ -174,7 +174,7 @@ class Workers:
         return [row for found in await asyncio.gather(*map(rows, self._workers)) for row in found]
 
     async def counters(self) -> Counters:
-        """Return the counters of all workers, also of processes that have ended."""
+        """Return the counters of all workers, also of processes that have exited."""
         return sum_of(*await asyncio.gather(*(worker.read_counters() for worker in self._workers)))
 
     def overflows(self) -> int:

@@ -1,4 +1,4 @@
-"""How long the node daemon waits for a worker.
+"""Timeouts for workers' responses and heartbeats.
 
 Only the time in which the worker computes or sleeps counts, not that in which it waits for a CPU.
 """
@@ -13,10 +13,10 @@ from typing import Any, Final
 
 ANSWER_S: Final = 1.0
 LONGEST_S: Final = 5.0
-"""By the clock. Commands and Prometheus wait 10 s for the daemon."""
+"""Wall-clock time. Commands and Prometheus wait 10 s for the daemon."""
 _STEP_S: Final = 0.1
 _WITHOUT_CPU_FACTOR: Final = 3
-"""How many times longer a process may be silent if it gets no CPU."""
+"""How many times longer a process may miss heartbeats if it is starved of CPU."""
 _WANTS_TO_RUN: Final = (b"R", b"D", b"T")
 """It runs or waits for a CPU; it waits for a disk; a signal has stopped it."""
 
@@ -37,7 +37,7 @@ class UnstarvedTime:
 
 
 class HeartbeatTimeout:
-    """A time without a sign of life from a process."""
+    """The timeout for a process's next heartbeat."""
 
     def __init__(self, pid: int, allowed_s: float) -> None:
         self._own_time, self._allowed_s = UnstarvedTime(pid), allowed_s
@@ -49,7 +49,7 @@ class HeartbeatTimeout:
 
 
 async def in_time(answer: asyncio.Future[Any], pid: int, longest_s: float = LONGEST_S) -> bool:
-    """Wait for the answer of process `pid`, and return whether it has come."""
+    """Wait for the response of process `pid`, and return whether it has arrived."""
     clock = asyncio.get_running_loop().time
     end, spent_s, own_time = clock() + longest_s, 0.0, UnstarvedTime(pid)
     while not answer.done() and spent_s < ANSWER_S and clock() < end:
@@ -59,9 +59,9 @@ async def in_time(answer: asyncio.Future[Any], pid: int, longest_s: float = LONG
 
 
 def _state(pid: int) -> tuple[bool, float]:
-    """Return whether a process runs or wants to run, and its CPU time. See proc(5), stat."""
+    """Return whether a process is runnable, in disk sleep or stopped, and its CPU time. See proc(5), stat."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
-    except OSError:  # it has ended
+    except OSError:  # it has exited
         return False, 0.0
     return fields[0] in _WANTS_TO_RUN, (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")

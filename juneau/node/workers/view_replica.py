@@ -1,4 +1,4 @@
-"""The cluster as a worker sees it: a copy of the node's view, which makes its services follow."""
+"""A worker's replica of the node's view. It applies each change to the worker's services."""
 
 from __future__ import annotations
 

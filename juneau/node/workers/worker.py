@@ -62,7 +62,7 @@ class Worker:
         """`claim` returns the service names that a package may use. All workers share `all_assignments`."""
         self.name = config.package.name
         self.counters: Counter[str] = Counter()
-        """How often the process was started again, was blocked or killed, and asked for a foreign address."""
+        """How often the process was started again, was blocked or killed, and requested a foreign address."""
         self.problem = ""
         """Why the services do not run; "": they do."""
         self._config, self._tap, self._plane = config, tap, plane
@@ -76,10 +76,10 @@ class Worker:
         self._watcher: CaptureSink | None = None
         self._was_ready = self._has_claimed = False
         self._outage_timer: asyncio.TimerHandle | None = None
-        """Set from the end of a process until the services of the next one run."""
+        """Set from the exit of a process until the services of the next one run."""
         self._waking: asyncio.Task[None] | None = None
         self._past: Counters = {}
-        """The counters of processes that have ended, as they were read the last time."""
+        """The counters of processes that have exited, as they were read the last time."""
         self._current: Counters = {}
         self._stopping = asyncio.Event()
         self._task = asyncio.create_task(self._run(), name=f"worker {self.name}")
@@ -91,7 +91,7 @@ class Worker:
 
     @property
     def is_idle(self) -> bool:
-        """The services have followed all changes, or cannot start."""
+        """The services have applied all changes, or cannot start."""
         return bool(self.problem) or (self._session is not None and self._session.is_idle)
 
     # The cluster
@@ -114,18 +114,19 @@ class Worker:
     # Diagnostics
 
     async def ask(self, what: str) -> list[Any]:
-        """Return the rows of an answer. Raises NoAnswer."""
+        """Return the rows of a response. Raises NoAnswer."""
         if self._session is None or not self._was_ready:
             raise NoAnswer(self.problem or f"worker {self.name}: its services are being loaded")
         rows = await self._session.ask(what)
-        if what == "status" and (refused := self._assignments.refused):  # the worker takes them for bound
+        # the worker assumes that they are bound
+        if what == "status" and (refused := self._assignments.refused):
             for row in (row for row in rows if isinstance(row, dict)):
                 place = str(row.get("subnet")), str(row.get("address")).partition(":")[0]
                 row["error"] = refused.get(place, row.get("error"))
         return rows
 
     async def read_counters(self) -> Counters:
-        """Return the counters of all processes so far. If the last one does not answer, they are older."""
+        """Return the counters of all processes so far. If the last one does not respond, they are older."""
         with suppress(NoAnswer, ValueError, TypeError, AttributeError, OverflowError):
             self._current = _counters_of(await self.ask("counters"))
         return sum_of(self._past, self._current)
@@ -135,7 +136,7 @@ class Worker:
         return self._tap.kernel_drops()
 
     def observe(self, watcher: CaptureSink | None) -> None:
-        """Show `watcher` each packet of the worker's stacks."""
+        """Pass each packet of the worker's stacks to `watcher`."""
         self._watcher = watcher
         if self._session is not None:
             self._session.observe(watcher)
@@ -189,14 +190,14 @@ class Worker:
             delay = RESTARTS.after(delay)
 
     async def _live(self) -> int:
-        """Run one process to its end, and return its exit status."""
+        """Run one process until it exits, and return its exit status."""
         ours, theirs = socket.socketpair()
         beat, write_beat = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         arguments = [str(theirs.fileno()), str(write_beat)]
         program = [sys.executable, "-u", "-P", "-m", "juneau.node.workers.process", *arguments]
         try:
             self._child = child = ChildProcess(program, (theirs.fileno(), write_beat, *self._tap.fds))
-            self._group.add(await child.started)  # it waits for its orders
+            self._group.add(await child.started)  # it waits for its WorkerConfig
         except BaseException:
             ours.close()
             os.close(beat)
@@ -264,7 +265,7 @@ class Worker:
         self._wake_clients()  # also the first time: the last process may have been one of an earlier daemon
 
     def _wake_clients(self) -> None:
-        """Let the clients of the last process find out that it has ended."""
+        """Reset the TCP connections that clients still have with the previous process."""
         specs = [spec for spec in self._assignments.specs if spec.addr.proto == Protocol.TCP]
         self._waking = asyncio.create_task(self._plane.wake_clients(specs))
 

@@ -1,6 +1,6 @@
 """Why a packet does not arrive, for `juneau trace`. All functions are pure, and read the view of one node.
 
-A cause says only what the view shows. Advice is given only if following it can help.
+A cause states only what the view shows. Advice is given only if following it can help.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from juneau.deprecated import forward
 
 
 class Reason(StrEnum):
-    """For `kubectl juneau`, which knows more objects than a node: where to look for the deeper cause."""
+    """For `kubectl juneau`, which can read more objects than a node: where to look for the deeper cause."""
 
     OTHER = ""
     BLACKHOLE = "blackhole"

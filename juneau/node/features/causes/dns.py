@@ -1,4 +1,4 @@
-"""Resolves a name with the data from which DNS answers, or says why it has no address. No server is asked."""
+"""Resolves a name with the data from which DNS answers, or explains the failure. It queries no server."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _ASK: Final = "trace asks no DNS server: give the address that juneau dns query 
 
 
 class NameResolver:
-    """As a Pod with the usual search list sees them."""
+    """Resolves names as a Pod with the usual search list does."""
 
     def __init__(self, view: ClusterView, pod: Pod) -> None:
         self._view, self._pod, self._vpc = view, pod, view.vpcs[pod.vpc]
@@ -52,7 +52,7 @@ class NameResolver:
             yield full.rstrip(".")
 
     def _answer(self, name: str) -> Answer | None:
-        """In the order of the resolver. None: it would ask a server outside."""
+        """In the order of the resolver. None: it would forward the query upstream."""
         wire, vpc = names.encode(name), self._vpc
         if found := self._private.of_endpoint(wire, Type.A, vpc):
             return found
@@ -61,7 +61,7 @@ class NameResolver:
         return self._private.of_zone(wire, Type.A, vpc)
 
     def _address(self, name: str) -> IPv4Address | Cause | None:
-        """A Cause: the name is an alias that leads to no address."""
+        """A Cause: the name is an alias that does not resolve."""
         target = name
         for _ in range(_MOST_ALIASES):
             answer = self._answer(target)
@@ -97,7 +97,7 @@ class NameResolver:
         return Cause(f"no Service, VpcEndpoint or DNSZone has the name {name}", _ASK)
 
     def _labels(self, full: str) -> list[str]:
-        """Return those in front of `svc`, if there are enough for a Service and its namespace."""
+        """Return the labels in front of `svc`, if there are enough for a Service and its namespace."""
         left = full.removesuffix(f".svc.{self._view.domain}")
         return left.split(".") if left != full and "." in left else []
 

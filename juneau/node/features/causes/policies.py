@@ -22,7 +22,7 @@ class _Verdict(NamedTuple):
     call: PolicyFlow
     is_allowed: bool
     problem: str = ""
-    """The quota because of which this node allows the Pod less than its policies say."""
+    """The exceeded quota because of which enforcement fails closed for the Pod."""
 
 
 def listed(policies: Sequence[Policy]) -> str:
@@ -71,7 +71,7 @@ def cause(rule_sets: RuleSets, packet: TracedPacket) -> Cause | None:
 
 
 def _verdicts(rule_sets: RuleSets, packet: TracedPacket) -> Iterator[_Verdict]:
-    """Those of this node's program, then what the objects say of a receiver on another node."""
+    """The verdicts of this node's BPF program, then those that the objects imply for a remote receiver."""
     for verdict in packet.predicted.verdicts:
         if pod := rule_sets.guarded(verdict.ifindex):
             peer = rule_sets.example(verdict.ifindex, verdict.peer_class)

@@ -1,4 +1,4 @@
-"""Where the routes of a Subnet lead, and whether a missing route could be added."""
+"""Looks up a destination in the routes of a Subnet, and checks whether a missing route could be added."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def destination(view: ClusterView, subnet: Subnet, address: IPv4Address) -> Subn
 
 
 def _look_up(view: ClusterView, subnet: Subnet, address: IPv4Address) -> Subnet | Cause | _Missing | None:
-    """None: the route leads to Services or VpcEndpoints."""
+    """None: the route is for Services or VpcEndpoints."""
     route, table = route_to(view, subnet, address), Key("RouteTable", subnet.route_table)
     if table.name not in view.route_tables and address not in subnet.cidr:
         return unknown(table)
@@ -104,7 +104,7 @@ def blackhole(table: Key, dst: IPv4Network, problem: str, *, is_declared: bool) 
 def obstacle(
     view: ClusterView, subnet: Subnet, source: IPv4Address, address: IPv4Address, vpc: str = ""
 ) -> Cause | None:
-    """Return why the routes do not connect `source` in `subnet` with `address`, there and back.
+    """Return why the routes do not connect `source` in `subnet` with `address`, in both directions.
 
     None: they do. `vpc`: the one whose address is meant; "": any.
     """
@@ -149,7 +149,7 @@ def _routed_elsewhere(peer: Subnet, source: IPv4Address, to: Subnet | None) -> s
 def _targets(
     view: ClusterView, subnet: Subnet, source: IPv4Address, address: IPv4Address, vpc: str
 ) -> list[Subnet] | Cause:
-    """Return the Subnets with `address` to which a route could lead, or why there is none."""
+    """Return the Subnets with `address` to which a route could point, or why there is none."""
     found = [s for s in view.subnets.values() if address in s.cidr and vpc in ("", s.vpc)]
     if not found:
         return _outside(view, subnet.vpc, address)
@@ -168,7 +168,7 @@ def _targets(
 
 
 def _outside(view: ClusterView, vpc: str, address: IPv4Address) -> Cause:
-    """Say what an address is that no Subnet has."""
+    """Explain an address that is in no Subnet."""
     by_slice = "a Service without selector, with an EndpointSlice and a VpcEndpoint"
     if address.is_link_local or address.is_multicast or address.is_reserved or address.is_unspecified:
         return Cause("no route can lead to such an address", "")
@@ -224,7 +224,7 @@ def _propagate(view: ClusterView, missing: _Missing, targets: list[Subnet]) -> C
 
 
 class _Ranges:
-    """The addresses of a Vpc. Admission connects two Vpcs only if no Subnet overlaps a range of the other."""
+    """The CIDRs of a Vpc. Admission connects two Vpcs only if no Subnet overlaps a CIDR of the other."""
 
     def __init__(self, view: ClusterView, vpc: str) -> None:
         self._view, self._vpc = view, vpc
@@ -232,7 +232,7 @@ class _Ranges:
         self._others = list(self._of_services(vpc))
 
     def overlap(self, vpc: str) -> str:
-        """Name two ranges that overlap; "": there are none."""
+        """Name two CIDRs that overlap; "": there are none."""
         subnets = [subnet.cidr for subnet in self._view.subnets_by_vpc.get(vpc, {}).values()]
         for cidr in (*subnets, *self._of_services(vpc)):
             last = bisect_right(self._subnets, cidr.broadcast_address, key=lambda each: each.network_address)

@@ -1,4 +1,4 @@
-"""Why a Vpc may not call a Service, and why no backend answers."""
+"""Why a Vpc may not connect to a Service, and why no backend is available."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def key_of(service: Service) -> Key:
 
 
 def denied(view: ClusterView, service: Service, vpc: str) -> Cause | None:
-    """Return why Pods of `vpc` may not call `service`; None: they may."""
+    """Return why Pods of `vpc` may not connect to `service`; None: they may."""
     key, caller, owner = key_of(service), view.vpcs[vpc], view.vpcs.get(service.vpc)
     if owner is None:
         text = f"{key} waits for its Vpc ({service.vpc}), which does not exist or is not ready"
@@ -37,7 +37,7 @@ def denied(view: ClusterView, service: Service, vpc: str) -> Cause | None:
     if policy.is_api_server(service) and vpc != DEFAULT_VPC:
         text = f"Vpc {vpc} may not call the API server"
         return Cause(text, f"set spec.apiServer: true in Vpc {vpc}", Reason.DENIED, key)
-    if found := _in_another_vpc(view, service):  # to open it would not help
+    if found := _in_another_vpc(view, service):  # allowing access would not help
         return found
     text, advice = steps[0][0], "; ".join(advice for _, advice in steps)
     own = view.subnets_by_vpc.get(vpc, {}).values()
@@ -48,7 +48,7 @@ def denied(view: ClusterView, service: Service, vpc: str) -> Cause | None:
 
 
 def _steps(service: Service, caller: Vpc, owner: Vpc) -> Iterator[tuple[str, str]]:
-    """Yield each rule that forbids the call, with the change that satisfies it."""
+    """Yield each rule that forbids the connection, with the change that satisfies it."""
     key, note = key_of(service), f"{ANNOTATION}shared-service"
     while denial := policy.denial(service, caller, owner):
         match denial:
@@ -125,7 +125,7 @@ def _listed(view: ClusterView, service: Service, port: ServicePort | None = None
 
 
 def _in_another_vpc(view: ClusterView, service: Service) -> Cause | None:
-    """Return a cause if the node knows all Pods behind the Service, and they are in one other Vpc."""
+    """Return a cause if the view has all Pods behind the Service, and they are in one other Vpc."""
     pods = [view.pod(*each.pod) if each.pod else None for each in _listed(view, service)]
     vpcs = {pod.vpc if pod else service.vpc for pod in pods}
     if len(vpcs) != 1 or (vpc := vpcs.pop()) == service.vpc:

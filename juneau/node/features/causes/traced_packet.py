@@ -1,4 +1,4 @@
-"""The packet that `juneau trace` asks about, as features see it."""
+"""The packet that `juneau trace` traces, as features see it."""
 
 from __future__ import annotations
 
@@ -36,9 +36,9 @@ class TracedPacket:
         """The target is meant to be a Pod of this Vpc; "": whatever has its address."""
         self.subnet = view.subnets[pod.subnet]
         self.route = routes.route_to(view, self.subnet, probe.dst)
-        """The one that the objects of the cluster give. So are the next two."""
+        """The route according to the cluster's objects, like the next two fields."""
         self.far = routes.destination(view, self.subnet, probe.dst)
-        """The Subnet that the routes lead to."""
+        """The Subnet that the routes select."""
         self.receiver = view.pods_by_vpc_ip.get((self.far.vpc, probe.dst)) if self.far else None
         self.service = view.service_by_ip.get(predicted.cluster_ip) if predicted.cluster_ip else None
-        """The one that the maps lead to."""
+        """The Service that the BPF maps select."""
