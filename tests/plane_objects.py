@@ -75,7 +75,7 @@ def peering(dst: _Range, peer: TenantId) -> Route:
 
 
 def transit(dst: _Range) -> Route:
-    """It leads to the table of the VPC's `attachment`."""
+    """It points to the table of the VPC's `attachment`."""
     return route(dst, "transitGateway", _TRANSIT_GATEWAY)
 
 
@@ -84,7 +84,7 @@ def attachment(tenant: TenantId, table_id: int) -> Attachment:
 
 
 def transit_table(table_id: int, *routes: tuple[_Range, TenantId | None]) -> TransitTable:
-    """Each route leads to the tenant's VPC; None: it is a blackhole."""
+    """Each route points to the tenant's VPC; None: it is a blackhole."""
     made = (TransitRoute(IPv4Network(dst), vpc_name(tenant) if tenant else "") for dst, tenant in routes)
     return TransitTable(f"transit-{table_id}", table_id, tuple(made))
 

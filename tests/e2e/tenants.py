@@ -44,7 +44,7 @@ def create(cluster: Client) -> None:
 
 
 def _knows_all_pods(cluster: Client, vpc: str, number: int) -> bool:
-    """A node hears of the Pods of another node, and of their names, when it has time."""
+    """The Pods of another node and their DNS names are eventually consistent."""
     addresses = {str(each) for each in (address(1), address(2), *([ONLY_GREEN] if vpc == GREEN else []))}
     calls = (f"curl -sf --max-time 5 -o /dev/null {each}:8080" for each in addresses)
     script = " && ".join([*calls, f"dig +short +search web-{vpc}"])
@@ -87,5 +87,5 @@ def try_call(cluster: Client, pod: str, host: object, *, port: int = 8080) -> st
 
 
 def wait_reached(cluster: Client, pod: str, host: object, name: str, *, port: int = 8080) -> None:
-    """Wait until the Pod `name` answers there: nodes follow a change when they have time."""
+    """Wait until the Pod `name` answers there: nodes apply a change asynchronously."""
     wait_until(lambda: try_call(cluster, pod, host, port=port) == name)

@@ -23,7 +23,7 @@ pytestmark = pytest.mark.cluster
 
 PAGE = "docs/a-real-application.md"
 FIRST = [f"10.80.0.{number}" for number in range(4, 8)]
-"""The shops get one of these addresses. In the cluster's own network, they lead to a stranger."""
+"""The shops get one of these addresses. On the cluster network, another host has them."""
 BALANCER = "192.0.2.80"
 UNCHECKED = b"\1\0\0\0"
 """Flags of a compiled module that is used without a look at its source (PEP 552)."""
@@ -57,7 +57,7 @@ def shop_image(folder):
 @pytest.fixture(scope="module")
 def far(juneau, tmp_path_factory):
     folder = tmp_path_factory.mktemp("outside")
-    (folder / "index.html").write_text("a stranger\n")
+    (folder / "index.html").write_text("another host\n")
     (folder / "file").write_bytes(bytes(1_000_000))
     with outside.server(juneau, folder, *FIRST) as server:
         yield server
@@ -130,14 +130,14 @@ def test_every_node_answers_a_client_outside_and_itself(shops, far):
         wait_until(lambda: get(far, url) == get(node, url) == "I am north")  # noqa: B023
 
 
-def test_an_ingress_without_the_twin_is_warned_of_the_stranger_that_it_reaches(shops, ingress):
+def test_an_ingress_that_names_the_vpc_service_is_warned_that_it_reaches_another_host(shops, ingress):
     shops.apply(service("direct", "north", selector={"app": "shop"}, ports=[{"port": 80}]))
     create = "create", "-n=north", "ingress", "direct", "--rule=direct.example/*=direct:80"
     warning = "a stranger with a Pod's address (name direct-juneau"  # the API server waits only 1 s for it
     wait_until(lambda: warning in shops.kubectl(*create, "--dry-run=server"))
     shops.kubectl(*create)
     url = f"http://{ingress}/"
-    wait_until(lambda: get(shops.nodes[0], url, "-H", "Host: direct.example") == "a stranger")
+    wait_until(lambda: get(shops.nodes[0], url, "-H", "Host: direct.example") == "another host")
     assert get(shops.nodes[0], url, "-H", "Host: north.example", "--max-time", "60") == "I am north"
 
 
@@ -157,7 +157,7 @@ def test_a_load_balancer_answers_the_clients_of_its_ranges(shops, far):
         shops.router.run("ip", "route", "delete", BALANCER)
 
 
-def test_the_owner_of_the_vpc_closes_it_again(shops, far):
+def test_the_owner_of_the_vpc_disables_ingress_again(shops, far):
     url = f"http://{shops.nodes[0].address}:{node_port(shops)}/"
     shops.apply(ours("Vpc", "north", service={"provider": {"natSourceSubnet": "north-nodes"}}))
     wait_until(lambda: "curl: (7)" in get(far, url))

@@ -91,7 +91,7 @@ def test_the_network_of_the_cluster_and_of_other_tenants_is_out_of_reach(attacke
         ("ip link set eth0 address 02:00:00:00:00:77", "spoofed_mac"),
     ],
 )
-def test_forged_addresses_are_dropped(attacker: Client, prepare: str, reason: str) -> None:
+def test_spoofed_addresses_are_dropped(attacker: Client, prepare: str, reason: str) -> None:
     before = _drops(attacker)
     original = run(attacker, _ATTACKER, "cat", "/sys/class/net/eth0/address")
     run(attacker, _ATTACKER, *prepare.split())

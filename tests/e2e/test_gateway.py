@@ -1,4 +1,4 @@
-"""A NATGateway beside a real kube-proxy: it leads outside, and to nothing in the cluster."""
+"""A NATGateway beside a real kube-proxy: egress reaches external servers, and nothing in the cluster."""
 
 import json
 
@@ -56,7 +56,7 @@ def source(cluster, client, server=outside.ADDRESS):
     return run(cluster, client, "curl", "-s", "--max-time", "5", f"http://{server}/client", check=False)
 
 
-def test_pods_leave_with_the_address_of_their_own_node(opened):
+def test_egress_is_snated_to_the_address_of_the_pods_node(opened):
     for number, node in enumerate(opened.nodes, 1):
         wait_until(lambda: source(opened, f"blue{number}") == address_of(opened, node))  # noqa: B023
 

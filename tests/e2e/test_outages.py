@@ -1,4 +1,4 @@
-"""What goes on while the controllers or the API server are away."""
+"""What keeps working during an outage of the controllers or of the API server."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ rm /tmp/stop
 _STOP: Final = "touch /tmp/stop; while [ -e /tmp/stop ]; do sleep 0.2; done; cat /tmp/calls"
 
 
-def test_controllers_away(vpcs: Client) -> None:
+def test_controllers_down(vpcs: Client) -> None:
     """Pods that run go on. New ones wait, and then get addresses that no other Pod has."""
     late = [f"late{number}" for number in range(4)]
     with _undisturbed(vpcs):
@@ -55,7 +55,7 @@ def test_controllers_away(vpcs: Client) -> None:
         wait_reached(vpcs, "blue2", ip, metadata["name"])
 
 
-def test_api_server_away(vpcs):
+def test_api_server_down(vpcs):
     """Nothing breaks in a minute: Pods reach those on the other node, and resolve names."""
     with _undisturbed(vpcs):
         with vpcs.api_server_away():

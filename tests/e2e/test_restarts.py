@@ -60,7 +60,7 @@ def _kills(cluster: Client, daemon: str) -> int:
 
 
 @pytest.mark.measures
-def test_a_daemon_that_must_end_waits_for_open_connections(busy: Client) -> None:
+def test_a_daemon_that_terminates_waits_for_open_connections(busy: Client) -> None:
     first = (*_DAEMONS, f"--field-selector=spec.nodeName={busy.nodes[0].name}")
     with traffic.running(busy, "red", "python3", "-c", _CONNECT + _GO_ON) as client:
         with measure_seconds("cluster.drain"):

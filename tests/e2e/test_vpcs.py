@@ -137,7 +137,7 @@ def test_ordinary_pods_reach_a_pod_in_each_vpc_through_endpoints(vpcs: Client) -
 def test_no_packet_for_a_vpc_leaves_by_the_default_route_of_a_node(vpcs: Client) -> None:
     """The tests above have sent packets to all kinds of addresses."""
     cluster_ip = "-o=jsonpath={.spec.clusterIP}"
-    for vpc in TENANTS:  # kube-proxy would translate these calls
+    for vpc in TENANTS:  # kube-proxy would DNAT these connections
         service_ip = vpcs.kubectl("get", "service", f"metrics-{vpc}", f"-n={NAMESPACE}", cluster_ip)
         assert "curl: (" in try_call(vpcs, "ordinary1", service_ip, port=80)
     flows = [node.run("nft", "list set netdev e2e flows").stdout for node in vpcs.nodes]

@@ -42,7 +42,7 @@ def circle(sources: Mapping[str, str]) -> list[str]:
     return []
 
 
-def test_there_is_no_circle():
+def test_there_is_no_import_cycle():
     files = [file for top in ("juneau", "bench", "e2e", "scripts") for file in (ROOT / top).rglob("*.py")]
     assert len(files) > 400
     assert circle({str(file.relative_to(ROOT).with_suffix("")): file.read_text() for file in files}) == []
