@@ -19,7 +19,7 @@ from typing import Final
 from bench import cpus, document, machine, plots, report
 from bench.model import JUNEAU, ROOT, BenchError, PeerFactory, Settings, Workload
 from bench.peers import PEERS
-from bench.run import Found, chosen, run
+from bench.run import RunResults, chosen, run
 from bench.targets import TARGETS
 from bench.workloads import WORKLOADS
 
@@ -122,7 +122,7 @@ def _results_directory(options: argparse.Namespace) -> Path | None:
     return None if options.only or options.peers or options.no_offload else RESULTS
 
 
-def _print_report(found: Found, about: dict[str, object]) -> None:
+def _print_report(found: RunResults, about: dict[str, object]) -> None:
     print(f"\n{machine.line(about)}; total time {found.seconds:.0f} s\n")
     print(report.table(report.rows(found, TARGETS)))
     for name, reason in found.missing.items():
@@ -133,7 +133,7 @@ def _print_report(found: Found, about: dict[str, object]) -> None:
         print("\ntargets not checked in this run:\n  " + "\n  ".join(left))
 
 
-def _write(directory: Path, found: Found, about: dict[str, object]) -> None:
+def _write(directory: Path, found: RunResults, about: dict[str, object]) -> None:
     rows = report.rows(found, TARGETS)
     written = [report.write(directory, report.document(found, rows, about))]
     try:

@@ -8,13 +8,13 @@ from typing import Any, Final
 
 from bench.model import JUNEAU
 from bench.report import Row
-from bench.run import Found
+from bench.run import RunResults
 
 _HELD, _MISSED, _TARGET = "#2a7f62", "#b3443c", "#222222"
 _COLUMNS: Final = 4
 
 
-def draw(directory: Path, found: Found, rows: Sequence[Row]) -> list[Path]:
+def draw(directory: Path, found: RunResults, rows: Sequence[Row]) -> list[Path]:
     """Write the charts and return their paths. Raises ImportError if matplotlib is not installed."""
     import matplotlib as mpl
 
@@ -44,7 +44,7 @@ def _ratios(path: Path, rows: Sequence[Row]) -> list[Path]:
     return _save(figure, path)
 
 
-def _samples(path: Path, found: Found) -> list[Path]:
+def _samples(path: Path, found: RunResults) -> list[Path]:
     from matplotlib import pyplot
 
     metrics = [metric for metric in found.metrics.values() if metric.name in found.samples]

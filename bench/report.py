@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from bench.model import COMPILED, JUNEAU, Metric, Target
-from bench.run import Found
+from bench.run import RunResults
 
 Samples = Sequence[float | None]
 
@@ -40,7 +40,7 @@ class Row:
     against_raw: Samples
 
 
-def rows(found: Found, targets: Sequence[Target]) -> list[Row]:
+def rows(found: RunResults, targets: Sequence[Target]) -> list[Row]:
     """Return a row for juneau against every other peer, per metric, and for every target.
 
     The compiled juneau is compared with juneau, and shown beside juneau's targets.
@@ -48,7 +48,7 @@ def rows(found: Found, targets: Sequence[Target]) -> list[Row]:
     return [row for metric in found.metrics.values() for row in _rows_of(found, metric, targets)]
 
 
-def _rows_of(found: Found, metric: Metric, targets: Sequence[Target]) -> list[Row]:
+def _rows_of(found: RunResults, metric: Metric, targets: Sequence[Target]) -> list[Row]:
     compared = [*_against_peers(found, metric, targets), *_other_targets(found, metric, targets)]
     in_another_row = any(target.against == metric.name for target in targets)
     if compared or in_another_row or JUNEAU not in found.samples[metric.name]:
@@ -56,7 +56,7 @@ def _rows_of(found: Found, metric: Metric, targets: Sequence[Target]) -> list[Ro
     return [_row(metric, JUNEAU, found.samples[metric.name][JUNEAU], "", [], None)]
 
 
-def _against_peers(found: Found, metric: Metric, targets: Sequence[Target]) -> Iterator[Row]:
+def _against_peers(found: RunResults, metric: Metric, targets: Sequence[Target]) -> Iterator[Row]:
     peers = found.samples[metric.name]
     for of in (JUNEAU, COMPILED):
         for peer, theirs in peers.items():
@@ -69,7 +69,7 @@ def _against_peers(found: Found, metric: Metric, targets: Sequence[Target]) -> I
                 yield _row(metric, of, peers[of], peer, theirs, target)
 
 
-def _other_targets(found: Found, metric: Metric, targets: Sequence[Target]) -> Iterator[Row]:
+def _other_targets(found: RunResults, metric: Metric, targets: Sequence[Target]) -> Iterator[Row]:
     """Yield rows for plain bounds, comparisons with another metric, and targets of other peers."""
     peers = found.samples[metric.name]
     for target in targets:
@@ -165,14 +165,14 @@ def number(value: float | None) -> str:
     return f"{value:,.0f}" if abs(value) >= 100 else f"{value:.3g}"
 
 
-def unmeasured(found: Found, targets: Sequence[Target]) -> list[str]:
+def unmeasured(found: RunResults, targets: Sequence[Target]) -> list[str]:
     """Return one line for each target that this run did not check."""
     judged = {(row.workload, row.of, row.against) for row in rows(found, targets) if row.held is not None}
     left = (t for t in targets if (t.workload, t.of, t.against) not in judged)
     return [f"{t.workload}{f' against {t.against}' if t.against else ''}: {t.text()}" for t in left]
 
 
-def document(found: Found, found_rows: Sequence[Row], machine: Mapping[str, Any]) -> dict[str, Any]:
+def document(found: RunResults, found_rows: Sequence[Row], machine: Mapping[str, Any]) -> dict[str, Any]:
     """Return the contents of `latest.json`."""
     return {
         "machine": dict(machine),

@@ -21,7 +21,7 @@ _SETTLE_S: Final = 8.0
 
 
 @dataclass
-class Found:
+class RunResults:
     """The results of a run. A sample is None if its measurement failed."""
 
     metrics: dict[str, Metric] = field(default_factory=dict)
@@ -57,9 +57,9 @@ def run(
     rounds: int,
     seconds: float,
     log: Log | None = None,
-) -> Found:
+) -> RunResults:
     """Start the peers, run the workloads on them, stop the peers."""
-    found, start = Found(), time.monotonic()
+    found, start = RunResults(), time.monotonic()
     log = log or (lambda text: print(text, file=sys.stderr, flush=True))
     with ExitStack() as stack:
         peers = _bring_up(_wanted(factories, workloads), settings, stack, found, log)
@@ -75,7 +75,7 @@ def _wanted(factories: Mapping[str, PeerFactory], workloads: Sequence[Workload])
 
 
 def _bring_up(
-    factories: Mapping[str, PeerFactory], settings: Settings, stack: ExitStack, found: Found, log: Log
+    factories: Mapping[str, PeerFactory], settings: Settings, stack: ExitStack, found: RunResults, log: Log
 ) -> dict[str, Peer]:
     peers: dict[str, Peer] = {}
     for name, factory in factories.items():
@@ -91,7 +91,7 @@ def _bring_up(
 def _measure_all(
     peers: Mapping[str, Peer],
     workloads: Sequence[Workload],
-    found: Found,
+    found: RunResults,
     rounds: int,
     seconds: float,
     log: Log,
@@ -122,7 +122,7 @@ def rotated(peers: Sequence[Peer], number: int) -> list[Peer]:
     return [*peers[start:], *peers[:start]]
 
 
-def _measure(workload: Workload, peer: Peer, seconds: float, found: Found, log: Log, where: str) -> None:
+def _measure(workload: Workload, peer: Peer, seconds: float, found: RunResults, log: Log, where: str) -> None:
     try:
         sample = workload.measure(peer, seconds)
     except Unavailable as error:  # the client program is missing, not the peer

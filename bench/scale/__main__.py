@@ -14,7 +14,7 @@ import uvloop
 
 from bench import machine
 from bench.model import BenchError
-from bench.scale import load, report, world
+from bench.scale import cluster_objects, load, report
 from juneau.node.base.memory import rare_collections
 
 
@@ -43,8 +43,8 @@ def _options() -> argparse.Namespace:
     parser.add_argument("--nodes", type=int, nargs="+", default=[10, 100, 1000], help="sizes of the cluster")
     parser.add_argument("--full", type=int, default=3, help="how many nodes run juneau's code (3)")
     options = parser.parse_args()
-    if len(set(options.nodes)) < 2 or any(nodes % world.BLOCK for nodes in options.nodes):
-        parser.error(f"--nodes: give at least two multiples of {world.BLOCK}")
+    if len(set(options.nodes)) < 2 or any(nodes % cluster_objects.BLOCK for nodes in options.nodes):
+        parser.error(f"--nodes: give at least two multiples of {cluster_objects.BLOCK}")
     if not 0 < options.full <= min(options.nodes):
         parser.error("--full: give a number from 1 to the size of the smallest cluster")
     return options

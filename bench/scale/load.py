@@ -14,8 +14,8 @@ from typing import Final
 from aiohttp import ClientSession, ClientTimeout, TCPConnector
 
 from bench.model import BenchError
-from bench.scale import api_server, process, world
-from bench.scale.crowd import Crowd
+from bench.scale import api_server, cluster_objects, process
+from bench.scale.light_nodes import LightNodes
 from juneau.control.api import generated_names
 from juneau.control.api import resources as res
 from juneau.control.store import paths
@@ -40,14 +40,16 @@ async def measure(binaries: Path, nodes: int, full: int) -> dict[str, float]:
     async with asyncio.timeout(_TIMEOUT_S), AsyncExitStack() as stack:
         enter = stack.enter_async_context
         numbers = [n * nodes // full for n in range(full)]
-        plane = stack.enter_context(api_server.started(binaries, await world.build(nodes, numbers)))
+        plane = stack.enter_context(api_server.started(binaries, await cluster_objects.build(nodes, numbers)))
         connection = await enter(ClusterConnection(plane.admin))
         controller = await enter(process.started(plane.admin, process.CONTROLLER))
         await controller.ask()
-        daemons = {n: await enter(process.started(plane.admin, world.node_name(n))) for n in numbers}
+        daemons = {
+            n: await enter(process.started(plane.admin, cluster_objects.node_name(n))) for n in numbers
+        }
         connector = TCPConnector(limit=0, ssl=api_server.tls(plane))
         session = await enter(ClientSession(connection.where, connector=connector, timeout=ClientTimeout()))
-        light_nodes = Crowd(session, await enter(asyncio.TaskGroup()))
+        light_nodes = LightNodes(session, await enter(asyncio.TaskGroup()))
         stack.callback(light_nodes.leave)
         return await _Load(connection, nodes, controller, daemons, light_nodes).run()
 
@@ -59,7 +61,7 @@ class _Load:
         nodes: int,
         controller: process.Process,
         daemons: dict[int, process.Process],
-        light_nodes: Crowd,
+        light_nodes: LightNodes,
     ) -> None:
         self._connection, self._store = connection, ApiStore(connection)
         self._nodes, self._controller, self._daemons, self._light_nodes = (
@@ -85,7 +87,7 @@ class _Load:
         await self._ask_nodes("compare")
         await self._record("compare", 1)
         for node in self._daemons:
-            await self._start(world.pod(f"first-{node}", world.UNUSED, node))
+            await self._start(cluster_objects.pod(f"first-{node}", cluster_objects.UNUSED, node))
         await self._record("first", 1)
         self._found["barrier"] = median([await self._policy_check() for _ in range(_CHANGES)])
         return self._found | {"delay": median([await self._delay(n) for n in range(5)])}
@@ -93,23 +95,25 @@ class _Load:
     # Changes
 
     async def _start_backend(self, node: int) -> None:
-        vpc = world.vpcs_of(node)[0]
+        vpc = cluster_objects.vpcs_of(node)[0]
         with suppress(AlreadyExists):  # admission rejects Pods without it
             account = {"metadata": {"name": "default"}}
             await self._connection.request("POST", f"/api/v1/namespaces/{vpc}/serviceaccounts", account)
-        interface = await self._start(world.pod(f"new-{node}", f"{vpc}-0", node, world.APPS[0], vpc))
-        path = paths.item(res.EndpointSlice, world.APPS[0], vpc)
-        added = [{"op": "add", "path": "/endpoints/-", "value": world.backend(interface)}]
+        interface = await self._start(
+            cluster_objects.pod(f"new-{node}", f"{vpc}-0", node, cluster_objects.APPS[0], vpc)
+        )
+        path = paths.item(res.EndpointSlice, cluster_objects.APPS[0], vpc)
+        added = [{"op": "add", "path": "/endpoints/-", "value": cluster_objects.backend(interface)}]
         await self._connection.request("PATCH", path, added, content_type=JSON_PATCH)
 
     async def _start(self, pod: res.Pod) -> res.NetworkInterface:
         interface = await self._create(pod)
-        endpoint = await self._store.create(world.network_endpoint(interface))
-        daemons = {world.node_name(n): daemon for n, daemon in self._daemons.items()}
+        endpoint = await self._store.create(cluster_objects.network_endpoint(interface))
+        daemons = {cluster_objects.node_name(n): daemon for n, daemon in self._daemons.items()}
         if daemon := daemons.get(pod.spec.node_name):
             await daemon.ask(f"await {pod.subnet} {interface.status.address}")
         else:
-            await self._store.update_status(world.connected(endpoint))
+            await self._store.update_status(cluster_objects.connected(endpoint))
         await self._set_status(pod, phase="Running", podIP=interface.status.address)
         await self._set_status(pod, conditions=[{"type": "Ready", "status": "True"}])
         return interface
@@ -126,18 +130,22 @@ class _Load:
 
     async def _report(self, node: int) -> None:
         """A kubelet writes the status of its Node every 5 minutes."""
-        await self._set_status(world.node(node), conditions=[{"type": "Ready", "status": "True"}])
+        await self._set_status(cluster_objects.node(node), conditions=[{"type": "Ready", "status": "True"}])
         await self._controller.ask()
 
     async def _add_policy(self, number: int) -> None:
         """It selects a Pod of the first node."""
-        await self._store.create(world.policy(f"new-{number}", world.vpcs_of(0)[0], 81 + number))
+        await self._store.create(
+            cluster_objects.policy(f"new-{number}", cluster_objects.vpcs_of(0)[0], 81 + number)
+        )
 
     async def _add_node_port(self, number: int) -> None:
-        await self._store.create(world.node_port(f"new-{number}", world.EXPOSED[0], 10 + number))
+        await self._store.create(
+            cluster_objects.node_port(f"new-{number}", cluster_objects.EXPOSED[0], 10 + number)
+        )
 
     async def _join(self, node: int) -> None:
-        await self._store.create(world.node(node))
+        await self._store.create(cluster_objects.node(node))
         await self._controller.ask()
 
     async def _set_status(self, resource: res.Resource, **status: object) -> None:
@@ -148,7 +156,9 @@ class _Load:
 
     async def _delay(self, number: int) -> float:
         """Return the seconds from creating a Pod that all nodes can reach until the last one has it."""
-        pod = world.pod(f"timed-{number}", world.PROVIDER, self._nodes)  # on a node that has just joined
+        pod = cluster_objects.pod(
+            f"timed-{number}", cluster_objects.PROVIDER, self._nodes
+        )  # on a node that has just joined
         self._light_nodes.expect(pod.name)
         began = time.monotonic()
         interface = await self._create(pod)
@@ -160,7 +170,7 @@ class _Load:
         """Return the seconds of the request that a node makes before it connects a new Pod."""
         await self._report(0)  # after a write, the API server must ask etcd whether its cache is current
         began = time.monotonic()
-        await self._store.versions(res.NetworkPolicy, world.vpcs_of(0)[0])
+        await self._store.versions(res.NetworkPolicy, cluster_objects.vpcs_of(0)[0])
         return time.monotonic() - began
 
     async def _ask_nodes(self, command: str) -> None:

@@ -23,8 +23,8 @@ from unittest.mock import patch
 from aiohttp import ClientResponse, StreamReader
 
 from bench.model import ROOT, BenchError
-from bench.scale import world
-from bench.scale.kernel import fake_kernel, new_plane
+from bench.scale import cluster_objects
+from bench.scale.fake_kernel import fake_kernel, new_plane
 from juneau.control.controllers.bootstrap import CONTROLLERS
 from juneau.control.controllers.events import ConditionEventRecorder
 from juneau.control.controllers.manager import Manager
@@ -105,7 +105,7 @@ class _Metered(ClusterConnection):
 class _Controllers:
     def __init__(self, store: ApiStore, connection: _Metered) -> None:
         self._events = ConditionEventRecorder(connection, CONTROLLER)
-        self._manager = Manager(store, CONTROLLERS, world.INSTALLATION, self._events.on_change)
+        self._manager = Manager(store, CONTROLLERS, cluster_objects.INSTALLATION, self._events.on_change)
 
     async def run(self) -> None:
         await asyncio.gather(self._manager.run(), self._events.run())

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from bench.model import Workload
-from bench.workloads import dns, http, idle, pods, sharing, subnets, tcp, udp
+from bench.workloads import dns, http, idle, noisy_neighbour, pods, subnets, tcp, udp
 
 WORKLOADS: Final[tuple[Workload, ...]] = (
     *idle.WORKLOADS,  # first, because memory freed by other workloads would hide what a connection needs
@@ -13,7 +13,7 @@ WORKLOADS: Final[tuple[Workload, ...]] = (
     *udp.WORKLOADS,
     *http.WORKLOADS,
     *dns.WORKLOADS,
-    *sharing.WORKLOADS,
+    *noisy_neighbour.WORKLOADS,
     *pods.WORKLOADS,
     *subnets.WORKLOADS,
 )

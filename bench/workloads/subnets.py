@@ -16,7 +16,7 @@ _TIMEOUT_S: Final = 180.0
 def _register(peer: Peer, seconds: float) -> Sample:
     """Ignores `seconds`: it runs until all bindings are made."""
     environment = f"PYTHONPATH={ROOT}{os.pathsep}{os.environ.get('PYTHONPATH', '')}".rstrip(os.pathsep)
-    command = ("env", environment, sys.executable, "-m", "bench.register")
+    command = ("env", environment, sys.executable, "-m", "bench.bind_subnets")
     found = {count: json.loads(run(*command, str(count), timeout=_TIMEOUT_S)) for count in COUNTS}
     return {
         "register": found[1_000]["seconds"],

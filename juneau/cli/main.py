@@ -59,7 +59,7 @@ crds.register(app)
 node.register(app)
 controller.register(app)
 packetdrill.register(app)
-bench.register(app)
+bench.bind_subnets(app)
 
 
 def _version(wanted: bool) -> None:

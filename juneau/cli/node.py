@@ -161,9 +161,9 @@ def node(
         from juneau.node.daemon import DaemonSettings
         from juneau.node.process.run import run
         from juneau.node.workers.settings import WorkerSettings
-        from juneau.services.load import Reference, load_package, own_services, packages, placed
+        from juneau.services.load import ServiceReference, load_package, own_services, packages, placed
 
-        found, inside = placed(packages(list(map(Reference, services or ()))), json.loads(places))
+        found, inside = placed(packages(list(map(ServiceReference, services or ()))), json.loads(places))
         own = own_services() + [service for package in inside for service in load_package(package)]
     control.parent.mkdir(parents=True, exist_ok=True)
     workers = WorkerSettings(

@@ -55,14 +55,14 @@ def serve(
     from juneau.lab import session
     from juneau.lab.lab import Lab
     from juneau.lab.serve import CIDR, POD, POD_ADDRESS, manifests
-    from juneau.services.load import Reference, load_package, own_services, packages
+    from juneau.services.load import ServiceReference, load_package, own_services, packages
     from juneau.services.runtime.host import check
 
     vip = CIDR.network_address + vip_offset
     if vip == POD_ADDRESS:
         raise typer.BadParameter(f"{vip} is the Pod's own address", param_hint="--vip-offset")
     [package] = packages(
-        [Reference(handler, tuple(tcp or ()), tuple(udp or ()), vip_offset)], installed=False
+        [ServiceReference(handler, tuple(tcp or ()), tuple(udp or ()), vip_offset)], installed=False
     )
     [service] = load_package(package)
     check([service])

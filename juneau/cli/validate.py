@@ -58,7 +58,7 @@ def validate(
     """
     from juneau.lab.preflight import check, installation
     from juneau.lab.service_placement import of_packages
-    from juneau.services.load import Reference, load_services, packages
+    from juneau.services.load import ServiceReference, load_services, packages
 
     first, *others = service_cidrs(service_cidr, extra_service_cidr)
     pods = cidr("--pod-cidr", pod_cidr) if pod_cidr else None
@@ -76,7 +76,7 @@ def validate(
     )
     for warning in check(found, wanted, in_lab=not cluster):
         warn(warning)
-    shared = of_packages(packages([*map(Reference, services or ())]), wanted, found)
+    shared = of_packages(packages([*map(ServiceReference, services or ())]), wanted, found)
     if cluster and shared.clashes:
         fail("\n".join(f"{clash} (choose another offset)" for clash in shared.clashes), USAGE)
     for text in shared.warnings:

@@ -78,7 +78,7 @@ def apply(plane: PacketPlane, desired: DesiredState, bound: Callable[[], Bound] 
     plane.resync(owners, desired.nics, bound or _implied_bound(plane, desired))
 
 
-def _owners(desired: DesiredState, tunnel: int) -> Iterator[map_entries.Owned]:
+def _owners(desired: DesiredState, tunnel: int) -> Iterator[map_entries.OwnedEntries]:
     connected: defaultdict[int, list[RouteEntry]] = defaultdict(list)
     for subnet in desired.subnets:
         vpc_id, subnet_id = subnet.tenant

@@ -34,7 +34,7 @@ from juneau.node.observe import client
 from juneau.node.workers.settings import WorkerSettings
 from juneau.services import load
 from juneau.services.framework import VirtualService
-from juneau.services.load import Package, Reference
+from juneau.services.load import ServicePackage, ServiceReference
 
 if TYPE_CHECKING:
     from juneau.lab.control_plane import ControlPlane
@@ -62,7 +62,7 @@ class Lab:
         services: Sequence[VirtualService],
         *,
         references: Sequence[str] | None = None,
-        packages: Sequence[Package] = (),
+        packages: Sequence[ServicePackage] = (),
         in_workers: Sequence[VirtualService] = (),
         workers: WorkerSettings | None = None,
         report: Report = silent,
@@ -83,7 +83,7 @@ class Lab:
         )
         self.warnings = [str(each) for each in check(manifests, self._installation)]
         """Warnings for the user: what is allowed, but perhaps not intended."""
-        others = packages if references is None else load.packages([*map(Reference, references)])
+        others = packages if references is None else load.packages([*map(ServiceReference, references)])
         places, warnings, _ = service_placement.of_packages(others, self._installation, manifests)
         self.warnings += warnings
         self.warnings += () if settings.uplink else uplink.unconnected(manifests)
@@ -338,5 +338,5 @@ def _record(settings: LabSettings, references: Sequence[str]) -> LabRecord:
         phase="starting",
         tap=settings.plane.tap_name,
         pin_path=settings.plane.pin_path,
-        services=[str(Path(each).absolute()) if Reference(each).file else each for each in references],
+        services=[str(Path(each).absolute()) if ServiceReference(each).file else each for each in references],
     )

@@ -9,7 +9,7 @@ from juneau.control.api.installation import Installation
 from juneau.control.api.manifest.problems import Manifest
 from juneau.control.api.resources import Subnet, Vpc
 from juneau.services.framework import VirtualService
-from juneau.services.load import NODE_DAEMON, Package, load_package, own_services
+from juneau.services.load import NODE_DAEMON, ServicePackage, load_package, own_services
 
 
 class ServicePlacement(NamedTuple):
@@ -21,7 +21,7 @@ class ServicePlacement(NamedTuple):
 
 
 def of_packages(
-    packages: Sequence[Package], found: Installation, manifests: Sequence[Manifest]
+    packages: Sequence[ServicePackage], found: Installation, manifests: Sequence[Manifest]
 ) -> ServicePlacement:
     """Raises LoadError."""
     enabled = _enabled(found, manifests) if packages else set()

@@ -188,7 +188,7 @@ class StateDir:
             lock = (self.path / "lock").open("r")
         except (
             FileNotFoundError,
-            private_directories.NotOurs,
+            private_directories.UnsafeDirectory,
         ):  # the latter also for a socket of the node daemon
             return False
         with lock:
@@ -203,7 +203,7 @@ class StateDir:
         try:
             private_directories.check(self.path)
             return LabRecord(**json.loads((self.path / "state.json").read_text()))
-        except (FileNotFoundError, private_directories.NotOurs):
+        except (FileNotFoundError, private_directories.UnsafeDirectory):
             return None
         except (ValueError, TypeError, KeyError) as error:
             log.warning("read %s: %s", self.path / "state.json", error)

@@ -30,7 +30,7 @@ from juneau.node.workers.settings import WorkerSettings
 from juneau.packetplane.plane import PacketPlane
 from juneau.packetplane.types import PlaneSettings
 from juneau.services.framework import VirtualService
-from juneau.services.load import Package
+from juneau.services.load import ServicePackage
 
 log = logging.getLogger(__name__)
 
@@ -71,7 +71,7 @@ class Daemon:
         store: Store,
         services: Sequence[VirtualService],
         plane: PacketPlane | None = None,
-        packages: Sequence[Package] = (),
+        packages: Sequence[ServicePackage] = (),
     ) -> None:
         """`services` run in this process, those of `packages` in workers.
 

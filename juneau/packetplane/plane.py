@@ -24,17 +24,17 @@ from juneau.netstack.types import Endpoint, Link, TxPacket
 from juneau.packetplane import tc_filters, tunnel
 from juneau.packetplane.background import BackgroundJob
 from juneau.packetplane.bpf import abi, bpffs, loader
-from juneau.packetplane.flows import endpoint_clients, expiry, wakeup_segment
-from juneau.packetplane.flows.endpoint_clients import Wakeups
-from juneau.packetplane.flows.endpoint_flows import Upkeep
-from juneau.packetplane.flows.policy_flows import PolicyUpkeep
+from juneau.packetplane.flows import expiry, idle_clients, wakeup_segment
+from juneau.packetplane.flows.endpoint_flows import EndpointFlowCollector
+from juneau.packetplane.flows.idle_clients import IdleClientWaker
+from juneau.packetplane.flows.policy_flows import PolicyFlowCollector
 from juneau.packetplane.io.dispatcher import Dispatcher, Receiver
 from juneau.packetplane.io.reader import TapReader
 from juneau.packetplane.io.sender import Sender
 from juneau.packetplane.io.tap import Tap
 from juneau.packetplane.maps import map_entries, pinned
-from juneau.packetplane.maps.map_entries import MapEntry, Owned
-from juneau.packetplane.maps.prediction import Prediction, Predictor, Probe
+from juneau.packetplane.maps.map_entries import MapEntry, OwnedEntries
+from juneau.packetplane.maps.prediction import Prediction, Predictor, TracePacket
 from juneau.packetplane.maps.reconciler import Reconciler
 from juneau.packetplane.types import (
     EndpointFlow,
@@ -89,14 +89,14 @@ class PacketPlane:
             turn_us=settings.turn_us,
         )
         self._dispatcher.paths = self._paths
-        self._upkeep = Upkeep(settings, program.removal_fd, self.counters)
-        self._policy_upkeep = PolicyUpkeep(settings, program.policy_removal_fd)
+        self._upkeep = EndpointFlowCollector(settings, program.removal_fd, self.counters)
+        self._policy_upkeep = PolicyFlowCollector(settings, program.policy_removal_fd)
         self._predictor = Predictor(self.maps.opened, program.compiled)
-        self._wakeups = Wakeups(settings, self.counters, self._paths, self.send)
+        self._wakeups = IdleClientWaker(settings, self.counters, self._paths, self.send)
         self._background = (
             BackgroundJob(self._upkeep.begin, expiry.SHARE),
             BackgroundJob(self._policy_upkeep.begin, expiry.SHARE),
-            BackgroundJob(self._wakeups.begin, endpoint_clients.SHARE),
+            BackgroundJob(self._wakeups.begin, idle_clients.SHARE),
         )
         self._reader = TapReader(tap, self._dispatcher, settings, self.counters, self._use_tap)
         self._use_tap(tap)
@@ -149,7 +149,7 @@ class PacketPlane:
 
     # Interfaces and virtual services. Everything else is written with `maps.replace`.
 
-    def resync(self, owners: Iterable[Owned], nics: Sequence[Nic], bound: Callable[[], Bound]) -> None:
+    def resync(self, owners: Iterable[OwnedEntries], nics: Sequence[Nic], bound: Callable[[], Bound]) -> None:
         """Compare maps and filters in the kernel with the arguments, and correct all differences.
 
         `bound` returns all virtual addresses and services that are bound. Blocking and idempotent.
@@ -158,7 +158,7 @@ class PacketPlane:
         or a filter cannot be attached, everything else is still done, then PlaneError is raised.
         """
 
-        def everything() -> Iterator[Owned]:
+        def everything() -> Iterator[OwnedEntries]:
             yield from owners
             yield from ((nic.ifindex, map_entries.of_nic(nic)) for nic in nics)
             yield from map_entries.of_bound(bound())  # while the maps are locked: nothing is bound meanwhile
@@ -336,7 +336,7 @@ class PacketPlane:
         """Return the latest records first, at most `limit`. Use a thread: a full map takes a second."""
         return pinned.flows_of(self.maps.opened[abi.FLOW_MAP], limit)
 
-    def predict(self, probe: Probe) -> Prediction:
+    def predict(self, probe: TracePacket) -> Prediction:
         """Return what BPF does with a packet, without sending one."""
         return self._predictor.predict(probe)
 

@@ -8,7 +8,7 @@ import stat
 from pathlib import Path
 
 
-class NotOurs(OSError):
+class UnsafeDirectory(OSError):
     """Another user made the directory, or can replace it or what is in it."""
 
     def __init__(self, path: Path) -> None:
@@ -18,7 +18,7 @@ class NotOurs(OSError):
 def make(path: Path, mode: int) -> None:
     """Make `path` with its parents, if it does not exist.
 
-    Raises OSError, and NotOurs if it exists already and other users can change it.
+    Raises OSError, and UnsafeDirectory if it exists already and other users can change it.
     """
     path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
     path.mkdir(mode=mode, exist_ok=True)
@@ -26,7 +26,7 @@ def make(path: Path, mode: int) -> None:
 
 
 def check(path: Path) -> None:
-    """Raises NotOurs if other users can change the directory, or another OSError if there is none."""
+    """Raises UnsafeDirectory if other users can change the directory, or another OSError if there is none."""
     _check(path.parent, path.parent.stat(), stat.S_ISVTX)  # as in /tmp: others cannot replace it
     _check(path, path.lstat(), 0)
 
@@ -34,4 +34,4 @@ def check(path: Path) -> None:
 def _check(path: Path, found: os.stat_result, sticky: int) -> None:
     is_open = found.st_mode & (stat.S_IWGRP | stat.S_IWOTH) and not found.st_mode & sticky
     if found.st_uid not in (0, os.geteuid()) or is_open or not stat.S_ISDIR(found.st_mode):
-        raise NotOurs(path)
+        raise UnsafeDirectory(path)

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from juneau.model.ids import ServiceSpec, TenantId, VirtualAddr
 from juneau.services.jobs import Job, JobQueue
 from juneau.services.limits import UdpLimits
-from juneau.services.log import Reporter
+from juneau.services.log import ErrorReporter
 
 _tuple: Final = tuple.__new__
 """Creates a NamedTuple twice as fast as its own constructor, which is a Python function."""
@@ -76,7 +76,7 @@ class DatagramBinding(asyncio.DatagramProtocol):
         *,
         limits: UdpLimits,
         events: Counter[str],
-        reporter: Reporter,
+        reporter: ErrorReporter,
         handle_batch: BatchHandler | None = None,
     ) -> None:
         self._tenant, self._service_id, self._addr = spec.tenant, spec.service_id, spec.addr

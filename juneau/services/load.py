@@ -30,7 +30,7 @@ _ASGI: Final = 3
 """Arguments of an ASGI application: scope, receive, send."""
 
 
-class Reference(NamedTuple):
+class ServiceReference(NamedTuple):
     """Where a service is: `FILE_OR_MODULE:NAME`. Ports and offset are for handler functions."""
 
     name: str
@@ -56,11 +56,11 @@ class Reference(NamedTuple):
         return Path(spec.origin) if spec is not None and spec.has_location and spec.origin else None
 
 
-class Package(NamedTuple):
+class ServicePackage(NamedTuple):
     """Third-party services that run in one process."""
 
     name: str
-    references: tuple[Reference, ...]
+    references: tuple[ServiceReference, ...]
     names: tuple[str, ...] = ()
     """The names that its services may have; (): any that no other has."""
 
@@ -92,7 +92,7 @@ def own_services() -> list[VirtualService]:
     return [_make(f"entry point {name}", target) for name, target in found.items()]
 
 
-def packages(references: Sequence[Reference] = (), *, installed: bool = True) -> list[Package]:
+def packages(references: Sequence[ServiceReference] = (), *, installed: bool = True) -> list[ServicePackage]:
     """Group the other installed services by their packages, and `references` by their files or packages.
 
     Nothing is imported.
@@ -101,30 +101,34 @@ def packages(references: Sequence[Reference] = (), *, installed: bool = True) ->
     for point in _points() if installed else ():
         if not _is_own(point):
             points.setdefault(point.dist.name if point.dist is not None else point.module, []).append(point)
-    found: dict[str, list[Reference]] = {}
+    found: dict[str, list[ServiceReference]] = {}
     for reference in references:
         file, where = reference.file, reference.name.rpartition(":")[0]
         full = reference._replace(name=f"{file}:{reference.name.rpartition(':')[2]}") if file else reference
         found.setdefault(where if file else where.partition(".")[0], []).append(full)
     own = [
-        Package(name, tuple(Reference(point.value) for point in each), tuple(point.name for point in each))
+        ServicePackage(
+            name, tuple(ServiceReference(point.value) for point in each), tuple(point.name for point in each)
+        )
         for name, each in points.items()
     ]
-    return own + [Package(name, tuple(each)) for name, each in found.items()]
+    return own + [ServicePackage(name, tuple(each)) for name, each in found.items()]
 
 
-def placed(found: Sequence[Package], places: Mapping[str, int]) -> tuple[list[Package], list[Package]]:
+def placed(
+    found: Sequence[ServicePackage], places: Mapping[str, int]
+) -> tuple[list[ServicePackage], list[ServicePackage]]:
     """Return the packages for workers, and those for the node daemon. Only a lab gives them `places`.
 
     Packages with the same process number in `places` are merged into one.
     """
-    groups: dict[int, list[Package]] = {}
+    groups: dict[int, list[ServicePackage]] = {}
     for package in found:
         if package.name in places:
             groups.setdefault(places[package.name], []).append(package)
     inside = groups.pop(NODE_DAEMON, [])
     joined = [
-        Package(
+        ServicePackage(
             "+".join(each.name for each in group),
             tuple(reference for each in group for reference in each.references),
             tuple(name for each in group for name in each.names) if all(p.names for p in group) else (),
@@ -134,7 +138,7 @@ def placed(found: Sequence[Package], places: Mapping[str, int]) -> tuple[list[Pa
     return [*(package for package in found if package.name not in places), *joined], inside
 
 
-def load_package(package: Package) -> list[VirtualService]:
+def load_package(package: ServicePackage) -> list[VirtualService]:
     """Raises LoadError."""
     return [
         load_service(each.name, tcp_ports=each.tcp_ports, udp_ports=each.udp_ports, offset=each.offset)

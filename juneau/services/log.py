@@ -22,7 +22,7 @@ _PART_LINES: Final = 10
 """Limits for each part of a traceback: a stack frame, or the message of an exception."""
 
 
-class Reporter:
+class ErrorReporter:
     """Logs the errors of one binding."""
 
     def __init__(self, logger: logging.Logger, name: str, spec: ServiceSpec) -> None:

@@ -16,7 +16,7 @@ from juneau.model.event_counter import Counts
 from juneau.netstack.aio.streams import StreamProtocol, StreamReader
 from juneau.services.jobs import cancel_and_wait
 from juneau.services.limits import TcpLimits
-from juneau.services.log import Reporter
+from juneau.services.log import ErrorReporter
 
 StreamHandler: TypeAlias = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
@@ -26,7 +26,7 @@ IDLE_CHECKS: Final = 4
 _TASK_NAME: Final = "stream handler"  # shared by all; asyncio would create a numbered name for each task
 
 
-class ClientCount:
+class ConnectionLimiter:
     """Counts the connections of one binding, and refuses those above its limits."""
 
     def __init__(self, limits: TcpLimits, events: Counter[str]) -> None:
@@ -58,7 +58,7 @@ class ClientCount:
             del self._per_client[client]
 
 
-class StreamBinding(ClientCount):
+class StreamBinding(ConnectionLimiter):
     """All connections of one binding. `protocol` is the protocol factory for the listener."""
 
     def __init__(
@@ -68,7 +68,7 @@ class StreamBinding(ClientCount):
         limit: int,
         limits: TcpLimits,
         events: Counter[str],
-        reporter: Reporter,
+        reporter: ErrorReporter,
     ) -> None:
         super().__init__(limits, events)
         self.handle, self.limit, self.reporter = handle, limit, reporter

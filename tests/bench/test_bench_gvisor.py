@@ -8,7 +8,7 @@ import pytest
 
 from bench.model import GVISOR, JUNEAU, Metric, Settings, Unavailable
 from bench.peers import gvisor, process
-from bench.run import Found
+from bench.run import RunResults
 
 
 @pytest.mark.parametrize(("better", "best"), [("higher", [5, None, 6]), ("lower", [1, 2, 9])])
@@ -20,7 +20,7 @@ def test_the_set_up_with_the_best_median_counts_in_all_rounds(better, best):
         JUNEAU: [100, 100, 100],
     }
     metrics = {name: Metric(name, "u", better) for name in ("w", "without")}
-    found = Found(metrics, {"w": samples, "without": {JUNEAU: [1]}})
+    found = RunResults(metrics, {"w": samples, "without": {JUNEAU: [1]}})
     found.add_best(GVISOR)
     assert found.samples["w"][GVISOR] == best
     assert GVISOR not in found.samples["without"]

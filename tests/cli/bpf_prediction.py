@@ -10,18 +10,18 @@ from functools import cache
 
 import pytest
 
-from bench.scale.kernel import DictMap
+from bench.scale.fake_kernel import DictMap
 from juneau.node.linux import podinit
 from juneau.packetplane import PlaneSettings
 from juneau.packetplane.bpf import abi, compiler, loader
 from juneau.packetplane.bpf.maps import BpfMap, create_map
-from juneau.packetplane.maps.prediction import Prediction, Predictor, Probe
+from juneau.packetplane.maps.prediction import Prediction, Predictor, TracePacket
 
 _LOADS = abi.ENDPOINT_LOAD_MAP, abi.CONNTRACK_LOAD_MAP, abi.TOTAL_LOAD_MAP
 _READ = [spec for spec in (abi.CONFIG_MAP, *abi.RECONCILED, *_LOADS) if spec not in abi.PER_CPU]
 
 
-def predict(held: Mapping[str, DictMap], probe: Probe) -> Prediction:
+def predict(held: Mapping[str, DictMap], probe: TracePacket) -> Prediction:
     if os.geteuid() or (loader.needs_compiler() and not compiler.find_bcc()):
         pytest.skip("a trace runs a BPF program: needs root and bcc")
     maps, predictor = _kernel()

@@ -17,7 +17,7 @@ from unittest.mock import patch
 import bpf_prediction
 from typer.testing import CliRunner
 
-from bench.scale.kernel import DictMap, NoProgram, NoTap, fake_kernel
+from bench.scale.fake_kernel import DictMap, NoProgram, NoTap, fake_kernel
 from juneau.cli.kubectl import tunnel
 from juneau.cli.kubectl.cluster_client import SYSTEM, Cluster, ClusterError
 from juneau.cli.kubectl.commands import app

@@ -14,8 +14,8 @@ from cluster import Cluster, parse
 from manifest_text import endpoint, ours, service, subnet, vpc
 from waiting import until
 
-from bench.scale import world
-from bench.scale.kernel import fake_kernel, new_plane
+from bench.scale import cluster_objects
+from bench.scale.fake_kernel import fake_kernel, new_plane
 from juneau.control.api import resources as res
 from juneau.control.api.watch_selectors import VPC_LABEL, Selector
 from juneau.control.store.interface import Refused
@@ -34,7 +34,9 @@ class Watcher:
         self.may_list = asyncio.Event()
         self.may_list.set()
         self.node = Node(new_plane(maps), [])
-        self.follower = reconciler.NodeReconciler(self, self.node, world.node_name(HERE), only_used=True)
+        self.follower = reconciler.NodeReconciler(
+            self, self.node, cluster_objects.node_name(HERE), only_used=True
+        )
 
     async def list(self, kind: Any, selector: Selector) -> Any:
         await self.may_list.wait()
@@ -72,14 +74,19 @@ async def watching(cluster: Cluster, kind: type[Watcher] = Watcher) -> AsyncIter
 async def tenants(cluster: Cluster) -> None:
     """Both VPCs have a Pod on the other node, but only blue has one here."""
     pool = "{endpointPool: {cidrs: [10.90.0.0/24]}}"
-    await cluster.apply(world.node(HERE), world.node(THERE), vpc("blue", pool), vpc("green"))
+    await cluster.apply(
+        cluster_objects.node(HERE), cluster_objects.node(THERE), vpc("blue", pool), vpc("green")
+    )
     await cluster.apply(subnet("blue", "blue", "10.80.0.0/24"), subnet("green", "green", "10.81.0.0/24"))
-    await cluster.apply(world.pod("own", "blue", HERE), *(world.pod(n, n, THERE) for n in ("blue", "green")))
+    await cluster.apply(
+        cluster_objects.pod("own", "blue", HERE),
+        *(cluster_objects.pod(n, n, THERE) for n in ("blue", "green")),
+    )
 
 
 def slice_of(cluster: Cluster, name: str, pod: str, *others: dict[str, Any]) -> res.EndpointSlice:
     labels = cluster.get(res.Service, name).metadata.labels | {res.SERVICE_NAME_LABEL: name}
-    backends = [world.backend(cluster.get(res.NetworkInterface, f"{pod}.eth0")), *others]
+    backends = [cluster_objects.backend(cluster.get(res.NetworkInterface, f"{pod}.eth0")), *others]
     metadata = res.ObjectMeta(name=name, labels=labels)
     return res.EndpointSlice(metadata=metadata, address_type="IPv4", endpoints=backends, ports=[{"port": 80}])
 
@@ -97,7 +104,7 @@ async def test_the_first_pod_of_a_vpc_brings_the_others_and_the_last_takes_them(
         assert (node.has(res.Pod), node.has(res.NetworkInterface)) == ({"own"}, {"own", "blue"})
         assert node.has(res.EndpointSlice) == {"blue"}
         before, node.listed = node.neighbours(), []
-        await cluster.apply(world.pod("first", "green", HERE))
+        await cluster.apply(cluster_objects.pod("first", "green", HERE))
         await node.until(lambda: node.neighbours() == before + 1)
         assert node.has(res.EndpointSlice) == {"blue", "green"}
         assert "blue.eth0" not in node.listed
@@ -147,8 +154,8 @@ async def test_source_addresses_of_other_nodes_are_watched_only_for_vpcs_with_po
         assert sources(node) == {("green", HERE)}
         await cluster.apply(provider("blue"))
         await node.until(lambda: sources(node) == {("green", HERE), ("blue", HERE), ("blue", THERE)})
-        assert f"{world.node_name(THERE)}--green" not in node.listed
-        await cluster.apply(world.pod("first", "green", HERE))
+        assert f"{cluster_objects.node_name(THERE)}--green" not in node.listed
+        await cluster.apply(cluster_objects.pod("first", "green", HERE))
         await until(lambda: ("default", "first") in node.node.view.pods)
         assert ("green", THERE) in sources(node), "its replies need it"
         pod = await cluster.store.get(res.Pod, "first", "default")
@@ -190,7 +197,7 @@ async def test_a_deleted_source_address_of_an_earlier_version_leaves_the_view(cl
     for each in cluster.objects.all(res.ServiceNATAttachment):
         await cluster.store.update(each.with_metadata(labels={}))
     async with watching(cluster) as node:
-        await cluster.store.delete(res.ServiceNATAttachment, f"{world.node_name(THERE)}--green")
+        await cluster.store.delete(res.ServiceNATAttachment, f"{cluster_objects.node_name(THERE)}--green")
         await node.until(lambda: sources(node) == {("green", HERE)})
     await cluster.start()
 
@@ -215,7 +222,9 @@ async def test_a_pod_of_an_unwatched_vpc_is_never_taken_for_an_ordinary_backend(
 async def test_a_vpc_stays_while_the_maps_have_a_version_that_needs_it(cluster, monkeypatch):
     """Otherwise its Pod becomes an ordinary backend while the next version waits."""
     monkeypatch.setattr(reconciler, "_REPAIR_S", 0.01)
-    await cluster.apply(vpc("red"), subnet("red", "red", "10.82.0.0/24"), world.pod("red", "red", THERE))
+    await cluster.apply(
+        vpc("red"), subnet("red", "red", "10.82.0.0/24"), cluster_objects.pod("red", "red", THERE)
+    )
     await cluster.apply(web("web", 10), endpoint("e", "blue"))
     await cluster.apply(slice_of(cluster, "web", "green"))
     async with watching(cluster) as node:
@@ -258,6 +267,8 @@ async def test_a_node_starts_with_the_crds_of_an_earlier_version(cluster, caplog
 
     async with watching(cluster, WithOldCrds) as node:
         assert "watch the networkendpoints of all nodes instead (update the CRDs)" in caplog.text
-        await cluster.store.create(world.network_endpoint(cluster.get(res.NetworkInterface, "green.eth0")))
+        await cluster.store.create(
+            cluster_objects.network_endpoint(cluster.get(res.NetworkInterface, "green.eth0"))
+        )
         await node.until(lambda: node.has(res.NetworkEndpoint))
         assert "green.eth0" not in node.listed, "each Pod start would make all nodes list its VPC"

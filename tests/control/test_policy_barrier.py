@@ -14,8 +14,8 @@ from faulty_proxy import FaultyProxy
 from manifest_text import subnet, vpc
 from waiting import until
 
-from bench.scale import world
-from bench.scale.kernel import fake_kernel, new_plane
+from bench.scale import cluster_objects
+from bench.scale.fake_kernel import fake_kernel, new_plane
 from juneau.control.api import resources as res
 from juneau.control.store.client import ApiStore
 from juneau.control.store.cluster_connection import ClusterConnection
@@ -82,7 +82,7 @@ class Link:
 class Scene:
     def __init__(self, cluster: Cluster, link: Link, node: Node) -> None:
         self.cluster, self.link, self.node = cluster, link, node
-        self.follower = NodeReconciler(link, node, world.node_name(0), only_used=True)
+        self.follower = NodeReconciler(link, node, cluster_objects.node_name(0), only_used=True)
         self.isolated: list[int] = []
         """How many Pods were isolated when an interface was connected."""
         put_nic = node.plane.put_nic
@@ -94,9 +94,9 @@ class Scene:
         node.plane.put_nic = connect
 
     async def start_pod(self) -> None:
-        await self.cluster.apply(world.pod("new", "blue", 0))
+        await self.cluster.apply(cluster_objects.pod("new", "blue", 0))
         interface = self.cluster.get(res.NetworkInterface, KEY.name)
-        await self.cluster.store.create(world.network_endpoint(interface))
+        await self.cluster.store.create(cluster_objects.network_endpoint(interface))
 
     async def assert_held_back(self) -> None:
         """A later change is applied after the node has looked at the Pod."""
@@ -116,7 +116,7 @@ class Scene:
 async def running(cluster: Cluster, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Any:
     """On Kubernetes, the node reads with its own RBAC role, through a proxy."""
     monkeypatch.setattr("socket.if_nametoindex", lambda name: 7)
-    await cluster.apply(world.node(0), vpc("blue"), subnet("blue", "blue"))
+    await cluster.apply(cluster_objects.node(0), vpc("blue"), subnet("blue", "blue"))
 
     @asynccontextmanager
     async def run() -> AsyncIterator[Scene]:

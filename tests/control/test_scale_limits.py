@@ -8,7 +8,7 @@ import pytest
 from cluster import Cluster, parse
 from manifest_text import subnet, vpc
 
-from bench.scale import world
+from bench.scale import cluster_objects
 from juneau.control.api.admission.networks import MAX_SUBNETS
 from juneau.control.api.discovery import crds
 from juneau.control.api.resources import Node, RouteTable, Vpc
@@ -42,9 +42,9 @@ async def test_a_provider_says_when_its_subnet_is_too_small_for_the_nodes():
     cluster = Cluster(services=())
     await cluster.start()
     await cluster.apply(vpc("blue", "{service: {provider: {natSourceSubnet: a}}}"))
-    await cluster.apply(subnet("a", "blue", "10.80.0.0/28"), *map(world.node, range(12)))
+    await cluster.apply(subnet("a", "blue", "10.80.0.0/28"), *map(cluster_objects.node, range(12)))
     assert "Subnet a has 11 addresses for 12 nodes" in cluster.state(Vpc, "blue").message
-    await cluster.delete(Node, world.node_name(0))
+    await cluster.delete(Node, cluster_objects.node_name(0))
     assert cluster.state(Vpc, "blue").message == ""
     await cluster.stop()
 
@@ -53,9 +53,9 @@ async def test_a_new_node_costs_the_same_beside_many_others():
     async def calls(nodes: int) -> int:
         cluster = Cluster()
         await cluster.start()
-        await cluster.apply(*map(world.node, range(nodes)))
+        await cluster.apply(*map(cluster_objects.node, range(nodes)))
         with cProfile.Profile() as profile:
-            await cluster.apply(world.node(nodes))
+            await cluster.apply(cluster_objects.node(nodes))
         await cluster.stop()
         return sum(entry.callcount for entry in profile.getstats() if "/control/api/" in str(entry.code))
 

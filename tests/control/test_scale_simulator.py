@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from bench.scale import load, world
+from bench.scale import cluster_objects, load
 
 pytestmark = pytest.mark.api
 
 
 async def test_a_pod_start_reaches_only_the_nodes_of_its_vpc():
-    found = await load.measure(Path(os.environ["KUBEBUILDER_ASSETS"]), 2 * world.BLOCK, full=1)
+    found = await load.measure(Path(os.environ["KUBEBUILDER_ASSETS"]), 2 * cluster_objects.BLOCK, full=1)
     # Its node: the Pod 3 times, the NetworkEndpoint twice. Its block: the interface twice, the slice once.
-    assert found["pod.all.events"] == 5 + 3 * world.BLOCK
-    assert found["report.all.events"] == 2 * world.BLOCK
+    assert found["pod.all.events"] == 5 + 3 * cluster_objects.BLOCK
+    assert found["report.all.events"] == 2 * cluster_objects.BLOCK
     assert found["compare.node.calls"] == 0, "nothing is polled"

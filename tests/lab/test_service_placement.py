@@ -9,7 +9,7 @@ from labcli import TWO_VPCS, LabCli, pod
 
 from juneau.lab.service_placement import share
 from juneau.services import VirtualService
-from juneau.services.load import NODE_DAEMON, Package, Reference, placed
+from juneau.services.load import NODE_DAEMON, ServicePackage, ServiceReference, placed
 
 SERVICE = """
 from juneau.services import VirtualService
@@ -34,7 +34,7 @@ def test_packages_share_a_worker_only_through_offsets():
     }
     places, (warning,), _ = share(packages, [])
     assert "services a and c5 have the offset 5; services b and c6 have the offset 6" in warning
-    workers, inside = placed([Package(name, (Reference(name),)) for name in packages], places)
+    workers, inside = placed([ServicePackage(name, (ServiceReference(name),)) for name in packages], places)
     assert ([(each.name, len(each.references)) for each in workers], inside) == (
         [("d", 1), ("e", 1), ("a+b+c", 3)],
         [],

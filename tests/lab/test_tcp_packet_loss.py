@@ -20,7 +20,7 @@ from waiting import wait_until, wait_until_gone
 from juneau.lab.network import namespaces
 from juneau.lab.state import find_pod
 from juneau.node.linux.netns import run_inside
-from juneau.packetplane.bpf import headers
+from juneau.packetplane.bpf import kernel_headers
 
 pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(300)]
 MINUTES = pytest.mark.soak
@@ -75,7 +75,7 @@ class LossyPod:
     def __init__(self, namespace: str) -> None:
         import bcc  # here, because it is not installed everywhere
 
-        with headers.provided():
+        with kernel_headers.provided():
             self._bpf = bcc.BPF(text=LOSSY.encode(), cflags=["-Wno-macro-redefined"])
         programs = [self._bpf.load_func(name, bcc.BPF.SCHED_CLS) for name in (b"lossy_up", b"lossy_down")]
         run_inside(namespaces.path(namespace), lambda: self._attach([program.fd for program in programs]))

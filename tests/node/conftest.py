@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from bench.scale.kernel import DictMap, fake_kernel
+from bench.scale.fake_kernel import DictMap, fake_kernel
 
 
 @pytest.fixture(scope="module")

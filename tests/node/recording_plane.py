@@ -6,7 +6,7 @@ from struct import unpack
 
 from no_plane import NoPlane
 
-from bench.scale.kernel import fake_kernel
+from bench.scale.fake_kernel import fake_kernel
 from juneau.model.event_counter import Counts
 from juneau.packetplane import PlaneSettings, RouteEntry
 from juneau.packetplane.bpf import abi

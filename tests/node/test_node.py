@@ -24,7 +24,7 @@ from plane_features import Features
 from ports import reserved_port
 from waiting import until
 
-from bench.scale.kernel import DictMap, new_plane
+from bench.scale.fake_kernel import DictMap, new_plane
 from juneau.model.cluster import ClusterView, Subnet, Vpc
 from juneau.model.ids import Mac, TenantId
 from juneau.netstack.types import Endpoint

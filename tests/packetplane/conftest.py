@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
+from plane_harness import world
 from plane_two_vpcs import TwoVpcs, build
-from plane_world import world
 
 
 @pytest.fixture(scope="module")

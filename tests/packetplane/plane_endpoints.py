@@ -6,7 +6,7 @@ import subprocess
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 
-from plane_world import PYTHON, Pod, World, within
+from plane_harness import PYTHON, PlaneHarness, Pod, within
 
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps import pinned
@@ -96,7 +96,7 @@ def ask(client: Pod, ip: str, size: int = 1) -> list[str]:
     return client.python(ASK % (ip, PORT, size)).stdout.split()
 
 
-def flows(found: World) -> list[tuple[abi.EndpointFlowKey, abi.EndpointFlowValue]]:
+def flows(found: PlaneHarness) -> list[tuple[abi.EndpointFlowKey, abi.EndpointFlowValue]]:
     opened = pinned.open_map(found.settings, abi.ENDPOINT_FLOW_MAP)
     try:
         raw = opened.items()

@@ -10,7 +10,7 @@ from struct import pack
 import plane_objects as objects
 import yaml
 from frames import ethernet, ipv4
-from plane_world import GATEWAY_MAC, Pod, World
+from plane_harness import GATEWAY_MAC, PlaneHarness, Pod
 
 from juneau.control.api.conversion.network_policies import member_of, policy_of
 from juneau.control.api.resources import NetworkPolicy
@@ -30,7 +30,7 @@ _PORTS = count()
 class Policies:
     """Gives each plane's node the objects that NetworkPolicies are about."""
 
-    def __init__(self, *worlds: World) -> None:
+    def __init__(self, *worlds: PlaneHarness) -> None:
         self._worlds = worlds
 
     def namespace(self, name: str, labels: dict[str, str]) -> None:
@@ -57,7 +57,7 @@ class Policies:
                 made.put(policy_of(NetworkPolicy.model_validate(given)))
 
 
-def reset(made: World, *, audit: bool = False) -> None:
+def reset(made: PlaneHarness, *, audit: bool = False) -> None:
     """Remove all policies and labels, and the flows of the Pods that were isolated."""
     for kind in (Policy, Peer, NamespaceLabels):
         for item in list(made.view.all(kind).values()):
@@ -67,12 +67,12 @@ def reset(made: World, *, audit: bool = False) -> None:
     list(made.plane._policy_upkeep.run())
 
 
-def send(made: World, pod: Pod, frame: bytes) -> str:
+def send(made: PlaneHarness, pod: Pod, frame: bytes) -> str:
     """Run the program as if the Pod had sent the frame. Return the name of the counter that it increases."""
     return run(made, pod, frame)[0]
 
 
-def run(made: World, pod: Pod, frame: bytes) -> tuple[str, bytes]:
+def run(made: PlaneHarness, pod: Pod, frame: bytes) -> tuple[str, bytes]:
     """The same, and the frame as the program leaves it."""
     counters = made.plane.maps.opened[abi.COUNTER_MAP]
     before = counters.items()
@@ -108,7 +108,9 @@ def frame_to(
 class Flow:
     """The packets of a client, and the replies of the Pod that gets them. Each returns as `send` does."""
 
-    def __init__(self, made: World, client: Pod, server: Pod, port: int, proto: int = TCP, **more) -> None:
+    def __init__(
+        self, made: PlaneHarness, client: Pod, server: Pod, port: int, proto: int = TCP, **more
+    ) -> None:
         """`more`: `via`, the address that the client connects to; `src_port`."""
         self._made, self._client, self._server, self._proto = made, client, server, proto
         self._to = more.get("via", server)

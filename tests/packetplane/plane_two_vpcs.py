@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from plane_world import Pod, World
+from plane_harness import PlaneHarness, Pod
 
 from juneau.model.ids import TenantId
 
@@ -16,7 +16,7 @@ OTHER, OTHER_TWO = TenantId(8, 0x10001), TenantId(8, 0x10002)
 
 @dataclass
 class TwoVpcs:
-    world: World
+    world: PlaneHarness
     a1: Pod
     a2: Pod
     b1: Pod
@@ -25,7 +25,7 @@ class TwoVpcs:
     d1: Pod
 
 
-def build(made: World) -> TwoVpcs:
+def build(made: PlaneHarness) -> TwoVpcs:
     one, two = made.subnet(ONE, "10.80.0.1/24"), made.subnet(TWO, "10.80.1.1/24")
     other, other_two = made.subnet(OTHER, "10.80.0.1/24"), made.subnet(OTHER_TWO, "10.80.1.1/24")
     pods = [made.pod(one, "10.80.0.10"), made.pod(one, "10.80.0.11"), made.pod(two, "10.80.1.10")]

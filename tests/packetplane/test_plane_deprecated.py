@@ -5,10 +5,10 @@ from ipaddress import IPv4Address, IPv4Network
 import plane_objects as objects
 import pytest
 from plane_features import Features
-from plane_world import GATEWAY_MAC, VIP_MAC, world
+from plane_harness import GATEWAY_MAC, VIP_MAC, world
 
 import juneau.packetplane as old
-from bench.scale.kernel import fake_kernel, new_plane
+from bench.scale.fake_kernel import fake_kernel, new_plane
 from juneau.model.cluster import ClusterView, Machine, Pod
 from juneau.model.ids import Mac, Protocol, TenantId
 

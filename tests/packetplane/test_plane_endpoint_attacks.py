@@ -10,10 +10,10 @@ from struct import pack
 
 import pytest
 from frames import ethernet, ipv4
+from plane_attack_scenario import ENDPOINT, NAT_SOURCE, TALK, Tenants, tenants
 from plane_endpoints import PORT, TARGET, flows, running, say
-from plane_tenants import ENDPOINT, NAT_SOURCE, TALK, Tenants, tenants
-from plane_wire import ACK, CWR, ECE, FIN, RST, SYN, Wire, icmp, settle, tcp
-from plane_world import GATEWAY_MAC
+from plane_harness import GATEWAY_MAC
+from plane_raw_sockets import ACK, CWR, ECE, FIN, RST, SYN, Wire, icmp, settle, tcp
 from waiting import wait_until
 
 pytestmark = pytest.mark.root

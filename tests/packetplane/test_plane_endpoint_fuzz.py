@@ -13,10 +13,10 @@ import pytest
 from frames import ethernet, ipv4
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from plane_attack_scenario import CLUSTER_IP, ENDPOINT, NAT_SOURCE, TALK, UNUSED, Tenants, tenants
 from plane_endpoints import PORT, TARGET, flows, running, say
-from plane_tenants import CLUSTER_IP, ENDPOINT, NAT_SOURCE, TALK, UNUSED, Tenants, tenants
-from plane_wire import ACK, FIN, RST, SYN, Packet, Wire, icmp, tcp
-from plane_world import GATEWAY_MAC
+from plane_harness import GATEWAY_MAC
+from plane_raw_sockets import ACK, FIN, RST, SYN, Packet, Wire, icmp, tcp
 
 pytestmark = pytest.mark.root
 

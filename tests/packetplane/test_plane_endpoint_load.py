@@ -9,9 +9,9 @@ from struct import pack
 
 import plane_objects as objects
 import pytest
+from plane_attack_scenario import ATTACKER, CLUSTER_IP, ENDPOINT, PROVIDER, Tenants, tenants
 from plane_endpoints import PORT, TARGET, hello, running, say, serving
-from plane_tenants import ATTACKER, CLUSTER_IP, ENDPOINT, PROVIDER, Tenants, tenants
-from plane_wire import ACK, RST, SYN, Wire, settle
+from plane_raw_sockets import ACK, RST, SYN, Wire, settle
 from waiting import wait_until
 
 from juneau.packetplane.bpf import abi

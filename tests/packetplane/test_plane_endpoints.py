@@ -12,7 +12,7 @@ import plane_objects as objects
 import pytest
 from frames import ethernet, ipv4, udp
 from plane_endpoints import ASK, PORT, TARGET, ask, echo, flows, hello, running, say
-from plane_world import GATEWAY_MAC, Pod, World, world
+from plane_harness import GATEWAY_MAC, PlaneHarness, Pod, world
 
 from juneau.model.cluster import Subnet
 from juneau.model.ids import TenantId
@@ -33,7 +33,7 @@ OWNERS = {"10.96.0.1": PROVIDER, "10.96.0.2": GUEST}
 
 @dataclass
 class Scene:
-    world: World
+    world: PlaneHarness
     guest: Subnet
     client: Pod
     other_client: Pod

@@ -7,8 +7,8 @@ from ipaddress import IPv4Address
 
 import plane_objects as objects
 import pytest
+from plane_harness import PlaneHarness, world
 from plane_policies import TCP, Policies, frame_to, new_port, send, transport
-from plane_world import World, world
 
 from juneau.model.cluster import Machine, Pod
 from juneau.model.ids import Mac, TenantId
@@ -22,7 +22,7 @@ ENDPOINT, CLUSTER_IP = "10.80.255.2", "10.96.0.1"
 
 
 @pytest.fixture(scope="module")
-def made() -> Iterator[World]:
+def made() -> Iterator[PlaneHarness]:
     with world() as found:
         found.plane.tunnel_ifindex = 1  # any will do: no frame is sent
         own, peer = found.subnet(OWN, "10.80.0.1/24"), found.subnet(PEER, "10.81.0.1/24")
@@ -58,7 +58,7 @@ def made() -> Iterator[World]:
     ids=lambda value: getattr(value, "__name__", ""),
 )
 def test_a_wrong_entry_of_a_feature_changes_the_verdict(
-    made: World, monkeypatch: pytest.MonkeyPatch, feature: type, target: str, right: str, wrong: str
+    made: PlaneHarness, monkeypatch: pytest.MonkeyPatch, feature: type, target: str, right: str, wrong: str
 ) -> None:
     def verdict() -> str:
         made.apply()

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 from mini_tcp import MiniTcp
-from plane_world import VIP_MAC, World, delete_pod, new_settings, run
+from plane_harness import VIP_MAC, PlaneHarness, delete_pod, new_settings, run
 from waiting import PATIENCE_S, until
 
 from juneau.model.ids import Protocol, ServiceSpec, TenantId, VirtualAddr
@@ -34,9 +34,9 @@ SPEC = ServiceSpec(1001, ONE, VirtualAddr(IPv4Address("10.80.0.3"), 80, Protocol
 
 
 @contextmanager
-def two_pods(settings: PlaneSettings) -> Iterator[World]:
+def two_pods(settings: PlaneSettings) -> Iterator[PlaneHarness]:
     """A packet plane with two Pods. The test closes the plane; leftovers are removed at the end."""
-    made = World(settings)
+    made = PlaneHarness(settings)
     try:
         subnet = made.subnet(ONE, "10.80.0.1/24")
         made.pod(subnet, "10.80.0.10")
@@ -50,7 +50,7 @@ def two_pods(settings: PlaneSettings) -> Iterator[World]:
         cleanup(settings)
 
 
-def kernel_objects(made: World) -> list[str]:
+def kernel_objects(made: PlaneHarness) -> list[str]:
     """Return the TAP, pin directory, filters and qdiscs of this packet plane that exist."""
     settings = made.settings
     found = [settings.tap_name] if os.path.exists(f"/sys/class/net/{settings.tap_name}") else []
@@ -257,14 +257,14 @@ def test_a_tap_name_that_is_too_long_is_refused() -> None:
 
 
 @pytest.fixture(scope="module")
-def shared() -> Iterator[World]:
+def shared() -> Iterator[PlaneHarness]:
     """For tests that leave the packet plane as it was."""
     with two_pods(new_settings()) as made:
         yield made
         made.plane.close()
 
 
-def test_the_tap_has_no_addresses_and_no_ipv6(shared: World) -> None:
+def test_the_tap_has_no_addresses_and_no_ipv6(shared: PlaneHarness) -> None:
     name = shared.settings.tap_name
     assert Path(f"/proc/sys/net/ipv6/conf/{name}/disable_ipv6").read_text().strip() == "1"
     shown = run("ip", "-d", "addr", "show", "dev", name).stdout
@@ -273,7 +273,7 @@ def test_the_tap_has_no_addresses_and_no_ipv6(shared: World) -> None:
     assert "mtu 1450" in shown
 
 
-def test_counters_and_flows_are_readable_from_the_pinned_maps(shared: World) -> None:
+def test_counters_and_flows_are_readable_from_the_pinned_maps(shared: PlaneHarness) -> None:
     before = shared.plane.passes()["switched"]
     assert shared.pods[0].pings(shared.pods[1].ip)
     assert shared.plane.passes()["switched"] == before + 2
@@ -285,13 +285,13 @@ def test_opening_a_map_without_a_plane_raises_an_error() -> None:
         pinned.open_map(new_settings(), abi.FLOW_MAP)
 
 
-def test_descriptors_of_pinned_maps_are_closed_on_exec(shared: World) -> None:
+def test_descriptors_of_pinned_maps_are_closed_on_exec(shared: PlaneHarness) -> None:
     fd = open_pin(f"{shared.settings.pin_path}/nic_map")
     assert not os.get_inheritable(fd)
     os.close(fd)
 
 
-def test_a_missing_interface_is_reported_and_the_others_work(shared: World) -> None:
+def test_a_missing_interface_is_reported_and_the_others_work(shared: PlaneHarness) -> None:
     ghost = Nic(2**30, "jt-ghost", ONE, IPv4Address("10.80.0.66"), VIP_MAC)
     with pytest.raises(PlaneError, match="attach filter to jt-ghost"):
         shared.features.sync([ghost, *(pod.nic for pod in shared.pods)])
@@ -299,7 +299,7 @@ def test_a_missing_interface_is_reported_and_the_others_work(shared: World) -> N
     shared.apply()
 
 
-def test_apply_repairs_maps_and_filters_that_others_changed(shared: World) -> None:
+def test_apply_repairs_maps_and_filters_that_others_changed(shared: PlaneHarness) -> None:
     shared.bind(SPEC)
     wanted = map_keys(shared.settings, abi.VIRTUAL_SERVICE_MAP)
     services = pinned.open_map(shared.settings, abi.VIRTUAL_SERVICE_MAP)

@@ -27,7 +27,7 @@ _ROUNDS: Final = 5
 
 
 def test_two_workers_use_both_cores(tmp_path: Path, figure: Callable[[str], None]) -> None:
-    source = ROOT / "tests/soak/busy.py"
+    source = ROOT / "tests/soak/busy_services.py"
     other = shutil.copy(source, tmp_path / "other.py")
     labs = {"one": LabCli(tmp_path / "one"), "two": LabCli(tmp_path / "two")}
     places = {"one": (source, source), "two": (source, other)}

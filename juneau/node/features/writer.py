@@ -28,7 +28,7 @@ from juneau.node.features.lookup import dependencies_on, use_of
 from juneau.node.features.registry import FEATURES
 from juneau.packetplane import Nic, PlaneError
 from juneau.packetplane.bpf import abi
-from juneau.packetplane.maps.map_entries import MapEntry, Owned
+from juneau.packetplane.maps.map_entries import MapEntry, OwnedEntries
 from juneau.packetplane.maps.ownership import BATCH, MapFull
 from juneau.packetplane.maps.reconciler import UNCHANGED
 from juneau.packetplane.plane import PacketPlane
@@ -107,7 +107,7 @@ class MapWriter:
             del self._owners.shortages[owner]
         now = set(view.all(Nic).values())
         nics = [*(nic for nic in nics if nic in now or nic not in before), *(now - before)]
-        owned: Iterable[Owned] = made.items()
+        owned: Iterable[OwnedEntries] = made.items()
         with postponed(PlaneError, failed):
             await asyncio.to_thread(self._plane.resync, owned, nics, self._registry.bound)
         self._note_lost()

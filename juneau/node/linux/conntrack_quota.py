@@ -17,7 +17,7 @@ from juneau.node.linux.host_link import GATEWAY_SOURCE
 from juneau.node.linux.netns import run_inside
 from juneau.packetplane import PlaneError
 from juneau.packetplane.bpf.abi import ConntrackKey
-from juneau.packetplane.flows.conntrack import AT_ONCE, ConntrackSweep
+from juneau.packetplane.flows.conntrack import SWEEP_BATCH, ConntrackSweep
 from juneau.packetplane.plane import PacketPlane
 from juneau.packetplane.types import HOST_NAT_SOURCE
 
@@ -55,7 +55,7 @@ class ConntrackQuota:
         self._sweep.set_table_size(conntrack.table_size())  # kube-proxy sets it when it starts
         self._sweep.run()
         if not self._has_adopted:
-            for some in batched(_tuples_in_kernel(), AT_ONCE):
+            for some in batched(_tuples_in_kernel(), SWEEP_BATCH):
                 self._sweep.adopt(some)
             self._has_adopted = True
         return time.thread_time() - started

@@ -25,7 +25,7 @@ from juneau.node.features.services import ready_backends
 from juneau.node.node import Node
 from juneau.node.observe.counter_help import PLANE, explain
 from juneau.packetplane.bpf.abi import PlaneCounter
-from juneau.packetplane.maps.prediction import Probe
+from juneau.packetplane.maps.prediction import TracePacket
 
 _TARGET: Final = re.compile(r"(?P<host>[\w.-]+)(:(?P<port>\d{1,5})(/(?P<proto>tcp|udp))?)?")
 _OLD_VIEW_S: Final = 2
@@ -91,7 +91,7 @@ def trace(node: Node, source: str, target: str, vpc: str = "", *, view_age_s: fl
     path = plane.path_to(view.vpcs[pod.vpc].vpc_id, pod.ip)
     ifindex = plane.host_ifindex if pod.vpc == DEFAULT_VPC else path.ifindex if path else 0
     is_local = pod.vpc != DEFAULT_VPC and address in view.subnets[pod.subnet].cidr
-    probe = Probe(ifindex, pod.ip, address, to.port, to.proto, is_local)
+    probe = TracePacket(ifindex, pod.ip, address, to.port, to.proto, is_local)
     predicted = plane.predict(probe)
     packet = TracedPacket(view, pod, probe, predicted, vpc)
     steps = sorted((step for each in node.features for step in each.path(packet)), key=attrgetter("stage"))

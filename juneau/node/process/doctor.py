@@ -41,9 +41,9 @@ def _python() -> Check:
 
 
 def _kernel() -> Check:
-    from juneau.packetplane.bpf import kernel
+    from juneau.packetplane.bpf import kernel_version
 
-    age = kernel.too_old()
+    age = kernel_version.too_old()
     return Check("kernel", not age, age or f"Linux {platform.release()}", "upgrade the kernel", needed=False)
 
 
@@ -139,13 +139,13 @@ def _bcc() -> Check:
 
 
 def _headers() -> Check:
-    from juneau.packetplane.bpf import headers, loader
+    from juneau.packetplane.bpf import kernel_headers, loader
     from juneau.packetplane.types import PlaneError
 
     if not loader.needs_compiler():
         return Check("kernel headers", True, _SHIPPED)
     try:
-        with headers.provided() as tree:
+        with kernel_headers.provided() as tree:
             return Check("kernel headers", True, tree.resolve().name)
     except PlaneError as error:
         return Check("kernel headers", False, str(error), "apt install linux-headers-amd64")

@@ -23,7 +23,7 @@ from juneau.node.process.drain import drain
 from juneau.node.process.event_writer import EventWriter
 from juneau.packetplane.plane import PacketPlane
 from juneau.services.framework import VirtualService
-from juneau.services.load import Package
+from juneau.services.load import ServicePackage
 
 log = logging.getLogger(__name__)
 
@@ -37,7 +37,7 @@ def run(
     settings: DaemonSettings,
     connection: Connection,
     services: Sequence[VirtualService],
-    packages: Sequence[Package],
+    packages: Sequence[ServicePackage],
     plane: PacketPlane,
 ) -> None:
     """Watch the store until SIGTERM or SIGINT. Pods stay connected afterwards."""

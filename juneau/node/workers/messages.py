@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 
 from juneau.model.ids import Mac, Protocol, ServiceSpec, TenantId, Vip, VirtualAddr
 from juneau.packetplane.types import PlaneSettings
-from juneau.services.load import Package
+from juneau.services.load import ServicePackage
 
 MOST_BYTES: Final = 32 << 10
 """Of a message from a worker. A longer one could take the daemon ten milliseconds."""
@@ -54,7 +54,7 @@ class Sandbox(NamedTuple):
 class WorkerConfig(NamedTuple):
     """The first message to a new worker."""
 
-    package: Package
+    package: ServicePackage
     sandbox: Sandbox
     settings: PlaneSettings
     link: dict[str, Any]

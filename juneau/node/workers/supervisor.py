@@ -19,7 +19,7 @@ from juneau.node.workers.settings import WorkerSettings
 from juneau.node.workers.worker import Counters, Worker, sum_of
 from juneau.packetplane import PlaneError
 from juneau.packetplane.plane import PacketPlane
-from juneau.services.load import Package
+from juneau.services.load import ServicePackage
 from juneau.services.runtime.registry import Registry
 
 log = logging.getLogger(__name__)
@@ -43,7 +43,7 @@ class Workers:
         self.rules: Rules | None = None
         """The nftables rules that block workers' access to the node, if they were written."""
 
-    async def start(self, packages: Sequence[Package], settings: WorkerSettings) -> None:
+    async def start(self, packages: Sequence[ServicePackage], settings: WorkerSettings) -> None:
         """Start a worker for each package. What fails is logged: the other services are more important."""
         if not packages:
             return
@@ -81,7 +81,7 @@ class Workers:
             )
             self._workers.append(worker)
 
-    def _claim(self, package: Package, names: Iterable[str]) -> frozenset[str]:
+    def _claim(self, package: ServicePackage, names: Iterable[str]) -> frozenset[str]:
         """Return those `names` of services that the package may have."""
         for name in [name for name, owner in self._owners.items() if owner == package.name]:
             del self._owners[name]

@@ -25,7 +25,7 @@ from juneau.node.workers.session import CaptureSink, NoAnswer, Session
 from juneau.node.workers.timeouts import HeartbeatTimeout
 from juneau.packetplane.io.tap import Tap
 from juneau.packetplane.plane import PacketPlane
-from juneau.services.load import Package
+from juneau.services.load import ServicePackage
 from juneau.services.runtime.registry import BindError, Registry
 
 log = logging.getLogger(__name__)
@@ -54,7 +54,7 @@ class Worker:
         plane: PacketPlane,
         registry: Registry,
         view: Callable[[], ClusterView],
-        claim: Callable[[Package, Iterable[str]], frozenset[str]],
+        claim: Callable[[ServicePackage, Iterable[str]], frozenset[str]],
         *,
         kill_after_s: float,
         all_assignments: list[AddressAssignments] | None = None,

@@ -14,7 +14,7 @@ from juneau.libc import checked, libc
 from juneau.packetplane import private_directories
 from juneau.packetplane.bpf import abi, maps
 from juneau.packetplane.bpf.maps import MapInfo
-from juneau.packetplane.bpf.migration import Migration
+from juneau.packetplane.bpf.migration import MapMigration
 from juneau.packetplane.types import PlaneError
 
 log = logging.getLogger(__name__)
@@ -24,7 +24,7 @@ _UNFINISHED: Final = "new_map"
 """A map is pinned under this name first, so that it replaces the old one atomically."""
 
 
-def ensure_folder(pin_path: str) -> None:
+def ensure_directory(pin_path: str) -> None:
     """Create the directory `pin_path`; mount bpffs at /sys/fs/bpf if it is not mounted. Raises PlaneError."""
     if not is_on_bpffs(pin_path):
         if not Path(pin_path).is_relative_to(MOUNT_POINT):
@@ -34,7 +34,7 @@ def ensure_folder(pin_path: str) -> None:
         _mount()
     try:
         private_directories.make(Path(pin_path), 0o700)
-    except private_directories.NotOurs as err:
+    except private_directories.UnsafeDirectory as err:
         raise PlaneError(f"pin maps in {err.filename}: {err.strerror} (remove it)") from err
     except OSError as err:
         raise PlaneError(f"make directory {pin_path}: {err.strerror} (needs root)") from err
@@ -96,7 +96,7 @@ def open_maps(
 
 def _take_over(directory: str, old: dict[str, int], new: dict[str, int], switch: Callable[[], None]) -> None:
     """The pins are replaced last: if this process is killed before, the next one repeats the migration."""
-    migrations = {name: Migration(name, old[name], new[name]) for name in sorted(old.keys() & new)}
+    migrations = {name: MapMigration(name, old[name], new[name]) for name in sorted(old.keys() & new)}
     if migrations:
         for migration in migrations.values():
             migration.copy()

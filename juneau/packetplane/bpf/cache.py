@@ -12,7 +12,7 @@ _KEPT: Final = 8
 """Number of files to keep: another installation may use those of other source versions."""
 
 
-def default_folder() -> Path:
+def default_directory() -> Path:
     if os.access("/var/cache", os.W_OK):
         return Path("/var/cache/juneau")
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "juneau"

@@ -18,9 +18,9 @@ from importlib.util import module_from_spec
 from pathlib import Path
 from typing import Any, Final
 
-from juneau.packetplane.bpf import headers, objects
+from juneau.packetplane.bpf import kernel_headers, objects
 from juneau.packetplane.bpf.maps import map_info
-from juneau.packetplane.bpf.objects import PROGRAMS, Compiled, Program
+from juneau.packetplane.bpf.objects import PROGRAMS, CompiledPrograms, Program
 from juneau.packetplane.bpf.programs import tail
 from juneau.packetplane.types import PlaneError
 
@@ -61,7 +61,7 @@ def version() -> bytes:
     return file.read_bytes() if file and file.exists() else b""
 
 
-def compile_source(text: str) -> Compiled:
+def compile_source(text: str) -> CompiledPrograms:
     """Return the programs, which the verifier of this kernel accepted. Takes more than a second.
 
     Raises PlaneError with the last lines of the compiler or the verifier.
@@ -80,7 +80,7 @@ def compile_source(text: str) -> Compiled:
 def main() -> int:
     try:
         bcc = _import_bcc()
-        with headers.provided():
+        with kernel_headers.provided():
             compiled = _compile(bcc, sys.stdin.buffer.read())
     except PlaneError as err:
         print(err, end="")
@@ -101,7 +101,7 @@ def _import_bcc() -> Any:
     return bcc
 
 
-def _compile(bcc: Any, text: bytes) -> Compiled:
+def _compile(bcc: Any, text: bytes) -> CompiledPrograms:
     try:
         module = bcc.BPF(text=text, cflags=_FLAGS)
         for name, kind in PROGRAMS.items():
@@ -109,7 +109,7 @@ def _compile(bcc: Any, text: bytes) -> Compiled:
     except Exception as err:  # bcc raises plain Exception
         raise PlaneError(str(err)) from err
     fds = dict(_maps(bcc, module))
-    return Compiled(
+    return CompiledPrograms(
         bcc.lib.bpf_module_license(module.module).decode(),
         {name: map_info(fd) for fd, name in fds.items()},
         {name: _program(module.dump_func(name.encode()), fds) for name in PROGRAMS},

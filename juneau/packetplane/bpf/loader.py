@@ -13,7 +13,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
-from juneau.packetplane.bpf import abi, bpffs, cache, compiler, kernel, objects, programs, sources
+from juneau.packetplane.bpf import abi, bpffs, cache, compiler, kernel_version, objects, programs, sources
 from juneau.packetplane.bpf.maps import MapInfo
 from juneau.packetplane.bpf.objects import (
     CONNTRACK_RELEASE,
@@ -25,9 +25,9 @@ from juneau.packetplane.bpf.objects import (
     STEERING,
     TUNNEL,
     WORKER,
-    Compiled,
+    CompiledPrograms,
 )
-from juneau.packetplane.bpf.programs import Verified
+from juneau.packetplane.bpf.programs import VerifierStats
 from juneau.packetplane.types import PlaneError, PlaneSettings
 
 SHIPPED: Final = Path(__file__).parent / "compiled" / f"{platform.machine()}.bpf"
@@ -40,7 +40,7 @@ _log: Final = logging.getLogger(__name__)
 class LoadedProgram:
     """File descriptors of the loaded programs. Attached programs stay loaded after `close`."""
 
-    def __init__(self, compiled: Compiled, fds: Mapping[str, int]) -> None:
+    def __init__(self, compiled: CompiledPrograms, fds: Mapping[str, int]) -> None:
         """`fds`: by name of the program."""
         self.compiled = compiled
         self._fds = dict(fds)
@@ -64,7 +64,7 @@ class LoadedProgram:
             os.close(self._fds.popitem()[1])
 
 
-def source_folder() -> Path:
+def source_directory() -> Path:
     """Return the directory of the C sources: inside the installed package, or `bpf/` of the checkout."""
     packaged = Path(__file__).parent / "src"
     return packaged if packaged.is_dir() else Path(__file__).parents[3] / "bpf"
@@ -83,15 +83,15 @@ def load(
     try:
         return _load(settings, switch)
     except PlaneError as err:
-        if age := kernel.too_old():
+        if age := kernel_version.too_old():
             raise PlaneError(f"{age}: {err}") from err
         raise
 
 
 def _load(settings: PlaneSettings, switch: Callable[[LoadedProgram], None]) -> LoadedProgram:
-    if age := kernel.too_old():
+    if age := kernel_version.too_old():
         _log.warning("%s (upgrade the kernel)", age)
-    bpffs.ensure_folder(settings.pin_path)
+    bpffs.ensure_directory(settings.pin_path)
     found = compiled(settings)
     fds: dict[str, int] = {}
     wanted = _sized(found.maps, settings)
@@ -104,7 +104,7 @@ def _load(settings: PlaneSettings, switch: Callable[[LoadedProgram], None]) -> L
         return LoadedProgram(found, fds)
 
 
-def verify(settings: PlaneSettings) -> dict[str, Verified]:
+def verify(settings: PlaneSettings) -> dict[str, VerifierStats]:
     """Return how much work each program is for the kernel's verifier. Raises PlaneError."""
     found = compiled(settings)
     with bpffs.open_maps(_sized(found.maps, settings)) as fds:
@@ -113,20 +113,20 @@ def verify(settings: PlaneSettings) -> dict[str, Verified]:
 
 def build(path: Path = SHIPPED) -> None:
     """Compile the programs of this installation into the file `path`. Raises PlaneError or OSError."""
-    source = source_folder() / _MAIN
+    source = source_directory() / _MAIN
     text = _read(source)
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_bytes(objects.to_bytes(_compile(source, text), compiler.key(text)))
 
 
-def compiled(settings: PlaneSettings) -> Compiled:
+def compiled(settings: PlaneSettings) -> CompiledPrograms:
     """Return the programs: those of the package, those of the cache, or newly compiled ones."""
-    source = (settings.bpf_source or source_folder()) / _MAIN
+    source = (settings.bpf_source or source_directory()) / _MAIN
     text = _read(source)
     if found := _shipped(text):
         return found
     key = compiler.key(text, compiler.version())
-    path = (settings.cache_path or cache.default_folder()) / f"{key}.bpf"
+    path = (settings.cache_path or cache.default_directory()) / f"{key}.bpf"
     if found := objects.from_bytes(cache.read(path), key):
         return found
     new = _compile(source, text)
@@ -139,10 +139,10 @@ def compiled(settings: PlaneSettings) -> Compiled:
 
 def needs_compiler() -> bool:
     """Return whether the package lacks compiled programs for this machine. Raises PlaneError."""
-    return _shipped(_read(source_folder() / _MAIN)) is None
+    return _shipped(_read(source_directory() / _MAIN)) is None
 
 
-def _shipped(text: str) -> Compiled | None:
+def _shipped(text: str) -> CompiledPrograms | None:
     return objects.from_bytes(SHIPPED.read_bytes(), compiler.key(text)) if SHIPPED.exists() else None
 
 
@@ -153,7 +153,7 @@ def _read(source: Path) -> str:
         raise PlaneError(f"read {err.filename}: {err.strerror} (is the installation complete?)") from err
 
 
-def _compile(source: Path, text: str) -> Compiled:
+def _compile(source: Path, text: str) -> CompiledPrograms:
     try:
         return compiler.compile_source(text)
     except PlaneError as err:

@@ -19,7 +19,7 @@ log = logging.getLogger(__name__)
 _PER_CPU: Final = (5, 6, 10)  # enum bpf_map_type: hash, array, LRU hash
 
 
-class Migration:
+class MapMigration:
     def __init__(self, name: str, old: int, new: int) -> None:
         """`old`, `new`: file descriptors of the maps. The caller closes them."""
         self._name = name

@@ -47,27 +47,27 @@ class Program(NamedTuple):
         return bytes(code)
 
 
-class Compiled(NamedTuple):
+class CompiledPrograms(NamedTuple):
     license: str
     maps: dict[str, MapInfo]
     """`max_entries` is that of the C source; `abi.map_sizes` has the real sizes."""
     programs: dict[str, Program]
 
 
-def to_bytes(compiled: Compiled, key: str) -> bytes:
+def to_bytes(compiled: CompiledPrograms, key: str) -> bytes:
     """`key` identifies what was compiled, see `compiler.key`."""
     programs = {name: (program.code.hex(), program.map_places) for name, program in compiled.programs.items()}
     body = json.dumps([compiled.license, compiled.maps, programs]).encode()
     return _digest(key, body) + body
 
 
-def from_bytes(raw: bytes, key: str) -> Compiled | None:
+def from_bytes(raw: bytes, key: str) -> CompiledPrograms | None:
     """Return None if `raw` is damaged or was made with another `key`."""
     body = raw[_DIGEST_BYTES:]
     if raw[:_DIGEST_BYTES] != _digest(key, body):
         return None
     license_, maps, programs = json.loads(body)
-    return Compiled(
+    return CompiledPrograms(
         license_,
         {name: MapInfo._make(info) for name, info in maps.items()},
         {

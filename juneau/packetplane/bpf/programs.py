@@ -12,7 +12,7 @@ from struct import Struct
 from typing import Final, NamedTuple
 
 from juneau.packetplane.bpf.maps import NAME_BYTES, bpf
-from juneau.packetplane.bpf.objects import PROGRAMS, Compiled
+from juneau.packetplane.bpf.objects import PROGRAMS, CompiledPrograms
 from juneau.packetplane.types import PlaneError
 
 _PROG_LOAD, _PROG_TEST_RUN = 5, 10
@@ -27,7 +27,7 @@ _ATTEMPTS: Final = 5
 _INSTRUCTION_BYTES: Final = 8
 
 
-class Verified(NamedTuple):
+class VerifierStats(NamedTuple):
     """The verifier's work for a program."""
 
     instructions: int
@@ -36,7 +36,7 @@ class Verified(NamedTuple):
     stack_bytes: int
 
 
-def load(compiled: Compiled, name: str, maps: Mapping[str, int]) -> int:
+def load(compiled: CompiledPrograms, name: str, maps: Mapping[str, int]) -> int:
     """Load one of the programs; return its file descriptor. `maps`: those of the open maps, by name.
 
     Raises PlaneError with the end of the verifier's log.
@@ -63,14 +63,14 @@ def run(fd: int, frame: bytes, ifindex: int = 0, *, repeat: int = 1) -> bytes:
     return data.raw
 
 
-def verify(compiled: Compiled, name: str, maps: Mapping[str, int]) -> Verified:
+def verify(compiled: CompiledPrograms, name: str, maps: Mapping[str, int]) -> VerifierStats:
     """Load the program only to see how much work it is for the verifier. Raises PlaneError."""
     os.close(load(compiled, name, maps))
     log = _Loading(compiled, name, maps).log(_LOG_STATISTICS).decode()
     [processed] = re.findall(r"processed (\d+) insns", log)
     [depths] = re.findall(r"stack depth (?:max )?([\d+]+)", log)  # 64+32: the program and a function
     count = len(compiled.programs[name].code) // _INSTRUCTION_BYTES
-    return Verified(count, int(processed), sum(map(int, depths.split("+"))))
+    return VerifierStats(count, int(processed), sum(map(int, depths.split("+"))))
 
 
 def tail(log: bytes, lines: int = 30) -> str:
@@ -79,7 +79,7 @@ def tail(log: bytes, lines: int = 30) -> str:
 
 
 class _Loading:
-    def __init__(self, compiled: Compiled, name: str, maps: Mapping[str, int]) -> None:
+    def __init__(self, compiled: CompiledPrograms, name: str, maps: Mapping[str, int]) -> None:
         code = compiled.programs[name].linked(maps)
         self._name = name
         self._code = ctypes.create_string_buffer(code, len(code))

@@ -17,7 +17,7 @@ from juneau.packetplane.maps.reconciler import Reconciler
 
 TABLE_SHARE: Final = 0.5
 """The fraction of nf_conntrack_max that all VPCs share. The rest is for the node and ordinary Pods."""
-AT_ONCE: Final = 64
+SWEEP_BATCH: Final = 64
 
 Delete: TypeAlias = Callable[[list[abi.ConntrackKey]], None]
 
@@ -48,7 +48,7 @@ class ConntrackSweep:
         before = flow_counts.read(accounts)
         if not before:  # an account is deleted only after a scan finds no entry of it
             return
-        for keys, values in opened[abi.CONNTRACK_MAP].batches(AT_ONCE):
+        for keys, values in opened[abi.CONNTRACK_MAP].batches(SWEEP_BATCH):
             found.update(_ACCOUNT(values))
             self._sweep(keys.tobytes())
         for _ in flow_counts.correct(accounts, before, found):

@@ -31,7 +31,7 @@ _Group: TypeAlias = tuple[int, int, int]
 """What flows are counted by: interface, VPC and address of the endpoint."""
 
 
-class Upkeep:
+class EndpointFlowCollector:
     def __init__(self, settings: PlaneSettings, removal_fd: int, counters: Counter[str]) -> None:
         """`removal_fd`: the program `remove_flows`."""
         self._removal_fd, self._counters = removal_fd, counters

@@ -38,7 +38,7 @@ def finder(key: str, value: str) -> Callable[[memoryview, memoryview, set[int]],
         return [
             place
             for place, (ifindex, proto, state, last_seen) in enumerate(rows)
-            if (last_seen < latest and is_over(proto, state, now - last_seen)) or ifindex in gone
+            if (last_seen < latest and is_expired(proto, state, now - last_seen)) or ifindex in gone
         ]
 
     return find
@@ -53,7 +53,7 @@ def remove(removal_fd: int, flows: BpfMap, keys: memoryview, places: list[int]) 
         yield some
 
 
-def is_over(proto: int, state: int, idle_ns: int) -> bool:
+def is_expired(proto: int, state: int, idle_ns: int) -> bool:
     """Return whether a flow has exceeded its idle timeout, as `is_expired` in conntrack.h does."""
     if state & _CLOSED:
         limit_s = abi.ENDPOINT_CLOSED_S

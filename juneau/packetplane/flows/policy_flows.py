@@ -21,7 +21,7 @@ _VPC: Final = abi.column("policy_flow", "vpc_id")
 _OVER: Final = expiry.finder("policy_flow_key", "policy_flow")
 
 
-class PolicyUpkeep:
+class PolicyFlowCollector:
     def __init__(self, settings: PlaneSettings, removal_fd: int) -> None:
         """`removal_fd`: the program `remove_policy_flows`."""
         self._removal_fd = removal_fd

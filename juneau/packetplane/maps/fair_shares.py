@@ -6,7 +6,7 @@ from collections import Counter, defaultdict
 from collections.abc import Hashable
 
 
-class Shares:
+class FairShares:
     """In a full map, a tenant may evict entries of those that have more than it will have itself.
 
     So each of n tenants is guaranteed an n-th of the map, and no limit applies until the map is full. The

@@ -30,7 +30,7 @@ class MapEntry(NamedTuple):
     """Of several entries with one key, the highest is written."""
 
 
-Owned: TypeAlias = tuple[Hashable, Iterable[MapEntry]]
+OwnedEntries: TypeAlias = tuple[Hashable, Iterable[MapEntry]]
 """An owner and its entries."""
 
 COUNTERS: Final = b""
@@ -166,7 +166,7 @@ def of_endpoint(endpoint: EndpointEntry) -> Iterator[MapEntry]:
 # All bindings
 
 
-def of_bound(bound: Bound) -> Iterator[Owned]:
+def of_bound(bound: Bound) -> Iterator[OwnedEntries]:
     for vip in bound.vips:
         yield vip_key(vip.tenant.subnet_id, vip.ip.packed), of_vip(vip)
     for entry in map(of_binding, bound.services):

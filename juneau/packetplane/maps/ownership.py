@@ -17,16 +17,16 @@ from operator import attrgetter, itemgetter
 from typing import Final, TypeAlias, TypeVar
 
 from juneau.packetplane.bpf import abi
-from juneau.packetplane.maps.fair_shares import Shares
+from juneau.packetplane.maps.fair_shares import FairShares
 from juneau.packetplane.maps.map_entries import MapEntry
 from juneau.packetplane.types import PlaneError
 
-Place: TypeAlias = tuple[str, bytes]
+EntryKey: TypeAlias = tuple[str, bytes]
 """The name of a map, and a key."""
 _Claim: TypeAlias = tuple[bytes, int]
 """A value and its rank."""
-_Held: TypeAlias = dict[Place, _Claim]
-_Write: TypeAlias = Callable[[Place, bytes | None], None]
+_Held: TypeAlias = dict[EntryKey, _Claim]
+_Write: TypeAlias = Callable[[EntryKey, bytes | None], None]
 _T = TypeVar("_T")
 
 BATCH: Final = 256
@@ -55,11 +55,11 @@ class MapFull(PlaneError):
         return MapFull(self.spec, self.capacity, self.growth)
 
 
-class Claims:
+class MapClaims:
     def __init__(
         self, capacity: Mapping[abi.MapSpec, int], on_eviction: Callable[[Hashable, MapFull], None]
     ) -> None:
-        self._shares = Shares()
+        self._shares = FairShares()
         self.specs = {spec.name: spec for spec in capacity}
         self.by_map: dict[str, dict[bytes, tuple[_Claim, ...]]] = {name: {} for name in self.specs}
         """The claims of all owners, by key. The last one counts."""
@@ -87,7 +87,7 @@ class Claims:
         if owner not in self._owned:
             self.charge(owner, None)
 
-    def value_at(self, place: Place) -> bytes | None:
+    def value_at(self, place: EntryKey) -> bytes | None:
         name, key = place
         held = self.by_map[name].get(key)
         return held[-1][0] if held else None
@@ -112,7 +112,7 @@ class Claims:
                 raise ValueError(f"write {min(others)}: old entries would stay (add it to RECONCILED)")
             wanted.update(_as_held(batch))
             yield
-        added: list[Place] = []
+        added: list[EntryKey] = []
         try:
             yield from self._update(owner, wanted, added, write)
         except PlaneError:
@@ -121,10 +121,10 @@ class Claims:
         finally:
             self._store(owner)
 
-    def _update(self, owner: Hashable, wanted: _Held, added: list[Place], write: _Write) -> Iterator[None]:
+    def _update(self, owner: Hashable, wanted: _Held, added: list[EntryKey], write: _Write) -> Iterator[None]:
         held = self._open(owner)
-        different: list[Place] = []
-        stale: list[Place] = []
+        different: list[EntryKey] = []
+        stale: list[EntryKey] = []
         for batch in batches(wanted):
             different += (place for place in batch if held.get(place) != wanted[place])
             yield
@@ -145,7 +145,7 @@ class Claims:
         yield from self._drop(owner, stale, write)
 
     def _plan(
-        self, owner: Hashable, different: list[Place], stale: list[Place]
+        self, owner: Hashable, different: list[EntryKey], stale: list[EntryKey]
     ) -> Generator[None, None, tuple[Counter[str], set[str]]]:
         """Return the new keys per map, and the maps where old and new do not both fit. Raises MapFull."""
         growth: Counter[str] = Counter()
@@ -163,7 +163,7 @@ class Claims:
         return growth, short
 
     def _keep_wanted(
-        self, owner: Hashable, wanted: _Held, added: list[Place], write: _Write
+        self, owner: Hashable, wanted: _Held, added: list[EntryKey], write: _Write
     ) -> Iterator[None]:
         """After a failed update: keep the old entries that it still contains, and delete those it revokes."""
         held, is_new = self._open(owner), set(added).__contains__
@@ -176,14 +176,14 @@ class Claims:
                         self._set(owner, held, place, wanted.get(place), write)
             yield
 
-    def _drop(self, owner: Hashable, places: Iterable[Place], write: _Write) -> Iterator[None]:
+    def _drop(self, owner: Hashable, places: Iterable[EntryKey], write: _Write) -> Iterator[None]:
         held = self._open(owner)
         for batch in batches(places):
             for place in batch:
                 self._set(owner, held, place, None, write)
             yield
 
-    def _evict_for(self, owner: Hashable, place: Place, needed: int, write: _Write) -> None:
+    def _evict_for(self, owner: Hashable, place: EntryKey, needed: int, write: _Write) -> None:
         """Evict entries until `place` fits. `needed`: new keys in this map, this one included. Their victims
         are evicted together, because each search costs time."""
         name, key = place
@@ -200,7 +200,7 @@ class Claims:
                 self._set(victim, held, lost, None, write)
             self._on_eviction(victim, full)
 
-    def _set(self, owner: Hashable, held: _Held, place: Place, new: _Claim | None, write: _Write) -> None:
+    def _set(self, owner: Hashable, held: _Held, place: EntryKey, new: _Claim | None, write: _Write) -> None:
         old = held.get(place)
         if old == new:
             return
@@ -242,7 +242,7 @@ class Claims:
             self._owned[owner] = self.entries_of(owner)
 
 
-def _as_held(entries: Sequence[MapEntry]) -> Iterator[tuple[Place, _Claim]]:
+def _as_held(entries: Sequence[MapEntry]) -> Iterator[tuple[EntryKey, _Claim]]:
     return zip(map(place_of, entries), map(_CLAIM, entries), strict=True)
 
 

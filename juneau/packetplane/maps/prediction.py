@@ -20,7 +20,7 @@ from juneau.model.netpol.semantics import Direction
 from juneau.packetplane.bpf import abi, abi_policy, programs
 from juneau.packetplane.bpf.abi import PlaneCounter
 from juneau.packetplane.bpf.maps import BpfMap, create_map, cut, possible_cpus
-from juneau.packetplane.bpf.objects import EGRESS, Compiled
+from juneau.packetplane.bpf.objects import EGRESS, CompiledPrograms
 from juneau.packetplane.types import PlaneError
 
 _CHOSEN: Final = (abi.SERVICE_MAP, abi.SLOT_MAP)
@@ -36,7 +36,7 @@ _TRANSPORT: Final = Struct("!HHH6xBB6x")
 """As TCP: ports, data offset and flags. As UDP: ports and length. As ICMP: type, checksum, identifier."""
 
 
-class Probe(NamedTuple):
+class TracePacket(NamedTuple):
     """A packet that opens a connection or a flow. Without a port, it is a ping."""
 
     ifindex: int
@@ -83,7 +83,7 @@ class Prediction(NamedTuple):
 
 
 class Predictor:
-    def __init__(self, maps: Mapping[abi.MapSpec, BpfMap], compiled: Compiled) -> None:
+    def __init__(self, maps: Mapping[abi.MapSpec, BpfMap], compiled: CompiledPrograms) -> None:
         """The copy of the program is loaded when it is first needed."""
         self._maps, self._compiled = maps, compiled
         self._private: dict[abi.MapSpec, BpfMap] = {}
@@ -94,7 +94,7 @@ class Predictor:
     def close(self) -> None:
         self._closing.close()
 
-    def predict(self, probe: Probe) -> Prediction:
+    def predict(self, probe: TracePacket) -> Prediction:
         """For a Service, return the result of the first backend whose packet is dropped. Raises
         PlaneError."""
         found = self._maps[abi.NIC_MAP].get(abi.u32(probe.ifindex))
@@ -109,7 +109,7 @@ class Predictor:
                 return Prediction(PlaneCounter.DROP_UNKNOWN_NIC)
             raise PlaneError(f"run program {EGRESS}: {err.strerror}") from err
 
-    def _follow(self, probe: Probe, nic: abi.NicValue) -> Prediction:
+    def _follow(self, probe: TracePacket, nic: abi.NicValue) -> Prediction:
         found = self._maps[abi.SUBNET_MAP].get(abi.u32(nic.subnet_id))
         if found is None:
             return Prediction(PlaneCounter.DROP_UNKNOWN_SUBNET)
@@ -143,7 +143,7 @@ class Predictor:
             self._copy(abi.SLOT_MAP, service.slot(number), service.slot(0))
             yield number
 
-    def _send(self, probe: Probe, nic: abi.NicValue, mac: bytes, number: int) -> Prediction:
+    def _send(self, probe: TracePacket, nic: abi.NicValue, mac: bytes, number: int) -> Prediction:
         """`number`: selects the source port, so that each packet of a probe has its own flow."""
         for spec, key in (
             (abi.ENDPOINT_LOAD_MAP, nic.vpc_id),
@@ -216,7 +216,7 @@ def _arp_request(nic: abi.NicValue, wanted: IPv4Address) -> bytes:
     return _ARP.pack(b"\xff" * 6, nic.mac, 0x0806, 1, 0x0800, 6, 4, 1, nic.mac, nic.ip, wanted.packed)
 
 
-def _first_packet(probe: Probe, nic: abi.NicValue, mac: bytes, port: int) -> bytes:
+def _first_packet(probe: TracePacket, nic: abi.NicValue, mac: bytes, port: int) -> bytes:
     """Return a SYN, a datagram or an echo request. BPF looks at no checksum of it."""
     words = (0x0800, 0, port) if probe.proto == Protocol.ICMP else (port, probe.port, _TRANSPORT.size)
     addresses = probe.src.packed, probe.dst.packed

@@ -19,8 +19,8 @@ from typing import Any, Final
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.bpf.maps import BpfMap, cut
 from juneau.packetplane.maps import pinned
-from juneau.packetplane.maps.map_entries import COUNTERS, MapEntry, Owned
-from juneau.packetplane.maps.ownership import BATCH, Claims, MapFull, Place, place_of
+from juneau.packetplane.maps.map_entries import COUNTERS, MapEntry, OwnedEntries
+from juneau.packetplane.maps.ownership import BATCH, EntryKey, MapClaims, MapFull, place_of
 from juneau.packetplane.types import PlaneError, PlaneSettings
 
 log = logging.getLogger(__name__)
@@ -52,8 +52,8 @@ class Reconciler:
         self.on_shortage: Callable[[Hashable, MapFull], None] = lambda owner, error: None
         """Called in any thread if an owner has lost entries to another tenant, or did not fit in `resync`."""
         capacity = {spec: self.opened[spec].max_entries for spec in abi.RECONCILED}
-        self._claims = Claims(capacity, self._report)
-        self._unwritten: set[Place] = set()
+        self._claims = MapClaims(capacity, self._report)
+        self._unwritten: set[EntryKey] = set()
         """The keys whose write failed in the kernel."""
         self._nearly_full: set[abi.MapSpec] = set()
         self._verified: set[str] = set()
@@ -95,7 +95,7 @@ class Reconciler:
             is_large = len(new) >= BATCH or self._claims.is_large(owner)
         has_changed = False
 
-        def write(place: Place, value: bytes | None) -> None:
+        def write(place: EntryKey, value: bytes | None) -> None:
             nonlocal has_changed
             has_changed = True
             self._write(place, value)
@@ -137,7 +137,7 @@ class Reconciler:
             finally:
                 self._written = {}
 
-    def resync(self, owners: Iterable[Owned]) -> None:
+    def resync(self, owners: Iterable[OwnedEntries]) -> None:
         """Replace all owners, compare the maps in the kernel with their entries, and correct the differences.
 
         `owners` is read while the maps are locked, so no `replace` gets lost between that and the comparison.
@@ -208,11 +208,11 @@ class Reconciler:
 
     # The kernel
 
-    def _differences(self) -> list[Place]:
+    def _differences(self) -> list[EntryKey]:
         """Return the keys to delete, then those to write: permissions are revoked first, and granted last."""
-        stale: list[Place] = []
-        wrong: list[Place] = []
-        late: list[Place] = []
+        stale: list[EntryKey] = []
+        wrong: list[EntryKey] = []
+        late: list[EntryKey] = []
         for name, claims in self._claims.by_map.items():
             spec = self._claims.specs[name]
             self._warn_if_nearly_full(spec)
@@ -244,7 +244,7 @@ class Reconciler:
         if len(seen) - len(written & seen) == len(claims) - len(written & claims.keys()):
             self._verified.add(spec.name)
 
-    def _write_what_fits(self, places: Iterable[Place]) -> PlaneError | None:
+    def _write_what_fits(self, places: Iterable[EntryKey]) -> PlaneError | None:
         """Return the first error."""
         failed = None
         for place in places:
@@ -254,7 +254,7 @@ class Reconciler:
                 failed = failed or error
         return failed
 
-    def _write(self, place: Place, value: bytes | None) -> None:
+    def _write(self, place: EntryKey, value: bytes | None) -> None:
         name, key = place
         spec = self._claims.specs[name]
         self._unwritten.add(place)

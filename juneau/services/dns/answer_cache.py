@@ -25,7 +25,7 @@ MAX_PATTERNS: Final = 256
 """NXDOMAIN templates per Subnet. A client needs one for each query type and each length of a name."""
 _NAME_AT: Final = HEADER.size - U16.size
 
-Hot: TypeAlias = tuple[bytes, str, bytes, float]
+HotAnswer: TypeAlias = tuple[bytes, str, bytes, float]
 """An answer; the event and the shape (see `Statistics`) that are counted when it is sent; when it expires.
 
 A plain tuple, for speed."""
@@ -34,7 +34,7 @@ HotKey: TypeAlias = bytes | tuple[bytes]
 """The query. Over TCP it is wrapped in a tuple, so that it never equals a query over UDP."""
 
 
-class MissingNames:
+class NxdomainTemplates:
     """NXDOMAIN answers for names in the cluster zone that were never queried before.
 
     Two such queries that differ only in the name, and not in its length, get answers that differ only in the
@@ -47,7 +47,7 @@ class MissingNames:
         self._patterns: dict[tuple[bytes, int, bytes], tuple[bytes, bytes, str, bytes]] = {}
         """By header, end of the name and rest of a query: header and rest of the answer, event and shape."""
 
-    def learn(self, query: bytes, name: bytes, hot: Hot) -> None:
+    def learn(self, query: bytes, name: bytes, hot: HotAnswer) -> None:
         """Store `hot`, the NXDOMAIN answer to `query` for `name`, as a template."""
         if len(self._patterns) >= MAX_PATTERNS:
             self._patterns.clear()
@@ -55,7 +55,7 @@ class MissingNames:
         end = _NAME_AT + len(name)
         self._patterns[query[:_NAME_AT], end, query[end:]] = wire[:_NAME_AT], wire[end:], event, shape
 
-    def answer(self, query: bytes) -> Hot | None:
+    def answer(self, query: bytes) -> HotAnswer | None:
         """`query` may contain any bytes. None: the resolver must answer it."""
         end = query.find(0, _NAME_AT) + 1
         pattern = self._patterns.get((query[:_NAME_AT], end, query[end:]))
@@ -73,10 +73,10 @@ class TenantAnswers:
     __slots__ = ("missing", "older", "recent")
 
     def __init__(self) -> None:
-        self.recent: dict[HotKey, Hot] = {}
-        self.older: dict[HotKey, Hot] = {}
+        self.recent: dict[HotKey, HotAnswer] = {}
+        self.older: dict[HotKey, HotAnswer] = {}
         """The previous generation of `recent`. An entry that is hit moves back there."""
-        self.missing: MissingNames | None = None
+        self.missing: NxdomainTemplates | None = None
 
 
 class HotAnswers:
@@ -97,7 +97,7 @@ class HotAnswers:
             self._tenants_by_vpc.setdefault(tenant.vpc_id, set()).add(tenant)
         return self.tenants[tenant]
 
-    def recall(self, answers: TenantAnswers, key: HotKey) -> Hot | None:
+    def recall(self, answers: TenantAnswers, key: HotKey) -> HotAnswer | None:
         """Look up an answer that is not in `answers.recent`, and promote it there."""
         hot = answers.older.pop(key, None)
         if hot is None and answers.missing is not None and isinstance(key, bytes):
@@ -106,7 +106,7 @@ class HotAnswers:
             self.store(answers, key, hot)
         return hot
 
-    def store(self, answers: TenantAnswers, key: HotKey, hot: Hot) -> None:
+    def store(self, answers: TenantAnswers, key: HotKey, hot: HotAnswer) -> None:
         if len(answers.recent) >= HOT_PER_TENANT:
             self._stored -= len(answers.older)  # so that a flood does not clear the answers of others
             answers.older, answers.recent = answers.recent, {}

@@ -15,7 +15,7 @@ MAX_BODY: Final = 4096
 """Bytes; larger answers are not cached."""
 
 
-class Key(NamedTuple):
+class CacheKey(NamedTuple):
     qname: bytes
     qtype: int
     do: bool
@@ -33,7 +33,7 @@ class CachedReply:
     """Until then, the reply is not refreshed, because the last attempt failed."""
 
 
-class Known(NamedTuple):
+class CacheHit(NamedTuple):
     """A cached reply."""
 
     reply: Reply
@@ -43,7 +43,7 @@ class Known(NamedTuple):
     """Time at which `age` is no longer correct."""
 
 
-class Source(NamedTuple):
+class UpstreamConfig(NamedTuple):
     """The upstream servers and cache settings for queries of a VPC. Part of the cache key."""
 
     vpc_id: int
@@ -58,15 +58,17 @@ class Source(NamedTuple):
     """They come from a forward rule, and so serve some domains only."""
 
 
-class Cache:
+class ReplyCache:
     """Upstream replies per VPC. `now` is in seconds, always of the same clock."""
 
     def __init__(self, entries_per_vpc: int) -> None:
         self._limit = entries_per_vpc
         self.evictions = 0
-        self._vpcs: OrderedDict[int, OrderedDict[tuple[Source, Key], CachedReply]] = OrderedDict()
+        self._vpcs: OrderedDict[int, OrderedDict[tuple[UpstreamConfig, CacheKey], CachedReply]] = (
+            OrderedDict()
+        )
 
-    def get(self, source: Source, key: Key, now: float) -> CachedReply | None:
+    def get(self, source: UpstreamConfig, key: CacheKey, now: float) -> CachedReply | None:
         """Return the entry, which may have expired up to `source.stale_s` seconds ago."""
         entries = self._vpcs.get(source.vpc_id)
         entry = entries.get((source, key)) if entries else None
@@ -78,7 +80,7 @@ class Cache:
         entries.move_to_end((source, key))
         return entry
 
-    def put(self, source: Source, key: Key, reply: Reply, lifetime: int, now: float) -> None:
+    def put(self, source: UpstreamConfig, key: CacheKey, reply: Reply, lifetime: int, now: float) -> None:
         """Replace the entry. If the reply cannot be cached, there is none afterwards."""
         entries = self._vpcs.setdefault(source.vpc_id, OrderedDict())
         self._vpcs.move_to_end(source.vpc_id)
@@ -95,7 +97,7 @@ class Cache:
     def size(self) -> int:
         return sum(map(len, self._vpcs.values()))
 
-    def items(self) -> Iterator[tuple[Source, Key, CachedReply]]:
+    def items(self) -> Iterator[tuple[UpstreamConfig, CacheKey, CachedReply]]:
         for entries in self._vpcs.values():
             for (source, key), entry in entries.items():
                 yield source, key, entry

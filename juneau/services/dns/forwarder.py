@@ -13,12 +13,12 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final, TypeAlias
 
 from juneau.netstack.types import Malformed
-from juneau.services.dns.cache import Cache, CachedReply, Key, Known, Source
+from juneau.services.dns.cache import CachedReply, CacheHit, CacheKey, ReplyCache, UpstreamConfig
 from juneau.services.dns.message import CD, U16, Query, Rcode
 from juneau.services.dns.reply import Reply, build_upstream_query, matches, parse_reply, stale
 from juneau.services.dns.settings import ResolverSettings, Upstream
 from juneau.services.dns.statistics import UpstreamTimes
-from juneau.services.dns.upstream_health import Health
+from juneau.services.dns.upstream_health import UpstreamHealth
 from juneau.services.metrics import Family
 
 PREFETCH_ASKED: Final = 3
@@ -45,17 +45,17 @@ class Forwarder:
 
     def __init__(self, settings: ResolverSettings, *, clock: Callable[[], float]) -> None:
         self._settings, self._clock = settings, clock
-        self._cache = Cache(settings.cache_entries)
+        self._cache = ReplyCache(settings.cache_entries)
         self._in_flight: Counter[int | tuple[int, str]] = Counter()
         """Queries that wait for a reply, by VPC, and by VPC and client."""
         self._total = self._prefetched = self._all_failing = 0
         self._times = UpstreamTimes()
-        self._pending: dict[tuple[Source, Key, bool], asyncio.Task[Reply | None]] = {}
-        self.health = Health(
+        self._pending: dict[tuple[UpstreamConfig, CacheKey, bool], asyncio.Task[Reply | None]] = {}
+        self.health = UpstreamHealth(
             self._probe, probe_s=settings.probe_s, finds_loops=settings.finds_loops, clock=clock
         )
 
-    def lookup(self, query: Query, source: Source) -> Known | None:
+    def lookup(self, query: Query, source: UpstreamConfig) -> CacheHit | None:
         """Return the cached reply, if there is one. If it is used often and expires soon, prefetch it."""
         now = self._clock()
         entry = self._cache.get(source, _key(query), now)
@@ -70,7 +70,7 @@ class Forwarder:
             self._prefetched += 1
             self._start(query, source, "", _ignore, tcp=False)
         age = int(now - entry.stored)
-        return Known(entry.reply, age, min(entry.expires, entry.stored + age + 1))
+        return CacheHit(entry.reply, age, min(entry.expires, entry.stored + age + 1))
 
     def refusal(self, vpc_id: int, client: str) -> str:
         """Return the counter of the limit that another forwarded query of `client` would exceed, or "".
@@ -85,7 +85,7 @@ class Forwarder:
         return "dns.forward.too_many_per_client" if self._in_flight[vpc_id, client] >= left else ""
 
     async def ask(
-        self, query: Query, source: Source, client: str, count: Count, *, tcp: bool
+        self, query: Query, source: UpstreamConfig, client: str, count: Count, *, tcp: bool
     ) -> Reply | None:
         """Query the servers in order. Return the first reply without an error, otherwise the last one
         received.
@@ -107,7 +107,14 @@ class Forwarder:
                 self._add(source.vpc_id, client, -1)
 
     async def _refresh(
-        self, entry: CachedReply, query: Query, source: Source, client: str, count: Count, *, tcp: bool
+        self,
+        entry: CachedReply,
+        query: Query,
+        source: UpstreamConfig,
+        client: str,
+        count: Count,
+        *,
+        tcp: bool,
     ) -> Reply:
         """Refresh an expired reply. Return the stale one if no server replies in time."""
         if self._clock() >= entry.retry_at:
@@ -122,7 +129,7 @@ class Forwarder:
         return stale(entry.reply, STALE_TTL)
 
     def _start(
-        self, query: Query, source: Source, client: str, count: Count, *, tcp: bool
+        self, query: Query, source: UpstreamConfig, client: str, count: Count, *, tcp: bool
     ) -> asyncio.Task[Reply | None]:
         """Return the task that forwards the query. Its waiters share it, and it outlives them."""
         key = (source, _key(query), tcp)
@@ -140,14 +147,14 @@ class Forwarder:
             task.add_done_callback(ended)
         return task
 
-    def cached(self) -> Iterator[tuple[Source, Key, CachedReply]]:
+    def cached(self) -> Iterator[tuple[UpstreamConfig, CacheKey, CachedReply]]:
         """Yield the replies that may still be used, also expired ones."""
         now = self._clock()
         for source, key, entry in self._cache.items():
             if now < entry.expires + source.stale_s:
                 yield source, key, entry
 
-    def server_of(self, query: Query, source: Source) -> Upstream | None:
+    def server_of(self, query: Query, source: UpstreamConfig) -> Upstream | None:
         """Return the server whose reply is cached."""
         entry = self._cache.get(source, _key(query), self._clock())
         return entry.reply.server if entry else None
@@ -180,14 +187,16 @@ class Forwarder:
             if not self._in_flight[key]:
                 del self._in_flight[key]
 
-    async def _ask_and_cache(self, query: Query, source: Source, count: Count, *, tcp: bool) -> Reply | None:
+    async def _ask_and_cache(
+        self, query: Query, source: UpstreamConfig, count: Count, *, tcp: bool
+    ) -> Reply | None:
         reply = await self._ask(query, source, count, tcp=tcp)
         if reply is not None and reply.rcode not in TRY_NEXT:
             lifetime = reply.lifetime(source.cache_s, source.negative_cache_s)
             self._cache.put(source, _key(query), reply, lifetime, self._clock())
         return reply
 
-    async def _ask(self, query: Query, source: Source, count: Count, *, tcp: bool) -> Reply | None:
+    async def _ask(self, query: Query, source: UpstreamConfig, count: Count, *, tcp: bool) -> Reply | None:
         last: Reply | None = None
         self._all_failing += self.health.all_fail(source.servers)
         try:
@@ -281,8 +290,8 @@ async def _exchange_tcp(query: Query, server: Upstream) -> Reply:
 def _ignore(event: str) -> None: ...
 
 
-def _key(query: Query) -> Key:
-    return Key(query.qname, query.qtype, query.do, bool(query.flags & CD))
+def _key(query: Query) -> CacheKey:
+    return CacheKey(query.qname, query.qtype, query.do, bool(query.flags & CD))
 
 
 def with_qname(query: Query, qname: bytes) -> Query:

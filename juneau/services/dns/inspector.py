@@ -12,7 +12,7 @@ from typing import Any, Final
 from juneau.model.cluster import ClusterView, Subnet, Vpc
 from juneau.services.dns import names
 from juneau.services.dns.message import Query, Rcode, build_query, parse_query, type_text
-from juneau.services.dns.resolver import RCODE_EVENTS, Caller, Resolver
+from juneau.services.dns.resolver import RCODE_EVENTS, QuerySender, Resolver
 from juneau.services.framework import QuestionError
 
 _ROWS_AT_ONCE: Final = 64
@@ -132,7 +132,7 @@ class Inspector:
 
     # Who answered
 
-    def _source(self, query: Query, caller: Caller, events: Counter[str], rcode: int) -> str:
+    def _source(self, query: Query, caller: QuerySender, events: Counter[str], rcode: int) -> str:
         if origin := self._resolver.origin(query.qname, query.qtype, caller):
             target = self._resolver.alias_target(query.qname, query.qtype, caller)
             if target is None:
@@ -141,7 +141,7 @@ class Inspector:
             return f"{origin}; for {names.text(target)}: {self._server(question, caller, events, rcode)}"
         return self._server(query, caller, events, rcode)
 
-    def _server(self, query: Query, caller: Caller, events: Counter[str], rcode: int) -> str:
+    def _server(self, query: Query, caller: QuerySender, events: Counter[str], rcode: int) -> str:
         """Say which server answered a query for a name that is not local, or why none did."""
         source, rule = self._resolver.source(query.qname, caller), caller.settings.rule_for(query.qname)
         chosen = f"forward rule for {names.text(rule)}" if rule is not None else ""

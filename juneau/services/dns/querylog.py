@@ -12,7 +12,7 @@ _DROPPED_AT_ONCE: Final = 100
 """Entries evicted at a time, so that the search for the longest log is rare."""
 
 
-class Logged(NamedTuple):
+class QueryLogEntry(NamedTuple):
     number: int
     """A sequence number, so that a reader can request only new entries."""
     time: float
@@ -32,14 +32,14 @@ class QueryLog:
     """When it is full, the oldest entries of the VPC with the most are evicted (max-min fair shares)."""
 
     def __init__(self) -> None:
-        self._by_vpc: dict[str, deque[Logged]] = {}
+        self._by_vpc: dict[str, deque[QueryLogEntry]] = {}
         self._count = self._kept = 0
 
     def add(self, *fields: Any) -> None:
-        """`fields`: those of Logged after the number."""
+        """`fields`: those of QueryLogEntry after the number."""
         self._count += 1
         self._kept += 1
-        entry = Logged(self._count, *fields)
+        entry = QueryLogEntry(self._count, *fields)
         self._by_vpc.setdefault(entry.vpc, deque()).append(entry)
         if self._kept > KEPT:
             self._evict()

@@ -23,12 +23,12 @@ from juneau.services.dns import names
 from juneau.services.dns.answer_cache import (
     HOT_MAX_QUERY,
     NEVER,
-    Hot,
+    HotAnswer,
     HotAnswers,
-    MissingNames,
+    NxdomainTemplates,
     TenantAnswers,
 )
-from juneau.services.dns.cache import Known, Source
+from juneau.services.dns.cache import CacheHit, UpstreamConfig
 from juneau.services.dns.forwarder import Count, Forwarder, with_qname
 from juneau.services.dns.message import (
     CLASS_IN,
@@ -79,7 +79,7 @@ Outcome: TypeAlias = bytes | Pending | None
 """The answer, a function that gets it from an upstream server, or None if there must be no answer."""
 
 
-class Caller(NamedTuple):
+class QuerySender(NamedTuple):
     vpc: Vpc
     subnet: Subnet
     client: str
@@ -197,7 +197,7 @@ class Resolver:
         if len(message) > HOT_MAX_QUERY or (query.edns is not None and query.edns.has_options):
             return wire  # a cookie, for example, differs each time: this query will not come again
         key = (message[2:],) if tcp else message[2:]
-        if isinstance(outcome, Known):
+        if isinstance(outcome, CacheHit):
             hot = wire[2:], _event(outcome.reply.rcode), shape, outcome.until
             self._hot.store(self._hot.of(tenant), key, hot)
         # With several records, each answer has them in another order, so it is not cached.
@@ -208,16 +208,18 @@ class Resolver:
             self._hot.store(self._hot.of(tenant), key, hot)
         return wire
 
-    def _learn_missing(self, tenant: TenantId, query: bytes, name: bytes, hot: Hot) -> None:
+    def _learn_missing(self, tenant: TenantId, query: bytes, name: bytes, hot: HotAnswer) -> None:
         vpc = self._zone.view.vpc_by_id[tenant.vpc_id]
         if self._zone.surely_lacks(name, vpc):  # not a name of another zone, nor an alias for a missing one
             known = self._hot.of(tenant)
-            known.missing = known.missing or MissingNames(self._zone, vpc, self._private.endpoint_names(vpc))
+            known.missing = known.missing or NxdomainTemplates(
+                self._zone, vpc, self._private.endpoint_names(vpc)
+            )
             known.missing.learn(query, name, hot)
 
     def _decide(
         self, query: Query, tenant: TenantId, client: str, count: Count, *, tcp: bool
-    ) -> Answer | Known | Pending | bytes:
+    ) -> Answer | CacheHit | Pending | bytes:
         if refused := _refuse(query):
             return refused
         caller = self.caller(tenant, client)
@@ -243,13 +245,19 @@ class Resolver:
 
         return partial(_then, outcome, note) if callable(outcome) else note(outcome)
 
-    def _wire(self, query: Query, outcome: Answer | Known, count: Count, *, tcp: bool) -> bytes:
-        if isinstance(outcome, Known):
+    def _wire(self, query: Query, outcome: Answer | CacheHit, count: Count, *, tcp: bool) -> bytes:
+        if isinstance(outcome, CacheHit):
             return self._finish_reply(query, outcome.reply, count, tcp=tcp, age=outcome.age)
         return self._finish(query, outcome, count, tcp=tcp)
 
     def _logged(
-        self, query: Query, caller: Caller, outcome: Answer | Known | Pending, count: Count, *, tcp: bool
+        self,
+        query: Query,
+        caller: QuerySender,
+        outcome: Answer | CacheHit | Pending,
+        count: Count,
+        *,
+        tcp: bool,
     ) -> bytes | Pending:
         """Record the query and its result for `juneau dns log`."""
         began = self._clock()
@@ -264,14 +272,16 @@ class Resolver:
 
         if callable(outcome):
             return partial(_then, outcome, partial(note, source="upstream"))
-        source = "cache" if isinstance(outcome, Known) else "local"
+        source = "cache" if isinstance(outcome, CacheHit) else "local"
         return note(self._wire(query, outcome, count, tcp=tcp), source)
 
     def _finish(self, query: Query, answer: Answer, count: Count, *, tcp: bool) -> bytes:
         count(_event(answer.rcode))
         return build_answer(query, answer, TCP_MAX if tcp else query.udp_limit)
 
-    def _outcome(self, query: Query, caller: Caller, count: Count, *, tcp: bool) -> Answer | Known | Pending:
+    def _outcome(
+        self, query: Query, caller: QuerySender, count: Count, *, tcp: bool
+    ) -> Answer | CacheHit | Pending:
         if self.forwarder.health.is_own(query):
             count("dns.forward.loop")
             return Answer(Rcode.SERVFAIL)
@@ -289,21 +299,21 @@ class Resolver:
         count("dns.cache.misses")
         return self._refusal(source, caller, count) or partial(self._forward, query, caller, count, tcp=tcp)
 
-    def caller(self, tenant: TenantId, client: str) -> Caller | None:
+    def caller(self, tenant: TenantId, client: str) -> QuerySender | None:
         view = self._view()
         subnet = view.subnet_by_vni.get(tenant.subnet_id)
         vpc = view.vpcs.get(subnet.vpc) if subnet else None
         if subnet is None or vpc is None or vpc.vpc_id != tenant.vpc_id:
             return None
-        return Caller(vpc, subnet, client, self._settings_of(tenant))
+        return QuerySender(vpc, subnet, client, self._settings_of(tenant))
 
-    def source(self, name: bytes, caller: Caller) -> Source:
+    def source(self, name: bytes, caller: QuerySender) -> UpstreamConfig:
         """Return the servers for a name that is not local."""
         chosen, servers = caller.settings, caller.settings.upstreams
         domain = chosen.rule_for(name)
         if domain is not None:
             servers = chosen.rules[domain]
-        return Source(
+        return UpstreamConfig(
             caller.vpc.vpc_id,
             self._upstreams if servers is None else servers,
             chosen.cache_seconds,
@@ -315,7 +325,7 @@ class Resolver:
 
     # Local data
 
-    def _look_up(self, qname: bytes, qtype: int, caller: Caller) -> Answer | Alias | None:
+    def _look_up(self, qname: bytes, qtype: int, caller: QuerySender) -> Answer | Alias | None:
         """Answer from local data and follow aliases. None: the name is not local."""
         answer = self._local_answer(qname, qtype, caller)
         if answer is None or not answer.answers:
@@ -336,7 +346,7 @@ class Resolver:
                 return answer._replace(answers=tuple(chain))
         return Answer(Rcode.SERVFAIL)
 
-    def _local_answer(self, name: bytes, qtype: int, caller: Caller) -> Answer | None:
+    def _local_answer(self, name: bytes, qtype: int, caller: QuerySender) -> Answer | None:
         """Answer from the view: SERVFAIL while it is incomplete, None if the name is not local."""
         zone, private = self._zone, self._private
         if not zone.view.synced:
@@ -347,7 +357,7 @@ class Resolver:
             return zone.answer(name, qtype, caller.vpc, caller.subnet.dns)
         return answer_reverse(zone, name, qtype, caller.vpc) or private.of_zone(name, qtype, caller.vpc)
 
-    def origin(self, name: bytes, qtype: int, caller: Caller) -> str:
+    def origin(self, name: bytes, qtype: int, caller: QuerySender) -> str:
         """Say which local data has the answer, for people. "": none, so that a server is asked."""
         if not self._zone.view.synced:
             return "none: this node has not read all objects yet"
@@ -359,7 +369,7 @@ class Resolver:
             return "private reverse zone"
         return self._private.zone_of(name, caller.vpc)
 
-    def alias_target(self, name: bytes, qtype: int, caller: Caller) -> bytes | None:
+    def alias_target(self, name: bytes, qtype: int, caller: QuerySender) -> bytes | None:
         """If local data has only an alias, to a name outside the cluster, return this name."""
         found = self._look_up(name, qtype, caller)
         return found.target if isinstance(found, Alias) else None
@@ -372,7 +382,7 @@ class Resolver:
 
     # Upstream servers
 
-    def _refusal(self, source: Source, caller: Caller, count: Count) -> Answer | None:
+    def _refusal(self, source: UpstreamConfig, caller: QuerySender, count: Count) -> Answer | None:
         """Return an error answer if no upstream server may be queried now."""
         if not source.servers:
             if source.is_chosen:
@@ -384,7 +394,7 @@ class Resolver:
             return Answer(Rcode.SERVFAIL)
         return None
 
-    async def _forward(self, query: Query, caller: Caller, count: Count, *, tcp: bool) -> bytes:
+    async def _forward(self, query: Query, caller: QuerySender, count: Count, *, tcp: bool) -> bytes:
         reply = await self._ask(query, caller, count, tcp=tcp)
         if reply is None:
             return self._finish(query, Answer(Rcode.SERVFAIL), count, tcp=tcp)
@@ -392,7 +402,9 @@ class Resolver:
             return self._finish(query, answer, count, tcp=tcp)
         return self._finish_reply(query, reply, count, tcp=tcp)
 
-    def _resolve_local_alias(self, query: Query, reply: Reply, caller: Caller, age: int = 0) -> Answer | None:
+    def _resolve_local_alias(
+        self, query: Query, reply: Reply, caller: QuerySender, age: int = 0
+    ) -> Answer | None:
         """If a CNAME in a reply points to a local name, return this VPC's local answer; otherwise None."""
         if not reply.has_alias:
             return None
@@ -411,7 +423,7 @@ class Resolver:
                     return found._replace(aa=False, answers=(*chain, *found.answers))
         return None
 
-    async def _ask(self, query: Query, caller: Caller, count: Count, *, tcp: bool) -> Reply | None:
+    async def _ask(self, query: Query, caller: QuerySender, count: Count, *, tcp: bool) -> Reply | None:
         source = self.source(query.qname, caller)
         if (known := self.forwarder.lookup(query, source)) is not None:
             return known.reply
@@ -421,7 +433,9 @@ class Resolver:
         count("dns.forward.queries")
         return await self.forwarder.ask(query, source, caller.client, count, tcp=tcp)
 
-    async def _follow(self, query: Query, alias: Alias, caller: Caller, count: Count, *, tcp: bool) -> bytes:
+    async def _follow(
+        self, query: Query, alias: Alias, caller: QuerySender, count: Count, *, tcp: bool
+    ) -> bytes:
         """Complete an alias with upstream's records for its target. If their reply was truncated, set TC."""
         reply = await self._ask(with_qname(query, alias.target), caller, count, tcp=True)
         if reply is None:

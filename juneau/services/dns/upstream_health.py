@@ -29,7 +29,7 @@ MOST_PROBED: Final = 64
 Ask = Callable[[Query, Upstream], Awaitable[object]]
 
 
-class Health:
+class UpstreamHealth:
     def __init__(self, ask: Ask, *, probe_s: float, finds_loops: bool, clock: Callable[[], float]) -> None:
         """`ask` sends one query and raises OSError, EOFError or Malformed if there is no valid reply."""
         self._ask, self._probe_s, self._finds_loops, self._clock = ask, probe_s, finds_loops, clock

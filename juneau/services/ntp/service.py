@@ -26,7 +26,7 @@ from juneau.services.ntp.message import (
     parse,
     to_timestamp,
 )
-from juneau.services.ntp.reference import Reference, agreeing, node_clock, steady_ns
+from juneau.services.ntp.reference_clocks import ClockReading, agreeing, node_clock, steady_ns
 from juneau.services.ntp.settings import NtpSettings
 from juneau.services.ntp.upstream import PORT, REPLY_S, Upstream, Upstreams
 
@@ -109,7 +109,7 @@ class NtpService(VirtualService):
         return [row for name, each in chosen for row in self._rows(name, each)]
 
     def _rows(self, vpc: str, settings: NtpSettings) -> list[dict[str, Any]]:
-        clocks: dict[str, tuple[Reference | None, str]] = {}
+        clocks: dict[str, tuple[ClockReading | None, str]] = {}
         for server in settings.upstreams:
             known = self._upstreams.known(server)
             clocks[server] = (known.reference(), known.error) if known else (None, "no Pod has asked yet")
@@ -128,7 +128,7 @@ class NtpService(VirtualService):
         return rows
 
 
-def _row(vpc: str, server: str, found: Reference | None, *, used: bool, error: str) -> dict[str, Any]:
+def _row(vpc: str, server: str, found: ClockReading | None, *, used: bool, error: str) -> dict[str, Any]:
     row: dict[str, Any] = {"vpc": vpc, "server": server, "used": used, "error": error}
     if found:
         now = steady_ns()
@@ -148,7 +148,7 @@ def _is_client(packet: Packet, port: int) -> bool:
     return is_old or (packet.version > 0 and packet.mode == Mode.CLIENT)
 
 
-def _usable(clocks: Iterable[Reference | None], settings: NtpSettings) -> list[Reference]:
+def _usable(clocks: Iterable[ClockReading | None], settings: NtpSettings) -> list[ClockReading]:
     """Return the clocks whose time may be served, best first."""
     return agreeing([each for each in clocks if each and not (settings.leap_smear and each.leap)])
 
@@ -170,7 +170,7 @@ async def _serve_later(upstreams: list[Upstream], serve: Callable[[], bytes]) ->
     return serve()
 
 
-def _answer(packet: Packet, received: int, reference: Reference | None, code: bytes) -> bytes:
+def _answer(packet: Packet, received: int, reference: ClockReading | None, code: bytes) -> bytes:
     """`code`: the reference id, or why there is no time (RFC 5905 section 7.4)."""
     answer = Packet(
         UNSYNCHRONISED,

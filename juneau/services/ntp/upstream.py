@@ -21,7 +21,7 @@ from juneau.services.ntp.message import (
     from_timestamp,
     parse,
 )
-from juneau.services.ntp.reference import Reference, steady_ns
+from juneau.services.ntp.reference_clocks import ClockReading, steady_ns
 
 PORT: Final = 123
 REPLY_S: Final = 1.0
@@ -44,15 +44,15 @@ DRIFT_PPM: Final = 50
 """How much faster or slower than real time a node's clock may run."""
 
 
-class NoTime(Exception):
+class UnusableReply(Exception):
     """A server has replied, but not with a time that can be used. The text says why."""
 
 
-class AskedTooOften(NoTime):
+class KissOfDeathRate(UnusableReply):
     """Kiss-o'-Death RATE: the client must poll less often (RFC 5905 section 7.4)."""
 
 
-class Refused(NoTime):
+class KissOfDeathDeny(UnusableReply):
     """Kiss-o'-Death DENY or RSTR: the client must stop polling."""
 
 
@@ -62,24 +62,24 @@ class Reply(NamedTuple):
     received: int
     """When, in the time of `steady_ns`."""
 
-    def reference(self) -> Reference:
-        """Return the reading of the server's clock (RFC 5905 section 8). Raises NoTime."""
+    def reference(self) -> ClockReading:
+        """Return the reading of the server's clock (RFC 5905 section 8). Raises UnusableReply."""
         packet = self.packet
         if packet.stratum == 0 and packet.reference_id == b"RATE":
-            raise AskedTooOften("the server wants fewer queries (RATE)")
+            raise KissOfDeathRate("the server wants fewer queries (RATE)")
         if packet.stratum == 0 and packet.reference_id in (b"DENY", b"RSTR"):
-            raise Refused(f"the server refuses queries ({packet.reference_id.decode()})")
+            raise KissOfDeathDeny(f"the server refuses queries ({packet.reference_id.decode()})")
         if packet.leap == UNSYNCHRONISED or packet.stratum == 0:
-            raise NoTime("the server's clock is not synchronised")
+            raise UnusableReply("the server's clock is not synchronised")
         if packet.stratum >= MAX_STRATUM:
-            raise NoTime(f"the server's stratum is {packet.stratum}, allowed less than {MAX_STRATUM}")
+            raise UnusableReply(f"the server's stratum is {packet.stratum}, allowed less than {MAX_STRATUM}")
         receive, transmit = from_timestamp(packet.receive), from_timestamp(packet.transmit)
         delay = self.received - self.sent - (transmit - receive)
         if not packet.receive or not packet.transmit or transmit < receive or delay < -SECOND // 1000:
-            raise NoTime("the server's timestamps contradict each other")
+            raise UnusableReply("the server's timestamps contradict each other")
         if packet.root_delay // 2 + packet.root_dispersion >= MAX_DISPERSION:
-            raise NoTime("the server's time may be wrong by more than 16 s")
-        return Reference(
+            raise UnusableReply("the server's time may be wrong by more than 16 s")
+        return ClockReading(
             (receive - self.sent + transmit - self.received) // 2,
             self.received,
             packet.stratum + 1,
@@ -123,8 +123,8 @@ class Exchange(asyncio.DatagramProtocol):
             self.reply.set_exception(exc)
 
 
-async def ask(server: str) -> Reference:
-    """Raises NoTime, TimeoutError or another OSError."""
+async def ask(server: str) -> ClockReading:
+    """Raises UnusableReply, TimeoutError or another OSError."""
     transport, exchange = await asyncio.get_running_loop().create_datagram_endpoint(
         Exchange, remote_addr=(server, PORT)
     )
@@ -144,17 +144,17 @@ class Upstream:
         self.used = steady_ns()
         self.was_asked = asyncio.Event()
         """Set after the first reply or timeout."""
-        self._kept: deque[Reference] = deque(maxlen=KEPT)
+        self._kept: deque[ClockReading] = deque(maxlen=KEPT)
         self._poll_s = POLL_S
         self.task = asyncio.create_task(self._run())
 
-    def reference(self) -> Reference | None:
+    def reference(self) -> ClockReading | None:
         """Return the reading of the server's clock, with an error bound that grows with time."""
         now = steady_ns()
         if not self._kept or now - self._kept[-1].updated > HOLDOVER_S * SECOND:
             return None
 
-        def drift(kept: Reference) -> int:
+        def drift(kept: ClockReading) -> int:
             return (now - kept.updated) * DRIFT_PPM // 1_000_000
 
         best = min(self._kept, key=lambda kept: kept.distance + drift(kept))
@@ -167,7 +167,7 @@ class Upstream:
                 self._keep(await ask(self.server))
                 self.error = ""
                 delay_s = FIRST_S if len(self._kept) < ENOUGH else self._poll_s
-            except (NoTime, OSError) as error:
+            except (UnusableReply, OSError) as error:
                 self.error = _text(error)
                 delay_s = self._longer(delay_s, error)
             self.was_asked.set()
@@ -175,15 +175,15 @@ class Upstream:
 
     def _longer(self, delay_s: float, error: Exception) -> float:
         match error:
-            case Refused():
+            case KissOfDeathDeny():
                 return REFUSED_S
-            case AskedTooOften():
+            case KissOfDeathRate():
                 self._poll_s = min(2 * self._poll_s, REFUSED_S)
                 return self._poll_s
             case _:
                 return max(min(2 * delay_s, LONGEST_S), self._poll_s if self._kept else 0)
 
-    def _keep(self, new: Reference) -> None:
+    def _keep(self, new: ClockReading) -> None:
         current = self.reference()
         if current and abs(current.offset - new.offset) > current.distance + new.distance:
             self._kept.clear()  # one of the clocks was stepped, or there was a leap second

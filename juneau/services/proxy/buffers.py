@@ -27,12 +27,12 @@ from socket import IPPROTO_TCP, SO_RCVBUF, SO_SNDBUF, SOL_SOCKET, TCP_INFO, TCP_
 from typing import Any, Final, NamedTuple
 
 from juneau.services.proxy.errors import Failure, Reason
-from juneau.services.proxy.quotas import Client, Memory
+from juneau.services.proxy.quotas import Client, MemoryQuota
 
 KIB: Final = 1024
 CONNECTION_BYTES: Final = 448 * KIB
 """The small buffers of both directions."""
-LOAN_BYTES: Final = 3072 * KIB
+LARGE_BYTES: Final = 3072 * KIB
 """The large buffers of one direction."""
 BUSY_BYTES: Final = 64 * KIB
 """A direction grows after so many bytes, and stays large while it carries as many in `QUIET_S`."""
@@ -45,7 +45,7 @@ _TCP_CLOSE: Final = b"\x07"
 """The state, which is the first byte of TCP_INFO."""
 
 
-class Sizes(NamedTuple):
+class BufferSizes(NamedTuple):
     piece: int
     """Bytes that are forwarded in one step."""
     read: int
@@ -57,19 +57,19 @@ class Sizes(NamedTuple):
     """Without a limit, the kernel keeps up to 32 MiB for a client that reads fast and then stops."""
 
 
-SMALL: Final = Sizes(16 * KIB, 16 * KIB, 0, 16 * KIB, 32 * KIB, 128 * KIB)
+SMALL: Final = BufferSizes(16 * KIB, 16 * KIB, 0, 16 * KIB, 32 * KIB, 128 * KIB)
 """The kernel offers a window for 128 KiB with its SYN; with less, it would drop data."""
-LARGE: Final = Sizes(128 * KIB, 256 * KIB, 128 * KIB, 1024 * KIB, 2048 * KIB, 1024 * KIB)
+LARGE: Final = BufferSizes(128 * KIB, 256 * KIB, 128 * KIB, 1024 * KIB, 2048 * KIB, 1024 * KIB)
 _SCRATCH: Final = memoryview(bytearray(LARGE.read))
 
 
 class Buffers:
     """Of one connection of a client, and of its connections to servers. Call `release` in any case."""
 
-    def __init__(self, memory: Memory, client: Client, events: Counter[str]) -> None:
+    def __init__(self, memory: MemoryQuota, client: Client, events: Counter[str]) -> None:
         self._memory, self._client = memory, client
-        self.up = Flow(memory, client, events, is_upload=True)
-        self.down = Flow(memory, client, events, is_upload=False)
+        self.up = DirectionBuffers(memory, client, events, is_upload=True)
+        self.down = DirectionBuffers(memory, client, events, is_upload=False)
         self._is_reserved = False
 
     def reserve(self) -> None:
@@ -86,10 +86,10 @@ class Buffers:
             self._memory.release(self._client, CONNECTION_BYTES)
 
 
-class Flow:
+class DirectionBuffers:
     """The buffers of one direction."""
 
-    def __init__(self, memory: Memory, client: Client, events: Counter[str], *, is_upload: bool) -> None:
+    def __init__(self, memory: MemoryQuota, client: Client, events: Counter[str], *, is_upload: bool) -> None:
         self._memory, self._client, self._events, self._is_upload = memory, client, events, is_upload
         self.sizes = SMALL
         self._reader: Any = None
@@ -128,10 +128,10 @@ class Flow:
         if self._check is not None:
             self._check.cancel()
             self._check = None
-            self._memory.release_large(self._client, LOAN_BYTES)
+            self._memory.release_large(self._client, LARGE_BYTES)
 
     def _grow(self) -> bool:
-        if not self._memory.take_large(self._client, LOAN_BYTES):
+        if not self._memory.take_large(self._client, LARGE_BYTES):
             return False
         self._resize(LARGE)
         self._check_later()
@@ -150,7 +150,7 @@ class Flow:
             self.release()
             self._resize(SMALL)
 
-    def _resize(self, sizes: Sizes) -> None:
+    def _resize(self, sizes: BufferSizes) -> None:
         self.sizes = sizes
         self._size_source()
         if self._sink is not None:
@@ -178,7 +178,7 @@ class Flow:
 
 
 class SizedReads(asyncio.BufferedProtocol):
-    """A StreamReaderProtocol that reads no more at once than its Flow allows. Loops read 256 KiB."""
+    """A StreamReaderProtocol that reads no more at once than its DirectionBuffers allows. Loops read 256 KiB."""
 
     def __init__(self, reader: asyncio.StreamReader) -> None:
         self._reader: Any = reader

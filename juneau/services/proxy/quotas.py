@@ -30,7 +30,7 @@ class Client(NamedTuple):
     address: str
 
 
-class Turns:
+class FairScheduler:
     """Round robin between VPCs, and between the Pods of each VPC, however many connections they have."""
 
     def __init__(self) -> None:
@@ -70,7 +70,7 @@ class Turns:
         return waiter
 
 
-class Sockets:
+class SocketQuota:
     """Counts the connections to servers.
 
     A VPC may have as many as it leaves to other VPCs, and a Pod as many as its VPC may still get.
@@ -94,7 +94,7 @@ class Sockets:
         _add(self._held, client, change)
 
 
-class Memory:
+class MemoryQuota:
     """Counts the bytes that the buffers of each Pod and each VPC may grow to."""
 
     def __init__(self) -> None:
@@ -133,7 +133,7 @@ def _add(held: Counter[int | Client], client: Client, change: int) -> None:
             del held[key]
 
 
-class Rate:
+class RateLimit:
     """Allows each VPC `limit` events in `WINDOW_S`, and each Pod half as many."""
 
     def __init__(self, limit: int) -> None:
@@ -151,7 +151,7 @@ class Rate:
         return True
 
 
-class Shares:
+class ProxyQuotas:
     def __init__(self) -> None:
-        self.scheduler, self.sockets, self.memory = Turns(), Sockets(), Memory()
-        self.connects, self.log_lines = Rate(CONNECTS), Rate(LOG_LINES)
+        self.scheduler, self.sockets, self.memory = FairScheduler(), SocketQuota(), MemoryQuota()
+        self.connects, self.log_lines = RateLimit(CONNECTS), RateLimit(LOG_LINES)

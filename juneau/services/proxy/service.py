@@ -10,7 +10,7 @@ from juneau.model import addressing
 from juneau.model.ids import ServiceId
 from juneau.services.framework import VirtualService
 from juneau.services.limits import TcpLimits
-from juneau.services.proxy.quotas import Shares
+from juneau.services.proxy.quotas import ProxyQuotas
 from juneau.services.proxy.settings import MAX_IDLE_S, ProxySettings
 
 PORT: Final = 3128
@@ -32,7 +32,7 @@ class ProxyService(VirtualService):
     pod_env = MappingProxyType(_ENV | {name.upper(): value for name, value in _ENV.items()})
 
     async def start(self) -> None:
-        self._quotas = Shares()
+        self._quotas = ProxyQuotas()
 
     async def handle_tcp(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         # Imported late: the control plane and every node load this class, even if the proxy is unused.

@@ -16,7 +16,7 @@ from juneau.services.proxy.buffers import Buffers
 from juneau.services.proxy.errors import Failure, Reason
 from juneau.services.proxy.message import Framing, Request, Response, Target, own_response
 from juneau.services.proxy.peer import CLIENT, Peer
-from juneau.services.proxy.quotas import Client, Shares
+from juneau.services.proxy.quotas import Client, ProxyQuotas
 from juneau.services.proxy.upstream import Upstream
 
 log = logging.getLogger(__name__)
@@ -37,7 +37,7 @@ class Session:
     def __init__(
         self,
         service: VirtualService,
-        quotas: Shares,
+        quotas: ProxyQuotas,
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
     ) -> None:

@@ -20,7 +20,7 @@ from juneau.services.proxy.buffers import SMALL, Buffers, SizedReads, set_option
 from juneau.services.proxy.errors import Failure, Reason
 from juneau.services.proxy.message import Target
 from juneau.services.proxy.peer import SERVER, Peer
-from juneau.services.proxy.quotas import Client, Shares
+from juneau.services.proxy.quotas import Client, ProxyQuotas
 from juneau.services.proxy.settings import Host, ProxySettings
 
 CONNECT_S: Final = 10.0
@@ -32,7 +32,9 @@ ADDRESSES: Final = 4
 class Upstream:
     """Belongs to one connection of a client, so no response can reach another one. Raises Failure."""
 
-    def __init__(self, service: VirtualService, quotas: Shares, client: Client, buffers: Buffers) -> None:
+    def __init__(
+        self, service: VirtualService, quotas: ProxyQuotas, client: Client, buffers: Buffers
+    ) -> None:
         self._service, self._quotas, self._client, self._buffers = service, quotas, client, buffers
         self._peer: Peer | None = None
         self._target: Target | None = None

@@ -32,8 +32,8 @@ from juneau.services.framework import (
     VirtualService,
 )
 from juneau.services.runtime.registry import Binding, Registry, ServerBinding
-from juneau.services.runtime.serve_tasks import Program
-from juneau.services.runtime.servers import Servers
+from juneau.services.runtime.serve_tasks import ServeTask
+from juneau.services.runtime.servers import OpenServers
 from juneau.services.runtime.settings import SettingsReader
 
 if TYPE_CHECKING:
@@ -51,7 +51,7 @@ _RETRIED_AT_ONCE: Final = 4
 _T = TypeVar("_T")
 
 
-class Name(NamedTuple):
+class ListenerId(NamedTuple):
     """Identifies one listener of one service in one Subnet."""
 
     service: str
@@ -60,16 +60,16 @@ class Name(NamedTuple):
     port: int
 
 
-class Start(NamedTuple):
-    name: Name
+class StartBinding(NamedTuple):
+    name: ListenerId
     spec: ServiceSpec
 
 
-class Stop(NamedTuple):
-    name: Name
+class StopBinding(NamedTuple):
+    name: ListenerId
 
 
-Plan: TypeAlias = list[Stop | Start]
+Plan: TypeAlias = list[StopBinding | StartBinding]
 
 
 class Status(NamedTuple):
@@ -86,18 +86,21 @@ class ServiceError(ValueError):
     """The services cannot run together, or one of them cannot run at all."""
 
 
-def reconcile(desired: Mapping[Name, ServiceSpec], running: Mapping[Name, ServiceSpec]) -> Plan:
+def reconcile(desired: Mapping[ListenerId, ServiceSpec], running: Mapping[ListenerId, ServiceSpec]) -> Plan:
     """Return the steps that turn `running` into `desired`, stops first. Pure."""
     stale = [name for name, spec in running.items() if spec != desired.get(name)]
     missing = [name for name, spec in desired.items() if spec != running.get(name)]
-    return [*map(Stop, sorted(stale)), *(Start(name, desired[name]) for name in sorted(missing))]
+    return [
+        *map(StopBinding, sorted(stale)),
+        *(StartBinding(name, desired[name]) for name in sorted(missing)),
+    ]
 
 
-class Desired(NamedTuple):
+class DesiredBindings(NamedTuple):
     """The bindings that should exist, and those that are impossible, with the reason."""
 
-    specs: Mapping[Name, ServiceSpec]
-    refused: Mapping[Name, str]
+    specs: Mapping[ListenerId, ServiceSpec]
+    refused: Mapping[ListenerId, str]
     vpcs: Mapping[str, str]
     """The VPC of each Subnet where the service has an address."""
 
@@ -109,13 +112,13 @@ def desired_bindings(
     *,
     is_enabled: Callable[[Subnet], bool] = lambda subnet: True,
     listeners: Callable[[str], Collection[Listener]] | None = None,
-) -> Desired:
+) -> DesiredBindings:
     """Return every listener of a service in the Subnets it applies to. `subnets` None means all. Pure.
 
     `listeners` returns those in a VPC; None: as the class says. `is_enabled` may raise ValueError.
     """
-    specs: dict[Name, ServiceSpec] = {}
-    refused: dict[Name, str] = {}
+    specs: dict[ListenerId, ServiceSpec] = {}
+    refused: dict[ListenerId, str] = {}
     vpcs: dict[str, str] = {}
     fixed = service.listeners() if listeners is None else ()
     for subnet in view.subnets.values() if subnets is None else subnets:
@@ -123,7 +126,7 @@ def desired_bindings(
         if vpc is None or not view.uses(vpc.name) or not service.applies_to(subnet, vpc):
             continue
         ports = [(li.proto, li.port) for li in (listeners(vpc.name) if listeners else fixed)]
-        names = [Name(service.name, subnet.name, proto, port) for proto, port in ports]
+        names = [ListenerId(service.name, subnet.name, proto, port) for proto, port in ports]
         try:
             if not is_enabled(subnet):
                 continue
@@ -136,12 +139,12 @@ def desired_bindings(
         for name in names:
             addr = VirtualAddr(ip, name.port, name.proto)
             specs[name] = ServiceSpec(service.service_id, tenant, addr, mac)
-    return Desired(specs, refused, vpcs)
+    return DesiredBindings(specs, refused, vpcs)
 
 
-def _without_port(service: str, subnet: str) -> Name:
+def _without_port(service: str, subnet: str) -> ListenerId:
     """Stands for a service whose ports are not known yet."""
-    return Name(service, subnet, Protocol.TCP, 0)
+    return ListenerId(service, subnet, Protocol.TCP, 0)
 
 
 def _address(service: VirtualService, subnet: Subnet, view: ClusterView) -> IPv4Address:
@@ -161,8 +164,8 @@ class _Hosted:
         self.service = service
         self.settings = SettingsReader(service.name, service.settings_class, lambda: host.view)
         self.is_starting = False
-        self.servers = Servers(_Binder(host, self, ""))
-        self.serve_tasks: dict[str, Program] = {}
+        self.servers = OpenServers(_Binder(host, self, ""))
+        self.serve_tasks: dict[str, ServeTask] = {}
         """By VPC."""
         self.subnets: dict[str, set[str]] = {}
         """By VPC: the Subnets where the service has an address."""
@@ -212,13 +215,17 @@ class _Binder:
     def problem(self, listener: Listener) -> str:
         name = self._hosted.service.name
         subnets = self._hosted.subnets_of(self.vpc)
-        errors = [self._host.error(Name(name, subnet, listener.proto, listener.port)) for subnet in subnets]
+        errors = [
+            self._host.error(ListenerId(name, subnet, listener.proto, listener.port)) for subnet in subnets
+        ]
         return errors[0] if errors and all(errors) else ""
 
     def drain(self, listener: Listener) -> Awaitable[None]:
         name = self._hosted.service.name
         subnets = self._hosted.subnets_of(self.vpc)
-        return self._host.drain([Name(name, subnet, listener.proto, listener.port) for subnet in subnets])
+        return self._host.drain(
+            [ListenerId(name, subnet, listener.proto, listener.port) for subnet in subnets]
+        )
 
     async def reset(self) -> None:
         await self.sync()
@@ -235,9 +242,9 @@ class ServiceHost:
         self._registry = registry
         self._view = view or ClusterView(synced=False)
         self._services = {service.name: _Hosted(service, self) for service in services}
-        self._running: dict[str, dict[Name, Binding]] = {}
+        self._running: dict[str, dict[ListenerId, Binding]] = {}
         """By Subnet, like `_errors`."""
-        self._errors: dict[str, dict[Name, str]] = {}
+        self._errors: dict[str, dict[ListenerId, str]] = {}
         self._retry: dict[str, None] = {}
         """Subnets where a binding failed that may succeed later, for example because a map was full."""
         self._started: set[str] = set()
@@ -245,7 +252,7 @@ class ServiceHost:
         """Services that did not start, with the reason."""
         self._lock = asyncio.Lock()
         self._background: set[asyncio.Task[None]] = set()
-        self._draining: dict[Name, Binding] = {}
+        self._draining: dict[ListenerId, Binding] = {}
         """Closed listeners that still have connections."""
         self._closed = False
         self._context: Context | None = None
@@ -341,7 +348,7 @@ class ServiceHost:
         """Return every listener that should be bound, sorted. `subnets` None means all."""
         if subnets is None:
             subnets = set(self._running).union(self._errors, *(each.vpcs for each in self._services.values()))
-        rows: dict[Name, tuple[str, str]] = {}
+        rows: dict[ListenerId, tuple[str, str]] = {}
         for subnet in subnets:
             rows |= {name: (str(b.spec.addr), "") for name, b in self._running.get(subnet, {}).items()}
             rows |= {name: (_port(name), why) for name, why in self._errors.get(subnet, {}).items()}
@@ -369,7 +376,7 @@ class ServiceHost:
             raise QuestionError(f"service {name}, {what}: {error}") from None
         return await questions[what](**arguments)
 
-    def error(self, name: Name) -> str:
+    def error(self, name: ListenerId) -> str:
         """Return why a listener is not bound; "": it is, or need not be."""
         return self._errors.get(name.subnet, {}).get(name, "")
 
@@ -378,7 +385,7 @@ class ServiceHost:
         for subnet in subnets:
             self._errors.pop(subnet, None)
         present = [found for each in subnets if (found := view.subnets.get(each))]
-        specs: dict[Name, ServiceSpec] = {}
+        specs: dict[ListenerId, ServiceSpec] = {}
         for service in sorted(self._started | self._failed.keys()):
             hosted = self._services[service]
             try:
@@ -407,12 +414,12 @@ class ServiceHost:
             for name, binding in self._running.get(subnet, {}).items()
         }
         plan = reconcile(specs, running)
-        await self._stop_bindings([step.name for step in plan if isinstance(step, Stop)])
+        await self._stop_bindings([step.name for step in plan if isinstance(step, StopBinding)])
         for step in plan:
-            if isinstance(step, Start):
+            if isinstance(step, StartBinding):
                 await self._start_binding(step, view)
 
-    def _add_errors(self, errors: Mapping[Name, str]) -> None:
+    def _add_errors(self, errors: Mapping[ListenerId, str]) -> None:
         for name, why in errors.items():
             self._errors.setdefault(name.subnet, {})[name] = why
 
@@ -433,9 +440,9 @@ class ServiceHost:
                 running = None
             if running is None:
                 assert self._context is not None  # since the first update
-                servers = Servers(_Binder(self, hosted, name))
+                servers = OpenServers(_Binder(self, hosted, name))
                 settled, context = (lambda: self.on_settled()), self._context.copy()
-                hosted.serve_tasks[name] = Program(hosted.service, current, servers, settled, context)
+                hosted.serve_tasks[name] = ServeTask(hosted.service, current, servers, settled, context)
 
     def _stop_serve_task(self, hosted: _Hosted, vpc: str) -> None:
         """This drops its servers at once. The caller must unbind them."""
@@ -448,7 +455,7 @@ class ServiceHost:
         task.add_done_callback(self._background.discard)
         return task
 
-    async def _start_binding(self, step: Start, view: ClusterView) -> None:
+    async def _start_binding(self, step: StartBinding, view: ClusterView) -> None:
         hosted, subnet = self._services[step.name.service], view.subnets.get(step.name.subnet)
         if subnet is None:  # it was deleted while other bindings were made; another update follows
             return
@@ -509,13 +516,13 @@ class ServiceHost:
             **tls,
         )
 
-    async def _stop_bindings(self, names: Sequence[Name]) -> None:
+    async def _stop_bindings(self, names: Sequence[ListenerId]) -> None:
         async for name in in_turns(names):
             if (binding := self._pop(name)) is not None:
                 self._in_background(binding.unregister())
         await asyncio.sleep(0)  # now the addresses are free; handlers may take seconds to end
 
-    def drain(self, names: Iterable[Name]) -> Awaitable[None]:
+    def drain(self, names: Iterable[ListenerId]) -> Awaitable[None]:
         """Accept no more connections there. Await the result to wait for the last one to end."""
         bindings = {name: binding for name in names if (binding := self._pop(name)) is not None}
         self._draining.update(bindings)
@@ -523,7 +530,7 @@ class ServiceHost:
             if isinstance(binding, ServerBinding):
                 binding.close()
 
-        async def end(name: Name, binding: Binding) -> None:
+        async def end(name: ListenerId, binding: Binding) -> None:
             if isinstance(binding, ServerBinding):
                 await binding.wait_closed()
             if self._draining.get(name) is binding:
@@ -540,7 +547,7 @@ class ServiceHost:
         names = [name for name in self._draining if name.service == service and name.subnet in subnets]
         await asyncio.gather(*(self._draining.pop(name).unregister() for name in names))
 
-    def _pop(self, name: Name) -> Binding | None:
+    def _pop(self, name: ListenerId) -> Binding | None:
         running = self._running.get(name.subnet, {})
         binding = running.pop(name, None)
         if binding is not None and not running:
@@ -580,7 +587,7 @@ class ServiceHost:
         return self._view.subnets[subnet].vpc if subnet in self._view.subnets else ""
 
 
-def _port(name: Name) -> str:
+def _port(name: ListenerId) -> str:
     return f":{name.port}/{name.proto.name.lower()}" if name.port else ""
 
 

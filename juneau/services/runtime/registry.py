@@ -21,9 +21,9 @@ from juneau.model.ids import MAX_VNI, Bound, ServiceId, ServiceSpec, Vip
 from juneau.model.ids import Protocol as IpProtocol
 from juneau.services.datagrams import BatchHandler, DatagramBinding, PacketHandler
 from juneau.services.limits import TcpLimits, UdpLimits
-from juneau.services.log import Reporter
+from juneau.services.log import ErrorReporter
 from juneau.services.metrics import Labels, Metrics
-from juneau.services.streams import ClientCount, StreamBinding, StreamHandler
+from juneau.services.streams import ConnectionLimiter, StreamBinding, StreamHandler
 
 log = logging.getLogger(__name__)
 
@@ -58,7 +58,7 @@ class AlreadyBound(BindError):
     """Another service is bound to the same address and port."""
 
 
-class Key(NamedTuple):
+class BindingKey(NamedTuple):
     """Identifies a binding. The kernel's `virtual_service_map` has the same key."""
 
     subnet_id: int
@@ -166,8 +166,8 @@ class Registry:
     ) -> None:
         self.metrics = metrics or Metrics()
         self._maps, self._stacks = maps, stacks
-        self._bindings: dict[Key, Binding] = {}
-        self._programmed: dict[Key, ServiceSpec] = {}
+        self._bindings: dict[BindingKey, Binding] = {}
+        self._programmed: dict[BindingKey, ServiceSpec] = {}
         """The bindings that are, or are about to be, in the packet plane's maps."""
         self._vips: dict[tuple[int, IPv4Address], _HeldVip] = {}
         self._gateways: dict[int, Vip] = {}
@@ -293,7 +293,7 @@ class Registry:
             stack,
             info,
         ):
-            gate = ClientCount(limits, self._events(binding))
+            gate = ConnectionLimiter(limits, self._events(binding))
             options.setdefault("backlog", limits.backlog)
             binding.server = await self._listen(
                 binding, stack, protocol_factory, gate=gate, extra=info, **options
@@ -488,8 +488,8 @@ def _check(spec: ServiceSpec, proto: IpProtocol, handle: object) -> None:
             raise InvalidSpec(f"bind service {spec.service_id}: {problem}")
 
 
-def _key(spec: ServiceSpec) -> Key:
-    return Key(spec.tenant.subnet_id, spec.addr.ip, spec.addr.port, spec.addr.proto)
+def _key(spec: ServiceSpec) -> BindingKey:
+    return BindingKey(spec.tenant.subnet_id, spec.addr.ip, spec.addr.port, spec.addr.proto)
 
 
 def _labels(binding: Binding) -> Labels:
@@ -512,8 +512,8 @@ def _what(binding: Binding) -> str:
     return f"{binding.name} at {binding.spec.addr} (vpc {tenant.vpc_id}, subnet {tenant.subnet_id})"
 
 
-def _reporter(binding: Binding) -> Reporter:
-    return Reporter(log, binding.name, binding.spec)
+def _reporter(binding: Binding) -> ErrorReporter:
+    return ErrorReporter(log, binding.name, binding.spec)
 
 
 def _close_server(server: Any) -> None:

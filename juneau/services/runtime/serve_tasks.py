@@ -12,7 +12,7 @@ from juneau.model.backoff import RESTARTS
 from juneau.model.cluster import Vpc
 from juneau.services.framework import VirtualService
 from juneau.services.jobs import cancel_and_wait
-from juneau.services.runtime.servers import Servers
+from juneau.services.runtime.servers import OpenServers
 
 log = logging.getLogger(__name__)
 
@@ -20,14 +20,14 @@ _SLOW_S: Final = 30.0
 """The timeout for `serve` to open its first server. After it, the service no longer counts as starting."""
 
 
-class Program:
+class ServeTask:
     """Calls `serve` for one VPC, and again after a delay if it fails."""
 
     def __init__(
         self,
         service: VirtualService,
         vpc: Vpc,
-        servers: Servers,
+        servers: OpenServers,
         settled: Callable[[], None],
         context: Context,
     ) -> None:

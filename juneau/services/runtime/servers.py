@@ -47,7 +47,7 @@ class Binder(typing.Protocol):
         """Unbind all that the service's code has opened, and reset its connections."""
 
 
-class Servers:
+class OpenServers:
     """The open servers of one call of `serve` or `start`."""
 
     def __init__(self, binder: Binder) -> None:
@@ -124,13 +124,13 @@ def _random_ports() -> Iterator[int]:
         yield random.choice(_EPHEMERAL)
 
 
-_current: ContextVar[Servers | None] = ContextVar("servers", default=None)
+_current: ContextVar[OpenServers | None] = ContextVar("servers", default=None)
 
 
 class OpenedServer(asyncio.AbstractServer):
     """What `asyncio.start_server` returns to the code of a service."""
 
-    def __init__(self, servers: Servers, listener: Listener) -> None:
+    def __init__(self, servers: OpenServers, listener: Listener) -> None:
         self._servers, self._listener = servers, listener
         self._loop = asyncio.get_running_loop()
         self._closed: asyncio.Future[None] = self._loop.create_future()
@@ -176,7 +176,7 @@ class OpenedServer(asyncio.AbstractServer):
 class SharedTransport(asyncio.DatagramTransport):
     """Looks like one UDP transport for the VPC. It uses one real transport in each Subnet."""
 
-    def __init__(self, servers: Servers, protocol: Any, port: int) -> None:
+    def __init__(self, servers: OpenServers, protocol: Any, port: int) -> None:
         super().__init__({"sockname": (_ANY, port), "socket": StackSocket(socket.SOCK_DGRAM, (_ANY, port))})
         self.listener = Listener(Protocol.UDP, port, None, lambda: _InSubnet(self))
         self.protocol = protocol

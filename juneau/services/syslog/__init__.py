@@ -1,1 +1,5 @@
 """The syslog service of each VPC."""
+
+from juneau.deprecated import forward
+
+forward(globals())

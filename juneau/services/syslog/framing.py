@@ -24,7 +24,7 @@ def escaped(message: bytes) -> bytes:
     return message.replace(b"\n", b"#012").replace(b"\0", b"#000")
 
 
-class Frames:
+class FrameSplitter:
     """Splits a stream into messages. Each one may have its length in front, or a line end behind it."""
 
     def __init__(self, keep: int) -> None:

@@ -15,7 +15,7 @@ from typing import Final
 from juneau.model.cluster import ClusterView
 from juneau.services.syslog import tls
 from juneau.services.syslog.forwarder import Forwarder
-from juneau.services.syslog.framing import Frames, escaped
+from juneau.services.syslog.framing import FrameSplitter, escaped
 from juneau.services.syslog.message import Origin, with_origin
 from juneau.services.syslog.settings import MAX_MESSAGE_BYTES, TLS_PORT
 
@@ -56,7 +56,7 @@ class Receiver:
     async def connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         origin = self._origin(writer.get_extra_info("peername")[0])
         has_tls = writer.get_extra_info("sockname")[1] == TLS_PORT
-        frames = Frames(MAX_MESSAGE_BYTES + 1)  # one more shows that a message is too long
+        frames = FrameSplitter(MAX_MESSAGE_BYTES + 1)  # one more shows that a message is too long
         data = b""
         try:
             await self._pause(origin.ip)
@@ -96,7 +96,7 @@ class Receiver:
                 log.warning("syslog of subnet %s refuses TLS: %s", self.forwarder.subnet, error)
             raise
 
-    async def _deliver(self, frames: Frames, origin: Origin, size: int) -> None:
+    async def _deliver(self, frames: FrameSplitter, origin: Origin, size: int) -> None:
         """Accept all complete messages. `size`: the bytes that have just arrived."""
         while True:
             messages = list(islice(iter(frames.take, None), PER_ITERATION))

@@ -13,7 +13,7 @@ import pytest
 from node_fakes import Three, node_of, view_of
 from waiting import until
 
-from bench.scale.kernel import new_plane
+from bench.scale.fake_kernel import new_plane
 from juneau.node.base import memory
 from juneau.node.base.memory import (
     FIRST_CHECK_S,

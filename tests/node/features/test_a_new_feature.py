@@ -5,7 +5,7 @@ from dataclasses import dataclass
 import pytest
 from node_fakes import Three, nic, node_of
 
-from bench.scale.kernel import DictMap, new_plane
+from bench.scale.fake_kernel import DictMap, new_plane
 from juneau.model.index import Groups
 from juneau.node.features import writer
 from juneau.node.features.base import Feature

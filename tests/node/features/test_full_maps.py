@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from node_fakes import Three, node_of, view_of
 
-from bench.scale.kernel import new_plane
+from bench.scale.fake_kernel import new_plane
 from juneau.packetplane import PlaneError
 
 

@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 from node_fakes import GATEWAY, SERVICE, Three, counting, entry, nic, node_of, spec_of, view_of, vip, writes
 from plane_features import Features
 
-from bench.scale.kernel import DictMap, new_plane
+from bench.scale.fake_kernel import DictMap, new_plane
 from juneau.model.cluster import ClusterView, Pod, Service, Subnet, Vpc
 from juneau.model.ids import Bound, Mac, Protocol, ServiceSpec, Vip, VirtualAddr
 from juneau.netstack.wire import vnet

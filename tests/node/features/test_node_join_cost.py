@@ -6,7 +6,7 @@ from ipaddress import IPv4Address
 import pytest
 from node_fakes import counting, nic, view_of, writes
 
-from bench.scale.kernel import new_plane
+from bench.scale.fake_kernel import new_plane
 from juneau.model.cluster import Machine, Service
 from juneau.model.ids import Mac
 from juneau.model.policy import API_SERVER

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from node_fakes import calls_of_changes
 from recording_plane import RecordingPlane
 
-from bench.scale.kernel import DictMap, new_plane
+from bench.scale.fake_kernel import DictMap, new_plane
 from juneau.model.cluster import (
     Attachment,
     ClusterView,

@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from node_fakes import counting, writes
 
-from bench.scale.kernel import new_plane
+from bench.scale.fake_kernel import new_plane
 from juneau.control.api.resources import Key
 from juneau.model.cluster import EndpointSlice, ServicePort, SliceAddress, SlicePort, Vpc
 from juneau.model.ids import Protocol

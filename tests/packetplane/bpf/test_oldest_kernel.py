@@ -9,7 +9,7 @@ import pytest
 
 from juneau.node.process import doctor
 from juneau.packetplane import PlaneError, PlaneSettings
-from juneau.packetplane.bpf import bpffs, kernel, loader
+from juneau.packetplane.bpf import bpffs, kernel_version, loader
 
 OLD = "Linux 5.10.0-33-amd64 is older than 6.1, the oldest that juneau supports"
 
@@ -25,7 +25,7 @@ def release(monkeypatch):
 )
 def test_versions_are_compared_as_numbers(release, text, is_old):
     release(text)
-    assert bool(kernel.too_old()) == is_old
+    assert bool(kernel_version.too_old()) == is_old
 
 
 def test_doctor_warns(release):
@@ -36,7 +36,7 @@ def test_doctor_warns(release):
 
 def test_the_daemon_warns_and_names_it_if_loading_fails(release, monkeypatch, caplog, tmp_path):
     release("5.10.0-33-amd64")
-    monkeypatch.setattr(bpffs, "ensure_folder", lambda path: None)
+    monkeypatch.setattr(bpffs, "ensure_directory", lambda path: None)
     with pytest.raises(PlaneError, match=f"^{OLD}: read "):
         loader.load(PlaneSettings(bpf_source=tmp_path))
     assert OLD in caplog.text
@@ -44,4 +44,4 @@ def test_the_daemon_warns_and_names_it_if_loading_fails(release, monkeypatch, ca
 
 def test_the_guide_names_it():
     guide = " ".join((Path(__file__).parents[3] / "docs/install.md").read_text().split())
-    assert "Linux {}.{} or later".format(*kernel.OLDEST) in guide
+    assert "Linux {}.{} or later".format(*kernel_version.OLDEST) in guide

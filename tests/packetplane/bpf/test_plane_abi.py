@@ -16,7 +16,7 @@ from juneau.model.ids import DEFAULT_VPC_ID
 from juneau.packetplane import PlaneSettings
 from juneau.packetplane.bpf import abi, loader
 
-HEADER = loader.source_folder() / "include" / "juneau_abi.h"
+HEADER = loader.source_directory() / "include" / "juneau_abi.h"
 needs_tools = pytest.mark.skipif(
     not shutil.which("clang") or not shutil.which("bpftool"),
     reason="no clang or no bpftool (apt install clang bpftool)",
@@ -109,7 +109,7 @@ def test_columns_are_the_fields_of_unpacked_structs() -> None:
 
 
 def test_every_counter_is_used_by_the_program() -> None:
-    files = set(loader.source_folder().glob("**/*.[ch]")) - {HEADER}
+    files = set(loader.source_directory().glob("**/*.[ch]")) - {HEADER}
     source = "".join(file.read_text() for file in files)
     assert [which.name for which in abi.PlaneCounter if which.name not in source] == []
 

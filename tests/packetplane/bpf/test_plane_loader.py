@@ -18,7 +18,7 @@ from waiting import PATIENCE_S
 from juneau.packetplane import PlaneError, PlaneSettings
 from juneau.packetplane.bpf import bpffs, cache, compiler, loader, objects
 from juneau.packetplane.bpf.maps import MapInfo
-from juneau.packetplane.bpf.objects import Compiled, Program
+from juneau.packetplane.bpf.objects import CompiledPrograms, Program
 
 RETURN_0 = bytes.fromhex("b7000000000000009500000000000000")
 RETURN_NOTHING = bytes.fromhex("9500000000000000")
@@ -45,8 +45,8 @@ BPF_F_TABLE("hash", __u32, struct answer, nic_map, 1, BPF_F_NO_PREALLOC);
 """
 
 
-def programs(code: bytes) -> Compiled:
-    return Compiled("GPL", {}, {name: Program(code, ()) for name in objects.PROGRAMS})
+def programs(code: bytes) -> CompiledPrograms:
+    return CompiledPrograms("GPL", {}, {name: Program(code, ()) for name in objects.PROGRAMS})
 
 
 @pytest.fixture
@@ -65,7 +65,7 @@ def compilations(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Replaces the compiler, and records what it was asked to compile."""
     texts: list[str] = []
 
-    def compile_source(text: str) -> Compiled:
+    def compile_source(text: str) -> CompiledPrograms:
         texts.append(text)
         return programs(RETURN_0)
 
@@ -260,7 +260,7 @@ def test_a_pinned_map_is_kept_unless_it_differs(settings: PlaneSettings) -> None
             lines = Path(f"/proc/self/fdinfo/{fds['nic_map']}").read_text().splitlines()
         return next(line for line in lines if line.startswith("map_id:"))
 
-    bpffs.ensure_folder(settings.pin_path)
+    bpffs.ensure_directory(settings.pin_path)
     hash_map = MapInfo(map_type=1, key_size=4, value_size=8, max_entries=16, map_flags=0)
     first = map_id(hash_map)
     assert map_id(hash_map) == first

@@ -16,7 +16,7 @@ from itertools import product
 import plane_objects as objects
 import pytest
 from figures import measure
-from plane_world import PYTHON, Pod, World, within, world
+from plane_harness import PYTHON, PlaneHarness, Pod, within, world
 
 from juneau.model.ids import TenantId
 from juneau.netstack.aio import AsyncStack
@@ -75,7 +75,7 @@ with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as link:
 
 @dataclass
 class Scene:
-    world: World
+    world: PlaneHarness
     client: Pod
     backend: Pod
     flows: BpfMap
@@ -188,7 +188,7 @@ def test_user_space_and_bpf_agree_on_when_a_flow_expires(scene: Scene) -> None:
         programs.run(scene.world.plane._program.removal_fd, bytes(14) + at)
         ages = limit + more, limit + more + time.monotonic() - began
         is_over = scene.flows.get(at) is None
-        assert is_over in {expiry.is_over(proto, state, int(age * 1e9)) for age in ages}, (
+        assert is_over in {expiry.is_expired(proto, state, int(age * 1e9)) for age in ages}, (
             proto,
             state,
             limit,
@@ -206,8 +206,8 @@ def test_user_space_and_bpf_agree_on_when_a_flow_expires(scene: Scene) -> None:
     ],
 )
 def test_idle_flows_last_as_long_as_with_kube_proxy(proto: int, state: int, seconds: int) -> None:
-    assert not expiry.is_over(proto, state, (seconds - 1) * 10**9)
-    assert expiry.is_over(proto, state, (seconds + 1) * 10**9)
+    assert not expiry.is_expired(proto, state, (seconds - 1) * 10**9)
+    assert expiry.is_expired(proto, state, (seconds + 1) * 10**9)
 
 
 def test_a_request_and_its_reply_keep_the_port_for_a_short_time(scene: Scene) -> None:

@@ -8,12 +8,12 @@ from itertools import product
 
 import plane_objects as objects
 import pytest
-from plane_run import Counting, opening
-from plane_world import GATEWAY_MAC, Pod, World, world
+from plane_harness import GATEWAY_MAC, PlaneHarness, Pod, world
+from plane_prog_run import Counting, opening
 
 from juneau.model.ids import Protocol, ServiceSpec, TenantId, VirtualAddr
 from juneau.packetplane.bpf.abi import PlaneCounter
-from juneau.packetplane.maps.prediction import Probe
+from juneau.packetplane.maps.prediction import TracePacket
 
 pytestmark = pytest.mark.root
 
@@ -31,7 +31,7 @@ PORT = 80
 
 
 @pytest.fixture(scope="module")
-def made() -> Iterator[World]:
+def made() -> Iterator[PlaneHarness]:
     with world() as found:
         for tenant in TENANTS:
             source = NAT_SOURCE if tenant.vpc_id == 3 else ""
@@ -51,14 +51,14 @@ def made() -> Iterator[World]:
 PACKETS = ((PORT, Protocol.TCP), (81, Protocol.UDP), (0, Protocol.ICMP))
 
 
-def seen(found: World) -> set[str]:
+def seen(found: PlaneHarness) -> set[str]:
     """Compare prediction and program for packets to each place. Return the counters."""
     right: set[str] = set()
     counting = Counting(found)
     for pod, place, (port, proto) in product(found.pods, PLACES, PACKETS):
         is_local = IPv4Address(place) in IPv4Network(f"{pod.ip}/24", strict=False)
         mac = mac_of(found, pod, place) if is_local else GATEWAY_MAC
-        probe = Probe(pod.nic.ifindex, pod.nic.ip, IPv4Address(place), port, proto, is_local)
+        probe = TracePacket(pod.nic.ifindex, pod.nic.ip, IPv4Address(place), port, proto, is_local)
         predicted = found.plane.predict(probe).counter
         if mac is None:
             assert predicted in (PlaneCounter.DROP_ARP_UNKNOWN, PlaneCounter.DROP_ARP_OWN_ADDRESS)
@@ -68,14 +68,14 @@ def seen(found: World) -> set[str]:
     return right
 
 
-def mac_of(found: World, pod: Pod, place: str) -> bytes | None:
+def mac_of(found: PlaneHarness, pod: Pod, place: str) -> bytes | None:
     """Return the reply to an ARP request for `place`; None: there is none."""
     macs = {str(vip.ip): vip.mac for vip in found.vips if vip.tenant == pod.nic.tenant}
     macs |= {other.ip: other.nic.mac for other in found.pods if other is not pod}
     return macs.get(place) or (GATEWAY_MAC if place.endswith(".1") or place == NAT_SOURCE else None)
 
 
-def offer(found: World, tenant: TenantId, backend: str, *, shared: bool = False) -> None:
+def offer(found: PlaneHarness, tenant: TenantId, backend: str, *, shared: bool = False) -> None:
     """Make the Service, and an endpoint to it in VPC 2."""
     service = objects.service(
         tenant, SERVICES[2], (PORT, 8080), [backend], protocols=(Protocol.TCP,), shared=shared
@@ -83,7 +83,7 @@ def offer(found: World, tenant: TenantId, backend: str, *, shared: bool = False)
     found.put(*service, objects.endpoint(TENANTS[0], POOL[2], SERVICES[2]))
 
 
-def test_every_outcome_is_predicted(made: World) -> None:
+def test_every_outcome_is_predicted(made: PlaneHarness) -> None:
     two, three, four = TENANTS
     cidrs = {tenant: f"10.{tenant.vpc_id}.0.0/24" for tenant in TENANTS}
     made.put(objects.transit_table(1, *((cidr, tenant) for tenant, cidr in cidrs.items())))

@@ -12,7 +12,7 @@ from time import perf_counter_ns
 import plane_objects as objects
 import pytest
 from figures import effort, measure
-from plane_world import Pod, world
+from plane_harness import Pod, world
 
 from juneau.model.ids import TenantId
 from juneau.node.linux.netns import run_inside

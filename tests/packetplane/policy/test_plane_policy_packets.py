@@ -10,6 +10,7 @@ from struct import pack
 import plane_objects as objects
 import pytest
 from frames import ipv4
+from plane_harness import GATEWAY_MAC, VIP_MAC, PlaneHarness, Pod, world
 from plane_policies import (
     ACK,
     DENY_EGRESS,
@@ -28,7 +29,6 @@ from plane_policies import (
     send,
     transport,
 )
-from plane_world import GATEWAY_MAC, VIP_MAC, Pod, World, world
 from waiting import wait_until
 
 from juneau.model import policy
@@ -40,7 +40,7 @@ from juneau.packetplane import (
 )
 from juneau.packetplane.bpf import abi, abi_policy
 from juneau.packetplane.flows.denials import read_denials
-from juneau.packetplane.maps.prediction import Probe
+from juneau.packetplane.maps.prediction import TracePacket
 
 pytestmark = pytest.mark.root
 
@@ -63,7 +63,7 @@ CALLS_SERVER = client_may_call("{podSelector: {matchLabels: {app: server}}}")
 
 @dataclass
 class Scene:
-    world: World
+    world: PlaneHarness
     client: Pod
     server: Pod
     other: Pod
@@ -548,7 +548,7 @@ def test_pods_stay_isolated_without_a_daemon_and_while_all_maps_are_replaced(
 
 def predict(scene: Scene, to: str, port: int):
     is_local = to.startswith("10.80.0.")
-    probe = Probe(scene.client.nic.ifindex, scene.client.nic.ip, IPv4Address(to), port, TCP, is_local)
+    probe = TracePacket(scene.client.nic.ifindex, scene.client.nic.ip, IPv4Address(to), port, TCP, is_local)
     return scene.world.plane.predict(probe)
 
 

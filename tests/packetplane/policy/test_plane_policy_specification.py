@@ -12,8 +12,8 @@ import plane_objects as objects
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from plane_harness import world
 from plane_policies import ACK, ICMP, SYN, TCP, UDP, Flow, Policies, reset
-from plane_world import world
 
 from juneau.model.ids import TenantId
 

@@ -13,7 +13,7 @@ from typing import Any, Final, cast
 
 import dns.message
 import pytest
-from dns_world import ALPHA, BARE, BETA, SUFFIX, VIEW, changed, pod, rows, service
+from dns_cluster import ALPHA, BARE, BETA, SUFFIX, VIEW, changed, pod, rows, service
 from hypothesis import given
 from hypothesis import strategies as st
 from no_plane import NoPlane

@@ -8,14 +8,14 @@ import sys
 from pathlib import Path
 
 import pytest
-from dns_world import ALPHA, SUFFIX, VIEW, changed
+from dns_cluster import ALPHA, SUFFIX, VIEW, changed
 from test_zone import NODATA, TABLE
 
 from juneau.node.node import Node
 from juneau.services.dns.service import DnsService
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "packetplane"))
-from plane_world import Pod, world
+from plane_harness import Pod, world
 
 pytestmark = pytest.mark.root
 

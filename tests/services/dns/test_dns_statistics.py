@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dns.message
 import pytest
-from dns_world import ALPHA, BETA, VIEW, World
+from dns_cluster import ALPHA, BETA, VIEW, DnsCluster
 from scraped import total
 from upstream import reply_to, upstream
 
@@ -13,12 +13,12 @@ from juneau.node.observe.metrics import written
 LOCAL = "dns-version.cluster.local."
 
 
-async def metrics(world: World) -> str:
+async def metrics(world: DnsCluster) -> str:
     return (await written(world.resolver.families())).decode()
 
 
 async def test_repeated_answers_count_like_the_first():
-    world, query = World(), dns.message.make_query(LOCAL, "TXT").to_wire()
+    world, query = DnsCluster(), dns.message.make_query(LOCAL, "TXT").to_wire()
     answer = world.raw(query)
     await metrics(world)
     assert [world.raw(query), world.raw(query)] == [answer, answer]
@@ -32,7 +32,7 @@ async def test_repeated_answers_count_like_the_first():
 
 
 async def test_a_pod_cannot_invent_labels():
-    world, query = World(), dns.message.make_query(LOCAL, "A").to_wire()
+    world, query = DnsCluster(), dns.message.make_query(LOCAL, "A").to_wire()
     for number in range(1000, 6000):
         world.raw(query[:-4] + number.to_bytes(2) + query[-2:])
     assert len(world.resolver._statistics.shapes) <= 4096
@@ -45,7 +45,7 @@ async def test_forwarded_queries_are_timed_and_the_cache_is_counted():
         return reply_to(query, f"{query.question[0].name} 300 A 192.0.2.1")
 
     async with upstream(slowly) as server:
-        world = World(upstreams=[server.address], cache_entries=2)
+        world = DnsCluster(upstreams=[server.address], cache_entries=2)
         for name in "abc":
             await world.ask_later(f"{name}.example.")
         for seconds in (100, 100, 75):
@@ -61,7 +61,7 @@ async def test_forwarded_queries_are_timed_and_the_cache_is_counted():
 
 
 async def test_queries_without_a_working_server_are_counted():
-    world = World(upstreams=["127.0.0.1:1"])
+    world = DnsCluster(upstreams=["127.0.0.1:1"])
     for name in "ab":
         await world.ask_later(f"{name}.example.")
     world.resolver.close()

@@ -11,7 +11,7 @@ import dns.flags
 import dns.message
 import dns.rcode
 import pytest
-from dns_world import ALPHA, BARE, BETA, SUFFIX, VIEW, World, changed, read, rows
+from dns_cluster import ALPHA, BARE, BETA, SUFFIX, VIEW, DnsCluster, changed, read, rows
 from hypothesis import given
 from hypothesis import strategies as st
 from upstream import reply_to, upstream
@@ -38,7 +38,7 @@ async def test_records_of_every_type_are_forwarded_unchanged(rtype):
     data |= {"SOA": SOA.split(" ", 3)[3], "HTTPS": '1 . alpn="h2"', "TYPE65400": "\\# 2 abcd"}
 
     async with upstream(lambda q, tcp: reply_to(q, f"{WWW} 300 {rtype} {data[rtype]}")) as server:
-        response = await World(upstreams=[server.address]).ask_later(WWW, rtype)
+        response = await DnsCluster(upstreams=[server.address]).ask_later(WWW, rtype)
     assert rows(response.answer) == [f"{WWW} {rtype} {data[rtype]}"]
     assert response.flags & (dns.flags.RA | dns.flags.AA) == dns.flags.RA
 
@@ -46,7 +46,7 @@ async def test_records_of_every_type_are_forwarded_unchanged(rtype):
 async def test_the_forwarded_query_has_only_the_clients_question():
     """It has a random id and our own OPT without the client's options. DO is copied."""
     async with upstream(www) as server:
-        world = World(upstreams=[server.address], cache_entries=0)
+        world = DnsCluster(upstreams=[server.address], cache_entries=0)
         option = dns.edns.ECSOption("10.80.0.0", 24)
         for _ in range(8):
             await world.ask_later("WwW.example.com.", use_edns=0, options=[option], want_dnssec=True, id=7)
@@ -67,7 +67,7 @@ async def test_edns_options_of_upstream_are_not_forwarded():
         return response
 
     async with upstream(answer) as server:
-        world = World(upstreams=[server.address])
+        world = DnsCluster(upstreams=[server.address])
         assert (await world.ask_later(WWW, use_edns=0)).options == ()
         assert (await world.ask_later(WWW)).edns == -1
 
@@ -85,7 +85,7 @@ async def test_replies_that_do_not_match_the_query_are_ignored():
         return [b"junk", query.to_wire(), wrong_id, *bad, good]
 
     async with upstream(answer) as server:
-        world = World(upstreams=[server.address])
+        world = DnsCluster(upstreams=[server.address])
         response = await world.ask_later(WWW)
     assert rows(response.answer) == [f"{WWW} A 192.0.2.1", f"{WWW} A 192.0.2.2"]
     assert world.events["dns.forward.mismatched"] == 5
@@ -101,7 +101,7 @@ async def test_replies_from_another_address_are_ignored():
         loop.call_later(0.02, lambda: server.transport.sendto(www(query, tcp).to_wire(), server.clients[-1]))
 
     async with upstream(answer) as server:
-        response = await World(upstreams=[server.address]).ask_later(WWW)
+        response = await DnsCluster(upstreams=[server.address]).ask_later(WWW)
     assert "203.0.113.66" not in str(response)
 
 
@@ -112,7 +112,7 @@ async def test_a_server_that_does_not_reply_is_tried_last_until_it_answers_a_pro
     works = False
     async with upstream(lambda *query: www(*query) if works else None) as first, upstream(www) as second:
         servers = [first.address, second.address]
-        world = World(upstreams=servers, server_timeout_s=0.05, cache_entries=0, probe_s=0.1)
+        world = DnsCluster(upstreams=servers, server_timeout_s=0.05, cache_entries=0, probe_s=0.1)
         for _ in range(3):
             assert (await world.ask_later(WWW)).answer
         asked = [str(query.question[0].name) for query, _ in first.asked]
@@ -131,7 +131,7 @@ async def test_after_a_closed_port_the_next_server_is_tried_at_once():
         taken.connect(taken.getsockname())  # so it refuses the datagrams of others
         closed = f"127.0.0.1:{taken.getsockname()[1]}"
         async with upstream(www) as alive, asyncio.timeout(2):
-            world = World(upstreams=[closed, alive.address], server_timeout_s=30, budget_s=60)
+            world = DnsCluster(upstreams=[closed, alive.address], server_timeout_s=30, budget_s=60)
             assert (await world.ask_later(WWW)).answer
     assert world.events["dns.forward.errors"] == 1
 
@@ -139,22 +139,22 @@ async def test_after_a_closed_port_the_next_server_is_tried_at_once():
 @pytest.mark.parametrize("rcode", ["SERVFAIL", "REFUSED", "NOTIMP"])
 async def test_an_error_reply_is_used_only_if_no_server_gives_a_better_one(rcode):
     async with upstream(lambda q, tcp: reply_to(q, rcode=rcode)) as refusing, upstream(www) as alive:
-        assert (await World(upstreams=[refusing.address, alive.address]).ask_later(WWW)).answer
-        alone = World(upstreams=[refusing.address])
+        assert (await DnsCluster(upstreams=[refusing.address, alive.address]).ask_later(WWW)).answer
+        alone = DnsCluster(upstreams=[refusing.address])
         assert (await alone.ask_later(WWW)).rcode() == dns.rcode.from_text(rcode)
     assert len(refusing.asked) == 2
 
 
 async def test_servfail_within_the_budget_if_no_server_replies():
     async with upstream(lambda *_: None) as dead, asyncio.timeout(5):
-        world = World(upstreams=[dead.address], server_timeout_s=10, budget_s=0.1)
+        world = DnsCluster(upstreams=[dead.address], server_timeout_s=10, budget_s=0.1)
         assert (await world.ask_later(WWW, use_edns=0)).rcode() == dns.rcode.SERVFAIL
     assert world.events["dns.forward.out_of_time"] == 1
 
 
 async def test_a_lost_datagram_is_sent_again():
     async with upstream(lambda q, tcp: None if len(server.asked) == 1 else www(q, tcp)) as server:
-        world = World(upstreams=[server.address], server_timeout_s=0.05)
+        world = DnsCluster(upstreams=[server.address], server_timeout_s=0.05)
         [records] = (await world.ask_later(WWW)).answer
         assert {each.address for each in records} == {"192.0.2.1", "192.0.2.2"}
 
@@ -166,7 +166,7 @@ async def test_a_server_without_edns_is_asked_again_without_opt():
         return www(query, tcp)
 
     async with upstream(answer) as server:
-        response = await World(upstreams=[server.address]).ask_later(WWW, use_edns=0)
+        response = await DnsCluster(upstreams=[server.address]).ask_later(WWW, use_edns=0)
     assert (len(rows(response.answer)), response.edns) == (2, 0)
 
 
@@ -175,7 +175,7 @@ async def test_after_a_malformed_reply_the_next_server_is_tried():
         return www(query, tcp).to_wire()[:-3]
 
     async with upstream(broken) as bad, upstream(www) as good:
-        world = World(upstreams=[bad.address, good.address])
+        world = DnsCluster(upstreams=[bad.address, good.address])
         assert (await world.ask_later(WWW)).answer
     assert world.events["dns.forward.errors"] == 1
 
@@ -190,7 +190,7 @@ def many(query, tcp):
 
 async def test_a_truncated_reply_is_forwarded_over_udp_and_completed_over_tcp():
     async with upstream(many) as server:
-        world = World(upstreams=[server.address])
+        world = DnsCluster(upstreams=[server.address])
         udp = await world.ask_later(WWW, use_edns=0)
         assert (len(rows(udp.answer)), bool(udp.flags & dns.flags.TC)) == (10, True)
         assert [tcp for _, tcp in server.asked] == [False]
@@ -206,7 +206,7 @@ async def test_a_reply_above_the_clients_limit_is_truncated_after_a_whole_record
     async with upstream(
         lambda q, tcp: reply_to(q, *(f"{WWW} 300 A 192.0.2.{n}" for n in range(40)))
     ) as server:
-        world = World(upstreams=[server.address])
+        world = DnsCluster(upstreams=[server.address])
         wire = await world.raw(dns.message.make_query(WWW, "A").to_wire())()
     response = dns.message.from_wire(wire)
     assert (len(wire) <= 512, len(rows(response.answer)), bool(response.flags & dns.flags.TC)) == (
@@ -221,7 +221,7 @@ async def test_a_reply_above_the_clients_limit_is_truncated_after_a_whole_record
 
 async def test_cached_answers_have_reduced_ttls_and_the_letter_case_of_the_query():
     async with upstream(www) as server:
-        world = World(upstreams=[server.address])
+        world = DnsCluster(upstreams=[server.address])
         await world.ask_later(WWW)
         world.now += 100
         response = world.ask("wWw.eXample.com.", use_edns=0, id=77)
@@ -240,7 +240,7 @@ async def test_cached_answers_have_reduced_ttls_and_the_letter_case_of_the_query
 
 async def test_a_repeated_query_gets_its_own_id_and_a_reduced_ttl():
     async with upstream(www) as server:
-        world = World(upstreams=[server.address])
+        world = DnsCluster(upstreams=[server.address])
         await world.ask_later(WWW)
         for second in range(1, 4):
             for ident in (5, 6):
@@ -256,7 +256,7 @@ async def test_a_repeated_query_gets_its_own_id_and_a_reduced_ttl():
 
 async def test_vpcs_do_not_share_cached_replies():
     async with upstream(www) as server:
-        world = World(upstreams=[server.address])
+        world = DnsCluster(upstreams=[server.address])
         for tenant in (ALPHA, BETA, ALPHA, BETA):
             await world.ask_later(WWW, tenant=tenant)
         assert len(server.asked) == 2
@@ -264,7 +264,7 @@ async def test_vpcs_do_not_share_cached_replies():
 
 async def test_replies_are_cached_separately_for_do_and_cd():
     async with upstream(www) as server:
-        world = World(upstreams=[server.address])
+        world = DnsCluster(upstreams=[server.address])
         for make in ({}, {"want_dnssec": True}, {"flags": dns.flags.CD | dns.flags.RD}, {"use_edns": 0}):
             await world.ask_later(WWW, **make)
         assert len(server.asked) == 3
@@ -288,7 +288,7 @@ async def test_replies_are_cached_separately_for_do_and_cd():
 )
 async def test_how_long_a_reply_is_cached(rcode, records, authority, seconds):
     async with upstream(lambda q, tcp: reply_to(q, *records, rcode=rcode, authority=authority)) as server:
-        world = World(upstreams=[server.address])
+        world = DnsCluster(upstreams=[server.address])
         first = await world.ask_later(WWW)
         asked = len(server.asked)
         world.now += seconds - 0.5
@@ -310,7 +310,7 @@ async def test_a_ttl_above_the_maximum_means_zero():
         return bytes(wire)
 
     async with upstream(answer) as server:
-        world = World(upstreams=[server.address])
+        world = DnsCluster(upstreams=[server.address])
         for _ in range(2):
             assert (await world.ask_later(WWW)).answer[0].ttl == 0
         assert len(server.asked) == 2
@@ -318,7 +318,7 @@ async def test_a_ttl_above_the_maximum_means_zero():
 
 async def test_each_vpc_has_its_own_bounded_cache():
     async with upstream(lambda q, tcp: reply_to(q, f"{q.question[0].name} 300 A 192.0.2.1")) as server:
-        world = World(upstreams=[server.address], cache_entries=2)
+        world = DnsCluster(upstreams=[server.address], cache_entries=2)
         await world.ask_later("mine.example.com", tenant=BETA)
         for name in ("a.example.com", "b.example.com", "a.example.com", "c.example.com"):
             await world.ask_later(name)
@@ -344,7 +344,7 @@ async def test_identical_concurrent_queries_are_forwarded_once():
             gate.set()
 
         server.datagram_received = later
-        world = World(upstreams=[server.address])
+        world = DnsCluster(upstreams=[server.address])
         tasks = [asyncio.create_task(world.ask_later(WWW)) for _ in range(5)]
         async with asyncio.timeout(5):
             await gate.wait()
@@ -357,7 +357,9 @@ async def test_identical_concurrent_queries_are_forwarded_once():
 
 async def test_queries_above_the_limit_of_a_vpc_get_servfail_and_other_vpcs_are_served():
     async with upstream(lambda q, tcp: None if "slow" in str(q.question[0].name) else www(q, tcp)) as server:
-        world = World(upstreams=[server.address], in_flight_per_vpc=3, server_timeout_s=0.3, budget_s=0.3)
+        world = DnsCluster(
+            upstreams=[server.address], in_flight_per_vpc=3, server_timeout_s=0.3, budget_s=0.3
+        )
         slow = [
             asyncio.create_task(world.ask_later(f"slow{n}.example.com", client=f"10.80.0.{n}"))
             for n in range(5)
@@ -374,7 +376,9 @@ async def test_queries_above_the_limit_of_a_vpc_get_servfail_and_other_vpcs_are_
 async def test_the_limit_also_applies_to_a_burst():
     """Queries read in one event loop iteration all pass the first check, but not the one before sending."""
     async with upstream(lambda *_: None) as server:
-        world = World(upstreams=[server.address], in_flight_per_vpc=3, server_timeout_s=0.1, budget_s=0.1)
+        world = DnsCluster(
+            upstreams=[server.address], in_flight_per_vpc=3, server_timeout_s=0.1, budget_s=0.1
+        )
         queries = [dns.message.make_query(f"slow{n}.example.com", "A") for n in range(8)]
         pending = [world.raw(query.to_wire(), client=f"10.80.0.{n}") for n, query in enumerate(queries)]
         answers = await asyncio.gather(*(call() for call in pending))
@@ -400,13 +404,13 @@ async def test_a_client_or_vpc_without_queries_in_flight_is_not_starved():
 
 
 async def test_servfail_without_upstreams_and_refused_for_a_vpc_with_an_empty_list():
-    assert World().ask(WWW).rcode() == dns.rcode.SERVFAIL
+    assert DnsCluster().ask(WWW).rcode() == dns.rcode.SERVFAIL
     async with upstream(www) as server:
         settings = {"bare": {"upstreams": []}, "beta": {"upstreams": ["127.0.0.1:1"]}}
         vpcs = {
             name: replace(vpc, settings={"dns": settings.get(name, {})}) for name, vpc in VIEW.vpcs.items()
         }
-        world = World(changed(VIEW, vpcs=vpcs), upstreams=[server.address])
+        world = DnsCluster(changed(VIEW, vpcs=vpcs), upstreams=[server.address])
         assert world.ask(WWW, tenant=BARE).rcode() == dns.rcode.REFUSED
         assert (await world.ask_later(WWW)).answer
         assert (await world.ask_later(WWW, tenant=BETA)).rcode() == dns.rcode.SERVFAIL
@@ -418,7 +422,7 @@ async def test_servfail_without_upstreams_and_refused_for_a_vpc_with_an_empty_li
 
 async def test_only_public_reverse_names_are_forwarded():
     async with upstream(lambda q, tcp: reply_to(q, rcode="NXDOMAIN")) as server:
-        world = World(upstreams=[server.address])
+        world = DnsCluster(upstreams=[server.address])
         private = ["10.1.2.3", "172.16.0.1", "172.31.255.255", "192.168.1.1", "169.254.1.1", "127.0.0.1"]
         for ip in [*private, "100.64.0.1", "0.0.0.0"]:
             name = ".".join(reversed(ip.split("."))) + ".in-addr.arpa"
@@ -440,7 +444,7 @@ async def test_external_name_is_completed_with_upstreams_records():
     name = f"outside.default.{SUFFIX}"
     chain = (f"{WWW} 300 CNAME cdn.example.net.", "cdn.example.net. 300 A 192.0.2.7")
     async with upstream(lambda q, tcp: reply_to(q, *chain)) as server:
-        world = World(upstreams=[server.address])
+        world = DnsCluster(upstreams=[server.address])
         for _ in range(2):
             response = await world.ask_later(name, use_edns=0)
             assert rows(response.answer) == [
@@ -456,7 +460,7 @@ async def test_external_name_is_completed_with_upstreams_records():
 @pytest.mark.parametrize(("rcode", "expected"), [("NXDOMAIN", "NXDOMAIN"), ("SERVFAIL", "SERVFAIL")])
 async def test_external_name_gets_the_rcode_of_its_target(rcode, expected):
     async with upstream(lambda q, tcp: reply_to(q, rcode=rcode)) as server:
-        response = await World(upstreams=[server.address]).ask_later(f"outside.default.{SUFFIX}")
+        response = await DnsCluster(upstreams=[server.address]).ask_later(f"outside.default.{SUFFIX}")
     assert dns.rcode.to_text(response.rcode()) == expected
     assert len(rows(response.answer)) == 1
 
@@ -466,7 +470,7 @@ async def test_external_name_gets_tc_if_the_reply_was_truncated():
         return reply_to(query, f"{WWW} 300 A 192.0.2.1", tc=True)
 
     async with upstream(answer) as server:
-        response = await World(upstreams=[server.address]).ask_later(f"outside.default.{SUFFIX}")
+        response = await DnsCluster(upstreams=[server.address]).ask_later(f"outside.default.{SUFFIX}")
     assert response.flags & dns.flags.TC
 
 
@@ -581,7 +585,7 @@ async def test_a_slow_server_replaces_an_expired_reply_even_by_one_that_cannot_b
 
     tasks = []
     async with upstream(answer) as server:
-        world = World(upstreams=[server.address])
+        world = DnsCluster(upstreams=[server.address])
         await world.ask_later(WWW)
         slow, world.now = True, world.now + 400
         for _ in range(2):
@@ -598,7 +602,7 @@ async def test_a_client_that_disconnects_does_not_fail_others_with_the_same_quer
 
     tasks = []
     async with upstream(lambda query, tcp: tasks.append(asyncio.create_task(later(query)))) as server:
-        world = World(upstreams=[server.address])
+        world = DnsCluster(upstreams=[server.address])
         first, second = (asyncio.create_task(world.ask_later(WWW)) for _ in range(2))
         await asyncio.sleep(0.05)
         first.cancel()
@@ -611,7 +615,7 @@ async def test_a_client_that_disconnects_does_not_fail_others_with_the_same_quer
 async def test_an_expired_reply_is_used_while_no_server_replies():
     works = True
     async with upstream(lambda *query: www(*query) if works else None) as server:
-        world = World(upstreams=[server.address], server_timeout_s=0.3, budget_s=0.5)
+        world = DnsCluster(upstreams=[server.address], server_timeout_s=0.3, budget_s=0.5)
         await world.ask_later(WWW)
         works, world.now = False, world.now + 400
         async with asyncio.timeout(1):
@@ -631,7 +635,7 @@ async def test_an_expired_reply_is_used_while_no_server_replies():
 
 async def test_a_reply_that_is_used_often_is_prefetched_before_it_expires():
     async with upstream(www) as server:
-        world = World(upstreams=[server.address])
+        world = DnsCluster(upstreams=[server.address])
         await world.ask_later(WWW)
         for seconds in (100, 100, 75):
             world.now += seconds
@@ -652,7 +656,7 @@ async def test_a_server_that_causes_a_forwarding_loop_is_skipped(caplog):
 
         async with upstream(back) as looping:
             servers = [looping.address, good.address]
-            world = World(upstreams=servers, finds_loops=True, server_timeout_s=0.05, probe_s=0.05)
+            world = DnsCluster(upstreams=servers, finds_loops=True, server_timeout_s=0.05, probe_s=0.05)
             await world.ask_later(WWW)
             await asyncio.sleep(0.1)
             asked = len(looping.asked)
@@ -666,5 +670,5 @@ async def test_a_server_that_causes_a_forwarding_loop_is_skipped(caplog):
 async def test_a_negative_answer_says_how_long_it_may_be_cached():
     """Some clients look at the TTL of the SOA only, not at its last field (RFC 2308 section 5)."""
     async with upstream(lambda q, tcp: reply_to(q, rcode="NXDOMAIN", authority=(SOA,))) as server:
-        response = await World(upstreams=[server.address]).ask_later(WWW)
+        response = await DnsCluster(upstreams=[server.address]).ask_later(WWW)
     assert response.authority[0].ttl == 30

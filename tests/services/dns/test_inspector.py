@@ -7,7 +7,7 @@ from ipaddress import IPv4Address
 from typing import Any
 
 import pytest
-from dns_world import SUFFIX, VIEW, World, changed
+from dns_cluster import SUFFIX, VIEW, DnsCluster, changed
 from upstream import reply_to, upstream
 
 from juneau.model.cluster import DnsZone, VpcEndpoint
@@ -20,17 +20,17 @@ ENDPOINT = VpcEndpoint(
 )
 
 
-def inspected(world: World) -> Inspector:
+def inspected(world: DnsCluster) -> Inspector:
     return Inspector(world.resolver, lambda: world.view, clock=lambda: world.now)
 
 
-def configured(settings: dict[str, Any], **more: Any) -> World:
-    return World(
+def configured(settings: dict[str, Any], **more: Any) -> DnsCluster:
+    return DnsCluster(
         changed(VIEW, replace(VIEW.vpcs["alpha"], settings={"dns": settings}), ZONE, ENDPOINT), **more
     )
 
 
-async def source(world: World, name: str, qtype: int = 1, subnet: str = "alpha-net") -> str:
+async def source(world: DnsCluster, name: str, qtype: int = 1, subnet: str = "alpha-net") -> str:
     found = await inspected(world).query(name, str(qtype), subnet=subnet)
     return f"{found['rcode']} {found['source']}"
 
@@ -93,7 +93,7 @@ async def test_the_log():
     with pytest.raises(
         QuestionError, match=r"no Vpc has a query log \(set spec.virtualServices.dns.queryLog"
     ):
-        await inspected(World()).log()
+        await inspected(DnsCluster()).log()
     world = configured({"queryLog": True})
     asked = inspected(world)
     assert await asked.log() == []
@@ -119,4 +119,4 @@ async def test_the_log():
 )
 async def test_wrong_questions(arguments: dict[str, str], problem: str):
     with pytest.raises(QuestionError, match=problem):
-        await inspected(World()).query(**({"qname": "www.example"} | arguments))
+        await inspected(DnsCluster()).query(**({"qname": "www.example"} | arguments))

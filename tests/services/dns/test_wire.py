@@ -12,7 +12,7 @@ import dns.message
 import dns.name
 import dns.rcode
 import pytest
-from dns_world import ALPHA, PODS, SUFFIX, VIEW, World, changed, read, rows, slices
+from dns_cluster import ALPHA, PODS, SUFFIX, VIEW, DnsCluster, changed, read, rows, slices
 from hypothesis import example, given
 from hypothesis import strategies as st
 
@@ -46,16 +46,16 @@ OPT = b"\0\0\x29\x04\xd0\0\0\0\0\0\0"
 
 @pytest.mark.parametrize("size", range(12))
 def test_no_answer_to_less_than_a_header(size):
-    assert World().raw(query()[:size]) is None
+    assert DnsCluster().raw(query()[:size]) is None
 
 
 def test_no_answer_to_responses():
-    assert World().raw(patched(query(), flags=0x8100)) is None
+    assert DnsCluster().raw(patched(query(), flags=0x8100)) is None
 
 
 @pytest.mark.parametrize("opcode", [1, 2, 4, 5, 15])
 def test_other_opcodes_are_notimp(opcode):
-    answer = World().raw(patched(query(), flags=opcode << 11 | 0x0100))
+    answer = DnsCluster().raw(patched(query(), flags=opcode << 11 | 0x0100))
     assert rcode(answer) == "NOTIMP"
     assert answer[:2] == query()[:2] or answer[2] >> 3 & 15 == opcode
 
@@ -63,7 +63,7 @@ def test_other_opcodes_are_notimp(opcode):
 @pytest.mark.parametrize("count", [0, 2, 65535])
 def test_anything_but_one_question_is_formerr(count):
     wire = query() if count else query()[:12]
-    answer = World().raw(patched(wire, qd=count))
+    answer = DnsCluster().raw(patched(wire, qd=count))
     assert (rcode(answer), len(answer)) == ("FORMERR", 12)
 
 
@@ -83,7 +83,7 @@ def test_invalid_names_are_formerr(name):
     wire = patched(query(), ident=0x4142)[:12] + name + b"\0\1\0\1"
     if name.endswith(b"c"):
         wire = wire[:-4]
-    answer = World().raw(wire)
+    answer = DnsCluster().raw(wire)
     assert (rcode(answer), answer[:2]) == ("FORMERR", b"AB")
 
 
@@ -93,7 +93,7 @@ def test_longest_name(size, expected):
     label = size - 3 * 64 - len(origin) - 1
     name = (b"\x3f" + b"a" * 63) * 3 + bytes((label,)) + b"a" * label + origin
     assert len(name) == size
-    assert rcode(World().raw(query()[:12] + name + b"\0\1\0\1")) == expected
+    assert rcode(DnsCluster().raw(query()[:12] + name + b"\0\1\0\1")) == expected
 
 
 @pytest.mark.parametrize(
@@ -109,7 +109,7 @@ def test_longest_name(size, expected):
     ],
 )
 def test_bad_additional_section_is_formerr(tail, additional):
-    assert rcode(World().raw(patched(query() + tail, ar=additional))) == "FORMERR"
+    assert rcode(DnsCluster().raw(patched(query() + tail, ar=additional))) == "FORMERR"
 
 
 EMPTY_RECORD, EMPTY_OPTION = b"\0\0\1\0\1\0\0\0\0\0\0", b"\0\5\0\0"
@@ -131,7 +131,7 @@ def opt_with(options: bytes) -> bytes:
     ],
 )
 def test_queries_that_are_expensive_to_parse_are_formerr(tail, counts):
-    world = World()
+    world = DnsCluster()
     assert rcode(world.raw(patched(query() + tail, **counts), tcp=True)) == "FORMERR"
     assert world.events == {"dns.FORMERR": 1}
 
@@ -146,35 +146,35 @@ def test_queries_that_are_expensive_to_parse_are_formerr(tail, counts):
     ],
 )
 def test_queries_may_have_some_records_and_options(tail, additional):
-    assert rcode(World().raw(patched(query() + tail, ar=additional))) == "NOERROR"
+    assert rcode(DnsCluster().raw(patched(query() + tail, ar=additional))) == "NOERROR"
 
 
 def test_opt_outside_the_additional_section_is_formerr():
-    assert rcode(World().raw(patched(query() + OPT, an=1))) == "FORMERR"
+    assert rcode(DnsCluster().raw(patched(query() + OPT, an=1))) == "FORMERR"
 
 
 @pytest.mark.parametrize("rdclass", ["CH", "HS", "ANY", "NONE"])
 def test_other_classes_are_refused(rdclass):
-    assert rcode(World().raw(query("version.bind", "TXT", rdclass=rdclass))) == "REFUSED"
+    assert rcode(DnsCluster().raw(query("version.bind", "TXT", rdclass=rdclass))) == "REFUSED"
 
 
 @pytest.mark.parametrize("rtype", ["AXFR", "IXFR", "TKEY", "TYPE254"])
 def test_zone_transfers_and_other_meta_types_are_refused(rtype):
-    assert rcode(World().raw(query("cluster.local", rtype))) == "REFUSED"
+    assert rcode(DnsCluster().raw(query("cluster.local", rtype))) == "REFUSED"
 
 
 # EDNS
 
 
 def test_an_answer_to_a_query_without_opt_has_none():
-    assert World().ask(WEB).edns == -1
+    assert DnsCluster().ask(WEB).edns == -1
 
 
 @pytest.mark.parametrize(
     ("name", "rtype"), [(WEB, "A"), (WEB, "MX"), (f"no.default.{SUFFIX}", "A"), (WEB, "AXFR")]
 )
 def test_an_answer_to_a_query_with_opt_has_one(name, rtype):
-    response = World().ask(name, rtype, use_edns=0, payload=4096, want_dnssec=True)
+    response = DnsCluster().ask(name, rtype, use_edns=0, payload=4096, want_dnssec=True)
     assert (response.edns, response.payload) == (0, 1232)
     assert response.ednsflags & dns.flags.DO
     assert response.options == ()
@@ -182,13 +182,13 @@ def test_an_answer_to_a_query_with_opt_has_one(name, rtype):
 
 def test_unknown_options_are_ignored_and_not_echoed():
     options = [dns.edns.GenericOption(65001, b"x" * 20), dns.edns.GenericOption(10, b"12345678")]
-    response = World().ask(WEB, use_edns=0, options=options)
+    response = DnsCluster().ask(WEB, use_edns=0, options=options)
     assert (rows(response.answer), response.options) == ([f"{WEB} A 10.96.0.10"], ())
 
 
 def test_edns_version_1_is_badvers():
     message = dns.message.make_query(WEB, "A", use_edns=1)
-    response = read(message, World().raw(message.to_wire()))
+    response = read(message, DnsCluster().raw(message.to_wire()))
     assert response.rcode() == dns.rcode.BADVERS
     assert (response.edns, response.question) == (0, message.question)
     assert not response.answer
@@ -202,7 +202,7 @@ def test_edns_version_1_is_badvers():
     [(None, 512), (0, 512), (511, 512), (600, 600), (1232, 1232), (4096, 1232), (65535, 1232)],
 )
 def test_udp_answers_respect_the_clients_limit_and_ours(payload, limit):
-    world = World()
+    world = DnsCluster()
     make = {} if payload is None else {"use_edns": 0, "payload": payload}
     wire = world.raw(query(BIG, **make))
     overhead = 12 + len(names.encode(BIG)) + 4 + (0 if payload is None else 11)
@@ -217,7 +217,7 @@ def test_an_answer_that_fits_exactly_is_not_truncated():
     """With 29 addresses, the answer for this name has 511 bytes; with 30 it has 527."""
     big = replace(VIEW.services["many", "big"], namespace="default")
     pods = [replace(pod, namespace="default") for pod in PODS if pod.namespace == "many"][:30]
-    world = World(changed(VIEW, big, *pods, *slices([big], pods)))
+    world = DnsCluster(changed(VIEW, big, *pods, *slices([big], pods)))
     name = f"big.default.{SUFFIX}"
     short = dns.message.from_wire(world.raw(query(name)))
     assert (len(short.answer[0]), bool(short.flags & dns.flags.TC)) == (29, True)
@@ -228,7 +228,7 @@ def test_an_answer_that_fits_exactly_is_not_truncated():
 
 def test_glue_that_does_not_fit_is_left_out_without_tc():
     asked = query(f"_pg._tcp.db.default.{SUFFIX}", "SRV")
-    world = World()
+    world = DnsCluster()
     whole = world.raw(asked)
     assert len(dns.message.from_wire(whole).additional) == 2
     parsed = parse_query(asked)
@@ -245,39 +245,39 @@ def test_glue_that_does_not_fit_is_left_out_without_tc():
 
 def test_letter_case_is_ignored_and_copied_to_the_answer():
     for name in ("wEb.DEFAULT.svc.Cluster.LOCAL.", "WEB.default.SVC.cluster.local.", WEB):
-        wire = World().raw(query(name))
+        wire = DnsCluster().raw(query(name))
         assert dns.name.from_text(name).to_wire() in wire
         assert str(dns.message.from_wire(wire).answer[0].name) == name
 
 
 def test_cd_and_rd_are_copied():
     for flags in (0x0000, 0x0100, 0x0010, 0x0110):
-        answer = World().raw(patched(query(), flags=flags))
+        answer = DnsCluster().raw(patched(query(), flags=flags))
         assert struct.unpack_from("!H", answer, 2)[0] & 0x0110 == flags
 
 
 def test_any_gets_a_small_answer():
     for name in (WEB, "google.com."):
-        wire = World().raw(query(name, "ANY"))
+        wire = DnsCluster().raw(query(name, "ANY"))
         assert rows(dns.message.from_wire(wire).answer) == [f'{name} HINFO "RFC8482" ""']
         assert len(wire) <= 100
-    assert rcode(World().raw(query(f"no.default.{SUFFIX}", "ANY"))) == "NXDOMAIN"
+    assert rcode(DnsCluster().raw(query(f"no.default.{SUFFIX}", "ANY"))) == "NXDOMAIN"
 
 
 def test_a_dot_inside_a_label_does_not_separate_labels():
     """The single label `web.default` differs from the labels `web` and `default`."""
     wire = query()[:12] + b"\x0bweb.default" + names.encode("svc.cluster.local") + b"\0\1\0\1"
-    assert rcode(World().raw(wire)) == "NXDOMAIN"
+    assert rcode(DnsCluster().raw(wire)) == "NXDOMAIN"
     inside = b"\x15xxxxxxx\x07cluster\x05local\0"  # ends with the bytes of our suffix, but inside a label
     assert inside.endswith(names.encode("cluster.local"))
     assert (
-        rcode(World().raw(query()[:12] + inside + b"\0\1\0\1")) == "SERVFAIL"
+        rcode(DnsCluster().raw(query()[:12] + inside + b"\0\1\0\1")) == "SERVFAIL"
     )  # forwarded, but there is no upstream
 
 
 def test_names_may_contain_any_bytes():
     wire = query()[:12] + b"\x04\xff\xfe\0." + names.encode("default.svc.cluster.local") + b"\0\1\0\1"
-    assert rcode(World().raw(wire)) == "NXDOMAIN"
+    assert rcode(DnsCluster().raw(wire)) == "NXDOMAIN"
 
 
 # Random bytes
@@ -299,7 +299,7 @@ def damaged(draw):
     return bytes(wire[: draw(st.integers(0, len(wire)))] if draw(st.booleans()) else wire)
 
 
-SHARED = World()
+SHARED = DnsCluster()
 
 
 @given(st.binary(max_size=600) | queries | damaged(), st.booleans())

@@ -7,7 +7,7 @@ from dataclasses import replace
 import dns.flags
 import dns.rcode
 import pytest
-from dns_world import ALPHA, BARE, BETA, PODS, SUFFIX, VIEW, World, changed, rows
+from dns_cluster import ALPHA, BARE, BETA, PODS, SUFFIX, VIEW, DnsCluster, changed, rows
 
 from juneau.model.ids import TenantId
 
@@ -148,7 +148,7 @@ TABLE = [
 
 @pytest.mark.parametrize(("name", "rtype", "expected"), TABLE)
 def test_answers(name, rtype, expected):
-    response = World().ask(name, rtype)
+    response = DnsCluster().ask(name, rtype)
     assert outcome(response) == (sorted(expected) if isinstance(expected, list) else expected)
     assert response.flags & dns.flags.AA
     assert response.flags & dns.flags.RA
@@ -172,11 +172,11 @@ def test_answers(name, rtype, expected):
     ],
 )
 def test_answers_depend_on_the_vpc(tenant, name, expected):
-    assert outcome(World().ask(name, tenant=tenant)) == expected
+    assert outcome(DnsCluster().ask(name, tenant=tenant)) == expected
 
 
 def test_cached_answers_are_not_used_for_another_vpc():
-    world = World()
+    world = DnsCluster()
     for _ in range(2):
         assert outcome(world.ask(f"web.default.{SUFFIX}", tenant=ALPHA)) != NXDOMAIN
         assert outcome(world.ask(f"web.default.{SUFFIX}", tenant=BETA)) == NXDOMAIN
@@ -184,7 +184,7 @@ def test_cached_answers_are_not_used_for_another_vpc():
 
 
 def test_apex_soa():
-    response = World().ask("cluster.local.", "SOA")
+    response = DnsCluster().ask("cluster.local.", "SOA")
     (soa,) = response.answer[0]
     assert str(soa.mname) == "ns.dns.cluster.local."
     assert str(soa.rname) == "hostmaster.cluster.local."
@@ -198,23 +198,23 @@ def test_apex_soa():
 
 
 def test_srv_and_ns_answers_contain_addresses():
-    srv = World().ask(f"_pg._tcp.db.default.{SUFFIX}", "SRV")
+    srv = DnsCluster().ask(f"_pg._tcp.db.default.{SUFFIX}", "SRV")
     assert rows(srv.additional) == [
         f"10-80-0-11.db.default.{SUFFIX} A 10.80.0.11",
         f"db-0.db.default.{SUFFIX} A 10.80.0.10",
     ]
-    assert rows(World().ask("cluster.local.", "NS").additional) == ["ns.dns.cluster.local. A 10.80.0.2"]
+    assert rows(DnsCluster().ask("cluster.local.", "NS").additional) == ["ns.dns.cluster.local. A 10.80.0.2"]
 
 
 def test_an_alias_to_a_missing_name_is_nxdomain():
-    response = World().ask(f"dangling.default.{SUFFIX}")
+    response = DnsCluster().ask(f"dangling.default.{SUFFIX}")
     assert response.rcode() == dns.rcode.NXDOMAIN  # RFC 6604: the code for the last name of the chain
     assert rows(response.answer) == [f"dangling.default.{SUFFIX} CNAME nothing.default.{SUFFIX}"]
     assert response.authority
 
 
 def test_headless_answers_are_shuffled():
-    world = World()
+    world = DnsCluster()
     firsts = {str(world.ask(f"db.default.{SUFFIX}").answer[0][0]) for _ in range(30)}
     assert firsts == {"10.80.0.10", "10.80.0.11"}
 
@@ -223,16 +223,16 @@ def test_headless_answers_are_shuffled():
     "name", [f"web.default.{SUFFIX}", f"no.default.{SUFFIX}", "cluster.local.", "1.0.80.10.in-addr.arpa."]
 )
 def test_servfail_instead_of_nxdomain_while_the_view_is_not_synced(name):
-    assert outcome(World().unsynced().ask(name)) == "SERVFAIL"
+    assert outcome(DnsCluster().unsynced().ask(name)) == "SERVFAIL"
 
 
 def test_unknown_tenant_is_servfail():
-    assert outcome(World().ask(f"web.default.{SUFFIX}", tenant=TenantId(2, 100))) == "SERVFAIL"
-    assert outcome(World().ask("example.com", tenant=TenantId(9, 900))) == "SERVFAIL"
+    assert outcome(DnsCluster().ask(f"web.default.{SUFFIX}", tenant=TenantId(2, 100))) == "SERVFAIL"
+    assert outcome(DnsCluster().ask("example.com", tenant=TenantId(9, 900))) == "SERVFAIL"
 
 
 def test_answers_follow_a_new_view_at_once():
-    world = World()
+    world = DnsCluster()
     assert outcome(world.ask(f"late.default.{SUFFIX}")) == NXDOMAIN
     late = replace(VIEW.services["default", "web"], name="late")
     world.view = changed(VIEW, services=VIEW.services | {("default", "late"): late})
@@ -240,18 +240,18 @@ def test_answers_follow_a_new_view_at_once():
 
 
 def test_a_large_answer_over_tcp_is_complete():
-    assert rows(World().ask(f"big.many.{SUFFIX}", tcp=True).answer) == sorted(BIG)
+    assert rows(DnsCluster().ask(f"big.many.{SUFFIX}", tcp=True).answer) == sorted(BIG)
     assert len([p for p in PODS if p.namespace == "many"]) == 40
 
 
 def test_the_domain_can_be_configured():
-    world = World(domain="corp.internal")
+    world = DnsCluster(domain="corp.internal")
     assert outcome(world.ask("web.default.svc.corp.internal.")) == [
         "web.default.svc.corp.internal. A 10.96.0.10"
     ]
 
 
 def test_names_are_in_the_configured_domain_of_the_node():
-    world = World(changed(VIEW, domain="k8s.corp"))
+    world = DnsCluster(changed(VIEW, domain="k8s.corp"))
     assert outcome(world.ask("web.default.svc.k8s.corp.")) == ["web.default.svc.k8s.corp. A 10.96.0.10"]
     assert outcome(world.ask(f"web.default.{SUFFIX}")) == "SERVFAIL", "it is a name outside now"

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from time_server import FORMAT, Reply, TimeServer, ask, exchange, request
 
 from juneau.model.settings import InvalidSettings, read
-from juneau.services.ntp import reference, service
+from juneau.services.ntp import reference_clocks, service
 from juneau.services.ntp.service import REFERENCE_ID, REQUESTS, WINDOW_S, NtpService
 from juneau.services.ntp.settings import NtpSettings
 from juneau.testing.services import ServiceNetwork
@@ -84,7 +84,7 @@ def test_without_a_reply_the_time_is_marked_unsynchronised():
     [(0, (0, 5)), (1, (1, 5)), (2, (2, 5)), (5, (3, 0)), (-1, (3, 0))],
 )
 def test_the_node_clock(monkeypatch: pytest.MonkeyPatch, state: int, expected: tuple[int, int]):
-    monkeypatch.setattr(reference, "adjtimex", lambda: (state, 250_000))
+    monkeypatch.setattr(reference_clocks, "adjtimex", lambda: (state, 250_000))
     with network() as net:
         reply = net.run(ask(), on=net.hosts["blue-pod-1"])
         assert (reply.leap, reply.stratum) == expected
@@ -93,15 +93,15 @@ def test_the_node_clock(monkeypatch: pytest.MonkeyPatch, state: int, expected: t
 
 
 def test_a_pause_while_reading_the_node_clock_is_part_of_the_error_bound(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(reference, "adjtimex", lambda: (0, 1))
-    monkeypatch.setattr(reference, "steady_ns", iter((0, 5_000_000)).__next__)
-    found = reference.node_clock()
+    monkeypatch.setattr(reference_clocks, "adjtimex", lambda: (0, 1))
+    monkeypatch.setattr(reference_clocks, "steady_ns", iter((0, 5_000_000)).__next__)
+    found = reference_clocks.node_clock()
     assert found is not None
     assert found.distance == 5_001_000
 
 
 def test_the_kernel_reports_the_state_of_the_clock():
-    state, error_us = reference.adjtimex()
+    state, error_us = reference_clocks.adjtimex()
     assert 0 <= state <= 5
     assert 0 <= error_us <= 16_000_000
 

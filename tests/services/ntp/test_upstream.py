@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from time_server import Reply, TimeServer, ask
 
 from juneau.services.ntp.message import Packet, from_timestamp, parse, to_timestamp
-from juneau.services.ntp.reference import Reference, agreeing
+from juneau.services.ntp.reference_clocks import ClockReading, agreeing
 from juneau.services.ntp.service import NtpService
 from juneau.testing.services import ServiceNetwork
 
@@ -155,8 +155,8 @@ errors = st.tuples(st.integers(0, 50), st.integers(-20, 20))
 @given(st.lists(errors, min_size=1, max_size=4), st.lists(st.integers(1000, 9000), max_size=3))
 def test_a_majority_of_truechimers_wins(right: list[tuple[int, int]], wrong: list[int]):
     """A right clock's error is within its bound, whatever the wrong ones show."""
-    good = [Reference(error, 0, 1, root_dispersion=abs(error) + slack) for slack, error in right]
-    bad = [Reference(offset, 0, 1, root_dispersion=10) for offset in wrong]
+    good = [ClockReading(error, 0, 1, root_dispersion=abs(error) + slack) for slack, error in right]
+    bad = [ClockReading(offset, 0, 1, root_dispersion=10) for offset in wrong]
     found = agreeing([*bad, *good])
     if len(good) > len(bad):
         assert set(found) == set(good)

@@ -8,10 +8,10 @@ from collections.abc import Iterator
 from contextlib import AsyncExitStack
 
 import pytest
-from proxy_world import World, connect, get, opened, talk
+from proxy_network import ProxyNetwork, connect, get, opened, talk
 
 from juneau.services.proxy import quotas
-from juneau.services.proxy.buffers import CONNECTION_BYTES, LOAN_BYTES, QUIET_S
+from juneau.services.proxy.buffers import CONNECTION_BYTES, LARGE_BYTES, QUIET_S
 
 BODY = 4_000_000
 LONG_HEADER = get(more=f"Cookie: {'a' * 30_000}\r\n")
@@ -24,22 +24,22 @@ def response(size: int) -> bytes:
 @pytest.fixture
 def held(monkeypatch: pytest.MonkeyPatch) -> Counter:
     """By Pod and by VPC."""
-    memory = quotas.Memory()
-    monkeypatch.setattr(quotas, "Memory", lambda: memory)
+    memory = quotas.MemoryQuota()
+    monkeypatch.setattr(quotas, "MemoryQuota", lambda: memory)
     return memory._held
 
 
 @pytest.fixture
-def net(held: Counter, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
+def net(held: Counter, monkeypatch: pytest.MonkeyPatch) -> Iterator[ProxyNetwork]:
     """A Pod's quota allows large buffers for one direction."""
-    monkeypatch.setattr(quotas, "POD_BYTES", 2 * (LOAN_BYTES + 2 * CONNECTION_BYTES))
-    with World() as made:
+    monkeypatch.setattr(quotas, "POD_BYTES", 2 * (LARGE_BYTES + 2 * CONNECTION_BYTES))
+    with ProxyNetwork() as made:
         yield made
         made.run(asyncio.sleep(400), on=made.blue, timeout=1000)
         assert not held
 
 
-def test_beside_a_stalled_download_another_is_slower_but_whole(net: World):
+def test_beside_a_stalled_download_another_is_slower_but_whole(net: ProxyNetwork):
     async def main() -> None:
         async with opened(get()):
             await asyncio.sleep(10)
@@ -54,14 +54,14 @@ def test_beside_a_stalled_download_another_is_slower_but_whole(net: World):
     net.run(main(), on=net.blue)
 
 
-def test_an_idle_connection_shrinks_its_buffers_and_grows_them_again(net: World, held: Counter):
+def test_an_idle_connection_shrinks_its_buffers_and_grows_them_again(net: ProxyNetwork, held: Counter):
     async def main() -> None:
         async with opened() as (reader, writer):
             for _ in range(2):
                 writer.write(get())
                 await reader.readuntil(b"\r\n\r\n")
                 await reader.readexactly(300_000)
-                assert max(held.values()) == CONNECTION_BYTES + LOAN_BYTES
+                assert max(held.values()) == CONNECTION_BYTES + LARGE_BYTES
                 await asyncio.sleep(3 * QUIET_S)
                 assert max(held.values()) == CONNECTION_BYTES
 
@@ -69,17 +69,19 @@ def test_an_idle_connection_shrinks_its_buffers_and_grows_them_again(net: World,
     net.run(main(), on=net.blue)
 
 
-def test_a_long_header_is_counted_as_long_as_it_may_be_kept(net: World, held: Counter):
+def test_a_long_header_is_counted_as_long_as_it_may_be_kept(net: ProxyNetwork, held: Counter):
     async def main() -> None:
         async with opened(LONG_HEADER) as (reader, _):
             assert b"200" in await reader.readline()
             await asyncio.sleep(3 * QUIET_S)
-            assert max(held.values()) == CONNECTION_BYTES + LOAN_BYTES
+            assert max(held.values()) == CONNECTION_BYTES + LARGE_BYTES
 
     net.run(main(), on=net.blue)
 
 
-def test_connections_beyond_the_memory_of_a_pod_or_a_vpc_get_503(net: World, monkeypatch: pytest.MonkeyPatch):
+def test_connections_beyond_the_memory_of_a_pod_or_a_vpc_get_503(
+    net: ProxyNetwork, monkeypatch: pytest.MonkeyPatch
+):
     async def tunnels(stack: AsyncExitStack) -> list[int]:
         streams = [await stack.enter_async_context(opened(connect())) for _ in range(3)]
         return sorted([int((await reader.readline())[9:12]) for reader, _ in streams])
@@ -94,14 +96,14 @@ def test_connections_beyond_the_memory_of_a_pod_or_a_vpc_get_503(net: World, mon
     assert net.count("no_memory") == 4
 
 
-def test_the_unread_end_of_a_response_stays_counted_until_it_is_dropped(net: World, held: Counter):
+def test_the_unread_end_of_a_response_stays_counted_until_it_is_dropped(net: ProxyNetwork, held: Counter):
     """The proxy has written all of it, and could leave the connection to the stack."""
 
     async def main() -> None:
         async with opened(get(more="Connection: close\r\n")) as (reader, _):
             await asyncio.sleep(300)
             assert net.count("bytes_down") > 2_000_000
-            assert max(held.values()) == CONNECTION_BYTES + LOAN_BYTES
+            assert max(held.values()) == CONNECTION_BYTES + LARGE_BYTES
             await asyncio.sleep(100)
             assert (net.count("idle"), held) == (1, Counter())
             with pytest.raises(ConnectionResetError):

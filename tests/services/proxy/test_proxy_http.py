@@ -7,7 +7,7 @@ import gc
 from asyncio import StreamReader, StreamWriter
 
 import pytest
-from proxy_world import OK, World, connect, get, opened
+from proxy_network import OK, ProxyNetwork, connect, get, opened
 
 from juneau.services.proxy.peer import Peer
 
@@ -18,7 +18,7 @@ END = b"\r\n\r\n"
 
 @pytest.fixture
 def net():
-    with World() as world:
+    with ProxyNetwork() as world:
         yield world
 
 
@@ -26,7 +26,7 @@ async def silent(reader: StreamReader, writer: StreamWriter) -> None:
     await asyncio.sleep(10_000)
 
 
-def test_ambiguous_requests_reach_no_server(net: World):
+def test_ambiguous_requests_reach_no_server(net: ProxyNetwork):
     fields = (
         *(f"{CHUNKED}Content-Length: 5", f"Content-Length: 5\r\n{CHUNKED[:-2]}", CHUNKED + CHUNKED[:-2]),
         *("Content-Length: 1\r\nContent-Length: 2", "Content-Length: +1", "Content-Length: 1, 1"),
@@ -49,7 +49,7 @@ def test_ambiguous_requests_reach_no_server(net: World):
     assert (net.connections, net.count("bad_request")) == (0, len(requests))
 
 
-def test_a_server_gets_no_end_for_invalid_chunks(net: World):
+def test_a_server_gets_no_end_for_invalid_chunks(net: ProxyNetwork):
     for body in (
         b"0x1\r\na\r\n",
         b"1\na\r\n",
@@ -62,12 +62,12 @@ def test_a_server_gets_no_end_for_invalid_chunks(net: World):
     assert net.requests == []
 
 
-def test_limits_of_the_header(net: World):
+def test_limits_of_the_header(net: ProxyNetwork):
     assert net.status(get(more="A: b\r\n" * 127)) == 200
     assert net.status(get(more="A: b\r\n" * 128)) == net.status(get(more=f"A: {'b' * 2**16}\r\n")) == 431
 
 
-def test_options_and_trace(net: World):
+def test_options_and_trace(net: ProxyNetwork):
     assert net.status(b"OPTIONS * HTTP/1.1\r\nHost: x" + END) == 200
     assert [net.status(get(more="Max-Forwards: 0\r\n", method=m)) for m in ("OPTIONS", "TRACE")] == [200, 405]
     net.talk(b"OPTIONS http://web.example HTTP/1.1\r\nHost: x\r\nMax-Forwards: 3" + END)
@@ -75,13 +75,13 @@ def test_options_and_trace(net: World):
     assert (seen.head.target, dict(seen.head.headers)[b"max-forwards"]) == (b"*", b"2")
 
 
-def test_a_connection_to_a_server_is_used_again_for_the_same_server_only(net: World):
+def test_a_connection_to_a_server_is_used_again_for_the_same_server_only(net: ProxyNetwork):
     assert net.talk(get() + b"\r\n" + get() + get("a.web.example")).count(b"200 OK") == 3
     assert net.connections == 2
 
 
 @pytest.mark.parametrize("afterwards", [b"", b"HTTP/1.1 408 Bye" + END])
-def test_a_server_may_end_an_idle_connection(net: World, afterwards: bytes):
+def test_a_server_may_end_an_idle_connection(net: ProxyNetwork, afterwards: bytes):
     async def once(reader: StreamReader, writer: StreamWriter) -> None:
         await reader.readuntil(END)
         writer.write(OK)
@@ -102,13 +102,13 @@ def test_a_server_may_end_an_idle_connection(net: World, afterwards: bytes):
     net.run(main(), on=net.blue)
 
 
-def test_http_1_0_gets_neither_chunks_nor_interim_responses(net: World):
+def test_http_1_0_gets_neither_chunks_nor_interim_responses(net: ProxyNetwork):
     net.response = b"HTTP/1.1 103 Hints" + END + CHUNKS + b"2\r\nok\r\n0" + END
     answer = net.talk(b"GET http://web.example HTTP/1.0" + END)
     assert answer == b"HTTP/1.1 200 OK\r\nVia: 1.1 juneau\r\nConnection: close\r\n\r\nok"
 
 
-def test_expect_100_continue(net: World):
+def test_expect_100_continue(net: ProxyNetwork):
     async def server(reader: StreamReader, writer: StreamWriter) -> None:
         assert b"Expect: 100-continue" in await reader.readuntil(END)
         writer.write(b"HTTP/1.1 100 Continue" + END)
@@ -124,7 +124,7 @@ def test_expect_100_continue(net: World):
     net.run(main(), on=net.blue, timeout=1)
 
 
-def test_an_early_response_arrives_and_the_rest_of_the_upload_is_no_request(net: World):
+def test_an_early_response_arrives_and_the_rest_of_the_upload_is_no_request(net: ProxyNetwork):
     async def server(reader: StreamReader, writer: StreamWriter) -> None:
         await reader.readuntil(END)
         writer.write(b"HTTP/1.1 413 No\r\nContent-Length: 0" + END)
@@ -134,7 +134,7 @@ def test_an_early_response_arrives_and_the_rest_of_the_upload_is_no_request(net:
     assert net.count("requests") == 1
 
 
-def test_servers_that_fail(net: World):
+def test_servers_that_fail(net: ProxyNetwork):
     net.configure(allow=["*", "*:81"])
     assert b"error=dns_error" in net.talk(get("nobody.example"))
     assert b"Connection refused" in net.talk(get("web.example:81"))
@@ -148,7 +148,7 @@ def test_servers_that_fail(net: World):
 
 
 @pytest.mark.parametrize("part", [OK[:-1], CHUNKS + b"1\r\na\r\n", b"HTTP/1.1 200 OK" + END + b"a"])
-def test_a_part_of_a_response_never_looks_whole(net: World, part: bytes):
+def test_a_part_of_a_response_never_looks_whole(net: ProxyNetwork, part: bytes):
     async def server(reader: StreamReader, writer: StreamWriter) -> None:
         writer.write(part)
         await asyncio.sleep(1)
@@ -161,7 +161,7 @@ def test_a_part_of_a_response_never_looks_whole(net: World, part: bytes):
 
 
 @pytest.mark.parametrize("server_ends_first", [False, True])
-def test_each_direction_of_a_tunnel_ends_on_its_own(net: World, server_ends_first: bool):
+def test_each_direction_of_a_tunnel_ends_on_its_own(net: ProxyNetwork, server_ends_first: bool):
     data, got = bytes(range(256)) * 2000, []
 
     async def exchange(reader: StreamReader, writer: StreamWriter, ends_first: bool) -> None:
@@ -188,7 +188,7 @@ def test_each_direction_of_a_tunnel_ends_on_its_own(net: World, server_ends_firs
     ("sent", "seconds", "status"),
     [(b"", 60, b""), (b"GET ", 10, b"408"), (get(), 60, b"504"), (connect(), 350, b"reset")],
 )
-def test_nothing_waits_forever(net: World, sent: bytes, seconds: int, status: bytes):
+def test_nothing_waits_forever(net: ProxyNetwork, sent: bytes, seconds: int, status: bytes):
     async def main() -> bytes:
         async with opened(sent) as (reader, _):
             try:
@@ -201,7 +201,7 @@ def test_nothing_waits_forever(net: World, sent: bytes, seconds: int, status: by
     assert seconds <= net.now - began < seconds + 6
 
 
-def test_a_slow_response_is_not_idle(net: World):
+def test_a_slow_response_is_not_idle(net: ProxyNetwork):
     async def server(reader: StreamReader, writer: StreamWriter) -> None:
         await reader.readuntil(END)
         for part in (OK[:-2], b"o", b"k"):
@@ -212,7 +212,7 @@ def test_a_slow_response_is_not_idle(net: World):
     assert net.talk(get()).endswith(b"ok")
 
 
-def test_a_client_that_does_not_read_stops_the_server(net: World):
+def test_a_client_that_does_not_read_stops_the_server(net: ProxyNetwork):
     async def main() -> None:
         async with opened(get()):
             await asyncio.sleep(100)
@@ -223,7 +223,7 @@ def test_a_client_that_does_not_read_stops_the_server(net: World):
     assert 0 < net.count("bytes_down") < 3_000_000
 
 
-def test_a_client_that_resets_is_noticed_while_the_server_is_silent(net: World):
+def test_a_client_that_resets_is_noticed_while_the_server_is_silent(net: ProxyNetwork):
     async def main() -> None:
         async with opened(get()) as (_, writer):
             await asyncio.sleep(1)
@@ -237,7 +237,7 @@ def test_a_client_that_resets_is_noticed_while_the_server_is_silent(net: World):
 
 @pytest.mark.parametrize("sent", [get(), connect(), get("127.0.0.1"), get("11.0.0.9"), b"GET ", b"?" + END])
 @pytest.mark.parametrize("resets", ["client", "server", "nobody"])
-def test_buffers_are_freed_without_the_garbage_collector(net: World, sent: bytes, resets: str):
+def test_buffers_are_freed_without_the_garbage_collector(net: ProxyNetwork, sent: bytes, resets: str):
     """A node collects rarely, so a Pod could fill its memory with connections that have ended."""
 
     async def end(writer: StreamWriter, side: str) -> None:

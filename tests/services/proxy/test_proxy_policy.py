@@ -8,7 +8,7 @@ import sys
 from ipaddress import IPv4Address, IPv4Network
 
 import pytest
-from proxy_world import WEB, World, connect, get, opened, talk
+from proxy_network import WEB, ProxyNetwork, connect, get, opened, talk
 
 from juneau.model.cluster import EndpointSlice, Machine, Route, RouteTable, Service, SliceAddress
 from juneau.model.settings import InvalidSettings, read
@@ -36,7 +36,7 @@ def test_it_is_off_until_a_vpc_enables_it_and_then_allows_nothing():
 
 @pytest.mark.parametrize("reason", NEVER)
 def test_no_setting_allows_addresses_of_the_cluster(reason: str):
-    with World(allow=["*", "0.0.0.0/0"]) as net:
+    with ProxyNetwork(allow=["*", "0.0.0.0/0"]) as net:
         net.vpc("far", "11.0.2.0/24", endpoint_pool=(IPv4Network("11.0.3.0/28"),))
         net.put(
             EndpointSlice("default", "api", "kubernetes", addresses=(SliceAddress(IPv4Address("11.0.0.1")),)),
@@ -54,7 +54,7 @@ def test_no_setting_allows_addresses_of_the_cluster(reason: str):
 
 
 def test_a_cidr_stays_forbidden_until_its_last_subnet_is_deleted():
-    with World() as net:
+    with ProxyNetwork() as net:
         for name in ("one", "two"):
             net.vpc(name, "93.184.216.0/24")
         for name, status in (("one", 403), ("two", 200)):
@@ -63,7 +63,7 @@ def test_a_cidr_stays_forbidden_until_its_last_subnet_is_deleted():
 
 
 def test_other_ways_to_write_an_address_are_refused():
-    with World(allow=["*", "0.0.0.0/0"]) as net:
+    with ProxyNetwork(allow=["*", "0.0.0.0/0"]) as net:
         for host in ("[::1]", "[::ffff:127.0.0.1]", "[fd00:ec2::254]"):
             assert net.status(get(host)) == net.status(connect(f"{host}:443")) == 403
         for host in ("127.1", "2130706433", "0x7f000001", "0177.0.0.1", "127.0.0.1.", "a@127.0.0.1", "%6co"):
@@ -73,7 +73,7 @@ def test_other_ways_to_write_an_address_are_refused():
 
 @pytest.mark.parametrize("missing", ["everything", "services", "subnets"])
 def test_a_node_that_has_not_synced_connects_nowhere(missing: str):
-    with World() as net:
+    with ProxyNetwork() as net:
         if missing == "everything":
             net.view.synced = False
         else:
@@ -94,7 +94,7 @@ def test_a_node_that_has_not_synced_connects_nowhere(missing: str):
     ],
 )
 def test_the_lists_of_a_vpc(settings: dict[str, list[str]], allowed: str, refused: str):
-    with World() as net:
+    with ProxyNetwork() as net:
         net.configure("blue", **settings)
         assert {net.status(get(target)) for target in refused.split()} == {403}
         assert (net.name_server.asked, net.count("forbidden.not_allowed")) == ([], len(refused.split()))
@@ -104,7 +104,7 @@ def test_the_lists_of_a_vpc(settings: dict[str, list[str]], allowed: str, refuse
 
 
 def test_the_address_of_an_allowed_name_is_checked_too():
-    with World(deny=[WEB]) as net:
+    with ProxyNetwork(deny=[WEB]) as net:
         net.name_server.addresses["intranet"] = ["172.20.0.1"]
         assert net.status(get()) == net.status(get("intranet")) == 403
         assert (net.count("forbidden.not_allowed"), net.count("forbidden.private")) == (1, 1)
@@ -113,7 +113,7 @@ def test_the_address_of_an_allowed_name_is_checked_too():
 
 
 def test_a_name_is_resolved_once_and_each_address_is_checked_before_it_is_tried():
-    with World() as net:
+    with ProxyNetwork() as net:
         net.name_server.addresses |= {"two": ["11.0.0.9", WEB], "evil": ["11.0.0.9", "127.0.0.1"]}
         assert [net.status(get(name)) for name in ("two", "evil")] == [200, 403]
         assert net.name_server.asked == ["two", "evil"]
@@ -130,7 +130,7 @@ def test_a_change_of_the_list_reaches_open_connections():
             with pytest.raises(ConnectionResetError):
                 await tunnel.read()
 
-    with World() as net:
+    with ProxyNetwork() as net:
         net.run(main(), on=net.blue, timeout=6)
         assert net.count("forbidden.not_allowed") == 2
 
@@ -144,7 +144,7 @@ def test_invalid_rules_are_explained(rule: str):
 def test_the_access_log(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(quotas, "LOG_LINES", 4)
     caplog.set_level(logging.INFO, "juneau.services.proxy")
-    with World() as net:
+    with ProxyNetwork() as net:
         net.configure("blue", accessLog=True)
         net.run(talk(get()), on=net.green)
         down = len(net.talk(get("web.example/secret")))

@@ -16,13 +16,13 @@ from juneau.model.ids import TenantId
 from juneau.services.proxy.buffers import LARGE, SMALL, Buffers, unsent
 from juneau.services.proxy.errors import Failure
 from juneau.services.proxy.peer import SERVER, Peer
-from juneau.services.proxy.quotas import Client, Memory
+from juneau.services.proxy.quotas import Client, MemoryQuota
 from juneau.services.proxy.upstream import _open_streams
 
 
 @pytest.fixture
 async def ends() -> AsyncIterator[tuple[Peer, socket.socket]]:
-    buffers = Buffers(Memory(), Client(TenantId(1, 1), "10.0.0.1"), Counter())
+    buffers = Buffers(MemoryQuota(), Client(TenantId(1, 1), "10.0.0.1"), Counter())
     with socket.create_server(("127.0.0.1", 0)) as listener:
         streams = await _open_streams(IPv4Address("127.0.0.1"), listener.getsockname()[1])
         peer = Peer(SERVER, *streams, lambda: asyncio.sleep(0), buffers)

@@ -17,7 +17,7 @@ from juneau.model.ids import Mac, Protocol, ServiceId, TenantId
 from juneau.services import FunctionService, Listener, Registry, ServiceError, ServiceHost, VirtualService
 from juneau.services.dns.service import DnsService
 from juneau.services.framework import QuestionError
-from juneau.services.runtime.host import Name, Start, Stop, reconcile
+from juneau.services.runtime.host import ListenerId, StartBinding, StopBinding, reconcile
 
 A, B = subnet("a-net", "a", 100), subnet("b-net", "b", 200)
 
@@ -60,7 +60,7 @@ class World:
 # reconcile
 
 keys = st.builds(
-    Name, st.sampled_from("ab"), st.sampled_from("xyz"), st.sampled_from(Protocol), st.integers(1, 2)
+    ListenerId, st.sampled_from("ab"), st.sampled_from("xyz"), st.sampled_from(Protocol), st.integers(1, 2)
 )
 specs = st.builds(
     lambda port, mac: spec(port, service_mac=Mac(bytes((2, 0, 0, 0, 0, mac)))),
@@ -75,7 +75,7 @@ def test_the_plan_results_in_the_desired_bindings(desired, running):
     world = dict(running)
     plan = reconcile(desired, running)
     for step in plan:
-        if isinstance(step, Stop):
+        if isinstance(step, StopBinding):
             del world[step.name]
         else:
             assert step.name not in world, "a running binding is stopped before it starts again"
@@ -83,7 +83,7 @@ def test_the_plan_results_in_the_desired_bindings(desired, running):
     assert world == desired
     assert reconcile(desired, world) == []
     assert len(plan) <= len(desired) + len(running)
-    assert plan == sorted(plan, key=lambda step: isinstance(step, Start)), "stops come first"
+    assert plan == sorted(plan, key=lambda step: isinstance(step, StartBinding)), "stops come first"
 
 
 # ServiceHost

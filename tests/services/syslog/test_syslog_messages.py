@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from juneau.model.settings import InvalidSettings, read
-from juneau.services.syslog.framing import Frames
+from juneau.services.syslog.framing import FrameSplitter
 from juneau.services.syslog.message import Origin, with_origin
 from juneau.services.syslog.settings import SyslogSettings, parse_sink
 
@@ -97,7 +97,7 @@ LINES = st.builds(
 
 @given(st.lists(COUNTED | LINES), st.integers(1, 100))
 def test_each_message_has_its_own_framing(sent: list[tuple[bytes, bytes]], step: int):
-    stream, frames, found = b"".join(frame for frame, _ in sent), Frames(keep=12), list[bytes]()
+    stream, frames, found = b"".join(frame for frame, _ in sent), FrameSplitter(keep=12), list[bytes]()
     for start in range(0, len(stream), step):
         frames.feed(stream[start : start + step])
         found += iter(frames.take, None)
@@ -107,7 +107,7 @@ def test_each_message_has_its_own_framing(sent: list[tuple[bytes, bytes]], step:
 
 @pytest.mark.parametrize("length", [b"", b"9999999 "])
 def test_an_endless_message_takes_little_memory(length: bytes):
-    frames = Frames(keep=12)
+    frames = FrameSplitter(keep=12)
     frames.feed(length + b"x" * 1000)
     assert frames.take() is None
     assert frames.rest() == (b"x" * 12, bool(length))

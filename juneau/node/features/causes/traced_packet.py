@@ -8,7 +8,7 @@ from typing import NamedTuple
 from juneau.control.api.resources import Key
 from juneau.model.cluster import ClusterView, Pod
 from juneau.node.features.causes import routes
-from juneau.packetplane.maps.prediction import Prediction, Probe
+from juneau.packetplane.maps.prediction import Prediction, TracePacket
 
 
 class Stage(IntEnum):
@@ -30,7 +30,9 @@ class Step(NamedTuple):
 
 
 class TracedPacket:
-    def __init__(self, view: ClusterView, pod: Pod, probe: Probe, predicted: Prediction, vpc: str) -> None:
+    def __init__(
+        self, view: ClusterView, pod: Pod, probe: TracePacket, predicted: Prediction, vpc: str
+    ) -> None:
         self.view, self.pod, self.probe, self.predicted = view, pod, probe, predicted
         self.vpc = vpc
         """The target is meant to be a Pod of this Vpc; "": whatever has its address."""

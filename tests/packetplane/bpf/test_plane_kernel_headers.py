@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from juneau.packetplane import PlaneError
-from juneau.packetplane.bpf import bpffs, compiler, headers
+from juneau.packetplane.bpf import bpffs, compiler, kernel_headers
 
 COMPLETE = ("include/linux/kconfig.h", "include/uapi/linux/bpf.h")
 GENERATED = "include/generated/autoconf.h"
@@ -31,8 +31,8 @@ def debian(sources: Path, version: str, flavour: str = "amd64") -> None:
 
 def test_debians_two_header_trees_are_merged(tmp_path: Path) -> None:
     debian(tmp_path / "src", "6.1.0-9")
-    found = headers.find(tmp_path / "src", tmp_path)
-    assert headers.is_complete(found)
+    found = kernel_headers.find(tmp_path / "src", tmp_path)
+    assert kernel_headers.is_complete(found)
     assert (found / "Makefile").read_text() == "linux-headers-6.1.0-9-amd64/Makefile"
     assert (found / "arch/x86/Makefile").exists()
     assert (found / "arch/x86/module.lds").exists()
@@ -43,17 +43,17 @@ def test_debians_two_header_trees_are_merged(tmp_path: Path) -> None:
 def test_versions_are_compared_as_numbers(tmp_path: Path) -> None:
     for version in ("6.9.0-1", "6.12.0-2", "6.1.0-30"):
         debian(tmp_path / "src", version)
-    assert headers.find(tmp_path / "src", tmp_path).name == "linux-headers-6.12.0-2-amd64"
+    assert kernel_headers.find(tmp_path / "src", tmp_path).name == "linux-headers-6.12.0-2-amd64"
 
 
 def test_flavours_with_dashes_find_their_common_tree(tmp_path: Path) -> None:
     debian(tmp_path / "src", "6.1.0-9", "cloud-amd64")
-    assert headers.is_complete(headers.find(tmp_path / "src", tmp_path))
+    assert kernel_headers.is_complete(kernel_headers.find(tmp_path / "src", tmp_path))
 
 
 def test_a_complete_tree_is_used_unchanged(tmp_path: Path) -> None:
     own = tree(tmp_path / "src/linux-headers-6.8.0-generic", *COMPLETE, GENERATED)
-    assert headers.find(tmp_path / "src", tmp_path) == own
+    assert kernel_headers.find(tmp_path / "src", tmp_path) == own
 
 
 @pytest.mark.parametrize("half", ["common", "amd64"])
@@ -62,14 +62,14 @@ def test_without_a_complete_tree_the_error_names_the_package(tmp_path: Path, hal
     other = "amd64" if half == "common" else "common"
     (tmp_path / f"src/linux-headers-6.1.0-9-{other}").rename(tmp_path / "elsewhere")
     with pytest.raises(PlaneError, match=r"apt install linux-headers-"):
-        headers.find(tmp_path / "src", tmp_path)
+        kernel_headers.find(tmp_path / "src", tmp_path)
 
 
 def test_a_chosen_tree_is_used(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv(headers.BCC_KERNEL_SOURCE, "/chosen")
-    with headers.provided() as tree:
+    monkeypatch.setenv(kernel_headers.BCC_KERNEL_SOURCE, "/chosen")
+    with kernel_headers.provided() as tree:
         assert tree == Path("/chosen")
-    assert os.environ[headers.BCC_KERNEL_SOURCE] == "/chosen"
+    assert os.environ[kernel_headers.BCC_KERNEL_SOURCE] == "/chosen"
 
 
 @pytest.mark.parametrize("installed", ["other.py", "bcc.py"], ids=["none", "the unrelated one of PyPI"])
@@ -113,4 +113,4 @@ def test_pins_outside_a_bpf_file_system_are_refused(tmp_path: Path) -> None:
     with pytest.raises(
         PlaneError, match=r"not on a bpf file system \(choose a directory below /sys/fs/bpf\)"
     ):
-        bpffs.ensure_folder(str(tmp_path))
+        bpffs.ensure_directory(str(tmp_path))

@@ -82,7 +82,7 @@ class Pod:
         return self.exec("ping", "-c1", "-W30", *more, ip, check=False).returncode == 0
 
 
-class World:
+class PlaneHarness:
     """`subnet`, `pod` and `vip` take effect with the next `apply`; `put` and `remove` at once."""
 
     def __init__(self, settings: PlaneSettings, node: str = objects.NODE) -> None:
@@ -191,11 +191,11 @@ def new_settings(**changes: object) -> PlaneSettings:
 
 
 @contextmanager
-def world(node: str = objects.NODE, **changes: object) -> Iterator[World]:
+def world(node: str = objects.NODE, **changes: object) -> Iterator[PlaneHarness]:
     settings = new_settings(**changes)
     made = None
     try:
-        made = World(settings, node)
+        made = PlaneHarness(settings, node)
         yield made
         made.plane.close()
     finally:

@@ -9,7 +9,7 @@ from ipaddress import IPv4Address, IPv4Network
 
 import pytest
 from counted_calls import counted_calls
-from dns_world import ALPHA, SUFFIX, TCP, VIEW, World, changed, service, subnet
+from dns_cluster import ALPHA, SUFFIX, TCP, VIEW, DnsCluster, changed, service, subnet
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -21,11 +21,11 @@ from juneau.model.tenancy import Tenancy
 from juneau.services.dns.message import Type, build_query
 from juneau.services.dns.names import encode
 from juneau.services.dns.settings import DnsSettings, Upstream, parse_upstream
-from juneau.services.dns.upstream_health import MOST_PROBED, Health
+from juneau.services.dns.upstream_health import MOST_PROBED, UpstreamHealth
 from juneau.services.runtime.settings import SettingsReader
 
 
-def headless(addresses: int, ports: int) -> World:
+def headless(addresses: int, ports: int) -> DnsCluster:
     wide = replace(VIEW.subnets["alpha-net"], cidr=IPv4Network("10.80.0.0/16"))
     found = EndpointSlice(
         "default",
@@ -34,10 +34,10 @@ def headless(addresses: int, ports: int) -> World:
         tuple(SlicePort(f"p{number}", 1000 + number, TCP) for number in range(ports)),
         tuple(SliceAddress(IPv4Address("10.80.8.0") + n, None, "", True, "") for n in range(addresses)),
     )
-    return World(changed(VIEW, wide, service("alpha", "rtp"), found))
+    return DnsCluster(changed(VIEW, wide, service("alpha", "rtp"), found))
 
 
-def calls(world: World, name: str, rtype: Type) -> int:
+def calls(world: DnsCluster, name: str, rtype: Type) -> int:
     query = build_query(encode(name), rtype)
     with counted_calls() as found:
         world.raw(query)
@@ -65,7 +65,7 @@ def test_the_first_query_after_a_change_encodes_no_record_of_a_private_zone():
     records = (
         DnsRecord(f"r{n}", "z", f"{below}r{n}", 30, (IPv4Address(n),), ready=True) for n in range(1_000)
     )
-    world = World(changed(VIEW, DnsZone("z", "alpha", "shop.internal", ready=True), *records))
+    world = DnsCluster(changed(VIEW, DnsZone("z", "alpha", "shop.internal", ready=True), *records))
     assert calls(world, "a.r7.shop.internal", Type.A) < 1_000 * 3
     rcodes = [
         world.ask(f"{host}.shop.internal").rcode() for host in (f"{below}r7", "a.r7", "b.r7", r"a\.r7", "7")
@@ -75,7 +75,7 @@ def test_the_first_query_after_a_change_encodes_no_record_of_a_private_zone():
 
 def test_a_change_does_not_cost_the_services_of_other_vpcs():
     def after_change(others: int) -> int:
-        world = World(
+        world = DnsCluster(
             changed(VIEW, *(service("beta", f"s{n}", f"10.97.{n >> 8}.{n & 255}") for n in range(others)))
         )
         assert world.ask(f"default.{SUFFIX}").rcode() == 0
@@ -148,7 +148,7 @@ def test_settings_are_parsed_once_for_all_subnets_and_not_after_other_changes():
 
 
 async def test_each_vpc_has_a_quota_of_probed_servers():
-    health = Health(lambda *_: asyncio.Future(), probe_s=60, finds_loops=False, clock=lambda: 0)
+    health = UpstreamHealth(lambda *_: asyncio.Future(), probe_s=60, finds_loops=False, clock=lambda: 0)
     for port in range(1, 200):
         health.has_failed(Upstream("192.0.2.1", port), 1)
     health.has_failed(Upstream("192.0.2.2"), 2)

@@ -12,7 +12,7 @@ from struct import pack, unpack_from
 from typing import NamedTuple
 
 from frames import ethernet, ipv4
-from plane_world import GATEWAY_MAC, Pod
+from plane_harness import GATEWAY_MAC, Pod
 
 from juneau.netstack.wire.checksum import checksum
 from juneau.node.linux.netns import run_inside

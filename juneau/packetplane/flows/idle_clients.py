@@ -51,7 +51,7 @@ _OF_KEY = [abi.column("endpoint_flow_key", name) for name in ("endpoint_ip", "en
 """The fields that determine whether a flow still has its backend. Many flows have the same values."""
 
 
-class Wakeups:
+class IdleClientWaker:
     def __init__(
         self,
         settings: PlaneSettings,

@@ -10,7 +10,7 @@ import h11
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from proxy_world import Seen, World, opened, receive
+from proxy_network import ProxyNetwork, Seen, opened, receive
 
 HOP = {
     b"connection",
@@ -104,14 +104,14 @@ def assert_passed_on(before: Seen, after: Seen) -> None:
 
 @pytest.fixture(scope="module")
 def net():
-    with World() as world:
+    with ProxyNetwork() as world:
         yield world
 
 
 @settings(deadline=None)
 @given(st.lists(exchanges(), min_size=1, max_size=3), st.lists(st.integers(0, 250), max_size=6))
 def test_valid_messages_arrive_as_they_were_meant(
-    net: World, pairs: list[tuple[bytes, bytes]], cuts: list[int]
+    net: ProxyNetwork, pairs: list[tuple[bytes, bytes]], cuts: list[int]
 ):
     async def main() -> None:
         async with opened() as (reader, writer):
@@ -138,7 +138,7 @@ def test_valid_messages_arrive_as_they_were_meant(
 
 @settings(deadline=None)
 @given(exchanges().flatmap(lambda pair: damaged(pair[0])))
-def test_a_damaged_request_is_refused_or_read_as_h11_reads_it(net: World, raw: bytes):
+def test_a_damaged_request_is_refused_or_read_as_h11_reads_it(net: ProxyNetwork, raw: bytes):
     net.requests, net.response = [], b"HTTP/1.1 204 None\r\n\r\n"
     status = net.status(raw)
     assert len(net.requests) == (status == 204)
@@ -148,7 +148,7 @@ def test_a_damaged_request_is_refused_or_read_as_h11_reads_it(net: World, raw: b
 
 @settings(deadline=None)
 @given(messages(b"HTTP/1.1 200 OK", may_close=True).flatmap(damaged))
-def test_a_damaged_response_is_refused_or_read_as_h11_reads_it(net: World, raw: bytes):
+def test_a_damaged_response_is_refused_or_read_as_h11_reads_it(net: ProxyNetwork, raw: bytes):
     net.response = raw
     with suppress(ConnectionResetError):
         answer = net.talk(b"GET http://web.example/ HTTP/1.1\r\nHost: x\r\n\r\n")

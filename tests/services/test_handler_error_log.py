@@ -7,7 +7,7 @@ import logging
 import pytest
 from service_fakes import spec
 
-from juneau.services.log import MAX_CHARS, MAX_LINES, Reporter
+from juneau.services.log import MAX_CHARS, MAX_LINES, ErrorReporter
 
 LONG = "head " + "x" * 60_000 + " tail"
 
@@ -65,7 +65,7 @@ def logged(caplog: pytest.LogCaptureFixture, fail: object) -> str:
     try:
         fail()  # type: ignore[operator]
     except Exception as error:  # noqa: BLE001
-        Reporter(logging.getLogger("test"), "t", spec()).error("handler failed", client="c", error=error)
+        ErrorReporter(logging.getLogger("test"), "t", spec()).error("handler failed", client="c", error=error)
     return caplog.text
 
 

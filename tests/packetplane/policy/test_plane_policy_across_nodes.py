@@ -11,9 +11,9 @@ from ipaddress import IPv4Address
 
 import plane_objects as objects
 import pytest
+from plane_harness import Pod
 from plane_policies import DENY_INGRESS, UDP, Policies, frame_to, new_port, reset, transport
-from plane_world import Pod
-from test_plane_nodes import ONE, TWO, cluster
+from test_plane_vxlan import ONE, TWO, cluster
 from waiting import wait_until
 
 from juneau.node.linux.podinit import set_netns

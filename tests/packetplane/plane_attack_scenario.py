@@ -9,8 +9,8 @@ from ipaddress import IPv4Network
 
 import plane_objects as objects
 from plane_endpoints import PORT, TARGET, echo
-from plane_wire import Packet, Wire, settle, wires
-from plane_world import World, world
+from plane_harness import PlaneHarness, world
+from plane_raw_sockets import Packet, Wire, settle, wires
 
 from juneau.model.ids import TenantId
 
@@ -29,7 +29,7 @@ link.shutdown(socket.SHUT_WR); print(lines.read() or "closed")
 
 @dataclass
 class Tenants:
-    world: World
+    world: PlaneHarness
     victim: Wire
     attacker: Wire
     accomplice: Wire

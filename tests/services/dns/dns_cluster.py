@@ -132,7 +132,7 @@ def changed(view: ClusterView, *more: Item, **fields: Any) -> ClusterView:
     return found
 
 
-class World:
+class DnsCluster:
     def __init__(self, view: ClusterView = VIEW, **settings: Any) -> None:
         self.view = view
         self.events: Counter[str] = Counter()
@@ -174,7 +174,7 @@ class World:
         wire = self.raw(query.to_wire(), tenant, client, tcp=tcp)
         return read(query, await wire() if callable(wire) else wire)
 
-    def unsynced(self) -> World:
+    def unsynced(self) -> DnsCluster:
         self.view = changed(self.view, synced=False)
         return self
 

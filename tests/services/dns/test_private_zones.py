@@ -8,7 +8,7 @@ from typing import Any
 
 import dns.rcode
 import pytest
-from dns_world import ALPHA, BETA, SUFFIX, VIEW, World, changed, rows
+from dns_cluster import ALPHA, BETA, SUFFIX, VIEW, DnsCluster, changed, rows
 from upstream import reply_to, upstream
 
 from juneau.model.cluster import DnsRecord, DnsZone, VpcEndpoint
@@ -48,8 +48,8 @@ OBJECTS = (
 )
 
 
-def world(**settings: Any) -> World:
-    return World(changed(VIEW, *OBJECTS), **settings)
+def world(**settings: Any) -> DnsCluster:
+    return DnsCluster(changed(VIEW, *OBJECTS), **settings)
 
 
 def outcome(response: Any) -> Any:
@@ -123,14 +123,14 @@ async def test_a_long_chain_of_aliases_is_refused():
 
 
 def test_a_zone_above_the_clusters_domain_does_not_hide_it():
-    found = World(changed(VIEW, zone("all", "local"), record("all", "x", "10.80.0.1")))
+    found = DnsCluster(changed(VIEW, zone("all", "local"), record("all", "x", "10.80.0.1")))
     assert outcome(found.ask(f"web.default.{SUFFIX}")) == [f"web.default.{SUFFIX} A 10.96.0.10"]
     assert outcome(found.ask("x.local.")) == ["x.local. A 10.80.0.1"]
 
 
 def test_a_name_that_is_too_long_does_not_affect_others(caplog: pytest.LogCaptureFixture):
     long = ".".join(["a" * 60] * 4)
-    found = World(
+    found = DnsCluster(
         changed(VIEW, zone("corp", "corp.internal"), record("corp", long), record("corp", "db", "10.80.0.1"))
     )
     assert outcome(found.ask("db.corp.internal.")) == ["db.corp.internal. A 10.80.0.1"]
@@ -148,7 +148,7 @@ async def test_forward_rules_by_the_longest_domain():
             {"domain": "closed.example", "upstreams": []},
         ]
         vpc = replace(VIEW.vpcs["alpha"], settings={"dns": {"forward": rules}})
-        found = World(changed(VIEW, vpc), upstreams=[other.address])
+        found = DnsCluster(changed(VIEW, vpc), upstreams=[other.address])
         for name, expected in (
             ("www.example.", "other"), ("corp.example.", "corp"), ("a.b.corp.example.", "corp"),
             ("x.eu.corp.example.", "eu"), ("xcorp.example.", "other"),
@@ -162,7 +162,7 @@ async def test_forward_rules_by_the_longest_domain():
 
 def test_the_query_log_of_a_vpc():
     vpc = replace(VIEW.vpcs["alpha"], settings={"dns": {"queryLog": True}})
-    found = World(changed(VIEW, vpc))
+    found = DnsCluster(changed(VIEW, vpc))
     for _ in range(2):
         found.ask(f"web.default.{SUFFIX}", tenant=ALPHA)
         found.ask(f"given.default.{SUFFIX}", tenant=BETA)

@@ -24,7 +24,7 @@ def steady_ns() -> int:
     return int(time.monotonic() * SECOND)
 
 
-class Reference(NamedTuple):
+class ClockReading(NamedTuple):
     """A reading of a clock. Times are in nanoseconds."""
 
     offset: int
@@ -42,12 +42,12 @@ class Reference(NamedTuple):
         return self.root_delay // 2 + self.root_dispersion
 
 
-def agreeing(found: Sequence[Reference]) -> list[Reference]:
+def agreeing(found: Sequence[ClockReading]) -> list[ClockReading]:
     """Return the truechimers, best first; none unless they are more than half of `found`.
 
     Like RFC 5905 section 11.2.1: it looks for a time that lies within the error bounds of most clocks.
     """
-    best: list[Reference] = []
+    best: list[ClockReading] = []
     for start in (each.offset - each.distance for each in found):
         around = [each for each in found if abs(each.offset - start) <= each.distance]
         best = max(best, around, key=len)
@@ -82,7 +82,7 @@ def adjtimex() -> tuple[int, int]:
     return libc.adjtimex(ctypes.byref(found)), found.maxerror
 
 
-def node_clock() -> Reference | None:
+def node_clock() -> ClockReading | None:
     """Return a reading of the node's clock; None if it is not synchronised."""
     state, error_us = adjtimex()
     if state < 0 or state == _TIME_ERROR:
@@ -90,4 +90,4 @@ def node_clock() -> Reference | None:
     now = steady_ns()
     offset = time.time_ns() - now
     error = error_us * 1000 + steady_ns() - now  # this thread may have waited between reading the two clocks
-    return Reference(offset, now, NODE_STRATUM, _LEAPS.get(state, 0), root_dispersion=error)
+    return ClockReading(offset, now, NODE_STRATUM, _LEAPS.get(state, 0), root_dispersion=error)

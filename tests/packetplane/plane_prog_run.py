@@ -8,7 +8,7 @@ from itertools import count
 from struct import Struct, pack
 
 from frames import ethernet, ipv4
-from plane_world import GATEWAY_MAC, Pod, World
+from plane_harness import GATEWAY_MAC, PlaneHarness, Pod
 
 from juneau.model.ids import Protocol
 from juneau.packetplane.bpf.abi import PlaneCounter
@@ -21,7 +21,7 @@ _SK_BUFF_BYTES, _IFINDEX_AT = 192, 40
 _CONNECTIONS = count()
 
 
-def run(found: World, pod: Pod, frame: bytes, repeat: int = 1) -> int:
+def run(found: PlaneHarness, pod: Pod, frame: bytes, repeat: int = 1) -> int:
     """Return how many nanoseconds the program takes, on average."""
     context = bytearray(_SK_BUFF_BYTES)
     context[_IFINDEX_AT : _IFINDEX_AT + 4] = pod.nic.ifindex.to_bytes(4, sys.byteorder)
@@ -38,7 +38,7 @@ def run(found: World, pod: Pod, frame: bytes, repeat: int = 1) -> int:
 class Counting:
     """Tells which counter a frame increases, without those of flows, and of IPv6 from the Pods' kernels."""
 
-    def __init__(self, found: World) -> None:
+    def __init__(self, found: PlaneHarness) -> None:
         self._world = found
         self._others = (PlaneCounter.FLOW_OPENED, PlaneCounter.FLOW_REMOVED, PlaneCounter.DROP_IPV6)
         self._before = found.plane._bpf_counters()

@@ -10,13 +10,13 @@ from typing import Final
 from aiohttp import ClientResponse, ClientSession
 
 from bench.model import BenchError
-from bench.scale import world
+from bench.scale import cluster_objects
 
 KINDS: Final = ("pods", "networkinterfaces", "networkendpoints", "endpointslices", "nodes")
 """Those that change when a Pod starts or a kubelet reports. Light nodes leave out the other watches."""
 
 
-class Crowd:
+class LightNodes:
     def __init__(self, session: ClientSession, group: asyncio.TaskGroup) -> None:
         self.counts: Counter[str] = Counter()
         """Of all nodes together: `events`, `bytes`, and the bytes of each kind."""
@@ -56,6 +56,8 @@ class Crowd:
 
 def _for_node(selector: str, node: int) -> str:
     """Replace the name and the VPCs of node 0 by those of another node."""
-    for old, new in zip(*([world.node_name(n), *world.vpcs_of(n)] for n in (0, node)), strict=True):
+    for old, new in zip(
+        *([cluster_objects.node_name(n), *cluster_objects.vpcs_of(n)] for n in (0, node)), strict=True
+    ):
         selector = selector.replace(old, new)
     return selector

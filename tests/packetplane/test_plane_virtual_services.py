@@ -11,8 +11,8 @@ from ipaddress import IPv4Address
 import pytest
 from frames import ethernet, ipv4, udp
 from mini_tcp import MSS, MiniTcp
+from plane_harness import VIP_MAC, PlaneHarness, Pod, world
 from plane_two_vpcs import ONE, OTHER, TwoVpcs
-from plane_world import VIP_MAC, Pod, World, world
 from waiting import until
 
 from juneau.model.ids import Protocol, ServiceSpec, TenantId, Vip, VirtualAddr
@@ -282,7 +282,7 @@ async def test_a_path_is_invalid_once_its_interface_is_removed(vpcs: TwoVpcs) ->
 
 
 @pytest.fixture(scope="module")
-def plain() -> Iterator[World]:
+def plain() -> Iterator[PlaneHarness]:
     """A packet plane without offload, so without vnet headers."""
     with world(offload=False) as made:
         subnet = made.subnet(OTHER, "10.80.0.1/24")
@@ -292,7 +292,7 @@ def plain() -> Iterator[World]:
         yield made
 
 
-async def test_the_stamp_survives_segmentation(plain: World) -> None:
+async def test_the_stamp_survives_segmentation(plain: PlaneHarness) -> None:
     """This TAP accepts no GSO packets, so the kernel segments them; each segment has the stamp."""
     stack, before = stack_of(plain.plane), plain.plane.passes()["to_service"]
     async with serving(plain.plane, {8: stack}):
@@ -303,5 +303,5 @@ async def test_the_stamp_survives_segmentation(plain: World) -> None:
     assert not plain.plane.counters.keys() - {"rx.frames", "rx.batches"}
 
 
-async def test_replies_without_offload(plain: World) -> None:
+async def test_replies_without_offload(plain: PlaneHarness) -> None:
     await download(plain.plane, plain.pods[0], ANSWER[:20_000])

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from bench.scale.kernel import fake_kernel, new_plane
+from bench.scale.fake_kernel import fake_kernel, new_plane
 from juneau.packetplane import PlaneError
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps.map_entries import MapEntry

@@ -10,7 +10,7 @@ from ipaddress import IPv4Address
 import plane_objects as objects
 import pytest
 from plane_endpoints import PORT, TARGET, echo, flows, hello, running, say
-from plane_world import new_settings, world
+from plane_harness import new_settings, world
 
 from juneau.model.ids import TenantId
 from juneau.packetplane import (
@@ -37,7 +37,7 @@ for line in sys.stdin:
 @pytest.fixture
 def pins() -> Iterator[str]:
     path = new_settings().pin_path
-    bpffs.ensure_folder(path)
+    bpffs.ensure_directory(path)
     yield path
     bpffs.remove_pins(path)
     assert not os.path.exists(path)

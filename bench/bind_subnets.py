@@ -1,4 +1,4 @@
-"""Measure a node with COUNT Subnets: `python -m bench.register COUNT`.
+"""Measure a node with COUNT Subnets: `python -m bench.bind_subnets COUNT`.
 
 Prints, as JSON, how many seconds it takes to bind three listeners in every Subnet, and how many milliseconds
 one more Subnet with a Pod then takes to be added and removed. The process has a packet plane of its own and

@@ -8,8 +8,8 @@ from contextlib import contextmanager
 
 import pytest
 from frames import BROADCAST, arp, ethernet, ipv4, udp
+from plane_harness import GATEWAY_MAC, PYTHON, VIP_MAC, Pod, within
 from plane_two_vpcs import ONE, OTHER, TwoVpcs
-from plane_world import GATEWAY_MAC, PYTHON, VIP_MAC, Pod, within
 
 from juneau.packetplane import RouteType
 from juneau.packetplane.bpf import abi

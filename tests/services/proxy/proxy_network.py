@@ -93,7 +93,7 @@ class NameServer(asyncio.DatagramProtocol):
             self._transport.sendto(reply.to_wire(want_shuffle=False), addr)
 
 
-class World(ServiceNetwork):
+class ProxyNetwork(ServiceNetwork):
     """Pods `blue` and `green` have the same address. `handle` serves the web server's connections."""
 
     def __init__(self, **settings: Any) -> None:

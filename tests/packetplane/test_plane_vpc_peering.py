@@ -8,7 +8,7 @@ from ipaddress import IPv4Network
 
 import plane_objects as objects
 import pytest
-from plane_world import Pod, World, within, world
+from plane_harness import PlaneHarness, Pod, within, world
 from waiting import wait_until
 
 from juneau.model.cluster import Route
@@ -24,7 +24,7 @@ CIDRS = {tenant: IPv4Network(f"10.{tenant.vpc_id}.0.0/24") for tenant in (HUB, O
 class Vpcs:
     """A Pod in each of three VPCs."""
 
-    def __init__(self, found: World) -> None:
+    def __init__(self, found: PlaneHarness) -> None:
         self.world = found
         self.pods = {
             tenant: found.pod(found.subnet(tenant, f"10.{tenant.vpc_id}.0.1/24"), f"10.{tenant.vpc_id}.0.10")
@@ -153,7 +153,7 @@ def test_a_cluster_ip_needs_a_permission(
     assert dropped(vpcs.world, vpcs.pods[ONE], cluster_ip) == counter
 
 
-def dropped(found: World, pod: Pod, ip: str) -> str:
+def dropped(found: PlaneHarness, pod: Pod, ip: str) -> str:
     """Return the counter that a ping to `ip` increases."""
     before = found.counts()
 

@@ -10,7 +10,7 @@ import plane_objects as objects
 import pytest
 from plane_features import Features
 
-from bench.scale.kernel import fake_kernel, new_plane
+from bench.scale.fake_kernel import fake_kernel, new_plane
 from juneau.model.cluster import ClusterView
 from juneau.model.ids import Bound, Mac, Protocol, ServiceSpec, TenantId, Vip, VirtualAddr
 from juneau.packetplane import Nic, PlaneError

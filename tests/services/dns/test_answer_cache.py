@@ -12,7 +12,7 @@ import dns.edns
 import dns.flags
 import dns.message
 import pytest
-from dns_world import ALPHA, BARE, BETA, SUFFIX, VIEW, World, changed
+from dns_cluster import ALPHA, BARE, BETA, SUFFIX, VIEW, DnsCluster, changed
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -51,14 +51,14 @@ def queries(draw: st.DrawFn) -> bytes:
     return query.to_wire() + draw(st.sampled_from([b"", b"", b"", b"x"]))
 
 
-def ask(world: World, wire: bytes, tenant: TenantId, tcp: bool) -> tuple[Any, Counter[str]]:
+def ask(world: DnsCluster, wire: bytes, tenant: TenantId, tcp: bool) -> tuple[Any, Counter[str]]:
     world.events.clear()
     return world.raw(wire, tenant, tcp=tcp), world.events.copy()
 
 
 @given(st.lists(st.tuples(queries(), st.sampled_from(TENANTS), st.booleans()), min_size=1, max_size=6))
 def test_a_cached_answer_equals_the_computed_one(asked: list[tuple[bytes, TenantId, bool]]) -> None:
-    world, again = World(), random.Random(len(asked))
+    world, again = DnsCluster(), random.Random(len(asked))
     cold = []
     for question in asked:
         cold.append(ask(world, *question))
@@ -87,7 +87,7 @@ def unparsable(monkeypatch: pytest.MonkeyPatch) -> Any:
 
 
 def test_the_second_answer_comes_from_the_cache(unparsable: Any) -> None:
-    world = World()
+    world = DnsCluster()
     first = world.raw(query())
     unparsable()
     assert world.raw(b"\xab\xcd" + query()[2:]) == b"\xab\xcd" + first[2:]
@@ -96,7 +96,7 @@ def test_the_second_answer_comes_from_the_cache(unparsable: Any) -> None:
 
 
 def test_answers_follow_a_new_view_at_once() -> None:
-    world = World()
+    world = DnsCluster()
     before = world.ask(f"web.default.{SUFFIX}")
     web = VIEW.services["default", "web"]
     moved = replace(web, cluster_ip=IPv4Address("10.96.0.77"))
@@ -110,7 +110,7 @@ def test_answers_follow_a_new_view_at_once() -> None:
 
 
 def test_answers_follow_a_stricter_policy_at_once() -> None:
-    world = World()
+    world = DnsCluster()
     name = f"given.default.{SUFFIX}"
     assert world.ask(name, tenant=ALPHA).answer
     given = replace(VIEW.services["default", "given"], shared=False)
@@ -121,7 +121,7 @@ def test_answers_follow_a_stricter_policy_at_once() -> None:
 
 @pytest.mark.parametrize("first", [ALPHA, BETA])
 def test_answers_are_cached_per_subnet(first: TenantId, unparsable: Any) -> None:
-    world = World()
+    world = DnsCluster()
     second = BETA if first is ALPHA else ALPHA
     answers = {tenant: world.raw(query(), tenant) for tenant in (first, second)}
     unparsable()
@@ -130,14 +130,14 @@ def test_answers_are_cached_per_subnet(first: TenantId, unparsable: Any) -> None
 
 
 def test_answers_with_several_records_are_still_shuffled() -> None:
-    world = World()
+    world = DnsCluster()
     firsts = {world.raw(query(f"db.default.{SUFFIX}"))[-4:] for _ in range(40)}
     assert len(firsts) == 2
 
 
 def test_queries_with_cookies_are_not_kept() -> None:
     """dig sends another cookie each time. Kept, they took 5 MiB for each Subnet."""
-    world = World()
+    world = DnsCluster()
     for number in range(20):
         cookie = dns.edns.GenericOption(10, number.to_bytes(8, "big"))
         world.ask(f"web.default.{SUFFIX}", use_edns=0, options=[cookie])
@@ -145,7 +145,7 @@ def test_queries_with_cookies_are_not_kept() -> None:
 
 
 def test_the_cache_is_bounded() -> None:
-    world = World()
+    world = DnsCluster()
     for number in range(HOT_PER_TENANT + 10):
         world.raw(query(f"n{number}.default.{SUFFIX}"))
     assert len(world.resolver._hot.tenants[ALPHA].recent) <= HOT_PER_TENANT
@@ -158,7 +158,7 @@ def test_the_cache_is_bounded() -> None:
 
 @given(st.lists(queries(), min_size=1, max_size=4))
 def test_a_batch_gets_the_answers_that_its_queries_get_alone(asked: list[bytes]) -> None:
-    world, asked = World(), [query(), *asked]
+    world, asked = DnsCluster(), [query(), *asked]
     alone = {wire: ask(world, wire, ALPHA, False) for wire in asked}
     events: Counter[str] = Counter()
     assert world.resolver.known_answers(asked, BETA, events) == ([], asked), "another VPC gets none of them"

@@ -13,7 +13,7 @@ from typing import TypeVar
 import plane_objects as objects
 import pytest
 from plane_endpoints import PORT, TARGET, ask, echo, hello
-from plane_world import Pod, World, run, within, world
+from plane_harness import PlaneHarness, Pod, run, within, world
 
 from juneau.model import cluster as model
 from juneau.model.ids import TenantId
@@ -52,7 +52,9 @@ class Node:
         self.machine, self.nat_source = model.Machine(netns, address), nat_source
         self._thread = ThreadPoolExecutor(1, initializer=set_netns, initargs=(f"/run/netns/{netns}",))
         self._worlds = ExitStack()
-        self.world: World = self.do(lambda: self._worlds.enter_context(world(netns, tunnel_name="jt-tunnel")))
+        self.world: PlaneHarness = self.do(
+            lambda: self._worlds.enter_context(world(netns, tunnel_name="jt-tunnel"))
+        )
         self.do(underlay.rules(PlaneSettings().tunnel_port, NODES).write)
         self.subnets = {
             tenant: self.world.subnet(tenant, at, nat_source=nat_source if tenant == PROVIDER else "")

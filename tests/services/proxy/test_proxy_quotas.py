@@ -6,15 +6,15 @@ import asyncio
 from contextlib import AsyncExitStack
 
 import pytest
-from proxy_world import World, connect, get, opened, talk
+from proxy_network import ProxyNetwork, connect, get, opened, talk
 
 from juneau.model.ids import TenantId
 from juneau.services.proxy import quotas
-from juneau.services.proxy.quotas import STEPS, WINDOW_S, Client, Turns
+from juneau.services.proxy.quotas import STEPS, WINDOW_S, Client, FairScheduler
 
 
 async def test_vpcs_and_pods_are_served_round_robin_without_blocking_the_loop():
-    scheduler, order = Turns(), []
+    scheduler, order = FairScheduler(), []
 
     async def step(vpc: int, pod: str) -> None:
         await scheduler.wait(Client(TenantId(vpc, vpc), pod))
@@ -43,7 +43,7 @@ def test_a_pod_leaves_sockets_to_others_and_gets_its_own_back(monkeypatch: pytes
         return found
 
     monkeypatch.setattr(quotas, "SOCKETS", 12)
-    with World() as net:
+    with ProxyNetwork() as net:
         neighbour = net.pod("blue")
         for failing in ("nobody.example", "127.0.0.1", "11.0.0.9"):
             assert net.status(get(failing)) >= 400
@@ -53,7 +53,7 @@ def test_a_pod_leaves_sockets_to_others_and_gets_its_own_back(monkeypatch: pytes
 
 def test_new_connections_have_a_rate_for_each_pod_and_vpc(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(quotas, "CONNECTS", 2)
-    with World() as net:
+    with ProxyNetwork() as net:
         pods = (net.blue, net.blue, net.pod("blue"), net.pod("blue"), net.green)
         assert [int(net.run(talk(get()), on=pod)[9:12]) for pod in pods] == [200, 429, 200, 429, 200]
         net.run(asyncio.sleep(WINDOW_S), on=net.blue)
@@ -68,6 +68,6 @@ def test_slow_names_of_one_vpc_do_not_delay_another():
             assert (await net.green.run(talk(get()))).endswith(b"ok")
         await slow
 
-    with World() as net:
+    with ProxyNetwork() as net:
         net.run(main(), on=net.blue)
         assert net.count("no_address") == 40

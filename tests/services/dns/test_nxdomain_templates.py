@@ -1,4 +1,4 @@
-"""`MissingNames`: an answer that is made from a template is the one that the resolver would build."""
+"""`NxdomainTemplates`: an answer that is made from a template is the one that the resolver would build."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from unittest.mock import patch
 
 import dns.rcode
 import pytest
-from dns_world import ALPHA, BARE, BETA, SUFFIX, VIEW, World, changed, service
+from dns_cluster import ALPHA, BARE, BETA, SUFFIX, VIEW, DnsCluster, changed, service
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -58,7 +58,7 @@ def missing_of_length(size: int) -> bytes:
     return names.join(b"q" * (1 + rest), *[b"q"] * count, suffix=ZONE)
 
 
-def outcome(world: World, wire: bytes, tenant: TenantId) -> tuple[Any, Counter[str], Any]:
+def outcome(world: DnsCluster, wire: bytes, tenant: TenantId) -> tuple[Any, Counter[str], Any]:
     world.events.clear()
     world.resolver._statistics.shapes.clear()
     answer = world.raw(wire, tenant)
@@ -67,7 +67,7 @@ def outcome(world: World, wire: bytes, tenant: TenantId) -> tuple[Any, Counter[s
 
 def assert_as_built(taught: bytes, asked: bytes, tenant: TenantId) -> None:
     with patch("time.time", return_value=1e9):  # the serial of the SOA
-        fresh, world = World(WITH_ENDPOINT), World(WITH_ENDPOINT)
+        fresh, world = DnsCluster(WITH_ENDPOINT), DnsCluster(WITH_ENDPOINT)
         for each in (ALPHA, BETA, BARE):
             world.raw(taught, each)
         assert outcome(world, asked, tenant) == outcome(fresh, asked, tenant)
@@ -103,7 +103,7 @@ def test_an_alias_for_a_missing_name_is_no_template() -> None:
 
 @pytest.mark.parametrize("search", ["default.svc.cluster.local", "svc.cluster.local", "cluster.local"])
 def test_new_names_of_a_search_list_are_not_parsed(search: str) -> None:
-    world = World()
+    world = DnsCluster()
     world.ask(f"one.example.com.{search}")
     with patch.object(resolver, "parse_query", side_effect=AssertionError):
         answer = world.ask(f"TWO.example.org.{search}")
@@ -113,7 +113,7 @@ def test_new_names_of_a_search_list_are_not_parsed(search: str) -> None:
 
 
 def test_a_change_of_the_vpc_drops_its_templates() -> None:
-    world = World(changed(VIEW))
+    world = DnsCluster(changed(VIEW))
     world.ask(f"aaaaa.default.{SUFFIX}")
     world.view.put(service("alpha", "bbbbb", "10.96.0.99"))
     world.view.put(WITH_ENDPOINT.endpoints["taken"])
@@ -124,7 +124,7 @@ def test_a_change_of_the_vpc_drops_its_templates() -> None:
 
 def test_the_query_log_gets_every_missing_name() -> None:
     logged = replace(VIEW.vpcs["alpha"], settings={"dns": {"queryLog": True}})
-    world = World(changed(VIEW, logged))
+    world = DnsCluster(changed(VIEW, logged))
     with patch.object(world.resolver.log, "add") as add:
         for name in ("aaa", "bbb"):
             world.ask(f"{name}.default.{SUFFIX}")
@@ -132,7 +132,7 @@ def test_the_query_log_gets_every_missing_name() -> None:
 
 
 def test_templates_are_bounded() -> None:
-    world = World()
+    world = DnsCluster()
     for qtype in range(300, 310 + answer_cache.MAX_PATTERNS):
         world.raw(build_query(missing_of_length(40), qtype))
     assert len(world.resolver._hot.tenants[ALPHA].missing._patterns) <= answer_cache.MAX_PATTERNS
@@ -141,7 +141,7 @@ def test_templates_are_bounded() -> None:
 def test_a_flood_leaves_the_answers_of_other_subnets(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(answer_cache, "HOT_PER_TENANT", 10)
     monkeypatch.setattr(answer_cache, "HOT_IN_ALL", 30)
-    world = World()
+    world = DnsCluster()
     world.ask(f"given.default.{SUFFIX}", tenant=BETA)
     for number in range(100):
         world.raw(query(names.encode(f"n{number}.default.{SUFFIX}")))
