@@ -24,7 +24,7 @@ from e2e.kubectl import RARE_GC, kubectl
 from juneau.control.webhooks.certificates import Certificate, CertificateAuthority
 
 SERVICE_CIDR: Final = "10.96.0.0/12"
-_PATIENCE_S: Final = 120.0
+_TIMEOUT_S: Final = 120.0
 _CONTROLLERS: Final = (
     "garbage-collector-controller",
     "namespace-controller",
@@ -237,7 +237,7 @@ def free_port() -> int:
 
 
 def until(condition: Callable[[], bool]) -> None:
-    end = time.monotonic() + _PATIENCE_S
+    end = time.monotonic() + _TIMEOUT_S
     while not condition():
         if time.monotonic() > end:
             raise TimeoutError("the control plane did not start")

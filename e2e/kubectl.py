@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-_PATIENCE_S: Final = 240.0
+_TIMEOUT_S: Final = 240.0
 RARE_GC: Final = {"GOGC": "300"}
 """For programs in Go: twice the memory, and a third of the garbage collections."""
 
@@ -23,7 +23,7 @@ def kubectl(
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
-        timeout=_PATIENCE_S,
+        timeout=_TIMEOUT_S,
         env={"HOME": str(kubeconfig.parent), "PATH": os.environ["PATH"]} | RARE_GC,
         check=False,
     )

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any, Final, TypeVar
 
-PATIENCE_S: Final = 180
+WAIT_TIMEOUT_S: Final = 180
 """Enough for a very busy machine, and less than the timeout of a test, which could not name the condition."""
 
 _SHORTEST_PAUSE_S: Final = 0.001
@@ -19,7 +19,7 @@ _LONGEST_PAUSE_S: Final = 2.0
 _T = TypeVar("_T")
 
 
-def wait_until(condition: Callable[[], _T], timeout_s: float = PATIENCE_S) -> _T:
+def wait_until(condition: Callable[[], _T], timeout_s: float = WAIT_TIMEOUT_S) -> _T:
     for pause in _pauses(timeout_s, time.monotonic):
         time.sleep(pause)
         if found := condition():
@@ -27,7 +27,7 @@ def wait_until(condition: Callable[[], _T], timeout_s: float = PATIENCE_S) -> _T
     raise AssertionError(f"not true within {timeout_s:g} s: {_source(condition)}")
 
 
-def wait_until_gone(find: Callable[[], object], timeout_s: float = PATIENCE_S) -> None:
+def wait_until_gone(find: Callable[[], object], timeout_s: float = WAIT_TIMEOUT_S) -> None:
     """Wait until `find` finds nothing. A failure shows what is left."""
     for pause in _pauses(timeout_s, time.monotonic):
         time.sleep(pause)
@@ -36,7 +36,7 @@ def wait_until_gone(find: Callable[[], object], timeout_s: float = PATIENCE_S) -
     raise AssertionError(f"left after {timeout_s:g} s: {left!r:.2000}")
 
 
-async def until(condition: Callable[[], Any], timeout_s: float = PATIENCE_S) -> Any:
+async def until(condition: Callable[[], Any], timeout_s: float = WAIT_TIMEOUT_S) -> Any:
     """`condition` may return a coroutine. The deadline is in real time, also if the loop's is simulated."""
     for pause in _pauses(timeout_s, asyncio.get_running_loop().time):
         if pause:

@@ -16,7 +16,7 @@ from e2e.kubectl import kubectl
 ROOT: Final = Path(__file__).parents[2]
 LOGS: Final = ROOT / "build" / "e2e-logs"
 """Where logs are kept after a failure."""
-_PATIENCE_S: Final = 180
+_TIMEOUT_S: Final = 180
 """Enough for a very busy machine."""
 _WAITING: Final = frozenset({"delete", "drain", "rollout", "wait"})
 
@@ -38,7 +38,7 @@ class Host:
         """
         done = subprocess.run(
             [*self.enter, *command],
-            **{"stdin": subprocess.DEVNULL, "timeout": _PATIENCE_S} | options,
+            **{"stdin": subprocess.DEVNULL, "timeout": _TIMEOUT_S} | options,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
@@ -51,9 +51,7 @@ class Host:
     def load(self, image: Path) -> None:
         """Import an image from its archive."""
         with image.open("rb") as file:
-            self.run(
-                "ctr", "--namespace=k8s.io", "images", "import", "-", stdin=file, timeout=5 * _PATIENCE_S
-            )
+            self.run("ctr", "--namespace=k8s.io", "images", "import", "-", stdin=file, timeout=5 * _TIMEOUT_S)
 
 
 class Client:
@@ -75,7 +73,7 @@ class Client:
         """
         program = [*self.enter, str(self.programs / "kubectl")]
         if next(word for word in arguments if not word.startswith("-")) in _WAITING:
-            arguments += (f"--timeout={_PATIENCE_S}s",)
+            arguments += (f"--timeout={_TIMEOUT_S}s",)
         return kubectl(program, self.kubeconfig, arguments, text=text, check=check).stdout
 
     @cached_property

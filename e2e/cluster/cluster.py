@@ -14,7 +14,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, Final
 
-from e2e.cluster import groups, network, remains
+from e2e.cluster import cgroups, cleanup, network
 from e2e.cluster.client import LOGS, Client, Host, prepare
 from e2e.cluster.network import Network
 from e2e.cluster.node import Node
@@ -56,7 +56,7 @@ class Cluster(Client):
         return LOGS
 
     @contextmanager
-    def api_server_away(self) -> Iterator[None]:
+    def api_server_down(self) -> Iterator[None]:
         self.plane.kill("kube-apiserver")
         try:
             yield
@@ -84,7 +84,7 @@ class Cluster(Client):
 
     def _watch(self) -> subprocess.Popen[bytes]:
         """Start a process that removes all remains when its standard input is closed."""
-        command = [sys.executable, "-I", remains.__file__, *map(str, (self.folder, *groups.hierarchies()))]
+        command = [sys.executable, "-I", cleanup.__file__, *map(str, (self.folder, *cgroups.hierarchies()))]
         return subprocess.Popen(command, stdin=subprocess.PIPE, start_new_session=True)
 
     def _control_plane(self) -> ControlPlane:

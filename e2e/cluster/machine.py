@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from e2e.cluster import groups
+from e2e.cluster import cgroups
 from e2e.cluster.client import Host
 
 _SCRIPT: Final = Path(__file__).with_name("machine.sh")
@@ -22,7 +22,7 @@ class Machine(Host):
         self.folder = folder
         self.root = folder / "root"
         self.root.mkdir(parents=True)
-        made = groups.make(f"{folder.parent.name}-{name}")
+        made = cgroups.make(f"{folder.parent.name}-{name}")
         with (folder / "machine.log").open("wb") as log:
             self._first = subprocess.Popen(
                 ["setpriv", "--pdeathsig", "KILL", *_joining(made)]
@@ -36,7 +36,7 @@ class Machine(Host):
         if not first:
             raise RuntimeError(f"make {name}: {(folder / 'machine.log').read_text().strip()}")
         self.pid = int(first)
-        joined = _joining(groups.for_programs(group) for group in made)
+        joined = _joining(cgroups.for_programs(group) for group in made)
         super().__init__(name, [*joined, "nsenter", f"--target={first}", "--all", "env", "--chdir=/", _PATH])
         self._programs: dict[str, subprocess.Popen[bytes]] = {}
 

@@ -15,7 +15,7 @@ from e2e.cluster.machine import Machine
 DNS: Final = "10.96.0.10"
 _CONTAINERD_CONFIG: Final = Path(__file__).with_name("containerd.toml")
 _SOCKET: Final = "/run/containerd/containerd.sock"
-_PATIENCE_S: Final = 60.0
+_TIMEOUT_S: Final = 60.0
 
 
 class Node(Machine):
@@ -34,7 +34,7 @@ class Node(Machine):
         self.run("mkdir", "-p", "/var/lib/containerd")
         self.run("mount", "-t", "tmpfs", "images", "/var/lib/containerd")
         self.start("containerd", "--config=/etc/containerd.toml")
-        end = time.monotonic() + _PATIENCE_S
+        end = time.monotonic() + _TIMEOUT_S
         while self.run("ctr", "version", check=False).returncode:
             if time.monotonic() > end:
                 raise TimeoutError(f"containerd does not answer (see {self.folder}/containerd.log)")

@@ -27,7 +27,7 @@ _NETWORKS: Final[dict[str, dict[str, Any]]] = {
 }
 _ROUTER: Final = "juneau-e2e-router"
 _OUTSIDE: Final = "198.51.100.0/24"
-"""Where tests/e2e/outside.py has its server."""
+"""Where tests/e2e/external_server.py has its server."""
 _API_SERVER: Final = "/etc/kubernetes/manifests/kube-apiserver.yaml"
 
 
@@ -64,7 +64,7 @@ class KindCluster(Client):
         return LOGS
 
     @contextmanager
-    def api_server_away(self) -> Iterator[None]:
+    def api_server_down(self) -> Iterator[None]:
         def answers() -> bool:
             return self.kubectl("get", "--raw=/readyz", "--request-timeout=10s", check=False) == "ok"
 

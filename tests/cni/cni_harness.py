@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, Final
 
 from fake_node import FakeNode
-from waiting import PATIENCE_S, until
+from waiting import WAIT_TIMEOUT_S, until
 
 from juneau.control import manifests
 from juneau.control.api import resources as res
@@ -106,7 +106,7 @@ class CniHarness:
     async def inside(self, container: str, *command: str) -> subprocess.CompletedProcess[str]:
         full = ["nsenter", f"--net={namespaces.path(self._netns(container))}", *command]
         return await asyncio.to_thread(
-            partial(subprocess.run, full, capture_output=True, text=True, timeout=PATIENCE_S)
+            partial(subprocess.run, full, capture_output=True, text=True, timeout=WAIT_TIMEOUT_S)
         )
 
     # What is there
@@ -142,7 +142,7 @@ async def cni_harness(node: FakeNode, timeout_s: float = 60) -> AsyncIterator[Cn
         await world.start()
         daemon = world.daemon
         assert daemon is not None
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(WAIT_TIMEOUT_S):
             await until(lambda: daemon.progress()["idle"])
             yield world
     finally:

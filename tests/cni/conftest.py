@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 from fake_node import FakeNode
-from waiting import PATIENCE_S
+from waiting import WAIT_TIMEOUT_S
 
 SOURCES = Path(__file__).parents[2] / "cni"
 BUILDS = {
@@ -28,7 +28,7 @@ def program(
     require("" if Path("/usr/include/jansson.h").exists() else "no jansson.h (Debian: libjansson-dev)")
     folder = tmp_path_factory.mktemp("cni") / "source"
     shutil.copytree(SOURCES, folder, ignore=shutil.ignore_patterns("juneau-cni"))
-    subprocess.run(["make", "-s", "-C", folder, *BUILDS[request.param]], check=True, timeout=PATIENCE_S)
+    subprocess.run(["make", "-s", "-C", folder, *BUILDS[request.param]], check=True, timeout=WAIT_TIMEOUT_S)
     return folder / "juneau-cni"
 
 

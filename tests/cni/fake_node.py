@@ -11,7 +11,7 @@ from pathlib import Path
 from threading import Thread
 from typing import Any, Final
 
-from waiting import PATIENCE_S
+from waiting import WAIT_TIMEOUT_S
 
 from juneau.node.cni.install import wrap
 from juneau.node.cni.settings import CniSettings
@@ -88,7 +88,7 @@ class FakeNode:
             env=environment | {"PATH": os.environ["PATH"]},
             capture_output=True,
             text=True,
-            timeout=PATIENCE_S,
+            timeout=WAIT_TIMEOUT_S,
         )
 
     def prints(self, plugin: str, output: str, status: int = 0) -> None:

@@ -11,8 +11,8 @@ from typing import Any, cast
 
 import pytest
 from manifest_text import pod, subnet, vpc
-from no_plane import NoPlane
-from waiting import PATIENCE_S, until
+from null_plane import NullPlane
+from waiting import WAIT_TIMEOUT_S, until
 
 from juneau.control import manifests
 from juneau.control.api import resources as res
@@ -63,7 +63,7 @@ class AttachmentHarness:
         self.interfaces = interfaces
         self.installation = Installation()
         self.store = EmbeddedStore(Admission(self.installation))
-        self.node = Node(cast(Any, NoPlane()), [])
+        self.node = Node(cast(Any, NullPlane()), [])
         self.follower = NodeReconciler(self.store, self.node, HERE)
         self.attachments = Attachments(
             self.store, self.follower, HERE, Records(folder), mtu=1450, timeout_s=60
@@ -96,7 +96,7 @@ async def world(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> AsyncIterato
     await bootstrap(world.store, world.installation)
     controllers = Manager(world.store, CONTROLLERS, world.installation)
     tasks = [asyncio.create_task(world.follower.run()), asyncio.create_task(controllers.run())]
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(WAIT_TIMEOUT_S):
         await world.apply(vpc("blue"), subnet("blue", "blue"), pod("a", "blue"))
         await world.follower.wait_synced()
         yield world

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from functools import partial
 from typing import Any
 
-from waiting import PATIENCE_S
+from waiting import WAIT_TIMEOUT_S
 
 from juneau.control import manifests
 from juneau.control.api.admission import Admission, Refusal, Warnings
@@ -80,7 +80,7 @@ class Cluster:
 
     async def settled(self) -> None:
         """Wait until the controllers have nothing left to do."""
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(WAIT_TIMEOUT_S):
             await self.manager.settled(self.store.latest)
 
     async def apply(self, *given: str | Resource) -> None:

@@ -37,7 +37,7 @@ from juneau.control.webhooks.certificate_rotation import CertificateRotation
 from juneau.control.webhooks.server import KINDS, serving
 from juneau.model.addressing import InstalledService
 
-_PATIENCE_S: Final = 180.0
+_TIMEOUT_S: Final = 180.0
 _PAUSE_S: Final = 0.05
 _DRY: Final = {"dryRun": "All"}
 _SERVER: Final = Key("Service", "kubernetes", "default")
@@ -111,7 +111,7 @@ class KubernetesCluster(Cluster):
 
     async def settled(self) -> None:
         """Wait until the controllers have nothing left to do, and Kubernetes' own have collected garbage."""
-        end, pause = asyncio.get_running_loop().time() + _PATIENCE_S, _PAUSE_S
+        end, pause = asyncio.get_running_loop().time() + _TIMEOUT_S, _PAUSE_S
         leaving: set[tuple[Key, str]] = set()
         while True:
             before, known = leaving, self._known()

@@ -14,7 +14,7 @@ from typing import Any, Final
 from installed import Installed
 from waiting import wait_until
 
-PATIENCE_S: Final = 180.0
+WAIT_TIMEOUT_S: Final = 180.0
 
 
 class Processes:
@@ -50,7 +50,7 @@ class Processes:
         self.running.remove(process)
         process.send_signal(number)
         try:
-            return process.wait(PATIENCE_S)
+            return process.wait(WAIT_TIMEOUT_S)
         finally:
             process.kill()
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import shop_chart
 from installed import Installed
-from kubectl_forms import FORMS, SCALARS
+from manifest_variants import FORMS, SCALARS
 from processes import Processes
 from waiting import wait_until
 

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 from ports import reserved_port
-from scraped import total
+from scraped_metrics import total
 from waiting import until
 
 from juneau.control.api.graph.objects import Objects

@@ -21,7 +21,7 @@ import dns.flags
 import dns.message
 import dns.rcode
 import pytest
-from waiting import PATIENCE_S, wait_until
+from waiting import WAIT_TIMEOUT_S, wait_until
 
 from bench.peers.process import CACHE
 from e2e.control_plane import SERVICE_CIDR, ControlPlane, free_port
@@ -269,7 +269,7 @@ async def ask_both(plane: ControlPlane, port: int) -> list[Asked]:
         names, cases = map(absolute, NAMES.split()), (str.lower, str.title)
         for name, rtype, case, edns in product(names, TYPES.split(), cases, (False, True)):
             query = dns.message.make_query(case(name), rtype, use_edns=edns, payload=1232)
-            theirs = await dns.asyncquery.udp(query, "127.0.0.1", PATIENCE_S, port)
+            theirs = await dns.asyncquery.udp(query, "127.0.0.1", WAIT_TIMEOUT_S, port)
             wire = resolver.resolve(query.to_wire(), TenantId(1, 1), "10.244.0.9", Counter())
             assert wire is not None
             ours = dns.message.from_wire(await wire() if callable(wire) else wire)

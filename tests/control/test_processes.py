@@ -10,9 +10,9 @@ from datetime import UTC, datetime
 
 import pytest
 import yaml
-from figures import measure, measure_seconds
 from installed import DEPLOY, Installed
 from manifest_text import endpoint, ours, pod, subnet, vpc
+from measurements import measure, measure_seconds
 from processes import Processes
 from test_conditions import DOCUMENT, DOCUMENT_ROUTES, is_part
 from waiting import wait_until

@@ -17,7 +17,7 @@ import pytest
 import yaml
 from json_api import Client, JsonApi
 from manifest_text import endpoint, pod, service, subnet, vpc
-from scraped import total
+from scraped_metrics import total
 from waiting import until
 
 from juneau.control import manifests

@@ -7,8 +7,8 @@ import tracemalloc
 from pathlib import Path
 
 import pytest
-from kubectl_forms import FORMS, SCALARS
 from manifest_text import OURS, vpc
+from manifest_variants import FORMS, SCALARS
 
 from juneau.control import manifests, yaml_reader
 from juneau.control.api.manifest.problems import ManifestError

@@ -10,11 +10,11 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-import greeting
+import greeting_service
 import node_state
 import pytest
 import tenants
-from document import follow
+from doc_commands import follow
 
 from e2e.cluster.client import Client
 from e2e.cluster.cluster import Cluster
@@ -59,7 +59,11 @@ def juneau(
 ) -> Client:
     """Install juneau as docs/install.md says, and with it a service from elsewhere."""
     work = tmp_path_factory.mktemp("image")
-    cluster.load(greeting.image(work) if greeting.is_mounted(cluster) else greeting.on_top_of(image, work))
+    cluster.load(
+        greeting_service.image(work)
+        if greeting_service.is_mounted(cluster)
+        else greeting_service.on_top_of(image, work)
+    )
     subprocess.run([_PROJECT / "scripts" / "helm", "version"], check=True)  # the cluster cannot download it
     began = time.monotonic()
     follow(cluster, "install")

@@ -29,7 +29,7 @@ _SUBNETS: Final = (
 
 @contextmanager
 def shop(cluster: Client) -> Iterator[None]:
-    """Plant nine of them. The tenth is `daemon_away`."""
+    """Plant nine of them. The tenth is `daemon_down`."""
     cluster.make_namespace(NAMESPACE)
     try:
         cluster.apply(*_networks())
@@ -50,7 +50,7 @@ def shop(cluster: Client) -> Iterator[None]:
 
 
 @contextmanager
-def daemon_away(cluster: Client) -> Iterator[None]:
+def daemon_down(cluster: Client) -> Iterator[None]:
     """Give the daemon of the second node an image that does not exist."""
     system, node = "-n=juneau-system", f"--field-selector=spec.nodeName={cluster.nodes[1].name}"
     daemon = cluster.kubectl("get", "pod", system, "-l=app=juneau-node", node, "-o=name").strip()

@@ -20,7 +20,7 @@ import node_state
 import pytest
 import traffic
 from doc_blocks import ROOT
-from document import follow
+from doc_commands import follow
 from objects import ours
 from stored_data import by_name, lost
 from waiting import wait_until, wait_until_gone

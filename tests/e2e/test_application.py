@@ -9,11 +9,11 @@ import subprocess
 import sys
 from pathlib import Path
 
+import external_server
 import images
-import outside
 import pytest
 from doc_blocks import ROOT
-from document import follow
+from doc_commands import follow
 from objects import ours, service
 from waiting import wait_until
 
@@ -59,7 +59,7 @@ def far(juneau, tmp_path_factory):
     folder = tmp_path_factory.mktemp("outside")
     (folder / "index.html").write_text("another host\n")
     (folder / "file").write_bytes(bytes(1_000_000))
-    with outside.server(juneau, folder, *FIRST) as server:
+    with external_server.server(juneau, folder, *FIRST) as server:
         yield server
 
 
@@ -81,7 +81,11 @@ def ingress(juneau):
 @pytest.fixture(scope="module")
 def shops(juneau, far, ingress, tmp_path_factory):
     juneau.load(shop_image(tmp_path_factory.mktemp("shop")))
-    given = {"NODE": juneau.nodes[1].address, "INGRESS": ingress, "URL": f"http://{outside.ADDRESS}/file"}
+    given = {
+        "NODE": juneau.nodes[1].address,
+        "INGRESS": ingress,
+        "URL": f"http://{external_server.ADDRESS}/file",
+    }
     with pytest.MonkeyPatch.context() as environment:
         for name, value in given.items():
             environment.setenv(name, str(value))
@@ -142,7 +146,7 @@ def test_an_ingress_that_names_the_vpc_service_is_warned_that_it_reaches_another
 
 
 def test_a_load_balancer_answers_the_clients_of_its_ranges(shops, far):
-    ranges = [f"{outside.ADDRESS}/32"]
+    ranges = [f"{external_server.ADDRESS}/32"]
     spec = {"type": "LoadBalancer", "selector": {"app": "shop"}, "loadBalancerSourceRanges": ranges}
     shops.apply(service("balanced", "north", **spec))
     status = json.dumps({"status": {"loadBalancer": {"ingress": [{"ip": BALANCER}]}}})

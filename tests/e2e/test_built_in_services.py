@@ -33,7 +33,7 @@ chronyd -x -u root 'local stratum 3' allow
 socat -u TCP-LISTEN:514,fork - &
 exec /agnhost netexec
 """
-_PATIENCE_S: Final = 60
+_TIMEOUT_S: Final = 60
 
 
 @pytest.fixture(scope="module")
@@ -70,7 +70,7 @@ def _run(cluster: Client, script: str) -> str:
 
 
 def test_chronyd_gets_the_time_without_any_configuration(tenant: Client) -> None:
-    said = _run(tenant, f"chronyd -Q -t {_PATIENCE_S}")  # -Q: it only measures
+    said = _run(tenant, f"chronyd -Q -t {_TIMEOUT_S}")  # -Q: it only measures
     offset = re.search(r"System clock wrong by (\S+) seconds", said)
     assert offset, said
     assert abs(float(offset[1])) < 1
@@ -88,10 +88,10 @@ def test_a_message_of_logger_reaches_the_sink_with_its_origin(tenant: Client) ->
 
 @pytest.mark.parametrize("how", ["--no-proxytunnel", "--proxytunnel"])
 def test_curl_reaches_a_server_outside_through_the_proxy(tenant: Client, how: str) -> None:
-    assert _run(tenant, f"curl -sS -m {_PATIENCE_S} {how} http://{_OUTSIDE}:8080/hostname") == "outside"
+    assert _run(tenant, f"curl -sS -m {_TIMEOUT_S} {how} http://{_OUTSIDE}:8080/hostname") == "outside"
 
 
 def test_the_proxy_refuses_a_port_that_is_not_allowed(tenant: Client) -> None:
-    said = _run(tenant, f"curl -sS -m {_PATIENCE_S} -w '%{{http_code}}' http://{_OUTSIDE}:514/")
+    said = _run(tenant, f"curl -sS -m {_TIMEOUT_S} -w '%{{http_code}}' http://{_OUTSIDE}:514/")
     assert said.startswith(f"juneau proxy: {_OUTSIDE}:514: ")
     assert said.endswith("403")

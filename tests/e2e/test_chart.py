@@ -13,7 +13,7 @@ from pathlib import Path
 import images
 import pytest
 from doc_blocks import ROOT
-from document import follow
+from doc_commands import follow
 
 from e2e.cluster.client import Client
 

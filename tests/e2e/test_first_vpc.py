@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from document import follow
+from doc_commands import follow
 
 pytestmark = pytest.mark.cluster
 

@@ -154,11 +154,11 @@ def test_context_and_its_namespace(shop: Client, tmp_path: Path) -> None:
     assert "Vpc bank, staging" in shown
 
 
-def test_daemon_away(shop: Client, tmp_path: Path) -> None:
+def test_daemon_down(shop: Client, tmp_path: Path) -> None:
     """Commands for all nodes report it, and still have the answers of the others."""
     first, second = (node.name for node in shop.nodes)
     expected = f"daemon on node {second} is not ready"
-    with faults.daemon_away(shop):
+    with faults.daemon_down(shop):
         assert call(shop, "search", "cart").startswith("curl: (")
         assert expected in cause(shop, "dns query cart --pod search")
         drops, audit = plugin(shop, "drops", 1), plugin(shop, "audit", 1)

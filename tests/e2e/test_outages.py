@@ -58,7 +58,7 @@ def test_controllers_down(vpcs: Client) -> None:
 def test_api_server_down(vpcs):
     """Nothing breaks in a minute: Pods reach those on the other node, and resolve names."""
     with _undisturbed(vpcs):
-        with vpcs.api_server_away():
+        with vpcs.api_server_down():
             time.sleep(_API_SERVER_S)
         # Kubernetes now takes all Pods for unready, those of the webhooks too, until the nodes report again.
         time.sleep(_CONTROLLER_S)

@@ -25,7 +25,7 @@ _RESTRICTED: Final = {
     "capabilities": {"drop": ["ALL"]},
     "seccompProfile": {"type": "RuntimeDefault"},
 }
-_AWAY_S: Final = 30.0
+_DOWN_S: Final = 30.0
 _EVERY_SECOND: Final = {"periodSeconds": 1, "timeoutSeconds": 5, "failureThreshold": 3}
 
 
@@ -44,7 +44,7 @@ def test_probes_and_hooks_of_pods_with_equal_addresses(vpcs: Client) -> None:
 
     with _no_daemon(vpcs):
         _pass(vpcs, blue, green)
-        time.sleep(_AWAY_S)
+        time.sleep(_DOWN_S)
         _pass(vpcs, green, blue)
     restarts = "-o=jsonpath={.items[*].status.containerStatuses[*].restartCount}"
     assert set(vpcs.kubectl("get", "pods", f"-n={_NAMESPACE}", restarts).split()) == {"0"}

@@ -6,12 +6,12 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
-import greeting
+import greeting_service
 import images
 import pytest
 import traffic
-from document import follow
-from figures import measure_seconds
+from doc_commands import follow
+from measurements import measure_seconds
 from waiting import wait_until
 
 from e2e.cluster.client import Client
@@ -71,7 +71,7 @@ def test_a_daemon_that_terminates_waits_for_open_connections(busy: Client) -> No
 
 
 def test_an_upgrade_with_a_missing_image_changes_nothing(busy: Client) -> None:
-    if not greeting.is_mounted(busy):
+    if not greeting_service.is_mounted(busy):
         pytest.skip("images of services need Kubernetes 1.35")
     before = busy.kubectl("get", *_DAEMONS, "-o=name")
     with pytest.raises(RuntimeError, match="juneau-preflight: not done after 3 s"):

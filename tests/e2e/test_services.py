@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from greeting import PORT
+from greeting_service import PORT
 from objects import ours, pod, service
 from tenants import BLUE, NAMESPACE, TENANTS, address, run, try_call, wait_reached, wait_ready
 from waiting import wait_until

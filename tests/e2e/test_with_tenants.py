@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 import pytest
-from document import follow
+from doc_commands import follow
 from objects import pod
 
 pytestmark = pytest.mark.cluster

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import node_state
 import pytest
-from document import follow
+from doc_commands import follow
 from objects import ours, pod
 from waiting import wait_until_gone
 

@@ -13,7 +13,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Final
 
-from figures import measure
+from measurements import measure
 from objects import Object, ours, pod, service
 
 from e2e.cluster.client import Client

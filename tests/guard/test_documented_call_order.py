@@ -16,7 +16,7 @@ import dns.message
 import pytest
 from guard_rig import LOOPS, Clock, Rig
 from guard_workloads import STREAMS, Client, Handlers
-from no_plane import NoPlane
+from null_plane import NullPlane
 from waiting import until
 
 from juneau.control import manifests
@@ -88,7 +88,7 @@ async def test_from_a_service_in_yaml_to_the_answer_for_its_name(tmp_path: Path)
     (tmp_path / "web.yaml").write_text(YAML)
     query = dns.message.make_query("web.default.svc.cluster.local", "A")
     service = DnsService(upstreams=())
-    node = Node(cast(Any, NoPlane()), [service])
+    node = Node(cast(Any, NullPlane()), [service])
     installation = Installation([service.claim])
     store = EmbeddedStore(LabAdmission(installation))
     await bootstrap(store, installation)

@@ -22,7 +22,7 @@ from juneau.lab.pods.plan import node_netns
 from juneau.lab.settings import NODE_ADDRESS
 from juneau.node.linux.netns import run_inside
 
-PATIENCE_S = 60
+WAIT_TIMEOUT_S = 60
 NODE, ROUTER = str(NODE_ADDRESS), "203.0.113.254"
 PUBLIC, NARROW, LISTED, UNLISTED = "11.0.0.10", "11.0.0.11", "192.168.7.10", "192.168.8.10"
 """Of the servers. The router passes only NARROW_MTU bytes to and from NARROW."""
@@ -71,7 +71,7 @@ class GatewayLab:
 
     def socket(self, place, kind=socket.SOCK_STREAM, at=("", 0)):
         made = self.inside(place, lambda: socket.socket(type=kind))
-        made.settimeout(PATIENCE_S)
+        made.settimeout(WAIT_TIMEOUT_S)
         made.bind(at)
         return made
 
@@ -85,7 +85,7 @@ class GatewayLab:
             listener.listen()
             client.connect(listener.getsockname())
             with listener.accept()[0] as server:
-                server.settimeout(PATIENCE_S)
+                server.settimeout(WAIT_TIMEOUT_S)
                 yield client, server
 
     def apply(self, text):
@@ -169,7 +169,7 @@ def both_at_once(world, address, size):
             client = opened.enter_context(world.socket(vpc, at=(CLIENT, port)))
             client.connect(listener.getsockname())
             pairs.append((client, opened.enter_context(listener.accept()[0])))
-            pairs[-1][1].settimeout(PATIENCE_S)
+            pairs[-1][1].settimeout(WAIT_TIMEOUT_S)
         seen = [server.getpeername() for _, server in pairs]
         exchange(pairs, size)
         return seen

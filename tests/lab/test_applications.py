@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import shop_chart
 from labcli import LabCli
-from waiting import PATIENCE_S, wait_until
+from waiting import WAIT_TIMEOUT_S, wait_until
 from workload_text import manifest, pod_spec, workload
 
 pytestmark = pytest.mark.root
@@ -40,7 +40,9 @@ def wait_for_output(lab: LabCli, pod: str, lines: list[str]) -> None:
 
 
 def front_page(lab: LabCli, tenant: str) -> str:
-    lab.ok("wait", "job/migration", "-n", tenant, "--for", "condition=Complete", "--timeout", str(PATIENCE_S))
+    lab.ok(
+        "wait", "job/migration", "-n", tenant, "--for", "condition=Complete", "--timeout", str(WAIT_TIMEOUT_S)
+    )
     return lab.ok_in_pod(f"{tenant}/api-d0", "curl", "-fsS", "http://web/")
 
 
@@ -52,7 +54,7 @@ def test_a_chart_runs_in_two_vpcs(shop: LabCli):
 def test_secrets_are_not_served_to_pods_or_other_users(shop: LabCli):
     assert shop.state.pod_folder("shop-blue", "api-d0").stat().st_mode & 0o077 == 0
     apply(shop, manifest("Pod", "reader", spec=pod_spec()))
-    shop.ok("wait", "pod", "reader", "--timeout", str(PATIENCE_S))
+    shop.ok("wait", "pod", "reader", "--timeout", str(WAIT_TIMEOUT_S))
     urls = [
         part
         for kind in ("configmaps", "secrets")
@@ -109,7 +111,7 @@ def test_a_sidecar_starts_first_and_does_not_keep_a_job_running(shop: LabCli):
     sidecar = {"name": "side", "command": server, "restartPolicy": "Always", "startupProbe": probe}
     spec = pod_spec("ss -ltn | grep -q :81", {"initContainers": [sidecar], "restartPolicy": "Never"})
     apply(shop, workload("Job", "side", spec, backoffLimit=0))
-    shop.ok("wait", "job/side", "--for", "condition=Complete", "--timeout", str(PATIENCE_S))
+    shop.ok("wait", "job/side", "--for", "condition=Complete", "--timeout", str(WAIT_TIMEOUT_S))
     (row,) = (each for each in shop.json("lab", "status")["pods"] if each["name"] == "side-j0")
     assert row["containers"]["side"]["state"].startswith("exited")
 

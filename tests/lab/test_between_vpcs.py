@@ -10,8 +10,8 @@ from typing import NamedTuple
 
 import pytest
 from endpoint_lab import EndpointLab, endpoint
-from figures import measure_seconds
 from manifest_text import ours, subnet, vpc
+from measurements import measure_seconds
 from routes_lab import (
     BASE,
     CIDRS,

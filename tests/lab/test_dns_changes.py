@@ -12,9 +12,9 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from figures import effort, measure
 from labcli import LabCli, pod
 from manifest_text import ours, service, subnet, vpc
+from measurements import effort, measure
 from waiting import wait_until
 
 from juneau.control import manifests

@@ -12,8 +12,8 @@ from socket import socket
 
 import pytest
 from endpoint_lab import Connection, EndpointLab, endpoint, pod, received, service
-from figures import measure_seconds
 from manifest_text import subnet, vpc
+from measurements import measure_seconds
 from waiting import wait_until
 
 from juneau.control.api.resources import Pod, VpcEndpoint

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 from endpoint_lab import Connection, EndpointLab, endpoint, pod, service
 from manifest_text import subnet, vpc
-from scraped import scrape
+from scraped_metrics import scrape
 from waiting import wait_until
 
 pytestmark = pytest.mark.root

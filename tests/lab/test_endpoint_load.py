@@ -18,8 +18,8 @@ import endpoint_clients
 import pytest
 from endpoint_clients import Failure, Report
 from endpoint_lab import BACKEND_PORT, EndpointLab, endpoint, pod, service
-from figures import effort, measure
 from manifest_text import subnet, vpc
+from measurements import effort, measure
 from pyroute2 import IPRoute
 
 from juneau.control.api.resources import EndpointSlice, ObjectMeta

@@ -10,9 +10,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from figures import measure_seconds
 from labcli import TWO_VPCS, LabCli
 from manifest_text import pod, subnet
+from measurements import measure_seconds
 from test_probe_ports import ADDRESS, SERVE, SLEEP, call
 from waiting import wait_until
 

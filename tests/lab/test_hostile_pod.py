@@ -12,9 +12,9 @@ from pathlib import Path
 from statistics import quantiles
 
 import pytest
-from figures import effort, measure
 from isolated_host import isolated_host
 from labcli import TWO_VPCS, LabCli, pod, resident
+from measurements import effort, measure
 from worker_clients import DNS, QUERY
 
 from juneau.netstack.limits import MIB

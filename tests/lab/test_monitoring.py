@@ -16,7 +16,7 @@ import pytest
 from browser import Browser, status_page
 from labcli import LabCli
 from manifest_text import endpoint, pod, service, subnet, vpc
-from scraped import scrape, total
+from scraped_metrics import scrape, total
 from waiting import wait_until
 
 from juneau import __version__

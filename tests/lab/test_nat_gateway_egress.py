@@ -8,7 +8,6 @@ import struct
 from functools import partial
 
 import pytest
-from figures import measure_seconds
 from gateway_lab import (
     CLIENT,
     LISTED,
@@ -28,7 +27,8 @@ from gateway_lab import (
 )
 from labcli import pod
 from manifest_text import vpc
-from scraped import scrape, total
+from measurements import measure_seconds
+from scraped_metrics import scrape, total
 from waiting import wait_until
 
 from juneau.node.observe import client

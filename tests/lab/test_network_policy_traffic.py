@@ -9,7 +9,7 @@ import pytest
 import yaml
 from endpoint_lab import TIMEOUT_S, EndpointLab, pod, service
 from manifest_text import subnet, vpc
-from scraped import scrape, total
+from scraped_metrics import scrape, total
 
 from juneau.control.api.resources import NetworkPolicy, Pod, Service
 from juneau.node.observe import client

@@ -12,7 +12,7 @@ from functools import partial
 import pytest
 from endpoint_lab import TIMEOUT_S, EndpointLab, pod, received, service
 from manifest_text import ours, subnet, vpc
-from scraped import scrape, total
+from scraped_metrics import scrape, total
 from waiting import wait_until
 
 from juneau.control.api.resources import NetworkPolicy, Pod, Service

@@ -16,10 +16,10 @@ from statistics import quantiles
 from subprocess import PIPE
 
 import pytest
-from figures import effort, measure
 from isolated_host import isolated_host
 from large_objects import WORST, Place
 from manifest_text import ours, pod, service, subnet, vpc
+from measurements import effort, measure
 from waiting import wait_until
 
 from juneau.node.observe import client

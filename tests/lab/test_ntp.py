@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from figures import measure
 from labcli import JUNEAU, LabCli
 from manifest_text import pod, subnet, vpc
+from measurements import measure
 from waiting import wait_until
 
 from juneau.node.observe.client import get

@@ -21,9 +21,9 @@ import proxy_peers
 import pytest
 import yaml
 from doc_blocks import block
-from figures import effort, measure
 from labcli import JUNEAU, LabCli, resident
 from manifest_text import ours, pod, subnet, vpc
+from measurements import effort, measure
 from waiting import wait_until
 
 from juneau.lab.network import namespaces

@@ -16,9 +16,9 @@ from typing import Any
 import faulty_dns_upstream
 import pytest
 from faulty_dns_upstream import FORGED, GOOD, MANY
-from figures import measure
 from labcli import LabCli
 from manifest_text import service, subnet, vpc
+from measurements import measure
 
 pytestmark = pytest.mark.root
 

@@ -12,10 +12,10 @@ from threading import Thread
 import dns.message
 import dns.rrset
 import pytest
-from figures import measure_seconds
 from isolated_host import IsolatedHost, isolated_host
 from labcli import TWO_VPCS, LabCli, pod
 from manifest_text import subnet, vpc
+from measurements import measure_seconds
 from waiting import wait_until
 
 pytestmark = pytest.mark.root

@@ -19,10 +19,10 @@ from statistics import quantiles
 from typing import NamedTuple
 
 import pytest
-from figures import effort, measure
 from isolated_host import IsolatedHost, isolated_host
 from labcli import TWO_VPCS, LabCli, pod, resident
-from waiting import PATIENCE_S, wait_until
+from measurements import effort, measure
+from waiting import WAIT_TIMEOUT_S, wait_until
 
 from juneau.netstack.limits import MIB, Limits
 from juneau.netstack.tcp.settings import TcpSettings
@@ -189,7 +189,7 @@ def test_no_cookies_are_needed_after_a_flood(warm_lab: LabCli):
     """It waits for a minute. tests/scripts/syn_flood_ends.pkt shows the same in virtual time."""
     with flooding(warm_lab, 2 * Limits().half_open, PACED):
         wait_until(lambda: half_open(warm_lab) == Limits().half_open)
-    wait_until(lambda: half_open(warm_lab) == 0, SYN_RECEIVED_S + PATIENCE_S)
+    wait_until(lambda: half_open(warm_lab) == 0, SYN_RECEIVED_S + WAIT_TIMEOUT_S)
     sent = counted(warm_lab)["tcp.syn_cookies_sent"]
     assert finish(start_clients(warm_lab, "blue", 1, 0))[0].answer == warm_lab.tenant("blue", "blue")
     assert counted(warm_lab)["tcp.syn_cookies_sent"] == sent

@@ -19,9 +19,9 @@ from pathlib import Path
 import pytest
 import yaml
 from doc_blocks import block
-from figures import measure
 from labcli import JUNEAU, LabCli
 from manifest_text import pod, subnet, vpc
+from measurements import measure
 from self_signed import certificate
 from waiting import wait_until
 

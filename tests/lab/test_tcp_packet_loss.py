@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from figures import measure
 from labcli import TWO_VPCS, LabCli, pod, resident
+from measurements import measure
 from pyroute2 import IPRoute
 from waiting import wait_until, wait_until_gone
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from labcli import TWO_VPCS, LabCli, pod
-from scraped import scrape
+from scraped_metrics import scrape
 from waiting import wait_until, wait_until_gone
 
 pytestmark = pytest.mark.root

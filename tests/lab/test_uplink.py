@@ -4,7 +4,7 @@ import socket
 from pathlib import Path
 
 import pytest
-from gateway_lab import MANIFESTS, PATIENCE_S, PUBLIC
+from gateway_lab import MANIFESTS, PUBLIC, WAIT_TIMEOUT_S
 from isolated_host import isolated_host
 from labcli import read_if_there
 
@@ -44,7 +44,7 @@ def test_pods_reach_what_the_machine_reaches_and_the_machine_stays_as_it_is(tmp_
         blue = namespaces.path(find_pod(lab.settings, "blue").netns)
         with (
             lab.inside(lambda: socket.create_server((PUBLIC, 80))) as listener,
-            run_inside(blue, lambda: socket.create_connection((PUBLIC, 80), PATIENCE_S)) as caller,
+            run_inside(blue, lambda: socket.create_connection((PUBLIC, 80), WAIT_TIMEOUT_S)) as caller,
             listener.accept()[0] as called,
         ):
             called.sendall(b"outside")

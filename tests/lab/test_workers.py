@@ -19,9 +19,9 @@ from textwrap import indent
 from typing import Any, Final
 
 import pytest
-from figures import effort, measure
 from isolated_host import isolated_host
 from labcli import TWO_VPCS, LabCli, pod
+from measurements import effort, measure
 from ports import reserved_port
 from waiting import wait_until
 
@@ -316,7 +316,7 @@ _CALL: Final = (
 
 
 def test_serve_reloads_a_changed_file(lab: LabCli, tmp_path: Path) -> None:
-    source = tmp_path / "greeting.py"
+    source = tmp_path / "greeting_service.py"
     source.write_text(_GREETING.format("old"))
     wait = f"until {_CALL} | grep new; do sleep 0.2; done"
     serving = lab.start(

@@ -4,7 +4,7 @@ import errno
 from ipaddress import IPv4Address, IPv4Network
 from struct import unpack
 
-from no_plane import NoPlane
+from null_plane import NullPlane
 
 from bench.scale.fake_kernel import fake_kernel
 from juneau.model.event_counter import Counts
@@ -13,7 +13,7 @@ from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps.reconciler import Reconciler
 
 
-class RecordingPlane(NoPlane):
+class RecordingPlane(NullPlane):
     maps = None
     tunnel_ifindex = 9
 

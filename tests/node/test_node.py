@@ -18,7 +18,7 @@ from unittest.mock import Mock
 import aiohttp
 import plane_objects as objects
 import pytest
-from figures import measure, measure_seconds
+from measurements import measure, measure_seconds
 from node_fakes import Three, nic, node_of, view_of
 from plane_features import Features
 from ports import reserved_port

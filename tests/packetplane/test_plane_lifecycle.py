@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 from mini_tcp import MiniTcp
 from plane_harness import VIP_MAC, PlaneHarness, delete_pod, new_settings, run
-from waiting import PATIENCE_S, until
+from waiting import WAIT_TIMEOUT_S, until
 
 from juneau.model.ids import Protocol, ServiceSpec, TenantId, VirtualAddr
 from juneau.packetplane import Nic, PlaneError, PlaneSettings, tc_filters
@@ -147,7 +147,7 @@ def test_only_root_can_claim_a_name_and_only_once() -> None:
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
         return subprocess.Popen([sys.executable, "-c", CLAIM, str(user), name], text=True, **pipes)
 
-    assert "PermissionError" in process(65_534).communicate(timeout=PATIENCE_S)[1]
+    assert "PermissionError" in process(65_534).communicate(timeout=WAIT_TIMEOUT_S)[1]
     with process(0) as holder:
         assert holder.stdout is not None
         assert holder.stdout.readline() == "claimed\n"
@@ -172,7 +172,7 @@ def test_other_users_cannot_attach_to_the_tap() -> None:
     plane = PacketPlane.open(new_settings())
     try:
         program = [sys.executable, "-c", ATTACH, plane.settings.tap_name]
-        done = subprocess.run(program, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
+        done = subprocess.run(program, capture_output=True, text=True, timeout=WAIT_TIMEOUT_S, check=False)
         assert "PermissionError: [Errno 1] Operation not permitted" in done.stderr
     finally:
         plane.close()

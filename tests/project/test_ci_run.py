@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 import yaml
-from waiting import PATIENCE_S, wait_until
+from waiting import WAIT_TIMEOUT_S, wait_until
 
 ROOT = Path(__file__).parents[2]
 
@@ -54,7 +54,7 @@ class Ci:
             )
 
     def run(self, **variables: str) -> tuple[int, list[str]]:
-        status = self.start(**variables).wait(PATIENCE_S)
+        status = self.start(**variables).wait(WAIT_TIMEOUT_S)
         return status, (self.folder / "output").read_text().splitlines()
 
     def targets(self) -> list[str]:

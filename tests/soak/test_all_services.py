@@ -14,9 +14,9 @@ from typing import Any, Final
 import dns.message
 import dns.query
 import pytest
-from figures import measure
 from manifest_text import pod, service, subnet, vpc
-from scraped import scrape, total
+from measurements import measure
+from scraped_metrics import scrape, total
 
 from juneau.control import manifests
 from juneau.control.api.resources import Pod
@@ -37,7 +37,7 @@ VPCS, SUBNETS, CHANGES = 100, 1000, 200
 SERVICES: Final = ("dns", "ntp", "syslog", "proxy")
 PODS_AT_ONCE: Final = 50
 """All network namespaces of a machine share 1,024 entries for ARP."""
-PATIENCE_S: Final = 20
+WAIT_TIMEOUT_S: Final = 20
 
 
 class Tenants:
@@ -83,17 +83,17 @@ class Tenants:
 
     def resolves(self, place: str, name: str, kind: str = "A") -> bool:
         query = dns.message.make_query(f"{name}.cluster.local", kind)
-        return bool(dns.query.udp(query, self._addresses[place, "dns"], PATIENCE_S).answer)
+        return bool(dns.query.udp(query, self._addresses[place, "dns"], WAIT_TIMEOUT_S).answer)
 
     def _use_services(self, place: str) -> None:
         assert self.resolves(place, "dns-version", "TXT")
         with socket.socket(type=socket.SOCK_DGRAM) as udp:
-            udp.settimeout(PATIENCE_S)
+            udp.settimeout(WAIT_TIMEOUT_S)
             udp.sendto(b"\x23" + bytes(39) + b"my clock", (self._addresses[place, "ntp"], 123))
             assert udp.recv(100)[24:32] == b"my clock"
             udp.sendto(b"<13>1 - - test - - - hello", (self._addresses[place, "syslog"], 514))
             assert f'subnet="{place}"'.encode() in self._sink.recv(1000)
-        with socket.create_connection((self._addresses[place, "proxy"], 3128), PATIENCE_S) as tcp:
+        with socket.create_connection((self._addresses[place, "proxy"], 3128), WAIT_TIMEOUT_S) as tcp:
             tcp.sendall(b"GET http://not.invalid/ HTTP/1.1\r\nHost: not.invalid\r\n\r\n")
             assert tcp.recv(1000).startswith(b"HTTP/1.1 403")
 
@@ -104,7 +104,7 @@ async def tenants(tmp_path: Path) -> AsyncIterator[Tenants]:
     lab.up(vpc("empty"))
     with socket.socket(type=socket.SOCK_DGRAM) as sink:
         sink.bind(("127.0.0.1", 0))
-        sink.settimeout(PATIENCE_S)
+        sink.settimeout(WAIT_TIMEOUT_S)
         async with ApiStore(SocketConnection(lab.state.api)) as store:
             yield Tenants(lab, store, sink)
     lab.ok("lab", "down")
@@ -121,7 +121,7 @@ async def time_changes(tenants: Tenants) -> list[float]:
         began = time.monotonic()
         await tenants.store.create(manifest.resource)
         while not ask():
-            assert time.monotonic() - began < PATIENCE_S
+            assert time.monotonic() - began < WAIT_TIMEOUT_S
         found.append(1000 * (time.monotonic() - began))
     return sorted(found)
 

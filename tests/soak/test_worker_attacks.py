@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 import pytest
-from figures import measure
+from measurements import measure
 
 ROOT = Path(__file__).parents[2]
 sys.path.insert(0, str(ROOT / "tests/lab"))

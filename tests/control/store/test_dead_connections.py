@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 import uvloop
 from aiohttp import web
-from figures import effort, measure_seconds
+from measurements import effort, measure_seconds
 from steady_loops import SteadyAsyncio
 from waiting import until
 
@@ -26,7 +26,7 @@ from juneau.control.store.informer import Informer
 from juneau.node.linux import podinit
 from juneau.node.linux.netns import in_new_thread
 
-PATIENCE_S = 80
+WAIT_TIMEOUT_S = 80
 """Less than the 90 s after which a silent watch ends anyway."""
 LOOPS = pytest.mark.parametrize(
     "new_loop", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"]
@@ -85,7 +85,7 @@ async def watching(folder: Path) -> AsyncIterator[tuple[Server, Informer]]:
         informer = Informer(store, [Vpc], lambda old, new: None)
         running = asyncio.create_task(informer.run())
         try:
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(WAIT_TIMEOUT_S):
                 await until(lambda: bool(server.watches and server.beats))
                 yield server, informer
         finally:

@@ -14,7 +14,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
-from waiting import PATIENCE_S
+from waiting import WAIT_TIMEOUT_S
 
 from juneau.lab.network import namespaces
 from juneau.model.cluster import ClusterView, Machine
@@ -53,11 +53,13 @@ class HostLinkTopology:
     def connection(self, source: str) -> Iterator[tuple[socket.socket, socket.socket, tuple[str, int]]]:
         """Connect from `source` to the other machine. Yields both ends, and the source that it sees."""
         listener = run_inside(self.machine, lambda: socket.create_server(SERVER))
-        client = run_inside(self.plane, lambda: socket.create_connection(SERVER, PATIENCE_S, (source, PORT)))
-        listener.settimeout(PATIENCE_S)
+        client = run_inside(
+            self.plane, lambda: socket.create_connection(SERVER, WAIT_TIMEOUT_S, (source, PORT))
+        )
+        listener.settimeout(WAIT_TIMEOUT_S)
         server, seen = listener.accept()
         with listener, client, server:
-            server.settimeout(PATIENCE_S)
+            server.settimeout(WAIT_TIMEOUT_S)
             yield client, server, seen
 
 
@@ -187,7 +189,7 @@ def test_routes_without_a_link_are_an_error(world: HostLinkTopology):
 
 
 def arrives(
-    sender: Path, receiver: Path, to: tuple[str, int], source: str = "", wait_s: float = PATIENCE_S
+    sender: Path, receiver: Path, to: tuple[str, int], source: str = "", wait_s: float = WAIT_TIMEOUT_S
 ) -> bool:
     """Send a datagram, perhaps with an address that the sender does not have.
 

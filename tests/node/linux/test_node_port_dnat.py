@@ -10,7 +10,7 @@ from ipaddress import IPv4Address
 
 import pytest
 from test_host_link import NODE, SERVER, connected, world  # noqa: F401
-from waiting import PATIENCE_S, until
+from waiting import WAIT_TIMEOUT_S, until
 
 from juneau.node.features import node_port_dnat
 from juneau.node.features.node_port_dnat import Dnat
@@ -215,7 +215,7 @@ def test_packets_of_the_tunnel_make_no_conntrack_entries(connected):  # noqa: F8
     for port in (14_789, 14_790):
         with run_inside(connected.node, udp) as here, run_inside(connected.machine, udp) as there:
             for end, address in ((here, NODE), (there, SERVER[0])):
-                end.settimeout(PATIENCE_S)
+                end.settimeout(WAIT_TIMEOUT_S)
                 end.bind((address, port))
             for sender, receiver in ((here, there), (there, here)):
                 sender.sendto(b"x", receiver.getsockname())

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 from test_host_link import LINK, SERVER, connected, run, world  # noqa: F401
 from test_nat_gateway_rules import network  # noqa: F401
-from waiting import PATIENCE_S, until
+from waiting import WAIT_TIMEOUT_S, until
 
 from juneau.node.linux.netns import run_inside
 
@@ -29,12 +29,12 @@ async def listeners(connected, network):  # noqa: F811
     ]
     with made[0], made[1]:
         for listener in made:
-            listener.settimeout(PATIENCE_S)
+            listener.settimeout(WAIT_TIMEOUT_S)
         yield made
 
 
 def connect(topology):
-    client = run_inside(topology.node, lambda: socket.create_connection(PROBED, PATIENCE_S))
+    client = run_inside(topology.node, lambda: socket.create_connection(PROBED, WAIT_TIMEOUT_S))
     client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     return client
 

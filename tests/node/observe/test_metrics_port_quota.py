@@ -10,7 +10,7 @@ from unittest.mock import MagicMock
 
 import pytest
 from ports import reserved_port
-from waiting import PATIENCE_S
+from waiting import WAIT_TIMEOUT_S
 
 from juneau.control.connection_quota import CONNECTIONS
 from juneau.node.observe.control_socket import ControlSocket
@@ -34,7 +34,7 @@ async def test_a_client_with_many_connections_loses_only_its_own(address: tuple[
     def attack() -> None:
         with ExitStack() as stack:
             old, *hostile, new = (
-                stack.enter_context(socket.create_connection(address, PATIENCE_S, (source, 0)))
+                stack.enter_context(socket.create_connection(address, WAIT_TIMEOUT_S, (source, 0)))
                 for source in ("127.0.0.1", *["127.0.0.2"] * 2 * CONNECTIONS, "127.0.0.1")
             )
             assert status(new) == status(old) == 200
@@ -46,6 +46,6 @@ async def test_a_client_with_many_connections_loses_only_its_own(address: tuple[
 async def test_invalid_requests_do_not_fill_the_log(
     address: tuple[str, int], caplog: pytest.LogCaptureFixture
 ):
-    with socket.create_connection(address, PATIENCE_S) as client:
+    with socket.create_connection(address, WAIT_TIMEOUT_S) as client:
         assert await asyncio.to_thread(status, client, b"no field") == 400
     assert not [each for each in caplog.records if each.exc_info]

@@ -12,7 +12,7 @@ import pytest
 from endpoint_objects import ip
 from manifest_text import endpoint, ours, pod, service, subnet, vpc
 from recording_plane import RecordingPlane
-from waiting import PATIENCE_S, until
+from waiting import WAIT_TIMEOUT_S, until
 
 from juneau.control import manifests
 from juneau.control.api import resources as res
@@ -112,7 +112,7 @@ async def started(store: EmbeddedStore) -> AsyncIterator[tuple[Node, RecordingPl
     follower = NodeReconciler(store, node, "here")
     following = asyncio.create_task(follower.run())
     try:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(WAIT_TIMEOUT_S):
             await follower.wait_synced()
         yield node, plane
     finally:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 import pytest
-from scraped import total
+from scraped_metrics import total
 
 from juneau.control.api.graph.objects import Objects
 from juneau.control.api.resources import EndpointSlice, Key, Service

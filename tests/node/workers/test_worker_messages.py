@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 from test_worker_session import sessions
-from waiting import PATIENCE_S
+from waiting import WAIT_TIMEOUT_S
 
 from juneau.model.ids import Mac, Protocol, ServiceSpec, TenantId, Vip, VirtualAddr
 from juneau.node.workers import messages
@@ -63,7 +63,7 @@ async def watched(*sent: bytes, is_capturing: bool = True) -> list[tuple[Any, ..
             session.observe(None)
         writer.writelines(sent)
         writer.write_eof()
-        await asyncio.wait_for(session.listen(), PATIENCE_S)
+        await asyncio.wait_for(session.listen(), WAIT_TIMEOUT_S)
     return calls
 
 
@@ -117,7 +117,7 @@ async def test_a_worker_that_does_not_read_is_disconnected(
     async with sessions() as (session, _, _):
         for _ in range(32):
             session.write(bytes(1 << 20))
-        await asyncio.wait_for(session.listen(), PATIENCE_S)
+        await asyncio.wait_for(session.listen(), WAIT_TIMEOUT_S)
     assert caplog.messages == ["worker test does not read: it is ended"]
 
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 import uvloop
-from figures import measure
+from measurements import measure
 
 from juneau.model.cluster import ClusterView, Vpc
 from juneau.node.workers import messages

@@ -11,7 +11,7 @@ from itertools import count
 from types import SimpleNamespace
 
 import pytest
-from waiting import PATIENCE_S, wait_until
+from waiting import WAIT_TIMEOUT_S, wait_until
 
 from juneau.node.workers import timeouts
 
@@ -27,7 +27,9 @@ async def test_a_blocked_process_uses_up_its_time(short_steps: None, blocks: str
     never = asyncio.get_running_loop().create_future()
     with subprocess.Popen([sys.executable, "-IS", "-c", blocks]) as process:  # noqa: ASYNC220
         try:
-            assert not await asyncio.wait_for(timeouts.in_time(never, process.pid, float("inf")), PATIENCE_S)
+            assert not await asyncio.wait_for(
+                timeouts.in_time(never, process.pid, float("inf")), WAIT_TIMEOUT_S
+            )
         finally:
             process.kill()
 
@@ -41,7 +43,7 @@ async def test_a_starved_process_keeps_its_time(short_steps: None, monkeypatch: 
         return True, 7.0
 
     monkeypatch.setattr(timeouts, "_state", starved)
-    assert await timeouts.in_time(answer, 0, PATIENCE_S)
+    assert await timeouts.in_time(answer, 0, WAIT_TIMEOUT_S)
 
 
 async def test_nobody_waits_for_ever(short_steps: None, monkeypatch: pytest.MonkeyPatch):

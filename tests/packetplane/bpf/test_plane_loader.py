@@ -13,7 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from waiting import PATIENCE_S
+from waiting import WAIT_TIMEOUT_S
 
 from juneau.packetplane import PlaneError, PlaneSettings
 from juneau.packetplane.bpf import bpffs, cache, compiler, loader, objects
@@ -214,8 +214,8 @@ def test_two_processes_fill_the_cache_and_the_next_one_needs_no_compiler(setting
     other = f"{settings.pin_path}-other"
     try:
         both = start(settings.pin_path, "yes"), start(other, "yes")
-        assert [process.communicate(timeout=PATIENCE_S)[1] for process in both] == ["", ""]
-        assert start(other, "").communicate(timeout=PATIENCE_S)[1] == ""
+        assert [process.communicate(timeout=WAIT_TIMEOUT_S)[1] for process in both] == ["", ""]
+        assert start(other, "").communicate(timeout=WAIT_TIMEOUT_S)[1] == ""
     finally:
         bpffs.remove_pins(other)
     assert cached(settings).stat().st_mode & 0o777 == 0o600

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 
 import pytest
-from figures import measure
+from measurements import measure
 
 from juneau.packetplane import PlaneSettings
 from juneau.packetplane.bpf import bpffs, loader

@@ -15,7 +15,7 @@ from itertools import product
 
 import plane_objects as objects
 import pytest
-from figures import measure
+from measurements import measure
 from plane_harness import PYTHON, PlaneHarness, Pod, within, world
 
 from juneau.model.ids import TenantId

@@ -11,7 +11,7 @@ from time import perf_counter_ns
 
 import plane_objects as objects
 import pytest
-from figures import effort, measure
+from measurements import effort, measure
 from plane_harness import Pod, world
 
 from juneau.model.ids import TenantId

@@ -16,7 +16,7 @@ import pytest
 from dns_cluster import ALPHA, BARE, BETA, SUFFIX, VIEW, changed, pod, rows, service
 from hypothesis import given
 from hypothesis import strategies as st
-from no_plane import NoPlane
+from null_plane import NullPlane
 
 from juneau.model.cluster import (
     ClusterView,
@@ -88,7 +88,7 @@ ITEMS: Final[tuple[Item, ...]] = (
 @asynccontextmanager
 async def running() -> AsyncIterator[tuple[Node, DnsService]]:
     dns_service = DnsService(upstreams=())
-    node = Node(cast(Any, NoPlane()), [dns_service])
+    node = Node(cast(Any, NullPlane()), [dns_service])
     try:
         await node.sync(changed(VIEW), [])
         yield node, dns_service

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dns.message
 import pytest
 from dns_cluster import ALPHA, BETA, VIEW, DnsCluster
-from scraped import total
+from scraped_metrics import total
 from upstream import reply_to, upstream
 
 from juneau.node.observe.metrics import written

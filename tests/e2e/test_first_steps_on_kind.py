@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 import pytest
-from document import follow
+from doc_commands import follow
 
 pytestmark = pytest.mark.cluster
 

@@ -15,13 +15,13 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-_PATIENCE_S = 30.0
+_TIMEOUT_S = 30.0
 _PAUSE_S = 0.05
 
 
 def remove(folder: Path, hierarchies: list[Path]) -> None:
     """Remove `folder`, and the control groups that begin with its name."""
-    end = time.monotonic() + _PATIENCE_S
+    end = time.monotonic() + _TIMEOUT_S
     while groups := [group for each in hierarchies for group in each.glob(f"{folder.name}-*")]:
         for group in groups:
             _remove_group(group)

@@ -2,7 +2,7 @@
 
 import json
 
-import outside
+import external_server
 import pytest
 from objects import ours, pod, service
 from tenants import BLUE, NAMESPACE, juneau, run, wait_ready
@@ -30,7 +30,7 @@ def opened(vpcs, tmp_path_factory):
         "selector": {"app": "ordinary"},
     }
     route = {"dst": "0.0.0.0/0", "via": {"type": "natGateway", "natGateway": BLUE}}
-    with outside.server(vpcs, tmp_path_factory.mktemp("served"), METADATA):
+    with external_server.server(vpcs, tmp_path_factory.mktemp("served"), METADATA):
         vpcs.apply(
             ordinary,
             service("ordinary", NAMESPACE, **spec),
@@ -52,7 +52,7 @@ def address_of(cluster, node):
     return get(cluster, f"node/{node.name}", ".status.addresses[0].address")
 
 
-def source(cluster, client, server=outside.ADDRESS):
+def source(cluster, client, server=external_server.ADDRESS):
     return run(cluster, client, "curl", "-s", "--max-time", "5", f"http://{server}/client", check=False)
 
 

@@ -8,13 +8,13 @@ from juneau.netstack.types import Link
 from juneau.packetplane import PlaneSettings
 
 
-class NoPlane:
+class NullPlane:
     link = Link(1450, True, True, gso_max_size=65_521, uso=True)
     settings = PlaneSettings()
     tunnel_ifindex = 0
 
     @property
-    def maps(self) -> NoPlane:
+    def maps(self) -> NullPlane:
         return self
 
     def replacing(self, *args: Any, **kwargs: Any) -> tuple[()]:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from waiting import wait_until_gone
 
-from e2e.cluster import groups
+from e2e.cluster import cgroups
 from e2e.cluster.client import Client
 
 pytestmark = pytest.mark.cluster
@@ -23,6 +23,6 @@ def test_a_second_cluster_is_removed_when_it_is_killed(cluster: Client) -> None:
         folder, *answers = (process.stdout.readline().strip() for _ in range(4))
         process.kill()
     assert answers == ["node/node1", "node/node2", "node2"]
-    places, name = [*groups.hierarchies(), Path(folder).parents[1]], Path(folder).parent.name
+    places, name = [*cgroups.hierarchies(), Path(folder).parents[1]], Path(folder).parent.name
     wait_until_gone(lambda: [path for place in places for path in place.glob(f"{name}*")])
     assert cluster.nodes[1].name in cluster.kubectl("get", "nodes", "-o=name")

@@ -8,7 +8,7 @@ import tempfile
 from pathlib import Path
 from typing import Any, Final
 
-import greeting
+import greeting_service
 import yaml
 from doc_blocks import ROOT, block
 
@@ -26,8 +26,8 @@ def follow(cluster: Client, marker: str, page: str = _PAGE, **values: Any) -> st
     environment = os.environ | {"PATH": path, "KUBECONFIG": str(cluster.kubeconfig)}
     script = f'helm() {{ "{ROOT}/scripts/helm" "$@"; }}\n{block(page, marker, "sh")}'
     given = yaml.safe_load(block(_PAGE, "values", "yaml")) | {"initImage": "localhost/tools:1"}
-    if greeting.is_mounted(cluster):
-        given["services"] = {"greeting": greeting.IMAGE}
+    if greeting_service.is_mounted(cluster):
+        given["services"] = {"greeting": greeting_service.IMAGE}
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "values.yaml").write_text(yaml.safe_dump(given | values))
         for name in ("deploy", "examples"):
