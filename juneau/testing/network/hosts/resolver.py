@@ -80,6 +80,10 @@ class Resolver:
 
     # Records
 
+    def __contains__(self, name: str) -> bool:
+        """Return whether the name has addresses, without a lookup."""
+        return _key(name) in self._ips
+
     def add(self, name: str, ips: tuple[int, ...]) -> None:
         """Add a host. Raises Misuse if its name is taken, empty or contains white space."""
         if not _is_name(name) or _key(name) in self._ips:
