@@ -7,7 +7,6 @@ message names an alternative. Signal handlers are accepted, but never called.
 from __future__ import annotations
 
 import asyncio
-import concurrent.futures
 import os
 import signal
 import socket
@@ -19,26 +18,15 @@ from juneau.netstack.aio import Server, start_tls
 from juneau.netstack.aio.tls import TlsTimeouts
 from juneau.netstack.types import Endpoint, format_ip, parse_ip
 from juneau.testing.network.aio import socket_takeover
-from juneau.testing.network.aio.sock_methods import SocketLoop
+from juneau.testing.network.aio.executor_methods import ExecutorLoop
 from juneau.testing.network.aio.socket_transports import adopt_connection
 from juneau.testing.network.errors import refuse
 from juneau.testing.network.hosts.host import current_boot
-from juneau.testing.network.scheduler.threads import Killed
 
 ProtocolFactory = Callable[[], asyncio.BaseProtocol]
 
 
-class NetworkLoop(SocketLoop):
-    # Names
-
-    async def getaddrinfo(
-        self, host: Any, port: Any, *, family: int = 0, type: int = 0, proto: int = 0, flags: int = 0
-    ) -> Any:
-        return await self.network.names.getaddrinfo_async(host, port, family, type, proto, flags)
-
-    async def getnameinfo(self, sockaddr: Any, flags: int = 0) -> tuple[str, str]:
-        return await self.network.names.getnameinfo_async(sockaddr, flags)
-
+class NetworkLoop(ExecutorLoop):
     # Streams
 
     async def create_server(  # type: ignore[override]
@@ -146,9 +134,7 @@ class NetworkLoop(SocketLoop):
             )
         if host is None and port is None:
             raise ValueError("host and port was not specified and no sock specified")
-        infos = await self.network.names.getaddrinfo_async(
-            host, port, family, socket.SOCK_STREAM, proto, flags
-        )
+        infos = await self.resolve(host, port, family, socket.SOCK_STREAM, proto, flags)
         errors: list[OSError] = []
         try:
             for info in infos:
@@ -273,26 +259,6 @@ class NetworkLoop(SocketLoop):
             local = (format_ip(boot.source(parse_ip(remote[0]))), 0 if local is None else local[1])
         return await boot.aio.create_datagram_endpoint(protocol_factory, local, remote)
 
-    # Threads
-    def run_in_executor(  # type: ignore[override]
-        self, executor: Any, func: Callable[..., Any], *args: Any
-    ) -> asyncio.Future[Any]:
-        """Run `func` in a thread that takes turns with the loop; `executor` is ignored. Virtual time passes
-        only while `func` sleeps or waits for the network.
-        """
-        self._check_closed()
-        if not callable(func):
-            raise TypeError(f"a callable object is expected, got {func!r}")
-        future = self.create_future()
-        self.network.threads.spawn(_work, future, func, args)
-        return future
-
-    def set_default_executor(self, executor: Any) -> None:
-        """Do nothing: `run_in_executor` ignores executors."""
-
-    async def shutdown_default_executor(self, timeout: float | None = None) -> None:
-        """Do nothing: there is no default executor."""
-
     # Signals, unix sockets, pipes and subprocesses, which are not simulated
 
     def add_signal_handler(  # type: ignore[override]
@@ -338,19 +304,3 @@ def _only_with(ssl: Any, **arguments: Any) -> None:
     for name, value in arguments.items():
         if value is not None and not ssl:
             raise ValueError(f"{name} is only meaningful with ssl")
-
-
-def _work(future: asyncio.Future[Any], func: Callable[..., Any], args: tuple[Any, ...]) -> None:
-    if future.cancelled():
-        return
-    finish: Callable[[Any], None] = future.set_exception
-    try:
-        outcome, finish = func(*args), future.set_result
-    except (SystemExit, KeyboardInterrupt, Killed):
-        raise
-    except concurrent.futures.CancelledError as error:  # as in asyncio.wrap_future
-        outcome = asyncio.CancelledError(*error.args)
-    except BaseException as error:  # noqa: BLE001 (the future passes every exception on)
-        outcome = error
-    if not future.cancelled():
-        finish(outcome)

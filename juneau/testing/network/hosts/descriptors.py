@@ -15,7 +15,9 @@ from juneau.netstack.aio.errors import os_error
 from juneau.netstack.types import Misuse
 
 FIRST_DESCRIPTOR: Final = 1 << 30
-"""The first simulated descriptor, above all that Linux gives out. No number is used twice in a network."""
+"""The first simulated descriptor, above all that Linux allocates. No number is used twice in a network."""
+STALE: Final = 1 << 29
+"""Added to the descriptor of a socket whose network is closed: each network uses the same numbers."""
 READABLE: Final = POLLIN | POLLHUP | POLLERR
 WRITABLE: Final = POLLOUT | POLLHUP | POLLERR
 """Events after which reading, or writing, does not block."""
@@ -29,7 +31,7 @@ class File:
     def __init__(self) -> None:
         self.blocking = True
         self.users = 0
-        """Descriptors and waiting calls. As on Linux, the file is open until the last of them is gone."""
+        """Descriptors and waiting calls. As on Linux, the file is open until there is none."""
         self._changes = 0
         self._watchers: list[Callable[[], object]] = []
 
@@ -80,10 +82,21 @@ def held(files: Iterable[File]) -> Iterator[None]:
             file.drop()
 
 
+class StaleFile(File):
+    """A socket of a closed network, as in a connection pool at module level: it polls like a reset one."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.users = 1
+
+    def events(self) -> int:
+        return READABLE | WRITABLE
+
+
 class KernelFile(File):
     """A descriptor of the real kernel, or a number that is not open.
 
-    Threads take turns, so what they write to a pipe arrives at a reproducible virtual time.
+    Only one simulated thread runs at a time, so a write to a pipe happens at a reproducible virtual time.
     """
 
     def __init__(self, number: int, descriptors: DescriptorTable) -> None:
@@ -135,7 +148,9 @@ class DescriptorTable:
 
     def any(self, number: int) -> File:
         """Return a simulated file, or else the kernel's."""
-        return self._files.get(number) or KernelFile(number, self)
+        if (file := self._files.get(number)) is not None:
+            return file
+        return StaleFile() if number >= FIRST_DESCRIPTOR + STALE else KernelFile(number, self)
 
     def close(self, number: int) -> None:
         file = self.get(number)
@@ -143,7 +158,7 @@ class DescriptorTable:
         file.drop()
 
     def add_inner(self, one: int, other: int) -> None:
-        """Note the ends of a new pipe. An eventfd is both of its ends."""
+        """Record the ends of a new pipe. An eventfd is both of its ends."""
         inode = os.fstat(one).st_ino
         self._inner |= {one: (other, inode), other: (one, inode)}
 

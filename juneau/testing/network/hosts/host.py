@@ -18,7 +18,8 @@ from juneau.netstack.types import Micros, Misuse, Path, TxPacket, format_ip
 from juneau.testing.network.hosts.ports import PortTable
 from juneau.testing.network.hosts.resolver import Resolver
 from juneau.testing.network.hosts.simulation import Simulation
-from juneau.testing.network.scheduler.loop import CURRENT_BOOT, OUTLASTS_RUN
+from juneau.testing.network.patching.shims import THIS_THREAD
+from juneau.testing.network.scheduler.loop import CURRENT_BOOT, OUTLASTS_RUN, running_boot
 
 T = TypeVar("T")
 
@@ -58,7 +59,7 @@ class Boot:
         stack = Stack(
             link=network.link_type,
             limits=network.limits,
-            tcp=network.tcp,
+            tcp=network.host_tcp,
             rng=random,
             secret=random.randbytes(32),
         )
@@ -78,7 +79,11 @@ class Boot:
 
     def run(self, call: Callable[..., T], *args: Any, **kwargs: Any) -> T:
         """Call a function as a program of this host."""
-        return self.context.copy().run(call, *args, **kwargs)
+        outer, THIS_THREAD.boot = THIS_THREAD.boot, self
+        try:
+            return self.context.copy().run(call, *args, **kwargs)
+        finally:
+            THIS_THREAD.boot = outer
 
     def owns(self, ip: int) -> bool:
         """Return whether `ip` is an address of this host, as all of 127.0.0.0/8 are."""
@@ -262,7 +267,7 @@ class Host:
 
 def current_boot() -> Boot:
     """Return the Boot of the running code. Raises Misuse if it runs on no host, OSError after a crash."""
-    boot = cast("Boot | None", CURRENT_BOOT.get())
+    boot = cast("Boot | None", running_boot())
     if boot is None:
         raise Misuse("this code runs on no host (use net.run(..., on=host), host.run or host.create_task)")
     if not boot.alive:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from os import PathLike
 from random import Random
 from typing import Any, Final, Protocol
@@ -16,16 +17,18 @@ from juneau.testing.clock import VirtualClock
 from juneau.testing.network.hosts.capture import RECORDER, Capture, CapturedPacket, CaptureLog
 from juneau.testing.network.hosts.descriptors import DescriptorTable
 from juneau.testing.network.hosts.resolver import Resolver
-from juneau.testing.network.scheduler.loop import CURRENT_BOOT, VirtualLoop
+from juneau.testing.network.scheduler.loop import VirtualLoop, running_boot
 from juneau.testing.network.scheduler.threads import ThreadScheduler
 from juneau.testing.wire import Impairment, SimulatedWire
 
 LAN: Final = Impairment(delay=50)
 """The link between hosts without a call of `Network.link`: a delay of 50 µs, no loss."""
+LINUX_RTO_MAX: Final = 120 * SECOND
+"""TCP_RTO_MAX. With it, 15 retransmissions to a dead peer take about 925 s."""
 
 
 class HostKernel(Protocol):
-    """The part of a host that goes on while the event loop stands still."""
+    """The part of a host that keeps running while the event loop is blocked."""
 
     def kernel_timeout(self) -> Micros | None: ...
     def on_kernel_timeout(self) -> None: ...
@@ -44,6 +47,8 @@ class Simulation:
         loop_class: Callable[..., VirtualLoop],
     ) -> None:
         self.seed, self.limits, self.tcp = seed, limits, tcp
+        self.host_tcp = replace(tcp, rto_max=LINUX_RTO_MAX) if tcp.rto_max == TcpSettings().rto_max else tcp
+        """For the stacks of hosts, which simulate Linux. Those of services keep `tcp`."""
         self.link_type = link_type
         self.clock = VirtualClock()
         self.wire = SimulatedWire(self.clock, seed=seed, impairment=LAN)
@@ -54,7 +59,7 @@ class Simulation:
         self.kernels: list[HostKernel] = []
         """Of the hosts that are up."""
         self.stalled = False
-        """True while a blocking call holds up the event loop."""
+        """True while a call blocks the event loop."""
         self._names = Resolver()
         self._capture = Capture(capture) if capture is not None else RECORDER.start()
         if self._capture is not None:
@@ -70,7 +75,7 @@ class Simulation:
     @property
     def names(self) -> Resolver:
         """The names that the running code can resolve."""
-        boot = CURRENT_BOOT.get()
+        boot = running_boot()
         return self._names if boot is None else boot.host.names
 
     # Failures
@@ -100,7 +105,7 @@ class Simulation:
 
     @contextlib.contextmanager
     def stall(self) -> Iterator[Callable[[Micros | None], bool]]:
-        """Let the network go on while a blocking call holds up the event loop.
+        """Keep the network running while a call blocks the event loop.
 
         Yields a function that advances to the next packet or timer, but not past its argument (None: no
         limit), and returns whether there was one.

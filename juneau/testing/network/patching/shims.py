@@ -16,6 +16,8 @@ from typing import Any, Final
 class _ThreadState(threading.local):
     simulation: Any = None
     """The `Simulation` whose program this thread runs; None: the real one."""
+    boot: Any = None
+    """The `Boot` whose code this thread was last given to run; see `running_boot`."""
 
 
 THIS_THREAD: Final = _ThreadState()
@@ -41,7 +43,7 @@ class Shim:
         functools.update_wrapper(self, real, updated=())
         self.real, self._simulated = real, simulated
 
-    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         simulation = THIS_THREAD.simulation
         return (
             self.real(*args, **kwargs) if simulation is None else self._simulated(simulation, *args, **kwargs)
@@ -53,7 +55,7 @@ class Shim:
     def __reduce__(self) -> str:
         return str(self.real.__qualname__)
 
-    # `real` may be a class, such as `threading.Lock` since Python 3.13.
+    # `real` may be a class, such as `select.epoll`.
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):

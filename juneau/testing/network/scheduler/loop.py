@@ -2,7 +2,7 @@
 
 The loop never waits in real time: when no callback is ready, time jumps to the next timer or packet.
 Callbacks of one host run in the order that asyncio documents. Hosts are different machines, so the order
-between their callbacks is random, and the seed decides it. Networking is in `calls` and `host`.
+between their callbacks is random, and the seed decides it. Networking is in `aio` and `hosts`.
 """
 
 from __future__ import annotations
@@ -21,11 +21,13 @@ from typing import Any, Final, Protocol
 from juneau.netstack.types import SECOND, Micros
 from juneau.testing.clock import Timer, VirtualClock
 from juneau.testing.network.errors import Deadlock, Livelock, OutOfTime
+from juneau.testing.network.patching.shims import THIS_THREAD
+from juneau.testing.network.scheduler.crashes import is_effect_of_crash
 from juneau.testing.network.scheduler.tasks import SimFuture, SimTask, describe
 
 
 class TaskOwner(Protocol):
-    """What the loop needs of `host.Boot`, to which tasks and callbacks belong."""
+    """The part of `host.Boot` that the loop uses, to which tasks and callbacks belong."""
 
     alive: bool
     host: Any
@@ -43,6 +45,16 @@ ITERATIONS_PER_INSTANT: Final = 100_000
 """Iterations of the loop without virtual time advancing, after which Livelock is raised."""
 GC_ITERATIONS: Final = 20_000
 """Iterations between two garbage collections: finalizers then run at the same point in every run."""
+
+
+def running_boot() -> TaskOwner | None:
+    """Return the host of the running code, also if the program has entered an empty `Context`."""
+    boot: TaskOwner | None = CURRENT_BOOT.get() or THIS_THREAD.boot
+    return boot
+
+
+def is_on_crashed_host() -> bool:
+    return (boot := running_boot()) is not None and not boot.alive
 
 
 class _Timer(asyncio.TimerHandle):
@@ -75,10 +87,12 @@ class VirtualLoop(asyncio.BaseEventLoop):
         """Virtual time after which the loop raises OutOfTime; None: no limit."""
         self.before_iteration: Callable[[], bool] | None = None
         """Called in each iteration to run the ready threads. True: some ran, so time must not jump yet."""
+        self.before_jump: Callable[[], object] | None = None
+        """Called before virtual time advances."""
         self.until: Callable[[], bool] | None = None
         """Called in each iteration; True stops the loop."""
         self.owner_thread: Callable[[], bool] = lambda: False
-        """Returns whether the calling thread takes turns with this loop; see `threads`."""
+        """Returns whether the calling thread is a simulated thread of this loop; see `threads`."""
         self.parked_threads: Callable[[], list[str]] = list
         """Returns a line for each waiting thread."""
 
@@ -101,6 +115,8 @@ class VirtualLoop(asyncio.BaseEventLoop):
         if self.get_debug():
             self._check_thread()
             self._check_callback(callback, "call_at")  # type: ignore[attr-defined]
+        if context is not None:
+            self._assign_host(context)
         timer = _Timer(when, callback, args, self, context)
         if timer._source_traceback:  # type: ignore[attr-defined]
             del timer._source_traceback[-1]  # type: ignore[attr-defined]
@@ -142,19 +158,23 @@ class VirtualLoop(asyncio.BaseEventLoop):
             self.stop()
         if not self._ready and not threads_ran and not self._stopping:  # type: ignore[attr-defined]
             self._jump()
-        self._watch_for_spin()
+        self._detect_livelock()
         batch = self._interleave()
         for handle in batch:
             if not handle.cancelled():
-                self._current_handle = handle
+                self._current_handle, THIS_THREAD.boot = handle, _boot_of(handle)
                 handle._run()
-        self._current_handle = None
+        self._current_handle = THIS_THREAD.boot = None
 
     def _poll(self) -> None:
         """Schedule the callbacks of sockets that are readable or writable. `SocketLoop` implements it."""
 
     def _jump(self) -> None:
         """Advance to the next timer or packet and run everything that is due then."""
+        if self.before_jump is not None:
+            self.before_jump()
+            if self._ready:  # it has cancelled a task
+                return
         due = self.clock.next_deadline()
         if due is None or due >= 1 << 62:
             raise Deadlock(self.parked(), self.time())
@@ -178,7 +198,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self._order.shuffle(boots)
         return [queues[boot].popleft() for boot in boots]
 
-    def _watch_for_spin(self) -> None:
+    def _detect_livelock(self) -> None:
         if self.clock.now != self._instant:
             self._instant, self._instant_iterations = self.clock.now, 0
         self._instant_iterations += 1
@@ -188,7 +208,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
     def tasks(self, boot: TaskOwner | None = None) -> list[asyncio.Task[Any]]:
         """Return the unfinished tasks of one host, or of all, oldest first."""
-        return [t for t, whose in self._tasks.items() if not t.done() and boot in (None, whose)]
+        return [t for t, owner in self._tasks.items() if not t.done() and boot in (None, owner)]
 
     def is_lasting(self, task: asyncio.Task[Any]) -> bool:
         return task in self._lasting
@@ -222,6 +242,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         if name is None:  # asyncio's own counter is global: names would depend on earlier loops
             self._task_number += 1
             name = f"Task-{self._task_number}"
+        self._assign_host(context)
         factory = self.get_task_factory()
         task: Any
         if factory is not None:
@@ -234,6 +255,21 @@ class VirtualLoop(asyncio.BaseEventLoop):
                 del task._source_traceback[-1]
         self.adopt(task, context)
         return task  # type: ignore[no-any-return]
+
+    def _assign_host(self, context: contextvars.Context | None) -> None:
+        """Store the running host in a context (None: the current one) that the program has created, or has
+        kept from another network. A host is a process, which no context can leave.
+        """
+        boot = CURRENT_BOOT.get() if context is None else context.get(CURRENT_BOOT)
+        if boot is not None and (boot.alive or boot.host.network.loop is self):
+            return
+        if context is None:
+            if THIS_THREAD.boot is not None:
+                CURRENT_BOOT.set(THIS_THREAD.boot)
+        elif (running := running_boot()) is not None:
+            with contextlib.suppress(RuntimeError):  # the context is entered
+                context.run(CURRENT_BOOT.set, running)
+                context.run(OUTLASTS_RUN.set, OUTLASTS_RUN.get())
 
     def adopt(self, task: asyncio.Task[Any], context: contextvars.Context | None) -> None:
         """Store the task with its host. asyncio keeps only weak references to tasks, so that the garbage
@@ -248,7 +284,22 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self._tasks.pop(task, None)
         self._lasting.discard(task)
 
-    # What BaseEventLoop expects of a loop
+    # Overrides of BaseEventLoop
+
+    def _call_soon(
+        self, callback: Callable[..., object], args: tuple[Any, ...], context: contextvars.Context | None
+    ) -> asyncio.Handle:
+        if context is not None and context.get(CURRENT_BOOT) is None and not _is_of_future(callback, args):
+            self._assign_host(context)
+        handle = asyncio.Handle(callback, args, self, context)
+        if handle._source_traceback:  # type: ignore[attr-defined]
+            del handle._source_traceback[-1]  # type: ignore[attr-defined]
+        self._ready.append(handle)
+        return handle
+
+    def call_exception_handler(self, context: dict[str, Any]) -> None:
+        if not is_effect_of_crash(context.get("exception"), on_crashed_host=is_on_crashed_host()):
+            super().call_exception_handler(context)
 
     def call_soon_threadsafe(  # type: ignore[override]
         self, callback: Callable[..., object], *args: Any, context: contextvars.Context | None = None
@@ -260,13 +311,13 @@ class VirtualLoop(asyncio.BaseEventLoop):
                 " (start the thread while the network runs)"
             )
         self._check_closed()
-        handle: asyncio.Handle = self._call_soon(callback, args, context)  # type: ignore[attr-defined]
+        handle = self._call_soon(callback, args, context)
         if handle._source_traceback:  # type: ignore[attr-defined]
             del handle._source_traceback[-1]  # type: ignore[attr-defined]
         return handle
 
     def _check_thread(self) -> None:
-        """Check the calling thread, in debug mode. Threads that take turns with the loop are allowed."""
+        """Check the calling thread, in debug mode. Simulated threads are allowed."""
         if not self.owner_thread():
             super()._check_thread()  # type: ignore[misc]
 
@@ -282,17 +333,19 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
     def run_forever(self) -> None:
         """Run as in asyncio, but with the garbage collector at fixed points only."""
-        collecting = gc.isenabled()
+        collecting, boot = gc.isenabled(), THIS_THREAD.boot
         gc.disable()
+        THIS_THREAD.boot = None
         try:
-            with _in_place_of_a_real_loop():
+            with _real_loop_suspended():
                 super().run_forever()
         finally:
+            THIS_THREAD.boot = boot
             if collecting:
                 gc.enable()
 
     def run_until_complete(self, future: Any) -> Any:
-        with _in_place_of_a_real_loop():
+        with _real_loop_suspended():
             return super().run_until_complete(future)
 
     def drive(self, until: Callable[[], bool]) -> None:
@@ -312,7 +365,7 @@ def real_loop() -> asyncio.AbstractEventLoop | None:
 
 
 @contextlib.contextmanager
-def _in_place_of_a_real_loop() -> Iterator[None]:
+def _real_loop_suspended() -> Iterator[None]:
     """Let a simulated loop run in a coroutine of a real one, for which this is one blocking call."""
     outer = real_loop()
     if outer is None:
@@ -328,6 +381,11 @@ def _in_place_of_a_real_loop() -> Iterator[None]:
         asyncio._set_running_loop(outer)
         if task is not None:
             asyncio._enter_task(outer, task)
+
+
+def _is_of_future(callback: Callable[..., object], args: tuple[Any, ...]) -> bool:
+    """Return whether a task or future schedules the callback: the running host need not be its own."""
+    return asyncio.isfuture(args[0] if args else getattr(callback, "__self__", None))
 
 
 def _boot_of(handle: asyncio.Handle) -> TaskOwner | None:

@@ -15,7 +15,7 @@ from typing import Any
 from juneau import netstack, testing
 
 SKIPPED = tuple(module.__path__[0] + os.sep for module in (asyncio, netstack, testing))
-"""Folders whose code is not named as the place where a task waits: the user's own code is more helpful."""
+"""Directories whose code is not named as the place where a task waits: the user's code is more helpful."""
 
 
 class SimFuture(asyncio.Future[Any]):

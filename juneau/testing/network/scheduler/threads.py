@@ -1,27 +1,37 @@
-"""Threads that take turns with the event loop: only one of them runs at a time, until it would block.
+"""Simulated threads: real threads that are scheduled cooperatively with the event loop.
 
-So programs with blocking clients (smtplib, http.client, `time.sleep`) are reproducible too. A thread that
-blocks on something outside the network, such as a kernel socket, stops the whole run: after `SLICE_LIMIT`, a
-RuntimeError names it.
+Only one of them runs at a time, and its time slice ends when it would block. So programs with blocking
+clients (smtplib, http.client, `time.sleep`) are reproducible too. A thread that blocks on something outside
+the network, such as a kernel socket, stops the whole run: after `SLICE_LIMIT`, a RuntimeError names it.
 """
 
 from __future__ import annotations
 
 import _thread
-import contextvars
+import asyncio
+import contextlib
 import sys
 import threading
 import weakref
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from functools import partial
 from typing import Any, Final, TypeAlias
 
 from juneau.netstack.types import MILLISECOND, SECOND, Micros
 from juneau.testing.network.patching.shims import THIS_THREAD, outside_simulation
-from juneau.testing.network.scheduler.loop import CURRENT_BOOT, TaskOwner, VirtualLoop
+from juneau.testing.network.scheduler.crashes import Killed, discard_loop
+from juneau.testing.network.scheduler.executors import ExecutorTable
+from juneau.testing.network.scheduler.loop import (
+    CURRENT_BOOT,
+    OUTLASTS_RUN,
+    TaskOwner,
+    VirtualLoop,
+    running_boot,
+)
 
 SLICE_LIMIT: Final = 30.0
-"""Real seconds that a thread's turn may last."""
+"""Real seconds that a thread's time slice may last."""
 KILLS: Final = 100
 """How often `Killed` is raised in a thread that catches it, before the thread is abandoned."""
 SPIN_CALLS: Final = 5_000
@@ -30,161 +40,199 @@ SPIN_AGAIN: Final = 100
 SPIN_PAUSE: Final = MILLISECOND
 """From then on, each SPIN_AGAIN calls take this time."""
 
+REAL_START: Final = threading.Thread.start
+REAL_JOIN: Final = threading.Thread.join
+_real_acquire: Final = _thread.LockType.acquire
+
 Stall: TypeAlias = Callable[[], AbstractContextManager[Callable[[Micros | None], bool]]]
 
 
-class Killed(BaseException):
-    """Raised in a waiting thread when its host crashes or the network is closed."""
-
-
-class _Fiber:
-    """A thread that takes turns. It can go on when `ready()` is true, or at once if `ready` is None."""
+class _SimulatedThread:
+    """The scheduler's state of a thread. It is runnable if `ready` is None, or `ready()` is true."""
 
     def __init__(self, thread: threading.Thread) -> None:
         self.name = thread.name
-        self._thread = weakref.ref(thread)
-        self.boot = CURRENT_BOOT.get()
+        self.thread = weakref.ref(thread)
+        self.boot = running_boot()
+        self.outlasts_run = OUTLASTS_RUN.get()
         self.ready: Callable[[], bool] | None = None
         self.deadline: Micros | None = None
-        self.waits_for = ""
+        self.waits_for: str | None = None
         self.done = self.abandoned = False
-        self.killed = False
+        self.killed = self.boot is not None and not self.boot.alive
+        self.interrupted_loops: list[asyncio.AbstractEventLoop] = []
+        """The program's own event loops, as of `asyncio.run`, in which `Killed` was raised."""
         self._kills = 0
-        self._go = _thread.allocate_lock()
-        self._back = _thread.allocate_lock()
-        self._go.acquire()
-        self._back.acquire()
+        self._resumed = _thread.allocate_lock()
+        self._suspended = _thread.allocate_lock()
+        _real_acquire(self._resumed)
+        _real_acquire(self._suspended)
 
-    def turn(self) -> None:
-        """Let the thread run until it blocks or ends. Called by the loop's thread."""
-        self._go.release()
-        if not self._back.acquire(timeout=SLICE_LIMIT):
+    def run_slice(self) -> None:
+        """Run the thread until it blocks or exits. Called by the loop's thread."""
+        self._resumed.release()
+        if not _real_acquire(self._suspended, timeout=SLICE_LIMIT):
             raise RuntimeError(
                 f"thread {self.name} has been running or blocked outside the network for {SLICE_LIMIT:.0f} s"
-                " (does it wait for a kernel socket, a process, or a lock held by the event loop's thread?)"
+                " (does it wait for a kernel socket or a process, or in C code?)"
             )
-        if self.done and not self.abandoned and (thread := self._thread()) is not None:
-            REAL_JOIN(thread, SLICE_LIMIT)  # its last steps must not overlap with the next turn
+        if self.done and not self.abandoned and (thread := self.thread()) is not None:
+            with outside_simulation():
+                REAL_JOIN(thread, SLICE_LIMIT)  # its last steps must not overlap with the next time slice
 
-    def can_go_on(self, now: Micros) -> bool:
+    def is_runnable(self, now: Micros) -> bool:
         due = self.deadline is not None and self.deadline <= now
         return self.ready is None or due or self.killed or self.ready()
 
-    def hand_over(self) -> None:
+    def end_slice(self) -> None:
         if not self.done and self._kills >= KILLS:
             self.done = self.abandoned = True
-        self._back.release()
+        self._suspended.release()
 
-    def wait_for_turn(self) -> None:
-        self._go.acquire()
+    def wait_for_slice(self) -> None:
+        _real_acquire(self._resumed)
         if self.killed:
             self._kills += 1
+            if (loop := asyncio._get_running_loop()) is not None and loop not in self.interrupted_loops:
+                self.interrupted_loops.append(loop)
             raise Killed
 
 
-_here = threading.local()
+class _Current(threading.local):
+    thread: _SimulatedThread | None = None
+
+
+_CURRENT: Final = _Current()
 
 
 class ThreadScheduler:
     def __init__(self, loop: VirtualLoop, stall: Stall) -> None:
         """`stall`: see `Simulation.stall`."""
         self._loop, self._clock, self._stalled = loop, loop.clock, stall
-        self._fibers: list[_Fiber] = []
-        self._of_thread: weakref.WeakKeyDictionary[threading.Thread, _Fiber] = weakref.WeakKeyDictionary()
+        self._threads: dict[int, _SimulatedThread] = {}
+        """Those that have not exited, oldest first, by `Thread.ident`."""
+        self._of_thread: weakref.WeakKeyDictionary[threading.Thread, _SimulatedThread] = (
+            weakref.WeakKeyDictionary()
+        )
         self._spin_at: Micros = -1
         self._spin_left = 0
+        self.executors = ExecutorTable()
+        self.loop_thread = threading.get_ident()
+        """The thread that has entered the network last."""
+        self.enter_network: Callable[[], AbstractContextManager[None]] | None = None
+        """Installs the shims; None if the network uses none."""
         loop.before_iteration = self.run_ready
         loop.owner_thread = self.is_simulated_thread
         loop.parked_threads = self.parked
 
     def is_simulated_thread(self) -> bool:
-        """Return whether the calling thread is one of these threads."""
-        fiber = getattr(_here, "fiber", None)
-        return fiber is not None and fiber in self._fibers
+        """Return whether the calling thread is one of this scheduler's."""
+        return threading.get_ident() in self._threads
+
+    def schedules(self, ident: int) -> bool:
+        """Return whether a thread runs only in its time slices: it is simulated, or runs the event loop."""
+        return ident in self._threads or ident == self.loop_thread
+
+    def is_killed(self) -> bool:
+        """Return whether the calling thread is unwinding after a crash."""
+        return _CURRENT.thread is not None and _CURRENT.thread.killed
 
     # Starting
 
     def start(self, thread: threading.Thread) -> None:
-        """Start `thread`. It runs only in its turns."""
-        if thread.ident is not None:
-            raise RuntimeError("threads can only be started once")
-        fiber = _Fiber(thread)
-        context, simulation = contextvars.copy_context(), THIS_THREAD.simulation
-        body, daemon = thread.run, thread.daemon
-        thread.run = lambda: self._run(fiber, simulation, context, body)  # type: ignore[method-assign]
-        thread.daemon = True  # it cannot end without its network, so Python must not wait for it at exit
-        with outside_simulation():  # Thread.start waits for the new thread in real time
-            REAL_START(thread)
-        thread._daemonic = daemon  # type: ignore[attr-defined]
-        self._fibers.append(fiber)
-        self._of_thread[thread] = fiber
-
-    def spawn(self, call: Callable[..., object], *args: Any) -> None:
-        """Run `call` in a new thread."""
-        thread = threading.Thread(target=call, args=args, daemon=True, name=f"executor of {call.__name__}")
-        self.start(thread)
-
-    def _run(
-        self, fiber: _Fiber, simulation: Any, context: contextvars.Context, body: Callable[[], object]
-    ) -> None:
-        _here.fiber, THIS_THREAD.simulation = fiber, simulation
+        """Start `thread` on the running host. Its first time slice begins when the caller blocks."""
+        if not thread._initialized or thread.ident is not None:  # type: ignore[attr-defined]
+            REAL_START(thread)  # raises
+        state, daemon = _SimulatedThread(thread), thread.daemon
+        overrides = {"run": partial(self._run, state, THIS_THREAD.simulation, thread.run)}
+        if self.enter_network is not None and type(thread).join is threading.Thread.join:
+            overrides["join"] = partial(self._join_also_between_runs, thread)
+        before = {name: vars(thread)[name] for name in overrides if name in vars(thread)}
+        vars(thread).update(overrides)
+        thread._daemonic = True  # type: ignore[attr-defined]  # without its network, it would block the exit
         try:
-            fiber.wait_for_turn()
-            context.run(body)
-        except BaseException:  # noqa: BLE001 (reported as `threading` does, but within the turn)
-            if not fiber.killed:
-                threading.excepthook(threading.ExceptHookArgs((*sys.exc_info(), threading.current_thread())))
+            with outside_simulation():  # Thread.start waits for the new thread in real time
+                REAL_START(thread)
+        except BaseException:
+            _remove_overrides(thread)
+            vars(thread).update(before)
+            raise
         finally:
-            _here.fiber = THIS_THREAD.simulation = None
-            del threading.current_thread().run  # a reference cycle
-            fiber.done = True
-            fiber.hand_over()
+            thread._daemonic = daemon  # type: ignore[attr-defined]
+        assert thread.ident is not None
+        self._threads[thread.ident] = self._of_thread[thread] = state
 
-    # Turns
+    def _run(self, state: _SimulatedThread, simulation: Any, body: Callable[[], object]) -> None:
+        """Of the starter's context variables, the thread gets only the kit's: the others are CPython's."""
+        thread = threading.current_thread()
+        CURRENT_BOOT.set(state.boot)
+        OUTLASTS_RUN.set(state.outlasts_run)
+        _CURRENT.thread, THIS_THREAD.simulation, THIS_THREAD.boot = state, simulation, state.boot
+        try:
+            state.wait_for_slice()
+            body()
+        except BaseException:  # noqa: BLE001 (reported by `threading`, but within the time slice)
+            if not state.killed:
+                with contextlib.suppress(Killed):
+                    thread._invoke_excepthook(thread)  # type: ignore[attr-defined]
+        finally:
+            while state.interrupted_loops:
+                discard_loop(state.interrupted_loops.pop())
+            _CURRENT.thread = THIS_THREAD.simulation = None
+            _remove_overrides(thread)
+            state.done = True
+            state.end_slice()
+
+    # Scheduling
 
     def run_ready(self) -> bool:
-        """Give a turn to each thread that can go on; return whether there was one."""
+        """Give a time slice to each runnable thread; return whether there was one."""
         ran = False
-        for fiber in tuple(self._fibers):
-            if fiber.can_go_on(self._clock.now):  # only now: the thread before it may have taken the lock
-                fiber.turn()
+        for ident, state in tuple(self._threads.items()):
+            if state.is_runnable(self._clock.now):  # only now: the thread before it may have taken the lock
+                state.run_slice()
                 ran = True
-                if fiber.done:
-                    self._fibers.remove(fiber)
+                if state.done:
+                    del self._threads[ident]
         return ran
 
     def parked(self) -> list[str]:
-        return [f"thread {fiber.name} waits for {fiber.waits_for}" for fiber in self._fibers if fiber.ready]
+        return [
+            f"{'no host' if state.boot is None else state.boot.host.name}: thread {state.name} waits for"
+            f" {state.waits_for}"
+            for state in self._threads.values()
+            if state.ready and state.waits_for is not None
+        ]
 
     # Blocking
 
-    def block(self, ready: Callable[[], bool], timeout: float | None, what: str = "") -> bool:
-        """Block until `ready()` is true; return False after `timeout` virtual seconds. `what`: for messages.
+    def block(self, ready: Callable[[], bool], timeout: float | None, what: str | None = "") -> bool:
+        """Block until `ready()` is true; return False after `timeout` virtual seconds. `what` is for error
+        messages, which omit the thread if it is None.
 
-        In a thread that takes turns, everything else goes on meanwhile. In the event loop's own thread, this
-        runs the loop if it is not running. If it is running, it stands still, while packets, the stacks'
-        timers and threads go on; RuntimeError if `ready()` can then never become true.
+        In a simulated thread, everything else continues meanwhile. In the event loop's own thread, this runs
+        the loop if it is not running. If it is running, it is blocked, while packets, the stacks' timers and
+        threads continue; RuntimeError if `ready()` can then never become true.
         """
         if ready():
             return True
-        fiber: _Fiber | None = getattr(_here, "fiber", None)
-        loop, clock = self._loop, self._clock
+        state, loop, clock = _CURRENT.thread, self._loop, self._clock
         deadline = None if timeout is None else clock.now + max(1, round(timeout * SECOND))
         alarm = None if deadline is None else clock.call_at(deadline, lambda: None)
         try:
-            if fiber is None and (loop.is_running() or loop.is_closed()):
+            if state is None and (loop.is_running() or loop.is_closed()):
                 self._stall(ready, deadline)
-            elif fiber is None:
+            elif state is None:
                 loop.drive(lambda: ready() or (deadline is not None and clock.now >= deadline))
             else:
-                fiber.ready, fiber.deadline, fiber.waits_for = ready, deadline, what
-                fiber.hand_over()
-                fiber.wait_for_turn()
-                fiber.ready = fiber.deadline = None
+                state.ready, state.deadline, state.waits_for = ready, deadline, what
+                state.end_slice()
+                state.wait_for_slice()
+                state.ready = state.deadline = None
         finally:
             if alarm is not None:
                 alarm.cancel()
-        if deadline is None and fiber is None and not ready():
+        if deadline is None and state is None and not ready():
             raise RuntimeError(
                 f"blocking wait for {what or 'the network'} in the event loop's own thread would never end:"
                 " the loop has to run first (use await or asyncio.to_thread)"
@@ -192,7 +240,7 @@ class ThreadScheduler:
         return ready()
 
     def _stall(self, ready: Callable[[], bool], deadline: Micros | None) -> None:
-        """Let everything but the event loop go on until `ready()` is true or `deadline` has passed."""
+        """Run everything but the event loop until `ready()` is true or `deadline` has passed."""
         with self._stalled() as step:
             while not ready():
                 if self.run_ready():
@@ -201,50 +249,71 @@ class ThreadScheduler:
                     break
 
     def spin(self, *, in_callbacks: bool = True) -> None:
-        """Count a call that does not wait, and let time pass after many of them: code that polls a socket or
-        the clock would otherwise never see a change. `in_callbacks`: also count those of the event loop.
+        """Count a non-blocking call, and advance time after many of them: the result of polling a socket or
+        the clock would otherwise never change. `in_callbacks`: also count those of the event loop.
         """
+        in_callback = _CURRENT.thread is None and self._loop.is_running()
+        if in_callbacks or not in_callback:
+            self._count_call(run_threads=not in_callback)
+
+    def spin_on_threads(self) -> None:
+        """Like `spin`, for a result that only another thread changes: threads run also during a callback."""
+        self._count_call(run_threads=True)
+
+    def _count_call(self, *, run_threads: bool) -> None:
         clock = self._clock
         if clock.now != self._spin_at:
             self._spin_at, self._spin_left = clock.now, SPIN_CALLS
-        in_callback = getattr(_here, "fiber", None) is None and self._loop.is_running()
-        if in_callback and not in_callbacks:
-            return
         self._spin_left -= 1
         if self._spin_left > 0:
             return
         self._spin_left = SPIN_CALLS
-        if in_callback:
+        if not run_threads:
             clock.now += SPIN_PAUSE  # as after a slow callback, timers and packets are late
         else:
             self.block(lambda: False, SPIN_PAUSE / SECOND, "time to pass")
         self._spin_at, self._spin_left = clock.now, SPIN_AGAIN
 
     def join(self, thread: threading.Thread, timeout: float | None) -> bool:
-        """Wait until `thread` ends or `timeout` expires. Return False if it does not take turns here."""
-        fiber = self._of_thread.get(thread)
-        if fiber is None or thread is threading.current_thread():
+        """Wait until `thread` exits or `timeout` expires. Return False if it is not scheduled here."""
+        state = self._of_thread.get(thread)
+        if state is None or thread is threading.current_thread():
             return False
-        self.block(lambda: fiber.done, timeout, f"thread {thread.name}")
+        self.block(lambda: state.done, timeout, f"thread {thread.name}")
         return True
 
+    def _join_also_between_runs(self, thread: threading.Thread, timeout: float | None = None) -> None:
+        """`Thread.join`. Between two runs there are no shims, and a real wait would never end."""
+        is_between_runs = (
+            THIS_THREAD.simulation is None
+            and threading.get_ident() == self.loop_thread
+            and not (self._loop.is_running() or self._loop.is_closed() or sys.is_finalizing())
+        )
+        assert self.enter_network is not None
+        with self.enter_network() if is_between_runs else contextlib.nullcontext():
+            threading.Thread.join(thread, timeout)
+
     def is_done(self, thread: threading.Thread) -> bool:
-        fiber = self._of_thread.get(thread)
-        return fiber is not None and fiber.done
+        state = self._of_thread.get(thread)
+        return state is not None and state.done
+
+    # Ending
 
     def crash(self, boot: TaskOwner) -> None:
-        """Let the threads of a host end in their next turn."""
-        for fiber in self._fibers:
-            fiber.killed |= fiber.boot is boot
+        """Raise `Killed` in the threads of a host, in their next time slice."""
+        for state in self._threads.values():
+            state.killed |= state.boot is boot
 
     def kill(self) -> None:
-        """End every waiting thread, because the network is closed."""
-        for fiber in self._fibers:
-            fiber.killed = True
-            while not fiber.done:
-                fiber.turn()
-        self._fibers.clear()
+        """End every thread, because the network is closed."""
+        while self._threads:
+            for state in self._threads.values():
+                state.killed = True
+            self.run_ready()
+        self.executors.close()
 
 
-REAL_START: Final = threading.Thread.start
-REAL_JOIN: Final = threading.Thread.join
+def _remove_overrides(thread: threading.Thread) -> None:
+    """Remove the attributes that `start` has set, which are reference cycles."""
+    for name in ("run", "join"):
+        vars(thread).pop(name, None)

@@ -11,8 +11,8 @@ import contextlib
 import ctypes
 import fcntl
 import gc
+import logging
 import os
-import queue
 import random
 import select
 import selectors
@@ -23,13 +23,17 @@ import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from multiprocessing.pool import Pool
 from typing import Any, Final
 
 from juneau.testing.network.errors import refuse
 from juneau.testing.network.hosts.host import current_boot
 from juneau.testing.network.hosts.simulation import Simulation
 from juneau.testing.network.patching.aliases import AliasFinder
-from juneau.testing.network.patching.shims import Shim, in_simulation, method_shim
+from juneau.testing.network.patching.shims import THIS_THREAD, Shim, in_simulation, method_shim
+from juneau.testing.network.scheduler import crashes
+from juneau.testing.network.scheduler.loop import CURRENT_BOOT, is_on_crashed_host
 from juneau.testing.network.stdlib import clocks, locks, os_calls, polling, sockets
 from juneau.testing.network.stdlib.tls import TlsOnSocket
 
@@ -53,9 +57,7 @@ _SIMULATED: Final[dict[Any, dict[str, Callable[..., Any]]]] = {
         "dup": os_calls.by_descriptor(socket.dup, os_calls.dup),
         "close": os_calls.by_descriptor(socket.close, sockets.close),
     },
-    threading: {"Lock": lambda simulation: locks.Lock(), "RLock": locks.reentrant_lock},
     _thread: {"start_new_thread": locks.start_new_thread},
-    queue: {"SimpleQueue": lambda simulation: locks.SimpleQueue()},
 }
 """By module and name. Each function gets the `Simulation` as its first argument."""
 
@@ -75,6 +77,33 @@ def _wrap_socket(context: ssl.SSLContext, sock: socket.socket, *args: Any, **kwa
     return _ssl._SSLContext._wrap_socket(context, sock, *args, **kwargs)  # type: ignore[attr-defined]
 
 
+def _of_executors(real: Callable[..., Any], name: str) -> Callable[..., Any]:
+    """Return a shim that calls the method `name` of the network's `ExecutorTable`."""
+    return method_shim(
+        real,
+        lambda simulation, /, *args, **kwargs: getattr(simulation.threads.executors, name)(*args, **kwargs),
+    )
+
+
+def _init_process_pool(simulation: Simulation, pool: Any, /, *args: Any, **kwargs: Any) -> None:
+    _real_init_process_pool(pool, *args, **kwargs)
+    simulation.threads.executors.add(pool)
+
+
+def _check_pool(simulation: Simulation, pool: Any) -> None:
+    """`multiprocessing.pool` calls this for each job. Its workers are started with the pool."""
+    _real_check_pool(pool)
+    if not all(simulation.threads.schedules(worker.ident) for worker in pool._pool):
+        refuse(
+            "a multiprocessing pool with real workers, whose jobs would use the real network",
+            "use an executor of concurrent.futures",
+        )
+
+
+def _handle_record(simulation: Simulation, logger: logging.Logger, record: logging.LogRecord) -> None:
+    crashes.handle_record(logger, record, on_crashed_host=is_on_crashed_host())
+
+
 class _RealSelector(selectors.PollSelector):
     """For `subprocess`, which waits for its processes in real time."""
 
@@ -82,6 +111,8 @@ class _RealSelector(selectors.PollSelector):
 
 
 _real_init: Final = socket.socket.__init__
+_real_init_process_pool: Final = ProcessPoolExecutor.__init__
+_real_check_pool: Final = Pool._check_running  # type: ignore[attr-defined]
 _FUNCTIONS: Final = {
     (module, name): Shim(getattr(module, name), call)
     for module, calls in _SIMULATED.items()
@@ -100,6 +131,16 @@ _REPLACED: Final[dict[tuple[Any, str], Any]] = {
     (threading.Thread, "join"): method_shim(threading.Thread.join, locks.join),
     (threading.Thread, "is_alive"): method_shim(threading.Thread.is_alive, locks.is_alive),
     (threading.Condition, "wait"): method_shim(threading.Condition.wait, locks.wait),
+    (threading.Condition, "acquire"): locks.BoundAcquire(),
+    (ThreadPoolExecutor, "__init__"): _of_executors(ThreadPoolExecutor.__init__, "init"),
+    (ProcessPoolExecutor, "__init__"): method_shim(_real_init_process_pool, _init_process_pool),
+    **{
+        (cls, name): _of_executors(getattr(cls, name), name)
+        for cls in (ThreadPoolExecutor, ProcessPoolExecutor)
+        for name in ("submit", "shutdown")
+    },
+    (Pool, "_check_running"): method_shim(_real_check_pool, _check_pool),
+    (logging.Logger, "handle"): method_shim(logging.Logger.handle, _handle_record),
 }
 _OF_DATETIME: Final = {
     (cls, name): classmethod(Shim(vars(cls)[name], call)) for (cls, name), call in clocks.DATETIME.items()
@@ -110,16 +151,16 @@ _ALIASES: Final = AliasFinder(
 )
 
 
-def _set_in_datetime(cls: type, name: str, value: Any) -> None:
-    """Change a class of `datetime`, which `setattr` refuses. A subclass in its place would not reach modules
-    that have imported it, and would fail checks such as `type(x) is datetime`.
+def _set_in_c_type(cls: type, name: str, value: Any) -> None:
+    """Change an immutable type, which `setattr` refuses. A subclass in its place would not apply to existing
+    objects or to modules that have imported the type, and would fail checks such as `type(x) is datetime`.
     """
     (attributes,) = gc.get_referents(vars(cls))
     attributes[name] = value
     ctypes.pythonapi.PyType_Modified(ctypes.py_object(cls))
 
 
-def _put_back(owner: Any, name: str, value: Any) -> None:
+def _restore(owner: Any, name: str, value: Any) -> None:
     if value is _MISSING:
         delattr(owner, name)
     else:
@@ -149,11 +190,11 @@ class _Installation:
     def _install(self) -> None:
         places = list(_ALIASES.places())
         for (owner, name), shim in _REPLACED.items():
-            self._undo.callback(_put_back, owner, name, vars(owner).get(name, _MISSING))
+            self._undo.callback(_restore, owner, name, vars(owner).get(name, _MISSING))
             setattr(owner, name, shim)
-        for (cls, name), shim in _OF_DATETIME.items():
-            self._undo.callback(_set_in_datetime, cls, name, vars(cls)[name])
-            _set_in_datetime(cls, name, shim)
+        for (cls, name), shim in (_OF_DATETIME | locks.OF_C_TYPES).items():
+            self._undo.callback(_set_in_c_type, cls, name, vars(cls)[name])
+            _set_in_c_type(cls, name, shim)
         for place in places:
             if place.read() is place.real:
                 place.write(place.shim)
@@ -170,16 +211,25 @@ class Environment:
         self._simulation = simulation
         self._patch = patch
         self._is_entered = False
+        if patch:
+            simulation.threads.enter_network = self.entered
         self._random_state: Any = random.Random(f"{simulation.seed}/random").getstate()
 
     @contextlib.contextmanager
     def entered(self) -> Iterator[None]:
-        """Run the code in this context, which may be nested, in the simulated world."""
-        if not self._patch:
-            yield
-            return
-        with _INSTALLATION, in_simulation(self._simulation), self._seeded():
-            yield
+        """Run the code in this context, which may be nested, in the simulation."""
+        threads, outer = self._simulation.threads, THIS_THREAD.boot
+        if not threads.is_simulated_thread():
+            threads.loop_thread = threading.get_ident()
+        THIS_THREAD.boot = CURRENT_BOOT.get()
+        try:
+            if self._patch:
+                with _INSTALLATION, in_simulation(self._simulation), self._seeded():
+                    yield
+            else:
+                yield
+        finally:
+            THIS_THREAD.boot = outer
 
     @contextlib.contextmanager
     def _seeded(self) -> Iterator[None]:

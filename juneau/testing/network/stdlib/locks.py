@@ -1,57 +1,170 @@
-"""Locks, conditions and threads of `threading`: while one thread waits, the network goes on."""
+"""Waiting for locks, conditions, queues and threads in virtual time.
+
+The shims replace methods of the C types, not the constructors. So they also apply to objects that were
+created before the network, as at module level, and all objects keep working after it.
+"""
 
 from __future__ import annotations
 
 import _thread
 import contextlib
+import functools
 import queue
+import re
+import sys
 import threading
 from collections.abc import Callable
-from typing import Any
+from types import BuiltinMethodType
+from typing import Any, Final
 
 from juneau.testing.network.hosts.simulation import Simulation
-from juneau.testing.network.patching.shims import THIS_THREAD
+from juneau.testing.network.patching.shims import THIS_THREAD, outside_simulation
 from juneau.testing.network.scheduler.threads import REAL_JOIN
 
+REAL_WAIT: Final = 2.0
+"""Real seconds to wait for a lock that was acquired outside the network, before waiting in virtual time."""
+_TRACERS: Final = frozenset({"coverage", "debugpy", "_pydevd_bundle"})
+"""Packages that take locks in trace functions, which also run while the scheduler switches threads."""
 
-class Lock:
-    """A `threading.Lock`. It still works after its network is closed, in the next one or in real threads."""
+_RLock: Final[Any] = _thread.RLock
+_real_acquire: Final = _thread.LockType.acquire
+_real_reentrant_acquire: Final = _RLock.acquire
+_real_acquire_restore: Final = _RLock._acquire_restore
+_real_get: Final = queue.SimpleQueue.get
+_real_is_alive: Final = threading.Thread.is_alive
 
-    real_type = _thread.LockType
-
-    def __init__(self) -> None:
-        self._lock = _thread.allocate_lock()
-        self.release, self.locked = self._lock.release, self._lock.locked
-        self._at_fork_reinit = getattr(self._lock, "_at_fork_reinit", None)  # concurrent.futures uses it
-
-    def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
-        simulation: Simulation | None = THIS_THREAD.simulation
-        if simulation is None or not blocking or timeout == 0:
-            return self._lock.acquire(blocking, timeout)
-        if self._lock.locked():
-            simulation.threads.block(lambda: not self.locked(), None if timeout < 0 else timeout, "a lock")
-        return self._lock.acquire(False) or (timeout < 0 and self.acquire())
-
-    __enter__ = acquire
-
-    def __exit__(self, *_: object) -> None:
-        self.release()
+_acquired_in_network: Final[set[int]] = set()
+"""The `id` of each plain lock that was last acquired in a network. Such a lock does not record its owner."""
 
 
-class SimpleQueue(queue._PySimpleQueue):  # type: ignore[name-defined,misc]
-    """The version in Python, which waits with `threading`."""
+def _caller() -> str:
+    """Return the name of the module that has called the shim which calls this."""
+    frame = sys._getframe(1).f_back
+    return "" if frame is None else str(frame.f_globals.get("__name__"))
 
-    real_type = queue.SimpleQueue
+
+def _virtual_timeout(real: Callable[..., bool], new: Any, *args: Any, **kwargs: Any) -> float | None:
+    """Return the longest wait for these arguments of `acquire`; None: no limit."""
+    real(new, *args, **kwargs)  # raises CPython's errors for bad arguments
+
+    def parse(blocking: bool = True, timeout: float = -1) -> float | None:
+        return 0 if not blocking else None if timeout < 0 else timeout
+
+    return parse(*args, **kwargs)
 
 
-def reentrant_lock(simulation: Simulation) -> Any:
-    lock = threading._PyRLock()  # type: ignore[attr-defined]
-    lock._block = Lock()
-    return lock
+@functools.wraps(_real_acquire)
+def _acquire(lock: Any, /, *args: Any, **kwargs: Any) -> bool:
+    simulation: Simulation | None = THIS_THREAD.simulation
+    if simulation is None or (lock.locked() and _caller().partition(".")[0] in _TRACERS):
+        _acquired_in_network.discard(id(lock))
+        if acquired := _real_acquire(lock, *args, **kwargs):
+            _acquired_in_network.discard(id(lock))  # a simulated thread may have had it meanwhile
+        return acquired
+    timeout = None
+    if args or kwargs:
+        timeout = _virtual_timeout(_real_acquire, _thread.allocate_lock(), *args, **kwargs)
+    while not _real_acquire(lock, False):
+        if timeout == 0:
+            simulation.threads.spin_on_threads()
+            return False
+        if id(lock) not in _acquired_in_network:
+            if _real_acquire(lock, True, REAL_WAIT if timeout is None else min(timeout, REAL_WAIT)):
+                break
+            _acquired_in_network.add(id(lock))
+        if not simulation.threads.block(lambda: not lock.locked(), timeout, "a lock"):
+            return False
+    _acquired_in_network.add(id(lock))
+    return True
+
+
+def _owner(lock: Any) -> int:
+    """Return the ident of the thread that holds an RLock, or 0. Only its `repr` has that."""
+    found = re.search(r"^<locked .* owner=(\d+)", _RLock.__repr__(lock))
+    return int(found[1]) if found else 0
+
+
+@functools.wraps(_real_reentrant_acquire)
+def _acquire_reentrant(lock: Any, /, *args: Any, **kwargs: Any) -> bool:
+    simulation: Simulation | None = THIS_THREAD.simulation
+    if simulation is None:
+        return bool(_real_reentrant_acquire(lock, *args, **kwargs))
+    timeout = _virtual_timeout(_real_reentrant_acquire, _RLock(), *args, **kwargs) if args or kwargs else None
+    while not _real_reentrant_acquire(lock, False):
+        if _is_real_thread(simulation, _owner(lock)) or _caller().partition(".")[0] in _TRACERS:
+            return bool(_real_reentrant_acquire(lock, *args, **kwargs))
+        if timeout == 0:
+            simulation.threads.spin_on_threads()
+            return False
+        if not simulation.threads.block(lambda: not _owner(lock), timeout, "a lock"):
+            return False
+    return True
+
+
+def _is_real_thread(simulation: Simulation, ident: int) -> bool:
+    return not simulation.threads.schedules(ident) and ident in sys._current_frames()
+
+
+@functools.wraps(_real_acquire_restore)
+def _acquire_restore(lock: Any, state: Any, /) -> None:
+    if THIS_THREAD.simulation is not None:
+        _acquire_reentrant(lock)
+        _RLock.release(lock)
+    _real_acquire_restore(lock, state)
+
+
+@functools.wraps(_real_get)
+def _get(items: Any, /, block: bool = True, timeout: float | None = None) -> Any:
+    simulation: Simulation | None = THIS_THREAD.simulation
+    if simulation is None:
+        return _real_get(items, block, timeout)
+    if not block or (timeout is not None and timeout <= 0):
+        simulation.threads.spin_on_threads()
+        return _real_get(items, block, timeout)
+    is_idle_worker = _caller() == "concurrent.futures.thread"
+    simulation.threads.block(lambda: not items.empty(), timeout, None if is_idle_worker else "a queue")
+    return _real_get(items, False)
+
+
+OF_C_TYPES: Final[dict[tuple[type, str], Callable[..., Any]]] = {
+    **{
+        (_thread.LockType, name): _acquire
+        for name in ("acquire", "acquire_lock", "__enter__")
+        if hasattr(_thread.LockType, name)
+    },
+    (_RLock, "acquire"): _acquire_reentrant,
+    (_RLock, "__enter__"): _acquire_reentrant,
+    (_RLock, "_acquire_restore"): _acquire_restore,
+    (queue.SimpleQueue, "get"): _get,
+}
+"""The shims, by type and name of the method."""
+
+
+def _rebound(method: Any) -> Any:
+    """Return the shim for a method of a lock that was bound while there were no shims."""
+    is_of_lock = isinstance(method, BuiltinMethodType) and isinstance(
+        method.__self__, _thread.LockType | _RLock
+    )
+    return getattr(method.__self__, method.__name__) if is_of_lock else method
+
+
+class BoundAcquire:
+    """Replaces the attribute `acquire`, in which a Condition stores the method of its lock."""
+
+    def __get__(self, condition: Any, cls: type | None = None) -> Any:
+        if condition is None or "acquire" not in vars(condition):
+            raise AttributeError("acquire")
+        return _rebound(vars(condition)["acquire"])
+
+    def __set__(self, condition: Any, method: Any) -> None:
+        vars(condition)["acquire"] = method
+
+    def __delete__(self, condition: Any) -> None:
+        del vars(condition)["acquire"]
 
 
 class _Waiter:
-    """Takes the place of the lock that `Condition.notify` releases."""
+    """Replaces the lock that `Condition.notify` releases."""
 
     def __init__(self) -> None:
         self.notified = False
@@ -68,9 +181,12 @@ def wait(simulation: Simulation, condition: Any, timeout: float | None = None) -
     condition._waiters.append(waiter)
     saved = condition._release_save()
     try:
+        if timeout is not None and timeout <= 0:
+            simulation.threads.spin_on_threads()
+            return waiter.notified
         return simulation.threads.block(lambda: waiter.notified, timeout, "a threading primitive")
     finally:
-        condition._acquire_restore(saved)
+        _rebound(condition._acquire_restore)(saved)
         if not waiter.notified:
             with contextlib.suppress(ValueError):
                 condition._waiters.remove(waiter)
@@ -78,15 +194,14 @@ def wait(simulation: Simulation, condition: Any, timeout: float | None = None) -
 
 def join(simulation: Simulation, thread: threading.Thread, timeout: float | None = None) -> None:
     if not simulation.threads.join(thread, timeout):
-        REAL_JOIN(thread, timeout)
-
-
-_real_is_alive = threading.Thread.is_alive
+        with outside_simulation():
+            REAL_JOIN(thread, timeout)
 
 
 def is_alive(simulation: Simulation, thread: threading.Thread) -> bool:
-    simulation.threads.spin(in_callbacks=False)
-    return _real_is_alive(thread) and not simulation.threads.is_done(thread)
+    simulation.threads.spin_on_threads()
+    with outside_simulation():
+        return _real_is_alive(thread) and not simulation.threads.is_done(thread)
 
 
 def start_new_thread(

@@ -47,6 +47,8 @@ def _wait(
     simulation.threads.spin()
     for file in files:
         file.refresh()
+    if timeout != 0 and simulation.threads.is_killed():
+        simulation.threads.block(lambda: False, None, what)  # raises; its sockets would be ready for ever
     if timeout == 0 or ready():
         return
     for file in files:

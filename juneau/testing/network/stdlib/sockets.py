@@ -21,7 +21,7 @@ from juneau.netstack.aio.errors import os_error
 from juneau.netstack.aio.sock import address
 from juneau.netstack.types import Endpoint
 from juneau.testing.network.errors import unsupported
-from juneau.testing.network.hosts.descriptors import FIRST_DESCRIPTOR, READABLE, WRITABLE
+from juneau.testing.network.hosts.descriptors import FIRST_DESCRIPTOR, READABLE, STALE, WRITABLE
 from juneau.testing.network.hosts.host import LOOPBACK_IP, current_boot
 from juneau.testing.network.hosts.simulation import Simulation
 from juneau.testing.network.kernel import socket_options
@@ -77,7 +77,8 @@ class SimSocket(socket.socket):
 
     def fileno(self) -> int:
         """Return a number that is valid only in this network."""
-        return self.__fd
+        is_stale = self.__fd != -1 and self.__simulation.loop.is_closed()
+        return self.__fd + STALE if is_stale else self.__fd
 
     def open_file(self) -> SocketFile:
         """Return the kernel's side of this socket. Raises OSError (EBADF) if it is closed."""

@@ -1,0 +1,129 @@
+"""Executors of `concurrent.futures`: a job runs on the host that submits it.
+
+A ThreadPoolExecutor that a host creates is used as it is. For any other, such as one at module level, each
+host gets a replica with the same size and initializer, as each process that imports the module would. So no
+job is left to a real thread, or to a thread of another host.
+"""
+
+from __future__ import annotations
+
+import queue
+import sys
+import threading
+import weakref
+from collections.abc import Callable
+from concurrent.futures import Executor, Future, ProcessPoolExecutor, ThreadPoolExecutor
+from concurrent.futures import thread as thread_pools
+from typing import Any, Final
+
+from juneau.testing.network.errors import warn
+from juneau.testing.network.scheduler.crashes import Killed
+from juneau.testing.network.scheduler.loop import OUTLASTS_RUN, TaskOwner, running_boot
+
+_real_init: Final = ThreadPoolExecutor.__init__
+_real_submit: Final = ThreadPoolExecutor.submit
+_real_shutdown: Final = ThreadPoolExecutor.shutdown
+_real_shutdown_of_processes: Final = ProcessPoolExecutor.shutdown
+
+
+class ExecutorTable:
+    """The thread pools of one network. The methods replace those of the executors."""
+
+    def __init__(self) -> None:
+        self._creators: weakref.WeakKeyDictionary[Executor, TaskOwner | None] = weakref.WeakKeyDictionary()
+        self._replicas: weakref.WeakKeyDictionary[Executor, dict[TaskOwner | None, ThreadPoolExecutor]] = (
+            weakref.WeakKeyDictionary()
+        )
+
+    def init(self, pool: ThreadPoolExecutor, /, *args: Any, **kwargs: Any) -> None:
+        _real_init(pool, *args, **kwargs)
+        self.add(pool)
+
+    def add(self, pool: Executor) -> None:
+        """Record that the running host has created `pool`."""
+        self._creators[pool] = running_boot()
+
+    def submit(self, pool: Executor, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        if getattr(pool, "_shutdown", False) or getattr(pool, "_shutdown_thread", False):
+            raise RuntimeError("cannot schedule new futures after shutdown")
+        boot = running_boot()
+        local = self._pool_of(boot, pool)
+        future = _real_submit(local, _run_job, boot, OUTLASTS_RUN.get(), fn, args, kwargs)
+        for thread in local._threads:  # at exit, Python would join them, also if the network is still open
+            thread_pools._threads_queues.pop(thread, None)  # type: ignore[attr-defined]
+        return future
+
+    def shutdown(self, pool: Executor, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        """The pool's creator shuts it down for all hosts; any other host only its own replica."""
+        boot = running_boot()
+        if boot is not None and not boot.alive:  # its workers are killed, and its next start needs the pool
+            return
+        if not self._is_creator(boot, pool):
+            _real_shutdown(self._pool_of(boot, pool), wait, cancel_futures=cancel_futures)
+            return
+        if isinstance(pool, ThreadPoolExecutor):
+            _real_shutdown(pool, wait, cancel_futures=cancel_futures)
+        elif isinstance(pool, ProcessPoolExecutor):
+            _real_shutdown_of_processes(pool, wait, cancel_futures=cancel_futures)
+        for replica in tuple(self._replicas.get(pool, {}).values()):
+            _real_shutdown(replica, wait, cancel_futures=cancel_futures)
+
+    def close(self) -> None:
+        """Called after all threads have exited. A pool may outlive the network in which it was created, as
+        that of a module which was imported there: it must start new workers then.
+        """
+        for pool in tuple(self._creators):
+            if isinstance(pool, ThreadPoolExecutor):
+                _reset_workers(pool)
+        self._creators.clear()
+        self._replicas.clear()
+
+    def _is_creator(self, boot: TaskOwner | None, pool: Executor) -> bool:
+        return pool in self._creators and self._creators[pool] is boot
+
+    def _pool_of(self, boot: TaskOwner | None, pool: Executor) -> ThreadPoolExecutor:
+        if isinstance(pool, ThreadPoolExecutor) and _shares_memory(pool) and self._is_creator(boot, pool):
+            return pool
+        replicas = self._replicas.setdefault(pool, {})
+        if boot not in replicas:
+            replicas[boot] = _replicate(pool)
+        return replicas[boot]
+
+
+def _run_job(
+    boot: TaskOwner | None,
+    outlasts_run: bool,
+    fn: Callable[..., Any],
+    args: tuple[Any, ...],
+    kwargs: dict[str, Any],
+) -> Any:
+    if boot is not None and not boot.alive:  # the worker has caught `Killed` in the previous job
+        raise Killed
+    OUTLASTS_RUN.set(outlasts_run)
+    return fn(*args, **kwargs)
+
+
+def _shares_memory(pool: Executor) -> bool:
+    """Return whether the workers are threads of this interpreter: others have no simulated sockets."""
+    interpreters = sys.modules.get("concurrent.futures.interpreter")  # since Python 3.14
+    isolated = getattr(interpreters, "InterpreterPoolExecutor", ())
+    return isinstance(pool, ThreadPoolExecutor) and not isinstance(pool, isolated)
+
+
+def _replicate(pool: Any) -> ThreadPoolExecutor:
+    replica = object.__new__(ThreadPoolExecutor)
+    if _shares_memory(pool):
+        vars(replica).update(vars(pool))
+        _reset_workers(replica)
+        return replica
+    if getattr(pool, "_initializer", None) is not None:
+        warn(
+            f"the initializer of a {type(pool).__name__}", "its jobs run in threads: use a ThreadPoolExecutor"
+        )
+    _real_init(replica, pool._max_workers, type(pool).__name__)
+    return replica
+
+
+def _reset_workers(pool: Any) -> None:
+    pool._threads, pool._work_queue = set(), queue.SimpleQueue()
+    pool._idle_semaphore, pool._shutdown_lock = threading.Semaphore(0), threading.Lock()
