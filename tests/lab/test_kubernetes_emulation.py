@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 
+import node_view as node_cluster
 import pytest
 from manifest_text import pod, service, subnet, vpc
 
@@ -20,7 +21,6 @@ from juneau.control.store.interface import Refused
 from juneau.lab.control_plane import keep_running
 from juneau.lab.kube.core_kinds import RUNTIME_FINALIZER, EndpointSliceController, LabAdmission
 from juneau.lab.preflight import check, installation
-from juneau.node.sync import views as node_cluster
 
 
 class Objects:
