@@ -178,7 +178,7 @@ class DirectionBuffers:
 
 
 class SizedReads(asyncio.BufferedProtocol):
-    """A StreamReaderProtocol that reads no more at once than its DirectionBuffers allows. Loops read 256 KiB."""
+    """A StreamReaderProtocol whose reads are limited by its DirectionBuffers. Loops read 256 KiB."""
 
     def __init__(self, reader: asyncio.StreamReader) -> None:
         self._reader: Any = reader

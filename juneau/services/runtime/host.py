@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import (
-    AsyncIterator,
     Awaitable,
     Callable,
     Collection,
@@ -19,11 +18,12 @@ from functools import partial
 from inspect import signature
 from ipaddress import IPv4Address
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, cast
 
 from juneau.model.backoff import RESTARTS
 from juneau.model.cluster import ClusterView, Subnet, Vpc
 from juneau.model.ids import Protocol, ServiceId, ServiceSpec, VirtualAddr
+from juneau.model.time_slices import paced_by_count
 from juneau.services.framework import (
     FIRST_FOREIGN_ID,
     Listener,
@@ -44,11 +44,8 @@ log = logging.getLogger(__name__)
 _START_S: Final = 30.0
 _RETRIES: Final = RESTARTS._replace(first_s=1.0)
 """Backoff between the attempts to start a service."""
-_PER_TURN: Final = 16
 _RETRIED_AT_ONCE: Final = 4
 """Subnets. A tenant with thousands of failed bindings must not slow down each change of the others."""
-"""Bindings made in one turn of the event loop; each takes about 50 µs."""
-_T = TypeVar("_T")
 
 
 class ListenerId(NamedTuple):
@@ -517,7 +514,7 @@ class ServiceHost:
         )
 
     async def _stop_bindings(self, names: Sequence[ListenerId]) -> None:
-        async for name in in_turns(names):
+        async for name in paced_by_count(names):
             if (binding := self._pop(name)) is not None:
                 self._in_background(binding.unregister())
         await asyncio.sleep(0)  # now the addresses are free; handlers may take seconds to end
@@ -589,14 +586,6 @@ class ServiceHost:
 
 def _port(name: ListenerId) -> str:
     return f":{name.port}/{name.proto.name.lower()}" if name.port else ""
-
-
-async def in_turns(items: Iterable[_T]) -> AsyncIterator[_T]:
-    """Yield `items`, a few in each turn of the event loop, so that packets are handled in between."""
-    for number, item in enumerate(items):
-        if number % _PER_TURN == _PER_TURN - 1:
-            await asyncio.sleep(0)
-        yield item
 
 
 def check(services: Sequence[VirtualService]) -> None:
