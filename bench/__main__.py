@@ -74,7 +74,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         _write(directory, found, about)
         if not options.results:
             document.write()
-    failed = JUNEAU in found.missing or any(f", {JUNEAU}: " in failure for failure in found.failed)
+    failed = JUNEAU in found.missing or JUNEAU in found.failed_peers
     return 1 if failed else 0
 
 

@@ -30,6 +30,8 @@ class RunResults:
     missing: dict[str, str] = field(default_factory=dict)
     """Peers and client programs that are not available on this machine, with the reason."""
     failed: list[str] = field(default_factory=list)
+    failed_peers: set[str] = field(default_factory=set)
+    """The peers that `failed` has a line for."""
     seconds: float = 0.0
 
     def add(self, metric: Metric, peer: str, value: float | None) -> None:
@@ -130,6 +132,7 @@ def _measure(workload: Workload, peer: Peer, seconds: float, found: RunResults, 
         return
     except (BenchError, OSError) as error:
         found.failed.append(f"{where}, {workload.name}, {peer.name}: {error}")
+        found.failed_peers.add(peer.name)
         log(f"{where}  {workload.name:18} {peer.name:22} failed: {error}")
         sample = {metric.name: None for metric in workload.metrics()}  # type: ignore[misc]
     if sample is None:

@@ -97,6 +97,7 @@ def test_a_failed_measurement_is_reported_and_has_no_sample():
     )
     found = run_quietly({"a": peer_named("a", [])}, [broken], 2)
     assert found.samples == {"w": {"a": [None, 1.0]}, "x": {"a": [None, 2.0]}}
+    assert found.failed_peers == {"a"}
     assert found.failed == ["round 1/2, w, a: no answer"]
 
 
