@@ -7,7 +7,6 @@ But unused flows would exhaust the quota of their VPC.
 from __future__ import annotations
 
 import math
-import time
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from ipaddress import IPv4Address
@@ -31,7 +30,7 @@ _Group: TypeAlias = tuple[int, int, int]
 """What flows are counted by: interface, VPC and address of the endpoint."""
 
 
-class EndpointFlowCollector:
+class EndpointFlowCollector(expiry.FlowCollector):
     def __init__(self, settings: PlaneSettings, removal_fd: int, counters: Counter[str]) -> None:
         """`removal_fd`: the program `remove_flows`."""
         self._removal_fd, self._counters = removal_fd, counters
@@ -46,7 +45,6 @@ class EndpointFlowCollector:
         """By VPC and address of the endpoint."""
         self._gone: set[int] = set()
         """Clients' interfaces that did not exist any more at the end of the last pass."""
-        self._next_at = 0.0
 
     def close(self) -> None:
         for opened in (self._flows, self._replies, self._loads, self._total_loads, self._nics, self._totals):
@@ -55,14 +53,6 @@ class EndpointFlowCollector:
     def source_ports(self, vpc_id: int, endpoint: IPv4Address) -> int:
         """Return the number of source ports that connections to an endpoint used in the last pass."""
         return self._source_ports.get((vpc_id, abi.address_number(endpoint.packed)), 0)
-
-    def begin(self) -> Iterator[None] | None:
-        """Return the next pass if it is due."""
-        now = time.monotonic()
-        if now < self._next_at:
-            return None
-        self._next_at = now + expiry.EVERY_S
-        return self.run()
 
     def run(self) -> Iterator[None]:
         """Scan all flows once, in short steps."""

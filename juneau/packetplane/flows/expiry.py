@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from typing import Final
 
@@ -21,6 +22,24 @@ _CLOSED, _ANSWERED, _TCP = int(abi.FlowState.CLOSED), int(abi.FlowState.ANSWERED
 _FINS: Final = int(abi.FlowState.CLIENT_FIN | abi.FlowState.BACKEND_FIN)
 _CONTINUED: Final = int(abi.FlowState.CONTINUED)
 """Plain numbers: `&` with an enum takes a microsecond, and this is done for each flow."""
+
+
+class FlowCollector(ABC):
+    """Scans one flow map every `EVERY_S`."""
+
+    _next_at = 0.0
+
+    def begin(self) -> Iterator[None] | None:
+        """Return the next pass if it is due."""
+        now = time.monotonic()
+        if now < self._next_at:
+            return None
+        self._next_at = now + EVERY_S
+        return self.run()
+
+    @abstractmethod
+    def run(self) -> Iterator[None]:
+        """Scan all flows once, in short steps."""
 
 
 def finder(key: str, value: str) -> Callable[[memoryview, memoryview, set[int]], list[int]]:

@@ -6,7 +6,6 @@ such flows would exhaust the quota of their VPC.
 
 from __future__ import annotations
 
-import time
 from collections import Counter
 from collections.abc import Iterator
 from typing import Final
@@ -21,7 +20,7 @@ _VPC: Final = abi.column("policy_flow", "vpc_id")
 _OVER: Final = expiry.finder("policy_flow_key", "policy_flow")
 
 
-class PolicyFlowCollector:
+class PolicyFlowCollector(expiry.FlowCollector):
     def __init__(self, settings: PlaneSettings, removal_fd: int) -> None:
         """`removal_fd`: the program `remove_policy_flows`."""
         self._removal_fd = removal_fd
@@ -29,19 +28,10 @@ class PolicyFlowCollector:
         self._loads = pinned.open_map(settings, abi.POLICY_LOAD_MAP)
         self._total_loads = pinned.open_map(settings, abi.TOTAL_LOAD_MAP)
         self._isolated = pinned.open_map(settings, abi.POLICY_NIC_MAP)
-        self._next_at = 0.0
 
     def close(self) -> None:
         for opened in (self._flows, self._loads, self._total_loads, self._isolated):
             opened.close()
-
-    def begin(self) -> Iterator[None] | None:
-        """Return the next pass if it is due."""
-        now = time.monotonic()
-        if now < self._next_at:
-            return None
-        self._next_at = now + expiry.EVERY_S
-        return self.run()
 
     def run(self) -> Iterator[None]:
         """Scan all flows once, in short steps. Does nothing on a node without isolated Pods."""
