@@ -59,7 +59,7 @@ crds.register(app)
 node.register(app)
 controller.register(app)
 packetdrill.register(app)
-bench.bind_subnets(app)
+bench.register(app)
 
 
 def _version(wanted: bool) -> None:
