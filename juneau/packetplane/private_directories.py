@@ -12,7 +12,7 @@ class UnsafeDirectory(OSError):
     """Another user made the directory, or can replace it or what is in it."""
 
     def __init__(self, path: Path) -> None:
-        super().__init__(errno.EPERM, "other users can change this folder", str(path))
+        super().__init__(errno.EPERM, "other users can change this directory", str(path))
 
 
 def make(path: Path, mode: int) -> None:

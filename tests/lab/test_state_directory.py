@@ -17,7 +17,7 @@ from juneau.lab.state import LabBusy, LabError, LabRecord, PodRecord, StateDir, 
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Path:
+def directory(tmp_path: Path) -> Path:
     """A directory with a unique name, because the lock of a lab's name covers the whole machine."""
     return tmp_path / f"t{secrets.token_hex(6)}"
 
@@ -34,7 +34,7 @@ def record() -> LabRecord:
 
 @pytest.mark.root
 def test_the_directory_is_made_again_if_another_process_removes_it(
-    folder: Path, monkeypatch: pytest.MonkeyPatch
+    directory: Path, monkeypatch: pytest.MonkeyPatch
 ):
     mkdir, removed = Path.mkdir, []
 
@@ -45,14 +45,14 @@ def test_the_directory_is_made_again_if_another_process_removes_it(
             path.rmdir()
 
     monkeypatch.setattr(Path, "mkdir", mkdir_and_remove)
-    with StateDir(folder).locked():
-        assert (folder / "lock").exists()
+    with StateDir(directory).locked():
+        assert (directory / "lock").exists()
     assert len(removed) == 3
 
 
 @pytest.mark.root
-def test_read_returns_the_written_record(folder: Path):
-    state = StateDir(folder)
+def test_read_returns_the_written_record(directory: Path):
+    state = StateDir(directory)
     assert state.read() is None
     with state.locked():
         state.write(record())
@@ -62,8 +62,8 @@ def test_read_returns_the_written_record(folder: Path):
 
 
 @pytest.mark.root
-def test_only_one_process_can_lock_a_lab(folder: Path):
-    state = StateDir(folder)
+def test_only_one_process_can_lock_a_lab(directory: Path):
+    state = StateDir(directory)
     assert not state.busy
     with state.locked():
         assert state.busy
@@ -73,22 +73,24 @@ def test_only_one_process_can_lock_a_lab(folder: Path):
 
 
 @pytest.mark.root
-def test_the_lock_ends_with_its_process(folder: Path):
+def test_the_lock_ends_with_its_process(directory: Path):
     program = (
         "import sys, os, signal, pathlib; from juneau.lab.state import StateDir\n"
         "with StateDir(pathlib.Path(sys.argv[1])).locked(): os.kill(os.getpid(), signal.SIGKILL)"
     )
-    died = subprocess.run([sys.executable, "-c", program, str(folder)], check=False)
+    died = subprocess.run([sys.executable, "-c", program, str(directory)], check=False)
     assert died.returncode == -9
-    assert (folder / "lock").exists()
-    assert not StateDir(folder).busy
-    (folder.parent / "node.sock").touch()
-    assert not StateDir(folder.parent / "node.sock").busy
+    assert (directory / "lock").exists()
+    assert not StateDir(directory).busy
+    (directory.parent / "node.sock").touch()
+    assert not StateDir(directory.parent / "node.sock").busy
 
 
-def test_the_lock_file_of_a_removed_directory_does_not_count(folder: Path, monkeypatch: pytest.MonkeyPatch):
+def test_the_lock_file_of_a_removed_directory_does_not_count(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+):
     """Another lab ended after we opened its lock file and before we locked the file."""
-    state = StateDir(folder)
+    state = StateDir(directory)
     stale = state._open_lock()
     state.remove()
     monkeypatch.setattr(state, "_open_lock", lambda: stale)
@@ -97,64 +99,71 @@ def test_the_lock_file_of_a_removed_directory_does_not_count(folder: Path, monke
 
 
 @pytest.mark.root
-def test_the_lock_covers_the_name_in_every_directory(folder: Path, tmp_path: Path):
+def test_the_lock_covers_the_name_in_every_directory(directory: Path, tmp_path: Path):
     """The names of kernel objects contain the lab's name, but not its directory."""
-    other = StateDir(tmp_path / "elsewhere" / folder.name)
-    with StateDir(folder).locked():
+    other = StateDir(tmp_path / "elsewhere" / directory.name)
+    with StateDir(directory).locked():
         with pytest.raises(LabBusy), other.locked():
             pass
-        assert not other.path.exists(), "the failed attempt leaves no folder"
+        assert not other.path.exists(), "the failed attempt leaves no directory"
     with other.locked():
         pass
 
 
 @pytest.mark.root
-def test_other_users_cannot_lock_a_lab(folder: Path):
-    with StateDir(folder).locked():
-        assert stat.S_IMODE((folder / "lock").stat().st_mode) == 0o600
+def test_other_users_cannot_lock_a_lab(directory: Path):
+    with StateDir(directory).locked():
+        assert stat.S_IMODE((directory / "lock").stat().st_mode) == 0o600
 
 
 @pytest.mark.root
 @pytest.mark.parametrize("place", ["lab", "base"])
 @pytest.mark.parametrize(("user", "mode"), [(65_534, 0o755), (0, 0o777), (0, 0o775)])
-def test_a_directory_that_other_users_can_change_is_refused(folder: Path, place: str, user: int, mode: int):
-    folder.mkdir()
-    shared = folder if place == "lab" else folder.parent
+def test_a_directory_that_other_users_can_change_is_refused(
+    directory: Path, place: str, user: int, mode: int
+):
+    directory.mkdir()
+    shared = directory if place == "lab" else directory.parent
     os.chown(shared, user, user)
     shared.chmod(mode)
-    text = f"make {shared}: other users can change this folder \\(set JUNEAU_STATE_DIR to another directory"
-    with pytest.raises(LabError, match=text), StateDir(folder).locked():
+    text = (
+        f"make {shared}: other users can change this directory \\(set JUNEAU_STATE_DIR to another directory"
+    )
+    with pytest.raises(LabError, match=text), StateDir(directory).locked():
         pass
-    assert not (folder / "lock").exists()
+    assert not (directory / "lock").exists()
 
 
 @pytest.mark.root
-def test_records_of_other_users_are_ignored(folder: Path):
+def test_records_of_other_users_are_ignored(directory: Path):
     """`juneau lab down` would kill the process that a record names."""
-    state = StateDir(folder)
+    state = StateDir(directory)
     with state.locked():
         state.write(record())
         assert state.busy
-        os.chown(folder, 65_534, 65_534)
+        os.chown(directory, 65_534, 65_534)
         assert (state.busy, state.read()) == (False, None)
 
 
 @pytest.mark.root
-def test_a_lab_in_a_directory_like_tmp(folder: Path):
-    folder.parent.chmod(0o1777)
-    with StateDir(folder).locked():
+def test_a_lab_in_a_directory_like_tmp(directory: Path):
+    directory.parent.chmod(0o1777)
+    with StateDir(directory).locked():
         pass
-    (folder.parent / "elsewhere").mkdir()
-    (folder.parent / "link").symlink_to("elsewhere")  # any user can make one, so we do not follow it
-    with pytest.raises(LabError, match="other users can change"), StateDir(folder.parent / "link").locked():
+    (directory.parent / "elsewhere").mkdir()
+    (directory.parent / "link").symlink_to("elsewhere")  # any user can make one, so we do not follow it
+    with (
+        pytest.raises(LabError, match="other users can change"),
+        StateDir(directory.parent / "link").locked(),
+    ):
         pass
 
 
 @pytest.mark.parametrize("text", ["", "{", "{}", '{"x": 1}'])
-def test_read_returns_none_for_an_invalid_record(folder: Path, text: str):
-    folder.mkdir()
-    (folder / "state.json").write_text(text)
-    assert StateDir(folder).read() is None
+def test_read_returns_none_for_an_invalid_record(directory: Path, text: str):
+    directory.mkdir()
+    (directory / "state.json").write_text(text)
+    assert StateDir(directory).read() is None
 
 
 def test_another_process_with_the_same_pid_is_not_the_lab():
@@ -164,8 +173,8 @@ def test_another_process_with_the_same_pid_is_not_the_lab():
     assert not replace(ours, pid=2**22 + 1).alive
 
 
-def test_find_pod_by_name(folder: Path):
-    settings = lab_settings(folder.name, {"JUNEAU_STATE_DIR": str(folder.parent)})
+def test_find_pod_by_name(directory: Path):
+    settings = lab_settings(directory.name, {"JUNEAU_STATE_DIR": str(directory.parent)})
     state = StateDir(settings.state_dir)
     for key in ("default/a", "x/a", "x/b", "y/c", "z/c"):
         state.write_pod(pod(*key.split("/")), "", ["data"])
@@ -179,8 +188,8 @@ def test_find_pod_by_name(folder: Path):
 
 
 @pytest.mark.root
-def test_find_distinguishes_a_dead_lab_from_none(folder: Path):
-    settings = lab_settings(folder.name, {"JUNEAU_STATE_DIR": str(folder.parent)})
+def test_find_distinguishes_a_dead_lab_from_none(directory: Path):
+    settings = lab_settings(directory.name, {"JUNEAU_STATE_DIR": str(directory.parent)})
     with pytest.raises(LabError, match="is not up"):
         find(settings)
     state = StateDir(settings.state_dir)
@@ -198,8 +207,8 @@ def test_kernel_objects_of_two_labs_have_different_names():
     assert len(lab_settings("x" * 32, {}).plane.tap_name) <= 15
 
 
-def test_write_raises_a_lab_error(folder: Path):
+def test_write_raises_a_lab_error(directory: Path):
     with pytest.raises(
         LabError, match=r"write .*state.json.new: no such file or directory \(set JUNEAU_STATE_DIR"
     ):
-        StateDir(folder).write(record())
+        StateDir(directory).write(record())

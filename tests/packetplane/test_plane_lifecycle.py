@@ -183,7 +183,7 @@ def test_a_directory_for_pins_that_other_users_can_change_is_refused() -> None:
     directory = Path(settings.pin_path)
     directory.mkdir()  # as every user can below /sys/fs/bpf
     os.chown(directory, 65_534, 65_534)
-    text = f"pin maps in {directory}: other users can change this folder \\(remove it"
+    text = f"pin maps in {directory}: other users can change this directory \\(remove it"
     with pytest.raises(PlaneError, match=text):
         PacketPlane.open(settings)
     cleanup(settings)

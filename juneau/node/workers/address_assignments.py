@@ -65,7 +65,7 @@ class AddressAssignments:
             if vni in subnets
         }
 
-    def lend(self, asked: Vip | ServiceSpec) -> None:
+    def assign(self, asked: Vip | ServiceSpec) -> None:
         """Assign an address, or a port of an assigned one. Raises BindError if the worker may not have it."""
         self._unconfirmed.discard(asked)
         if isinstance(asked, ServiceSpec):
@@ -94,7 +94,7 @@ class AddressAssignments:
         if holder is not None and holder._worker > self._worker:
             holder._waiting[key] = holder._release(key)
         try:
-            self._registry.lend(assignment.vip._replace(tap=self._tap), self._worker)
+            self._registry.assign(assignment.vip._replace(tap=self._tap), self._worker)
         except AlreadyBound:
             self._waiting[key] = assignment
             raise AlreadyBound(self._clash(key)) from None
@@ -109,7 +109,7 @@ class AddressAssignments:
         assignment = self._assignments.pop(key)
         for spec in assignment.specs:
             self._registry.unprogram(spec)
-        self._registry.take_back(assignment.vip, self._worker)
+        self._registry.unassign(assignment.vip, self._worker)
         return assignment
 
     def _holder(self, key: _SubnetAddress) -> AddressAssignments | None:
@@ -123,7 +123,7 @@ class AddressAssignments:
             f"services {' and '.join(names)} ask for {ip}, which belongs to {owner} (choose another offset)"
         )
 
-    def take_back(self, asked: Vip | ServiceSpec) -> None:
+    def unassign(self, asked: Vip | ServiceSpec) -> None:
         """Idempotent. An address is released with its ports."""
         if isinstance(asked, ServiceSpec):
             key = asked.tenant.subnet_id, asked.addr.ip
@@ -163,7 +163,7 @@ class AddressAssignments:
                 try:
                     self._check(assignment.vip)
                 except BindError:
-                    self.take_back(assignment.vip)
+                    self.unassign(assignment.vip)
 
     def begin(self) -> None:
         """A new process starts: it requests its addresses again."""
@@ -173,7 +173,7 @@ class AddressAssignments:
     def finish(self) -> None:
         """The new process has requested all that it needs."""
         for asked in self._unconfirmed:
-            self.take_back(asked)
+            self.unassign(asked)
         self._unconfirmed = set()
         self._point(self._own_tap)
 
@@ -184,7 +184,7 @@ class AddressAssignments:
     def clear(self) -> None:
         self._waiting.clear()
         for assignment in list(self._assignments.values()):
-            self.take_back(assignment.vip)
+            self.unassign(assignment.vip)
 
     def _point(self, tap: int) -> None:
         if tap == self._tap:
@@ -192,7 +192,7 @@ class AddressAssignments:
         self._tap = tap
         for vip, specs in self._assignments.values():
             try:
-                self._registry.lend(vip._replace(tap=tap), self._worker)
+                self._registry.assign(vip._replace(tap=tap), self._worker)
                 for spec in specs:
                     self._registry.program(spec._replace(tap=tap))
             except BindError as error:

@@ -234,13 +234,13 @@ class Worker:
         match what:
             case "lend":
                 try:
-                    self._assignments.lend(_address(message))
+                    self._assignments.assign(_address(message))
                 except BindError as error:
                     self.counters["worker.refused_addresses"] += 1
                     if self.counters["worker.refused_addresses"] <= _MOST_LOGGED:
                         log.error("worker %s: %s", self.name, error)
             case "takeBack":
-                self._assignments.take_back(_address(message))
+                self._assignments.unassign(_address(message))
             case "services":
                 if self._has_claimed:
                     raise ValueError("a second claim")

@@ -154,7 +154,7 @@ class _HeldVip:
     vip: Vip
     holders: int = 0
     undo: ExitStack = field(default_factory=ExitStack)
-    borrower: str = ""
+    worker: str = ""
     """The worker process that the address is assigned to; "": the node daemon itself."""
 
 
@@ -201,32 +201,32 @@ class Registry:
         if (vip := self._gateways.pop(subnet_id, None)) is not None:
             self._drop_vip(vip)
 
-    def lend(self, vip: Vip, borrower: str) -> None:
+    def assign(self, vip: Vip, worker: str) -> None:
         """Assign a virtual address to a worker process: the one that reads `vip.tap`.
 
         A later call may change the TAP. Raises BindError if the address is in use.
         """
         at = vip.tenant.subnet_id, vip.ip
-        held = self._vips.setdefault(at, _HeldVip(vip, 1, borrower=borrower))
-        if held.borrower != borrower:
+        held = self._vips.setdefault(at, _HeldVip(vip, 1, worker=worker))
+        if held.worker != worker:
             raise AlreadyBound(f"{vip.ip} belongs to {self.owner(*at)} (choose another offset)")
         held.vip = vip
         try:
             self._maps.add_vip(vip)
         except Exception as error:
-            self.take_back(vip, borrower)
+            self.unassign(vip, worker)
             raise BindError(str(error)) from error
 
     def owner(self, subnet_id: int, ip: IPv4Address) -> str:
         """Return the process that serves an address, for messages."""
         held = self._vips.get((subnet_id, ip))
-        return f"the worker {held.borrower}" if held and held.borrower else "the node daemon"
+        return f"the worker {held.worker}" if held and held.worker else "the node daemon"
 
-    def take_back(self, vip: Vip, borrower: str) -> None:
+    def unassign(self, vip: Vip, worker: str) -> None:
         """End the assignment of an address to a worker. Idempotent."""
         at = vip.tenant.subnet_id, vip.ip
         held = self._vips.get(at)
-        if held is not None and held.borrower == borrower:
+        if held is not None and held.worker == worker:
             del self._vips[at]
             self._maps.remove_vip(vip)
 
@@ -414,8 +414,8 @@ class Registry:
         held = self._vips.get((vip.tenant.subnet_id, vip.ip))
         if held is None:
             held = self._vips[vip.tenant.subnet_id, vip.ip] = _HeldVip(vip)
-        elif held.borrower:
-            raise ValueError(f"{vip.ip} belongs to the worker {held.borrower} (choose another offset)")
+        elif held.worker:
+            raise ValueError(f"{vip.ip} belongs to the worker {held.worker} (choose another offset)")
         elif held.vip.mac != vip.mac:
             raise ValueError(f"{vip.ip} has the MAC {held.vip.mac} already, not {vip.mac}")
         held.holders += 1

@@ -63,11 +63,11 @@ def world() -> AssignmentHarness:
 
 
 def test_a_worker_gets_the_address_of_its_service_and_ports_there(world: AssignmentHarness) -> None:
-    world.loans.lend(ECHO)
-    world.loans.lend(port(80))
+    world.loans.assign(ECHO)
+    world.loans.assign(port(80))
     assert world.maps.taps == {ECHO.ip: TAP, port(80).addr: TAP}
     assert [vip.tap for vip in world.registry.bound().vips] == [TAP]
-    world.loans.take_back(ECHO)
+    world.loans.unassign(ECHO)
     assert world.maps.taps == {}
     assert world.registry.bound() == ((), ())
 
@@ -84,36 +84,36 @@ def test_a_worker_gets_the_address_of_its_service_and_ports_there(world: Assignm
     ],
 )
 def test_a_worker_does_not_get(world: AssignmentHarness, asked: Vip | ServiceSpec) -> None:
-    world.loans.lend(ECHO)
+    world.loans.assign(ECHO)
     with pytest.raises(BindError):
-        world.loans.lend(asked)
+        world.loans.assign(asked)
     assert world.maps.taps == {ECHO.ip: TAP}
 
 
 def test_a_port_of_an_address_that_was_refused_is_refused_too(world: AssignmentHarness) -> None:
     """Otherwise the second worker would get the packets, and BPF would drop its answers."""
-    world.loans.lend(ECHO)
+    world.loans.assign(ECHO)
     other = world.borrower("other", 8, "echo")
     with pytest.raises(AlreadyBound, match="the worker package"):
-        other.lend(ECHO)
+        other.assign(ECHO)
     with pytest.raises(BindError):
-        other.lend(port(80))
+        other.assign(port(80))
     assert world.maps.taps == {ECHO.ip: TAP}
 
 
 def test_a_new_process_keeps_only_what_it_asks_for(world: AssignmentHarness) -> None:
     for asked in (ECHO, port(80), port(81)):
-        world.loans.lend(asked)
+        world.loans.assign(asked)
     world.loans.begin()
     for asked in (ECHO, port(81)):
-        world.loans.lend(asked)
+        world.loans.assign(asked)
     world.loans.finish()
     assert world.maps.taps == {ECHO.ip: TAP, port(81).addr: TAP}
 
 
 def test_the_node_daemon_answers_while_the_worker_is_away(world: AssignmentHarness) -> None:
-    world.loans.lend(ECHO)
-    world.loans.lend(port(80))
+    world.loans.assign(ECHO)
+    world.loans.assign(port(80))
     world.loans.pause()
     assert set(world.maps.taps.values()) == {0}
     world.loans.finish()
@@ -121,7 +121,7 @@ def test_the_node_daemon_answers_while_the_worker_is_away(world: AssignmentHarne
 
 
 def test_an_address_returns_when_the_subnet_has_another_for_the_service(world: AssignmentHarness) -> None:
-    world.loans.lend(ECHO)
+    world.loans.assign(ECHO)
     world.view.put(replace(BLUE, services=(("echo", CIDR[21]),)))
     world.loans.subnet_changed(BLUE)
     assert world.maps.taps == {}
@@ -129,13 +129,13 @@ def test_an_address_returns_when_the_subnet_has_another_for_the_service(world: A
 
 def test_a_subnet_with_the_number_of_an_old_one_keeps_its_loan(world: AssignmentHarness) -> None:
     """The worker was away when the old one was deleted."""
-    world.loans.lend(ECHO)
+    world.loans.assign(ECHO)
     world.loans.begin()
     world.view.remove(BLUE)
     world.loans.subnet_changed(BLUE)
     world.view.put(replace(BLUE, name="new"))
     new = ECHO._replace(mac=Mac("0a:00:00:00:00:02"))
-    world.loans.lend(new)
+    world.loans.assign(new)
     world.loans.finish()
     assert world.maps.taps == {ECHO.ip: TAP}
 
@@ -153,22 +153,22 @@ def test_of_two_workers_the_first_by_name_gets_an_address(world: AssignmentHarne
     for name in order:
         for asked in (ECHO, port(ord(name))):
             with suppress(BindError):
-                loans[name].lend(asked)
+                loans[name].assign(asked)
     assert world.maps.taps == dict.fromkeys((ECHO.ip, port(ord("a")).addr), ord("a"))
     cause = "services one and two ask for 10.80.0.20, which belongs to the worker a (choose another offset)"
     assert (loans["a"].refused, loans["b"].refused) == ({}, {("blue", "10.80.0.20"): cause})
-    loans["a"].take_back(ECHO)
+    loans["a"].unassign(ECHO)
     assert world.maps.taps == dict.fromkeys((ECHO.ip, port(ord("b")).addr), ord("b"))
     assert not loans["b"].refused
 
 
 def test_a_worker_gives_back_only_its_own_address_and_ports(world: AssignmentHarness) -> None:
     for asked in (ECHO, port(7)):
-        world.loans.lend(asked)
+        world.loans.assign(asked)
     other = world.borrower("other", TAP + 1, "echo")
     for asked in (port(7), ECHO):
-        other.take_back(asked)
-    world.loans.take_back(port(8))
+        other.unassign(asked)
+    world.loans.unassign(port(8))
     assert world.maps.taps == dict.fromkeys((ECHO.ip, port(7).addr), TAP)
     world.loans.clear()
     assert world.maps.taps == {}
@@ -183,9 +183,9 @@ def test_what_a_worker_gives_back_while_it_waits_is_not_lent_later(world: Assign
         loans.services = frozenset({"echo"})
         for asked in (ECHO, port(7), port(8)):
             with suppress(BindError):
-                loans.lend(asked)
+                loans.assign(asked)
     first, second, third = peers
-    second.take_back(ECHO)
-    third.take_back(port(7))
-    first.take_back(ECHO)
+    second.unassign(ECHO)
+    third.unassign(port(7))
+    first.unassign(ECHO)
     assert world.maps.taps == dict.fromkeys((ECHO.ip, port(8).addr), ord("c"))
