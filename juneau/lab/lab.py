@@ -134,7 +134,7 @@ class Lab:
         try:
             node_network.make(self.settings.name, self._installation.pod_cidr)
         except (OSError, NetlinkError) as error:
-            raise LabError(f"make the network of the node: {error} (try: juneau doctor)") from error
+            raise LabError(f"create the network of the node: {error} (try: juneau doctor)") from error
         if self.settings.uplink:
             self._uplink.connect(namespaces.path(node_netns(self.settings.name)))
 

@@ -230,12 +230,12 @@ class StateDir:
     ) -> None:
         """Make the Pod's directory. Call it before anything of the Pod exists in the kernel. Raises
         OSError."""
-        folder = self.pod_folder(record.namespace, record.name)
-        folder.mkdir(0o700 if is_secret else 0o777, parents=True, exist_ok=True)
+        directory = self.pod_folder(record.namespace, record.name)
+        directory.mkdir(0o700 if is_secret else 0o777, parents=True, exist_ok=True)
         for volume in volumes:
-            (folder / "volumes" / volume).mkdir(parents=True)
-        (folder / "resolv.conf").write_text(resolv_conf)
-        _write(folder / "pod.json", record)
+            (directory / "volumes" / volume).mkdir(parents=True)
+        (directory / "resolv.conf").write_text(resolv_conf)
+        _write(directory / "pod.json", record)
 
     def pods(self) -> list[PodRecord]:
         """Return the Pods that exist on this machine, or are being created or removed."""
@@ -298,7 +298,7 @@ def find(settings: LabSettings) -> LabRecord:
 def running(base: Path) -> list[str]:
     """Return the names of the labs that are up."""
     with suppress(FileNotFoundError):
-        return sorted(folder.name for folder in base.iterdir() if StateDir(folder).busy)
+        return sorted(directory.name for directory in base.iterdir() if StateDir(directory).busy)
     return []
 
 

@@ -37,8 +37,8 @@ _PROBE_GRACE_S: Final = 2.0
 class PodContainers:
     """The containers of one Pod."""
 
-    def __init__(self, plan: PodPlan, folder: Path, address: str) -> None:
-        """`folder`: for output and volumes; it has a `resolv.conf` if the Pod needs one."""
+    def __init__(self, plan: PodPlan, directory: Path, address: str) -> None:
+        """`directory`: for output and volumes; it has a `resolv.conf` if the Pod needs one."""
         self.address = address
         self.plan = plan
         self.has_started = False
@@ -46,7 +46,7 @@ class PodContainers:
         self.restarts: Counter[str] = Counter()
         self.changed = asyncio.Event()
         """Set when one of these two changes, or `unready`."""
-        self._folder = folder
+        self._folder = directory
         self._processes: dict[str, Process] = {}
         self._unready = {c.name: "it starts" for c in self._lasting() if c.argv}
         self._tasks: list[asyncio.Task[int]] = []
@@ -218,7 +218,7 @@ def _signal(processes: Iterable[Process], number: signal.Signals) -> None:
                 os.killpg(process.pid, number)
 
 
-def mounts(container: ContainerPlan, folder: Path) -> list[tuple[str, str, bool]]:
-    """Return source, target and whether it is read-only, as `podinit` takes them. `folder`: of the Pod."""
-    volumes = folder / "volumes"
+def mounts(container: ContainerPlan, directory: Path) -> list[tuple[str, str, bool]]:
+    """Return source, target and whether it is read-only, as `podinit` takes them. `directory`: of the Pod."""
+    volumes = directory / "volumes"
     return [(str(volumes / m.volume / m.sub_path), m.target, m.read_only) for m in container.mounts]

@@ -88,8 +88,8 @@ class PodRuntime(Controller[Pod]):
     async def _write_files(self, pod: Pod, sandbox: _Sandbox) -> None:
         plan = self._plan(pod, sandbox.containers.address)
         if plan.files != sandbox.files:
-            folder = self._state.pod_folder(pod.namespace, pod.name)
-            await in_thread(partial(volumes.write, folder, plan, sandbox.files))
+            directory = self._state.pod_folder(pod.namespace, pod.name)
+            await in_thread(partial(volumes.write, directory, plan, sandbox.files))
             sandbox.files = plan.files
 
     async def _reconcile_in_subnet(self, pod: Pod) -> None:
@@ -157,11 +157,11 @@ class PodRuntime(Controller[Pod]):
     async def _make(
         self, pod: Pod, plan: PodPlan, record: PodRecord, link: PodLink | None = None
     ) -> _Sandbox:
-        folder = self._state.pod_folder(plan.namespace, plan.name)
+        directory = self._state.pod_folder(plan.namespace, plan.name)
 
         def make() -> None:
             self._state.write_pod(record, plan.resolv_conf, plan.volumes, is_secret=plan.has_secrets)
-            volumes.make(plan, folder, self._state.path / "claims" / plan.namespace)
+            volumes.make(plan, directory, self._state.path / "claims" / plan.namespace)
             if link is not None:
                 namespaces.create(plan.netns)
                 veth.make(link)
@@ -170,10 +170,10 @@ class PodRuntime(Controller[Pod]):
             await in_thread(make)
         except (OSError, NetlinkError) as error:
             await in_thread(lambda: self._remove(plan))
-            text = f"make its files, network namespace and interface: {error} (try: juneau doctor)"
+            text = f"create its files, network namespace and interface: {error} (try: juneau doctor)"
             await self._report(pod, "Pending", reason="SandboxFailed", message=text)
             raise StoreError(text) from error
-        containers = PodContainers(plan, folder, record.ip)
+        containers = PodContainers(plan, directory, record.ip)
         sandbox = self._sandboxes[pod.metadata.uid] = _Sandbox(plan, containers)
         await self._report(pod, "Pending", record.ip)
         if pod.spec.volumes:
@@ -218,7 +218,7 @@ class PodRuntime(Controller[Pod]):
         )
 
     def _record(self, plan: PodPlan, vpc: str, subnet: str, ip: str, mac: str = "") -> PodRecord:
-        folder = self._state.pod_folder(plan.namespace, plan.name)
+        directory = self._state.pod_folder(plan.namespace, plan.name)
         return PodRecord(
             namespace=plan.namespace,
             name=plan.name,
@@ -229,10 +229,12 @@ class PodRuntime(Controller[Pod]):
             hostname=plan.hostname,
             netns=plan.netns,
             host_ifname=plan.host_ifname,
-            resolv_conf=str(folder / "resolv.conf") if plan.resolv_conf else "",
-            logs={c.name: str(folder / f"{c.name}.log") for c in (*plan.init_containers, *plan.containers)},
+            resolv_conf=str(directory / "resolv.conf") if plan.resolv_conf else "",
+            logs={
+                c.name: str(directory / f"{c.name}.log") for c in (*plan.init_containers, *plan.containers)
+            },
             container=plan.containers[0].name if plan.containers else "",
-            volumes=mounts(plan.containers[0], folder) if plan.containers else (),
+            volumes=mounts(plan.containers[0], directory) if plan.containers else (),
             container_env=dict(plan.containers[0].env) if plan.containers else {},
         )
 

@@ -11,27 +11,27 @@ from juneau.lab.pods.env_and_files import VolumeFile
 from juneau.lab.pods.plan import PodPlan
 
 
-def make(plan: PodPlan, folder: Path, claims: Path) -> None:
-    """`folder`: of the Pod; `claims`: for the volumes that outlive it. Raises OSError."""
-    (folder / "volumes").mkdir(exist_ok=True)
+def make(plan: PodPlan, directory: Path, claims: Path) -> None:
+    """`directory`: of the Pod; `claims`: for the volumes that outlive it. Raises OSError."""
+    (directory / "volumes").mkdir(exist_ok=True)
     for volume, claim in plan.claims.items():
         (claims / claim).mkdir(parents=True, exist_ok=True)
-        (folder / "volumes" / volume).symlink_to((claims / claim).absolute())
-    write(folder, plan, {})
+        (directory / "volumes" / volume).symlink_to((claims / claim).absolute())
+    write(directory, plan, {})
 
 
-def write(folder: Path, plan: PodPlan, old: Mapping[str, Mapping[str, VolumeFile]]) -> None:
+def write(directory: Path, plan: PodPlan, old: Mapping[str, Mapping[str, VolumeFile]]) -> None:
     """Replace the `old` files of volumes by those of `plan`. Each file is replaced atomically. Raises
     OSError."""
     if plan.has_secrets:
-        folder.chmod(0o700)
+        directory.chmod(0o700)
     for volume in plan.files.keys() | old.keys():
-        root, files, before = folder / "volumes" / volume, plan.files.get(volume, {}), old.get(volume, {})
+        root, files, before = directory / "volumes" / volume, plan.files.get(volume, {}), old.get(volume, {})
         for path in before.keys() - files.keys():
             (root / path).unlink(missing_ok=True)
         for path, file in files.items():
             if file != before.get(path):
-                with NamedTemporaryFile(dir=folder, delete=False) as temporary:
+                with NamedTemporaryFile(dir=directory, delete=False) as temporary:
                     temporary.write(file.content)
                     os.fchmod(temporary.fileno(), file.mode)
                 (root / path).parent.mkdir(parents=True, exist_ok=True)

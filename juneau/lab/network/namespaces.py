@@ -30,8 +30,8 @@ def create(name: str) -> None:
     """Create a namespace and pin it with a bind mount. Raises FileExistsError if the name is in use."""
     target = path(name)
     FOLDER.mkdir(mode=0o755, parents=True, exist_ok=True)
-    with _locked_folder():
-        _share_folder()
+    with _locked_directory():
+        _share_directory()
         target.touch(mode=0o444, exist_ok=False)
         try:
             in_new_thread(lambda: _bind_new(target))
@@ -53,7 +53,7 @@ def remove(name: str) -> bool:
 
 def release_folder() -> None:
     """Undo the mount that `create` made, if no namespace is left in the directory."""
-    with suppress(OSError), _locked_folder():  # the directory does not exist or is not a mount point
+    with suppress(OSError), _locked_directory():  # the directory does not exist or is not a mount point
         if not any(FOLDER.iterdir()):
             podinit.umount(str(FOLDER))
 
@@ -128,17 +128,17 @@ def _bind_new(target: Path) -> None:
 
 
 @contextmanager
-def _locked_folder() -> Iterator[None]:
+def _locked_directory() -> Iterator[None]:
     """Keep other labs, and `ip netns add`, from mounting or unmounting the directory meanwhile."""
-    folder = os.open(FOLDER, os.O_RDONLY)
+    directory = os.open(FOLDER, os.O_RDONLY)
     try:
-        fcntl.flock(folder, fcntl.LOCK_EX)
+        fcntl.flock(directory, fcntl.LOCK_EX)
         yield
     finally:
-        os.close(folder)
+        os.close(directory)
 
 
-def _share_folder() -> None:
+def _share_directory() -> None:
     """Make the directory a shared mount, as `ip netns add` does: an unmount must reach all mount
     namespaces."""
     try:
