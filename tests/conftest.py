@@ -148,9 +148,9 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 def pytest_sessionfinish() -> None:
     gc.unfreeze()  # pytest's last collections then report all resources that were never closed
     if not missing_requirement() and not MOUNTED_BEFORE:  # remove the mount on /run/netns that the tests made
-        from juneau.lab.network.namespaces import release_folder
+        from juneau.lab.network.namespaces import release_directory
 
-        release_folder()
+        release_directory()
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

@@ -222,7 +222,7 @@ class StateDir:
         cause = (error.strerror or str(error)).lower()
         return LabError(f"{verb} {path}: {cause} (set JUNEAU_STATE_DIR to another directory)")
 
-    def pod_folder(self, namespace: str, name: str) -> Path:
+    def pod_directory(self, namespace: str, name: str) -> Path:
         return self.path / "pods" / namespace / name
 
     def write_pod(
@@ -230,7 +230,7 @@ class StateDir:
     ) -> None:
         """Make the Pod's directory. Call it before anything of the Pod exists in the kernel. Raises
         OSError."""
-        directory = self.pod_folder(record.namespace, record.name)
+        directory = self.pod_directory(record.namespace, record.name)
         directory.mkdir(0o700 if is_secret else 0o777, parents=True, exist_ok=True)
         for volume in volumes:
             (directory / "volumes" / volume).mkdir(parents=True)

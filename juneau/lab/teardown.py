@@ -54,7 +54,7 @@ def sweep(settings: LabSettings) -> list[str]:
     removed = [f"{ended} processes in pods"] if ended else []
     removed += [f"veth {ifname}" for ifname in veth.remove(ifnames)]
     removed += [f"network namespace {name}" for name in sorted(names) if namespaces.remove(name)]
-    namespaces.release_folder()
+    namespaces.release_directory()
     removed += cleanup(settings.plane)
     workers.cleanup(settings.plane.tap_name)
     return removed

@@ -35,7 +35,7 @@ def apply(lab: LabCli, text: str) -> str:
 
 
 def wait_for_output(lab: LabCli, pod: str, lines: list[str]) -> None:
-    path = lab.state.pod_folder("default", pod) / "main.log"
+    path = lab.state.pod_directory("default", pod) / "main.log"
     wait_until(lambda: path.exists() and path.read_text().splitlines()[: len(lines)] == lines)
 
 
@@ -52,7 +52,7 @@ def test_a_chart_runs_in_two_vpcs(shop: LabCli):
 
 
 def test_secrets_are_not_served_to_pods_or_other_users(shop: LabCli):
-    assert shop.state.pod_folder("shop-blue", "api-d0").stat().st_mode & 0o077 == 0
+    assert shop.state.pod_directory("shop-blue", "api-d0").stat().st_mode & 0o077 == 0
     apply(shop, manifest("Pod", "reader", spec=pod_spec()))
     shop.ok("wait", "pod", "reader", "--timeout", str(WAIT_TIMEOUT_S))
     urls = [

@@ -27,7 +27,7 @@ def test_the_netns_directory_stays_mounted_while_another_lab_uses_it(names: list
     folder = os.open(namespaces.FOLDER, os.O_RDONLY)
     fcntl.flock(folder, fcntl.LOCK_EX)  # as another lab does, or `ip netns add`
     with ThreadPoolExecutor() as pool:
-        steps = [pool.submit(namespaces.create, names[1]), pool.submit(namespaces.release_folder)]
+        steps = [pool.submit(namespaces.create, names[1]), pool.submit(namespaces.release_directory)]
         assert not wait(steps, timeout=0.2).done
         os.close(folder)
     assert [step.result() for step in steps] == [None, None]

@@ -178,7 +178,7 @@ def test_find_pod_by_name(directory: Path):
     state = StateDir(settings.state_dir)
     for key in ("default/a", "x/a", "x/b", "y/c", "z/c"):
         state.write_pod(pod(*key.split("/")), "", ["data"])
-    assert (state.pod_folder("x", "a") / "volumes" / "data").is_dir()
+    assert (state.pod_directory("x", "a") / "volumes" / "data").is_dir()
     assert find_pod(settings, "a").key == "default/a"
     assert find_pod(settings, "x/a").key == "x/a"
     assert find_pod(settings, "b").key == "x/b"

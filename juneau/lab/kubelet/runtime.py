@@ -88,7 +88,7 @@ class PodRuntime(Controller[Pod]):
     async def _write_files(self, pod: Pod, sandbox: _Sandbox) -> None:
         plan = self._plan(pod, sandbox.containers.address)
         if plan.files != sandbox.files:
-            directory = self._state.pod_folder(pod.namespace, pod.name)
+            directory = self._state.pod_directory(pod.namespace, pod.name)
             await in_thread(partial(volumes.write, directory, plan, sandbox.files))
             sandbox.files = plan.files
 
@@ -157,7 +157,7 @@ class PodRuntime(Controller[Pod]):
     async def _make(
         self, pod: Pod, plan: PodPlan, record: PodRecord, link: PodLink | None = None
     ) -> _Sandbox:
-        directory = self._state.pod_folder(plan.namespace, plan.name)
+        directory = self._state.pod_directory(plan.namespace, plan.name)
 
         def make() -> None:
             self._state.write_pod(record, plan.resolv_conf, plan.volumes, is_secret=plan.has_secrets)
@@ -200,7 +200,7 @@ class PodRuntime(Controller[Pod]):
         _remove_link(plan)
         if not plan.on_node:
             namespaces.remove(plan.netns)
-        shutil.rmtree(self._state.pod_folder(plan.namespace, plan.name), ignore_errors=True)
+        shutil.rmtree(self._state.pod_directory(plan.namespace, plan.name), ignore_errors=True)
 
     def _link(self, plan: PodPlan, interface: NetworkInterface, subnet: Subnet) -> PodLink:
         cidr = subnet.spec.cidr
@@ -218,7 +218,7 @@ class PodRuntime(Controller[Pod]):
         )
 
     def _record(self, plan: PodPlan, vpc: str, subnet: str, ip: str, mac: str = "") -> PodRecord:
-        directory = self._state.pod_folder(plan.namespace, plan.name)
+        directory = self._state.pod_directory(plan.namespace, plan.name)
         return PodRecord(
             namespace=plan.namespace,
             name=plan.name,

@@ -51,7 +51,7 @@ def remove(name: str) -> bool:
     return True
 
 
-def release_folder() -> None:
+def release_directory() -> None:
     """Undo the mount that `create` made, if no namespace is left in the directory."""
     with suppress(OSError), _locked_directory():  # the directory does not exist or is not a mount point
         if not any(FOLDER.iterdir()):
