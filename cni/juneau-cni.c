@@ -177,7 +177,7 @@ static int delegate(void)
 	char *output = "", *depth = getenv(DEPTH) ?: "";
 
 	if (strlen(depth) == MAX_DEPTH)
-		fail(BAD_CONFIGURATION, "juneau-cni calls itself through %s (name the cluster's own configuration there)",
+		fail(BAD_CONFIGURATION, "juneau-cni calls itself through %s (name the cluster network's configuration there)",
 		     text(json_array_get(plugins, 0), "type"));
 	if (asprintf(&depth, "%s+", depth) > 0)
 		setenv(DEPTH, depth, true);
@@ -255,7 +255,7 @@ static int ask_daemon(void)
 	}
 	if (is("DEL"))
 		return 0; /* the kernel deletes the interface with its namespace, and the daemon removes the rest */
-	const char *cause = errno == EAGAIN ? "no answer in time" : errno ? strerror(errno) : "it ended before its answer";
+	const char *cause = errno == EAGAIN ? "no answer in time" : errno ? strerror(errno) : "it exited before its response";
 	fail(TRY_AGAIN, "ask juneau's node daemon at %s: %s", path, cause);
 }
 

@@ -107,7 +107,7 @@ class Daemon:
             domain=settings.domain,
             tenancy=settings.tenancy,
         )
-        self._reconciling = asyncio.create_task(reconciler.run(), name="follow the store")
+        self._reconciling = asyncio.create_task(reconciler.run(), name="reconcile the store's objects")
         self._control = ControlSocket(self.node, progress=self.progress)
         await self._control.start(settings.control)
         if settings.metrics is not None:
@@ -155,7 +155,7 @@ class Daemon:
     async def close(self, *, keep_kernel_state: bool) -> None:
         """Stop. `keep_kernel_state`: Pods can still reach each other until the next daemon takes over."""
         if self._cni is not None:
-            await attempt("stop answering the CNI plugin", self._cni.stop())
+            await attempt("stop the CNI server", self._cni.stop())
         for task in filter(None, (self._reconciling, self._sweeping)):
             task.cancel()
             await asyncio.wait([task])
@@ -171,7 +171,7 @@ class Daemon:
             await self.node.close(keep_kernel_state=keep_kernel_state)
         if not keep_kernel_state:
             name, netns = host_link.ifname(self._settings.plane.tap_name), self._settings.host_netns
-            await attempt("disconnect the node's network", in_thread(lambda: host_link.remove(name, netns)))
+            await attempt("remove the host link", in_thread(lambda: host_link.remove(name, netns)))
 
     def _connect_host(self, plane: PacketPlane) -> HostLink:
         settings = plane.settings

@@ -219,7 +219,7 @@ class Node:
 
     async def _missing(self) -> list[Repair]:
         repairs, rules = await self._host_network.missing(), self.workers.rules
-        with host_link.failing("look at the rules for workers"):
+        with host_link.failing("check the rules for workers"):
             if rules is not None and not await asyncio.to_thread(rules.are_there):
                 what = f"rules of the nftables table {rules.table}"
                 repairs.insert(0, Repair(what, partial(asyncio.to_thread, rules.write)))

@@ -77,7 +77,7 @@ class CniHarness:
             self._controllers.cancel()
             await asyncio.wait([self._controllers])
 
-    # What the container runtime does
+    # Operations of the container runtime
 
     async def sandbox(self, container: str) -> None:
         await in_thread(partial(namespaces.create, self._netns(container)))
@@ -109,7 +109,7 @@ class CniHarness:
             partial(subprocess.run, full, capture_output=True, text=True, timeout=WAIT_TIMEOUT_S)
         )
 
-    # What is there
+    # Inspection
 
     @property
     def endpoints(self) -> list[res.NetworkEndpoint]:
@@ -134,7 +134,7 @@ async def cni_harness(node: FakeNode, timeout_s: float = 60) -> AsyncIterator[Cn
     world = CniHarness(node, timeout_s)
     lock = os.open(__file__, os.O_RDONLY)
     try:
-        # One at a time: a daemon removes the interfaces of Pods that it does not know.
+        # One at a time: a daemon removes the interfaces of Pods for which it has no record.
         await asyncio.to_thread(fcntl.flock, lock, fcntl.LOCK_EX)
         await in_thread(partial(node_network.make, world.name, world.installation.pod_cidr))
         await bootstrap(world.store, world.installation)

@@ -1,4 +1,4 @@
-"""The CNI plugin as a program, with plugins and a node daemon that only write down what they are asked."""
+"""The CNI plugin's binary, with fake plugins and a fake node daemon that record their requests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A node whose plugins write down their input, and whose daemon gives one answer to all requests."""
+"""A node whose CNI plugins record their input, and whose daemon gives one response to all requests."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ NETWORK: Final[dict[str, Any]] = {
         {"type": "portmap", "capabilities": {"portMappings": True, "mac": False}},
     ],
 }
-"""The cluster's own network."""
+"""The CNI configuration of the cluster network."""
 _PLUGIN: Final = """#!/bin/sh
 cd {folder}
 name=$(basename $0)

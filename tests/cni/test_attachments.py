@@ -36,7 +36,7 @@ class Interfaces:
     def __init__(self) -> None:
         self.names: set[str] = set()
         self.removes = False
-        """Whether somebody is removing interfaces. It takes until `may_remove` is set."""
+        """Whether a thread is removing interfaces. It takes until `may_remove` is set."""
         self.may_remove = Event()
         self.may_remove.set()
 
@@ -136,7 +136,7 @@ def is_refused(interface: res.NetworkInterface) -> bool:
 
 
 async def test_a_pod_of_another_network_can_start_again_in_its_subnet(world: AttachmentHarness):
-    """For example after the node has started again."""
+    """For example after a reboot of the node."""
     found = await world.store.get(res.Pod, "a", "default")
     elsewhere = found.model_copy(update={"status": res.PodStatus(pod_ip="10.244.0.9")})
     await world.store.update_status(elsewhere)

@@ -1,4 +1,4 @@
-"""The CNI plugin: who connects a Pod, and that the cluster's own plugins notice no difference."""
+"""The CNI plugin: which Pods go to the daemon, and that delegation is transparent for the other plugins."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ IN_VPC = {"juneau.loutres.me/subnet": "blue"}
 
 
 @pytest.mark.parametrize("annotations", [None, {}, {"juneau.loutres.me/subnet": "default"}, {"nul": "a\0b"}])
-def test_an_ordinary_pod_is_connected_by_the_clusters_own_plugins(
+def test_an_ordinary_pod_is_delegated_to_the_cluster_networks_plugins(
     node: FakeNode, annotations: dict[str, str] | None
 ):
     node.prints("bridge", '{"ips": [{"address": "10.244.0.7/24"}]}')
@@ -44,7 +44,7 @@ def test_a_plugins_error_is_passed_on_unchanged(node: FakeNode):
     assert node.called() == ["bridge"]
 
 
-def test_status_is_that_of_the_clusters_own_plugins(node: FakeNode):
+def test_status_is_that_of_the_cluster_networks_plugins(node: FakeNode):
     """juneau's daemon does not run here."""
     assert node.call("STATUS").returncode == 0
     node.prints("portmap", '{"code": 50, "msg": "not ready"}', status=1)
@@ -59,7 +59,7 @@ def test_gc_passes_on_which_containers_exist(node: FakeNode):
     assert node.input("portmap")["cni.dev/attachments"] == valid
 
 
-def test_a_plugin_that_calls_ours_again_does_not_do_so_for_ever(node: FakeNode):
+def test_recursive_delegation_is_bounded(node: FakeNode):
     """As Multus, if it takes the first configuration."""
     (node.folder / "bridge").write_text(f"#!/bin/sh\necho again >> {node.folder}/calls\nexec {node.program}")
     own = {"plugins": [BRIDGE]}
@@ -67,7 +67,7 @@ def test_a_plugin_that_calls_ours_again_does_not_do_so_for_ever(node: FakeNode):
         own = {"plugins": [BRIDGE | own]}
     done = node.call("ADD", **own)
     assert done.returncode == 1
-    message = "juneau-cni calls itself through bridge (name the cluster's own configuration there)"
+    message = "juneau-cni calls itself through bridge (name the cluster network's configuration there)"
     assert json.loads(done.stdout)["msg"] == message
     assert len(node.called()) == 3
 
@@ -90,7 +90,7 @@ def test_the_daemon_connects_a_pod_of_a_vpc(node: FakeNode):
 
 
 @pytest.mark.parametrize("command", ["DEL", "CHECK"])
-def test_the_daemons_record_says_who_connected_a_container(node: FakeNode, command: str):
+def test_the_daemons_record_decides_who_handles_del_and_check(node: FakeNode, command: str):
     """The annotations do not matter: a runtime may leave them out here."""
     node.start_daemon("{}")
     (node.records / "another").touch()
@@ -111,11 +111,13 @@ def test_the_daemons_error(node: FakeNode):
     ("daemon", "cause"),
     [
         ("away", "No such file or directory"),
-        ("ends", "it ended before its answer"),
+        ("ends", "it exited before its response"),
         ("hangs", "no answer in time"),
     ],
 )
-def test_without_the_daemon_pods_of_vpcs_can_end_but_not_start(node: FakeNode, daemon: str, cause: str):
+def test_without_the_daemon_del_succeeds_and_add_fails_for_pods_of_vpcs(
+    node: FakeNode, daemon: str, cause: str
+):
     if daemon == "hangs":
         node.settings = replace(node.settings, timeout_s=-9)  # so the plugin waits for 1 s
     if daemon != "away":

@@ -67,7 +67,7 @@ async def test_pods_of_a_subnet(node: FakeNode):
         assert (world.endpoints, world.records) == ([], [])
 
 
-async def test_a_late_end_of_an_old_sandbox_does_not_affect_the_new_one(node: FakeNode):
+async def test_a_late_del_of_an_old_sandbox_does_not_affect_the_new_one(node: FakeNode):
     async with cni_harness(node) as world:
         await world.apply(*BLUE, pod("a", "blue"), pod("b", "blue"))
         other = await start(world, "b1", "b")
@@ -138,7 +138,7 @@ async def test_a_failed_attempt_leaves_nothing(node: FakeNode):
 
 
 async def test_a_restart_of_the_daemon(node: FakeNode):
-    """Pods stay connected. What ended meanwhile is removed."""
+    """Pods stay connected. Those that terminated meanwhile are removed."""
     async with cni_harness(node) as world:
         await world.apply(*BLUE, *(pod(name, "blue") for name in "abc"))
         address = await start(world, "a1", "a")
@@ -155,7 +155,7 @@ async def test_a_restart_of_the_daemon(node: FakeNode):
         assert await pings(world, "b1", address)
 
 
-async def test_a_daemon_that_does_not_know_the_cluster_removes_nothing(
+async def test_a_daemon_whose_cache_has_not_synced_removes_nothing(
     node: FakeNode, monkeypatch: pytest.MonkeyPatch
 ):
     """It starts while the API server answers only in part."""
@@ -178,7 +178,7 @@ async def test_a_daemon_that_does_not_know_the_cluster_removes_nothing(
         assert await pings(world, "b1", address)
 
 
-async def test_what_others_broke_is_repaired(node: FakeNode):
+async def test_what_other_processes_broke_is_reconciled(node: FakeNode):
     async with cni_harness(node) as world:
         await world.apply(*BLUE, pod("a", "blue"), pod("b", "blue"))
         address = await start(world, "a1", "a")

@@ -72,7 +72,7 @@ async def test_only_the_first_contact_with_the_api_server_counts(
         assert [await probe(world, path) for path in ("healthz", "readyz", "livez")] == [OK, OK, OK]
 
 
-async def test_what_fails_is_named(node: FakeNode, monkeypatch: pytest.MonkeyPatch):
+async def test_a_failed_check_is_named(node: FakeNode, monkeypatch: pytest.MonkeyPatch):
     def refuse(*_: Any) -> None:
         raise PlaneError("open tap: refused")
 

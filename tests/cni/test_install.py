@@ -1,4 +1,4 @@
-"""How the CNI plugin gets onto a node, and off it."""
+"""Installation and removal of the CNI plugin on a node."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def written(node: CniSettings) -> Any:
     return json.loads(path.read_text()) if path.exists() else None
 
 
-def test_the_plugin_stands_before_the_clusters_own_network(node: CniSettings):
+def test_the_plugin_wraps_the_cluster_networks_configuration(node: CniSettings):
     write(node, "10-cluster.conflist", CLUSTER)
     configure(node)
     found = written(node)
@@ -67,7 +67,7 @@ def test_a_single_plugin_is_a_list_of_one(node: CniSettings):
     assert written(node)["plugins"][0]["plugins"] == [single]
 
 
-def test_what_is_no_configuration_is_left_out(node: CniSettings, caplog: pytest.LogCaptureFixture):
+def test_a_file_that_is_no_cni_configuration_is_skipped(node: CniSettings, caplog: pytest.LogCaptureFixture):
     (node.conf_dir / "01-broken.conflist").write_text("{")
     write(node, "02-empty.conflist", {"name": "empty", "plugins": []})
     write(node, "03-copy.conflist", {"name": "copy", "plugins": [{"type": PROGRAM}]})
@@ -93,7 +93,7 @@ def test_plugins_that_others_add_to_our_configuration_stay(node: CniSettings):
         assert [plugin["type"] for plugin in written(node)["plugins"]] == [PROGRAM, "istio-cni"]
 
 
-def test_a_configuration_that_leads_back_to_ours_is_left_out(node: CniSettings):
+def test_a_configuration_that_delegates_to_ours_is_skipped(node: CniSettings):
     """Multus builds on the first one that it finds."""
     write(node, "10-cluster.conflist", CLUSTER)
     configure(node)
@@ -111,7 +111,9 @@ def test_a_configuration_before_ours(node: CniSettings, caplog: pytest.LogCaptur
     assert "00-a.conflist sorts before 00-juneau.conflist: Pods cannot join a VPC" in caplog.text
 
 
-async def test_it_follows_the_clusters_own_network(node: CniSettings, monkeypatch: pytest.MonkeyPatch):
+async def test_it_tracks_the_cluster_networks_configuration(
+    node: CniSettings, monkeypatch: pytest.MonkeyPatch
+):
     """Without another network, a node must not look ready. But that may restart, and remove its file."""
     monkeypatch.setattr(install, "_POLL_S", 0.01)
     keeping = asyncio.create_task(keep_installed(node))
@@ -150,7 +152,7 @@ async def test_a_problem_is_logged_once(
     keeping.cancel()
 
 
-def test_the_runtime_can_always_call_the_program(node: CniSettings):
+def test_the_runtime_can_always_run_the_binary(node: CniSettings):
     """Also at the moment when it is replaced, and while it runs."""
     node = replace(node, plugin=Path("/bin/true"))
     install.copy_program(node)
@@ -161,7 +163,7 @@ def test_the_runtime_can_always_call_the_program(node: CniSettings):
 
 
 def test_uninstall(node: CniSettings):
-    """The program stays: a runtime may call it when a Pod ends that started before."""
+    """The binary stays: a runtime may call it for DEL of a Pod that started earlier."""
     write(node, "10-cluster.conflist", CLUSTER)
     install.copy_program(node)
     configure(node)

@@ -1,4 +1,4 @@
-"""Delays double up to their limit, and begin again after a healthy run."""
+"""The backoff doubles up to its limit, and is reset after a healthy run."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def test_delays_double_up_to_the_limit():
     assert [BACKOFF.nth(number) for number in range(5)] == delays
 
 
-def test_after_a_healthy_run_they_begin_again():
+def test_a_healthy_run_resets_the_backoff():
     assert BACKOFF.after(2.0, HEALTHY_S - 1) == 3.0
     assert BACKOFF.after(2.0, HEALTHY_S + 1) == 0.5
 

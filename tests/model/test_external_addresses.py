@@ -1,4 +1,4 @@
-"""The list of what NATGateways and the HTTP proxy never reach."""
+"""The addresses to which NATGateways and the HTTP proxy always block egress."""
 
 from ipaddress import IPv4Address, IPv4Network
 
@@ -60,7 +60,7 @@ def view_of(items):
         ("44.7.0.1", AddressOwner.API),
         ("44.8.0.1", AddressOwner.NODE),
         ("44.9.0.1", AddressOwner.NODE),
-        # A tenant cannot close addresses for all others by choosing them for itself.
+        # A tenant cannot block addresses for all others by choosing them for itself.
         *((each, None) for each in ("44.2.0.2", "44.4.0.9", "44.6.0.1", "44.8.0.2", "10.0.0.1")),
     ],
 )
@@ -71,13 +71,13 @@ def test_the_list_and_the_lookup_agree(address, owner):
     assert listed == (None if owner is AddressOwner.NODE else owner)
 
 
-def test_the_list_is_incomplete_without_the_api_server_or_the_pod_range():
+def test_the_list_is_incomplete_without_the_api_server_or_the_pod_cidr():
     assert external_addresses.is_known(view_of(ITEMS))
     for kind in (Service, Subnet):
         assert not external_addresses.is_known(view_of(item for item in ITEMS if not isinstance(item, kind)))
 
 
-def test_whatever_python_does_not_call_global_is_closed():
+def test_whatever_python_does_not_call_global_is_blocked():
     constants = IPv4Address._constants
     for cidr in (*constants._private_networks, constants._public_network):
         assert any(map(cidr.subnet_of, (*external_addresses.PRIVATE, *external_addresses.SPECIAL))), cidr

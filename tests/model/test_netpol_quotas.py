@@ -202,7 +202,7 @@ def test_a_label_of_a_namespace_that_no_selector_reads_costs_nothing_per_pod():
         (selectors(512, 1), "comparisons of selectors with Pods"),
     ],
 )
-def test_over_a_quota_nothing_is_granted_until_the_policy_shrinks(spec, need):
+def test_over_a_quota_enforcement_fails_closed_until_the_policy_shrinks(spec, need):
     model = cluster(local=1)
     changes, _, _ = applied(model, resource(spec))
     assert [(policy.name, need in text) for policy, text in changes.problems.items()] == [("large", True)]

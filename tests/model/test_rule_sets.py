@@ -159,7 +159,7 @@ def test_what_a_policy_means(node, spec, callers, called):
     assert (peers(node, IN), peers(node, OUT)) == (callers, called)
 
 
-def test_a_name_is_that_of_a_port_of_the_called_pod(node):
+def test_a_named_port_is_resolved_in_the_destination_pod(node):
     node.policy("{ingress: [{ports: [{port: http}]}], egress: [{ports: [{port: http}]}]}")
     assert [node.allows(DB, IN, WEB, port) for port in (80, 8080)] == [False, True]
     assert [peers(node, OUT, port) for port in (80, 81, 8080)] == [set(), {OTHER_DB}, {DB}]
@@ -250,7 +250,7 @@ def test_a_pod_loses_nothing_while_it_gets_another_rule_set_and_its_peer_another
     assert set(seen) == {True}
 
 
-def test_rule_sets_have_the_numbers_of_release_129327f(node):
+def test_rule_sets_have_the_ids_of_release_129327f(node):
     """An upgrade writes classes before it gives an interface another rule set, so others would deny."""
     node.policy("{podSelector: {matchLabels: {app: web}}, policyTypes: [Ingress, Egress]}")
     node.policy("{podSelector: {matchExpressions: [{key: a, operator: NotIn, values: [y2, x]}]}}", "second")
@@ -296,7 +296,7 @@ def by_the_policies(model, number, direction, peer, port):
 @settings(max_examples=40, deadline=None)
 @given(st.lists(CHANGES, min_size=4, max_size=12))
 def test_changes_in_any_order_end_with_what_the_policies_say(changes):
-    """And while a policy changes, no call is denied or allowed that is not so before or afterwards."""
+    """And while a policy changes, no flow is denied or allowed that is not so before or afterwards."""
     node, seen = Node(), []
 
     def allowed():

@@ -42,7 +42,7 @@ OWNER, CLOSED = Vpc("other", 2, nat_source_subnet="t"), Vpc("other", 2, consume=
         (CONSUMER, OWNER, True, OTHERS, Denial.NOT_LISTED),
     ],
 )
-def test_who_may_call_a_service(
+def test_which_vpcs_may_connect_to_a_service(
     caller: Vpc, owner: Vpc | None, shared: bool, consumers: frozenset[str], expected: Denial | None
 ):
     """`owner` None: the caller's own VPC."""
@@ -53,7 +53,7 @@ def test_who_may_call_a_service(
     assert callers_of(service, vpcs) - {owner} == ({caller} - {owner} if expected is None else set())
 
 
-def test_the_owner_of_a_shared_service_may_be_gone():
+def test_the_owner_of_a_shared_service_may_be_deleted():
     service = Service("ns", "name", "other", shared=True)
     assert denial(service, CONSUMER, None) is Denial.NO_PROVIDER
 

@@ -1,4 +1,4 @@
-"""All tasks of a loop share one time budget for each turn."""
+"""All tasks of a loop share one time budget for each loop iteration."""
 
 import asyncio
 from collections import Counter
@@ -9,7 +9,7 @@ from juneau.model import time_slices
 
 
 @pytest.mark.parametrize("tasks", [1, 20])
-async def test_a_turn_has_the_steps_of_one_budget_and_one_more_for_each_task(monkeypatch, tasks):
+async def test_an_iteration_has_the_steps_of_one_budget_and_one_more_for_each_task(monkeypatch, tasks):
     """The clock counts steps."""
     steps, turn = Counter(), 0
     monkeypatch.setattr(time_slices, "perf_counter", steps.total)

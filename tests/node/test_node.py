@@ -1,4 +1,4 @@
-"""A node keeps its promises if steps fail, callers are cancelled, and VPCs, Subnets and Pods come and go."""
+"""A node keeps its invariants if steps fail, callers are cancelled, and objects are added and deleted."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ async def start_handler(node: Node, subnet: str) -> None:
 
 @contextmanager
 def yields_to_loop(limit: str, least: int, clock: Callable[[], float] = time.thread_time) -> Iterator[None]:
-    """Check that the body lets others run `least` times. The bench judges the CPU time of its longest turn.
+    """Check that the body lets others run `least` times. The bench judges the CPU time of its longest slice.
 
     With `time.process_time`, this includes the time for which it waits until another thread releases the GIL.
     """
@@ -87,7 +87,7 @@ def yields_to_loop(limit: str, least: int, clock: Callable[[], float] = time.thr
             await asyncio.sleep(0)
 
     gc.collect()
-    gc.disable()  # otherwise collections are the longest turns
+    gc.disable()  # otherwise collections are the longest slices
     watching = asyncio.create_task(watch(clock()))
     try:
         yield
@@ -243,7 +243,7 @@ async def test_close_waits_for_a_cancelled_sync(maps: Maps, monkeypatch: pytest.
     assert log == ["written", "closed"]
 
 
-# VPCs and Subnets that come back
+# VPCs and Subnets that are created again
 
 
 async def test_the_gateway_answers_after_its_subnet_got_a_new_vni(maps: Maps) -> None:
@@ -253,7 +253,7 @@ async def test_the_gateway_answers_after_its_subnet_got_a_new_vni(maps: Maps) ->
         assert int(subnet.gateway) in node.stacks.get(node.view.tenant(subnet).vpc_id).stack.addresses
 
 
-async def test_the_gateway_answers_after_its_vpc_was_away(maps: Maps) -> None:
+async def test_the_gateway_answers_after_its_vpc_was_deleted_and_added_again(maps: Maps) -> None:
     async with node_of(new_plane(maps), Three(), 3) as node:
         without = view_of(3)
         without.remove(without.vpcs["a"])
@@ -356,7 +356,7 @@ async def test_prometheus_reads_metrics_and_nothing_else(maps: Maps) -> None:
 
 
 @pytest.mark.measures
-async def test_a_vpc_with_many_subnets_is_added_in_short_turns(maps: Maps) -> None:
+async def test_a_vpc_with_many_subnets_is_added_in_short_time_slices(maps: Maps) -> None:
     view = view_of(1000)
     vpc = view.vpcs["a"]
     node = Node(new_plane(maps), [Three()])
@@ -384,7 +384,7 @@ def read_answer(path: Path, what: str) -> bytes:
 
 
 @pytest.mark.measures
-async def test_many_connections_are_listed_in_short_turns(maps: Maps, tmp_path: Path) -> None:
+async def test_many_connections_are_listed_in_short_time_slices(maps: Maps, tmp_path: Path) -> None:
     async with node_of(new_plane(maps), Three(), 1000) as node:
         connect_often(node, 1, 10_000)
         control = ControlSocket(node)
@@ -399,7 +399,7 @@ async def test_many_connections_are_listed_in_short_turns(maps: Maps, tmp_path: 
 
 
 @pytest.mark.measures
-async def test_a_thousand_subnets_are_added_up_in_short_turns(maps: Maps) -> None:
+async def test_a_thousand_subnets_are_aggregated_in_short_time_slices(maps: Maps) -> None:
     async with node_of(new_plane(maps), Three(), 1000) as node:
         node.plane._reader.tap = Mock(fds=[], kernel_drops=lambda: 0, uso=False)
         connect_often(node, 1, 1000)

@@ -161,5 +161,5 @@ class VpcRules:
                 problem = found.users and (self.problem(found) or self.problem(found, remote=True))
                 if problem:
                     largest = max(found.policies, key=lambda each: (each.body.size, each.name))
-                    changes.problems.setdefault(largest, f"it allows less than it says, because {problem}")
+                    changes.problems.setdefault(largest, f"enforcement fails closed, because {problem}")
                 yield

@@ -98,7 +98,7 @@ class Attachments:
             try:
                 await self.repair()
             except (OSError, NetlinkError, StoreError) as error:
-                log.warning("look for interfaces that are left over: %s", error)
+                log.warning("remove leftover interfaces: %s", error)
             await asyncio.sleep(_REPAIR_S)
 
     async def repair(self) -> None:
@@ -107,7 +107,7 @@ class Attachments:
         found = {name for _, name in socket.if_nameindex() if name.startswith(IFNAME_PREFIX)}
         for record in records:
             if not _exists(record.host_ifname):  # the kernel removes it with the Pod's namespace
-                log.info("%s has ended while nobody was told: disconnect it", record.name)
+                log.info("%s was removed without a CNI DEL: disconnect it", record.name)
                 await self.delete(record.container)
             elif self._endpoint(record) is None and self._has_address(record):
                 await self._publish(record)
@@ -180,7 +180,7 @@ class Attachments:
         try:
             async with asyncio.timeout(_PUBLISH_S):
                 if not self._reconciler.informer.has_synced:
-                    raise Unavailable("the objects of the cluster are not known yet")
+                    raise Unavailable("the informer cache has not synced yet")
                 if endpoint := self._endpoint(record):
                     await self._withdraw(endpoint)
         except (StoreError, TimeoutError) as error:  # `repair` tries again, because the record stays

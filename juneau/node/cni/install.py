@@ -64,7 +64,7 @@ def configure(settings: CniSettings) -> None:
     text = json.dumps(wanted, indent=2)
     if text != before:
         _replace(ours, text.encode(), 0o600)
-        log.info("the CNI plugin hands Pods outside of VPCs to %s", path.name)
+        log.info("the CNI plugin delegates Pods outside of VPCs to %s", path.name)
         if path.name < CONFIGURATION:
             log.error("%s sorts before %s: Pods cannot join a VPC", path, CONFIGURATION)
 

@@ -73,7 +73,9 @@ class Request:
         """Raise CniError if a Pod of a VPC cannot have what the request asks for."""
         if self.version in _OLD_VERSIONS:
             text = f"cniVersion {self.version or 'missing'}: Pods of a VPC need at least 0.3.0"
-            raise CniError(INCOMPATIBLE_VERSION, f"{text} (set it in the cluster's own CNI configuration)")
+            raise CniError(
+                INCOMPATIBLE_VERSION, f"{text} (set it in the cluster network's CNI configuration)"
+            )
         if self.ifname != POD_IFNAME:
             raise CniError(BAD_ENVIRONMENT, f"CNI_IFNAME {self.ifname}: only {POD_IFNAME} is supported")
         for key, what in _UNSUPPORTED.items():

@@ -31,7 +31,7 @@ class CniService:
     def start(self) -> None:
         self._server.start(self._settings.socket)
         self._tasks = [
-            asyncio.create_task(self._attachments.run(), name="look for interfaces that are left over"),
+            asyncio.create_task(self._attachments.run(), name="remove leftover interfaces"),
             asyncio.create_task(self._install(), name="install the CNI plugin"),
         ]
 

@@ -37,7 +37,7 @@ async def admit_pods(
                     await connection.request("PATCH", paths.item(Node, name), label, content_type=MERGE)
                 return await _remove_taint(connection, paths.item(Node, name))
             except StoreError as error:
-                log.warning("let Pods onto node %s: %s", name, error)
+                log.warning("remove the startup taint of node %s: %s", name, error)
 
 
 async def _remove_taint(connection: Connection, path: str) -> None:

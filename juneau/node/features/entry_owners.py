@@ -121,6 +121,6 @@ class EntryOwners:
         if subject := self._features[owner.feature].subject(self.view, owner.key):
             text = (
                 f"{error.spec.name} is full on node {self.view.node}, and this tenant needs more than its"
-                " share: some entries are missing there (use fewer ports, backends, routes or rules)"
+                " quota: some entries are missing there (use fewer ports, backends, routes or rules)"
             )
             self._events.warn(subject, "MapQuotaExceeded", text)

@@ -110,7 +110,7 @@ class Gateways(Feature[int]):
         stats: dict[tuple[str, ...], abi.EndpointStats] = {
             place: abi.EndpointStats.sum(raw) for place, raw in found.items() if raw
         }
-        return flow_metrics.families("gateway", "servers outside", ("vpc", "gateway"), stats)
+        return flow_metrics.families("gateway", "external servers", ("vpc", "gateway"), stats)
 
     # juneau trace
 
@@ -125,7 +125,7 @@ class Gateways(Feature[int]):
         if gateway is None:
             return _not_routed(packet)
         if packet.vpc:
-            text = f"the target is in Vpc {packet.vpc}, but the route to {address} leads to {gateway.key}"
+            text = f"the target is in Vpc {packet.vpc}, but the route to {address} points to {gateway.key}"
             return Cause(text, f"add a route by a VpcPeering or a TransitGateway, or {BY_SERVICE}")
         match packet.predicted.counter:
             case PlaneCounter.DROP_GATEWAY_FORBIDDEN:
@@ -133,9 +133,7 @@ class Gateways(Feature[int]):
             case PlaneCounter.DROP_GATEWAY_PRIVATE:
                 return _private(packet, gateway)
             case PlaneCounter.DROP_GATEWAY_NOT_READY if not external_addresses.is_known(packet.view):
-                text = (
-                    "the node does not know the cluster's own addresses, so no NATGateway lets anything out"
-                )
+                text = "the node has not synced the cluster's addresses, so NATGateway egress fails closed"
                 return Cause(text, "it needs Service default/kubernetes, and a ready Subnet default")
             case PlaneCounter.DROP_GATEWAY_NOT_READY:
                 return WRONG_MAPS

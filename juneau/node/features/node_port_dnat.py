@@ -106,7 +106,7 @@ class Dnat:
             if not self._is_known:
                 return False
             samples = [next(iter(each)) for each in self._samples.values() if each]
-            with failing("look at the rules for node ports"):
+            with failing("check the rules for node ports"):
                 return await self._in_host_netns(partial(_is_there, samples))
 
     async def flush_owner(self, owner: ServiceName) -> None:

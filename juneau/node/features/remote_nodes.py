@@ -169,7 +169,9 @@ def _missing_pod(packet: TracedPacket) -> Cause:
         return Cause(f"service {name} at {address} answers only Pods of Subnet {far.name}", advice)
     for source in view.nat_sources.values():
         if (source.vpc, source.address) == (far.vpc, address):
-            text = f"{address} is the address from which node {source.node} calls Services of Vpc {far.vpc}"
+            text = (
+                f"{address} is the address that node {source.node} uses for SNAT to Services of Vpc {far.vpc}"
+            )
             return Cause(f"{text}; it accepts no connections", _LIST_PODS)
     if service := view.service_by_ip.get(address):
         text = f"Subnet {far.name} hides the ClusterIP of {key_of(service)}"

@@ -182,7 +182,7 @@ def missing_source(view: ClusterView, service: Service) -> Cause:
     owner = view.vpcs.get(service.vpc)
     if owner is None or owner.name in view.nat_source_by_vpc:
         return WRONG_MAPS
-    text = f"this node has no address in Vpc {owner.name}, from which it would call Services there"
+    text = f"this node has no address in Vpc {owner.name} for SNAT to its Services"
     advice = f"juneau describe vpc {owner.name}: its natSourceSubnet must exist, with a free address"
     return Cause(text, advice, Reason.NOT_READY, Key("Vpc", owner.name))
 

@@ -45,7 +45,7 @@ class ConntrackQuota:
                 used_s, problem = await in_thread(partial(run_inside, self._netns, self.sweep)), ""
             except (OSError, PlaneError) as error:
                 if str(error) != problem:
-                    log.error("delete the conntrack entries of flows that have ended: %s", error)
+                    log.error("delete the conntrack entries of closed flows: %s", error)
                 problem = str(error)
             await asyncio.sleep(max(_EVERY_S, used_s / _SHARE))
 

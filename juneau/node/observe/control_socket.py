@@ -59,7 +59,9 @@ class ControlSocket:
         self._runners: list[web.AppRunner] = []
         self._port = port = QuotaListener()
         node.registry.metrics.collectors["metrics port"] = lambda: [
-            Family.single("metrics_evictions_total", "Connections ended to make room.", port.evicted)
+            Family.single(
+                "metrics_evictions_total", "Connections evicted at the port's connection limit.", port.evicted
+            )
         ]
 
     async def start(self, path: Path) -> None:

@@ -25,7 +25,7 @@ CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 
 _SUMS: Final = {
     "panics_total": ("Handlers that raised an exception.", ("tcp.handler_errors", "udp.handler_errors")),
-    "dns_cache_requests_total": ("Queries for names outside.", ("dns.cache.hits", "dns.cache.misses")),
+    "dns_cache_requests_total": ("Queries for external names.", ("dns.cache.hits", "dns.cache.misses")),
     "dns_cache_hits_total": ("Queries answered from the cache.", ("dns.cache.hits",)),
     "dns_cache_served_stale_total": ("Queries answered with an expired reply.", ("dns.cache.stale",)),
     "dns_forward_max_concurrent_rejects_total": (

@@ -55,9 +55,7 @@ def trace(node: Node, source: str, target: str, vpc: str = "", *, view_age_s: fl
     view, plane = node.view, node.plane
     if not view.synced:
         raise Untraceable("this node has not read all objects yet (see the log of its daemon)")
-    old = (
-        f"no changes have reached node {view.node} for {view_age_s:.0f} s, so it may follow outdated objects"
-    )
+    old = f"no changes have reached node {view.node} for {view_age_s:.0f} s, so it may use outdated objects"
     pod, to = _pod(view, source), _parse(target)
     answer: dict[str, Any] = {
         "from": f"Pod {source}, {pod.ip} in Subnet {pod.subnet} of Vpc {pod.vpc}",
@@ -148,7 +146,7 @@ def _is_on_node(view: ClusterView, pod: Pod, address: IPv4Address) -> bool:
 
 def _resolve(view: ClusterView, pod: Pod, name: str) -> IPv4Address | Cause:
     if pod.vpc == DEFAULT_VPC and view.service_cidr is None:
-        raise Untraceable(f"{name}: the cluster's own DNS knows this name (give its address)")
+        raise Untraceable(f"{name}: only the cluster DNS resolves this name (give its address)")
     try:
         return NameResolver(view, pod).resolve(name)
     except ValueError as error:

@@ -22,7 +22,7 @@ async def drain(node: Node, seconds: float) -> None:
     """
     left = await _open(node, set()) if seconds else set()
     if left:
-        log.info("ending when %d connections to services have ended, or in %g s", len(left), seconds)
+        log.info("exiting when %d connections to services have closed, or in %g s", len(left), seconds)
     try:
         async with asyncio.timeout(seconds):
             while left:

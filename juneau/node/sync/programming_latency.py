@@ -75,11 +75,11 @@ class TimedQueue(WorkQueue):
             self._by_service_kind[_service_kind(found),].observe(seconds)
 
     def families(self) -> Iterator[Family]:
-        text = "From when the node learns of a change until kernel and built-in services follow it."
+        text = "From the watch event of a change until kernel and built-in services have applied it."
         yield Family("programming_duration_seconds", text, ("kind",), self._by_kind)
         text = "From the change of a Service or of its Pods until DNS answers with it."
         yield Family("dns_programming_duration_seconds", text, ("service_kind",), self._by_service_kind)
-        yield Family.single("reload_failed_total", "Failed attempts to follow a change.", self.errors)
+        yield Family.single("reload_failed_total", "Failed attempts to apply a change.", self.errors)
 
 
 def _trigger_time(found: EndpointSlice) -> float:

@@ -79,7 +79,7 @@ class NodeReconciler:
         self._selection = WatchUpdater(self._informer, self._scope, self._queue)
         self._tenancy_changes = TenancyChanges(self._informer.objects, tenancy, self._queue.add)
         self.policy_barrier = PolicyBarrier(self._informer, self._queue.add)
-        node.registry.metrics.collectors["follower"] = self._families
+        node.registry.metrics.collectors["reconciler"] = self._families
         self._nics: dict[Key, Nic] = {}
         self._reserving: set[Key] = set()
         """Ordinary Pods that use ports from the range of probe ports."""
@@ -122,7 +122,7 @@ class NodeReconciler:
     def _families(self) -> Iterator[Family]:
         text = "For how long changes in the cluster have not reached the node; 0 while they do."
         yield Family.single("view_age_seconds", text, self._informer.age_s)
-        text = "How often another program has removed rules or routes, which the node then restored."
+        text = "How often another process has removed rules or routes, which the node then restored."
         yield Family.single("restorations_total", text, self._restorations)
         yield from self._queue.families()
 
@@ -189,7 +189,7 @@ class NodeReconciler:
             if self._only_used:
                 await self._selection.review()
             await self._restore()  # the resync needs the link
-            await self._compare("repair maps and filters")
+            await self._compare("resync maps and filters")
 
     async def _keep_restoring(self) -> None:
         while True:
@@ -202,7 +202,7 @@ class NodeReconciler:
         except Exception as error:  # that process may still be at work: retry
             if str(error) != self._restore_problem:
                 is_defect = not isinstance(error, PlaneError)
-                log.error("restore what another program has removed: %s", error, exc_info=is_defect)
+                log.error("restore what another process has removed: %s", error, exc_info=is_defect)
             self._restore_problem = str(error)
             return
         if restored:

@@ -72,7 +72,7 @@ class AddressAssignments:
             key = asked.tenant.subnet_id, asked.addr.ip
             assignment = self._assignments.get(key) or self._waiting.get(key)
             if assignment is None or assignment.vip.tenant != asked.tenant:
-                raise BindError(f"{asked.addr}: the address is not lent")
+                raise BindError(f"{asked.addr}: the address is not assigned")
             if asked.service_id < FIRST_FOREIGN_ID:
                 raise BindError(f"service id {asked.service_id}, allowed {FIRST_FOREIGN_ID} and up")
             if key in self._assignments:
@@ -82,7 +82,7 @@ class AddressAssignments:
             assignment.specs.difference_update(replaced)
             assignment.specs.add(asked)
             if key in self._waiting:
-                raise BindError(f"{asked.addr}: the address is not lent")
+                raise BindError(f"{asked.addr}: the address is not assigned")
         else:
             self._check(asked)
             key = asked.tenant.subnet_id, asked.ip

@@ -82,7 +82,7 @@ class Session:
         if self._writer.is_closing():  # the process has just exited
             return
         if self._writer.transport.get_write_buffer_size() > _MOST_UNSENT:
-            log.error("worker %s does not read: it is ended", self._name)
+            log.error("worker %s does not read: it is disconnected", self._name)
             self._writer.transport.abort()
         else:
             self._writer.write(packed)
@@ -91,7 +91,7 @@ class Session:
         self._writer.close()
         for _, done in self._questions.values():
             if not done.done():
-                done.set_exception(NoAnswer("it has just ended"))
+                done.set_exception(NoAnswer("it has just exited"))
 
     # The cluster
 

@@ -53,7 +53,7 @@ class Workers:
             await in_thread(rules.write)
             self.rules = rules
         except PlaneError as error:
-            log.error("%s: services of others reach nothing outside their VPCs", error)
+            log.error("%s: third-party services have no egress", error)
         all_assignments: list[AddressAssignments] = []
         for package in packages:
             tap_name = kernel_names.of(name, package.name)

@@ -285,7 +285,7 @@ class Worker:
                 last, is_blocked, silence = now, False, None
                 allowed = float("inf") if beats.endswith(PAUSED) else self._kill_after_s
             elif (silence := silence or HeartbeatTimeout(pid, allowed)).is_too_long(BEAT_S):
-                log.error("worker %s: blocked for %.0f s, it is ended", self.name, now - last)
+                log.error("worker %s: blocked for %.0f s, it is killed", self.name, now - last)
                 self.counters["worker.killed"] += 1
                 self._kill()
                 return

@@ -150,7 +150,7 @@ async def test_the_timer_of_a_real_loop_returns_memory(setup, monkeypatch):
     assert returned == [500_000]
 
 
-async def test_cycles_that_a_comparison_leaves_do_not_pile_up(maps, monkeypatch):
+async def test_cycles_that_a_resync_leaves_do_not_pile_up(maps, monkeypatch):
     class Message:
         pass
 

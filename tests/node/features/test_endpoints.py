@@ -1,4 +1,4 @@
-"""Which backends an endpoint leads to, and which changes reach the packet plane."""
+"""Which backends a VpcEndpoint forwards to, and which changes reach the packet plane."""
 
 from __future__ import annotations
 
@@ -123,7 +123,7 @@ NEAR, FAR = of_pod(NGINX), SliceAddress(ip("10.244.1.9"), node="there")
         (replace(WEB, only_local=True), NEAR._replace(ready=False), False),
     ],
 )
-def test_who_gets_new_connections(of: Service, listed: SliceAddress, ready: bool) -> None:
+def test_which_backends_get_new_connections(of: Service, listed: SliceAddress, ready: bool) -> None:
     assert found(of, backends("web", listed)) == [(IN_DEFAULT, str(listed.ip), 8080, ready)]
 
 
@@ -174,7 +174,7 @@ def reached(plane: RecordingPlane) -> dict[str, str]:
     return {at: found[0][0] if found else "refused" for at, found in backends.items()}
 
 
-async def test_an_endpoint_is_there_exactly_while_it_is_accepted() -> None:
+async def test_an_endpoint_has_entries_exactly_while_it_is_accepted() -> None:
     refused = replace(TO_WEB, accepted=False)
     async with node_of(WEB, backends("web", NEAR), refused) as (node, plane):
         for _ in range(2):
@@ -184,7 +184,7 @@ async def test_an_endpoint_is_there_exactly_while_it_is_accepted() -> None:
             await node.put(refused)
 
 
-async def test_a_service_that_is_made_again_has_another_cluster_ip() -> None:
+async def test_a_recreated_service_has_another_cluster_ip() -> None:
     async with node_of(WEB, backends("web", NEAR), TO_WEB) as (node, plane):
         await node.remove(WEB)
         assert (plane.held.endpoints, plane.held.services) == ({}, {})
@@ -217,7 +217,7 @@ async def test_replacing_a_pod_changes_only_the_service() -> None:
         assert reached(plane) == {"10.80.255.2": "10.80.0.11"}
 
 
-async def test_a_stranger_gets_nothing_at_the_address_of_a_backend_that_has_gone() -> None:
+async def test_a_pod_that_reuses_the_address_of_a_deleted_backend_gets_no_traffic() -> None:
     async with node_of(SHOP_WEB, SHOP_POD, backends("web", of_pod(SHOP_POD)), TO_WEB) as (node, plane):
         await node.remove(SHOP_POD)
         await node.put(replace(SHOP_POD, name="stranger"))
@@ -233,7 +233,7 @@ async def test_a_subnet_that_comes_after_its_backends() -> None:
         assert reached(plane) == {"10.80.255.2": "10.80.1.9"}
 
 
-async def test_a_subnet_has_its_table_and_the_source_address_of_this_node() -> None:
+async def test_a_subnet_has_its_table_and_the_snat_address_of_this_node() -> None:
     async with node_of() as (node, plane):
         held = plane.held
         assert {vni: (at.table_id, at.nat_ip) for vni, at in held.subnets.items()} == {
@@ -251,7 +251,7 @@ async def test_a_subnet_has_its_table_and_the_source_address_of_this_node() -> N
 
 
 async def test_a_cluster_ip_that_another_service_takes_over() -> None:
-    """The node may learn of the new Service before it learns that the old one is gone."""
+    """The node may see the new Service before the deletion of the old one."""
     api = service("api", str(WEB.cluster_ip), "shop")
     to_api = endpoint("to-api", "shop", "10.80.255.2", "api")
     async with node_of(WEB, backends("web", NEAR), TO_WEB, to_api) as (node, plane):
@@ -272,12 +272,12 @@ async def test_an_endpoint_that_found_a_full_map_can_be_put_again() -> None:
 
 
 async def test_an_endpoint_without_an_address_is_described_without_traffic() -> None:
-    """The node does not know it."""
+    """It is not in the node's view."""
     async with node_of() as (node, _):
         assert endpoint_traffic.summary(node, "pending") == {}
 
 
-# The node's own network
+# The host network
 
 
 async def test_vpc_default_is_connected_when_it_is_known(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -320,7 +320,7 @@ async def test_a_pool_without_a_route_concerns_only_vpc_default(monkeypatch: pyt
         await node.put(replace(SHOP, route_table="guest"))
 
 
-# However many others there are
+# Constant cost
 
 
 async def test_a_change_costs_the_same_beside_ten_and_beside_three_hundred(maps: dict[str, DictMap]) -> None:
@@ -433,7 +433,7 @@ async def test_pods_and_source_addresses_of_other_nodes() -> None:
 
 
 async def test_a_node_leaves_out_what_its_pods_cannot_reach() -> None:
-    """The first Pod of a VPC brings its Subnets, and the last one takes them away."""
+    """The first Pod of a VPC adds the entries of its Subnets, and the last one removes them."""
     elsewhere = replace(pod("guest-1", GUEST, "10.80.0.10"), node="there")
     here = replace(pod("guest-2", GUEST, "10.80.0.11"), node=NODE)
     async with node_of(HERE, THERE, elsewhere, only_used=True) as (node, plane):

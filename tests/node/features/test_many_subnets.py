@@ -285,7 +285,7 @@ async def test_a_subnet_that_found_a_full_map_can_be_put_again(maps: dict[str, D
         assert {row.subnet for row in node.host.status() if not row.error} == {"s1", "s2"}
 
 
-async def test_the_registry_remembers_virtual_addresses_and_gateways(maps: dict[str, DictMap]) -> None:
+async def test_the_registry_keeps_virtual_addresses_and_gateways(maps: dict[str, DictMap]) -> None:
     """`sync` restores emptied maps. No service can take the address of a gateway."""
     async with node_of(new_plane(maps), Three(), 3) as node:
         held = {spec.name: dict(maps[spec.name].held) for spec in abi.RECONCILED}

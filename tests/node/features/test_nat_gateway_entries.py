@@ -1,4 +1,4 @@
-"""The tables of NATGateways follow each change of the cluster, and are closed when in doubt."""
+"""The tables of NATGateways track each change of the cluster, and fail closed."""
 
 from dataclasses import replace
 from ipaddress import IPv4Address, IPv4Network
@@ -49,7 +49,7 @@ def is_open(node, address):
     return all(route and route.type == RouteType.GATEWAY for route in found)
 
 
-async def test_listed_ranges_may_be_wider_or_narrower_than_private_ones(node):
+async def test_listed_cidrs_may_be_wider_or_narrower_than_private_ones(node):
     opened = ["11.0.0.1", "10.127.0.1", "192.168.1.1", "192.169.0.1"]
     closed = ["10.128.0.1", "172.16.0.1", "100.64.0.1", "10.96.0.1"]
     assert [each for each in opened + closed if is_open(node, each)] == opened
@@ -66,14 +66,14 @@ async def test_listed_ranges_may_be_wider_or_narrower_than_private_ones(node):
     ],
     ids=lambda item: type(item).__name__,
 )
-async def test_an_address_is_closed_while_the_cluster_has_it(node, item):
+async def test_an_address_is_blocked_while_the_cluster_has_it(node, item):
     await node.put(item)
     assert (is_open(node, "11.0.0.1"), is_open(node, "11.0.1.1")) == (False, True)
     await node.remove(item)
     assert is_open(node, "11.0.0.1")
 
 
-async def test_nothing_is_open_without_the_list_or_for_another_vpc_and_nothing_stays(node):
+async def test_no_egress_without_the_list_or_for_another_vpc_and_no_entry_stays(node):
     await node.remove(API)
     assert not is_open(node, "11.0.0.1")
     await node.put(API)
@@ -85,7 +85,7 @@ async def test_nothing_is_open_without_the_list_or_for_another_vpc_and_nothing_s
     assert (held[abi.GATEWAY_MAP.name], held[abi.GATEWAY_STATS_MAP.name]) == ({}, {})
 
 
-def test_a_node_needs_no_controller_to_keep_the_operators_list():
+def test_a_node_enforces_the_operators_list_without_a_controller():
     spec = {"vpc": "b", "allowedPrivateCIDRs": ["10.1.0.0/16", "10.2.0.0/16"]}
     found = res.NATGateway.model_validate(
         {"metadata": {"name": "out"}, "spec": spec, "status": {"tableID": 7}}

@@ -57,7 +57,7 @@ async def costs(maps, firewall, nodes):
     return found[3:]
 
 
-async def test_beside_ten_and_beside_three_hundred(maps, firewall):
+async def test_the_cost_is_the_same_beside_ten_and_three_hundred_nodes(maps, firewall):
     few, many = [await costs(maps, firewall, nodes) for nodes in (10, 300)]
     assert [each[1:] for each in few] == [each[1:] for each in many]
     assert [each[2] for each in many] == [[2], [], [2]]

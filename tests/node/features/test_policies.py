@@ -1,4 +1,4 @@
-"""From NetworkPolicies to a node's maps: no Pod is ever open by mistake."""
+"""From NetworkPolicies to a node's maps: enforcement always fails closed."""
 
 import asyncio
 from contextlib import asynccontextmanager
@@ -75,7 +75,7 @@ async def test_a_pod_is_isolated_before_it_is_connected_and_leaves_nothing():
         assert counts(node) == [0, 0, 0]
 
 
-async def test_a_new_daemon_wants_what_the_changes_have_written():
+async def test_a_new_daemon_computes_the_entries_that_the_changes_have_written():
     items = peer("web", 10), policy(), peer("db", 11), policy("{egress: [{ports: [{port: 53}]}]}", "q")
     async with node_with(nics=[WEB]) as old, node_with(*reversed(items), nics=[WEB]) as new:
         for item in items:
@@ -132,7 +132,7 @@ async def test_the_loop_runs_while_a_large_policy_is_compiled(monkeypatch):
         assert await change
 
 
-async def test_a_full_comparison_notices_what_has_left_the_view():
+async def test_a_resync_notices_what_has_left_the_view():
     items = policy(), peer("db", 11)
     for gone, left in zip(items, ([0, 0, 0], [1, 0, 0]), strict=True):
         async with node_with(*items, peer("web", 10), nics=[WEB]) as node:
@@ -141,7 +141,7 @@ async def test_a_full_comparison_notices_what_has_left_the_view():
             assert counts(node) == left
 
 
-async def test_an_unknown_pod_gets_nothing_while_a_policy_might_select_it():
+async def test_an_unknown_pod_is_denied_by_default_while_a_policy_might_select_it():
     elsewhere = policy(namespace="bank")
     async with node_with(nics=[WEB]) as node:
         assert counts(node) == [0, 0, 0]
@@ -151,7 +151,7 @@ async def test_an_unknown_pod_gets_nothing_while_a_policy_might_select_it():
         assert counts(node) == [0, 0, 0]
 
 
-async def test_a_pod_stays_isolated_when_its_objects_go_first():
+async def test_a_pod_stays_isolated_when_its_objects_are_deleted_first():
     async with node_with(policy(), peer("web", 10), peer("db", 11), nics=[WEB]) as node:
         before = held(node)
         await node.remove(peer("web", 10))
@@ -160,7 +160,7 @@ async def test_a_pod_stays_isolated_when_its_objects_go_first():
         assert held(node) == before
 
 
-async def test_peers_follow_their_subnet():
+async def test_peers_are_added_and_removed_with_their_subnet():
     async with node_with(policy(), peer("web", 10), nics=[WEB]) as node:
         late = replace(node.view.subnets["s1"], name="late", vni=99, cidr=IPv4Network("10.9.0.0/24"))
         await node.put(Peer("shop", "db", "late", PolicyPod("shop", late.cidr[5], {"app": "db"})))

@@ -65,7 +65,7 @@ async def test_every_type_of_route() -> None:
     assert plane.held.routes()[table.table_id] == set(written.values())
 
 
-async def test_a_gateway_leads_to_the_main_table_of_a_vpc() -> None:
+async def test_a_transit_gateway_routes_to_the_main_table_of_a_vpc() -> None:
     routes = (TransitRoute(SHOP.cidr, "shop"), TransitRoute(HOLE), TransitRoute(WIDE, "gone"))
     plane = await told(TransitTable("hub", 900, routes))
     assert plane.held.routes(abi.TRANSIT_MAP)[900] == {
@@ -75,7 +75,7 @@ async def test_a_gateway_leads_to_the_main_table_of_a_vpc() -> None:
     }
 
 
-async def test_where_kube_proxy_runs_vpc_default_calls_its_own_services_through_it() -> None:
+async def test_where_kube_proxy_runs_vpc_default_reaches_its_services_through_it() -> None:
     """So a cluster with thousands of ordinary Services needs no entries for them."""
     web = service("web", "10.96.0.10")
     assert (await told(web)).held.services == {}

@@ -71,7 +71,7 @@ async def node_with(maps, *items, **sizes):
 
 
 async def calls_by_turn(change):
-    """Return the function calls in each turn of the event loop."""
+    """Return the function calls in each iteration of the event loop."""
     with counting() as calls:
         task, turns, before = asyncio.ensure_future(change), [], 0
         while not task.done():
@@ -148,7 +148,7 @@ async def test_above_its_limit_a_service_uses_some_of_its_ready_endpoints(maps, 
 
 @settings(max_examples=12)
 @given(st.integers(1, 2000), st.lists(st.tuples(st.integers(1, 2000), st.integers(0, 200)), max_size=4))
-async def test_work_is_linear_and_comes_in_short_turns(maps, port_count, slices):
+async def test_work_is_linear_and_comes_in_short_time_slices(maps, port_count, slices):
     limit = 1500
     with patch.object(backends, "MAX_BACKENDS", limit):
         made = [slice_of("large", count, hosts(size), n) for n, (count, size) in enumerate(slices)]
@@ -190,7 +190,7 @@ async def test_entries_of_another_tenant_that_do_not_fit_fail_no_change(maps, ca
         assert len(maps["endpoint_map"].held) == 1
 
 
-async def test_the_regular_comparison_does_not_make_a_large_service_again(maps):
+async def test_the_periodic_resync_does_not_recompute_a_large_service(maps):
     async with node_with(maps, large(200), slice_of("large", 200, hosts(25))) as node:
         right = dict(maps["slot_map"].held)
         maps["slot_map"].held.popitem()

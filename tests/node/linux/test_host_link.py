@@ -1,4 +1,4 @@
-"""The link to the node's kernel: which packets pass it, and with which source."""
+"""The veth pair between the packet plane and the host network: forwarding and SNAT."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ IP_TRANSPARENT = 19
 
 @dataclass
 class HostLinkTopology:
-    """A node between the packet plane, whose part plays a kernel with two addresses, and another machine."""
+    """A node between the packet plane, simulated by a kernel with two addresses, and another machine."""
 
     plane: Path
     node: Path
@@ -102,7 +102,7 @@ def connected(world: HostLinkTopology) -> HostLinkTopology:
     return world
 
 
-def test_translated_packets_get_the_address_of_the_node_and_keep_their_port(connected: HostLinkTopology):
+def test_snated_packets_are_masqueraded_to_the_node_address_and_keep_their_port(connected: HostLinkTopology):
     with connected.connection("169.254.77.2") as (_, _, seen):
         assert seen == (NODE, PORT)
 
@@ -175,7 +175,7 @@ def test_remove_leaves_nothing(world: HostLinkTopology):
     assert after == before
 
 
-def test_a_range_that_the_node_routes_elsewhere_is_named(world: HostLinkTopology):
+def test_a_cidr_that_the_node_routes_elsewhere_is_named(world: HostLinkTopology):
     world.connect()
     world.in_node("ip", "route", "add", str(POOL), "dev", "out")
     expected = r"add route 10.9.0.0/24 dev juneau0: .*File exists.* \(try: ip route show 10.9.0.0/24\)"
@@ -230,7 +230,7 @@ def test_ordinary_pods_reach_no_end_of_the_tunnel(connected: HostLinkTopology):
     assert arrives(pod, machine, (second, tunnel)), "it is no node"
 
 
-async def test_rules_that_others_flush_come_back(connected: HostLinkTopology):
+async def test_flushed_rules_are_restored(connected: HostLinkTopology):
     plane = SimpleNamespace(settings=PlaneSettings(tunnel_name="tunnel"), put_nic=lambda _: None)
     link = host_link.HostLink(1, LINK, Mac("02:00:00:00:00:01"))
     network = HostNetwork(cast(Any, plane), link, connected.node)

@@ -1,4 +1,4 @@
-"""Beside network plugins that route or filter the packets of Pods. The other machine plays such a Pod."""
+"""Our ip rules beside CNI plugins that route or filter Pod traffic. The other machine acts as such a Pod."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def destinations(node):
     return sorted(f"{rule['dst']}/{rule.get('dstlen', 32)}" for rule in rules)
 
 
-def test_a_pod_with_a_table_of_its_own_answers_a_call_from_a_vpc(node):
+def test_a_pod_with_its_own_routing_table_replies_to_a_vpc(node):
     with node.connection("169.254.77.2") as (client, server, seen):
         server.sendall(b"x")
         assert (client.recv(1), seen) == (b"x", (NODE, PORT))
@@ -54,8 +54,8 @@ def test_it_reaches_an_endpoint_of_the_default_vpc_only_with_our_rule(node):
     assert run_inside(node.node, lambda: host_link.has_routes([POOL]))
 
 
-def test_the_node_gets_answers_if_the_rule_for_its_own_addresses_comes_later(node):
-    """Those to the kubelet's probes go to the address of `juneau0`."""
+def test_the_node_gets_replies_if_the_rule_for_local_addresses_comes_later(node):
+    """Replies to the kubelet's probes go to the address of `juneau0`."""
     node.in_node("sh", "-ec", CILIUM)
     to = ("169.254.77.2", PORT)
     with (
@@ -73,8 +73,8 @@ def test_the_rules_follow_the_routes_and_those_of_others_stay(node):
     assert destinations(node) == ["198.51.100.0/24"]
 
 
-def test_a_policy_on_the_callers_node_sees_the_source_that_the_guide_names(node):
-    """Calico and kube-router judge forwarded packets, before the source is replaced."""
+def test_a_policy_on_the_clients_node_sees_the_source_that_the_guide_names(node):
+    """Calico and kube-router filter forwarded packets before SNAT."""
     rules = "ct state established accept; ip saddr 169.254.77.2 accept"
     node.in_node(
         "nft",

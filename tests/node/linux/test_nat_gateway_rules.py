@@ -43,7 +43,7 @@ def send(netns, source, to):
     run_inside(netns, once)
 
 
-async def test_each_way_into_the_cluster_is_dropped_and_counted(connected, network):  # noqa: F811
+async def test_each_destination_in_the_cluster_is_dropped_and_counted(connected, network):  # noqa: F811
     rewrite = (
         "chain a { type nat hook prerouting priority dstnat; ip daddr 198.51.100.1 dnat to 192.0.2.2; };"
     )
@@ -71,7 +71,7 @@ async def test_each_way_into_the_cluster_is_dropped_and_counted(connected, netwo
     assert await network.drops() == expected, "writing the rules again keeps the counters"
 
 
-async def test_the_source_becomes_the_nodes_also_after_a_flush(connected, network):  # noqa: F811
+async def test_egress_is_snated_to_the_nodes_address_also_after_a_flush(connected, network):  # noqa: F811
     assert [repair.what for repair in await network.missing()] == []
     connected.in_node("nft", "flush", "set", "ip", "juneau", "gateway_never")
     assert len(await network.missing()) == 1
@@ -109,8 +109,8 @@ async def test_the_link_of_a_release_without_gateways_is_taken_over(connected, n
         ("ip rule delete lookup 77", "routing rules or routes for probes"),
     ],
 )
-async def test_a_comparison_tells_what_it_has_restored(connected, network, damage, what):  # noqa: F811
-    """It may come between the damage and the next look for what is missing."""
+async def test_a_resync_reports_what_it_has_restored(connected, network, damage, what):  # noqa: F811
+    """It may come between the damage and the next check for what is missing."""
 
     async def compare():
         await network.update(ClusterView(service_cidr=POOL), is_resync=True)

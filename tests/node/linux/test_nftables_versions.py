@@ -138,7 +138,7 @@ def test_the_set_of_an_earlier_version_is_replaced(machine: Machine, earlier: st
         ("add table ip other; flush table ip other", [True, True, True]),
     ],
 )
-def test_what_another_program_removes_is_missed(machine: Machine, command: str, expected: list[bool]):
+def test_what_another_process_removes_is_detected(machine: Machine, command: str, expected: list[bool]):
     machine.write_ours(OLD)
     machine.nft(NEW, command).check_returncode()
     assert machine.have() == expected

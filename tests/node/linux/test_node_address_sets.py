@@ -17,7 +17,7 @@ from juneau.packetplane import PlaneSettings
 pytestmark = pytest.mark.root
 
 
-async def test_nodes_come_change_and_go(connected, monkeypatch):  # noqa: F811
+async def test_nodes_are_added_changed_and_deleted(connected, monkeypatch):  # noqa: F811
     plane = SimpleNamespace(settings=PlaneSettings(tunnel_name="tunnel"), put_nic=lambda _: None)
     network = HostNetwork(plane, host_link.HostLink(1, LINK, Mac("02:00:00:00:00:01")), connected.node)
     view, full_writes, write = ClusterView(), [], Rules.write

@@ -62,7 +62,7 @@ class DnatHarness:
         await until(lambda: self.dnat.is_idle)
 
     def call(self, address, port, proto=TCP):
-        """Send a first packet from the other machine, and return where the node leads it."""
+        """Send a first packet from the other machine, and return its destination after DNAT."""
         kind = socket.SOCK_STREAM if proto == TCP else socket.SOCK_DGRAM
         with run_inside(self.places.machine, partial(socket.socket, type=kind)) as client:
             client.setblocking(False)
@@ -111,7 +111,7 @@ def work(monkeypatch):
     return counted
 
 
-async def test_node_ports_and_balancers_lead_to_their_endpoints(scene):
+async def test_node_ports_and_load_balancers_are_dnated_to_their_endpoints(scene):
     web = exposure("web", (80, TCP, 30_000), (53, UDP, 30_001), balancers=[BALANCER])
     closed = exposure("closed", (81, TCP, 30_002), balancers=[BALANCER], clients=("10.0.0.0/8",))
     await scene.put(web, closed)
@@ -180,7 +180,7 @@ async def test_a_thousand_changed_ports_share_their_conntrack_dumps(scene, work)
 @pytest.mark.parametrize(
     "damage", ["flush ruleset", "flush table ip juneau_in", "flush map ip juneau_in balancers"]
 )
-async def test_what_another_program_flushes_is_restored_also_after_a_later_change(scene, damage):
+async def test_what_another_process_flushes_is_restored_also_after_a_later_change(scene, damage):
     await scene.put(exposure("web", (80, TCP, 30_000), balancers=[BALANCER]))
     scene.places.in_node("nft", damage)
     assert not await scene.dnat.is_there()

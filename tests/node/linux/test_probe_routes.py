@@ -1,4 +1,4 @@
-"""Which connections of the node the routing rules lead to Pods of VPCs."""
+"""Which connections of the node the ip rules route to Pods of VPCs."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def way(node: Path, to: IPv4Address, port: int, proto: str = "tcp", uid: int = 0
     return ip(node, f"route get {to} ipproto {proto} dport {port} uid {uid}").split(" dev ")[1].split()[0]
 
 
-def test_only_the_probe_ports_of_each_pod_lead_to_it(node: Path):
+def test_only_the_probe_ports_of_each_pod_are_routed_to_it(node: Path):
     keep(node, {(OTHER, 20_030)})
     run_inside(node, lambda: probe_routes.add(TARGETS))
     assert {way(node, *target) for target in TARGETS} == {"juneau0"}
@@ -61,7 +61,7 @@ def test_only_the_probe_ports_of_each_pod_lead_to_it(node: Path):
     assert [target for target in TARGETS if way(node, *target) == "juneau0"] == [(POD, 20_021)]
 
 
-def test_systemd_networkd_takes_all_rules_for_those_of_the_kernel(node: Path):
+def test_all_rules_have_protocol_kernel_for_systemd_networkd(node: Path):
     keep(node, TARGETS)
     ours = [line for line in ip(node, "rule").splitlines() if "lookup 77" in line]
     assert len(ours) == len(TARGETS) + 1

@@ -1,4 +1,4 @@
-"""How long a node daemon that must end waits for connections. tests/e2e has it with a real one."""
+"""How long a node daemon that shuts down waits for connections. tests/e2e has it with a real one."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def node_with(rows: Any) -> Any:
     return SimpleNamespace(view=None, stacks=[], registry=SimpleNamespace(bindings=list), workers=workers)
 
 
-async def test_new_connections_do_not_delay_the_end(caplog: pytest.LogCaptureFixture):
+async def test_new_connections_do_not_delay_the_exit(caplog: pytest.LogCaptureFixture):
     await drain(node_with([{"remote": port}] for port in count()), 20)
     assert "are reset" not in caplog.text
 

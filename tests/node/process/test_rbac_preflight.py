@@ -1,4 +1,4 @@
-"""What `juneau node` does before it works for a cluster."""
+"""The check of its RBAC permissions that `juneau node` makes at its start."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Answers:
         raise self.error
 
 
-async def test_the_api_server_refuses_this_node():
+async def test_the_api_server_denies_this_node():
     with pytest.raises(StoreError, match=r"run as node n1: not yours .*--name"):
         await check_permissions(cast(Any, Answers(Refused("not yours"))), "n1")
 

@@ -46,7 +46,7 @@ def test_a_child_that_fails_is_not_replaced(first: subprocess.Popen[bytes]):
     assert first.wait(30) == 3
 
 
-def test_five_kills_in_a_minute_end_both(first: subprocess.Popen[bytes]):
+def test_after_five_kills_in_a_minute_both_exit(first: subprocess.Popen[bytes]):
     for _ in range(5):
         os.kill(child(first), signal.SIGKILL)
     assert first.wait(30) == 128 + signal.SIGKILL

@@ -1,4 +1,4 @@
-"""A node that follows a store: from manifests to what the packet plane is told."""
+"""A node that watches a store: from manifests to the packet plane's map entries."""
 
 from __future__ import annotations
 
@@ -130,7 +130,7 @@ async def test_from_the_documents_example_to_the_entries() -> None:
 
 
 async def test_another_service_waits_until_it_is_accepted() -> None:
-    """Meanwhile, the endpoint leads to the one before."""
+    """Meanwhile, the endpoint forwards to the previous Service."""
     async with world() as (made, node, _):
         await made.apply(GUEST, vpc("shop"), WEB, SECRET, endpoint("e", "guest"))
         held = made.plane.held
@@ -144,7 +144,7 @@ async def test_another_service_waits_until_it_is_accepted() -> None:
         await until(lambda: not held.endpoints)
 
 
-async def test_an_endpoint_that_is_made_again_is_another_one() -> None:
+async def test_a_recreated_endpoint_is_another_one() -> None:
     async with world() as (made, _, _store):
         await made.apply(GUEST, WEB, endpoint("e", "guest"))
         held = made.plane.held
@@ -197,7 +197,7 @@ async def connect(made: ControlPlane, name: str) -> None:
 
 
 async def test_the_newest_interface_has_the_address(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A Pod that has ended may still have its interface when another one gets its address."""
+    """A Pod that has terminated may still have its interface when another one gets its address."""
     monkeypatch.setattr(socket, "if_nametoindex", {"new": 8, "old": 7}.get)
     async with world() as (made, node, _):
         await made.apply(vpc("blue"), subnet("a", "blue"), pod("new"), pod("old"))
@@ -259,7 +259,7 @@ async def test_private_names_reach_the_view_of_the_node() -> None:
         await until(lambda: not view.records and not view.zones)
 
 
-async def test_of_two_objects_with_one_name_the_node_knows_the_older() -> None:
+async def test_of_two_objects_with_one_name_the_view_has_the_older() -> None:
     """Both exist only if they were created at the same moment, or while the webhooks were down."""
     store = EmbeddedStore()
     documents = [GUEST]
@@ -299,7 +299,7 @@ async def test_endpoints_of_a_service_have_the_hostnames_of_their_pods() -> None
         assert (address.hostname, address.ready) == ("db-0", True)  # as with publishNotReadyAddresses
 
 
-async def test_a_restoration_is_reported_also_if_the_comparison_comes_first(monkeypatch, caplog):
+async def test_a_restoration_is_reported_also_if_the_resync_comes_first(monkeypatch, caplog):
     async def restore(_: Node) -> list[str]:
         return ["a rule"]
 

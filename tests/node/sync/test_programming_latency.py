@@ -32,7 +32,7 @@ async def test_waiting_and_failed_attempts_count(clock: SimpleNamespace):
     assert total(text, "programming_duration_seconds_sum", kind="Subnet") == 4
 
 
-async def test_the_time_that_kubernetes_has_noted_counts_once(clock: SimpleNamespace):
+async def test_the_trigger_time_of_an_endpointslice_counts_once(clock: SimpleNamespace):
     objects, name = Objects(), {"name": "db", "namespace": "default"}
     objects.put(Service.model_validate({"metadata": name, "spec": {"clusterIP": "None", "selector": name}}))
     queue = TimedQueue(objects)

@@ -1,4 +1,4 @@
-"""However little a node follows of the cluster, it must know all addresses that the HTTP proxy refuses."""
+"""However few objects a node watches, its view has all addresses that the HTTP proxy blocks."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ EXPECTED = {
 }
 
 
-async def test_a_node_without_pods_knows_what_the_proxy_must_refuse() -> None:
+async def test_a_node_without_pods_has_all_addresses_that_the_proxy_blocks() -> None:
     installation, settings = Installation(), read(ProxySettings, {"allow": ["0.0.0.0/0"]})
     store, node = EmbeddedStore(Admission(installation)), Node(cast(Any, RecordingPlane()), [])
     await bootstrap(store, installation)

@@ -1,4 +1,4 @@
-"""A node checks the rights of namespaces itself, also while no controller runs."""
+"""A node checks itself which Vpcs a namespace may use, also while no controller runs."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ WEB = service("web", "{clusterIP: 10.96.0.80, ports: [{port: 80}]}", "blue")
     ],
     ids=["Vpc", "Subnet"],
 )
-async def test_services_and_their_backends_follow_the_rights(narrow, wide, left):
+async def test_services_and_their_backends_track_the_namespaces_permissions(narrow, wide, left):
     async with world() as (cluster, node, store):
         store.released.set()
 

@@ -22,7 +22,7 @@ ECHO = Vip(TenantId(2, 5), CIDR[20], MAC)
 
 
 class Maps:
-    """What BPF knows: the TAP of each address and port."""
+    """The BPF maps: the TAP of each address and port."""
 
     def __init__(self) -> None:
         self.taps: dict[Any, int] = {}
@@ -101,7 +101,7 @@ def test_a_port_of_an_address_that_was_refused_is_refused_too(world: AssignmentH
     assert world.maps.taps == {ECHO.ip: TAP}
 
 
-def test_a_new_process_keeps_only_what_it_asks_for(world: AssignmentHarness) -> None:
+def test_a_new_process_keeps_only_what_it_requests(world: AssignmentHarness) -> None:
     for asked in (ECHO, port(80), port(81)):
         world.loans.assign(asked)
     world.loans.begin()
@@ -111,25 +111,25 @@ def test_a_new_process_keeps_only_what_it_asks_for(world: AssignmentHarness) -> 
     assert world.maps.taps == {ECHO.ip: TAP, port(81).addr: TAP}
 
 
-def test_the_node_daemon_answers_while_the_worker_is_away(world: AssignmentHarness) -> None:
-    world.loans.assign(ECHO)
-    world.loans.assign(port(80))
+def test_the_node_daemon_answers_during_a_workers_outage(world: AssignmentHarness) -> None:
+    world.loans.lend(ECHO)
+    world.loans.lend(port(80))
     world.loans.pause()
     assert set(world.maps.taps.values()) == {0}
     world.loans.finish()
     assert set(world.maps.taps.values()) == {TAP}
 
 
-def test_an_address_returns_when_the_subnet_has_another_for_the_service(world: AssignmentHarness) -> None:
-    world.loans.assign(ECHO)
+def test_an_address_is_revoked_when_the_subnet_has_another_for_the_service(world: AssignmentHarness) -> None:
+    world.loans.lend(ECHO)
     world.view.put(replace(BLUE, services=(("echo", CIDR[21]),)))
     world.loans.subnet_changed(BLUE)
     assert world.maps.taps == {}
 
 
-def test_a_subnet_with_the_number_of_an_old_one_keeps_its_loan(world: AssignmentHarness) -> None:
-    """The worker was away when the old one was deleted."""
-    world.loans.assign(ECHO)
+def test_a_subnet_with_the_vni_of_an_old_one_keeps_its_assignment(world: AssignmentHarness) -> None:
+    """The worker was down when the old one was deleted."""
+    world.loans.lend(ECHO)
     world.loans.begin()
     world.view.remove(BLUE)
     world.loans.subnet_changed(BLUE)
@@ -162,7 +162,7 @@ def test_of_two_workers_the_first_by_name_gets_an_address(world: AssignmentHarne
     assert not loans["b"].refused
 
 
-def test_a_worker_gives_back_only_its_own_address_and_ports(world: AssignmentHarness) -> None:
+def test_a_worker_releases_only_its_own_address_and_ports(world: AssignmentHarness) -> None:
     for asked in (ECHO, port(7)):
         world.loans.assign(asked)
     other = world.borrower("other", TAP + 1, "echo")
@@ -174,7 +174,7 @@ def test_a_worker_gives_back_only_its_own_address_and_ports(world: AssignmentHar
     assert world.maps.taps == {}
 
 
-def test_what_a_worker_gives_back_while_it_waits_is_not_lent_later(world: AssignmentHarness) -> None:
+def test_what_a_worker_releases_while_it_waits_is_not_assigned_later(world: AssignmentHarness) -> None:
     peers: list[AddressAssignments] = []
     peers += (
         AddressAssignments(world.registry, lambda: world.view, name, ord(name), peers) for name in "abc"

@@ -17,14 +17,14 @@ pytestmark = pytest.mark.root
 
 @pytest.fixture
 def may_start(monkeypatch):
-    """The program starts only when this event is set."""
+    """The process starts only when this event is set."""
     event, unshare = threading.Event(), podinit.unshare
     monkeypatch.setattr(podinit, "unshare", lambda flags: event.wait() and unshare(flags))
     yield event
     event.set()
 
 
-async def test_a_program_that_is_killed_before_it_runs_ends(may_start):
+async def test_a_process_that_is_killed_before_it_runs_exits(may_start):
     child = ChildProcess(["sleep", "infinity"], ())
     child.kill()
     may_start.set()

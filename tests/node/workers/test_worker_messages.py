@@ -71,7 +71,7 @@ def missed(count: int) -> bytes:
     return messages.packed_json({"what": "missed", "ifindex": 3, "count": count})
 
 
-async def test_a_captured_packet_keeps_its_zero_bytes_and_may_be_a_superframe():
+async def test_a_captured_packet_keeps_its_zero_bytes_and_may_be_a_gso_packet():
     superframe = bytes(65_535)
     assert await watched(
         messages.packed_packet(b"\0a\0", 3, 11, "tcp.no_listener", is_outgoing=False),
@@ -101,12 +101,12 @@ async def test_rows_above_the_quota_of_an_answer_are_dropped(monkeypatch: pytest
         assert await asking == [1, 2, 3, 4]
 
 
-async def test_a_question_fails_when_the_worker_ends():
+async def test_a_request_fails_when_the_worker_exits():
     async with sessions() as (session, reader, _):
         asking = asyncio.create_task(session.ask("connections"))
         await reader.readexactly(1)
         session.close()
-        with pytest.raises(NoAnswer, match="it has just ended"):
+        with pytest.raises(NoAnswer, match="it has just exited"):
             await asking
 
 
@@ -118,11 +118,11 @@ async def test_a_worker_that_does_not_read_is_disconnected(
         for _ in range(32):
             session.write(bytes(1 << 20))
         await asyncio.wait_for(session.listen(), WAIT_TIMEOUT_S)
-    assert caplog.messages == ["worker test does not read: it is ended"]
+    assert caplog.messages == ["worker test does not read: it is disconnected"]
 
 
 @pytest.mark.parametrize("length", [0, 2, 6])
-def test_a_worker_gives_up_if_the_daemon_ends_during_its_orders(length: int):
+def test_a_worker_gives_up_if_the_daemon_exits_while_sending_its_config(length: int):
     ours, theirs = socket.socketpair()
     with ours:
         ours.sendall(messages.packed("orders that are cut")[:length])

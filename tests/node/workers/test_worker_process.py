@@ -21,8 +21,8 @@ from juneau.packetplane import PlaneSettings
 
 
 @pytest.mark.parametrize("factory", [asyncio.new_event_loop, uvloop.new_event_loop])
-def test_a_worker_ends_in_order_after_the_daemon_has_gone(factory: Any) -> None:
-    """It may be in the middle of an answer."""
+def test_a_worker_exits_cleanly_after_the_daemon_has_exited(factory: Any) -> None:
+    """It may be in the middle of a response."""
 
     async def answer(tap: socket.socket) -> None:
         ours, daemon = socket.socketpair()

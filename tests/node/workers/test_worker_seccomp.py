@@ -1,4 +1,4 @@
-"""The filter for system calls of workers, on both machines: a small interpreter runs it."""
+"""The filter for system calls of workers, on both architectures: a small interpreter runs it."""
 
 from __future__ import annotations
 
@@ -66,6 +66,6 @@ def test_the_rest_is_refused(machine: str) -> None:
     assert result(machine, calls.socketpair, socket.AF_UNIX, socket.SOCK_DGRAM) == errno.EPERM
 
 
-def test_calls_of_other_kinds_of_programs_do_not_exist() -> None:
+def test_system_calls_of_other_abis_do_not_exist() -> None:
     assert result(X86, 0, audit=0x4000_0003) == errno.ENOSYS  # 32 bits
     assert result(X86, 1 << 30) == errno.ENOSYS  # x32

@@ -76,7 +76,7 @@ async def test_the_most_expensive_message_is_read() -> None:
     measure("worker.message", min(times) * 1000)
 
 
-async def test_answers_come_in_pieces_and_in_time() -> None:
+async def test_responses_come_in_chunks_and_in_time() -> None:
     async with sessions() as (session, reader, writer):
         listening = asyncio.create_task(session.listen())
 
@@ -94,7 +94,7 @@ async def test_answers_come_in_pieces_and_in_time() -> None:
 
 
 @pytest.mark.parametrize("factory", [asyncio.new_event_loop, uvloop.new_event_loop])
-def test_what_is_sent_to_a_process_that_has_ended_is_lost(factory: Any) -> None:
+def test_what_is_sent_to_a_process_that_has_exited_is_lost(factory: Any) -> None:
     view = ClusterView({"a": Vpc("a", 2)})
 
     async def send() -> None:

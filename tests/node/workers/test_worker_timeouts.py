@@ -46,7 +46,7 @@ async def test_a_starved_process_keeps_its_time(short_steps: None, monkeypatch: 
     assert await timeouts.in_time(answer, 0, WAIT_TIMEOUT_S)
 
 
-async def test_nobody_waits_for_ever(short_steps: None, monkeypatch: pytest.MonkeyPatch):
+async def test_the_wait_has_a_wall_clock_limit(short_steps: None, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(timeouts, "_state", lambda _: (True, 7.0))
     assert not await timeouts.in_time(asyncio.get_running_loop().create_future(), 0, 0.1)
 
@@ -71,7 +71,7 @@ def test_a_stopped_process_counts_as_starved():
         pytest.param(lambda now: (True, 7.0), 30, id="without a CPU"),
     ],
 )
-def test_how_long_a_worker_may_be_silent(monkeypatch: pytest.MonkeyPatch, state, seconds):
+def test_the_heartbeat_timeout(monkeypatch: pytest.MonkeyPatch, state, seconds):
     now = 0
     monkeypatch.setattr(timeouts, "time", SimpleNamespace(monotonic=lambda: now))
     monkeypatch.setattr(timeouts, "_state", lambda _: state(now))

@@ -36,7 +36,7 @@ class Cause(NamedTuple):
 
 WRONG_MAPS: Final = Cause(
     "the BPF maps of this node do not agree with the objects of the cluster",
-    "wait 30 seconds, until the node has compared them; then look for maps.full in juneau drops",
+    "wait 30 seconds, until the node has resynced them; then look for maps.full in juneau drops",
 )
 BY_SERVICE: Final = "put the target behind a Service, and create a VpcEndpoint for it"
 """Works whatever addresses the two Vpcs have."""

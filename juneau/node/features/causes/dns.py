@@ -73,7 +73,7 @@ class NameResolver:
             if answer.answers[0].rtype == Type.A:
                 return IPv4Address(answer.answers[0].data)
             target = names.text(answer.answers[0].data).rstrip(".")
-        return Cause(f"{name} leads through too many aliases", "correct the Services of type ExternalName")
+        return Cause(f"{name} has too long a CNAME chain", "correct the Services of type ExternalName")
 
     def _why_not(self, written: str) -> Cause:
         name, view = written.rstrip("."), self._view

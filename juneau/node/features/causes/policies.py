@@ -49,7 +49,7 @@ def cause(rule_sets: RuleSets, packet: TracedPacket) -> Cause | None:
         return None
     direction, pod, call, _, problem = denied
     if not pod.name:
-        text = f"this node does not know the labels of the Pod at {pod.address}, so it allows it nothing"
+        text = f"this node lacks the labels of the Pod at {pod.address}, so it denies all its traffic"
         return Cause(text, "juneau get networkinterfaces -A: the Pod needs one")
     isolating = rule_sets.isolating(pod, direction)
     if problem and (call.peer is None or rule_sets.allowing(pod, direction, call)):

@@ -86,7 +86,7 @@ def _look_up_transit(
         return _Missing(f"{table} has no route to {address}", transit, route.target)
     if not found.vpc:
         return blackhole(table, found.dst, found.problem, is_declared=found.is_declared_blackhole)
-    text = f"{table} leads to Vpc {found.vpc}, which has no Subnet with {address}"
+    text = f"{table} routes to Vpc {found.vpc}, which has no Subnet with {address}"
     return view.subnet_at(found.vpc, address) or Cause(text, "correct its route")
 
 
@@ -171,10 +171,10 @@ def _outside(view: ClusterView, vpc: str, address: IPv4Address) -> Cause:
     """Explain an address that is in no Subnet."""
     by_slice = "a Service without selector, with an EndpointSlice and a VpcEndpoint"
     if address.is_link_local or address.is_multicast or address.is_reserved or address.is_unspecified:
-        return Cause("no route can lead to such an address", "")
+        return Cause("such an address is not routable", "")
     if machine := view.machine_by_address.get(address):
         return Cause(
-            f"it is the address of node {machine.name}, to which no route can lead", f"use {by_slice}"
+            f"it is the address of node {machine.name}, which is not routable from a Vpc", f"use {by_slice}"
         )
     for endpoints in view.endpoints_by_vpc.values():
         if found := endpoints.get(address):
