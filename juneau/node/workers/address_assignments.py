@@ -65,29 +65,29 @@ class AddressAssignments:
             if vni in subnets
         }
 
-    def assign(self, asked: Vip | ServiceSpec) -> None:
+    def assign(self, requested: Vip | ServiceSpec) -> None:
         """Assign an address, or a port of an assigned one. Raises BindError if the worker may not have it."""
-        self._unconfirmed.discard(asked)
-        if isinstance(asked, ServiceSpec):
-            key = asked.tenant.subnet_id, asked.addr.ip
+        self._unconfirmed.discard(requested)
+        if isinstance(requested, ServiceSpec):
+            key = requested.tenant.subnet_id, requested.addr.ip
             assignment = self._assignments.get(key) or self._waiting.get(key)
-            if assignment is None or assignment.vip.tenant != asked.tenant:
-                raise BindError(f"{asked.addr}: the address is not assigned")
-            if asked.service_id < FIRST_FOREIGN_ID:
-                raise BindError(f"service id {asked.service_id}, allowed {FIRST_FOREIGN_ID} and up")
+            if assignment is None or assignment.vip.tenant != requested.tenant:
+                raise BindError(f"{requested.addr}: the address is not assigned")
+            if requested.service_id < FIRST_FOREIGN_ID:
+                raise BindError(f"service id {requested.service_id}, allowed {FIRST_FOREIGN_ID} and up")
             if key in self._assignments:
-                self._registry.program(asked._replace(tap=self._tap))
-            replaced = {spec for spec in assignment.specs if spec.addr == asked.addr}
+                self._registry.program(requested._replace(tap=self._tap))
+            replaced = {spec for spec in assignment.specs if spec.addr == requested.addr}
             self._unconfirmed -= replaced
             assignment.specs.difference_update(replaced)
-            assignment.specs.add(asked)
+            assignment.specs.add(requested)
             if key in self._waiting:
-                raise BindError(f"{asked.addr}: the address is not assigned")
+                raise BindError(f"{requested.addr}: the address is not assigned")
         else:
-            self._check(asked)
-            key = asked.tenant.subnet_id, asked.ip
+            self._check(requested)
+            key = requested.tenant.subnet_id, requested.ip
             known = self._assignments.get(key) or self._waiting.get(key)
-            self._take(key, _Assignment(asked, known.specs if known else set()))
+            self._take(key, _Assignment(requested, known.specs if known else set()))
 
     def _take(self, key: _SubnetAddress, assignment: _Assignment) -> None:
         holder = self._holder(key)
@@ -123,20 +123,20 @@ class AddressAssignments:
             f"services {' and '.join(names)} ask for {ip}, which belongs to {owner} (choose another offset)"
         )
 
-    def unassign(self, asked: Vip | ServiceSpec) -> None:
+    def unassign(self, requested: Vip | ServiceSpec) -> None:
         """Idempotent. An address is released with its ports."""
-        if isinstance(asked, ServiceSpec):
-            key = asked.tenant.subnet_id, asked.addr.ip
+        if isinstance(requested, ServiceSpec):
+            key = requested.tenant.subnet_id, requested.addr.ip
             if key in self._waiting:
-                self._waiting[key].specs.discard(asked)
-            elif key in self._assignments and asked in self._assignments[key].specs:
-                self._assignments[key].specs.discard(asked)
-                self._registry.unprogram(asked)
+                self._waiting[key].specs.discard(requested)
+            elif key in self._assignments and requested in self._assignments[key].specs:
+                self._assignments[key].specs.discard(requested)
+                self._registry.unprogram(requested)
             return
-        key = asked.tenant.subnet_id, asked.ip
-        if key in self._waiting and self._waiting[key].vip == asked:
+        key = requested.tenant.subnet_id, requested.ip
+        if key in self._waiting and self._waiting[key].vip == requested:
             del self._waiting[key]
-        elif key in self._assignments and self._assignments[key].vip == asked:
+        elif key in self._assignments and self._assignments[key].vip == requested:
             self._release(key)
             self._pass_on(key)
 
@@ -172,8 +172,8 @@ class AddressAssignments:
 
     def finish(self) -> None:
         """The new process has requested all that it needs."""
-        for asked in self._unconfirmed:
-            self.unassign(asked)
+        for requested in self._unconfirmed:
+            self.unassign(requested)
         self._unconfirmed = set()
         self._point(self._own_tap)
 

@@ -65,13 +65,13 @@ class _RemoteMaps:
         self._ask("lend", vip=messages.vip_to_json(vip))
 
     def remove_vip(self, vip: Vip, /) -> None:
-        self._ask("takeBack", vip=messages.vip_to_json(vip))
+        self._ask("unassign", vip=messages.vip_to_json(vip))
 
     def bind_service(self, spec: ServiceSpec, /) -> None:
         self._ask("lend", port=messages.spec_to_json(spec))
 
     def unbind_service(self, spec: ServiceSpec, /) -> None:
-        self._ask("takeBack", port=messages.spec_to_json(spec))
+        self._ask("unassign", port=messages.spec_to_json(spec))
 
     def _ask(self, what: str, **address: object) -> None:
         if not self.is_ending:
@@ -282,7 +282,7 @@ def _debug_with(beat: _Heartbeat) -> None:
 
 
 def _changes_of(config: WorkerConfig) -> Callable[[], bool]:
-    """Return a function that tells whether a source file of the services has changed.
+    """Return a function that returns whether a source file of the services has changed.
 
     Call it before they are loaded: a file may be saved again meanwhile.
     """

@@ -239,7 +239,7 @@ class Worker:
                     self.counters["worker.refused_addresses"] += 1
                     if self.counters["worker.refused_addresses"] <= _MOST_LOGGED:
                         log.error("worker %s: %s", self.name, error)
-            case "takeBack":
+            case "unassign":
                 self._assignments.unassign(_address(message))
             case "services":
                 if self._has_claimed:

@@ -73,7 +73,7 @@ def test_a_worker_gets_the_address_of_its_service_and_ports_there(world: Assignm
 
 
 @pytest.mark.parametrize(
-    "asked",
+    "requested",
     [
         ECHO._replace(ip=CIDR[2]),
         ECHO._replace(ip=CIDR[10]),
@@ -83,10 +83,10 @@ def test_a_worker_gets_the_address_of_its_service_and_ports_there(world: Assignm
         port(80, service_id=1),
     ],
 )
-def test_a_worker_does_not_get(world: AssignmentHarness, asked: Vip | ServiceSpec) -> None:
+def test_a_worker_does_not_get(world: AssignmentHarness, requested: Vip | ServiceSpec) -> None:
     world.loans.assign(ECHO)
     with pytest.raises(BindError):
-        world.loans.assign(asked)
+        world.loans.assign(requested)
     assert world.maps.taps == {ECHO.ip: TAP}
 
 
@@ -102,18 +102,18 @@ def test_a_port_of_an_address_that_was_refused_is_refused_too(world: AssignmentH
 
 
 def test_a_new_process_keeps_only_what_it_requests(world: AssignmentHarness) -> None:
-    for asked in (ECHO, port(80), port(81)):
-        world.loans.assign(asked)
+    for requested in (ECHO, port(80), port(81)):
+        world.loans.assign(requested)
     world.loans.begin()
-    for asked in (ECHO, port(81)):
-        world.loans.assign(asked)
+    for requested in (ECHO, port(81)):
+        world.loans.assign(requested)
     world.loans.finish()
     assert world.maps.taps == {ECHO.ip: TAP, port(81).addr: TAP}
 
 
 def test_the_node_daemon_answers_during_a_workers_outage(world: AssignmentHarness) -> None:
-    world.loans.lend(ECHO)
-    world.loans.lend(port(80))
+    world.loans.assign(ECHO)
+    world.loans.assign(port(80))
     world.loans.pause()
     assert set(world.maps.taps.values()) == {0}
     world.loans.finish()
@@ -121,7 +121,7 @@ def test_the_node_daemon_answers_during_a_workers_outage(world: AssignmentHarnes
 
 
 def test_an_address_is_revoked_when_the_subnet_has_another_for_the_service(world: AssignmentHarness) -> None:
-    world.loans.lend(ECHO)
+    world.loans.assign(ECHO)
     world.view.put(replace(BLUE, services=(("echo", CIDR[21]),)))
     world.loans.subnet_changed(BLUE)
     assert world.maps.taps == {}
@@ -129,7 +129,7 @@ def test_an_address_is_revoked_when_the_subnet_has_another_for_the_service(world
 
 def test_a_subnet_with_the_vni_of_an_old_one_keeps_its_assignment(world: AssignmentHarness) -> None:
     """The worker was down when the old one was deleted."""
-    world.loans.lend(ECHO)
+    world.loans.assign(ECHO)
     world.loans.begin()
     world.view.remove(BLUE)
     world.loans.subnet_changed(BLUE)
@@ -151,9 +151,9 @@ def test_of_two_workers_the_first_by_name_gets_an_address(world: AssignmentHarne
     peers += loans.values()
     loans["a"].services, loans["b"].services = frozenset({"one"}), frozenset({"two"})
     for name in order:
-        for asked in (ECHO, port(ord(name))):
+        for requested in (ECHO, port(ord(name))):
             with suppress(BindError):
-                loans[name].assign(asked)
+                loans[name].assign(requested)
     assert world.maps.taps == dict.fromkeys((ECHO.ip, port(ord("a")).addr), ord("a"))
     cause = "services one and two ask for 10.80.0.20, which belongs to the worker a (choose another offset)"
     assert (loans["a"].refused, loans["b"].refused) == ({}, {("blue", "10.80.0.20"): cause})
@@ -163,11 +163,11 @@ def test_of_two_workers_the_first_by_name_gets_an_address(world: AssignmentHarne
 
 
 def test_a_worker_releases_only_its_own_address_and_ports(world: AssignmentHarness) -> None:
-    for asked in (ECHO, port(7)):
-        world.loans.assign(asked)
+    for requested in (ECHO, port(7)):
+        world.loans.assign(requested)
     other = world.borrower("other", TAP + 1, "echo")
-    for asked in (port(7), ECHO):
-        other.unassign(asked)
+    for requested in (port(7), ECHO):
+        other.unassign(requested)
     world.loans.unassign(port(8))
     assert world.maps.taps == dict.fromkeys((ECHO.ip, port(7).addr), TAP)
     world.loans.clear()
@@ -181,9 +181,9 @@ def test_what_a_worker_releases_while_it_waits_is_not_assigned_later(world: Assi
     )
     for loans in peers:
         loans.services = frozenset({"echo"})
-        for asked in (ECHO, port(7), port(8)):
+        for requested in (ECHO, port(7), port(8)):
             with suppress(BindError):
-                loans.assign(asked)
+                loans.assign(requested)
     first, second, third = peers
     second.unassign(ECHO)
     third.unassign(port(7))
