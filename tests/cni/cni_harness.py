@@ -42,16 +42,16 @@ class CniHarness:
         self.store = EmbeddedStore(Admission(self.installation))
         plane = PlaneSettings(tap_name=f"jsvc-{self.name}", pin_path=f"/sys/fs/bpf/juneau-{self.name}")
         cni = CniSettings(
-            conf_dir=node.folder,
-            bin_dir=node.folder,
+            conf_dir=node.directory,
+            bin_dir=node.directory,
             plugin=node.program,
-            socket=node.folder / "cni.sock",
-            records=node.folder / "records",
+            socket=node.directory / "cni.sock",
+            records=node.directory / "records",
             timeout_s=timeout_s,
         )
         node.settings = cni
         host = namespaces.path(node_netns(self.name))
-        self.settings = DaemonSettings(NODE, node.folder / "node.sock", plane, host, cni=cni)
+        self.settings = DaemonSettings(NODE, node.directory / "node.sock", plane, host, cni=cni)
         self._controllers: asyncio.Task[None] | None = None
         self.daemon: Daemon | None = None
 

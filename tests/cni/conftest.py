@@ -26,10 +26,12 @@ def program(
     """Build the plugin."""
     require("" if shutil.which("gcc") else "no gcc")
     require("" if Path("/usr/include/jansson.h").exists() else "no jansson.h (Debian: libjansson-dev)")
-    folder = tmp_path_factory.mktemp("cni") / "source"
-    shutil.copytree(SOURCES, folder, ignore=shutil.ignore_patterns("juneau-cni"))
-    subprocess.run(["make", "-s", "-C", folder, *BUILDS[request.param]], check=True, timeout=WAIT_TIMEOUT_S)
-    return folder / "juneau-cni"
+    directory = tmp_path_factory.mktemp("cni") / "source"
+    shutil.copytree(SOURCES, directory, ignore=shutil.ignore_patterns("juneau-cni"))
+    subprocess.run(
+        ["make", "-s", "-C", directory, *BUILDS[request.param]], check=True, timeout=WAIT_TIMEOUT_S
+    )
+    return directory / "juneau-cni"
 
 
 @pytest.fixture

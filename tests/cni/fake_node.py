@@ -40,20 +40,20 @@ exit $(cat $name.status 2>/dev/null || echo 0)
 
 
 class FakeNode:
-    def __init__(self, program: Path, folder: Path) -> None:
-        self.program, self.folder = program, folder
-        self.records = folder / "records"
+    def __init__(self, program: Path, directory: Path) -> None:
+        self.program, self.directory = program, directory
+        self.records = directory / "records"
         self.records.mkdir()
         self.settings = CniSettings(
-            folder, folder, program, socket=folder / "socket", records=self.records, timeout_s=60
+            directory, directory, program, socket=directory / "socket", records=self.records, timeout_s=60
         )
         self.requests: list[dict[str, Any]] = []
         self.namespaces: list[int] = []
         """The inodes of the files that came with the requests."""
         self._listener: socket.socket | None = None
         for name in ("bridge", "portmap"):
-            (folder / name).write_text(_PLUGIN.format(folder=folder))
-            (folder / name).chmod(0o755)
+            (directory / name).write_text(_PLUGIN.format(directory=directory))
+            (directory / name).chmod(0o755)
 
     def call(
         self,
@@ -78,7 +78,7 @@ class FakeNode:
             "CNI_CONTAINERID": CONTAINER,
             "CNI_NETNS": str(self.program),  # the plugin only opens it
             "CNI_IFNAME": "eth0",
-            "CNI_PATH": f"/nonexistent:{self.folder}",
+            "CNI_PATH": f"/nonexistent:{self.directory}",
             "ASAN_OPTIONS": "detect_leaks=0",
         }
         environment = {key: value for key, value in (given | variables).items() if value}
@@ -92,16 +92,16 @@ class FakeNode:
         )
 
     def prints(self, plugin: str, output: str, status: int = 0) -> None:
-        (self.folder / f"{plugin}.output").write_text(output)
-        (self.folder / f"{plugin}.status").write_text(str(status))
+        (self.directory / f"{plugin}.output").write_text(output)
+        (self.directory / f"{plugin}.status").write_text(str(status))
 
     def called(self) -> list[str]:
         """Return the plugins that were called, in this order."""
-        path = self.folder / "calls"
+        path = self.directory / "calls"
         return path.read_text().split() if path.exists() else []
 
     def input(self, plugin: str) -> dict[str, Any]:
-        found: dict[str, Any] = json.loads((self.folder / f"{plugin}.input").read_text())
+        found: dict[str, Any] = json.loads((self.directory / f"{plugin}.input").read_text())
         return found
 
     def start_daemon(self, answer: str, *, hangs: bool = False) -> None:

@@ -59,14 +59,14 @@ class Interfaces:
 
 
 class AttachmentHarness:
-    def __init__(self, interfaces: Interfaces, folder: Path) -> None:
+    def __init__(self, interfaces: Interfaces, directory: Path) -> None:
         self.interfaces = interfaces
         self.installation = Installation()
         self.store = EmbeddedStore(Admission(self.installation))
         self.node = Node(cast(Any, NullPlane()), [])
-        self.follower = NodeReconciler(self.store, self.node, HERE)
+        self.reconciler = NodeReconciler(self.store, self.node, HERE)
         self.attachments = Attachments(
-            self.store, self.follower, HERE, Records(folder), mtu=1450, timeout_s=60
+            self.store, self.reconciler, HERE, Records(directory), mtu=1450, timeout_s=60
         )
 
     async def apply(self, *documents: str) -> None:
@@ -95,10 +95,10 @@ async def world(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> AsyncIterato
     world = AttachmentHarness(interfaces, tmp_path)
     await bootstrap(world.store, world.installation)
     controllers = Manager(world.store, CONTROLLERS, world.installation)
-    tasks = [asyncio.create_task(world.follower.run()), asyncio.create_task(controllers.run())]
+    tasks = [asyncio.create_task(world.reconciler.run()), asyncio.create_task(controllers.run())]
     async with asyncio.timeout(WAIT_TIMEOUT_S):
         await world.apply(vpc("blue"), subnet("blue", "blue"), pod("a", "blue"))
-        await world.follower.wait_synced()
+        await world.reconciler.wait_synced()
         yield world
     for task in tasks:
         task.cancel()
@@ -140,7 +140,7 @@ async def test_a_pod_of_another_network_can_start_again_in_its_subnet(world: Att
     found = await world.store.get(res.Pod, "a", "default")
     elsewhere = found.model_copy(update={"status": res.PodStatus(pod_ip="10.244.0.9")})
     await world.store.update_status(elsewhere)
-    interfaces = world.follower.informer.objects
+    interfaces = world.reconciler.informer.objects
     await until(lambda: any(is_refused(found) for found in interfaces.all(res.NetworkInterface)))
     await world.start("a")
     assert world.connected == ["a"]

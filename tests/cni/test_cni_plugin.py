@@ -61,7 +61,9 @@ def test_gc_passes_on_which_containers_exist(node: FakeNode):
 
 def test_recursive_delegation_is_bounded(node: FakeNode):
     """As Multus, if it takes the first configuration."""
-    (node.folder / "bridge").write_text(f"#!/bin/sh\necho again >> {node.folder}/calls\nexec {node.program}")
+    (node.directory / "bridge").write_text(
+        f"#!/bin/sh\necho again >> {node.directory}/calls\nexec {node.program}"
+    )
     own = {"plugins": [BRIDGE]}
     for _ in range(6):
         own = {"plugins": [BRIDGE | own]}

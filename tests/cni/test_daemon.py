@@ -88,7 +88,7 @@ async def test_a_pod_waits_for_its_address(node: FakeNode):
         await world.stop_controllers()
         await world.apply(pod("a", "blue"))
         adding = asyncio.create_task(start(world, "a1", "a"))
-        await until(lambda: (world.node.folder / "records").exists())
+        await until(lambda: (world.node.directory / "records").exists())
         await asyncio.sleep(0.2)
         assert not adding.done()
         world.start_controllers()

@@ -188,7 +188,7 @@ def test_nothing_in_the_cluster_is_reachable_even_if_it_is_listed(world, restore
             wait_until(lambda: drops(world, "bpf.gateway_forbidden") >= before + 2)  # noqa: B023
             found = trace(world, "green", f"{address}:80")
             assert (found["result"], found["counter"]) == ("dropped", "bpf.gateway_forbidden")
-            assert f"no NATGateway leads to {address}" in found["cause"]
+            assert f"no NATGateway forwards to {address}" in found["cause"]
             assert expected in found["advice"]
         assert all(map(has_nothing, (metadata, node, ordinary)))
 

@@ -298,7 +298,7 @@ def test_the_nodes_own_connections_are_as_before(shared: LabCli) -> None:
         socket.create_connection(("127.0.0.1", closed), timeout=30)
 
 
-@pytest.mark.parametrize("message", ["'lend', vip=[[]]", "'services', names=['dns', 'neighbour']"])
+@pytest.mark.parametrize("message", ["'assign', vip=[[]]", "'services', names=['dns', 'neighbour']"])
 def test_a_malformed_control_message_only_kills_the_worker(shared: LabCli, message: str) -> None:
     pid = worker(shared)["pid"]
     run(shared, MAPS + f"maps._tell({message})")

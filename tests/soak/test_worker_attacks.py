@@ -55,7 +55,7 @@ for each in kept: each.bind(('0.0.0.0', 0))
 import time; time.sleep(3)
 """,
     "asks for addresses without end": _CHANNEL
-    + "flood(messages.packed_json({'what': 'lend', 'vip': [2, 2, '10.80.0.2', '0a:00:00:00:00:01']}))",
+    + "flood(messages.packed_json({'what': 'assign', 'vip': [2, 2, '10.80.0.2', '0a:00:00:00:00:01']}))",
     "claims names without end": _CHANNEL
     + "flood(messages.packed_json({'what': 'services', 'names': ['x' * 30000]}))",
     "sends long messages": _CHANNEL

@@ -181,7 +181,7 @@ def _forbidden(packet: TracedPacket) -> Cause:
     owner = external_addresses.owner_of(view, address)
     if owner is None:
         return WRONG_MAPS
-    text = f"no NATGateway leads to {address}, because it is {owner.value}"
+    text = f"no NATGateway forwards to {address}, because it is {owner.value}"
     match owner:
         case AddressOwner.API:
             return Cause(text, f"call kubernetes.default.svc, with spec.apiServer: true in Vpc {vpc}")

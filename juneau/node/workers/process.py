@@ -62,13 +62,13 @@ class _RemoteMaps:
         """The addresses stay for the next process."""
 
     def add_vip(self, vip: Vip, /) -> None:
-        self._ask("lend", vip=messages.vip_to_json(vip))
+        self._ask("assign", vip=messages.vip_to_json(vip))
 
     def remove_vip(self, vip: Vip, /) -> None:
         self._ask("unassign", vip=messages.vip_to_json(vip))
 
     def bind_service(self, spec: ServiceSpec, /) -> None:
-        self._ask("lend", port=messages.spec_to_json(spec))
+        self._ask("assign", port=messages.spec_to_json(spec))
 
     def unbind_service(self, spec: ServiceSpec, /) -> None:
         self._ask("unassign", port=messages.spec_to_json(spec))

@@ -232,7 +232,7 @@ class Worker:
 
     def _handle(self, what: str, message: dict[str, Any]) -> None:
         match what:
-            case "lend":
+            case "assign":
                 try:
                     self._assignments.assign(_address(message))
                 except BindError as error:

@@ -39,7 +39,7 @@ HOLE, WIDE, POOL = (IPv4Network(cidr) for cidr in ("10.99.0.0/24", "10.0.0.0/8",
 NO_PEER, NO_HUB = IPv4Network("10.99.1.0/24"), IPv4Network("10.99.2.0/24")
 
 
-async def told(*items: Item, service_cidr: IPv4Network | None = None) -> RecordingPlane:
+async def plane_after(*items: Item, service_cidr: IPv4Network | None = None) -> RecordingPlane:
     plane, view = RecordingPlane(), view_of(*items)
     view.service_cidr = service_cidr
     node = Node(cast(Any, plane), [])
@@ -61,13 +61,13 @@ async def test_every_type_of_route() -> None:
         Route(NO_HUB, "transitGateway", "gone"): RouteEntry(NO_HUB, RouteType.BLACKHOLE),
     }
     table = replace(TABLES[2], routes=tuple(written))
-    plane = await told(table, spokes, attachment)
+    plane = await plane_after(table, spokes, attachment)
     assert plane.held.routes()[table.table_id] == set(written.values())
 
 
 async def test_a_transit_gateway_routes_to_the_main_table_of_a_vpc() -> None:
     routes = (TransitRoute(SHOP.cidr, "shop"), TransitRoute(HOLE), TransitRoute(WIDE, "gone"))
-    plane = await told(TransitTable("hub", 900, routes))
+    plane = await plane_after(TransitTable("hub", 900, routes))
     assert plane.held.routes(abi.TRANSIT_MAP)[900] == {
         RouteEntry(SHOP.cidr, RouteType.VPC, TABLES[1].table_id),
         RouteEntry(HOLE, RouteType.BLACKHOLE),
@@ -78,8 +78,8 @@ async def test_a_transit_gateway_routes_to_the_main_table_of_a_vpc() -> None:
 async def test_where_kube_proxy_runs_vpc_default_reaches_its_services_through_it() -> None:
     """So a cluster with thousands of ordinary Services needs no entries for them."""
     web = service("web", "10.96.0.10")
-    assert (await told(web)).held.services == {}
-    held = (await told(web, service_cidr=SERVICES)).held
+    assert (await plane_after(web)).held.services == {}
+    held = (await plane_after(web, service_cidr=SERVICES)).held
     assert (list(held.services), held.callers) == ([web.cluster_ip], {1})
 
 

@@ -27,7 +27,7 @@ from juneau.packetplane.maps import ownership, reconciler
 
 OPEN_GUEST = Vpc("guest", 6, consume=True)
 LARGE, SMALL = ip("10.96.0.1"), ip("10.96.0.2")
-CALLS_PER_TURN = 40_000
+CALLS_PER_ITERATION = 40_000
 """About 5 ms."""
 
 
@@ -70,7 +70,7 @@ async def node_with(maps, *items, **sizes):
         await node.close()
 
 
-async def calls_by_turn(change):
+async def calls_by_iteration(change):
     """Return the function calls in each iteration of the event loop."""
     with counting() as calls:
         task, turns, before = asyncio.ensure_future(change), [], 0
@@ -153,11 +153,11 @@ async def test_work_is_linear_and_comes_in_short_time_slices(maps, port_count, s
     with patch.object(backends, "MAX_BACKENDS", limit):
         made = [slice_of("large", count, hosts(size), n) for n, (count, size) in enumerate(slices)]
         async with node_with(maps, *made) as node:
-            turns = await calls_by_turn(node.put(large(port_count)))
+            turns = await calls_by_iteration(node.put(large(port_count)))
             entries = sum(len(maps[name].held) for name in ("backend_map", "slot_map", "service_map"))
-            turns += await calls_by_turn(node.remove(large(port_count)))
+            turns += await calls_by_iteration(node.remove(large(port_count)))
     assert port_count <= entries <= port_count + 2 * limit
-    assert max(turns) < CALLS_PER_TURN
+    assert max(turns) < CALLS_PER_ITERATION
     assert sum(turns) < 2000 + 150 * (entries + sum(map(sum, slices)))
 
 

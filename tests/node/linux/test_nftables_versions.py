@@ -40,7 +40,7 @@ OF_AN_EARLIER_JUNEAU = """table ip juneau {
 
 
 @pytest.fixture(scope="module")
-def folders(require: Callable[[str], None]) -> dict[str, str]:
+def directories(require: Callable[[str], None]) -> dict[str, str]:
     """Where each version of nft is."""
     found = {}
     for version, suite in SUITES.items():
@@ -54,8 +54,8 @@ def folders(require: Callable[[str], None]) -> dict[str, str]:
 
 
 class Machine:
-    def __init__(self, netns: Path, folders: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> None:
-        self.netns, self._folders, self._monkeypatch = netns, folders, monkeypatch
+    def __init__(self, netns: Path, directories: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> None:
+        self.netns, self._folders, self._monkeypatch = netns, directories, monkeypatch
 
     def nft(self, version: str, commands: str) -> subprocess.CompletedProcess[str]:
         command = ["nsenter", f"--net={self.netns}", f"{self._folders[version]}/nft", commands]
@@ -75,10 +75,10 @@ class Machine:
 
 
 @pytest.fixture
-def machine(folders: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> Iterator[Machine]:
+def machine(directories: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> Iterator[Machine]:
     name = f"jtest.{secrets.token_hex(4)}.node"
     namespaces.create(name)
-    yield Machine(namespaces.path(name), folders, monkeypatch)
+    yield Machine(namespaces.path(name), directories, monkeypatch)
     namespaces.remove(name)
 
 

@@ -83,7 +83,7 @@ class DnatHarness:
 
 
 @pytest.fixture
-async def scene(connected):  # noqa: F811
+async def harness(connected):  # noqa: F811
     host_link.set_routes(connected.node, [node_port_rules.RANGE])
     made = DnatHarness(connected)
     yield made
@@ -111,54 +111,57 @@ def work(monkeypatch):
     return counted
 
 
-async def test_node_ports_and_load_balancers_are_dnated_to_their_endpoints(scene):
+async def test_node_ports_and_load_balancers_are_dnated_to_their_endpoints(harness):
     web = exposure("web", (80, TCP, 30_000), (53, UDP, 30_001), balancers=[BALANCER])
     closed = exposure("closed", (81, TCP, 30_002), balancers=[BALANCER], clients=("10.0.0.0/8",))
-    await scene.put(web, closed)
-    assert scene.call(NODE, 30_000) == scene.call(BALANCER, 80) == "0.77.117.48:30000"
-    assert scene.call(NODE, 30_001, UDP) == scene.call(BALANCER, 53, UDP) == "0.77.117.49:30001"
-    assert (scene.call(NODE, 30_002), scene.call(BALANCER, 81)) == ("0.77.117.50:30002", "0.77.0.0:30002")
-    assert scene.call(NODE, 30_000, UDP) == f"{NODE}:30000"
-    assert scene.call(BALANCER, 30_000) is None
+    await harness.put(web, closed)
+    assert harness.call(NODE, 30_000) == harness.call(BALANCER, 80) == "0.77.117.48:30000"
+    assert harness.call(NODE, 30_001, UDP) == harness.call(BALANCER, 53, UDP) == "0.77.117.49:30001"
+    assert (harness.call(NODE, 30_002), harness.call(BALANCER, 81)) == ("0.77.117.50:30002", "0.77.0.0:30002")
+    assert harness.call(NODE, 30_000, UDP) == f"{NODE}:30000"
+    assert harness.call(BALANCER, 30_000) is None
 
 
-async def test_a_node_port_wins_and_then_the_first_service_by_name(scene):
+async def test_a_node_port_wins_and_then_the_first_service_by_name(harness):
     first = exposure("a", (80, TCP, 30_000), (30_001, TCP, 30_002), balancers=[BALANCER, *OWN])
-    await scene.put(exposure("b", (80, TCP, 30_001), balancers=[BALANCER]), first)
-    assert (scene.call(BALANCER, 80), scene.call(NODE, 30_001)) == ("0.77.117.48:30000", "0.77.117.49:30001")
-    await scene.put(exposure("a"))
-    assert scene.call(BALANCER, 80) == "0.77.117.49:30001"
-    await scene.put(exposure("b"))
-    assert "juneau_in" not in scene.places.in_node("nft", "list", "tables")
+    await harness.put(exposure("b", (80, TCP, 30_001), balancers=[BALANCER]), first)
+    assert (harness.call(BALANCER, 80), harness.call(NODE, 30_001)) == (
+        "0.77.117.48:30000",
+        "0.77.117.49:30001",
+    )
+    await harness.put(exposure("a"))
+    assert harness.call(BALANCER, 80) == "0.77.117.49:30001"
+    await harness.put(exposure("b"))
+    assert "juneau_in" not in harness.places.in_node("nft", "list", "tables")
 
 
-async def test_another_service_adds_nothing_to_the_rules_to_a_change_or_to_the_check(scene, work):
+async def test_another_service_adds_nothing_to_the_rules_to_a_change_or_to_the_check(harness, work):
     async def costs(number):
         work.clear()
-        await scene.put(exposure("small", (80, TCP, number), balancers=[BALANCER]))
-        assert await scene.dnat.is_there()
-        assert scene.call(BALANCER, 80).endswith(f":{number}")
-        return scene.rules(), work["write"], work["commit"], work["nested"] < 100
+        await harness.put(exposure("small", (80, TCP, number), balancers=[BALANCER]))
+        assert await harness.dnat.is_there()
+        assert harness.call(BALANCER, 80).endswith(f":{number}")
+        return harness.rules(), work["write"], work["commit"], work["nested"] < 100
 
     await costs(30_000)
     alone = await costs(30_001)
-    await scene.put(large())
-    assert await costs(30_002) == alone == (scene.rules(), 0, 4, True)
+    await harness.put(large())
+    assert await costs(30_002) == alone == (harness.rules(), 0, 4, True)
 
 
 @pytest.mark.parametrize("is_first", [True, False])
-async def test_a_change_waits_for_one_transaction_of_a_large_service_at_most(scene, work, is_first):
+async def test_a_change_waits_for_one_transaction_of_a_large_service_at_most(harness, work, is_first):
     async def write(found):
-        await scene.dnat.write(await scene.dnat.put((found.namespace, found.name), found.elements(OWN)))
+        await harness.dnat.write(await harness.dnat.put((found.namespace, found.name), found.elements(OWN)))
 
-    await scene.put(*([] if is_first else [exposure("earlier", (80, TCP, 30_001))]))
+    await harness.put(*([] if is_first else [exposure("earlier", (80, TCP, 30_001))]))
     work.clear()
     await write(large())
     await write(exposure("small", (80, TCP, 30_000)))
     assert work["commit"] <= 4 * nft_elements.AT_ONCE
-    assert scene.call(NODE, 30_000) == "0.77.117.48:30000"
-    await until(lambda: scene.dnat.is_idle)
-    assert scene.call(BALANCER + 4, 1_000) == "0.77.124.255:31999"
+    assert harness.call(NODE, 30_000) == "0.77.117.48:30000"
+    await until(lambda: harness.dnat.is_idle)
+    assert harness.call(BALANCER + 4, 1_000) == "0.77.124.255:31999"
 
 
 def test_the_elements_of_a_service_are_bounded_and_have_the_nodes_own_address():
@@ -167,42 +170,42 @@ def test_the_elements_of_a_service_are_bounded_and_have_the_nodes_own_address():
     assert OWN[0] in found.served_balancers(OWN)
 
 
-async def test_a_thousand_changed_ports_share_their_conntrack_dumps(scene, work):
-    await scene.put(exposure("small", (80, TCP, 30_000)))
-    assert scene.call(NODE, 31_999, UDP) == f"{NODE}:31999"
-    assert scene.call(NODE, 32_000, UDP) == f"{NODE}:32000"
+async def test_a_thousand_changed_ports_share_their_conntrack_dumps(harness, work):
+    await harness.put(exposure("small", (80, TCP, 30_000)))
+    assert harness.call(NODE, 31_999, UDP) == f"{NODE}:31999"
+    assert harness.call(NODE, 32_000, UDP) == f"{NODE}:32000"
     work.clear()
-    await scene.put(large(UDP))
+    await harness.put(large(UDP))
     assert work["entries"] <= work["commit"] / nft_elements.AT_ONCE + 1
-    assert list(scene.reached().values()) == [f"{NODE}:32000"]
+    assert list(harness.reached().values()) == [f"{NODE}:32000"]
 
 
 @pytest.mark.parametrize(
     "damage", ["flush ruleset", "flush table ip juneau_in", "flush map ip juneau_in balancers"]
 )
-async def test_what_another_process_flushes_is_restored_also_after_a_later_change(scene, damage):
-    await scene.put(exposure("web", (80, TCP, 30_000), balancers=[BALANCER]))
-    scene.places.in_node("nft", damage)
-    assert not await scene.dnat.is_there()
-    await scene.put(exposure("later", (81, TCP, 30_001), balancers=[BALANCER]))
-    if not await scene.dnat.is_there():
-        await scene.dnat.restore()
-    assert await scene.dnat.is_there()
-    assert [scene.call(BALANCER, port) for port in (80, 81)] == ["0.77.117.48:30000", "0.77.117.49:30001"]
+async def test_what_another_process_flushes_is_restored_also_after_a_later_change(harness, damage):
+    await harness.put(exposure("web", (80, TCP, 30_000), balancers=[BALANCER]))
+    harness.places.in_node("nft", damage)
+    assert not await harness.dnat.is_there()
+    await harness.put(exposure("later", (81, TCP, 30_001), balancers=[BALANCER]))
+    if not await harness.dnat.is_there():
+        await harness.dnat.restore()
+    assert await harness.dnat.is_there()
+    assert [harness.call(BALANCER, port) for port in (80, 81)] == ["0.77.117.48:30000", "0.77.117.49:30001"]
 
 
-async def test_upgrade_and_rollback_keep_the_connections_of_clients_in_range(scene):
+async def test_upgrade_and_rollback_keep_the_connections_of_clients_in_range(harness):
     web = exposure("web", (80, TCP, 30_000), balancers=[BALANCER], clients=(SERVER[0],))
-    await scene.inside(EARLIER_RULES.write)
-    running = scene.call(BALANCER, 80)
-    await scene.put(web, exposure("gone", (81, TCP, 30_001)))
-    assert list(scene.reached().values()) == [running] == ["0.77.117.48:30000"]
-    assert scene.call(BALANCER, 80) == "0.77.0.0:30000"
+    await harness.inside(EARLIER_RULES.write)
+    running = harness.call(BALANCER, 80)
+    await harness.put(web, exposure("gone", (81, TCP, 30_001)))
+    assert list(harness.reached().values()) == [running] == ["0.77.117.48:30000"]
+    assert harness.call(BALANCER, 80) == "0.77.0.0:30000"
 
-    await scene.inside(EARLIER_RULES.write)
-    assert (scene.call(BALANCER, 80), scene.call(NODE, 30_001)) == (running, None)
+    await harness.inside(EARLIER_RULES.write)
+    assert (harness.call(BALANCER, 80), harness.call(NODE, 30_001)) == (running, None)
 
-    again = DnatHarness(scene.places)
+    again = DnatHarness(harness.places)
     again.admitted = False
     await again.put(web)
     assert list(again.reached().values()) == ["0.77.0.0:30000"]

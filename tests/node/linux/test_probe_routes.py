@@ -47,18 +47,18 @@ def keep(node: Path, targets: set[probe_routes.Target]) -> None:
     assert run_inside(node, lambda: probe_routes.are_there(targets))
 
 
-def way(node: Path, to: IPv4Address, port: int, proto: str = "tcp", uid: int = 0) -> str:
+def route_of(node: Path, to: IPv4Address, port: int, proto: str = "tcp", uid: int = 0) -> str:
     return ip(node, f"route get {to} ipproto {proto} dport {port} uid {uid}").split(" dev ")[1].split()[0]
 
 
 def test_only_the_probe_ports_of_each_pod_are_routed_to_it(node: Path):
     keep(node, {(OTHER, 20_030)})
     run_inside(node, lambda: probe_routes.add(TARGETS))
-    assert {way(node, *target) for target in TARGETS} == {"juneau0"}
-    assert {way(node, POD, port) for port in (80, 20_019, 20_022, 20_030, 27_017)} == {"cni0"}
-    assert way(node, POD, 20_020, proto="udp") == way(node, POD, 20_020, uid=1000) == "cni0"
+    assert {route_of(node, *target) for target in TARGETS} == {"juneau0"}
+    assert {route_of(node, POD, port) for port in (80, 20_019, 20_022, 20_030, 27_017)} == {"cni0"}
+    assert route_of(node, POD, 20_020, proto="udp") == route_of(node, POD, 20_020, uid=1000) == "cni0"
     keep(node, {(POD, 20_021)})
-    assert [target for target in TARGETS if way(node, *target) == "juneau0"] == [(POD, 20_021)]
+    assert [target for target in TARGETS if route_of(node, *target) == "juneau0"] == [(POD, 20_021)]
 
 
 def test_all_rules_have_protocol_kernel_for_systemd_networkd(node: Path):
@@ -76,7 +76,7 @@ def test_the_rules_of_an_earlier_version_are_taken_over(node: Path, was_downgrad
     if not was_downgraded:
         run_inside(node, probe_routes.remove)
     ip(node, *OF_AN_EARLIER_VERSION)
-    assert way(node, POD, 27_017) == "juneau0"
+    assert route_of(node, POD, 27_017) == "juneau0"
     keep(node, TARGETS)
     assert sorted(ip(node, "rule").splitlines()) == wanted
     ip(node, *OF_AN_EARLIER_VERSION)

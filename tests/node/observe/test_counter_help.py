@@ -26,8 +26,8 @@ BY_NUMBER = re.compile(r"dns\.[A-Z]+|proxy\.status\.\dxx")
 """Their names are made from a response code."""
 
 
-def names(folder: str, *patterns: re.Pattern[str]) -> Iterator[str]:
-    for file in (ROOT / folder).rglob("*.py"):
+def names(directory: str, *patterns: re.Pattern[str]) -> Iterator[str]:
+    for file in (ROOT / directory).rglob("*.py"):
         for pattern in patterns:
             for match in pattern.finditer(file.read_text()):
                 yield next(filter(None, match.groups()))

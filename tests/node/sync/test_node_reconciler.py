@@ -92,10 +92,10 @@ async def world(kind: type[res.Resource] | None = None) -> AsyncIterator[tuple[C
     made.start_controllers()
     node = Node(cast(Any, made.plane), [])
     store = Delayed(made.store, kind or res.Node)
-    follower = NodeReconciler(cast(Any, store), node, "here")
-    following = asyncio.create_task(follower.run())
+    reconciler = NodeReconciler(cast(Any, store), node, "here")
+    following = asyncio.create_task(reconciler.run())
     try:
-        await until(lambda: follower.progress()["idle"])
+        await until(lambda: reconciler.progress()["idle"])
         yield made, node, store
     finally:
         following.cancel()
@@ -109,11 +109,11 @@ async def started(store: EmbeddedStore) -> AsyncIterator[tuple[Node, RecordingPl
     """Start a node when everything is in the store."""
     plane = RecordingPlane()
     node = Node(cast(Any, plane), [])
-    follower = NodeReconciler(store, node, "here")
-    following = asyncio.create_task(follower.run())
+    reconciler = NodeReconciler(store, node, "here")
+    following = asyncio.create_task(reconciler.run())
     try:
         async with asyncio.timeout(WAIT_TIMEOUT_S):
-            await follower.wait_synced()
+            await reconciler.wait_synced()
         yield node, plane
     finally:
         following.cancel()

@@ -45,12 +45,12 @@ class AssignmentHarness:
         self.maps = Maps()
         self.registry = Registry(self.maps, lambda vpc_id: None)  # type: ignore[arg-type, return-value]
         self.view = ClusterView({"a": Vpc("a", 2)}, {"blue": BLUE})
-        self.loans = self.borrower("package", TAP, "echo")
+        self.assignments = self.worker_with("package", TAP, "echo")
 
-    def borrower(self, name: str, tap: int, *services: str) -> AddressAssignments:
-        loans = AddressAssignments(self.registry, lambda: self.view, name, tap)
-        loans.services = frozenset(services)
-        return loans
+    def worker_with(self, name: str, tap: int, *services: str) -> AddressAssignments:
+        assignments = AddressAssignments(self.registry, lambda: self.view, name, tap)
+        assignments.services = frozenset(services)
+        return assignments
 
 
 def port(number: int, ip: IPv4Address = ECHO.ip, service_id: int = 1000) -> ServiceSpec:
@@ -63,11 +63,11 @@ def world() -> AssignmentHarness:
 
 
 def test_a_worker_gets_the_address_of_its_service_and_ports_there(world: AssignmentHarness) -> None:
-    world.loans.assign(ECHO)
-    world.loans.assign(port(80))
+    world.assignments.assign(ECHO)
+    world.assignments.assign(port(80))
     assert world.maps.taps == {ECHO.ip: TAP, port(80).addr: TAP}
     assert [vip.tap for vip in world.registry.bound().vips] == [TAP]
-    world.loans.unassign(ECHO)
+    world.assignments.unassign(ECHO)
     assert world.maps.taps == {}
     assert world.registry.bound() == ((), ())
 
@@ -84,16 +84,16 @@ def test_a_worker_gets_the_address_of_its_service_and_ports_there(world: Assignm
     ],
 )
 def test_a_worker_does_not_get(world: AssignmentHarness, requested: Vip | ServiceSpec) -> None:
-    world.loans.assign(ECHO)
+    world.assignments.assign(ECHO)
     with pytest.raises(BindError):
-        world.loans.assign(requested)
+        world.assignments.assign(requested)
     assert world.maps.taps == {ECHO.ip: TAP}
 
 
 def test_a_port_of_an_address_that_was_refused_is_refused_too(world: AssignmentHarness) -> None:
     """Otherwise the second worker would get the packets, and BPF would drop its answers."""
-    world.loans.assign(ECHO)
-    other = world.borrower("other", 8, "echo")
+    world.assignments.assign(ECHO)
+    other = world.worker_with("other", 8, "echo")
     with pytest.raises(AlreadyBound, match="the worker package"):
         other.assign(ECHO)
     with pytest.raises(BindError):
@@ -103,40 +103,40 @@ def test_a_port_of_an_address_that_was_refused_is_refused_too(world: AssignmentH
 
 def test_a_new_process_keeps_only_what_it_requests(world: AssignmentHarness) -> None:
     for requested in (ECHO, port(80), port(81)):
-        world.loans.assign(requested)
-    world.loans.begin()
+        world.assignments.assign(requested)
+    world.assignments.begin()
     for requested in (ECHO, port(81)):
-        world.loans.assign(requested)
-    world.loans.finish()
+        world.assignments.assign(requested)
+    world.assignments.finish()
     assert world.maps.taps == {ECHO.ip: TAP, port(81).addr: TAP}
 
 
 def test_the_node_daemon_answers_during_a_workers_outage(world: AssignmentHarness) -> None:
-    world.loans.assign(ECHO)
-    world.loans.assign(port(80))
-    world.loans.pause()
+    world.assignments.assign(ECHO)
+    world.assignments.assign(port(80))
+    world.assignments.pause()
     assert set(world.maps.taps.values()) == {0}
-    world.loans.finish()
+    world.assignments.finish()
     assert set(world.maps.taps.values()) == {TAP}
 
 
 def test_an_address_is_revoked_when_the_subnet_has_another_for_the_service(world: AssignmentHarness) -> None:
-    world.loans.assign(ECHO)
+    world.assignments.assign(ECHO)
     world.view.put(replace(BLUE, services=(("echo", CIDR[21]),)))
-    world.loans.subnet_changed(BLUE)
+    world.assignments.subnet_changed(BLUE)
     assert world.maps.taps == {}
 
 
 def test_a_subnet_with_the_vni_of_an_old_one_keeps_its_assignment(world: AssignmentHarness) -> None:
     """The worker was down when the old one was deleted."""
-    world.loans.assign(ECHO)
-    world.loans.begin()
+    world.assignments.assign(ECHO)
+    world.assignments.begin()
     world.view.remove(BLUE)
-    world.loans.subnet_changed(BLUE)
+    world.assignments.subnet_changed(BLUE)
     world.view.put(replace(BLUE, name="new"))
     new = ECHO._replace(mac=Mac("0a:00:00:00:00:02"))
-    world.loans.assign(new)
-    world.loans.finish()
+    world.assignments.assign(new)
+    world.assignments.finish()
     assert world.maps.taps == {ECHO.ip: TAP}
 
 
@@ -145,32 +145,32 @@ def test_of_two_workers_the_first_by_name_gets_an_address(world: AssignmentHarne
     shared = replace(BLUE, services=(("one", ECHO.ip), ("two", ECHO.ip)))
     world.view = ClusterView({"a": Vpc("a", 2)}, {"blue": shared})
     peers: list[AddressAssignments] = []
-    loans = {
+    assignments = {
         name: AddressAssignments(world.registry, lambda: world.view, name, ord(name), peers) for name in "ab"
     }
-    peers += loans.values()
-    loans["a"].services, loans["b"].services = frozenset({"one"}), frozenset({"two"})
+    peers += assignments.values()
+    assignments["a"].services, assignments["b"].services = frozenset({"one"}), frozenset({"two"})
     for name in order:
         for requested in (ECHO, port(ord(name))):
             with suppress(BindError):
-                loans[name].assign(requested)
+                assignments[name].assign(requested)
     assert world.maps.taps == dict.fromkeys((ECHO.ip, port(ord("a")).addr), ord("a"))
     cause = "services one and two ask for 10.80.0.20, which belongs to the worker a (choose another offset)"
-    assert (loans["a"].refused, loans["b"].refused) == ({}, {("blue", "10.80.0.20"): cause})
-    loans["a"].unassign(ECHO)
+    assert (assignments["a"].refused, assignments["b"].refused) == ({}, {("blue", "10.80.0.20"): cause})
+    assignments["a"].unassign(ECHO)
     assert world.maps.taps == dict.fromkeys((ECHO.ip, port(ord("b")).addr), ord("b"))
-    assert not loans["b"].refused
+    assert not assignments["b"].refused
 
 
 def test_a_worker_releases_only_its_own_address_and_ports(world: AssignmentHarness) -> None:
     for requested in (ECHO, port(7)):
-        world.loans.assign(requested)
-    other = world.borrower("other", TAP + 1, "echo")
+        world.assignments.assign(requested)
+    other = world.worker_with("other", TAP + 1, "echo")
     for requested in (port(7), ECHO):
         other.unassign(requested)
-    world.loans.unassign(port(8))
+    world.assignments.unassign(port(8))
     assert world.maps.taps == dict.fromkeys((ECHO.ip, port(7).addr), TAP)
-    world.loans.clear()
+    world.assignments.clear()
     assert world.maps.taps == {}
 
 
@@ -179,11 +179,11 @@ def test_what_a_worker_releases_while_it_waits_is_not_assigned_later(world: Assi
     peers += (
         AddressAssignments(world.registry, lambda: world.view, name, ord(name), peers) for name in "abc"
     )
-    for loans in peers:
-        loans.services = frozenset({"echo"})
+    for assignments in peers:
+        assignments.services = frozenset({"echo"})
         for requested in (ECHO, port(7), port(8)):
             with suppress(BindError):
-                loans.assign(requested)
+                assignments.assign(requested)
     first, second, third = peers
     second.unassign(ECHO)
     third.unassign(port(7))
