@@ -74,6 +74,14 @@ REPLACED: Final[dict[str, tuple[str, Any]]] = {
     },
     "juneau.packetplane.plane:PacketPlane.apply": (former_plane.NODE_SYNC, former_plane.apply),
     "juneau.services:Metrics.export": ("Metrics.snapshot, or a node's /metrics", former.export),
+    "juneau.services:Registry.lend": (
+        "Registry.assign",
+        lambda self, vip, borrower: self.assign(vip, borrower),
+    ),
+    "juneau.services:Registry.take_back": (
+        "Registry.unassign",
+        lambda self, vip, borrower: self.unassign(vip, borrower),
+    ),
     "juneau.services:reserved_address": ("juneau.model.addressing.service_address", former.reserved_address),
 }
 """Names of a module and members of a class whose successors work differently: the successor, and the code.

@@ -10,6 +10,7 @@ from dataclasses import replace
 from io import BytesIO
 from ipaddress import IPv4Address, IPv4Network
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import settings
@@ -21,7 +22,7 @@ import juneau.services
 from juneau.deprecated import table
 from juneau.model import policy
 from juneau.model.cluster import ClusterView, Pod, Service, Subnet, Vpc
-from juneau.model.ids import Mac, TenantId
+from juneau.model.ids import Mac, TenantId, Vip
 from juneau.netstack.aio import AsyncStack
 from juneau.netstack.capture import Capture
 from juneau.netstack.limits import Limits
@@ -252,3 +253,13 @@ def test_a_listener_takes_its_batch_handler_as_handle_train():
         changed = replace(listener, handle_train=repr)
     with old("Listener.handle_batch"):
         assert (listener.handle_train, changed.handle_batch) == (print, repr)
+
+
+def test_an_address_is_lent_to_a_worker_and_taken_back():
+    registry, vip = juneau.services.Registry(Mock(), Mock()), Vip(TenantId(2, 7), SUBNET.cidr[5], MAC)
+    with old("Registry.assign"):
+        registry.lend(vip, borrower="tally")
+    assert (registry.bound().vips, registry.owner(7, vip.ip)) == ((vip,), "the worker tally")
+    with old("Registry.unassign"):
+        registry.take_back(vip, borrower="tally")
+    assert registry.bound().vips == ()
