@@ -1,4 +1,7 @@
-"""ICMP of a host (RFC 792, RFC 1122 3.2.2): echo replies, sent errors with a rate limit, received errors."""
+"""ICMP and ICMPv6 of a host (RFC 792, RFC 1122 3.2.2, RFC 4443): echo replies, and errors sent and received.
+
+The rate limits of a path apply to both families together.
+"""
 
 from __future__ import annotations
 
@@ -8,15 +11,16 @@ from juneau.netstack.counters import Counters
 from juneau.netstack.ip_output import IpOutput
 from juneau.netstack.limits import Limits
 from juneau.netstack.ratelimit import RateLimit
-from juneau.netstack.types import Buffer, FourTuple, Malformed, Micros, Path
+from juneau.netstack.types import Buffer, FourTuple, Malformed, Micros, Path, is_ipv6
 from juneau.netstack.udp import UdpLayer
 from juneau.netstack.wire import icmp as wire
-from juneau.netstack.wire.ipv4 import HEADER_BYTES, PROTO_ICMP, PROTO_TCP, PROTO_UDP, Ipv4Header
+from juneau.netstack.wire.icmp import IcmpErrorKind
+from juneau.netstack.wire.ip import IpHeader, icmp_protocol
+from juneau.netstack.wire.ipv4 import PROTO_TCP, PROTO_UDP
+from juneau.netstack.wire.ipv6 import PROTO_ICMPV6, ParameterProblem
 
 if TYPE_CHECKING:
     from juneau.netstack.tcp import TcpLayer
-
-_MAX_QUOTE = wire.MAX_ERROR_PACKET - HEADER_BYTES - wire.HEADER_BYTES
 
 
 class IcmpLayer:
@@ -30,61 +34,72 @@ class IcmpLayer:
         self._errors = RateLimit(limits.icmp_errors_per_second, limits.icmp_errors_burst, limits.icmp_paths)
         self._echoes = RateLimit(limits.echo_replies_per_second, limits.echo_replies_burst, limits.icmp_paths)
 
-    def receive(self, ip: Ipv4Header, data: memoryview, path: Path, now: Micros) -> None:
+    def receive(self, ip: IpHeader, data: memoryview, path: Path, now: Micros) -> None:
+        version = wire.version_of(ip.src)
         try:
-            message = wire.parse(data)
-            if message.type == wire.ECHO_REQUEST:
-                self._answer_echo(ip, message, path, now)
-            elif kind := wire.error_kind(message):
-                self._on_error(ip, wire.parse_error(kind, message), now)
-            else:  # also source quench (RFC 6633) and redirects: the stack has no routes to change
+            message = wire.parse(data, ip.src, ip.dst)
+            if message.type == version.echo_request:
+                self._reply_to_echo(ip, version.echo_reply, message, path, now)
+            elif kind := wire.error_kind(message, version):
+                self._on_error(ip, wire.parse_error(kind, message, version), now)
+            else:  # also source quench (RFC 6633), redirects and neighbour discovery: the stack has no routes
                 self._counters.drop("icmp.ignored")
         except Malformed as err:
             self._counters.malformed(err)
 
-    def _answer_echo(self, ip: Ipv4Header, message: wire.IcmpMessage, path: Path, now: Micros) -> None:
+    def _reply_to_echo(
+        self, ip: IpHeader, reply: int, message: wire.IcmpMessage, path: Path, now: Micros
+    ) -> None:
         if not self._echoes.allow(path, now):
             self._counters.drop("icmp.echo_rate_limited")
             return
         self._counters.add("icmp.echo_replies")
-        header = wire.build(wire.ECHO_REPLY, 0, message.rest, (message.payload,))
+        header = wire.build(reply, 0, message.rest, (message.payload,), ip.dst, ip.src)
         tos = ip.tos & ~3  # the request's TOS (RFC 1122 3.2.1.6) without its ECN bits
-        self._output.send(path, ip.dst, ip.src, PROTO_ICMP, header, message.payload, tos=tos)
+        self._output.send(path, ip.dst, ip.src, icmp_protocol(ip.src), header, message.payload, tos=tos)
 
-    def _on_error(self, ip: Ipv4Header, error: wire.IcmpError, now: Micros) -> None:
+    def _on_error(self, ip: IpHeader, error: wire.IcmpError, now: Micros) -> None:
         """Pass an error to the protocol of the quoted packet, which validates it further (RFC 5927)."""
         if error.src != ip.dst:
             self._counters.drop("icmp.not_our_packet")
             return
         self._counters.add(f"icmp.in_{error.kind.value}")
+        # IPv6 routers never fragment, so datagrams and echo replies need the path MTU as TCP does.
+        is_too_big = error.kind is IcmpErrorKind.FRAG_NEEDED and is_ipv6(ip.src)
         if error.proto == PROTO_TCP:
             flow = FourTuple(error.src, error.src_port, error.dst, error.dst_port)
             self._tcp.receive_icmp_error(flow, error.kind, error.mtu, error.seq, now)
         elif error.proto == PROTO_UDP:
-            self._udp.receive_icmp_error(error)
+            if self._udp.receive_icmp_error(error) and is_too_big:
+                self._tcp.on_packet_too_big(error.dst, error.mtu, now)
+        elif error.proto == PROTO_ICMPV6 and is_too_big:
+            self._tcp.on_packet_too_big(error.dst, error.mtu, now)
         else:
             self._counters.drop("icmp.not_our_packet")
 
-    def send_error(
-        self, kind: int, code: int, ip: Ipv4Header, packet: Buffer, path: Path, now: Micros
-    ) -> None:
-        """Answer `packet` with an error, unless RFC 1122 3.2.2 or the rate limit forbids it.
+    def send_error(self, kind: IcmpErrorKind, ip: IpHeader, packet: Buffer, path: Path, now: Micros) -> None:
+        """Reply to `packet` with an error, unless RFC 1122 3.2.2, RFC 4443 2.4 or the rate limit forbids it.
 
         The caller has checked that source and destination are unicast addresses, and that `packet` is
         either a whole datagram or its first fragment.
         """
-        if _is_icmp_error(ip, packet):
+        self._send(wire.error_fields(kind, ip), ip, packet, path, now)
+
+    def send_parameter_problem(
+        self, problem: ParameterProblem, ip: IpHeader, packet: Buffer, path: Path, now: Micros
+    ) -> None:
+        """As `send_error`, for an IPv6 header that could not be processed."""
+        self._send((wire.V6_PARAMETER_PROBLEM, problem.code, problem.pointer), ip, packet, path, now)
+
+    def _send(
+        self, fields: tuple[int, int, int], ip: IpHeader, packet: Buffer, path: Path, now: Micros
+    ) -> None:
+        if wire.is_error_packet(ip, packet):
             self._counters.add("icmp.error_about_error")
         elif not self._errors.allow(path, now):
             self._counters.add("icmp.error_rate_limited")
         else:
             self._counters.add("icmp.errors_sent")
-            quote = bytes(packet[: min(ip.total_length, _MAX_QUOTE)])
-            header = wire.build(kind, code, 0, (quote,))
-            self._output.send(path, ip.dst, ip.src, PROTO_ICMP, header, quote)
-
-
-def _is_icmp_error(ip: Ipv4Header, packet: Buffer) -> bool:
-    """Return whether `packet` is an ICMP error. A message too short to have a type counts as one."""
-    at = ip.header_bytes
-    return ip.proto == PROTO_ICMP and (len(packet) <= at or packet[at] in wire.ERROR_TYPES)
+            quote = bytes(packet[: min(ip.total_length, wire.version_of(ip.src).max_quote)])
+            header = wire.build(*fields, (quote,), ip.dst, ip.src)
+            self._output.send(path, ip.dst, ip.src, icmp_protocol(ip.src), header, quote)

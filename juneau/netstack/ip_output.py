@@ -1,4 +1,4 @@
-"""Output of ICMP and UDP: IPv4 headers, fragmentation, and a bounded queue.
+"""Output of ICMP and UDP: IP headers, fragmentation, and a bounded queue.
 
 TCP packets do not pass through this queue: `Stack.take_packets` asks TCP for them when they can be sent.
 """
@@ -12,11 +12,12 @@ from typing import Final, TypeAlias
 from juneau.netstack.counters import Counters
 from juneau.netstack.limits import Limits
 from juneau.netstack.observer import Observer, complete_pieces
-from juneau.netstack.types import Buffer, Link, Micros, Path, Rng, TxPacket, new_tuple
-from juneau.netstack.wire import ipv4, udp
+from juneau.netstack.path_mtu import PathMtuCache
+from juneau.netstack.types import Buffer, Link, Micros, Path, Rng, TxPacket, is_ipv6, new_tuple
+from juneau.netstack.wire import ip, ipv4, udp
 
 MAX_GSO_SEGMENTS: Final = 64
-"""Most datagrams in one superframe (one buffer that the kernel cuts into packets, as with GSO).
+"""Most datagrams in one GSO packet (one buffer that the kernel splits into packets).
 
 UDP_MAX_SEGMENTS of the oldest kernels that support this.
 """
@@ -27,34 +28,38 @@ Flow: TypeAlias = tuple[Path, int, int, int, int]
 
 
 class _GsoBatch:
-    """Queued datagrams of one flow that are sent as one superframe, in one system call.
+    """Queued datagrams of one flow that are sent as one GSO packet, in one system call.
 
-    All have the same length, only the last may be shorter. A `mixed` bundle has datagrams of any length;
-    `_cut` splits it into bundles that follow this rule before they are sent.
+    All have the same length, only the last may be shorter. A `mixed` batch has datagrams of any length;
+    `_split` splits it into batches that follow this rule before they are sent.
     """
 
-    __slots__ = ("flow", "gso_size", "mixed", "payloads", "room")
+    __slots__ = ("flow", "gso_size", "mixed", "payloads", "space")
 
-    def __init__(self, flow: Flow, payloads: list[bytes], room: int, mixed: bool = False) -> None:
+    def __init__(self, flow: Flow, payloads: list[bytes], space: int, mixed: bool = False) -> None:
         self.flow = flow
         self.gso_size = len(payloads[0])
         self.payloads = payloads
-        self.room = room
+        self.space = space
         """Bytes that can still be added."""
         self.mixed = mixed
 
 
 class IpOutput:
-    def __init__(self, link: Link, limits: Limits, counters: Counters, rng: Rng) -> None:
+    def __init__(
+        self, link: Link, limits: Limits, counters: Counters, rng: Rng, path_mtus: PathMtuCache
+    ) -> None:
+        self._rng = rng
+        self._path_mtus = path_mtus
         self._link = link
         self._max_packets = limits.output_packets
         self._max_bytes = limits.output_bytes
         self._counters = counters
         self.queue: deque[TxPacket | _GsoBatch] = deque()
         self._open: dict[Flow, _GsoBatch] = {}
-        """Queued bundles that can still take datagrams."""
+        """Queued batches that can still take datagrams."""
         self._datagrams = 0
-        """Number of queued packets; each datagram of a bundle counts."""
+        """Number of queued packets; each datagram of a batch counts."""
         self._ident = rng.getrandbits(16)
         self.queued_bytes = 0
         self.observer: Observer | None = None
@@ -77,112 +82,113 @@ class IpOutput:
 
         `header` is the L4 header with a complete checksum.
         """
-        ident = self._take_idents(1)
+        # IPv4 packets are sent without DF, so routers fragment them further. In IPv6 only the source does.
+        if is_ipv6(dst):
+            mtu, ident = self._path_mtus.get(dst, self.now), 0
+        else:
+            mtu, ident = self._link.mtu, self._take_idents(1)
         size = len(header) + len(payload)
-        if size <= self._link.mtu - ipv4.HEADER_BYTES:
-            head = ipv4.build_header(src, dst, proto, size, ident=ident, tos=tos) + header
+        if size <= mtu - ip.header_bytes(dst):
+            head = ip.build_header(src, dst, proto, size, ident=ident, tos=tos) + header
             packet = TxPacket(path, head, (payload,) if payload else ())
             self._enqueue([packet])
         else:
-            self._enqueue(self._fragments(path, src, dst, proto, ident, tos, header, payload))
+            if is_ipv6(dst):
+                ident = self._rng.getrandbits(32)  # unpredictable (RFC 7739 5.2)
+            self._enqueue(self._fragments(path, src, dst, proto, ident, tos, mtu, header, payload))
 
     def send_datagram(self, flow: Flow, payload: bytes, unordered: bool = False) -> None:
-        """Queue a UDP datagram that fits the MTU; drop it if the queue is full. The link adds the checksum.
+        """Queue an IPv4 datagram that fits the MTU; drop it if the queue is full. The link adds the checksum.
 
-        With `Link.uso` it can join a queued superframe of its flow. `unordered` allows that for any length.
+        With `Link.uso` it can join a queued GSO packet of its flow. `unordered` allows that for any length.
         """
         size = len(payload)
         if (
             self._datagrams >= self._max_packets
             or self.queued_bytes + DATAGRAM_HEADERS + size > self._max_bytes
         ):
-            self._drop([self._seal(_GsoBatch(flow, [payload], 0), size)])
+            self._drop([self._build_packet(_GsoBatch(flow, [payload], 0), size)])
             return
         self._datagrams += 1
-        bundle = self._open.get(flow)
+        batch = self._open.get(flow)
         if (
-            bundle is not None
-            and 0 < size <= bundle.room
-            and (size <= bundle.gso_size or unordered)
-            and bundle.mixed is unordered
+            batch is not None
+            and 0 < size <= batch.space
+            and (size <= batch.gso_size or unordered)
+            and batch.mixed is unordered
         ):
-            bundle.payloads.append(payload)
-            bundle.room -= size
-            # A mixed bundle may need up to one header for each datagram; `_cut` corrects the count.
+            batch.payloads.append(payload)
+            batch.space -= size
+            # A mixed batch may need up to one header for each datagram; `_split` corrects the count.
             self.queued_bytes += size + DATAGRAM_HEADERS if unordered else size
-            if len(bundle.payloads) == MAX_GSO_SEGMENTS or (size < bundle.gso_size and not unordered):
+            if len(batch.payloads) == MAX_GSO_SEGMENTS or (size < batch.gso_size and not unordered):
                 del self._open[flow]
             return
-        room = self._link.gso_max_size - DATAGRAM_HEADERS - size
-        bundle = _GsoBatch(flow, [payload], room, unordered)
-        self.queue.append(bundle)
+        space = self._link.gso_max_size - DATAGRAM_HEADERS - size
+        batch = _GsoBatch(flow, [payload], space, unordered)
+        self.queue.append(batch)
         self.queued_bytes += DATAGRAM_HEADERS + size
         if self._link.uso and self.observer is None and size:  # captures must show single datagrams
-            self._open[flow] = bundle
+            self._open[flow] = batch
         else:
             self._open.pop(flow, None)
 
     def send_batch(self, flow: Flow, payloads: list[bytes], longest: int) -> bool:
-        """Queue unordered datagrams in one bundle. Each must have 1..`longest` bytes.
+        """Queue unordered datagrams in one batch. Each must have 1..`longest` bytes.
 
-        False: they cannot share a bundle, or the queue has no room; none was queued.
+        False: they cannot share a batch, or the queue is full; none was queued.
         """
         count, size = len(payloads), sum(map(len, payloads))
-        room, charge = self._link.gso_max_size - DATAGRAM_HEADERS - size, size + DATAGRAM_HEADERS * count
+        space, charge = self._link.gso_max_size - DATAGRAM_HEADERS - size, size + DATAGRAM_HEADERS * count
         if (
             not (self._link.uso and self.observer is None and 0 < count <= MAX_GSO_SEGMENTS and all(payloads))
             or (size > longest and max(map(len, payloads)) > longest)
-            or room < 0
+            or space < 0
             or self._datagrams + count > self._max_packets
             or self.queued_bytes + charge > self._max_bytes
         ):
             return False
-        bundle = self._open.pop(flow, None)
-        if (
-            bundle
-            and bundle.mixed
-            and size <= bundle.room
-            and len(bundle.payloads) + count <= MAX_GSO_SEGMENTS
-        ):
-            bundle.payloads += payloads
-            bundle.room -= size
+        batch = self._open.pop(flow, None)
+        if batch and batch.mixed and size <= batch.space and len(batch.payloads) + count <= MAX_GSO_SEGMENTS:
+            batch.payloads += payloads
+            batch.space -= size
         else:
-            bundle = _GsoBatch(flow, payloads[:], room, True)
-            self.queue.append(bundle)
-        if len(bundle.payloads) < MAX_GSO_SEGMENTS:
-            self._open[flow] = bundle
+            batch = _GsoBatch(flow, payloads[:], space, True)
+            self.queue.append(batch)
+        if len(batch.payloads) < MAX_GSO_SEGMENTS:
+            self._open[flow] = batch
         self._datagrams += count
         self.queued_bytes += charge
         return True
 
-    def _seal(self, bundle: _GsoBatch, size: int) -> TxPacket:
+    def _build_packet(self, batch: _GsoBatch, size: int) -> TxPacket:
         """`size`: of all payloads together."""
-        path, src, dst, src_port, dst_port = bundle.flow
-        payloads = bundle.payloads
+        path, src, dst, src_port, dst_port = batch.flow
+        payloads = batch.payloads
         ident = self._take_idents(len(payloads))
         header = udp.build_offloaded(src, dst, src_port, dst_port, size, ident)
-        gso_size = bundle.gso_size if len(payloads) > 1 else 0
+        gso_size = batch.gso_size if len(payloads) > 1 else 0
         pieces = tuple(payloads) if size else ()
         return new_tuple(TxPacket, (path, header, pieces, gso_size, ipv4.HEADER_BYTES, udp.CHECKSUM_OFFSET))
 
-    def _cut(self, mixed: _GsoBatch) -> list[_GsoBatch]:
-        """Split a mixed bundle into at most as many bundles as there are different lengths.
+    def _split(self, mixed: _GsoBatch) -> list[_GsoBatch]:
+        """Split a mixed batch into at most as many batches as there are different lengths.
 
         Each takes all datagrams of the greatest remaining length, and the shortest one as its last.
         """
         payloads = sorted(mixed.payloads, key=len)
         sizes = [*map(len, payloads)]
         first, end = 0, len(sizes)
-        bundles = []
+        batches = []
         while first < end:
             start = bisect_left(sizes, sizes[end - 1], first, end)
             pieces, end = payloads[start:end], start
             if first < end:
                 pieces.append(payloads[first])
                 first += 1
-            bundles.append(_GsoBatch(mixed.flow, pieces, 0))
-        self.queued_bytes -= DATAGRAM_HEADERS * (len(sizes) - len(bundles))
-        return bundles
+            batches.append(_GsoBatch(mixed.flow, pieces, 0))
+        self.queued_bytes -= DATAGRAM_HEADERS * (len(sizes) - len(batches))
+        return batches
 
     def _take_idents(self, count: int) -> int:
         """Reserve `count` consecutive identifications and return the first.
@@ -201,18 +207,18 @@ class IpOutput:
         proto: int,
         ident: int,
         tos: int,
+        mtu: int,
         header: bytes,
         payload: Buffer,
     ) -> list[TxPacket]:
-        room = (self._link.mtu - ipv4.HEADER_BYTES) & ~7
+        space = ip.fragment_payload_bytes(dst, mtu)
         view = memoryview(payload)
         size = len(header) + len(view)
         packets = []
-        for start in range(0, size, room):
-            end = min(start + room, size)
-            flags_offset = start >> 3 | (ipv4.FLAG_MF if end < size else 0)
-            head = ipv4.build_header(
-                src, dst, proto, end - start, ident=ident, tos=tos, flags_offset=flags_offset
+        for start in range(0, size, space):
+            end = min(start + space, size)
+            head = ip.build_fragment_headers(
+                src, dst, proto, end - start, ident=ident, tos=tos, offset=start, more=end < size
             )
             piece = view[max(0, start - len(header)) : end - len(header)]
             packets.append(TxPacket(path, head if start else head + header, (piece,)))
@@ -250,11 +256,11 @@ class IpOutput:
                 payloads.sort(key=len, reverse=True)
                 entry.gso_size = len(payloads[0])
                 if len(payloads[-2]) < entry.gso_size:
-                    queue.extendleft(reversed(self._cut(entry)))
+                    queue.extendleft(reversed(self._split(entry)))
                     continue
                 self.queued_bytes -= DATAGRAM_HEADERS * (datagrams - 1)
             size = entry.gso_size * (datagrams - 1) + len(payloads[-1])
-            packets.append(self._seal(entry, size))
+            packets.append(self._build_packet(entry, size))
             self._datagrams -= datagrams
             self.queued_bytes -= DATAGRAM_HEADERS + size
         self._open.clear()

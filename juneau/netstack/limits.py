@@ -19,7 +19,7 @@ class Limits:
     connections: int = 20_000
     """TCP connections, except those that count for `half_open` or `time_wait`."""
     connections_per_client: int = 10_000
-    """The same for one remote address, so that it leaves room for others."""
+    """The same for one remote address, so that one client cannot exhaust `connections`."""
     half_open: int = 1_024
     """Connections in SYN-RECEIVED after a passive open; above the limit, SYNs are answered with SYN cookies.
     Linux commonly has the same tcp_max_syn_backlog."""
@@ -45,7 +45,7 @@ class Limits:
     udp_bytes: int = 4 * MIB
     """All UDP receive queues together, bytes."""
 
-    # IPv4
+    # Reassembly, IPv4 and IPv6 together
     fragment_bytes: int = 1 * MIB
     """Fragments of incomplete datagrams, bytes with overhead: enough for 15 datagrams of full size."""
     fragment_datagrams: int = 256
@@ -60,7 +60,7 @@ class Limits:
     """Higher than the limit for errors, so that a moderately fast `ping -f` gets all its replies."""
     echo_replies_burst: int = 500
     icmp_paths: int = 1_024
-    """Paths whose rate is tracked; above the limit, the one that was idle longest is forgotten."""
+    """Paths whose rate is tracked; above the limit, the one that was idle longest is evicted."""
 
     # Output queue of ICMP and UDP. TCP has none: it creates a packet only when it can be sent.
     output_packets: int = 4_096

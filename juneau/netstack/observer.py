@@ -10,7 +10,7 @@ from juneau.netstack.wire.checksum import ones_sum_of
 
 Direction: TypeAlias = Literal["in", "out"]
 Observer: TypeAlias = Callable[[Direction, tuple[Buffer, ...], Path, Micros, str | None], None]
-"""Called with direction, pieces of an IPv4 packet, path, time, and the drop reason or None."""
+"""Called with direction, pieces of an IP packet, path, time, and the drop reason or None."""
 
 
 def complete_pieces(packet: TxPacket) -> tuple[Buffer, ...]:

@@ -10,7 +10,7 @@ from juneau.netstack.types import SECOND, Micros, Path
 class RateLimit:
     """Allows `burst` events at once and `per_second` on average, for each path; a rate of 0 allows none.
 
-    Tracks `max_paths` paths. Above that, the one that was idle longest is forgotten, which refills its
+    Tracks `max_paths` paths. Above that, the one that was idle longest is evicted, which refills its
     bucket. This is safe because a path is a network interface, and an attacker cannot create more of them.
     """
 

@@ -1,4 +1,4 @@
-"""IPv4 reassembly (RFC 791 3.2, RFC 1122 3.3.2) in bounded memory.
+"""Reassembly of IPv4 and IPv6 (RFC 791 3.2, RFC 1122 3.3.2, RFC 8200 4.5) in bounded memory.
 
 If fragments overlap, the whole datagram is discarded, with the fragments that arrive later. This is
 RFC 5722's rule for IPv6: overlaps occur only in attacks. An exact repetition is a duplicate made by the
@@ -13,9 +13,8 @@ from typing import Final, NamedTuple
 
 from juneau.netstack.counters import Counters
 from juneau.netstack.limits import Limits
-from juneau.netstack.types import Buffer, Micros, Path
-from juneau.netstack.wire import ipv4
-from juneau.netstack.wire.ipv4 import Ipv4Header
+from juneau.netstack.types import Buffer, Micros, Path, is_ipv6
+from juneau.netstack.wire.ip import IpHeader, max_payload, reassembled_header
 
 FRAGMENT_OVERHEAD: Final = 256
 """Bytes counted for each fragment and each datagram in addition to their content, for Python objects."""
@@ -26,6 +25,7 @@ class _Key(NamedTuple):
     dst: int
     ident: int
     proto: int
+    """0 for IPv6, where only the Next Header field of the first fragment counts."""
     path: Path
 
 
@@ -38,7 +38,7 @@ class _Fragment(NamedTuple):
 class ExpiredDatagram(NamedTuple):
     """A datagram that timed out although its first fragment had arrived."""
 
-    header: Ipv4Header
+    header: IpHeader
     packet: Buffer
     """The first fragment, as received."""
     path: Path
@@ -52,7 +52,7 @@ class _Datagram:
     def __init__(self, deadline: Micros) -> None:
         self.deadline = deadline
         self.fragments: list[_Fragment] = []
-        self.first: tuple[Ipv4Header, Buffer] | None = None
+        self.first: tuple[IpHeader, Buffer] | None = None
         self.size: int | None = None  # payload bytes; None until the last fragment arrived
         self.got = 0  # payload bytes received
         self.charge = FRAGMENT_OVERHEAD
@@ -104,15 +104,15 @@ class Reassembler:
         return len(self.datagrams)
 
     def receive(
-        self, header: Ipv4Header, payload: memoryview, packet: Buffer, path: Path, now: Micros
+        self, header: IpHeader, payload: memoryview, packet: Buffer, path: Path, now: Micros
     ) -> bytes | None:
-        """Store a fragment. Once all have arrived, return the whole packet with a 20-byte header."""
+        """Store a fragment. Once all have arrived, return the whole packet, without IPv4 options."""
         self._counters.add("ip.fragments")
         fragment = _Fragment(header.frag_offset, header.frag_offset + len(payload), payload)
         if reason := _bad_shape(header, fragment):
             self._counters.drop(reason)
             return None
-        key = _Key(header.src, header.dst, header.ident, header.proto, path)
+        key = _Key(header.src, header.dst, header.ident, 0 if is_ipv6(header.src) else header.proto, path)
         datagram = self.datagrams.get(key)
         if datagram is not None and now >= datagram.deadline:  # expired, but its timer has not run yet
             self._remove(key)
@@ -123,7 +123,7 @@ class Reassembler:
         return self._add(key, datagram, fragment, header, packet)
 
     def _add(
-        self, key: _Key, datagram: _Datagram, fragment: _Fragment, header: Ipv4Header, packet: Buffer
+        self, key: _Key, datagram: _Datagram, fragment: _Fragment, header: IpHeader, packet: Buffer
     ) -> bytes | None:
         if datagram.discarded:
             self._counters.drop("ip.fragment_overlap")
@@ -149,21 +149,15 @@ class Reassembler:
 
     def _join(self, datagram: _Datagram) -> bytes | None:
         assert datagram.first is not None  # disjoint fragments that add up to the size include offset 0
-        header, _ = datagram.first
+        header = reassembled_header(*datagram.first, datagram.got)
+        if header is None:
+            self._counters.drop("ip.fragment_too_long")
+            return None
         self._counters.add("ip.reassembled")
-        whole = ipv4.build_header(
-            header.src,
-            header.dst,
-            header.proto,
-            datagram.got,
-            ident=header.ident,
-            ttl=header.ttl,
-            tos=header.tos,
-        )
-        return b"".join((whole, *(fragment.payload for fragment in datagram.fragments)))
+        return b"".join((header, *(fragment.payload for fragment in datagram.fragments)))
 
     def expire(self, now: Micros) -> list[ExpiredDatagram]:
-        """Remove expired datagrams. Return those that must be answered with ICMP time exceeded."""
+        """Remove expired datagrams. Return those for which ICMP time exceeded must be sent."""
         expired = []
         while self.datagrams:
             key, datagram = next(iter(self.datagrams.items()))
@@ -194,20 +188,20 @@ class Reassembler:
         datagram.charge += amount
         self.held_bytes += amount
 
-    def _evict(self, newcomer: _Key) -> None:
+    def _evict(self, latest: _Key) -> None:
         """Remove datagrams until the limits hold.
 
-        The oldest datagram of the newcomer's path goes first; if that is the newcomer, the oldest of all.
+        First the oldest datagram of the path of `latest`; if that is `latest` itself, the oldest of all.
         """
         while (
             self.held_bytes > self._limits.fragment_bytes
             or len(self.datagrams) > self._limits.fragment_datagrams
         ):
-            own = next(iter(self._of_path[newcomer.path]))
+            own = next(iter(self._of_path[latest.path]))
             oldest = next(iter(self.datagrams))
-            victim = own if own != newcomer else oldest
+            victim = own if own != latest else oldest
             self._remove(victim)
-            if victim == newcomer:
+            if victim == latest:
                 self._counters.drop("ip.fragment_limit")
                 return
             self._counters.add("ip.fragment_limit")
@@ -221,9 +215,9 @@ class Reassembler:
             del self._of_path[key.path]
 
 
-def _bad_shape(header: Ipv4Header, fragment: _Fragment) -> str | None:
+def _bad_shape(header: IpHeader, fragment: _Fragment) -> str | None:
     size = fragment.end - fragment.start
-    if fragment.end > ipv4.MAX_TOTAL_LENGTH - ipv4.HEADER_BYTES:
+    if fragment.end > max_payload(header.src):
         return "ip.fragment_too_long"
     if size == 0 or (header.mf and size % 8):
         return "ip.bad_fragment"

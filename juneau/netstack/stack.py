@@ -1,6 +1,6 @@
-"""A TCP/IP stack without I/O: IPv4 packets in, IPv4 packets and events out. juneau runs one per VPC.
+"""A TCP/IP stack without I/O: IP packets in, IP packets and events out. juneau runs one per VPC.
 
-This module checks the IPv4 header and passes packets on to TCP, UDP, ICMP and reassembly. `Stack` explains
+This module checks the IP headers and passes packets on to TCP, UDP, ICMP and reassembly. `Stack` explains
 how to call it.
 """
 
@@ -19,7 +19,9 @@ from juneau.netstack.observer import Observer, complete_pieces
 from juneau.netstack.reassembly import Reassembler
 from juneau.netstack.tcp import TcpConnection, TcpLayer, TcpListener, TcpSettings
 from juneau.netstack.types import (
+    ANY_IPV6,
     COPY_BYTES,
+    LOOPBACK_IPV6,
     Buffer,
     Endpoint,
     Link,
@@ -29,12 +31,18 @@ from juneau.netstack.types import (
     Path,
     Rng,
     TxPacket,
+    format_ip,
+    is_ipv6,
+    is_loopback,
+    unmap_ipv4,
 )
 from juneau.netstack.udp import UdpLayer, UdpSocket
-from juneau.netstack.wire import icmp, ipv4
+from juneau.netstack.wire import ipv4, ipv6
 from juneau.netstack.wire.checksum import ones_sum
 from juneau.netstack.wire.fields import IS_COMPILED, ipv4_header
-from juneau.netstack.wire.ipv4 import FRAGMENT_MASK, HEADER_BYTES, PROTO_ICMP, PROTO_TCP, PROTO_UDP
+from juneau.netstack.wire.icmp import IcmpErrorKind
+from juneau.netstack.wire.ip import IpHeader, icmp_protocol, is_ipv6_packet, parse_header
+from juneau.netstack.wire.ipv4 import FRAGMENT_MASK, HEADER_BYTES, PROTO_TCP, PROTO_UDP
 
 MIN_MTU: Final = 68
 """Every link must carry packets of this size (RFC 791)."""
@@ -42,6 +50,9 @@ MIN_SECRET: Final = 16
 MAX_PADDING: Final = 64
 """Ethernet adds up to 46 bytes of padding. If more bytes follow the packet, the packet is copied, so that
 queued views do not keep them in memory."""
+
+_IPV6_MULTICAST: Final = ANY_IPV6 | 0xFF << 120
+"""The first address of ff00::/8."""
 
 _unpack_header: Final[Callable[[Buffer], tuple[int, int, int, int, int, int, int, int, int, int]]] = (
     ipv4.HEADER.unpack_from
@@ -86,21 +97,22 @@ class Stack:
         """Read only; change it with `add_address` and `remove_address`."""
         self.events: list[Event] = []
         """Events not yet delivered. Use `take_events`, or read this list and clear it."""
-        self._output = IpOutput(link, limits, self.counters, rng)
-        self._reassembler = Reassembler(limits, self.counters)
+        self._has_ipv6 = False
         self.tcp = TcpLayer(link, limits, tcp, rng, secret, self.counters, self.events)
+        self._output = IpOutput(link, limits, self.counters, rng, self.tcp.path_mtus)
+        self._reassembler = Reassembler(limits, self.counters)
         self._udp = UdpLayer(link, limits, self.counters, self.events, self._output, self.addresses, rng)
         self._icmp = IcmpLayer(limits, self.counters, self._output, self.tcp, self._udp)
         self._observer: Observer | None = None
         self.receive: Receive = self._receive
-        """Process one IPv4 packet; never raises, whatever its bytes. The stack may keep the buffer.
+        """Process one IP packet; never raises, whatever its bytes. The stack may keep the buffer.
 
         `csum_ok`: the TCP or UDP checksum needs no verification. IPv4 and ICMP checksums are always verified.
         """
         self._odd_to_output = True  # ICMP and UDP get the extra packet of an odd budget; this alternates
         self.loopback = False
-        """The link returns packets that the stack sends to itself, so the stack's own addresses and
-        127.0.0.0/8 are valid sources."""
+        """The link returns packets that the stack sends to itself, so the stack's own addresses, 127.0.0.0/8
+        and ::1 are valid sources."""
         self.answers_everywhere = False
         """The link delivers only packets for this stack. At addresses that it does not have, it answers pings
         and refuses connections."""
@@ -108,13 +120,20 @@ class Stack:
     # Addresses
 
     def add_address(self, ip: int) -> None:
-        if is_martian(ip) and not (self.loopback and ip >> 24 == 127):
-            raise Misuse(f"add address {ip:#010x}: not a unicast address")
+        """Add an address. The stack processes IPv6 packets only while it has an IPv6 address."""
+        if is_martian(ip) and not (self.loopback and is_loopback(ip)):
+            shown = format_ip(ip) if ip >> 128 == ANY_IPV6 >> 128 else f"{ip:#010x}"
+            raise Misuse(f"add address {shown}: not a unicast address")
+        if is_ipv6(ip):
+            if self.link.mtu < ipv6.MIN_MTU and ip != LOOPBACK_IPV6:
+                raise Misuse(f"add address {format_ip(ip)}: mtu {self.link.mtu}, IPv6 needs {ipv6.MIN_MTU}")
+            self._has_ipv6 = True
         self.addresses.add(ip)
 
     def remove_address(self, ip: int, now: Micros) -> None:
         """Remove an address and end its connections, listeners and sockets."""
         self.addresses.discard(ip)
+        self._has_ipv6 = self._has_ipv6 and any(map(is_ipv6, self.addresses))
         self._reassembler.remove_address(ip)
         self._udp.remove_address(ip)
         self.tcp.remove_address(ip, now)
@@ -126,7 +145,7 @@ class Stack:
     # Packets in
 
     def _receive(self, packet: Buffer, path: Path, now: Micros, csum_ok: bool = False) -> None:
-        """The fast path: unfragmented packets without options. All others go to `_receive_general`."""
+        """The fast path: IPv4 without fragments and options. All other packets go to `_receive_general`."""
         self.counters.values["ip.received"] += 1
         size = len(packet)
         if size >= HEADER_BYTES:
@@ -157,34 +176,63 @@ class Stack:
                 elif proto != PROTO_UDP:
                     self._deliver(_make_header(fields), payload, packet, path, now, csum_ok=csum_ok)
                 elif not self._udp.receive(src, dst, payload, path, now, csum_ok):
-                    self._refuse(icmp.CODE_PORT, _make_header(fields), packet, path, now)
+                    self._icmp.send_error(IcmpErrorKind.PORT, _make_header(fields), packet, path, now)
                 return
         self._receive_general(packet, path, now, csum_ok)
 
     def _receive_general(self, packet: Buffer, path: Path, now: Micros, csum_ok: bool) -> None:
         """The general path: all valid packets, and a counter for each reason to drop one (RFC 1122 3.2.1)."""
+        header: IpHeader
         try:
-            header, payload = ipv4.parse(packet)
+            if self._has_ipv6 and is_ipv6_packet(packet):
+                header = ipv6.parse_header(packet)
+            else:
+                header = ipv4.parse(packet)[0]
         except Malformed as err:
             self.counters.malformed(err)
             return
         if len(packet) - header.total_length > MAX_PADDING:
             packet = bytes(packet[: header.total_length])
-            payload = memoryview(packet)[header.header_bytes :]
-        if header.dst not in self.addresses and not self.answers_everywhere:
+        dst = header.dst
+        if dst not in self.addresses and (not self.answers_everywhere or (is_ipv6(dst) and is_martian(dst))):
             self.counters.drop("ip.not_ours")
         elif not self._source_ok(header.src):
             self.counters.drop("ip.martian_source")
-        elif header.is_fragment:
-            # `csum_ok` holds for whole packets only, so the checksum of fragments is always verified.
-            whole = self._reassembler.receive(header, payload, packet, path, now)
-            if whole is not None:
-                self._deliver(*ipv4.parse(whole), whole, path, now, csum_ok=False)
         else:
+            self._receive_local(header, packet, path, now, csum_ok=csum_ok, is_reassembled=False)
+
+    def _receive_local(
+        self,
+        header: IpHeader,
+        packet: Buffer,
+        path: Path,
+        now: Micros,
+        *,
+        csum_ok: bool,
+        is_reassembled: bool,
+    ) -> None:
+        """Process what follows the fixed header of a packet with valid addresses."""
+        if isinstance(header, ipv6.Ipv6Header):
+            try:
+                header = ipv6.parse_extensions(header, packet)
+            except Malformed as err:
+                self.counters.malformed(err)
+                return
+            except ipv6.ParameterProblem as problem:
+                self.counters.drop(problem.reason)
+                self._icmp.send_parameter_problem(problem, header, packet, path, now)
+                return
+        payload = memoryview(packet)[header.header_bytes : header.total_length]
+        if not header.is_fragment:
             self._deliver(header, payload, packet, path, now, csum_ok=csum_ok)
+        elif is_reassembled:  # IPv6 fragments inside fragments
+            self.counters.drop("ip.bad_fragment")
+        elif (whole := self._reassembler.receive(header, payload, packet, path, now)) is not None:
+            # `csum_ok` holds for whole packets only, so the checksum of fragments is always verified.
+            self._receive_local(parse_header(whole), whole, path, now, csum_ok=False, is_reassembled=True)
 
     def receive_batch(self, frames: list[bytes], ip_at: int, path: Path, now: Micros) -> bool:
-        """Take one or more UDP datagrams of one flow at once. Their IPv4 headers begin at `ip_at`.
+        """Receive a batch of UDP datagrams of one IPv4 flow. Their IP headers begin at `ip_at`.
 
         The link guarantees that each frame ends with one whole datagram without IP options, that UDP
         checksums need no check, and that all headers are valid if the first is.
@@ -206,12 +254,12 @@ class Stack:
     def _source_ok(self, src: int) -> bool:
         """Return whether `src` is a unicast address (RFC 1122 3.2.1.3), and not ours unless `loopback`."""
         if is_martian(src):
-            return self.loopback and src >> 24 == 127
+            return self.loopback and is_loopback(src)
         return self.loopback or src not in self.addresses
 
     def _deliver(
         self,
-        header: ipv4.Ipv4Header,
+        header: IpHeader,
         payload: memoryview,
         packet: Buffer,
         path: Path,
@@ -223,22 +271,20 @@ class Stack:
             self.tcp.receive(header.src, header.dst, header.tos, payload, path, now, csum_ok)
         elif header.proto == PROTO_UDP:
             if not self._udp.receive(header.src, header.dst, payload, path, now, csum_ok):
-                self._refuse(icmp.CODE_PORT, header, packet, path, now)
-        elif header.proto == PROTO_ICMP:
+                self._icmp.send_error(IcmpErrorKind.PORT, header, packet, path, now)
+        elif header.proto == icmp_protocol(header.src):
             self._icmp.receive(header, payload, path, now)
         else:
             self.counters.drop("ip.unknown_protocol")
-            self._refuse(icmp.CODE_PROTOCOL, header, packet, path, now)
-
-    def _refuse(self, code: int, header: ipv4.Ipv4Header, packet: Buffer, path: Path, now: Micros) -> None:
-        self._icmp.send_error(icmp.UNREACHABLE, code, header, packet, path, now)
+            if not (header.proto == ipv6.NO_NEXT_HEADER and is_ipv6(header.src)):
+                self._icmp.send_error(IcmpErrorKind.PROTOCOL, header, packet, path, now)
 
     # Time
 
     def handle_timeout(self, now: Micros) -> None:
         self._output.now = now
         for header, packet, path in self._reassembler.expire(now):
-            self._icmp.send_error(icmp.TIME_EXCEEDED, icmp.CODE_REASSEMBLY, header, packet, path, now)
+            self._icmp.send_error(IcmpErrorKind.REASSEMBLY, header, packet, path, now)
         self.tcp.handle_timeout(now)
 
     def next_timeout(self) -> Micros | None:
@@ -294,9 +340,10 @@ class Stack:
     #
     # `user` is the object that gets the events of the new listener, connection or socket. The stack only
     # stores it; the driver calls its methods, such as `on_readable()` (see `aio.scheduler.deliver`).
+    # As `local.ip`, 0 means every IPv4 address of the stack, and `ANY_IPV6` every IPv6 address.
 
     def tcp_listen(self, local: Endpoint, *, backlog: int = 128, user: object = None) -> TcpListener:
-        """Listen on `local`; ip 0 means every address of the stack. Raises Misuse if it is in use."""
+        """Listen on `local`. Raises Misuse if it is in use."""
         return self.tcp.listen(local, backlog=backlog, user=user)
 
     def tcp_connect(
@@ -306,7 +353,7 @@ class Stack:
         return self.tcp.connect(remote, local=local, path=path, now=now, user=user)
 
     def udp_bind(self, local: Endpoint, *, user: object = None) -> UdpSocket:
-        """Open a UDP socket; ip 0 means every address of the stack, port 0 an ephemeral port.
+        """Open a UDP socket; port 0 means an ephemeral port.
 
         Raises Misuse if the endpoint is in use, and Refused if a limit is reached.
         """
@@ -334,10 +381,12 @@ class Stack:
 
 
 def is_martian(ip: int) -> bool:
-    """Return whether `ip` cannot be the address of a host (RFC 1122 3.2.1.3).
+    """Return whether `ip` cannot be the address of a host (RFC 1122 3.2.1.3, RFC 4291).
 
-    That is: 0.0.0.0/8, loopback, multicast, reserved and broadcast addresses.
+    That is: 0.0.0.0/8, `::`, loopback, multicast, reserved, broadcast and IPv4-mapped addresses.
     """
+    if is_ipv6(ip):
+        return not LOOPBACK_IPV6 < ip < _IPV6_MULTICAST or unmap_ipv4(ip) != ip
     return not 0x0100_0000 <= ip < 0xE000_0000 or ip >> 24 == 127
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Final, NamedTuple, NoReturn, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from juneau.deprecated import forward
 from juneau.netstack.counters import Counters
@@ -12,6 +12,8 @@ from juneau.netstack.events import DatagramError, DatagramReady, Event
 from juneau.netstack.ip_output import Flow, IpOutput
 from juneau.netstack.limits import Limits
 from juneau.netstack.types import (
+    ANY_IPV6,
+    MAX_IPV4,
     Buffer,
     Endpoint,
     Link,
@@ -21,11 +23,14 @@ from juneau.netstack.types import (
     Path,
     Refused,
     Rng,
+    is_ipv6,
+    is_wildcard,
     new_tuple,
 )
 from juneau.netstack.wire import udp as wire
 from juneau.netstack.wire.checksum import ones_sum, ones_sum_of, pseudo_sum
 from juneau.netstack.wire.icmp import IcmpError
+from juneau.netstack.wire.ip import max_payload
 from juneau.netstack.wire.ipv4 import HEADER_BYTES, PROTO_UDP
 
 UDP_OVERHEAD: Final = 256
@@ -34,6 +39,7 @@ UDP_OVERHEAD: Final = 256
 EPHEMERAL_PORTS: Final = range(32_768, 61_000)
 """Linux's ip_local_port_range."""
 
+_ANY_IPV6_KEY: Final = ANY_IPV6 << 16
 _unpack: Final[Callable[[Buffer], tuple[int, int, int, int]]] = wire.HEADER.unpack_from
 
 
@@ -48,10 +54,10 @@ class Datagram(NamedTuple):
 Received: TypeAlias = tuple[list[Any], tuple[int, int], int, Path, Micros]
 """Payloads, remote endpoint, local IP address, path and time of arrival. A plain tuple, for speed.
 
-The payload of a single datagram is a memoryview; those of a train are bytes."""
+The payload of a single datagram is a memoryview; those of a batch are bytes."""
 
 BatchHandler: TypeAlias = Callable[[list[bytes], Flow], list[bytes]]
-"""Gets the payloads of a train and the flow for answers. Returns those that are left. Must not raise."""
+"""Gets the payloads of a batch and the flow for replies. Returns the unhandled ones. Must not raise."""
 
 
 class UdpSocket:
@@ -59,13 +65,13 @@ class UdpSocket:
 
     def __init__(self, layer: UdpLayer, local: Endpoint, user: object) -> None:
         self.local = local
-        """ip 0 means every address of the stack."""
+        """ip 0 means every IPv4 address of the stack, `ANY_IPV6` every IPv6 address."""
         self.user = user
         self.closed = False
         self.unordered = False
-        """Datagrams to one peer may be sent in another order, so that more of them share a superframe."""
+        """Datagrams to one peer may be sent in another order, so that more of them share a GSO packet."""
         self.on_batch: BatchHandler | None = None
-        """Called when a train arrives. What it answers at once needs no place in the queue, and no event."""
+        """Called when a batch of datagrams arrives. Those that it handles bypass the queue and its event."""
         self.drops = 0
         """Datagrams dropped because a receive queue was full."""
         self.icmp_errors = 0
@@ -89,29 +95,31 @@ class UdpSocket:
     def send(self, payload: Buffer, remote: Endpoint, path: Path, *, local_ip: int = 0) -> None:
         """Queue a datagram, fragmented if it exceeds the MTU. Drop it if the output queue is full.
 
-        A socket bound to ip 0 needs `local_ip` as the source address.
+        A socket bound to a wildcard needs `local_ip` as the source address.
         Raises Refused with the reason `udp.too_big`, `udp.closed` or `udp.address_gone`.
         """
         self.send_on(self.flow(remote, path, local_ip=local_ip), payload)
 
     def flow(self, remote: Endpoint, path: Path, *, local_ip: int = 0) -> Flow:
         """Return a reusable destination for `send_on`. `local_ip` as for `send`."""
-        src = self.local.ip or local_ip
-        if not src:
+        src = local_ip if is_wildcard(self.local.ip) else self.local.ip
+        if is_wildcard(src):
             raise Misuse(f"udp send {remote}: socket is bound to every address (pass local_ip)")
+        if not is_ipv6(self.local.ip) == is_ipv6(src) == is_ipv6(remote.ip):
+            raise Misuse(f"udp send {remote} from {self.local}: the addresses are of different families")
         if not 0 < remote.port < 65_536:
             raise Misuse(f"udp send {remote}: port must be 1..65535")
         return path, src, remote.ip, self.local.port, remote.port
 
     def send_on(self, flow: Flow, payload: Buffer) -> None:
         """Send as `send` does, to a destination made by `flow`."""
-        layer, size = self._layer, len(payload)
-        if self.closed or size > wire.MAX_PAYLOAD or flow[1] not in layer._addresses:
-            layer._refuse_send(self, flow, size)
+        layer, size, src = self._layer, len(payload), flow[1]
+        if self.closed or size > wire.MAX_PAYLOAD or src not in layer._addresses:
+            layer._check_send(self, flow, size)
         if not isinstance(payload, bytes):
             payload = bytes(payload)  # the bytes behind a view may change before they are sent
         layer._counters.values["udp.sent"] += 1
-        if size <= layer._offload_room:
+        if size <= layer._max_offloaded and src <= MAX_IPV4:
             layer._output.send_datagram(flow, payload, self.unordered)
         else:
             layer._send_summed(flow, payload)
@@ -122,8 +130,9 @@ class UdpSocket:
         is_sent = (
             self.unordered
             and not self.closed
+            and flow[1] <= MAX_IPV4
             and flow[1] in layer._addresses
-            and layer._output.send_batch(flow, payloads, layer._offload_room)
+            and layer._output.send_batch(flow, payloads, layer._max_offloaded)
         )
         if is_sent:
             layer._counters.values["udp.sent"] += len(payloads)
@@ -145,8 +154,8 @@ class UdpLayer:
         addresses: set[int],
         rng: Rng,
     ) -> None:
-        self._offload_room = link.mtu - HEADER_BYTES - wire.HEADER_BYTES if link.checksum_offload else -1
-        """Largest payload sent as one packet whose checksum the link completes, bytes; -1 without offload."""
+        self._max_offloaded = link.mtu - HEADER_BYTES - wire.HEADER_BYTES if link.checksum_offload else -1
+        """Largest payload of an IPv4 packet whose checksum the link completes, bytes; -1 without offload."""
         self._limits = limits
         self._max_bytes = limits.udp_bytes
         self._max_socket_bytes = limits.udp_socket_bytes
@@ -160,7 +169,7 @@ class UdpLayer:
         """Bytes in all receive queues, overhead included."""
 
     def bind(self, local: Endpoint, user: object) -> UdpSocket:
-        if local.ip and local.ip not in self._addresses:
+        if not is_wildcard(local.ip) and local.ip not in self._addresses:
             raise Misuse(f"udp bind {local}: not an address of this stack (add_address first)")
         if not 0 <= local.port < 65_536:
             raise Misuse(f"udp bind {local}: port {local.port}, allowed 0..65535")
@@ -197,7 +206,10 @@ class UdpLayer:
             if total % 0xFFFF:
                 self._counters.drop("udp.bad_checksum")
                 return True
-        socket = self._sockets.get(dst << 16 | dst_port) or self._sockets.get(dst_port)
+        elif not checksum and dst > MAX_IPV4:  # RFC 8200 8.1
+            self._counters.drop("udp.bad_checksum")
+            return True
+        socket = self._sockets.get(dst << 16 | dst_port) or self._find_wildcard(dst, dst_port)
         if socket is None:
             self._counters.drop("udp.closed_port")
             return False
@@ -208,6 +220,9 @@ class UdpLayer:
         if not self._enqueue(socket, ([payload], (src, src_port), dst, path, now), charge):
             self._drop_full(socket, charge)
         return True
+
+    def _find_wildcard(self, ip: int, port: int) -> UdpSocket | None:
+        return self._sockets.get(port if ip <= MAX_IPV4 else _ANY_IPV6_KEY | port)
 
     def receive_batch(
         self, src: int, dst: int, frames: list[bytes], at: int, path: Path, now: Micros
@@ -232,7 +247,7 @@ class UdpLayer:
         return True
 
     def _enqueue(self, socket: UdpSocket, received: Received, charge: int) -> bool:
-        """Return False if there is no room."""
+        """Return False if a queue limit would be exceeded."""
         if (
             socket.queued_bytes + charge > self._max_socket_bytes
             or self.queued_bytes + charge > self._max_bytes
@@ -283,7 +298,7 @@ class UdpLayer:
         return taken
 
     def _send_summed(self, flow: Flow, payload: bytes) -> None:
-        """Send with a complete checksum: the link has no offload, or the datagram needs fragments."""
+        """Send with a complete checksum: for IPv6, for fragments, and on a link without offload."""
         path, src, dst, src_port, dst_port = flow
         partial = pseudo_sum(src, dst, PROTO_UDP, wire.HEADER_BYTES + len(payload))
         bare = wire.build_header(src_port, dst_port, len(payload), partial)
@@ -291,25 +306,29 @@ class UdpLayer:
         header = wire.build_header(src_port, dst_port, len(payload), checksum)
         self._output.send(path, src, dst, PROTO_UDP, header, payload)
 
-    def _refuse_send(self, socket: UdpSocket, flow: Flow, size: int) -> NoReturn:
+    def _check_send(self, socket: UdpSocket, flow: Flow, size: int) -> None:
+        """Raise Refused unless the datagram can be sent."""
         _, src, dst, _, dst_port = flow
         remote = Endpoint(dst, dst_port)
         if socket.closed:
             raise Refused("udp.closed", f"udp send {remote}: socket is closed")
         if src not in self._addresses:
             raise Refused("udp.address_gone", f"udp send {remote}: local address was removed")
-        self._counters.add("udp.too_big")
-        raise Refused("udp.too_big", f"udp send {remote}: {size} bytes, allowed 0..{wire.MAX_PAYLOAD}")
+        if size > (most := max_payload(dst) - wire.HEADER_BYTES):
+            self._counters.add("udp.too_big")
+            raise Refused("udp.too_big", f"udp send {remote}: {size} bytes, allowed 0..{most}")
 
-    def receive_icmp_error(self, error: IcmpError) -> None:
+    def receive_icmp_error(self, error: IcmpError) -> bool:
+        """Report an error to the socket that sent the quoted datagram. Return False if there is none."""
         key = error.src << 16 | error.src_port
-        socket = self._sockets.get(key) or self._sockets.get(error.src_port)
+        socket = self._sockets.get(key) or self._find_wildcard(error.src, error.src_port)
         if socket is None:
             self._counters.drop("udp.icmp_error_unknown")
-            return
+            return False
         socket.icmp_errors += 1
         self._events.append(DatagramError(socket, Endpoint(error.dst, error.dst_port), error.kind))
         self._counters.add(f"udp.icmp_{error.kind.value}")
+        return True
 
     def close(self, socket: UdpSocket) -> None:
         if socket.closed:

@@ -14,7 +14,7 @@ from juneau.deprecated import forward
 from juneau.netstack.aio.channel import LOST_WRITES, BytesLike
 from juneau.netstack.aio.errors import os_error
 from juneau.netstack.aio.sock import Address, StackSocket, address
-from juneau.netstack.types import Endpoint, Misuse, Path, Refused, new_tuple, parse_ip
+from juneau.netstack.types import Endpoint, Misuse, Path, Refused, is_ipv6, new_tuple, parse_ip, unmap_ipv4
 from juneau.netstack.wire.icmp import IcmpErrorKind
 
 if TYPE_CHECKING:
@@ -25,9 +25,9 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 
 PEERS: Final = 4096
-"""Peers whose path one socket remembers. Above that, the peer that was silent longest is forgotten."""
+"""Peers whose path one socket caches. Above that, the peer that was idle longest is evicted."""
 READ_BURST: Final = 256
-"""Most datagrams for one protocol per turn of the loop: about a millisecond for a DNS server."""
+"""Most datagrams for one protocol per loop iteration: about a millisecond for a DNS server."""
 
 _BYTES_ONLY: Final = frozenset({bytes})
 _HARD_ERRORS: Final = {
@@ -55,7 +55,7 @@ class UdpTransport(asyncio.DatagramTransport):
     The transport has no buffer, so it never calls `pause_writing`. If the stack's output queue is full,
     datagrams are dropped and counted, as in a kernel's device queue.
 
-    A protocol may have an attribute `on_batch`, which becomes `UdpSocket.on_batch`. It answers by
+    A protocol may have an attribute `on_batch`, which becomes `UdpSocket.on_batch`. It replies with
     `reply_batch`, and returns the datagrams that are left for `datagram_received`.
     """
 
@@ -101,7 +101,7 @@ class UdpTransport(asyncio.DatagramTransport):
         self._conn_lost = 0
         self._read_scheduled = False
         self._reading = False
-        self._woken = False  # while reading a burst, the driver is woken once for all answers
+        self._woken = False  # while reading a burst, the driver is woken once for all replies
         udp.user = self
         driver.resources[self] = None
         driver.loop.call_soon(protocol.connection_made, self)
@@ -213,8 +213,8 @@ class UdpTransport(asyncio.DatagramTransport):
     def sendto(self, data: BytesLike, addr: Any = None) -> None:
         """Send a datagram, which may be empty. Errors are passed to the protocol's `error_received`.
 
-        These are EMSGSIZE, EADDRNOTAVAIL, and EHOSTUNREACH if no path to `addr` is known: no datagram came
-        from there, and the driver has no `route`.
+        These are EMSGSIZE, EADDRNOTAVAIL, EAFNOSUPPORT, and EHOSTUNREACH if no path to `addr` is known: no
+        datagram came from there, and the driver has no `route`.
         """
         if type(data) is not bytes and not isinstance(data, bytes | bytearray | memoryview):
             raise TypeError(f"data argument must be a bytes-like object, not {type(data).__name__!r}")
@@ -236,7 +236,7 @@ class UdpTransport(asyncio.DatagramTransport):
             self._driver.wake()
 
     def reply_batch(self, payloads: Sequence[Any], flow: Flow) -> None:
-        """Send answers from within `on_batch`; they leave when the batch has been read."""
+        """Send replies from within `on_batch`; they are transmitted when the batch has been read."""
         if not (_BYTES_ONLY.issuperset(map(type, payloads)) and self._socket.send_batch(flow, [*payloads])):
             for payload in payloads:
                 try:
@@ -249,17 +249,23 @@ class UdpTransport(asyncio.DatagramTransport):
         return address(Endpoint(ip, port))
 
     def _find(self, addr: Any) -> _Peer:
-        """Return the peer for an address from which no datagram has arrived."""
+        """Return the peer for an address that is not in `_by_addr`."""
         if self._connected is not None:
-            if addr not in (None, self._connected.addr):
+            if addr not in (None, self._connected.addr, self._connected.addr[:2]):
                 raise ValueError(f"Invalid address: must be None or {self._connected.addr}")
             return self._connected
         if addr is None:
             raise os_error(errno.EDESTADDRREQ, f"sendto from {self._socket.local}")
         try:
-            remote = Endpoint(parse_ip(str(addr[0])), addr[1])
+            remote = Endpoint(unmap_ipv4(parse_ip(str(addr[0]))), addr[1])
         except Misuse as exc:
             raise OSError(errno.EADDRNOTAVAIL, f"sendto {addr}: {exc}") from exc
+        if is_ipv6(remote.ip) != is_ipv6(self._socket.local.ip):
+            raise os_error(errno.EAFNOSUPPORT, f"sendto {remote} from {self._socket.local}")
+        if any(addr[2:]):
+            raise OSError(errno.EINVAL, f"sendto {addr}: flowinfo and scope id must be 0")
+        if peer := self._peers.get(remote):  # another notation of its address
+            return peer
         path = self._driver.route(remote.ip) if self._driver.route is not None else None
         if path is None:
             self._driver.stack.counters.add("udp.no_path")

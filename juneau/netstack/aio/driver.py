@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 from juneau.deprecated import forward
 from juneau.netstack.aio.errors import os_error
 from juneau.netstack.aio.scheduler import Scheduler, monotonic_us
-from juneau.netstack.types import Buffer, Micros, Path, TxPacket
+from juneau.netstack.types import LOOPBACK_IPV6, Buffer, Micros, Path, TxPacket, is_ipv6
 
 if TYPE_CHECKING:
     from juneau.netstack.observer import Observer
@@ -87,11 +87,17 @@ class Driver:
         """Return the default source address for `remote`: the one that shares the longest prefix with it
         (rule 8 of RFC 6724), so one in the same Subnet if there is any.
 
-        Raises OSError EADDRNOTAVAIL if the stack has no address.
+        Raises OSError EADDRNOTAVAIL if the stack has no address of that family. `::1` only reaches itself.
         """
-        if not self.stack.addresses:
-            raise os_error(errno.EADDRNOTAVAIL, f"source address of stack {self.name!r}")
-        return min(self.stack.addresses, key=lambda ip: ((ip ^ remote).bit_length(), ip))
+        usable = [
+            ip
+            for ip in self.stack.addresses
+            if is_ipv6(ip) == is_ipv6(remote) and (ip != LOOPBACK_IPV6 or ip == remote)
+        ]
+        if not usable:
+            family = "IPv6 " if is_ipv6(remote) else ""
+            raise os_error(errno.EADDRNOTAVAIL, f"{family}source address of stack {self.name!r}")
+        return min(usable, key=lambda ip: ((ip ^ remote).bit_length(), ip))
 
     def add_address(self, ip: int) -> None:
         self.stack.add_address(ip)

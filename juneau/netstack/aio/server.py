@@ -6,7 +6,7 @@ import asyncio
 import errno
 import socket
 from collections.abc import Callable, Iterable, Mapping
-from ipaddress import IPv4Address
+from ipaddress import IPv4Address, IPv6Address
 from ssl import SSLContext
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeAlias
 
@@ -14,31 +14,37 @@ from juneau.netstack.aio.errors import os_error
 from juneau.netstack.aio.sock import StackSocket, address
 from juneau.netstack.aio.tls import TlsTimeouts, server_protocol
 from juneau.netstack.aio.transport import TcpTransport
-from juneau.netstack.types import Endpoint, Misuse, parse_ip
+from juneau.netstack.types import ANY_IPV6, LOOPBACK_IPV6, Endpoint, Misuse, is_wildcard, parse_ip, unmap_ipv4
 
 if TYPE_CHECKING:
     from juneau.netstack.aio.driver import Driver
     from juneau.netstack.tcp import TcpConnection, TcpListener
 
-Host: TypeAlias = str | IPv4Address
+Host: TypeAlias = str | IPv4Address | IPv6Address
+SocketAddress: TypeAlias = tuple[Host, int] | tuple[Host, int, int, int]
 ProtocolFactory: TypeAlias = Callable[[], asyncio.BaseProtocol]
 
 
 def local_endpoints(driver: Driver, host: Host | Iterable[Host] | None, port: int | None) -> list[Endpoint]:
-    """Return the endpoints for `host` and `port`; None, "" and "0.0.0.0" mean every address of the stack.
+    """Return the endpoints for `host` and `port`. "0.0.0.0" and "::" mean every address of their family.
 
+    None and "" mean "0.0.0.0", and also "::" if the stack has an IPv6 address other than `::1`.
     Raises OSError EADDRNOTAVAIL for an address that the stack does not have.
     """
-    hosts = [host] if host is None or isinstance(host, str | IPv4Address) else list(host)
+    if host in (None, "") and any(ip > LOOPBACK_IPV6 for ip in driver.stack.addresses):
+        return [Endpoint(ip, checked(port or 0)) for ip in (0, ANY_IPV6)]
+    hosts = [host] if host is None or isinstance(host, str | IPv4Address | IPv6Address) else list(host)
     endpoints = [Endpoint(0, checked(port or 0)) if h is None else endpoint_of(h, port or 0) for h in hosts]
     for endpoint in endpoints:
-        if endpoint.ip and endpoint.ip not in driver.stack.addresses:
+        if not is_wildcard(endpoint.ip) and endpoint.ip not in driver.stack.addresses:
             raise os_error(errno.EADDRNOTAVAIL, f"bind {endpoint}")
     return endpoints
 
 
-def endpoint_of(host: Host, port: int) -> Endpoint:
-    """Raises OSError EADDRNOTAVAIL as `resolve` does, and OverflowError."""
+def endpoint_of(host: Host, port: int, flowinfo: int = 0, scope_id: int = 0) -> Endpoint:
+    """Raises OSError as `resolve` does, EINVAL for flowinfo or a scope id, and OverflowError."""
+    if flowinfo or scope_id:
+        raise OSError(errno.EINVAL, f"{host}: flowinfo {flowinfo} and scope id {scope_id}, allowed 0 and 0")
     return Endpoint(resolve(host), checked(port))
 
 
@@ -50,9 +56,9 @@ def checked(port: int) -> int:
 
 
 def resolve(host: Host) -> int:
-    """Parse an IPv4 address; "" gives 0. Raises OSError EADDRNOTAVAIL, also for host names."""
+    """Parse an address; "" gives 0, a mapped one IPv4. Raises OSError EADDRNOTAVAIL, also for host names."""
     try:
-        return parse_ip(str(host)) if host != "" else 0
+        return unmap_ipv4(parse_ip(str(host))) if host != "" else 0
     except Misuse as exc:
         raise OSError(errno.EADDRNOTAVAIL, str(exc)) from exc
 
@@ -89,7 +95,7 @@ class _Acceptor:
         self.listener = listen(server.driver, endpoint, backlog, self)
 
     def on_accepted(self) -> None:
-        """Accept the queued connections, a few in each turn of the loop: with TLS, each takes 0.3 ms."""
+        """Accept the queued connections, a few in each loop iteration: with TLS, each takes 0.3 ms."""
         listener: TcpListener = self.listener
         for _ in range(_ACCEPT_BURST):
             if not self._server.is_serving() or (conn := listener.accept()) is None:
@@ -135,7 +141,7 @@ class Server(asyncio.AbstractServer):
 
     @property
     def sockets(self) -> tuple[StackSocket, ...]:
-        return tuple(StackSocket(socket.SOCK_STREAM, address(end)) for end in self._endpoints or ())
+        return tuple(StackSocket(socket.SOCK_STREAM, address(local)) for local in self._endpoints or ())
 
     def get_loop(self) -> asyncio.AbstractEventLoop:
         return self.driver.loop

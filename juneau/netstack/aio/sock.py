@@ -12,13 +12,14 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
 from juneau.netstack.aio.errors import os_error
-from juneau.netstack.types import Endpoint, format_ip
+from juneau.netstack.types import MAX_IPV4, Endpoint, format_ip, map_ipv4
 
 if TYPE_CHECKING:
     from juneau.netstack.aio.driver import Driver
     from juneau.netstack.tcp import TcpConnection
 
-Address = tuple[str, int]
+Address = tuple[str, int] | tuple[str, int, int, int]
+"""As in the module `socket`: an IPv6 address also has flow information and a scope id, here always 0."""
 
 _SECOND: Final = 1_000_000
 _KEEPALIVE: Final = {
@@ -35,16 +36,18 @@ _text: Final = lru_cache(4096)(format_ip)
 """Cached, so that all connections of a peer share one string."""
 
 
-def address(endpoint: Endpoint) -> Address:
-    return _text(endpoint.ip), endpoint.port
+def address(endpoint: Endpoint, family: object = None) -> Address:
+    """With `family` AF_INET6, an IPv4 endpoint has a mapped address, as on a dual-stack socket."""
+    ip, port = endpoint
+    if ip <= MAX_IPV4 and family != socket.AF_INET6:
+        return _text(ip), port
+    return _text(map_ipv4(ip)), port, 0, 0
 
 
 class StackSocket:
     """Describes a connection, listener or UDP socket. There is no kernel socket, so `fileno()` is -1."""
 
     __slots__ = ("_conn", "_driver", "_local", "_peer", "type")
-
-    family: Final = socket.AF_INET
 
     def __init__(
         self,
@@ -60,6 +63,10 @@ class StackSocket:
     def __repr__(self) -> str:
         peer = "" if self._peer is None else f" peer={self._peer}"
         return f"<StackSocket {self.type.name} local={self._local}{peer}>"
+
+    @property
+    def family(self) -> socket.AddressFamily:
+        return socket.AF_INET if len(self._local) == 2 else socket.AF_INET6
 
     @property
     def proto(self) -> int:

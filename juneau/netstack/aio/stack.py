@@ -18,12 +18,13 @@ from juneau.netstack.aio.server import (
     ProtocolFactory,
     Server,
     ServerOptions,
+    SocketAddress,
     endpoint_of,
     local_endpoints,
 )
 from juneau.netstack.aio.streams import LIMIT, StreamHandler, StreamProtocol, StreamReader, StreamWriter
 from juneau.netstack.aio.tls import TlsTimeouts
-from juneau.netstack.types import Endpoint, Misuse, Path, Refused
+from juneau.netstack.types import ANY_IPV6, Endpoint, Misuse, Path, Refused, is_ipv6, is_wildcard
 
 _NOTHING: Mapping[str, object] = {}
 
@@ -32,6 +33,7 @@ class AsyncStack(Driver):
     """Offers the network methods of an asyncio event loop.
 
     `get_extra_info` of a transport also returns the values in `extra`, such as "tenant" and "service".
+    With `extra={"family": AF_INET6}`, a TCP transport shows IPv4 addresses as mapped ones.
     """
 
     async def create_server(
@@ -86,7 +88,7 @@ class AsyncStack(Driver):
         path: Path | None = None,
         ssl: SSLContext | bool | None = None,
         server_hostname: str | None = None,
-        local_addr: tuple[Host, int] | None = None,
+        local_addr: SocketAddress | None = None,
         ssl_handshake_timeout: float | None = None,
         ssl_shutdown_timeout: float | None = None,
         extra: Mapping[str, object] | None = None,
@@ -123,8 +125,8 @@ class AsyncStack(Driver):
     async def create_datagram_endpoint(
         self,
         protocol_factory: ProtocolFactory,
-        local_addr: tuple[Host, int] | None = None,
-        remote_addr: tuple[Host, int] | None = None,
+        local_addr: SocketAddress | None = None,
+        remote_addr: SocketAddress | None = None,
         *,
         path: Path | None = None,
         unordered: bool = False,
@@ -132,17 +134,20 @@ class AsyncStack(Driver):
     ) -> tuple[Any, Any]:
         """Open a UDP socket as `loop.create_datagram_endpoint` does.
 
-        Host "" or "0.0.0.0" means every address of the stack. `unordered`: see `UdpSocket.unordered`.
+        Host "" or "0.0.0.0" means every IPv4 address of the stack, "::" every IPv6 address.
+        `unordered`: see `UdpSocket.unordered`.
         """
         local = endpoint_of(*local_addr) if local_addr else Endpoint(0, 0)
         connected = None
         if remote_addr is not None:
             remote = endpoint_of(*remote_addr)
-            connected = (remote, local.ip or self.source(remote.ip), self._path(path, remote))
+            local = _local_for(local_addr, remote)
+            source = self.source(remote.ip) if is_wildcard(local.ip) else local.ip
+            connected = (remote, source, self._path(path, remote))
         try:
             udp = self.stack.udp_bind(local)
         except Misuse as exc:
-            known = not local.ip or local.ip in self.stack.addresses
+            known = is_wildcard(local.ip) or local.ip in self.stack.addresses
             raise OSError(errno.EADDRINUSE if known else errno.EADDRNOTAVAIL, str(exc)) from exc
         except Refused as exc:
             raise OSError(errno.ENOBUFS, str(exc)) from exc
@@ -158,9 +163,10 @@ class AsyncStack(Driver):
             raise
         return transport, protocol
 
-    def _local(self, local_addr: tuple[Host, int] | None, remote: Endpoint) -> Endpoint:
-        local = Endpoint(0, 0) if local_addr is None else endpoint_of(*local_addr)
-        local = local if local.ip else Endpoint(self.source(remote.ip), local.port)
+    def _local(self, local_addr: SocketAddress | None, remote: Endpoint) -> Endpoint:
+        local = _local_for(local_addr, remote)
+        if is_wildcard(local.ip):
+            local = Endpoint(self.source(remote.ip), local.port)
         if local.ip not in self.stack.addresses:
             raise os_error(errno.EADDRNOTAVAIL, f"bind {local}")
         return local
@@ -171,3 +177,13 @@ class AsyncStack(Driver):
         if path is None:
             raise os_error(errno.EHOSTUNREACH, f"connect {remote}: no path is known")
         return path
+
+
+def _local_for(local_addr: SocketAddress | None, remote: Endpoint) -> Endpoint:
+    """Return the local endpoint for `remote`, possibly a wildcard. Raises OSError EAFNOSUPPORT."""
+    local = endpoint_of(*local_addr) if local_addr else Endpoint(0, 0)
+    if not local_addr or local_addr[0] == "":
+        return Endpoint(ANY_IPV6 if is_ipv6(remote.ip) else 0, local.port)
+    if is_ipv6(local.ip) != is_ipv6(remote.ip):
+        raise os_error(errno.EAFNOSUPPORT, f"connect {remote} from {local}")
+    return local

@@ -32,7 +32,7 @@ _AFTER_EOF: Final = "Cannot call write() after write_eof()"
 
 class _Server(Protocol):
     def detach(self, transport: TcpTransport) -> None:
-        """Forget an accepted connection that has ended."""
+        """Remove an accepted connection that has ended."""
 
 
 class TcpTransport(transports._FlowControlMixin):
@@ -80,11 +80,14 @@ class TcpTransport(transports._FlowControlMixin):
         conn = self._channel.conn
         match name:
             case "peername":
-                return address(conn.remote)
+                return address(conn.remote, self._info.get("family"))
             case "sockname":
-                return address(conn.local)
+                return address(conn.local, self._info.get("family"))
             case "socket":
-                local, remote = address(conn.local), address(conn.remote)
+                local, remote = (
+                    address(conn.local, self._info.get("family")),
+                    address(conn.remote, self._info.get("family")),
+                )
                 return StackSocket(socket.SOCK_STREAM, local, remote, conn, self._driver)
             case "path":
                 return conn.path

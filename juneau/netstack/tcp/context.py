@@ -1,17 +1,18 @@
-"""What the connections of one stack share: link, settings, accounts, the queue for output, and timers.
+"""What the connections of one stack share: link, settings, memory accounting, the ready queue, and timers.
 
-`table.TcpLayer` adds the table of connections. Below "the table", this module only names what connections
-may ask of it.
+`table.TcpLayer` adds the table of connections. The section "the table" declares the methods that
+connections call on it.
 """
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
+from collections import deque
 from typing import Any, Final
 
 from juneau.netstack.counters import Counters
 from juneau.netstack.events import Event
 from juneau.netstack.limits import KIB, Limits
+from juneau.netstack.path_mtu import PathMtuCache
 from juneau.netstack.tcp.congestion import ALGORITHMS
 from juneau.netstack.tcp.emitter import Emitter
 from juneau.netstack.tcp.handshake import Handshake, wscale_for
@@ -22,20 +23,21 @@ from juneau.netstack.tcp.sender import Sender
 from juneau.netstack.tcp.settings import Keepalive, TcpSettings
 from juneau.netstack.tcp.timers import Timed, TimerHeap
 from juneau.netstack.tcp.timestamps import NO_TIMESTAMPS, Timestamps
-from juneau.netstack.types import SECOND, FourTuple, Link, Micros, Misuse, Path, TxPacket
+from juneau.netstack.types import MAX_IPV4, SECOND, FourTuple, Link, Micros, Misuse, Path, TxPacket, is_ipv6
 from juneau.netstack.wire.tcp import ACK, RST
 
 _QUANTUM: Final = 8
-"""Packets that one connection may send per turn."""
+"""Packets that one connection may send before the next one in the ready queue."""
 _MAX_REPLIES: Final = 1_024
 """Most packets in the queue of `TcpContext.reply`."""
 _MAX_SEGMENTS: Final = 128
-"""Most segments in a superframe: a peer that asks for tiny ones must not keep the kernel busy."""
+"""Most segments in a GSO packet: a peer that asks for tiny ones must not keep the kernel busy."""
 VIRTUAL_BURST: Final = 8
 """Segments that are sent as one piece if the link has no TSO."""
 _MANY_SIZES: Final = 256
-_MAX_PATH_MTUS: Final = 1_024
-"""Most remote hosts for which a lowered path MTU is kept."""
+_IPV4_HEADERS: Final = 40
+_IPV6_HEADERS: Final = 60
+"""IP and TCP header without options, bytes."""
 LONG_QUEUE_BYTES: Final = 256 * KIB
 """Send queues above this many bytes are candidates for a reset when their client holds too many."""
 
@@ -77,7 +79,7 @@ _NONE_LONG: Final[dict[AccountedConnection, None]] = {}
 
 
 class ClientUsage:
-    """What the connections of one remote host use, so that none can take all that a stack has."""
+    """What the connections of one remote host use, so that one host cannot exhaust the limits of a stack."""
 
     __slots__ = ("connections", "long", "queued")
 
@@ -121,7 +123,7 @@ class TcpContext:
         self.replies: deque[TxPacket] = deque()
         """Finished packets, which are sent first."""
         self._timers = TimerHeap()
-        self._path_mtus: OrderedDict[int, int] = OrderedDict()
+        self.path_mtus = PathMtuCache(link.mtu)
         self._resets = 0
         self._resets_until: Micros = 0
 
@@ -133,7 +135,7 @@ class TcpContext:
         if not 0 < settings.ephemeral_low <= settings.ephemeral_high < 65_536:
             raise Misuse(f"ephemeral ports {settings.ephemeral_low}..{settings.ephemeral_high}: not a range")
         self.settings = settings
-        self._sizes: dict[tuple[int, int, bool], tuple[int, int]] = {}
+        self._sizes: dict[tuple[int, int, bool, bool], tuple[int, int]] = {}
         self.keepalive = Keepalive(
             settings.keepalive,
             settings.keepalive_idle,
@@ -142,20 +144,31 @@ class TcpContext:
         )
         self.tos = settings.dscp << 2
         self.push_segments = settings.push_segments
-        buf, mss = settings.rcv_buf or self.limits.rcv_buffer, settings.mss or self.link.mtu - 40
-        self.rules = ReceiveSettings(self.memory, buf, self.limits.min_rcv_buffer, mss, settings)
+        buf, least, mtu = (
+            settings.rcv_buf or self.limits.rcv_buffer,
+            self.limits.min_rcv_buffer,
+            self.link.mtu,
+        )
+        mss, mss_ipv6 = settings.mss or mtu - _IPV4_HEADERS, settings.mss or mtu - _IPV6_HEADERS
+        self.rules = ReceiveSettings(self.memory, buf, least, mss, settings)
+        self.rules_ipv6 = ReceiveSettings(self.memory, buf, least, mss_ipv6, settings)
         self._wscale = wscale_for(buf, settings) if settings.window_scaling else 0
 
     def new_handshake(self, flow: FourTuple, now: Micros) -> Handshake:
         """Return what we offer in a SYN or SYN-ACK."""
         iss, ts_offset = self.isn.generate(flow, now)
-        window = min(self.rules.buf, self.settings.initial_window or 65_535, 65_535)
-        return Handshake(self.settings, iss, ts_offset, self.rules.mss, self._wscale, window)
+        settings = self.settings
+        if flow[0] <= MAX_IPV4:
+            rules, default_mss = self.rules, settings.default_mss
+        else:
+            rules, default_mss = self.rules_ipv6, settings.default_mss_ipv6
+        window = min(rules.buf, settings.initial_window or 65_535, 65_535)
+        return Handshake(settings, iss, ts_offset, rules.mss, default_mss, self._wscale, window)
 
     def new_emitter(self, flow: FourTuple, ts: Timestamps) -> Emitter:
         return Emitter(flow[0], flow[1], flow[2], flow[3], self.link, self.settings.ttl, ts)
 
-    # --- accounts ---
+    # --- accounting ---
 
     @property
     def buffered(self) -> int:
@@ -165,7 +178,7 @@ class TcpContext:
     def update(
         self, conn: AccountedConnection, queued: int, ready: bool = False, urgent: bool = False
     ) -> None:
-        """Update the account of queued bytes after a step of `conn`: by how much its send queue grew.
+        """Account for a step of `conn`. `queued`: the bytes by which its send queue grew.
 
         `ready`: queue it for output. `urgent`: see `has_urgent_ack`.
         """
@@ -221,40 +234,34 @@ class TcpContext:
 
     # --- sizes ---
 
-    def sizes(self, peer_mss: int, path_mtu: int, timestamps: bool) -> tuple[int, int]:
+    def sizes(self, peer_mss: int, path_mtu: int, timestamps: bool, ipv6: bool = False) -> tuple[int, int]:
         """Return the payload of a full segment, and the largest piece of data to send at once."""
-        key = peer_mss, path_mtu, timestamps
+        key = peer_mss, path_mtu, timestamps, ipv6
         found = self._sizes.get(key)
         if found is None:
             settings, link, options = self.settings, self.link, 12 if timestamps else 0
-            mss = max(min(peer_mss, path_mtu - 40, settings.mss or 65_535), settings.min_mss) - options
-            room = min(min(link.gso_max_size, 65_535) - 40 - options, _MAX_SEGMENTS * mss)
+            headers = _IPV6_HEADERS if ipv6 else _IPV4_HEADERS
+            mss = max(min(peer_mss, path_mtu - headers, settings.mss or 65_535), settings.min_mss) - options
+            room = min(min(link.gso_max_size, 65_535) - headers - options, _MAX_SEGMENTS * mss)
             found = mss, max(room - room % mss, mss) if link.tso else mss * VIRTUAL_BURST
             if len(self._sizes) < _MANY_SIZES:  # connections with the same sizes share the int objects
                 self._sizes[key] = found
         return found
 
-    # --- path MTU (RFC 1191) ---
+    # --- path MTU (RFC 1191, RFC 8201) ---
 
     def path_mtu(self, ip: int) -> int:
-        if not self._path_mtus:
-            return self.link.mtu
-        return min(self._path_mtus.get(ip, self.link.mtu), self.link.mtu)
+        return self.path_mtus.get(ip, self.now) if self.path_mtus.entries else self.link.mtu
 
     def lower_mtu(self, ip: int, mtu: int) -> bool:
         """Lower the path MTU to `ip`; if the router reports none (0), to the next plateau. Return whether it
         changed."""
-        current = self.path_mtu(ip)
-        if not mtu:
-            mtu = next((p for p in (1492, 1006, 576) if p < current), self.settings.min_pmtu)
-        mtu = max(mtu, self.settings.min_pmtu)
-        if mtu >= current:
+        if not is_ipv6(ip):
+            current, least = self.path_mtu(ip), self.settings.min_pmtu
+            mtu = max(mtu or next((p for p in (1492, 1006, 576) if p < current), least), least)
+        if not self.path_mtus.lower(ip, mtu, self.now):
             return False
         self.counters.add("tcp.path_mtu_lowered")
-        self._path_mtus[ip] = mtu
-        self._path_mtus.move_to_end(ip)
-        if len(self._path_mtus) > _MAX_PATH_MTUS:
-            self._path_mtus.popitem(last=False)
         return True
 
     # --- output ---
@@ -266,7 +273,7 @@ class TcpContext:
             self.senders.append(entry)
 
     def reply(self, packet: TxPacket) -> None:
-        """Answer a segment with `packet`, unless too many answers wait already."""
+        """Reply to a segment with `packet`, unless too many replies are queued."""
         if len(self.replies) >= _MAX_REPLIES:
             self.counters.drop("tcp.drop.replies_full")
             return
@@ -277,7 +284,7 @@ class TcpContext:
         self.replies.append(packet)
 
     def reset_for(self, flow: FourTuple, seg: Segment) -> None:
-        """Answer an unacceptable segment with a RST, unless it is a RST itself (RFC 9293 3.10.7.1)."""
+        """Reply to an unacceptable segment with a RST, unless it is a RST itself (RFC 9293 3.10.7.1)."""
         if seg.flags & RST:
             return
         if self.now >= self._resets_until:
@@ -298,7 +305,7 @@ class TcpContext:
         return bool(self.senders or self.replies)
 
     def take_packets(self, now: Micros, budget: int = 64) -> list[TxPacket]:
-        """Return about `budget` packets to send now, from the connections in turn."""
+        """Return about `budget` packets to send now, from the connections in round-robin order."""
         out: list[TxPacket] = []
         self.has_urgent_ack = False
         replies, ready = self.replies, self.senders

@@ -29,14 +29,23 @@ from juneau.netstack.tcp.states import (
     State,
 )
 from juneau.netstack.tcp.timers import NEVER
-from juneau.netstack.types import CloseReason, Endpoint, FourTuple, Micros, Path, TxPacket, new_tuple
+from juneau.netstack.types import (
+    MAX_IPV4,
+    CloseReason,
+    Endpoint,
+    FourTuple,
+    Micros,
+    Path,
+    TxPacket,
+    new_tuple,
+)
 from juneau.netstack.wire.tcp import ACK, ECE, FIN, RST
 
 _PREDICTED: Final = frozenset(state for state in State if SYNCHRONIZED <= state < TIME_WAIT)
 RST_UNSENT: Final = frozenset({CLOSED, LISTEN, SYN_SENT, TIME_WAIT})
 """States in which abort sends no RST (RFC 9293 3.10.5). The RFC sends none in CLOSING and LAST-ACK either;
 here the peer gets one, so that it does not wait for retransmissions."""
-_NOBODY: Final = ClientUsage()
+_NO_CLIENT: Final = ClientUsage()
 """The client of all connections that have ended."""
 _NO_CHALLENGES: Final = (0, 0)
 
@@ -89,7 +98,7 @@ class ControlBlock(AccountedConnection):
         self.heap_at = NEVER
         """Time of this connection's valid entry in the timer heap, which sets this."""
         self.snd = Sender(hs.iss, settings)
-        self.rcv = Receiver(env.rules)
+        self.rcv = Receiver(env.rules if flow[0] <= MAX_IPV4 else env.rules_ipv6)
         self.ts = hs.ts
         self.emitter = emitter or env.new_emitter(flow, hs.ts)
         self.hs: Handshake | None = hs
@@ -168,8 +177,8 @@ class ControlBlock(AccountedConnection):
 
     def _payload_mss(self) -> int:
         """Set `max_payload`, and return the payload of a full segment."""
-        env = self.env
-        mss, self.max_payload = env.sizes(self.peer_mss, env.path_mtu(self.flow[2]), self.ts.on)
+        env, ip = self.env, self.flow[2]
+        mss, self.max_payload = env.sizes(self.peer_mss, env.path_mtu(ip), self.ts.on, ip > MAX_IPV4)
         return mss
 
     def on_path_mtu(self) -> None:
@@ -214,7 +223,7 @@ class ControlBlock(AccountedConnection):
         self.client.long.pop(self, None)
         if unacked := self.snd.unacked:
             self.env.update(self, -unacked)
-        self.client = _NOBODY
+        self.client = _NO_CLIENT
         self.release()
         if self.accepted and not self.detached:
             self.env.events.append(Closed(self, reason))
@@ -270,7 +279,7 @@ class ControlBlock(AccountedConnection):
             self.env.queue(self.bare(self.path, now, RST | ACK))
 
     def acknowledge(self, path: Path, now: Micros) -> None:
-        """Answer a segment that may be forged, where it came from."""
+        """Acknowledge a segment that may be forged, over the path on which it arrived."""
         if path == self.path:
             self.rcv.request_ack()
         else:

@@ -11,7 +11,7 @@ from hashlib import blake2s
 from typing import Final
 
 from juneau.netstack.seq import low
-from juneau.netstack.types import SECOND, FourTuple, Micros
+from juneau.netstack.types import SECOND, FourTuple, Micros, pack_ip
 
 TICK: Final[Micros] = 64 * SECOND
 MAX_AGE: Final = 2
@@ -19,7 +19,7 @@ MAX_AGE: Final = 2
 LIFETIME: Final[Micros] = (MAX_AGE + 1) * TICK
 MSS_TABLE: Final = (216, 536, 1024, 1220, 1360, 1410, 1460, 8960)
 """MSS values that a cookie can hold: the largest that does not exceed the peer's is used."""
-_INPUT: Final = struct.Struct("!IHIHIIB")
+_INPUT: Final = struct.Struct("!HHIIB")
 OPTION_BITS: Final = 6
 _OPTION_MASK: Final = (1 << OPTION_BITS) - 1
 _NO_WSCALE: Final = 15
@@ -32,7 +32,8 @@ class SynCookies:
         self._key = blake2s(secret, person=b"cookie").digest()
 
     def _hash(self, flow: FourTuple, irs: int, tick: int, index: int) -> int:
-        data = _INPUT.pack(*flow, irs, low(tick), index)
+        addresses = pack_ip(flow.local_ip) + pack_ip(flow.remote_ip)
+        data = addresses + _INPUT.pack(flow.local_port, flow.remote_port, irs, low(tick), index)
         return int.from_bytes(blake2s(data, digest_size=3, key=self._key).digest(), "big")
 
     def make(self, flow: FourTuple, irs: int, mss: int, now: Micros) -> int:

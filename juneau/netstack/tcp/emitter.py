@@ -1,4 +1,4 @@
-"""The packet builder of a connection: one `pack` call makes the IPv4 and the TCP header.
+"""The packet builder of a connection: one `pack` call makes the IP and the TCP header.
 
 Modulo 0xffff, the sum of 16-bit words equals the sum of the 32-bit words that contain them. So a checksum
 takes a few integer additions (see `wire.checksum`).
@@ -11,8 +11,8 @@ from typing import Final
 
 from juneau.netstack.seq import MASK
 from juneau.netstack.tcp.timestamps import Timestamps
-from juneau.netstack.types import Buffer, Link, Micros, Path, TxPacket, new_tuple
-from juneau.netstack.wire import ipv4
+from juneau.netstack.types import MAX_IPV4, Buffer, Link, Micros, Path, TxPacket, new_tuple
+from juneau.netstack.wire import ipv4, ipv6
 from juneau.netstack.wire.checksum import ones_sum, ones_sum_of
 from juneau.netstack.wire.tcp import SYN, TIMESTAMP_LAYOUT, build_timestamps
 
@@ -20,14 +20,15 @@ _pack_flow: Final = struct.Struct("!IIHH").pack
 _pack_plain: Final = struct.Struct("!III12sIIII").pack
 _pack_timestamped: Final = struct.Struct("!III12sIIIIIII").pack
 """Headers with a timestamp as the only option, as in nearly every segment."""
+_pack_ipv6: Final = struct.Struct("!II36sIIII").pack
 _TTL_PROTO: Final = [ttl << 24 | ipv4.PROTO_TCP << 16 for ttl in range(256)]
 """TTL and protocol as in the IPv4 header. Shared, so that connections do not each keep an int object."""
 
 
 class Emitter:
-    """Header fields of one connection. DF is always set, so the IPv4 identification may be 0 (RFC 6864)."""
+    """Header fields of one connection. IPv4's DF is always set, so its identification may be 0 (RFC 6864)."""
 
-    __slots__ = ("_flow", "_ip_sum", "_partial", "_ports", "_pseudo", "_ts", "_ttl_proto")
+    __slots__ = ("_flow", "_ip_bytes", "_ip_sum", "_partial", "_ports", "_pseudo", "_ts", "_ttl_proto")
 
     def __init__(
         self,
@@ -40,9 +41,16 @@ class Emitter:
         ts: Timestamps,
     ) -> None:
         addresses = local_ip + remote_ip
-        self._flow = _pack_flow(local_ip, remote_ip, local_port, remote_port)
+        if local_ip <= MAX_IPV4:
+            self._ip_bytes = ipv4.HEADER_BYTES
+            self._flow = _pack_flow(local_ip, remote_ip, local_port, remote_port)
+            self._ttl_proto = _TTL_PROTO[ttl]
+        else:
+            addresses %= 0xFFFF  # keeps the sums of each packet in machine integers
+            self._ip_bytes = ipv6.HEADER_BYTES
+            self._flow = ipv6.pack_flow(local_ip, local_port, remote_ip, remote_port)
+            self._ttl_proto = ipv4.PROTO_TCP << 8 | ttl
         self._ports = local_port << 16 | remote_port
-        self._ttl_proto = _TTL_PROTO[ttl]
         self._ip_sum = 0x4500 + ipv4.FLAG_DF + (ttl << 8 | ipv4.PROTO_TCP) + addresses
         self._pseudo = addresses + ipv4.PROTO_TCP
         self._partial = link.checksum_offload
@@ -80,16 +88,21 @@ class Emitter:
             header_bytes, ts_val, ts_ecr = 20 + len(options), 0, -1
             option_sum = ones_sum(options) if options else 0
         words = header_bytes << 26 | flags << 16 | window
-        total = 20 + header_bytes + size
         if size and self._partial:
             check = (self._pseudo + header_bytes + size) % 0xFFFF or 0xFFFF
-            start, offset = 20, 16
+            start, offset = self._ip_bytes, 16
         else:
             value = self._pseudo + self._ports + header_bytes + size + seq + ack + words + option_sum
             if size:
                 value += ones_sum(payload[0]) if len(payload) == 1 else ones_sum_of(payload)
             check = -value % 0xFFFF
             start = offset = 0
+        if self._ip_bytes == ipv6.HEADER_BYTES:
+            w0, w1 = 0x6000_0000 | tos << 20, (header_bytes + size) << 16 | self._ttl_proto
+            header = _pack_ipv6(w0, w1, self._flow, seq, ack, words, check << 16)
+            header += build_timestamps(ts_val, ts_ecr) if ts_ecr >= 0 else options
+            return new_tuple(TxPacket, (path, header, payload, gso_size, start, offset))
+        total = 20 + header_bytes + size
         w0 = 0x4500_0000 | tos << 16 | total
         w2 = self._ttl_proto | -(self._ip_sum + tos + total) % 0xFFFF
         if ts_ecr >= 0:

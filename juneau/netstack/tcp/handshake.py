@@ -18,13 +18,20 @@ class Handshake:
     )  # fmt: skip
 
     def __init__(
-        self, settings: TcpSettings, iss: int, ts_offset: int, our_mss: int, rcv_wscale: int, syn_window: int
+        self,
+        settings: TcpSettings,
+        iss: int,
+        ts_offset: int,
+        our_mss: int,
+        default_mss: int,
+        rcv_wscale: int,
+        syn_window: int,
     ) -> None:
         self._settings = settings
         self._our_mss = our_mss
         self.iss = iss
         self.irs = 0
-        self.peer_mss = settings.default_mss
+        self.peer_mss = default_mss
         self.syn_window = syn_window
         """Window that our SYN or SYN-ACK advertises, in bytes: it is never scaled."""
         self.wscale_ok = settings.window_scaling
@@ -42,7 +49,7 @@ class Handshake:
     def negotiate(self, irs: int, theirs: Options, ecn: bool, now: Micros) -> None:
         """Keep only the options that the peer's SYN offers too (RFC 7323 2.2, 3.2; RFC 2018 section 2)."""
         self.irs, self.ecn = irs, ecn
-        self.peer_mss = max(theirs.mss or self._settings.default_mss, self._settings.min_mss)
+        self.peer_mss = max(theirs.mss or self.peer_mss, self._settings.min_mss)
         if theirs.wscale is None or not self.wscale_ok:
             self.wscale_ok = False
             self.rcv_wscale = self.snd_wscale = 0

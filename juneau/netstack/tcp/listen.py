@@ -42,7 +42,7 @@ class SynQueue:
         self.count -= 1
 
     def send_cookie(self, flow: FourTuple, seg: Segment, hs: Handshake, now: Micros) -> None:
-        """Answer a SYN above `Limits.half_open`."""
+        """Reply to a SYN above `Limits.half_open`."""
         env = self._env
         if not env.settings.syn_cookies:
             env.counters.drop("tcp.drop.syn_queue_full")
@@ -107,7 +107,7 @@ class TcpListener:
     # --- segments (3.10.7.2) ---
 
     def receive(self, flow: FourTuple, seg: Segment, now: Micros, after: int | None) -> None:
-        """Process a segment of no connection. `after`: as for `TcpLayer.receive_new`."""
+        """Process a segment of no connection. `after`: as for `TcpLayer._receive_new`."""
         flags, env = seg.flags, self._env
         if flags & RST:  # first step
             env.counters.drop("tcp.drop.stray_reset")
@@ -128,7 +128,8 @@ class TcpListener:
         if not self.has_room(flow):
             return
         env, local = self._env, self.local  # reusing its int objects saves memory per connection
-        flow = new_tuple(FourTuple, (local.ip or flow.local_ip, local.port, flow.remote_ip, flow.remote_port))
+        local_ip = local.ip if local.ip == flow.local_ip else flow.local_ip
+        flow = new_tuple(FourTuple, (local_ip, local.port, flow.remote_ip, flow.remote_port))
         hs = env.new_handshake(flow, now)
         if after is not None:
             hs.start_after(after)
@@ -142,7 +143,7 @@ class TcpListener:
         env.ready(embryo)
 
     def has_room(self, flow: FourTuple) -> bool:
-        """Return whether there can be another connection; if not, the segment that asks for it is dropped."""
+        """Return whether there can be another connection; if not, count the segment as dropped."""
         if len(self.queue) > self.backlog:  # as on Linux, one more than `backlog`
             self._env.counters.drop("tcp.drop.accept_queue_full")
         elif self._env.is_full_for(flow[2]):
@@ -237,7 +238,7 @@ class HalfOpenConnection(TableEntry):
         self.heap_at = NEVER
         self.answered = False
         """The last ACK of the handshake was received, but the connection still waits for data
-        (`defer_accept`) or for room in the accept queue."""
+        (`defer_accept`) or for space in the accept queue."""
         self._emitter = env.new_emitter(flow, hs.ts)
         self._retries = 0
         self._rto = env.settings.rto_initial
@@ -289,7 +290,7 @@ class HalfOpenConnection(TableEntry):
         return False
 
     def _acknowledge(self, seg: Segment, now: Micros) -> None:
-        """Answer `seg` with the current numbers, at most `challenge_acks` times."""
+        """Reply to `seg` with an ACK, at most `challenge_acks` times."""
         self._acks_sent += 1
         if self._acks_sent <= self._env.settings.challenge_acks:
             hs = self._hs

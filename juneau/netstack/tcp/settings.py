@@ -27,7 +27,7 @@ class Keepalive(NamedTuple):
 class TcpSettings:
     """Times are in microseconds and sizes in bytes, unless a docstring names another unit.
 
-    A superframe is one buffer of up to 64 KiB that the kernel cuts into segments (TSO, GSO).
+    A GSO packet is one buffer of up to 64 KiB that the kernel splits into segments.
     """
 
     # --- options offered in a SYN ---
@@ -41,13 +41,13 @@ class TcpSettings:
     ecn: Literal["off", "passive", "active"] = "off"
     """RFC 3168. "passive" accepts ECN if the peer offers it. Off, as a virtual link never marks packets."""
     mss: int | None = None
-    """MSS to offer, also the largest to send (TCP_MAXSEG); None: link MTU - 40 (RFC 9293 3.7.1)."""
+    """MSS to offer and largest to send (TCP_MAXSEG); None: link MTU - 40, in IPv6 - 60 (RFC 9293 3.7.1)."""
     min_mss: int = 48
     """Smallest MSS used, whatever the peer offers: tiny segments are an attack (Linux's tcp_min_snd_mss)."""
     min_pmtu: int = 552
-    """Smallest path MTU that an ICMP message can set (RFC 5927 section 7; Linux's min_pmtu)."""
+    """Smallest IPv4 path MTU that ICMP can set (RFC 5927 section 7; Linux's min_pmtu). IPv6 has 1280."""
     default_mss: int = 536
-    """MSS used if the peer offers none (RFC 9293 MUST-15)."""
+    """MSS used if an IPv4 peer offers none (RFC 9293 MUST-15)."""
     syn_option_style: OptionStyle = "linux"
 
     # --- receiving ---
@@ -96,14 +96,14 @@ class TcpSettings:
     tlp: bool = True
     """Tail loss probe (RFC 8985 section 7)."""
     tlp_min: Micros = 10 * MILLISECOND
-    """Shortest probe timeout. The RFC's 2 RTT can be 100 us here, but an event loop answers later."""
+    """Shortest probe timeout. The RFC's 2 RTT can be 100 us here, but an event loop replies later."""
     tlp_max_ack_delay: Micros = 50 * MILLISECOND
     """WCDelAckT of RFC 8985 7.2, which says 200 ms. Linux Pods delay an ACK by 40 ms at most."""
     push_segments: int = 0
     """Set PSH on every n-th full segment of those sent together; 0: only at the end of the send queue. Linux
-    sets it on each superframe, for GRO at the receiver; at moderate rates a superframe has two segments."""
+    sets it on each GSO packet, for GRO at the receiver; at moderate rates a GSO packet has two segments."""
     tso_defer: bool = True
-    """While the window has room for a small superframe only, wait for the next ACKs to open it further."""
+    """While the window allows only a small GSO packet, wait for the next ACKs to open it further."""
 
     # --- timeouts of a connection ---
     syn_retries: int = 6
@@ -146,14 +146,16 @@ class TcpSettings:
     drop_syn_fin: bool = True
     """Drop a SYN that also has FIN: only port scanners send it. False: ignore the FIN."""
     syn_cookies: bool = True
-    """Answer with SYN cookies while the SYN queue is full."""
+    """Send SYN cookies while the SYN queue is full."""
     challenge_acks: int = 10
     """Most challenge ACKs per connection in each `challenge_ack_window` (RFC 5961 section 7)."""
     challenge_ack_window: Micros = 5 * SECOND
     rst_per_second: int = 1_000
-    """Most RSTs per second that answer unacceptable segments (`TcpLayer.reset_for`), all paths together."""
+    """Most RSTs per second in reply to unacceptable segments (`TcpLayer.reset_for`), on all paths."""
     ttl: int = 64
     dscp: int = 0
     ephemeral_low: int = 32_768
     ephemeral_high: int = 60_999
     """Linux's ip_local_port_range."""
+    default_mss_ipv6: int = 1_220
+    """As `default_mss`, for an IPv6 peer."""

@@ -19,6 +19,8 @@ from juneau.netstack.tcp.states import CLOSED, SYNCHRONIZED
 from juneau.netstack.tcp.time_wait import TimeWait
 from juneau.netstack.tcp.timers import NEVER
 from juneau.netstack.types import (
+    ANY_IPV6,
+    MAX_IPV4,
     SECOND,
     Buffer,
     CloseReason,
@@ -30,6 +32,7 @@ from juneau.netstack.types import (
     Path,
     Refused,
     Rng,
+    is_ipv6,
     new_tuple,
 )
 from juneau.netstack.wire import tcp
@@ -127,7 +130,8 @@ class TcpLayer(TcpContext):
 
         `after`: SND.NXT of the old connection if the 4-tuple was in TIME-WAIT; the new ISN must be beyond it.
         """
-        listener = self._listeners.get((flow[0], flow[1])) or self._listeners.get((0, flow[1]))
+        wildcard = 0 if flow[0] <= MAX_IPV4 else ANY_IPV6
+        listener = self._listeners.get((flow[0], flow[1])) or self._listeners.get((wildcard, flow[1]))
         if listener is not None:
             listener.receive(flow, seg, now, after)
         elif seg.flags & RST:
@@ -147,20 +151,25 @@ class TcpLayer(TcpContext):
         if not (snd.flight and low(seq - snd.una) < snd.flight):
             self.counters.drop("tcp.drop.icmp_not_in_flight")
         elif kind is IcmpErrorKind.FRAG_NEEDED:
-            if self.lower_mtu(flow.remote_ip, mtu):
-                for other in self.connections():
-                    if other.flow.remote_ip == flow.remote_ip:
-                        other.on_path_mtu()
+            self.on_packet_too_big(flow.remote_ip, mtu, now)
         elif conn.state < SYNCHRONIZED and kind in _HARD_ERRORS:
             # a hard error ends a handshake, but not an established connection (RFC 5927 5.2)
             conn.finish(CloseReason.REFUSED if kind is IcmpErrorKind.PORT else CloseReason.UNREACHABLE)
         else:
             conn.on_soft_error(CloseReason.UNREACHABLE)
 
+    def on_packet_too_big(self, ip: int, mtu: int, now: Micros) -> None:
+        """Lower the path MTU to `ip`, for all its connections (RFC 8201 5.2). The ICMP error is validated."""
+        self.now = now
+        if self.lower_mtu(ip, mtu) and ip in self._clients:
+            for conn in self.connections():
+                if conn.flow.remote_ip == ip:
+                    conn.on_path_mtu()
+
     # --- OPEN (3.10.1) ---
 
     def listen(self, local: Endpoint, *, backlog: int = 128, user: object = None) -> TcpListener:
-        """Open a listener; `local.ip` 0 means every address of the stack.
+        """Open a listener; `local.ip` 0 means every IPv4 address of the stack, `ANY_IPV6` every IPv6 address.
 
         Raises Misuse if the endpoint is already in use.
         """
@@ -184,6 +193,8 @@ class TcpLayer(TcpContext):
         if not 0 < remote.port < 65_536 or not 0 <= local.port < 65_536:
             port = remote.port if 0 <= local.port < 65_536 else local.port
             raise Misuse(f"connect from {local} to {remote}: port {port}, allowed 1..65535")
+        if is_ipv6(local.ip) != is_ipv6(remote.ip):
+            raise Misuse(f"connect from {local} to {remote}: the addresses are of different families")
         if self.is_full_for(remote.ip):
             self.counters.add("tcp.connection_limit")
             limits = self.limits
@@ -218,8 +229,8 @@ class TcpLayer(TcpContext):
     def _claim(self, flow: FourTuple, now: Micros) -> bool:
         """Return whether a new connection may use `flow`.
 
-        This ends a TIME-WAIT that is at least 1 s old if that connection had timestamps, which tell old
-        segments from new ones (RFC 6191 section 2).
+        This ends a TIME-WAIT that is at least 1 s old if that connection had timestamps, which distinguish
+        old segments from new ones (RFC 6191 section 2).
         """
         entry = self._table.get(flow)
         if entry is None:
@@ -265,7 +276,7 @@ class TcpLayer(TcpContext):
     def connections(self) -> Iterator[TcpConnection]:
         """Return the connections that are neither half-open nor in TIME-WAIT.
 
-        Others may open and close before the caller has read all of them.
+        It iterates over a snapshot, so connections may open and close meanwhile.
         """
         return (x for x in tuple(self._table.values()) if isinstance(x, TcpConnection))
 

@@ -11,6 +11,7 @@ from juneau.netstack.wire import ipv4
 HEADER: Final = struct.Struct("!HHHH")
 HEADER_BYTES: Final = 8
 MAX_PAYLOAD: Final = 65_535 - 20 - HEADER_BYTES
+MAX_PAYLOAD_IPV6: Final = 65_535 - HEADER_BYTES
 CHECKSUM_OFFSET: Final = 6
 
 _PACKET_HEADER: Final = struct.Struct("!BBHHHBBHIIHHHH")
@@ -22,7 +23,7 @@ class UdpHeader(NamedTuple):
     length: int
     """Header and payload, bytes."""
     checksum: int
-    """0 if the sender computed none."""
+    """0 if the sender computed none, which only IPv4 allows."""
 
 
 def parse(data: Buffer) -> tuple[UdpHeader, memoryview]:

@@ -21,9 +21,10 @@ F_CSUM_OK: Final = F_NEEDS_CSUM | F_DATA_VALID
 
 GSO_NONE: Final = 0
 GSO_TCPV4: Final = 1
+GSO_TCPV6: Final = 4
 GSO_UDP_L4: Final = 5
 GSO_ECN: Final = 0x80
-"""A flag in `gso_type`: the superframe has the TCP flag CWR."""
+"""A flag in `gso_type`: the GSO packet has the TCP flag CWR."""
 
 
 class VnetHeader(NamedTuple):

@@ -1,0 +1,38 @@
+"""The path MTUs that ICMP messages have lowered (RFC 1191, RFC 8201), by destination address."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from typing import Final
+
+from juneau.netstack.types import SECOND, Micros, is_ipv6
+
+MAX_ENTRIES: Final = 1_024
+"""Above this, the entry that was lowered first is removed."""
+IPV6_LIFETIME: Final[Micros] = 600 * SECOND
+"""After this time, the link's MTU is tried again (RFC 8201 5.3). IPv4 entries do not expire."""
+
+
+class PathMtuCache:
+    __slots__ = ("_link_mtu", "entries")
+
+    def __init__(self, link_mtu: int) -> None:
+        self._link_mtu = link_mtu
+        self.entries: OrderedDict[int, tuple[int, Micros]] = OrderedDict()
+        """MTU, and when it was set."""
+
+    def get(self, ip: int, now: Micros) -> int:
+        entry = self.entries.get(ip)
+        if entry is None or (is_ipv6(ip) and now - entry[1] >= IPV6_LIFETIME):
+            return self._link_mtu
+        return entry[0]
+
+    def lower(self, ip: int, mtu: int, now: Micros) -> bool:
+        """Return whether `mtu` is less than the path MTU was."""
+        if mtu >= self.get(ip, now):
+            return False
+        self.entries[ip] = mtu, now
+        self.entries.move_to_end(ip)
+        if len(self.entries) > MAX_ENTRIES:
+            self.entries.popitem(last=False)
+        return True
