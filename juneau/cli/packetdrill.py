@@ -18,7 +18,7 @@ def register(app: typer.Typer) -> None:
 
 def packetdrill(
     paths: Annotated[
-        list[Path], typer.Argument(metavar="PATH…", help="Scripts, or folders with *.pkt files.")
+        list[Path], typer.Argument(metavar="PATH…", help="Scripts, or directories with *.pkt files.")
     ],
     profile: Annotated[
         Literal["linux", "freebsd", "juneau"], typer.Option(help="The system whose TCP the scripts expect.")
@@ -29,6 +29,9 @@ def packetdrill(
     tolerance: Annotated[
         int, typer.Option(metavar="USEC", help="Allowed error of packet times, in µs. Scripts can change it.")
     ] = 4_000,
+    ip_version: Annotated[
+        Literal["ipv4", "ipv6"], typer.Option(help="Address family of scripts that have no --ip_version.")
+    ] = "ipv4",
     iss: Annotated[
         int | None, typer.Option(help="Initial sequence number of the stack; 4294967295 wraps at once.")
     ] = None,
@@ -53,10 +56,18 @@ def packetdrill(
 
     scripts = _scripts(paths, exclude or [])
     if not scripts:
-        typer.echo("packetdrill: no script found (name *.pkt files, or folders that contain some)", err=True)
+        typer.echo("packetdrill: no script found (name *.pkt files, or directories with some)", err=True)
         raise typer.Exit(2)
     results = [
-        run_script(path, profile=profile, defines=define or (), tolerance_us=tolerance, iss=iss, shift=shift)
+        run_script(
+            path,
+            profile=profile,
+            defines=define or (),
+            tolerance_us=tolerance,
+            iss=iss,
+            shift=shift,
+            ip_version=ip_version,
+        )
         for path in scripts
     ]
     if junit is not None:

@@ -28,6 +28,7 @@ def run_script(
     shift: int = 0,
     iss: int | None = None,
     tolerance_us: int = 4_000,
+    ip_version: str = "ipv4",
 ) -> Result:
     """Run the script in a file. Errors are in the Result, not raised. For the arguments see `run_text`."""
     try:
@@ -42,6 +43,7 @@ def run_script(
         shift=shift,
         iss=iss,
         tolerance_us=tolerance_us,
+        ip_version=ip_version,
     )
 
 
@@ -54,16 +56,20 @@ def run_text(
     shift: int = 0,
     iss: int | None = None,
     tolerance_us: int = 4_000,
+    ip_version: str = "ipv4",
 ) -> Result:
     """Run a script given as text.
 
     `defines` are names that are true in `#ifdef`. `iss` is the stack's initial sequence number, and `shift`
     is added to the remote side's sequence numbers: values near 2**32 make them wrap during the script.
-    `tolerance_us` applies to scripts that do not set a tolerance.
+    `tolerance_us` and `ip_version` ("ipv4" or "ipv6") apply to scripts that do not set them.
     """
     chosen = PROFILES[profile] if isinstance(profile, str) else profile
     try:
         script = parse(text, {*chosen.symbols, *defines})
-        return ScriptRunner(script, chosen, shift=shift, iss=iss, tolerance_us=tolerance_us).run(path)
+        runner = ScriptRunner(
+            script, chosen, shift=shift, iss=iss, tolerance_us=tolerance_us, ip_version=ip_version
+        )
+        return runner.run(path)
     except ScriptError as error:
         return Result(path, "error", error.line, what=error.message)

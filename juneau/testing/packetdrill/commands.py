@@ -27,7 +27,7 @@ def inspect(command: str, stack: Stack | None) -> bool:
         return False
     name, wanted = found.group(1), int(found.group(2))
     if name == "CLOSED":
-        return True  # the stack forgets closed connections, so there is nothing to count
+        return True  # the stack removes closed connections, so there is nothing to count
     count = count_in(stack, _STATES[name])
     if count != wanted:
         raise Mismatch(f"{count} connections in {name}", f"{wanted} in {name}", f"{count} in {name}")
@@ -69,10 +69,22 @@ _CODES: Final = {name: number for number, name in enumerate(_UNREACHABLE)} | {
 }  # fmt: skip
 
 
-def icmp_numbers(spec: IcmpSpec) -> tuple[int, int]:
-    """Return the type and code (RFC 792) for the names in a script; `code_7` is code 7."""
-    kind = _TYPES.get(spec.type)
-    code = int(spec.code[5:]) if spec.code.startswith("code_") else _CODES.get(spec.code)
+_TYPES_IPV6: Final = {
+    "unreachable": 1, "packet_too_big": 2, "time_exceeded": 3, "parameter_problem": 4,
+    "echo_request": 128, "echo_reply": 129,
+}  # fmt: skip
+_CODES_IPV6: Final = {
+    "": 0, "no_route": 0, "admin_prohibited": 1, "not_neighbour": 2, "address_unreachable": 3,
+    "port_unreachable": 4, "exceeded_hop_limit": 0, "exceeded_frag_time": 1,
+    "header_field": 0, "unknown_next_header": 1, "unknown_option": 2,
+}  # fmt: skip
+
+
+def icmp_numbers(spec: IcmpSpec, ipv6: bool = False) -> tuple[int, int]:
+    """Return the type and code (RFC 792, RFC 4443) for the names in a script; `code_7` is code 7."""
+    types, codes = (_TYPES_IPV6, _CODES_IPV6) if ipv6 else (_TYPES, _CODES)
+    kind = types.get(spec.type)
+    code = int(spec.code[5:]) if spec.code.startswith("code_") else codes.get(spec.code)
     if kind is None or code is None:
-        raise Unsupported(f"icmp {spec.type} {spec.code}")
+        raise Unsupported(f"icmp {spec.type} {spec.code}" + (" in IPv6" if ipv6 else ""))
     return kind, code

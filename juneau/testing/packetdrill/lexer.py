@@ -28,10 +28,11 @@ _TOKENS: Final = tuple(
         ("option", r"--[A-Za-z0-9_]+"),
         ("ellipsis", r"\.\.\."),
         ("ip", r"\d+\.\d+\.\d+\.\d+"),
+        ("ip", r"[0-9a-fA-F:]*::[0-9a-fA-F:]*|(?:[0-9a-fA-F]+:){7}[0-9a-fA-F]+"),
         ("float", r"-?\d*\.\d+"),
         ("int", r"-?\d+"),
         ("hex", r"0x[0-9a-fA-F]+"),
-        ("word", r"[A-Za-z0-9_]+"),
+        ("word", r"ipv4-mapped-ipv6|[A-Za-z0-9_]+"),
     )
 )
 _DIRECTIVE: Final = re.compile(r"^[ \t]*#[ \t]*(ifdef|ifndef|else|endif)\b[ \t]*(\w*)[^\n]*$", re.MULTILINE)

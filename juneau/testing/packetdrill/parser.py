@@ -1,4 +1,4 @@
-"""Parse a script. The grammar is packetdrill's, limited to IPv4, TCP, UDP and ICMP."""
+"""Parse a script. The grammar is packetdrill's, limited to TCP, UDP and ICMP over IPv4 or IPv6."""
 
 from __future__ import annotations
 
@@ -33,6 +33,7 @@ from juneau.testing.packetdrill.model import (
 )
 
 _ECN: Final = {"noecn": 0, "ect1": 1, "ect0": 2, "ce": 3}
+_IP_FIELDS: Final = {"tos": "tos", "class": "tos", "ttl": "ttl", "hlim": "ttl"}
 _FLAG_WORD: Final = re.compile(r"[SFRPUECWA]+(?:[0-7])?")
 _NO_VALUE: Final = ("nop", "eol", "sackOK", "sackok")
 
@@ -167,8 +168,7 @@ class _Parser:
         if self._next.text not in ("[", "(") or self._peek().text not in (
             *_ECN,
             "ect01",
-            "tos",
-            "ttl",
+            *_IP_FIELDS,
             "flowlabel",
         ):
             return IpInfo()
@@ -180,8 +180,8 @@ class _Parser:
                 fields["ecn"] = _ECN[word]
             elif word == "ect01":
                 fields["ect01"] = True
-            elif word in ("tos", "ttl"):
-                fields[word] = self._int()
+            elif word in _IP_FIELDS:
+                fields[_IP_FIELDS[word]] = self._int()
             elif word == "flowlabel":
                 self._int()
             elif word != ",":

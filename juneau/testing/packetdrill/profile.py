@@ -33,11 +33,18 @@ class Profile:
     """poll() reports a socket as writable only below this many unsent bytes; 0: no limit."""
     ignored: tuple[str, ...] = ()
     """sysctls without effect; the reasons are in `_IGNORED`."""
+    header_bytes: int = 40
+    """IP and TCP header without options; `for_ipv6` changes it."""
 
     def with_tcp(self, **changes: Any) -> Profile:
         """Return the profile with changed TcpSettings; names that TcpSettings does not have are ignored."""
         known = {f.name for f in fields(self.tcp)}
         return replace(self, tcp=replace(self.tcp, **{k: v for k, v in changes.items() if k in known}))
+
+    def for_ipv6(self) -> Profile:
+        """Return the profile for IPv6, whose segments are 20 bytes shorter."""
+        profile = replace(self, header_bytes=60)
+        return _recvspace(profile, str(self.recvspace)) if self.rcvbuf_in_segments else profile
 
     def rcvbuf(self, mss: int) -> int:
         size = self.recvspace
@@ -135,7 +142,7 @@ def _rfc1323(profile: Profile, value: str) -> Profile:
 
 def _recvspace(profile: Profile, value: str) -> Profile:
     profile = replace(profile, recvspace=int(value))
-    return profile.with_tcp(rcv_buf=profile.rcvbuf(profile.mtu - 40))
+    return profile.with_tcp(rcv_buf=profile.rcvbuf(profile.mtu - profile.header_bytes))
 
 
 def _maxsockbuf(profile: Profile, value: str) -> Profile:
@@ -193,7 +200,7 @@ _IGNORED: Final = frozenset(
         "tcp_fastopen",
         "tcp_fastopen_key",
         "net.inet.tcp.hostcache.purgenow",  # no host cache
-        "net.inet.tcp.blackhole",  # 0: closed ports answer, as they do here
+        "net.inet.tcp.blackhole",  # 0: closed ports send a RST, as they do here
         "net.inet.tcp.rexmit_slop",
         "net.inet.tcp.rexmit_drop_options",
     }

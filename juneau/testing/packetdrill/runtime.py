@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from juneau.netstack.limits import Limits
 from juneau.netstack.stack import Stack
-from juneau.netstack.types import SECOND, Endpoint, Link, Micros, parse_ip
+from juneau.netstack.types import SECOND, Endpoint, Link, Micros, Misuse, is_ipv6, parse_ip
 from juneau.testing import packets
 from juneau.testing.packetdrill import commands, flow
 from juneau.testing.packetdrill import profile as profiles
@@ -28,6 +28,7 @@ from juneau.testing.packetdrill.model import (
     IcmpSpec,
     PacketEvent,
     Script,
+    ScriptError,
     SyscallEvent,
     TcpSpec,
     TimeKind,
@@ -46,6 +47,12 @@ MAX_WAIT: Final[Micros] = 2 * SECOND
 SETTLE_LIMIT: Final = 10_000
 LOCAL: Final = "192.168.0.1"
 REMOTE: Final = "192.0.2.1"
+ADDRESSES: Final = {
+    "ipv4": (LOCAL, REMOTE),
+    "ipv4-mapped-ipv6": (LOCAL, REMOTE),
+    "ipv6": ("fd00::1", "2001:db8::1"),
+}
+"""Default local and remote address by `--ip_version`. With mapped addresses, the packets are IPv4."""
 FIRST_REMOTE_PORT: Final = 40_001
 
 
@@ -95,6 +102,7 @@ class ScriptRunner:
         iss: int | None = None,
         seed: int = 0,
         tolerance_us: int = 4_000,
+        ip_version: str = "ipv4",
     ) -> None:
         self.script, self.profile, self.shift, self.iss, self.seed = script, profile, shift, iss, seed
         self.now: Micros = START
@@ -103,10 +111,12 @@ class ScriptRunner:
             int(options.get("tolerance_usecs", tolerance_us)), float(options.get("tolerance_percent", 12.5))
         )
         self.tick = int(options.get("tcp_ts_tick_usecs", 0))
-        self.local = Endpoint(parse_ip(_plain(options.get("local_ip", LOCAL))), 8080)
-        self.remote = Endpoint(parse_ip(_plain(options.get("remote_ip", REMOTE))), 8080)
+        self.local, self.remote = _endpoints(options, options.get("ip_version", ip_version))
+        self.is_ipv6 = is_ipv6(self.local.ip)
         if "mtu" in options:
             self.profile = replace(self.profile, mtu=int(options["mtu"]))
+        if self.is_ipv6:
+            self.profile = self.profile.for_ipv6()
         self.sent: deque[SentPacket] = deque()
         self.notes: list[str] = []
         self.trace: list[str] = []
@@ -151,12 +161,12 @@ class ScriptRunner:
                 self._last = self.now
             self._await_pending()
         except Mismatch as mismatch:
-            self._blame(result, "fail", mismatch.what, mismatch.expected, mismatch.got)
+            self._record_failure(result, "fail", mismatch.what, mismatch.expected, mismatch.got)
         except Unsupported as gap:
-            self._blame(result, "unsupported", str(gap))
+            self._record_failure(result, "unsupported", str(gap))
         except Exception as bug:  # noqa: BLE001 (any exception in the stack fails the script)
             where = traceback.extract_tb(bug.__traceback__)[-1]
-            self._blame(
+            self._record_failure(
                 result, "fail", f"{type(bug).__name__}: {bug} ({Path(where.filename).name}:{where.lineno})"
             )
         result.time = self.now - START
@@ -164,7 +174,9 @@ class ScriptRunner:
             self.notes.append(f"{len(self.sent)} unexpected packets after the last line")
         return result
 
-    def _blame(self, result: Result, status: Any, what: str, expected: str = "", got: str = "") -> None:
+    def _record_failure(
+        self, result: Result, status: Any, what: str, expected: str = "", got: str = ""
+    ) -> None:
         result.status, result.what, result.expected, result.got = status, what, expected, got
         if self.event is not None:
             result.line, result.source = self.event.line, self.event.source
@@ -299,13 +311,17 @@ class ScriptRunner:
 
     def _icmp_packet(self, spec: IcmpSpec) -> bytes:
         live = self.flow or self._new_flow()
-        kind, code = commands.icmp_numbers(spec)
+        kind, code = commands.icmp_numbers(spec, self.is_ipv6)
         header = packets.tcp_segment(
             src=live.local.ip, dst=live.remote.ip, sport=live.local.port, dport=live.remote.port,
             seq=(spec.seq or 0) + (live.local_iss or 0),
         )  # fmt: skip
         if spec.udp_size is not None:
             echoed = packets.udp(bytes(spec.udp_size), src=live.local.ip, dst=live.remote.ip)
+        elif self.is_ipv6:
+            echoed = packets.ipv6(
+                header, src=live.local.ip, dst=live.remote.ip, payload_length=20 + spec.size
+            )
         else:
             length = 40 + spec.size
             echoed = packets.ipv4(header, src=live.local.ip, dst=live.remote.ip, total_length=length)
@@ -429,7 +445,7 @@ class ScriptRunner:
     def _take_icmp(self, spec: IcmpSpec, max_wait: Micros) -> Micros:
         sent = self._next_of("icmp", max_wait)
         assert sent.packet.icmp is not None
-        kind, code = commands.icmp_numbers(spec)
+        kind, code = commands.icmp_numbers(spec, self.is_ipv6)
         got = (sent.packet.icmp.type, sent.packet.icmp.code)
         if got != (kind, code):
             raise Mismatch("wrong icmp type or code", f"icmp {kind} {code}", f"icmp {got[0]} {got[1]}")
@@ -458,7 +474,7 @@ class ScriptRunner:
             if call.ends is None:
                 self._await_pending()
             return
-        self._judge(call, value, errno)
+        self._check_result(call, value, errno)
 
     def _call_end(self, event: Event, ends: Micros) -> Micros:
         base = START if event.time.when is TimeKind.ABSOLUTE else self.now - event.time.at
@@ -478,7 +494,7 @@ class ScriptRunner:
         except Blocked:
             return
         pending, self.pending = self.pending, None
-        self._judge(pending.call, value, errno)
+        self._check_result(pending.call, value, errno)
         slack = self.tolerance.of(pending.ends - self._last)
         if abs(self.now - pending.ends) > slack:
             wanted, got = (pending.ends - START) / SECOND, (self.now - START) / SECOND
@@ -495,7 +511,7 @@ class ScriptRunner:
                 call = self.pending.call
                 raise Mismatch(f"{call.name} blocks", expected_text(call), "no return")
 
-    def _judge(self, call: SyscallEvent, value: int, errno: str) -> None:
+    def _check_result(self, call: SyscallEvent, value: int, errno: str) -> None:
         got = result_text(value, errno)
         self._log(" ", f"{call_text(call)} = {got}")
         if not agrees(call, value, errno):
@@ -549,6 +565,18 @@ def _python(text: str) -> str:
     return f"{first}\n{rest}".strip().rstrip(";")
 
 
-def _plain(address: str) -> str:
-    """Return an address without its prefix length."""
-    return address.split("/")[0]
+def _endpoints(options: dict[str, str], version: str) -> tuple[Endpoint, Endpoint]:
+    """Return the local and the remote endpoint of a script. Raises ScriptError."""
+    if version not in ADDRESSES:
+        raise ScriptError(1, f"--ip_version={version}, allowed {', '.join(ADDRESSES)}")
+    found = []
+    for name, default in zip(("local_ip", "remote_ip"), ADDRESSES[version], strict=True):
+        text = options.get(name, default).split("/")[0]  # without a prefix length
+        try:
+            ip = parse_ip(text)
+        except Misuse as error:
+            raise ScriptError(1, f"--{name}: {error}") from None
+        if is_ipv6(ip) != (version == "ipv6"):
+            raise ScriptError(1, f"--{name}={text} does not match --ip_version={version}")
+        found.append(Endpoint(ip, 8080))
+    return found[0], found[1]

@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Any, Final
 from juneau.netstack.events import Closed
 from juneau.netstack.tcp.states import State
 from juneau.netstack.types import MILLISECOND, SECOND, CloseReason, Endpoint, Micros
+from juneau.netstack.wire import tcp
+from juneau.netstack.wire.ip import header_bytes
 from juneau.testing.packetdrill.notation import stream
 from juneau.testing.packetdrill.report import Mismatch
 
@@ -35,7 +37,7 @@ _KEEPALIVE: Final = {
     "TCP_KEEPINTVL": ("interval", SECOND),
     "TCP_KEEPCNT": ("probes", 1),
 }
-NOWHERE: Final = Endpoint(0, 0)
+UNBOUND: Final = Endpoint(0, 0)
 
 
 class Blocked(Exception):
@@ -57,8 +59,8 @@ class Socket:
     kind: str = "tcp"
     """tcp, udp, pipe, file or epoll."""
     nonblocking: bool = False
-    local: Endpoint = NOWHERE
-    remote: Endpoint = NOWHERE
+    local: Endpoint = UNBOUND
+    remote: Endpoint = UNBOUND
     listener: TcpListener | None = None
     conn: TcpConnection | None = None
     udp: UdpSocket | None = None
@@ -90,7 +92,7 @@ class Socket:
     watched: dict[int, tuple[int, int]] = field(default_factory=dict)
     """epoll: requested events and user data of each descriptor."""
     reported: dict[int, int] = field(default_factory=dict)
-    """epoll, edge-triggered: state of each descriptor (`Calls._edge`) when it was last reported."""
+    """epoll, edge-triggered: state of each descriptor (`SyscallRunner._edge`) when it was last reported."""
 
     @property
     def connected(self) -> bool:
@@ -200,8 +202,8 @@ class SocketLayer:
         sock.read_bytes += len(data)
         return len(data)
 
-    def write(self, sock: Socket, size: int, room: int, *, more: bool = False, eor: bool = False) -> int:
-        """Write the stream's next bytes until the send queue holds `room` bytes; return how many."""
+    def write(self, sock: Socket, size: int, sndbuf: int, *, more: bool = False, eor: bool = False) -> int:
+        """Write the stream's next bytes until the send queue holds `sndbuf` bytes; return how many."""
         if sock.error:
             raise SysError(sock.take_error())
         if sock.shut_write or sock.closed:
@@ -210,7 +212,7 @@ class SocketLayer:
             raise SysError("ENOTCONN")
         if sock.connecting and not sock.connected:
             raise Blocked
-        free = room - sock.conn.send_queue_bytes - (sock.written_bytes - sock.handed_bytes)
+        free = sndbuf - sock.conn.send_queue_bytes - (sock.written_bytes - sock.handed_bytes)
         if free <= 0 and size:
             raise Blocked
         size = min(size, free)
@@ -278,7 +280,7 @@ class SocketLayer:
     def effective_mss(self, sock: Socket) -> int:
         """Return the value of TCP_MAXSEG; 0 if none was set and there is no connection yet."""
         conn = sock.conn
-        own = sock.maxseg or self.stack.link.mtu - 40
+        own = sock.maxseg or self.stack.link.mtu - header_bytes(self.address) - tcp.HEADER_BYTES
         if conn is None or conn.state is State.SYN_SENT:
             return sock.maxseg
         return min(own, conn.peer_mss)
@@ -304,7 +306,7 @@ class SocketLayer:
             self._change(fin_wait_2=value * SECOND)
         elif name == "TCP_DEFER_ACCEPT":
             sock.defer_accept = value * SECOND
-        elif name == "IP_TTL":
+        elif name in ("IP_TTL", "IPV6_UNICAST_HOPS"):
             self._change(ttl=value)
         elif name in ("SO_KEEPALIVE", "TCP_KEEPIDLE", "TCP_KEEPINTVL", "TCP_KEEPCNT"):
             self._set_keepalive(sock, name, value)

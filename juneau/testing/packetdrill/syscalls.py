@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from juneau.netstack.types import MILLISECOND, SECOND, Endpoint, Micros, Misuse, Refused, parse_ip
+from juneau.netstack.types import MILLISECOND, SECOND, Endpoint, Micros, Misuse, Refused, parse_ip, unmap_ipv4
 from juneau.testing.packetdrill.model import ANYTHING, Anything, Array, Expr, Name, Or, Struct, SyscallEvent
 from juneau.testing.packetdrill.report import Mismatch
 from juneau.testing.packetdrill.sockets import Blocked, Socket, SocketLayer, SysError
@@ -185,7 +185,7 @@ class SyscallRunner:
             return self._write_datagram(sock, size, target)
         more, eor = bool(flags & _S["MSG_MORE"]), bool(flags & _S["MSG_EOR"])
         try:
-            return self.layer.write(sock, size, self._send_room(sock), more=more, eor=eor)
+            return self.layer.write(sock, size, self._sndbuf(sock), more=more, eor=eor)
         except Blocked:
             self._would_block(sock, flags)
             raise
@@ -197,7 +197,7 @@ class SyscallRunner:
         sock.udp.send(bytes(size), remote, "wire", local_ip=self.layer.address)
         return size
 
-    def _send_room(self, sock: Socket) -> int:
+    def _sndbuf(self, sock: Socket) -> int:
         return sock.options.get((_S["SOL_SOCKET"], _S["SO_SNDBUF"]), self.profile.sndbuf)
 
     # --- pipes and files, as far as splice and sendfile need them ---
@@ -217,7 +217,7 @@ class SyscallRunner:
         if source.kind == "pipe":
             size = min(size, source.read_bytes)
             source.read_bytes -= size
-            return self.layer.write(target, size, self._send_room(target))
+            return self.layer.write(target, size, self._sndbuf(target))
         count = self._read(args[0], size, 0)
         target.read_bytes += count
         return count
@@ -352,11 +352,11 @@ class SyscallRunner:
 
     def _writable(self, sock: Socket) -> bool:
         assert sock.conn is not None
-        room = self._send_room(sock)
+        sndbuf = self._sndbuf(sock)
         lowat = sock.options.get((_S["SOL_TCP"], _S["TCP_NOTSENT_LOWAT"])) or self.profile.notsent_lowat
         if lowat and self.layer.unsent(sock) >= lowat / 2:
             return False
-        return sock.conn.send_queue_bytes * 3 < room * 2
+        return sock.conn.send_queue_bytes * 3 < sndbuf * 2
 
     def _wait_unless(self, ready: bool, timeout_ms: int) -> None:
         """Raise Blocked unless `ready` is true or the timeout has expired since the first attempt."""
@@ -392,8 +392,9 @@ class SyscallRunner:
     def _endpoint(self, expr: Expr, default: Endpoint) -> Endpoint:
         if not isinstance(expr, Struct):
             return default
-        port, ip = expr.get("sin_port"), expr.get("sin_addr")
-        return Endpoint(parse_ip(ip) if isinstance(ip, str) else default.ip, number(port))
+        prefix = "sin6" if "sin6_port" in expr.fields else "sin"
+        port, ip = expr.get(f"{prefix}_port"), expr.get(f"{prefix}_addr")
+        return Endpoint(unmap_ipv4(parse_ip(ip)) if isinstance(ip, str) else default.ip, number(port))
 
 
 def _iov_size(expr: Expr) -> int:

@@ -20,8 +20,8 @@ pytestmark = pytest.mark.skipif(
 )
 
 
-def scripts(folder: Path) -> list[Path]:
-    return [path for path in sorted(folder.rglob("*.pkt")) if "ipv6" not in path.name]
+def scripts(directory: Path) -> list[Path]:
+    return sorted(directory.rglob("*.pkt"))
 
 
 def linux() -> list[Path]:
@@ -29,15 +29,17 @@ def linux() -> list[Path]:
 
 
 def expected_failures(suite: str) -> set[str]:
+    """An IPv6 script must fail exactly if its IPv4 counterpart does."""
     groups = tomllib.loads(Path(__file__).with_name("expected_failures.toml").read_text()).get(suite, [])
-    return {name for group in groups for name in group["scripts"]}
+    names = {name for group in groups for name in group["scripts"]}
+    return names | {name.replace("-ipv4", "-ipv6") for name in names}
 
 
 SUITES = [
     ("gvisor", lambda: scripts(CACHE / "gvisor"), {"tolerance_us": 100_000}, 8),
     ("google", linux, {}, 48),
     ("rcv-data-segments", lambda: scripts(FREEBSD / "rcv-data-segments"), {"profile": "freebsd"}, 217),
-    ("state-event-engine", lambda: scripts(FREEBSD / "state-event-engine"), {"profile": "freebsd"}, 307),
+    ("state-event-engine", lambda: scripts(FREEBSD / "state-event-engine"), {"profile": "freebsd"}, 614),
 ]
 
 
