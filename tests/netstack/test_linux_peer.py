@@ -14,6 +14,7 @@ import time
 from collections.abc import Iterator
 
 import pytest
+from tun_namespaces import IFF_NO_PI, IFF_TUN, IFF_VNET_HDR, TUN_F_CSUM, TUNSETIFF, TUNSETOFFLOAD, ip, within
 
 from juneau.netstack.stack import Stack
 from juneau.netstack.types import Endpoint, Link, Micros, parse_ip
@@ -22,8 +23,6 @@ from juneau.netstack.wire import vnet
 
 pytestmark = pytest.mark.root
 
-TUNSETIFF, TUNSETOFFLOAD = 0x400454CA, 0x400454D0
-IFF_TUN, IFF_NO_PI, IFF_VNET_HDR, TUN_F_CSUM = 0x1, 0x1000, 0x4000, 0x1
 ECHO_PORT = 7
 CLIENT = """
 import socket
@@ -60,7 +59,7 @@ class Tun:
         self.csum_ok_packets = 0
 
     def run(self, *command: str) -> str:
-        """Run `command` in the namespace while the stack answers its packets. Return its output."""
+        """Run `command` in the namespace while the stack processes its packets. Return its output."""
         command = (*within(self.name), *command)
         pipe, out = subprocess.PIPE, subprocess.STDOUT
         process = subprocess.Popen(command, stdout=pipe, stderr=out, text=True)
@@ -90,16 +89,6 @@ class Tun:
                 os.writev(self.fd, [header.build(), packet.header, *packet.payload])
 
 
-def within(netns: str) -> tuple[str, ...]:
-    """Return the command prefix to run in `netns`. `ip netns exec` and `ip -n` fail in a chroot."""
-    return ("nsenter", f"--net=/run/netns/{netns}")
-
-
-def ip(*arguments: str, netns: str = "") -> None:
-    inside = within(netns) if netns else ()
-    subprocess.run([*inside, "ip", *arguments], check=True, timeout=60)
-
-
 @pytest.fixture(params=[True, False], ids=["offload", "no-offload"])
 def tun(request: pytest.FixtureRequest) -> Iterator[Tun]:
     tun = Tun(offload=request.param)
@@ -116,7 +105,7 @@ def tun(request: pytest.FixtureRequest) -> Iterator[Tun]:
 
 @pytest.mark.parametrize("size", [0, 1422, 1423, 65_507])
 def test_ping(tun: Tun, size: int):
-    for _ in range(2):  # one by one: the socket of ping has no space for two large answers
+    for _ in range(2):  # one by one: the socket of ping has no space for two large replies
         output = tun.run("ping", "-c", "1", "-W", "30", "-s", str(size), "10.99.0.1")
         assert "1 received, 0% packet loss" in output
         assert "wrong" not in output  # printed by ping if the payload came back changed

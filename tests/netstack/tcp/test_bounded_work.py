@@ -2,48 +2,23 @@
 
 from __future__ import annotations
 
-import sys
-from pathlib import Path
-from types import FrameType
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
+from line_counter import LineCounter
 from tcp_kit import MTU_1040, adjusted, established
 
-import juneau.netstack
 from juneau.netstack.tcp import TcpSettings
 from juneau.netstack.types import MILLISECOND
 from juneau.testing import packets
 
-OURS = str(Path(juneau.netstack.__file__).parent)
 SEGMENTS = 600
 """In flight when the attack begins, each sent on its own."""
 LINES = 1_200
 """For each packet received or sent; a segment that is not expected next takes up to 300."""
 pytestmark = pytest.mark.interpreted
-
-
-class Lines:
-    """Counts the lines of the stack that run in the body."""
-
-    def __init__(self) -> None:
-        self.count = 0
-
-    def __enter__(self) -> None:
-        self._before = sys.gettrace()
-        sys.settrace(self._on_call)
-
-    def __exit__(self, *_: object) -> None:
-        sys.settrace(self._before)
-
-    def _on_call(self, frame: FrameType, event: str, arg: Any) -> Any:
-        return self._on_line if frame.f_code.co_filename.startswith(OURS) else None
-
-    def _on_line(self, frame: FrameType, event: str, arg: Any) -> Any:
-        self.count += event == "line"
-        return self._on_line
 
 
 class Move(NamedTuple):
@@ -87,7 +62,7 @@ def test_the_work_for_each_packet_is_bounded(attack, sack, rounds):
         conn.send(bytes(size), host.now)
         host.take()
     peer.ts_ecr = old = host.now // 1_000
-    acked, handled, work = 0, 0, Lines()
+    acked, handled, work = 0, 0, LineCounter()
     for _ in range(rounds):
         for move in attack:
             host.now += move.wait * MILLISECOND
