@@ -23,7 +23,7 @@ class Greeting(VirtualService):
         await writer.drain()
 """
 _FILES: Final = {
-    "greeting_service.py": _MODULE,
+    "greeting.py": _MODULE,
     "greeting-1.0.dist-info/METADATA": "Metadata-Version: 2.1\nName: greeting\nVersion: 1.0\n",
     "greeting-1.0.dist-info/entry_points.txt": "[juneau.services]\ngreeting = greeting:Greeting\n",
 }

@@ -316,7 +316,7 @@ _CALL: Final = (
 
 
 def test_serve_reloads_a_changed_file(lab: LabCli, tmp_path: Path) -> None:
-    source = tmp_path / "greeting_service.py"
+    source = tmp_path / "greeting.py"
     source.write_text(_GREETING.format("old"))
     wait = f"until {_CALL} | grep new; do sleep 0.2; done"
     serving = lab.start(
