@@ -29,7 +29,7 @@ NETWORK: Final[dict[str, Any]] = {
 }
 """The CNI configuration of the cluster network."""
 _PLUGIN: Final = """#!/bin/sh
-cd {folder}
+cd {directory}
 name=$(basename $0)
 echo "$name" >> calls
 cat > $name.input
