@@ -1,7 +1,7 @@
 """Measure the time that TCP alone takes, without kernel and event loop: `python -m bench.tcp_micro`.
 
-A superframe is one buffer of up to 64 KiB that the kernel cuts into segments (TSO/GSO); here it has 44.
-Measured are superframes received in order and in swapped pairs, superframes sent and acknowledged, and
+A GSO packet is one buffer of up to 64 KiB that the kernel splits into segments (TSO/GSO); here it has 44.
+Measured are GSO packets received in order and in swapped pairs, GSO packets sent and acknowledged, and
 complete short connections. Prints the 10th percentile: on a busy machine other processes raise the median.
 """
 
@@ -58,8 +58,8 @@ class Bench:
     def connect(self) -> TcpConnection:
         self.port += 1
         self.receive(100, 0, 0x02, options=SYN_OPTIONS)
-        (answer,) = self.settle()
-        (self.iss,) = struct.unpack_from("!I", answer.header, 24)
+        (syn_ack,) = self.settle()
+        (self.iss,) = struct.unpack_from("!I", syn_ack.header, 24)
         self.receive(101, 1, 0x10)
         conn = self.listener.accept()
         assert conn is not None
@@ -138,9 +138,9 @@ def short() -> Callable[[], int]:
 
 
 def main() -> None:
-    measure("superframe in, ACK out", upload(swapped=False), 3_000)
-    measure("superframe in, pairs swapped", upload(swapped=True), 3_000)
-    measure("superframe out, ACK in", download(), 1_000)
+    measure("GSO packet in, ACK out", upload(swapped=False), 3_000)
+    measure("GSO packet in, pairs swapped", upload(swapped=True), 3_000)
+    measure("GSO packet out, ACK in", download(), 1_000)
     measure("connect, 1 byte each way, close", short(), 3_000)
 
 

@@ -21,7 +21,7 @@ class Limits:
     connections_per_client: int = 10_000
     """The same for one remote address, so that one client cannot exhaust `connections`."""
     half_open: int = 1_024
-    """Connections in SYN-RECEIVED after a passive open; above the limit, SYNs are answered with SYN cookies.
+    """Connections in SYN-RECEIVED after a passive open; above the limit, SYN cookies are used.
     Linux commonly has the same tcp_max_syn_backlog."""
     time_wait: int = 4_096
     """Connections in TIME-WAIT; above the limit, the oldest one is removed."""

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from guard_allocations import Allocated, Allocations
 from guard_rig import LOOPS, Clock, Rig
-from guard_workloads import Exchanges, Work
+from guard_workloads import Exchanges, Workload
 
 import juneau
 
@@ -21,7 +21,7 @@ OURS: Final = str(Path(juneau.__file__).parent)
 
 
 class Counts(NamedTuple):
-    """The costs of one superframe or packet."""
+    """The costs of one GSO packet or packet."""
 
     reads: float
     """Reads of the TAP queue."""
@@ -44,11 +44,11 @@ class Counts(NamedTuple):
     """Memory blocks that are still allocated after a unit."""
 
 
-def measure(make: Callable[[], Work], loop: str, allocations: Allocations) -> Counts:
+def measure(make: Callable[[], Workload], loop: str, allocations: Allocations) -> Counts:
     plain, counting = LOOPS[loop]
     events = Events()
     run(counting, make, events)
-    blocks = Blocks(allocations, events.turns)
+    blocks = Blocks(allocations, events.iterations)
     with allocations.hooked():
         run(plain, make, blocks)
     work = make()
@@ -58,7 +58,7 @@ def measure(make: Callable[[], Work], loop: str, allocations: Allocations) -> Co
     return Counts(*(round(value, 2) for value in found))
 
 
-class Pass:
+class Measurement:
     """One run of a workload: subclasses count something during its exchanges."""
 
     async def exchange(self, rig: Rig, counted: bool) -> None:
@@ -68,7 +68,7 @@ class Pass:
     async def after(self, rig: Rig) -> None: ...
 
 
-def run(loop: type[Any], make: Callable[[], Work], what: Pass) -> None:
+def run(loop: type[Any], make: Callable[[], Workload], what: Measurement) -> None:
     clock = Clock()
     gc.freeze()  # the collection only has to empty the free lists, not to search all objects
     gc.collect()
@@ -81,7 +81,7 @@ def run(loop: type[Any], make: Callable[[], Work], what: Pass) -> None:
         gc.enable()
 
 
-async def _run(work: Work, what: Pass) -> None:
+async def _run(work: Workload, what: Measurement) -> None:
     async with Rig(work.service()) as rig:
         await _play(rig, work.start(), what, counted=False)
         for _ in range(work.warm_up):
@@ -94,7 +94,7 @@ async def _run(work: Work, what: Pass) -> None:
         assert not drops, drops
 
 
-async def _play(rig: Rig, exchanges: Exchanges, what: Pass, *, counted: bool) -> None:
+async def _play(rig: Rig, exchanges: Exchanges, what: Measurement, *, counted: bool) -> None:
     try:
         frames = next(exchanges)
         while True:
@@ -108,11 +108,11 @@ async def _play(rig: Rig, exchanges: Exchanges, what: Pass, *, counted: bool) ->
 _EVENTS: Final = ("reads", "empty", "sends", "callbacks", "timers", "calls", "c_calls")
 
 
-class Events(Pass):
+class Events(Measurement):
     def __init__(self) -> None:
         self.found: Counter[str] = Counter()
-        self.turns: list[int] = []
-        """Turns of the event loop per exchange. The second run repeats them, without checking for an end."""
+        self.iterations: list[int] = []
+        """Event loop iterations per exchange. The second run repeats them, without checking for an end."""
         self._ours: dict[object, bool] = {}
 
     async def exchange(self, rig: Rig, counted: bool) -> None:
@@ -124,12 +124,12 @@ class Events(Pass):
             await rig.run()
         finally:
             sys.setprofile(None)
-        self.turns.append(rig.turns)
+        self.iterations.append(rig.iterations)
         if counted:
             self.found["reads"] += rig.queue.taken + rig.queue.empty
             self.found["empty"] += rig.queue.empty
             self.found["sends"] += rig.socket.sends
-            self.found["callbacks"] += loop.soon - soon - rig.turns - rig.fires
+            self.found["callbacks"] += loop.soon - soon - rig.iterations - rig.fires
             self.found["timers"] += loop.timers - timers
 
     def _on_event(self, frame: FrameType, event: str, _arg: object) -> None:
@@ -145,44 +145,44 @@ class Events(Pass):
         return self._ours[code]
 
 
-class Blocks(Pass):
-    def __init__(self, allocations: Allocations, turns: list[int]) -> None:
+class Blocks(Measurement):
+    def __init__(self, allocations: Allocations, iterations: list[int]) -> None:
         self._allocations = allocations
-        self._turns = iter(turns)
-        self._of_none = self._of_turn = self._of_fire = 0
+        self._iterations = iter(iterations)
+        self._of_none = self._of_iteration = self._of_fire = 0
         self._kept_before = 0
         self.blocks = self.large = self.kept = 0
 
     async def exchange(self, rig: Rig, counted: bool) -> None:
-        turns = next(self._turns)
+        iterations = next(self._iterations)
         if not counted:
-            await rig.run_again(turns)
+            await rig.run_again(iterations)
             return
-        found = await self._count(rig, turns)
-        own = self._of_none + self._of_turn * rig.turns + self._of_fire * rig.fires
+        found = await self._count(rig, iterations)
+        own = self._of_none + self._of_iteration * rig.iterations + self._of_fire * rig.fires
         self.blocks += found.blocks - own
         self.large += found.large_bytes
 
-    async def _count(self, rig: Rig, turns: int) -> Allocated:
+    async def _count(self, rig: Rig, iterations: int) -> Allocated:
         self._allocations.start()
-        await rig.run_again(turns)
+        await rig.run_again(iterations)
         return self._allocations.stop()
 
     async def before(self, rig: Rig) -> None:
-        """Measure the rig's own allocations: per exchange, per turn of the loop, per call of the reader."""
+        """Measure the rig's own allocations: per exchange, per loop iteration, per call of the reader."""
         self._of_none = await self._own(rig, 0)
-        self._of_turn = await self._own(rig, 1) - self._of_none
+        self._of_iteration = await self._own(rig, 1) - self._of_none
         reader = rig.loop.readers[rig.queue.fds[0]]
         rig.loop.readers[rig.queue.fds[0]] = rig.queue.frames.clear, ()
-        self._of_fire = await self._own(rig, 1, b"") - self._of_turn - self._of_none
+        self._of_fire = await self._own(rig, 1, b"") - self._of_iteration - self._of_none
         rig.loop.readers[rig.queue.fds[0]] = reader
         self._kept_before = self._allocations.held()
 
-    async def _own(self, rig: Rig, turns: int, *frames: bytes) -> int:
+    async def _own(self, rig: Rig, iterations: int, *frames: bytes) -> int:
         found = []
         for _ in range(5):
             rig.queue.frames.extend(frames)
-            found.append((await self._count(rig, turns)).blocks)
+            found.append((await self._count(rig, iterations)).blocks)
         return min(found)
 
     async def after(self, rig: Rig) -> None:

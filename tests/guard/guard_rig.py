@@ -1,6 +1,6 @@
-"""The path of a packet through user space, on a real event loop; the kernel at both its ends is played.
+"""The path of a packet through user space, on a real event loop; the kernel at both ends is faked.
 
-Real: TapReader, Dispatcher, AsyncStack, registry, service host, handlers, Sender. Played: the queue that
+Real: TapReader, Dispatcher, AsyncStack, registry, service host, handlers, Sender. Faked: the queue that
 frames are read from, the socket they are sent to, the clock, and the loop's timers (by that clock).
 """
 
@@ -36,7 +36,7 @@ _NET: Final = IPv4Network("10.80.0.0/24")
 FRAME_BYTES: Final = 10 + 14
 """vnet header and Ethernet"""
 EXCHANGE_US: Final = 500
-"""Between one batch of frames and the next: below every timer, and a hundred pass the shorter ones."""
+"""Time between two batches of frames: shorter than every timer, but a hundred exceed the short timers."""
 LINK: Final = Link(1450, True, True, gso_max_size=65_521, uso=True)
 VIEW: Final = ClusterView(
     vpcs={"a": Vpc("a", TENANT.vpc_id, consume=True)},
@@ -70,7 +70,7 @@ class Clock:
 
 
 class LoopMixin:
-    """Readers and timers are for the rig to fire."""
+    """The rig, not the loop, calls readers and timers."""
 
     def __init__(self, clock: Clock) -> None:
         super().__init__()
@@ -78,7 +78,7 @@ class LoopMixin:
         self.readers: dict[int, tuple[Callable[..., object], tuple[Any, ...]]] = {}
         self.soon = self.timers = 0
         self._armed: dict[int, asyncio.TimerHandle] = {}
-        """By id: handles of one time are equal."""
+        """Keyed by id, because handles with the same time compare equal."""
 
     def time(self) -> float:
         return self.clock.ns / 1e9
@@ -121,7 +121,7 @@ class UvLoop(LoopMixin, uvloop.Loop):
 
 
 class CountingMixin:
-    """Counts `call_soon`; apart, as a method in Python makes objects of its own."""
+    """Counts `call_soon`. It is a separate class, because a Python method allocates objects of its own."""
 
     soon: int
 
@@ -182,7 +182,7 @@ class PodSocket:
         self.sent.append(buffers)
 
     def take(self) -> list[bytes]:
-        """The IPv4 packets sent, superframes in one piece."""
+        """The IPv4 packets sent, GSO packets in one piece."""
         packets = [b"".join(pieces)[FRAME_BYTES:] for pieces in self.sent]
         self.sent.clear()
         return packets
@@ -219,7 +219,7 @@ class Rig:
         self.reader = TapReader(cast(Any, self.queue), self.dispatcher, settings, counters, lambda _: None)
         self.registry = Registry(NoMaps(), lambda _: self.stack)
         self.host = ServiceHost(self.registry, [service])
-        self.fires = self.turns = 0
+        self.fires = self.iterations = 0
 
     async def __aenter__(self) -> Rig:
         await self.host.update(VIEW)
@@ -238,27 +238,27 @@ class Rig:
         self.loop.clock.advance(EXCHANGE_US)
         self.queue.frames.extend(frames)
         self.queue.taken = self.queue.empty = self.socket.sends = 0
-        self.fires = self.turns = 0
+        self.fires = self.iterations = 0
 
-    async def turn(self) -> None:
-        """One of the loop: readable if there are frames, as epoll says it."""
+    async def iterate(self) -> None:
+        """Run one loop iteration. The TAP is readable while it has frames, as with epoll."""
         if self.queue.frames:
             self.fires += 1
             callback, args = self.loop.readers[self.queue.fds[0]]
             self.loop.call_soon(callback, *args)
-        self.turns += 1
+        self.iterations += 1
         await asyncio.sleep(0)
 
     async def run(self) -> None:
-        """Turns until nothing is left to do; needs a loop that counts."""
+        """Run loop iterations until nothing is left to do. Needs a counting loop."""
         self.loop.fire_timers()
         while True:
-            before = self.loop.soon + bool(self.queue.frames) + 1  # what `turn` itself schedules
-            await self.turn()
+            before = self.loop.soon + bool(self.queue.frames) + 1  # what `iterate` itself schedules
+            await self.iterate()
             if self.loop.soon == before and not self.queue.frames:
                 return
 
-    async def run_again(self, turns: int) -> None:
+    async def run_again(self, iterations: int) -> None:
         self.loop.fire_timers()
-        for _ in range(turns):
-            await self.turn()
+        for _ in range(iterations):
+            await self.iterate()

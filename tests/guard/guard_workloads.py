@@ -1,6 +1,6 @@
 """The workloads: services, and the frames that a Pod's kernel exchanges with them.
 
-A superframe is one buffer of up to 64 KiB that the kernel cuts into segments, as with TSO/GSO.
+A GSO packet is one buffer of up to 64 KiB that the kernel splits into segments, as with TSO/GSO.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from juneau.services.dns.service import DnsService
 from juneau.testing import packets
 
 MSS: Final = 1450 - 20 - 32
-SUPERFRAME: Final = 46 * MSS
-"""Payload bytes of a superframe: as many whole segments as fit into 64 KiB."""
+GSO_BYTES: Final = 46 * MSS
+"""Payload bytes of a GSO packet: as many whole segments as fit into 64 KiB."""
 BLOCK: Final = 65_536
 _BLOCK: Final = bytes(BLOCK)
 STREAMS, PROTOCOL, DATAGRAMS = 7, 8, 9
 _WINDOW_SHIFT: Final = 7
-_WINDOW: Final = 4 * SUPERFRAME >> _WINDOW_SHIFT
+_WINDOW: Final = 4 * GSO_BYTES >> _WINDOW_SHIFT
 """As in the TCP header: shifted right by _WINDOW_SHIFT."""
 _STAMP: Final = (
     abi.Stamp(abi.STAMP_TAG, NIC.tenant.subnet_id, abi.STAMP_TAG, NIC.ifindex).pack() + b"\x08\x00"
@@ -39,7 +39,7 @@ Exchanges: TypeAlias = Generator[Sequence[bytes], list[bytes], None]
 
 
 def frame(packet: bytes, payload: int = 0) -> bytes:
-    """Return the frame as the TAP delivers it: without a TCP or UDP checksum, superframes not segmented."""
+    """Return the frame as the TAP delivers it: without a TCP or UDP checksum, GSO packets not segmented."""
     gso = MSS if payload > MSS else 0
     kind = vnet.GSO_TCPV4 if gso else vnet.GSO_NONE
     csum = _TCP_CHECKSUM_AT if packet[9] == packets.TCP else 6
@@ -148,14 +148,14 @@ class Bulk(asyncio.Protocol):
 # Workloads
 
 
-class Work:
+class Workload:
     """A workload: `unit` is run `warm_up` times, then measured `units` times."""
 
     units: ClassVar[int] = 100
     warm_up: ClassVar[int] = 60
     share: ClassVar[int] = 1
-    """Number of superframes or packets in a unit; costs are reported for one of them."""
-    payload: ClassVar[int] = SUPERFRAME
+    """Number of GSO packets or packets in a unit; costs are reported for one of them."""
+    payload: ClassVar[int] = GSO_BYTES
     """Bytes that a copy of one of them would allocate. Copies of small packets are not detected."""
 
     def __init__(self) -> None:
@@ -171,19 +171,19 @@ class Work:
         raise NotImplementedError
 
 
-class Upload(Work):
-    """The Pod sends one superframe."""
+class Upload(Workload):
+    """The Pod sends one GSO packet."""
 
     port = STREAMS
 
     def __init__(self) -> None:
         self.client = Client(self.port, 40_000)
-        self.body = bytes(SUPERFRAME)
+        self.body = bytes(GSO_BYTES)
 
     def start(self) -> Exchanges:
         yield from self.client.connect()
         self.client.receive((yield [self.client.segment(b"up\n", "PA")]))
-        # after this superframe the service advertises a window that is large enough for a batch
+        # after this GSO packet the service advertises a window that is large enough for a batch
         self.client.receive((yield [self.client.segment(self.body, "PA")]))
 
     def unit(self) -> Exchanges:
@@ -196,15 +196,15 @@ class UploadProtocol(Upload):
 
 
 class UploadBatch(Upload):
-    """The service reads eight superframes in one turn of the event loop."""
+    """The service reads eight GSO packets in one event loop iteration."""
 
     share = 8
     units = 40
     warm_up = 20
 
 
-class Download(Work):
-    """The Pod acknowledges one superframe, and the service sends the next."""
+class Download(Workload):
+    """The Pod acknowledges one GSO packet, and the service sends the next."""
 
     port = STREAMS
     slow_start = 20
@@ -222,7 +222,7 @@ class Download(Work):
     def unit(self) -> Exchanges:
         acked = self.ends[0]
         yield from self.acknowledge()
-        assert (self.ends[0] - acked) % 2**32 >= SUPERFRAME - MSS, "only full superframes are in flight"
+        assert (self.ends[0] - acked) % 2**32 >= GSO_BYTES - MSS, "only full GSO packets are in flight"
 
     def acknowledge(self) -> Exchanges:
         self.ends += self.client.receive((yield [self.client.segment(ack=self.ends.pop(0))]))
@@ -232,7 +232,7 @@ class DownloadProtocol(Download):
     port = PROTOCOL
 
 
-class RoundTrip(Work):
+class RoundTrip(Workload):
     """A one-byte round trip; the Pod sends its ACK with the next byte."""
 
     def start(self) -> Exchanges:
@@ -244,7 +244,7 @@ class RoundTrip(Work):
         assert len(self.client.receive(sent)) == 1
 
 
-class Connect(Work):
+class Connect(Workload):
     """Connect, request, answer, close. The Pod sends SYN; ACK and request; FIN; the last ACK."""
 
     def unit(self) -> Exchanges:
@@ -255,7 +255,7 @@ class Connect(Work):
         assert not client.receive((yield [client.segment()]))
 
 
-class Datagram(Work):
+class Datagram(Workload):
     """The service echoes one datagram."""
 
     def unit(self) -> Exchanges:
@@ -265,12 +265,12 @@ class Datagram(Work):
 
 
 class DatagramBatch(Datagram):
-    """The service echoes 16 datagrams of one client in one turn of the event loop."""
+    """The service echoes 16 datagrams of one client in one event loop iteration."""
 
     share = 16
 
 
-class DnsQuery(Work):
+class DnsQuery(Workload):
     """A query for a name whose answer is cached."""
 
     number = 0
@@ -294,12 +294,12 @@ class DnsBatch(DnsQuery):
     share = 16
 
 
-WORK: Final[dict[str, Callable[[], Work]]] = {
-    "superframe up, streams": Upload,
-    "superframe up, Protocol": UploadProtocol,
-    "superframe up, batch of 8": UploadBatch,
-    "superframe down, streams": Download,
-    "superframe down, Protocol": DownloadProtocol,
+WORKLOADS: Final[dict[str, Callable[[], Workload]]] = {
+    "GSO packet up, streams": Upload,
+    "GSO packet up, Protocol": UploadProtocol,
+    "GSO packet up, batch of 8": UploadBatch,
+    "GSO packet down, streams": Download,
+    "GSO packet down, Protocol": DownloadProtocol,
     "1-byte round trip": RoundTrip,
     "connect-request-close": Connect,
     "datagram echo": Datagram,

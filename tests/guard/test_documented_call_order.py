@@ -146,7 +146,7 @@ def test_the_places_of_rules_exist() -> None:
     assert [place for place in places if not (root / place).exists()] == []
 
 
-def test_every_folder_has_its_line() -> None:
+def test_every_directory_has_its_line() -> None:
     root = Path(__file__).parents[2]
     packages = {path.parent.name for path in (root / "juneau").glob("*/__init__.py")}
     assert set(re.findall(r"^  (\w+)/ ", DOC, re.MULTILINE)) == packages

@@ -1,4 +1,4 @@
-"""Limits for the cost of a superframe or a small packet: counts instead of times, the same on any machine.
+"""Limits for the cost of a GSO packet or a small packet: counts instead of times, the same on any machine.
 
 `python tests/guard/test_guard.py` measures again and prints the table MEASURED. Lower its values if a change
 makes something cheaper. Raise a value only with a reason in the commit message.
@@ -16,7 +16,7 @@ import pytest
 from guard_allocations import Allocations, build, missing_requirement
 from guard_counts import Counts, measure
 from guard_rig import LOOPS
-from guard_workloads import WORK
+from guard_workloads import WORKLOADS
 
 KEPT: Final = 0.5
 """Limit for blocks that a unit leaves allocated: free lists grow. A leaked object per packet would be 1."""
@@ -27,11 +27,11 @@ SLACK: Final = Counts(0, 0, 0, 0, 0, calls=0.1, c_calls=0.1, blocks=0.1, copies=
 # fmt: off
 MEASURED: Final = {name: Counts(*row, kept=KEPT) for name, row in {
     # name                            reads  empty  sends   soon timers  calls      C blocks copies
-    "superframe up, streams"         : (     2,     1,     1,     2,     0,    48,    42,137.59,     1),
-    "superframe up, Protocol"        : (     2,     1,     1,     1,     0,    43,    38, 122.4,     1),
-    "superframe up, batch of 8"      : (  1.12,  0.12,  0.12,   0.5,     0, 18.62, 34.38, 80.41,     1),
-    "superframe down, streams"       : (     2,     1,     1,   1.6,  0.05, 67.96, 57.44,190.95,     0),
-    "superframe down, Protocol"      : (     2,     1,     1,     1,  0.05, 66.37, 57.44,183.45,     0),
+    "GSO packet up, streams"         : (     2,     1,     1,     2,     0,    48,    42,137.59,     1),
+    "GSO packet up, Protocol"        : (     2,     1,     1,     1,     0,    43,    38, 122.4,     1),
+    "GSO packet up, batch of 8"      : (  1.12,  0.12,  0.12,   0.5,     0, 18.62, 34.38, 80.41,     1),
+    "GSO packet down, streams"       : (     2,     1,     1,   1.6,  0.05, 67.96, 57.44,190.95,     0),
+    "GSO packet down, Protocol"      : (     2,     1,     1,     1,  0.05, 66.37, 57.44,183.45,     0),
     "1-byte round trip"              : (     2,     1,     1,     2,   0.1, 62.65,  47.7,135.86,     0),
     "connect-request-close"          : (     9,     4,     3,     7,   0.4, 301.4,   186,584.31,     0),
     "datagram echo"                  : (     2,     1,     1,     1,     0,    43,    56,  87.4,     0),
@@ -53,14 +53,14 @@ def exceeded(name: str, found: Counts) -> dict[str, tuple[float, float]]:
 
 
 @pytest.mark.parametrize("loop", LOOPS)
-@pytest.mark.parametrize("name", WORK)
+@pytest.mark.parametrize("name", WORKLOADS)
 def test_the_cost_is_within_the_limits(name: str, loop: str, allocations: Allocations) -> None:
-    assert exceeded(name, measure(WORK[name], loop, allocations)) == {}
+    assert exceeded(name, measure(WORKLOADS[name], loop, allocations)) == {}
 
 
-@pytest.mark.parametrize("name", ["superframe up, streams", "connect-request-close"])
+@pytest.mark.parametrize("name", ["GSO packet up, streams", "connect-request-close"])
 def test_two_measurements_agree(name: str, allocations: Allocations) -> None:
-    first, again = (measure(WORK[name], "uvloop", allocations) for _ in range(2))
+    first, again = (measure(WORKLOADS[name], "uvloop", allocations) for _ in range(2))
     assert again[:-3] == first[:-3]
     assert again[-3:] == pytest.approx(first[-3:], rel=0.01, abs=0.1)
 
@@ -68,8 +68,8 @@ def test_two_measurements_agree(name: str, allocations: Allocations) -> None:
 def print_table() -> None:
     with tempfile.TemporaryDirectory() as folder:
         allocations = Allocations(build(Path(folder)))
-        for name in WORK:
-            both = [measure(WORK[name], loop, allocations) for loop in LOOPS]
+        for name in WORKLOADS:
+            both = [measure(WORKLOADS[name], loop, allocations) for loop in LOOPS]
             *row, _kept = [max(pair) for pair in zip(*both, strict=True)]
             print(f"    {json.dumps(name):33}: ({','.join(f'{value:6g}' for value in row)}),")
 

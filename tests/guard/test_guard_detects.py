@@ -10,7 +10,7 @@ from typing import Any, TypeAlias
 import pytest
 from guard_allocations import Allocations
 from guard_counts import measure
-from guard_workloads import WORK
+from guard_workloads import WORKLOADS
 from test_guard import exceeded
 
 from juneau.netstack.aio.scheduler import Scheduler
@@ -89,9 +89,9 @@ def call_functions(_: Scheduler) -> None:
 WASTE = {
     "empty reads": ("1-byte round trip", "empty", reads_twice),
     "reads": ("1-byte round trip", "reads", reads_twice),
-    "an ACK sent twice": ("superframe up, streams", "sends", sends_twice),
+    "an ACK sent twice": ("GSO packet up, streams", "sends", sends_twice),
     "a datagram sent twice": ("datagram echo", "sends", sends_twice),
-    "a callback": ("superframe up, Protocol", "callbacks", in_settle(lambda s: s.loop.call_soon(do_nothing))),
+    "a callback": ("GSO packet up, Protocol", "callbacks", in_settle(lambda s: s.loop.call_soon(do_nothing))),
     "a timer": (
         "1-byte round trip",
         "timers",
@@ -105,9 +105,9 @@ WASTE = {
     ),
     "objects": ("datagram echo", "blocks", in_settle(lambda _: [object() for _ in range(OBJECTS)])),
     "a leak": ("datagram echo", "kept", in_settle(lambda _: _leaked.append(object()))),
-    "a copy of received data": ("superframe up, Protocol", "copies", copies_received_frames),
-    "a copy of received data, streams": ("superframe up, streams", "copies", copies_received_frames),
-    "a copy of sent data": ("superframe down, streams", "copies", copies_sent_payload),
+    "a copy of received data": ("GSO packet up, Protocol", "copies", copies_received_frames),
+    "a copy of received data, streams": ("GSO packet up, streams", "copies", copies_received_frames),
+    "a copy of sent data": ("GSO packet down, streams", "copies", copies_sent_payload),
 }
 
 
@@ -115,7 +115,7 @@ WASTE = {
 def test_waste_is_detected(waste: str, allocations: Allocations, monkeypatch: pytest.MonkeyPatch) -> None:
     name, field, patch = WASTE[waste]
     patch(monkeypatch)
-    found = exceeded(name, measure(WORK[name], "uvloop", allocations))
+    found = exceeded(name, measure(WORKLOADS[name], "uvloop", allocations))
     _leaked.clear()
     assert field in found, f"only these limits were exceeded: {found}"
 

@@ -1,4 +1,4 @@
-"""Limits for a lab's system calls per superframe, round trip or connection, as strace counts them.
+"""Limits for a lab's system calls per GSO packet, round trip or connection, as strace counts them.
 
 These are upper bounds: the kernel and its scheduler decide how many frames are processed per wake-up.
 """
@@ -52,7 +52,7 @@ class Calls(NamedTuple):
 
 
 class Limits(NamedTuple):
-    """Limits for `Calls`, per superframe, round trip or connection."""
+    """Limits for `Calls`, per GSO packet, round trip or connection."""
 
     frames: float
     empty: float
@@ -65,10 +65,10 @@ class Limits(NamedTuple):
 COUNT: Final = {"up": 64, "down": 64, "echo": 2_000, "connect": 400, "udp": 1_000}
 """How often the client does it; for `up` and `down` the number of MiB."""
 PER_MIB: Final = 16
-"""Number of superframes per MiB if all of them are full."""
+"""Number of GSO packets per MiB if all of them are full."""
 LIMITS: Final = {
     # If frames arrive one by one, each takes a read, an empty read, a send and a wait. On an idle machine, up
-    # takes 1.2, 0.3, 0.6, 0.5; down (reads ACKs, sends superframes) 0.6, 0.1, 1.1, 0.1; connect 6, 2, 3, 4.
+    # takes 1.2, 0.3, 0.6, 0.5; down (reads ACKs, sends GSO packets) 0.6, 0.1, 1.1, 0.1; connect 6, 2, 3, 4.
     # Up, malloc gets and returns memory more often if more frames wait at once, as on a busy machine.
     "up": Limits(frames=1.5, empty=1.1, sends=1.1, waits=1.1, others=0.3),
     "down": Limits(frames=1.1, empty=1.1, sends=1.2, waits=1.1),
@@ -81,7 +81,7 @@ BY_TIMERS: Final = Calls(frames=50, empty=50, sends=250, waits=250, others=250)
 
 
 def exceeded(what: str, calls: Calls, count: int, seconds: float = 0) -> dict[str, tuple[float, float]]:
-    """Return the calls above their limit, per superframe, round trip or connection, as (found, allowed)."""
+    """Return the calls above their limit, per GSO packet, round trip or connection, as (found, allowed)."""
     units = count * (PER_MIB if what in ("up", "down") else 1)
     rows = zip(Calls._fields, calls, LIMITS[what], BY_TIMERS, strict=True)
     return {field: (n / units, limit) for field, n, limit, more in rows if n > limit * units + more * seconds}
@@ -139,7 +139,7 @@ class TracedLab:
         return parse(found[0]), seconds
 
     def down(self) -> None:
-        print(self.lab.log())  # it says why a worker has ended
+        print(self.lab.log())  # it shows why a worker has exited
         self.lab.run("lab", "down")
         assert self.lab.leftovers() == []
 

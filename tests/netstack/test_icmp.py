@@ -228,7 +228,7 @@ class TestRateLimit:
         assert len(limit) == 8
         assert not limit.allow(99, 0)
 
-    def test_the_longest_idle_path_is_forgotten(self):
+    def test_the_longest_idle_path_is_evicted(self):
         limit = RateLimit(10, 1, 2)
         for path, now in (("a", 0), ("b", 0), ("a", 100 * MILLISECOND), ("c", 100 * MILLISECOND)):
             assert limit.allow(path, now)

@@ -34,7 +34,7 @@ Mbit/s of one connection over a wire of {_RATE} with a queue of {_QUEUE}, in vir
 disorder: 5 % reordered by a quarter RTT (at least 200 us), 1 % duplicated, jitter of a tenth RTT.
 Recorded by `python tests/netstack/test_simulated_throughput.py --update`.
 
-                      |      packets of 1450 B     |  superframes, lost as a whole
+                      |      packets of 1450 B     |  GSO packets, lost as a whole
 loss  disorder    rtt |   4 KiB   64 KiB    4 MiB |    4 KiB   64 KiB    4 MiB
 """
 

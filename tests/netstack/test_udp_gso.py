@@ -1,6 +1,6 @@
-"""Datagrams to one client are sent as one superframe, which the link cuts into packets.
+"""Datagrams to one client are sent as one GSO packet, which the link cuts into packets.
 
-Here `packetplane.uso` cuts them, which does the same for superframes from Pods.
+Here `packetplane.uso` cuts them, which does the same for GSO packets from Pods.
 """
 
 from __future__ import annotations
@@ -104,7 +104,7 @@ def test_every_flow_gets_its_datagrams_in_any_order(
 
 
 @given(st.lists(st.integers(1, 12), min_size=1, max_size=MAX_GSO_SEGMENTS))
-def test_unordered_needs_one_superframe_per_length_at_most(sizes: list[int]) -> None:
+def test_unordered_needs_one_gso_packet_per_length_at_most(sizes: list[int]) -> None:
     payloads = [bytes([number]) * size for number, size in enumerate(sizes)]
     packets = sending(*payloads, unordered=True)
     assert len(packets) <= len(set(sizes))
@@ -130,7 +130,7 @@ def test_unordered_has_the_same_idents_and_limits() -> None:
     assert sum(len(packet.payload) for packet in packets) == 5
 
 
-def test_bundles_not_yet_taken_keep_their_place_in_the_queue() -> None:
+def test_batches_not_yet_taken_keep_their_place_in_the_queue() -> None:
     sim = Sim(link=OFFLOAD)
     socket = sim.stack.udp_bind(DNS)
     socket.unordered = True
@@ -141,7 +141,7 @@ def test_bundles_not_yet_taken_keep_their_place_in_the_queue() -> None:
     assert taken == [(bytes(4), bytes(1)), (bytes(3), bytes(2)), (b"later",)]
 
 
-def test_equal_sizes_share_a_superframe_and_a_shorter_one_ends_it() -> None:
+def test_equal_sizes_share_a_gso_packet_and_a_shorter_one_ends_it() -> None:
     packets = sending(b"aaaa", b"bbbb", b"cc", b"dd", b"eeee")
     assert [(packet.gso_size, packet.payload) for packet in packets] == [
         (4, (b"aaaa", b"bbbb", b"cc")),
@@ -166,7 +166,7 @@ def test_a_link_that_cannot_cut_gets_datagrams(link: Link) -> None:
     assert [packet.payload for packet in sending(b"aa", b"bb", link=link)] == [(b"aa",), (b"bb",)]
 
 
-def test_idents_differ_across_superframes() -> None:
+def test_idents_differ_across_gso_packets() -> None:
     packets = sending(b"aa", b"bb", b"c", b"dd", b"ee")
     idents = [int.from_bytes(piece[4:6], "big") for packet in packets for piece in cut(packet)]
     assert idents == [(idents[0] + n) & 0xFFFF for n in range(5)]
@@ -174,7 +174,7 @@ def test_idents_differ_across_superframes() -> None:
 
 @pytest.mark.parametrize("unordered", [False, True])
 @pytest.mark.parametrize(("size", "most"), [(2, MAX_GSO_SEGMENTS), (1_422, 46)])
-def test_a_superframe_is_bounded(size: int, most: int, unordered: bool) -> None:
+def test_a_gso_packet_is_bounded(size: int, most: int, unordered: bool) -> None:
     packets = sending(*(bytes(size) for _ in range(2 * MAX_GSO_SEGMENTS)), unordered=unordered)
     assert len(packets[0].payload) == most
     assert all(len(packet.to_bytes()) <= 65_535 for packet in packets)
@@ -212,13 +212,13 @@ def test_a_capture_sees_datagrams(unordered: bool) -> None:
     st.sampled_from([1, 16, 33]),
     st.sampled_from([Limits(), Limits(output_packets=20), Limits(output_bytes=5_000)]),
 )
-def test_a_train_sends_what_single_calls_send(trains: list[list[int]], times: int, limits: Limits) -> None:
+def test_a_batch_sends_what_single_calls_send(batches: list[list[int]], times: int, limits: Limits) -> None:
     def sent(*, together: bool) -> tuple[list[bytes], dict[str, int]]:
         sim = Sim(link=OFFLOAD, limits=limits)
         socket = sim.stack.udp_bind(DNS)
         socket.unordered = True
         flow = socket.flow(PODS[0], "pod-a")
-        for sizes in trains:
+        for sizes in batches:
             payloads = [bytes([number]) * size for number, size in enumerate(sizes * times)]
             if not (together and socket.send_batch(flow, payloads)):
                 for payload in payloads:

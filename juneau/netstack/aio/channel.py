@@ -1,6 +1,6 @@
 """Moves data between a TCP connection and an asyncio protocol, with flow control in both directions.
 
-This is the inside of a `transport.TcpTransport`. It is a class of its own, because a class that inherits from
+It implements `transport.TcpTransport`. It is a class of its own, because a class that inherits from
 asyncio's is not safe to compile (docs/decisions/0008-compiled.md).
 """
 
@@ -22,7 +22,7 @@ BytesLike: TypeAlias = bytes | bytearray | memoryview
 READ_CHUNK: Final = 256 * 1024
 """Most bytes passed to one protocol at once, as in asyncio's transports."""
 QUICK_US: Final = 500
-"""For this time after it got READ_CHUNK bytes, a StreamReader can ask for more in the same turn."""
+"""For this time after it got READ_CHUNK bytes, a StreamReader can ask for more in the same loop iteration."""
 MANY_PIECES: Final = 8
 """Up to this many pieces are fed to a StreamReader one by one; more are joined first."""
 HIGH_WATER: Final = 64 * 1024
@@ -124,9 +124,9 @@ class Channel:
             self._read_ready()
 
     def read_ahead(self) -> None:
-        """Deliver waiting data now, unless this connection has had its share of the turn.
+        """Deliver waiting data now, unless this connection has used its quota for this loop iteration.
 
-        A scheduled delivery takes two turns. A fast peer sends more in that time, and fills the window.
+        A scheduled delivery takes two iterations. A fast peer sends more in that time, and fills the window.
         """
         if self._read_scheduled and self.is_reading() and self._scheduler.clock() < self._quick_until:
             until = self._quick_until
@@ -145,7 +145,7 @@ class Channel:
             self._writes = 0
             self._deliver(conn)
             if conn.queued:
-                self._scheduler.wake()  # the window has opened, and the peer must learn of it
+                self._scheduler.wake()  # the window has opened, so a window update may be due
             if self.paused or self.closing:
                 return
             if waiting.size:

@@ -108,7 +108,7 @@ class Driver:
         self.wake()
 
     def remove_path(self, path: Path) -> None:
-        """End the connections over an interface that is gone, with ConnectionAbortedError."""
+        """End the connections over a removed interface, with ConnectionAbortedError."""
         self.stack.remove_path(path)
         self.wake()
 

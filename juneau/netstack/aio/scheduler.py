@@ -2,7 +2,7 @@
 
 The link passes packets to the stack and then calls `settle` once, which delivers events, sends packets
 and arms the stack's only timer. When the application writes, closes or connects, the stack settles later
-in the same turn of the loop, so that several writes are sent together. `on_write` has the one exception.
+in the same loop iteration, so that several writes are sent together. `on_write` has the one exception.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ from juneau.netstack.tcp.timers import NEVER
 from juneau.netstack.types import MILLISECOND, Micros, TxPacket
 
 TX_BURST: Final = 256
-"""Most packets that one stack sends per turn of the loop, in one or two milliseconds. Then others can run."""
+"""Most packets that one stack sends per loop iteration, in one or two milliseconds. Then others can run."""
 TX_BURST_TSO: Final = 32
-"""The same for a link that takes superframes (packets of up to 64 KiB): 2 MiB, in half a millisecond."""
+"""The same for a link that takes GSO packets (of up to 64 KiB): 2 MiB, in half a millisecond."""
 LATE: Final = 5 * MILLISECOND
 """If a timer fires this late, the loop was busy, and the link may hold ACKs that were not read yet."""
 
@@ -53,7 +53,7 @@ class Scheduler:
         self._settling = False
         self._again = False  # settle was called while settling
         self._scheduled = False
-        self._expected = 0  # connections that will probably answer the last packets with one write
+        self._expected = 0  # connections that will probably respond to the last packets with one write
         self._deferred = False  # timeouts will be handled after the link was read
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at: Micros = NEVER
@@ -62,8 +62,8 @@ class Scheduler:
     def settle(self) -> None:
         """Deliver events, send packets, arm the timer.
 
-        If there were events, packets are sent later in this turn of the loop, when the application has run:
-        its answer then carries the ACK. ACKs of bulk data are sent first, before events are delivered.
+        If there were events, packets are sent later in this loop iteration, when the application has run:
+        its response then carries the ACK. ACKs of bulk data are sent first, before events are delivered.
         """
         if self._settling or self.is_closed:
             self._again = True
@@ -97,29 +97,29 @@ class Scheduler:
             self._settling = False
 
     def wake(self) -> None:
-        """Schedule one settle for all calls of `wake` in this turn of the loop."""
+        """Schedule one settle for all calls of `wake` in this loop iteration."""
         if not self._scheduled and not self._settling:
             self._scheduled = True
-            self.loop.call_soon(self._on_turn)
+            self.loop.call_soon(self._on_iteration)
 
     def expect_one_write(self) -> None:
-        """Say that the data being delivered will probably get an answer in one write."""
+        """Record that the data being delivered will probably get a response in one write."""
         self._expected += 1
 
     def on_write(self) -> None:
-        """As `wake`, but the only expected answer is sent now (docs/decisions/0006-when-acks-leave.md)."""
+        """As `wake`, but the only expected response is sent now (docs/decisions/0006-when-acks-leave.md)."""
         if self._expected == 1 and not self._settling and not self.stack.events:
             self._settle(self.clock())
         elif not self._scheduled:
             self.wake()
 
-    def _on_turn(self) -> None:
+    def _on_iteration(self) -> None:
         self._scheduled = False
         self._settle(self.clock())
 
     def _settle(self, now: Micros) -> None:
         if self._settling or self.is_closed:
-            self._again = True  # already settling if the link delivers an answer from inside `send`
+            self._again = True  # already settling if the link delivers a reply from inside `send`
             return
         stack = self.stack
         if stack.events:
@@ -182,7 +182,7 @@ class Scheduler:
         """Handle timeouts after the link was read: a deadline passed while the loop was busy, and the missing
         ACK may have arrived.
 
-        This takes two turns of the loop: libuv runs timers before it polls, and asyncio runs callbacks that
+        This takes two loop iterations: libuv runs timers before it polls, and asyncio runs callbacks that
         are ready before those of the sockets it polled.
         """
         if not self._deferred:

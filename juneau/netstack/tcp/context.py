@@ -242,8 +242,8 @@ class TcpContext:
             settings, link, options = self.settings, self.link, 12 if timestamps else 0
             headers = _IPV6_HEADERS if ipv6 else _IPV4_HEADERS
             mss = max(min(peer_mss, path_mtu - headers, settings.mss or 65_535), settings.min_mss) - options
-            room = min(min(link.gso_max_size, 65_535) - headers - options, _MAX_SEGMENTS * mss)
-            found = mss, max(room - room % mss, mss) if link.tso else mss * VIRTUAL_BURST
+            space = min(min(link.gso_max_size, 65_535) - headers - options, _MAX_SEGMENTS * mss)
+            found = mss, max(space - space % mss, mss) if link.tso else mss * VIRTUAL_BURST
             if len(self._sizes) < _MANY_SIZES:  # connections with the same sizes share the int objects
                 self._sizes[key] = found
         return found

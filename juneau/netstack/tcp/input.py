@@ -194,7 +194,7 @@ class TcpInput(ControlBlock):
         return True
 
     def _check_sequence(self, seg: Segment, now: Micros) -> bool:
-        """First step: drop a segment outside the receive window; an ACK answers it unless it is a RST."""
+        """First step: drop a segment outside the receive window; acknowledge it unless it is a RST."""
         rcv, length = self.rcv, seg.length
         if rcv.acceptable(seg.seq, length):
             return True
@@ -214,7 +214,7 @@ class TcpInput(ControlBlock):
         return self.rcv.is_recent(seg.seq) and snd.una - snd.max_wnd <= seg.ack <= snd.nxt
 
     def _ack_unacceptable(self, seg: Segment, now: Micros) -> None:
-        """Answer an unacceptable segment with an ACK. The rate limit does not apply to data and FIN, for
+        """Reply to an unacceptable segment with an ACK. The rate limit does not apply to data and FIN, for
         which the peer waits."""
         if seg.payload or seg.flags & FIN or self.may_challenge(now):
             self.acknowledge(seg.path, now)
@@ -225,7 +225,7 @@ class TcpInput(ControlBlock):
             self.acknowledge(seg.path, now)
 
     def _check_rst(self, seg: Segment, now: Micros) -> bool:
-        """Second step: accept a RST exactly at RCV.NXT, answer others with a challenge ACK (RFC 5961 3.2)."""
+        """Second step: accept a RST exactly at RCV.NXT, else send a challenge ACK (RFC 5961 3.2)."""
         if not seg.flags & RST:
             return True
         if seg.seq != self.rcv.nxt and self.env.settings.challenge_rst:
@@ -237,7 +237,7 @@ class TcpInput(ControlBlock):
         return False
 
     def _check_syn(self, seg: Segment, now: Micros) -> bool:
-        """Fourth step: answer a SYN with a challenge ACK (RFC 5961 4.2). There is no third step, security."""
+        """Fourth step: a SYN gets a challenge ACK (RFC 5961 4.2). There is no third step, security."""
         if not seg.flags & SYN:
             return True
         if self.env.settings.challenge_syn:
@@ -306,7 +306,7 @@ class TcpInput(ControlBlock):
         return len(text) == len(seg.payload)
 
     def _within_limit(self, seg: Segment) -> Buffer:
-        """Return the part of the segment text for which the stack's buffer limit has room: it may be empty.
+        """Return the part of the segment text that fits into the stack's buffer limit: it may be empty.
 
         In-order data replaces out-of-order data of this connection, which may be dropped as only SACK
         reported it (RFC 2018 section 8). Otherwise that data could fill the buffer while it waits for this
@@ -321,16 +321,16 @@ class TcpInput(ControlBlock):
                 counters.drop("tcp.drop.buffer_limit")
                 return text[:0]
             return text
-        room = memory.limit - memory.held
-        if new > room and rcv.assembler:
-            rcv.make_room(new - room)
-            room = memory.limit - memory.held
-        if new <= room:
+        space = memory.limit - memory.held
+        if new > space and rcv.assembler:
+            rcv.drop_out_of_order(new - space)
+            space = memory.limit - memory.held
+        if new <= space:
             return text
         counters.drop("tcp.drop.buffer_limit")
-        if room:
+        if space:
             rcv.request_ack()
-        return text[: max(rcv.nxt - seg.seq, 0) + room]
+        return text[: max(rcv.nxt - seg.seq, 0) + space]
 
     def _fin(self, seg: Segment, now: Micros) -> None:
         """Eighth step: process the peer's FIN once all data before it was received, in whichever segment."""

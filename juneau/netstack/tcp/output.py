@@ -1,7 +1,7 @@
 """Segments to send, in this order: SACK blocks, probes, lost data, new data, FIN, a plain ACK.
 
-The environment calls `transmit` for each connection in its ready queue. Every segment has the current ACK
-number and window. With TSO, data leaves in superframes: buffers of up to 64 KiB that the kernel cuts into
+`TcpContext` calls `transmit` for each connection in its ready queue. Every segment has the current ACK
+number and window. With TSO, data is sent in GSO packets: buffers of up to 64 KiB that the kernel splits into
 segments.
 """
 
@@ -35,8 +35,8 @@ class TcpOutput(TcpInput):
                 out.append(self.bare(self.path, now))
             return False
         stop = len(out) + quantum
-        if rcv.ack_now and rcv.has_news():
-            self._send_news(now, out)
+        if rcv.ack_now and rcv.has_loss_report():
+            self._send_loss_report(now, out)
         if snd.probe is not NO_TIMER:
             self._send_probe(now, out)
         if snd.board.lost:
@@ -61,10 +61,10 @@ class TcpOutput(TcpInput):
         tso, limit, end = env.link.tso, self.max_payload, snd.queue.end
         if env.settings.slow_start_after_idle:
             snd.restart_after_idle(now)
-        while (room := stop - len(out)) > 0:
+        while (space := stop - len(out)) > 0:
             if not tso:
-                limit, room = min(limit, snd.mss * room), 1
-            size, count = snd.next_data(limit, room, tso)
+                limit, space = min(limit, snd.mss * space), 1
+            size, count = snd.next_data(limit, space, tso)
             if not size:
                 return False
             seq = snd.nxt
@@ -103,7 +103,7 @@ class TcpOutput(TcpInput):
         out: list[TxPacket],
         again: bool = False,
     ) -> None:
-        """Send `count` pieces of `size` bytes each, as superframes or, without TSO, as segments.
+        """Send `count` pieces of `size` bytes each, as GSO packets or, without TSO, as segments.
 
         Only the last segment gets the FIN and PSH of `flags`. `again`: it is a retransmission.
         """
@@ -145,7 +145,7 @@ class TcpOutput(TcpInput):
 
     # --- ACKs and probes ---
 
-    def _send_news(self, now: Micros, out: list[TxPacket]) -> None:
+    def _send_loss_report(self, now: Micros, out: list[TxPacket]) -> None:
         """Send an ACK with SACK blocks or, without SACK, a duplicate ACK for each out-of-order segment."""
         rcv = self.rcv
         if rcv.sack_ok:
@@ -161,13 +161,13 @@ class TcpOutput(TcpInput):
         if snd.take_probe() is TLP:
             self._send_tail_probe(now, out)
             return
-        room = min(snd.una + snd.wnd - snd.nxt, snd.queue.end - snd.nxt, snd.mss)
+        space = min(snd.una + snd.wnd - snd.nxt, snd.queue.end - snd.nxt, snd.mss)
         if snd.flight:
             return
-        if room > 0:  # override timeout of sender SWS avoidance
-            self._send_data(snd.nxt, room, 1, 0, now, out)
-            snd.on_sent(room, now)
-        elif snd.has_unsent():  # a window probe, outside the peer's window: the peer must answer
+        if space > 0:  # override timeout of sender SWS avoidance
+            self._send_data(snd.nxt, space, 1, 0, now, out)
+            snd.on_sent(space, now)
+        elif snd.has_unsent():  # a window probe, outside the peer's window: the peer must acknowledge it
             out.append(self.bare(self.path, now, ACK, snd.una - 1))
             snd.arm_persist(now)
 

@@ -1,6 +1,6 @@
 """The receiving half of a connection: received data, the receive window, and when to send which ACK.
 
-Nobody else changes it except by its methods. Sequence numbers are extended (see `juneau.netstack.seq`).
+Only its own methods change its fields. Sequence numbers are extended (see `juneau.netstack.seq`).
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _EMPTY: Final = Assembler(0)
 
 
 class ReceiveMemory:
-    """The account of received bytes that the connections of a stack hold; each `Receiver` counts its own."""
+    """Total of the received bytes that the connections of a stack hold; each `Receiver` counts its own."""
 
     __slots__ = ("gap_limit", "held", "limit", "short_above")
 
@@ -44,7 +44,7 @@ class ReceiveSettings:
         """`buf`: size of a connection's buffer, `least`: its size while memory is short."""
         self.memory = memory
         self.is_short = False
-        self._full, self._least = buf, min(buf, max(least, 2 * mss))  # less could not open again: see `sws`
+        self._full, self._least = buf, min(buf, max(least, 2 * mss))  # a smaller window could not reopen
         self.buf = buf
         self.mss = mss
         """MSS that we advertise."""
@@ -124,7 +124,7 @@ class Receiver:
         """Return the window field for a segment that is sent now: it acknowledges all data up to `nxt`.
 
         The right edge moves by `sws` bytes or more (RFC 9293 3.8.6.2.2), and never left. While it stays, a
-        scaled window has to be rounded: up if the buffer has room for that; otherwise down, and then bytes up
+        scaled window has to be rounded: up if the buffer is large enough; otherwise down, and then bytes up
         to `adv` are still accepted (RFC 7323 2.4).
         """
         nxt, adv, shift, rules = self.nxt, self.adv, self.wscale, self.rules
@@ -159,7 +159,7 @@ class Receiver:
     def take(self, limit: int) -> list[Buffer]:
         """Remove and return up to `limit` bytes of data in order. Request an ACK if this opens the window.
 
-        Not while a delayed ACK is pending and the window has room for the segments that trigger it.
+        Not while a delayed ACK is pending and the window allows the segments that trigger it.
         """
         chunks, rules = self.chunks, self.rules
         memory, before = rules.memory, chunks.size
@@ -269,8 +269,8 @@ class Receiver:
             del blocks[limit:]
         return tuple(blocks)
 
-    def has_news(self) -> bool:
-        """Return whether the next ACK should say more than RCV.NXT: SACK blocks, or duplicates of itself."""
+    def has_loss_report(self) -> bool:
+        """Return whether SACK blocks or duplicate ACKs are due, besides the ACK of RCV.NXT."""
         return self._dup_acks > 0 or (self.sack_ok and (self._dsack is not None or self.assembler.size > 0))
 
     def take_duplicates(self) -> int:
@@ -279,7 +279,7 @@ class Receiver:
         return count
 
     def request_ack(self) -> None:
-        """Let an ACK leave at once."""
+        """Request an immediate ACK."""
         self.ack_now = True
 
     def on_timer(self, now: Micros) -> bool:
@@ -309,7 +309,7 @@ class Receiver:
         self.nxt += 1
         self.ack_now = True
         if self.assembler.size:
-            self.make_room(self.assembler.size)
+            self.drop_out_of_order(self.assembler.size)
         self.assembler = _EMPTY
 
     @property
@@ -322,7 +322,7 @@ class Receiver:
         """All data in order since the SYN."""
         return self.nxt - self.irs - 1 - (self.fin_seq is not None and self.nxt > self.fin_seq)
 
-    def make_room(self, size: int) -> None:
+    def drop_out_of_order(self, size: int) -> None:
         """Drop out-of-order data: only SACK reported it (RFC 2018 section 8)."""
         memory, before = self.rules.memory, self.assembler.size
         self.assembler.drop_last(size)

@@ -1,8 +1,8 @@
 """The sending half of a connection: how much may be sent, processing of ACKs, loss recovery, its timer.
 
-Nobody else changes it except by its methods. Sequence numbers are extended (see `juneau.netstack.seq`). Loss
-recovery follows RFC 8985 (RACK-TLP) and RFC 6675 if the peer supports SACK, otherwise RFC 6582. A superframe
-is a buffer of up to 64 KiB that the kernel cuts into segments.
+Only its own methods change its fields. Sequence numbers are extended (see `juneau.netstack.seq`). Loss
+recovery follows RFC 8985 (RACK-TLP) and RFC 6675 if the peer supports SACK, otherwise RFC 6582. A GSO packet
+is a buffer of up to 64 KiB that the kernel splits into segments.
 """
 
 from __future__ import annotations
@@ -116,7 +116,7 @@ class Sender:
         self.timer = NO_TIMER
         self.timer_at: Micros = NEVER
         self.cwr_pending = False
-        """The next new segment tells the peer that cwnd was reduced (RFC 3168)."""
+        """The next new segment has the flag CWR: cwnd was reduced (RFC 3168)."""
         self._force = False
         """Send the next retransmission even if cwnd does not allow it: the first after a timeout or after
         entering recovery."""
@@ -246,17 +246,17 @@ class Sender:
         if not board.lost or (rec := board.next_lost()) is None:
             return None
         mss, size = self.mss, rec.end - rec.seq
-        room = self.cc.cwnd - self.pipe()
+        space = self.cc.cwnd - self.pipe()
         if self._force:
-            room = max(room, mss)
-        if room < mss and room < size:
+            space = max(space, mss)
+        if space < mss and space < size:
             return None
         if tso:
             limit = min(limit, self._half_window())
-        return rec, min(size, max(room - room % mss, mss), limit)
+        return rec, min(size, max(space - space % mss, mss), limit)
 
     def _half_window(self) -> int:
-        """Return the largest superframe allowed: half of cwnd. If only one were in flight, nothing but a
+        """Return the largest GSO packet allowed: half of cwnd. If only one were in flight, nothing but a
         timer could detect its loss."""
         half = self.cc.cwnd >> 1
         return max(half - half % self.mss, self.mss)
@@ -274,25 +274,25 @@ class Sender:
         if tso and queued > mss and cwnd < limit + limit:
             limit = self._half_window()
         board = self.board
-        wnd_room = self.wnd - flight
-        cwnd_room = cwnd - flight + board.sacked + board.lost + self._reno_sacked  # cwnd - pipe()
-        room = wnd_room if wnd_room < cwnd_room else cwnd_room
-        if room >= queued:
+        wnd_space = self.wnd - flight
+        cwnd_space = cwnd - flight + board.sacked + board.lost + self._reno_sacked  # cwnd - pipe()
+        space = wnd_space if wnd_space < cwnd_space else cwnd_space
+        if space >= queued:
             if queued > limit:
                 return limit, min((queued - 1) // limit, count)  # the end of the queue may need a FIN or PSH
             tail = queued % mss
             if tail and flight and not self.nodelay and not self.fin:
                 return queued - tail, 1  # Nagle (RFC 9293 3.7.4)
             return queued, 1
-        if cwnd_room <= wnd_room:
+        if cwnd_space <= wnd_space:
             self._cwnd_full = True
-        if room >= limit:
-            return limit, min(room // limit, count)
-        size = room - room % mss
+        if space >= limit:
+            return limit, min(space // limit, count)
+        size = space - space % mss
         if size > 0:
             return (0, 0) if tso and flight and self._should_defer(size, flight, limit, queued) else (size, 1)
-        if room < mss and wnd_room == room and room > 0 and not flight and room * 2 >= self.max_wnd:
-            return room, 1  # sender SWS avoidance, condition (3) of RFC 9293 3.8.6.2.1
+        if space < mss and wnd_space == space and space > 0 and not flight and space * 2 >= self.max_wnd:
+            return space, 1  # sender SWS avoidance, condition (3) of RFC 9293 3.8.6.2.1
         return 0, 0
 
     def restart_after_idle(self, now: Micros) -> None:
@@ -301,7 +301,7 @@ class Sender:
             self.cc.on_idle(self._initial_cwnd)
 
     def _should_defer(self, size: int, flight: int, limit: int, queued: int) -> bool:
-        """Return whether to wait for a larger superframe: the window has little room, and enough data is in
+        """Return whether to wait for a larger GSO packet: little of the window is free, and enough data is in
         flight that ACKs will open it."""
         return (
             self._settings.tso_defer
@@ -377,7 +377,9 @@ class Sender:
                 if window >= self.max_wnd:  # if equal, the two fields share one int object
                     self.max_wnd = window
         if self.retries and (self.timer is PERSIST or not self.wnd):
-            self.retries = 0  # the peer answers probes of its closed window: it is alive (RFC 9293 3.8.6.1)
+            self.retries = (
+                0  # the peer acknowledges probes of its closed window: it is alive (RFC 9293 3.8.6.1)
+            )
         acked, board = ack - self.una, self.board
         if not acked or not plain:
             return plain

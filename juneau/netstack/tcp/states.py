@@ -1,8 +1,8 @@
 """The states of RFC 9293 section 3.3.2, and all transitions in one table.
 
 A connection is represented by different objects: in LISTEN by a `TcpListener`, in SYN-RECEIVED after a
-passive open by an `Embryo`, in TIME-WAIT by a `TimeWait`, otherwise by a `TcpConnection`. Neither side's FIN
-changes the state before ESTABLISHED.
+passive open by a `HalfOpenConnection`, in TIME-WAIT by a `TimeWait`, otherwise by a `TcpConnection`. Neither
+side's FIN changes the state before ESTABLISHED.
 """
 
 from __future__ import annotations

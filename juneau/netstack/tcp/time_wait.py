@@ -1,4 +1,4 @@
-"""TIME-WAIT: a small record that replaces a closed connection for 2 MSL and answers its segments."""
+"""TIME-WAIT: a small record that replaces a closed connection for 2 MSL and replies to its segments."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class TimeWait(TableEntry):
         if not flags & (ACK | SYN):
             return  # fifth step: no ACK
         if flags & SYN and not env.settings.challenge_syn and 0 <= seq - self._rcv_nxt < self._rcv_wnd:
-            env.queue(self._packet(RST | ACK, 0, now))  # RFC 793's answer to a SYN in the window
+            env.queue(self._packet(RST | ACK, 0, now))  # RFC 793's reply to a SYN in the window
             env.remove(self)
             return
         length = seg.length

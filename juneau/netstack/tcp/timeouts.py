@@ -68,7 +68,7 @@ class TcpTimeouts(TcpOutput):
         Not while data is unacknowledged or unsent: other timers detect a dead peer then.
         """
         keepalive, last = self.keepalive, self.last_segment_at
-        if last >= self._watch_at - keepalive.interval:  # an answer to the latest probe
+        if last >= self._watch_at - keepalive.interval:  # a reply to the latest probe
             self._keep_probes = 0
         if now - last < keepalive.idle:
             self.watch(KEEPALIVE, last + keepalive.idle)

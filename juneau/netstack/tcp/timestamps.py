@@ -64,4 +64,4 @@ class Timestamps:
 
 
 NO_TIMESTAMPS: Final = Timestamps(False)
-"""For answers to segments of no connection; never modified."""
+"""For replies to segments of no connection; never modified."""

@@ -1,4 +1,4 @@
-"""Two "worlds" in which the same test can run: kernel sockets over loopback, and two stacks in memory."""
+"""Two backends on which the same test can run: kernel sockets over loopback, and two stacks in memory."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ LOOPBACK = socket.inet_ntoa((0x7F80_0000 + os.getpid()).to_bytes(4, "big"))
 
 
 class Pair:
-    """Two connected AsyncStacks. Packets arrive in the next turn of the loop."""
+    """Two connected AsyncStacks. Packets arrive in the next loop iteration."""
 
     def __init__(
         self,
@@ -140,7 +140,7 @@ class KernelBackend:
         pass
 
 
-World = JuneauBackend | KernelBackend
+Backend = JuneauBackend | KernelBackend
 
 
 class Tls(NamedTuple):
@@ -155,7 +155,7 @@ def addr_of(server: Any) -> tuple[str, int]:
     return host, port
 
 
-def is_uvloop_kernel(backend: World) -> bool:
+def is_uvloop_kernel(backend: Backend) -> bool:
     return backend.name == "kernel" and not isinstance(asyncio.get_running_loop(), asyncio.BaseEventLoop)
 
 

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Callable
 from typing import Any
 
 import pytest
-from aio_backends import JuneauBackend, KernelBackend, Pair, Tls, World
+from aio_backends import Backend, JuneauBackend, KernelBackend, Pair, Tls
 from self_signed import certificate
 from steady_loops import SteadyAsyncio, SteadyUvloop
 
@@ -19,16 +19,16 @@ def pytest_asyncio_loop_factories() -> dict[str, Callable[[], asyncio.AbstractEv
     return {"asyncio": SteadyAsyncio, "uvloop": SteadyUvloop}
 
 
-WORLDS: dict[str, Callable[[], World]] = {
+BACKENDS: dict[str, Callable[[], Backend]] = {
     "kernel": KernelBackend,
     "juneau": lambda: JuneauBackend(offload=False),
     "juneau-offload": lambda: JuneauBackend(offload=True),
 }
 
 
-@pytest.fixture(params=WORLDS)
-async def backend(request: pytest.FixtureRequest) -> AsyncIterator[World]:
-    made = WORLDS[request.param]()
+@pytest.fixture(params=BACKENDS)
+async def backend(request: pytest.FixtureRequest) -> AsyncIterator[Backend]:
+    made = BACKENDS[request.param]()
     yield made
     await made.close()
     await asyncio.sleep(0)

@@ -1,4 +1,4 @@
-"""When answers leave: docs/decisions/0006-when-acks-leave.md."""
+"""When responses and their ACKs are sent: docs/decisions/0006-when-acks-leave.md."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ ROUNDS = 6
 
 
 async def sent_inside_write(pair: Pair, *, writes: int = 1, clients: int = 1) -> list[int]:
-    """Return for each answer how many packets left while the handler wrote it."""
+    """Return for each response how many packets were sent while the handler wrote it."""
     found = []
 
     async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -36,22 +36,22 @@ async def sent_inside_write(pair: Pair, *, writes: int = 1, clients: int = 1) ->
     return found
 
 
-async def test_an_answer_of_one_write_leaves_at_once_after_the_first(pair: Pair) -> None:
+async def test_a_response_of_one_write_is_sent_at_once_after_the_first(pair: Pair) -> None:
     first, *later = await sent_inside_write(pair)
     assert first == 0
     assert 1 in later  # not those for which the timer must be set too
 
 
-async def test_several_writes_of_an_answer_leave_together(pair: Pair) -> None:
+async def test_several_writes_of_a_response_are_sent_together(pair: Pair) -> None:
     assert await sent_inside_write(pair, writes=2) == [0] * ROUNDS
 
 
-async def test_answers_of_several_connections_leave_together(pair: Pair) -> None:
+async def test_responses_of_several_connections_are_sent_together(pair: Pair) -> None:
     assert await sent_inside_write(pair, clients=2) == [0] * 2 * ROUNDS
 
 
-def test_a_request_is_acknowledged_if_the_expected_answer_does_not_come() -> None:
-    class AnswersOnce(asyncio.Protocol):
+def test_a_request_is_acknowledged_if_the_expected_response_does_not_come() -> None:
+    class RespondsOnce(asyncio.Protocol):
         def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
             self.transport = transport
 
@@ -61,7 +61,7 @@ def test_a_request_is_acknowledged_if_the_expected_answer_does_not_come() -> Non
 
     async def main(loop: VirtualLoop) -> None:
         pair = Pair(clock=loop.micros)
-        await pair.server.create_server(AnswersOnce, SERVER, 80)
+        await pair.server.create_server(RespondsOnce, SERVER, 80)
         _, writer = await pair.client.open_connection(SERVER, 80)
         for request in (b"first", b"second"):
             writer.write(request)

@@ -16,7 +16,7 @@ async def within(awaitable: Any, seconds: float = 10) -> Any:
     return await asyncio.wait_for(awaitable, seconds)
 
 
-async def test_cancelling_forgets_the_half_open_connection(pair: Pair) -> None:
+async def test_cancelling_removes_the_half_open_connection(pair: Pair) -> None:
     pair.cut = True
     opening = asyncio.ensure_future(pair.client.create_connection(Recorder, SERVER, 80))
     await asyncio.sleep(0.01)
@@ -59,12 +59,12 @@ async def test_local_address(pair: Pair) -> None:
 async def test_a_peer_that_sends_and_closes_at_once(pair: Pair) -> None:
     """Everything may arrive before the task that opened the connection runs again."""
 
-    class Hasty(asyncio.Protocol):
+    class ClosesAtOnce(asyncio.Protocol):
         def connection_made(self, transport: Any) -> None:
             transport.write(b"hello")
             transport.close()
 
-    await pair.server.create_server(Hasty, SERVER, 80)
+    await pair.server.create_server(ClosesAtOnce, SERVER, 80)
     _, protocol = await pair.client.create_connection(Recorder, SERVER, 80)
     assert await within(protocol.lost) is None
     assert protocol.data == b"hello"
@@ -72,12 +72,12 @@ async def test_a_peer_that_sends_and_closes_at_once(pair: Pair) -> None:
 
 
 async def test_a_peer_that_sends_and_resets_at_once(pair: Pair) -> None:
-    class Hasty(asyncio.Protocol):
+    class ClosesAtOnce(asyncio.Protocol):
         def connection_made(self, transport: Any) -> None:
             transport.write(b"hello")
             asyncio.get_running_loop().call_soon(transport.abort)
 
-    await pair.server.create_server(Hasty, SERVER, 80)
+    await pair.server.create_server(ClosesAtOnce, SERVER, 80)
     _, protocol = await pair.client.create_connection(Recorder, SERVER, 80)
     assert isinstance(await within(protocol.lost), ConnectionResetError)
 

@@ -8,7 +8,7 @@ import socket
 from typing import Any
 
 import pytest
-from aio_backends import CLIENT, SERVER, Pair, World
+from aio_backends import CLIENT, SERVER, Backend, Pair
 from waiting import until
 
 from juneau.netstack.aio import datagram
@@ -37,7 +37,7 @@ class Datagrams(asyncio.DatagramProtocol):
         return await asyncio.wait_for(self.received.get(), 5)
 
 
-async def test_request_and_response(backend: World) -> None:
+async def test_request_and_response(backend: Backend) -> None:
     transport, server = await backend.bind_udp(Datagrams)
     addr = transport.get_extra_info("sockname")
     client_transport, client = await backend.connect_udp(Datagrams, addr)
@@ -55,7 +55,7 @@ async def test_request_and_response(backend: World) -> None:
 
 
 @pytest.mark.parametrize("size", [1, 1422, 1423, 9_000, 65_507])
-async def test_all_sizes_up_to_the_largest(backend: World, size: int) -> None:
+async def test_all_sizes_up_to_the_largest(backend: Backend, size: int) -> None:
     transport, server = await backend.bind_udp(Datagrams)
     client_transport, client = await backend.connect_udp(Datagrams, transport.get_extra_info("sockname"))
     payload = bytes(i % 251 for i in range(size))
@@ -68,7 +68,7 @@ async def test_all_sizes_up_to_the_largest(backend: World, size: int) -> None:
     client_transport.close()
 
 
-async def test_only_the_datagram_that_is_too_large_fails(backend: World) -> None:
+async def test_only_the_datagram_that_is_too_large_fails(backend: Backend) -> None:
     transport, server = await backend.bind_udp(Datagrams)
     client_transport, client = await backend.connect_udp(Datagrams, transport.get_extra_info("sockname"))
     client_transport.sendto(bytes(65_508))
@@ -79,7 +79,7 @@ async def test_only_the_datagram_that_is_too_large_fails(backend: World) -> None
     client_transport.close()
 
 
-async def test_a_closed_port_is_refused(backend: World) -> None:
+async def test_a_closed_port_is_refused(backend: Backend) -> None:
     transport, _ = await backend.bind_udp(Datagrams)
     addr = transport.get_extra_info("sockname")
     transport.close()
@@ -92,7 +92,7 @@ async def test_a_closed_port_is_refused(backend: World) -> None:
     client_transport.close()
 
 
-async def test_close_is_reported_once_and_later_sends_are_ignored(backend: World) -> None:
+async def test_close_is_reported_once_and_later_sends_are_ignored(backend: Backend) -> None:
     transport, protocol = await backend.bind_udp(Datagrams)
     addr = transport.get_extra_info("sockname")
     transport.close()
@@ -105,14 +105,14 @@ async def test_close_is_reported_once_and_later_sends_are_ignored(backend: World
     assert not protocol.errors
 
 
-async def test_sendto_requires_bytes(backend: World) -> None:
+async def test_sendto_requires_bytes(backend: Backend) -> None:
     transport, _ = await backend.bind_udp(Datagrams)
     with pytest.raises(TypeError):
         transport.sendto("text", ("127.0.0.1", 9))
     transport.close()
 
 
-async def test_a_connected_endpoint_accepts_one_address(backend: World) -> None:
+async def test_a_connected_endpoint_accepts_one_address(backend: Backend) -> None:
     transport, _ = await backend.bind_udp(Datagrams)
     addr = transport.get_extra_info("sockname")
     client_transport, _ = await backend.connect_udp(Datagrams, addr)
@@ -134,7 +134,7 @@ async def test_no_path_to_an_unknown_peer(pair: Pair) -> None:
     assert pair.server.stack.counters["udp.no_path"] == 1
 
 
-async def test_answers_use_the_path_of_the_last_datagram(pair: Pair) -> None:
+async def test_replies_use_the_path_of_the_last_datagram(pair: Pair) -> None:
     transport, protocol = await pair.server.create_datagram_endpoint(Datagrams, (SERVER, 53))
     pair.server.route = None
     client, _ = await pair.client.create_datagram_endpoint(Datagrams, (CLIENT, 4000), (SERVER, 53))
@@ -163,7 +163,7 @@ def _packet_of(pair: Pair, payload: bytes, source: tuple[str, int]) -> bytes:
     return packet.to_bytes()
 
 
-async def test_the_number_of_remembered_paths_is_limited(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_number_of_cached_paths_is_limited(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(datagram, "PEERS", 2)
     pair.server.route = None
     transport, protocol = await pair.server.create_datagram_endpoint(Datagrams, (SERVER, 53))

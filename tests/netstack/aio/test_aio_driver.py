@@ -77,7 +77,7 @@ def timeouts(stack: FakeStack) -> list[Micros]:
 
 
 @pytest.mark.interpreted
-def test_several_calls_of_one_turn_settle_once() -> None:
+def test_several_calls_of_one_iteration_settle_once() -> None:
     async def check(loop: VirtualLoop, stack: FakeStack, driver: Driver) -> None:
         for _ in range(5):
             driver.wake()
@@ -106,7 +106,7 @@ def test_other_callbacks_run_between_bursts(tso: bool, burst: int) -> None:
 
 
 class FakeApplication:
-    """Answers data in the next turn of the loop."""
+    """Responds to data in the next loop iteration."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, stack: FakeStack) -> None:
         self.loop, self.stack = loop, stack
@@ -128,7 +128,7 @@ class FakeApplication:
     ],
 )
 @pytest.mark.interpreted
-def test_an_answer_carries_the_ack_unless_the_peer_waits_for_it(urgent: bool, order: list[Any]) -> None:
+def test_a_response_carries_the_ack_unless_the_peer_waits_for_it(urgent: bool, order: list[Any]) -> None:
     async def check(loop: VirtualLoop, stack: FakeStack, driver: Driver) -> None:
         conn: Any = SimpleNamespace(user=FakeApplication(loop, stack))
         stack.waiting, stack.tcp.has_urgent_ack = 1, urgent  # the ACK
@@ -201,7 +201,7 @@ def test_after_a_missed_deadline_the_link_is_read_first() -> None:
         stack.deadline = loop.micros() - 1
         driver.settle()
         assert not timeouts(stack)
-        loop.call_soon(driver.receive, b"", "wire", 0)  # a packet found when this turn polls
+        loop.call_soon(driver.receive, b"", "wire", 0)  # a packet found when this iteration polls
         await asyncio.sleep(0.001)
         assert receives_and_timeouts(loop, stack) == ["receive", ("timeout", loop.micros() - 1_000)]
 
@@ -223,7 +223,7 @@ def test_a_deferred_timeout_does_not_use_a_later_deadline() -> None:
 
 
 @pytest.mark.interpreted
-def test_a_link_that_answers_inside_send() -> None:
+def test_a_link_that_replies_inside_send() -> None:
     async def main(loop: VirtualLoop) -> None:
         stack: Any = FakeStack()
         depth: list[int] = []
@@ -304,7 +304,7 @@ def test_connect_times_out() -> None:
 
 
 def test_a_reset_frees_the_data_that_a_slow_handler_did_not_read() -> None:
-    """Otherwise a few such clients use up the receive buffers of the VPC, so that nobody can send to it."""
+    """Otherwise a few such clients use up the receive buffers of the VPC, and no client can send to it."""
 
     async def slow(reader: asyncio.StreamReader, writer: StreamWriter) -> None:
         await asyncio.sleep(1)

@@ -9,7 +9,7 @@ import sys
 from typing import Any
 
 import pytest
-from aio_backends import SERVER, Pair, Recorder, Tls, World, addr_of, is_uvloop_kernel
+from aio_backends import SERVER, Backend, Pair, Recorder, Tls, addr_of, is_uvloop_kernel
 from waiting import until
 
 
@@ -22,7 +22,7 @@ async def wait_for_eof(reader: asyncio.StreamReader, writer: asyncio.StreamWrite
     writer.close()
 
 
-async def test_serving(backend: World) -> None:
+async def test_serving(backend: Backend) -> None:
     server = await backend.start_server(wait_for_eof)
     assert server.is_serving()
     assert server.get_loop() is asyncio.get_running_loop()
@@ -38,7 +38,7 @@ async def test_serving(backend: World) -> None:
     await within(server.wait_closed())
 
 
-async def test_close_leaves_connections_open(backend: World) -> None:
+async def test_close_leaves_connections_open(backend: Backend) -> None:
     async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         while data := await reader.read(100):
             writer.write(data)
@@ -59,13 +59,13 @@ async def test_close_leaves_connections_open(backend: World) -> None:
     await within(waiting)
 
 
-async def test_context_manager(backend: World) -> None:
+async def test_context_manager(backend: Backend) -> None:
     async with await backend.start_server(wait_for_eof) as server:
         assert server.is_serving()
     assert not server.is_serving()
 
 
-async def test_start_serving_later(backend: World) -> None:
+async def test_start_serving_later(backend: Backend) -> None:
     server = await backend.start_server(wait_for_eof, start_serving=False)
     assert not server.is_serving()
     await server.start_serving()
@@ -76,7 +76,7 @@ async def test_start_serving_later(backend: World) -> None:
     server.close()
 
 
-async def test_serve_forever_is_cancelled(backend: World) -> None:
+async def test_serve_forever_is_cancelled(backend: Backend) -> None:
     server = await backend.start_server(wait_for_eof, start_serving=False)
     forever = asyncio.ensure_future(server.serve_forever())
     await asyncio.sleep(0.01)
@@ -101,7 +101,7 @@ async def test_close_ends_serve_forever(pair: Pair) -> None:
 
 
 @pytest.mark.parametrize("method", ["close_clients", "abort_clients"])
-async def test_close_clients_and_abort_clients(backend: World, method: str) -> None:
+async def test_close_clients_and_abort_clients(backend: Backend, method: str) -> None:
     if is_uvloop_kernel(backend) or (backend.name == "kernel" and sys.version_info < (3, 13)):
         pytest.skip("asyncio.Server has it since 3.13, uvloop not yet")
     server = await backend.create_server(Recorder)
@@ -116,7 +116,7 @@ async def test_close_clients_and_abort_clients(backend: World, method: str) -> N
         assert isinstance(error, ConnectionResetError) if reset else error is None
 
 
-async def test_failing_connection_made(backend: World, errors: list[dict[str, Any]]) -> None:
+async def test_failing_connection_made(backend: Backend, errors: list[dict[str, Any]]) -> None:
     class Failing(Recorder):
         def connection_made(self, transport: Any) -> None:
             super().connection_made(transport)

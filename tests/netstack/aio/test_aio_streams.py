@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import Any
 
 import pytest
-from aio_backends import Pair, World, addr_of, is_reset
+from aio_backends import Backend, Pair, addr_of, is_reset
 from waiting import until
 
 from juneau.netstack.aio.channel import QUICK_US, READ_CHUNK
@@ -40,7 +40,7 @@ async def end(server: Any, *writers: Writer) -> None:
     server.close()
 
 
-async def test_echo(backend: World) -> None:
+async def test_echo(backend: Backend) -> None:
     server = await backend.start_server(echo)
     reader, writer = await backend.open_connection(addr_of(server))
     for message in (b"a", b"bc" * 700, b"d" * 70_000):
@@ -53,7 +53,7 @@ async def test_echo(backend: World) -> None:
 
 
 @pytest.mark.parametrize("chunk", [1_000, 65_536, 1_000_000])
-async def test_upload(backend: World, chunk: int) -> None:
+async def test_upload(backend: Backend, chunk: int) -> None:
     digest: asyncio.Future[str] = asyncio.get_running_loop().create_future()
 
     async def handle(reader: Reader, writer: Writer) -> None:
@@ -73,7 +73,7 @@ async def test_upload(backend: World, chunk: int) -> None:
 
 
 @pytest.mark.parametrize("chunk", [1_000, 65_536, 1_000_000])
-async def test_download(backend: World, chunk: int) -> None:
+async def test_download(backend: Backend, chunk: int) -> None:
     async def handle(reader: Reader, writer: Writer) -> None:
         await _send_all(writer, chunk)
         writer.close()
@@ -100,7 +100,7 @@ async def _send_all(writer: Writer, size: int) -> None:
         await within(writer.drain())
 
 
-async def test_both_ways_at_once(backend: World) -> None:
+async def test_both_ways_at_once(backend: Backend) -> None:
     async def handle(reader: Reader, writer: Writer) -> None:
         sending = asyncio.create_task(_send_all(writer, 65_536))
         received = await reader.read()
@@ -120,7 +120,7 @@ async def test_both_ways_at_once(backend: World) -> None:
     await end(server, writer)
 
 
-async def test_the_client_half_closes_before_the_answer(backend: World) -> None:
+async def test_the_client_half_closes_before_the_response(backend: Backend) -> None:
     async def handle(reader: Reader, writer: Writer) -> None:
         request = await reader.read()
         writer.write(request * 500)
@@ -136,7 +136,7 @@ async def test_the_client_half_closes_before_the_answer(backend: World) -> None:
     await within(writer.wait_closed())
 
 
-async def test_the_server_half_closes_before_the_client_sends(backend: World) -> None:
+async def test_the_server_half_closes_before_the_client_sends(backend: Backend) -> None:
     received: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
 
     async def handle(reader: Reader, writer: Writer) -> None:
@@ -156,7 +156,7 @@ async def test_the_server_half_closes_before_the_client_sends(backend: World) ->
     server.close()
 
 
-async def test_write_after_write_eof(backend: World) -> None:
+async def test_write_after_write_eof(backend: Backend) -> None:
     server = await backend.start_server(echo)
     _, writer = await backend.open_connection(addr_of(server))
     writer.write_eof()
@@ -166,7 +166,7 @@ async def test_write_after_write_eof(backend: World) -> None:
     await end(server, writer)
 
 
-async def test_close_with_data_pending_loses_nothing(backend: World) -> None:
+async def test_close_with_data_pending_loses_nothing(backend: Backend) -> None:
     size = 6_000_000
 
     async def handle(reader: Reader, writer: Writer) -> None:
@@ -182,8 +182,8 @@ async def test_close_with_data_pending_loses_nothing(backend: World) -> None:
     await end(server, writer)
 
 
-async def test_a_reset_wakes_a_waiting_reader(backend: World) -> None:
-    """Both worlds send RST if data is unread at `abort`. Otherwise a kernel transport would send FIN."""
+async def test_a_reset_wakes_a_waiting_reader(backend: Backend) -> None:
+    """Both backends send RST if data is unread at `abort`. Otherwise a kernel transport would send FIN."""
 
     async def handle(reader: Reader, writer: Writer) -> None:
         writer.transport.pause_reading()
@@ -222,7 +222,7 @@ async def test_abort_is_a_reset(pair: Pair) -> None:
 
 
 @pytest.mark.parametrize("how", ["close", "abort"])
-async def test_closing_our_side_wakes_a_waiting_reader(backend: World, how: str) -> None:
+async def test_closing_our_side_wakes_a_waiting_reader(backend: Backend, how: str) -> None:
     async def handle(reader: Reader, writer: Writer) -> None:
         with suppress(ConnectionResetError):
             await reader.read()
@@ -267,7 +267,7 @@ async def test_nothing_is_left_for_the_garbage_collector(pair: Pair) -> None:
         gc.enable()
 
 
-async def test_cancelled_read_leaves_the_stream_usable(backend: World) -> None:
+async def test_cancelled_read_leaves_the_stream_usable(backend: Backend) -> None:
     server = await backend.start_server(echo)
     reader, writer = await backend.open_connection(addr_of(server))
     reading = asyncio.create_task(reader.read(10))
@@ -283,7 +283,7 @@ async def test_cancelled_read_leaves_the_stream_usable(backend: World) -> None:
     await end(server, writer)
 
 
-async def test_backpressure_blocks_drain_and_cancelling_it_is_safe(backend: World) -> None:
+async def test_backpressure_blocks_drain_and_cancelling_it_is_safe(backend: Backend) -> None:
     go = asyncio.Event()
     received: asyncio.Future[int] = asyncio.get_running_loop().create_future()
 
@@ -313,7 +313,7 @@ async def test_backpressure_blocks_drain_and_cancelling_it_is_safe(backend: Worl
     server.close()
 
 
-async def test_reader_limits(backend: World) -> None:
+async def test_reader_limits(backend: Backend) -> None:
     async def handle(reader: Reader, writer: Writer) -> None:
         writer.write(b"line\n" + b"z" * 300 + b"\nrest")
         writer.close()
@@ -331,7 +331,7 @@ async def test_reader_limits(backend: World) -> None:
     await end(server, writer)
 
 
-async def test_writelines_and_bytes_like(backend: World) -> None:
+async def test_writelines_and_bytes_like(backend: Backend) -> None:
     server = await backend.start_server(echo)
     reader, writer = await backend.open_connection(addr_of(server))
     writer.writelines([b"one ", bytearray(b"two "), memoryview(b"three "), b""])
@@ -345,7 +345,7 @@ async def test_writelines_and_bytes_like(backend: World) -> None:
     await end(server, writer)
 
 
-async def test_type_errors_send_nothing(backend: World) -> None:
+async def test_type_errors_send_nothing(backend: Backend) -> None:
     server = await backend.start_server(echo)
     reader, writer = await backend.open_connection(addr_of(server))
     for wrong in ("text", 3, [b"x"]):
@@ -386,7 +386,7 @@ async def test_handler_that_is_cancelled_closes(pair: Pair) -> None:
     await end(server, writer)
 
 
-async def test_plain_callback(backend: World) -> None:
+async def test_plain_callback(backend: Backend) -> None:
     def handle(reader: Reader, writer: Writer) -> None:
         writer.write(b"sync")
         writer.close()
@@ -397,12 +397,12 @@ async def test_plain_callback(backend: World) -> None:
     await end(server, writer)
 
 
-async def test_refused(backend: World) -> None:
+async def test_refused(backend: Backend) -> None:
     with pytest.raises(ConnectionRefusedError):
         await within(backend.open_connection(backend.free_address()))
 
 
-async def test_extra_info(backend: World) -> None:
+async def test_extra_info(backend: Backend) -> None:
     seen: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
 
     async def handle(reader: Reader, writer: Writer) -> None:
@@ -419,7 +419,7 @@ async def test_extra_info(backend: World) -> None:
     await end(server, writer)
 
 
-async def test_many_at_once(backend: World) -> None:
+async def test_many_at_once(backend: Backend) -> None:
     server = await backend.start_server(echo, backlog=200)
 
     async def client(number: int) -> None:
@@ -436,7 +436,7 @@ async def test_many_at_once(backend: World) -> None:
 
 
 @pytest.mark.parametrize(("us_per_read", "in_one_turn"), [(0, 3 * READ_CHUNK), (QUICK_US, READ_CHUNK)])
-async def test_only_a_quick_reader_gets_all_waiting_data_in_one_turn(
+async def test_only_a_quick_reader_gets_all_waiting_data_in_one_iteration(
     us_per_read: int, in_one_turn: int
 ) -> None:
     now, sent = 0, random.randbytes(3 * READ_CHUNK)

@@ -7,7 +7,7 @@ import ssl
 from typing import Any
 
 import pytest
-from aio_backends import Tls, World, addr_of
+from aio_backends import Backend, Tls, addr_of
 
 from juneau.netstack.aio import start_tls
 
@@ -26,7 +26,7 @@ async def echo(reader: Reader, writer: Writer) -> None:
     writer.close()
 
 
-async def test_ssl_argument(backend: World, tls: Tls) -> None:
+async def test_ssl_argument(backend: Backend, tls: Tls) -> None:
     server = await backend.start_server(echo, ssl=tls.server)
     reader, writer = await within(backend.open_connection(addr_of(server), ssl=tls.client, **NAME))
     assert writer.get_extra_info("ssl_object").version() == "TLSv1.3"
@@ -41,7 +41,7 @@ async def test_ssl_argument(backend: World, tls: Tls) -> None:
     await within(server.wait_closed())
 
 
-async def test_large_download(backend: World, tls: Tls) -> None:
+async def test_large_download(backend: Backend, tls: Tls) -> None:
     size = 5_000_000
 
     async def handle(reader: Reader, writer: Writer) -> None:
@@ -57,7 +57,7 @@ async def test_large_download(backend: World, tls: Tls) -> None:
     server.close()
 
 
-async def test_start_tls(backend: World, tls: Tls) -> None:
+async def test_start_tls(backend: Backend, tls: Tls) -> None:
     async def handle(reader: Reader, writer: Writer) -> None:
         assert await reader.readline() == b"STARTTLS\n"
         writer.write(b"go\n")
@@ -78,7 +78,7 @@ async def test_start_tls(backend: World, tls: Tls) -> None:
     server.close()
 
 
-async def test_start_tls_refused_by_the_client(backend: World, tls: Tls) -> None:
+async def test_start_tls_refused_by_the_client(backend: Backend, tls: Tls) -> None:
     failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
 
     async def handle(reader: Reader, writer: Writer) -> None:
@@ -95,14 +95,14 @@ async def test_start_tls_refused_by_the_client(backend: World, tls: Tls) -> None
     server.close()
 
 
-async def test_wrong_name(backend: World, tls: Tls) -> None:
+async def test_wrong_name(backend: Backend, tls: Tls) -> None:
     server = await backend.start_server(echo, ssl=tls.server)
     with pytest.raises(ssl.SSLCertVerificationError):
         await within(backend.open_connection(addr_of(server), ssl=tls.client, server_hostname="other.test"))
     server.close()
 
 
-async def test_a_client_without_tls(backend: World, tls: Tls) -> None:
+async def test_a_client_without_tls(backend: Backend, tls: Tls) -> None:
     server = await backend.start_server(echo, ssl=tls.server)
     reader, writer = await backend.open_connection(addr_of(server))
     writer.write(b"GET / HTTP/1.0\r\n\r\n")
@@ -114,7 +114,7 @@ async def test_a_client_without_tls(backend: World, tls: Tls) -> None:
     server.close()
 
 
-async def test_handshake_timeout(backend: World, tls: Tls) -> None:
+async def test_handshake_timeout(backend: Backend, tls: Tls) -> None:
     async def silent(reader: Reader, writer: Writer) -> None:
         await reader.read()
         writer.close()
@@ -127,6 +127,6 @@ async def test_handshake_timeout(backend: World, tls: Tls) -> None:
     server.close()
 
 
-async def test_start_tls_requires_a_context(backend: World) -> None:
+async def test_start_tls_requires_a_context(backend: Backend) -> None:
     with pytest.raises(TypeError):
         await start_tls(asyncio.Transport(), asyncio.Protocol(), "not a context")  # type: ignore[arg-type]

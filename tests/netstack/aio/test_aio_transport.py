@@ -9,7 +9,7 @@ import socket
 from typing import Any
 
 import pytest
-from aio_backends import SERVER, Pair, Recorder, World, addr_of, is_reset, is_uvloop_kernel
+from aio_backends import SERVER, Backend, Pair, Recorder, addr_of, is_reset, is_uvloop_kernel
 from waiting import until
 
 from juneau.netstack.limits import MIB, Limits
@@ -22,7 +22,7 @@ async def within(awaitable: Any, seconds: float = 10) -> Any:
 class Link:
     """One connection with a Recorder at both ends."""
 
-    def __init__(self, backend: World, **keep: bool | None) -> None:
+    def __init__(self, backend: Backend, **keep: bool | None) -> None:
         self.backend, self.keep = backend, keep
 
     async def __aenter__(self) -> Link:
@@ -49,7 +49,7 @@ class Link:
         await within(self.listener.wait_closed())
 
 
-async def test_order_of_calls(backend: World) -> None:
+async def test_order_of_calls(backend: Backend) -> None:
     async with Link(backend) as link:
         link.client.transport.write(b"x" * 200_000)
         link.client.transport.write_eof()
@@ -61,7 +61,7 @@ async def test_order_of_calls(backend: World) -> None:
         assert len(link.server.data) == 200_000
 
 
-async def test_eof_received_true_keeps_the_transport_open(backend: World) -> None:
+async def test_eof_received_true_keeps_the_transport_open(backend: Backend) -> None:
     async with Link(backend, server=True) as link:
         link.client.transport.write_eof()
         await within(link.server.eof)
@@ -74,7 +74,7 @@ async def test_eof_received_true_keeps_the_transport_open(backend: World) -> Non
         assert await within(link.client.lost) is None
 
 
-async def test_after_eof_both_ways_the_transport_stays_open(backend: World) -> None:
+async def test_after_eof_both_ways_the_transport_stays_open(backend: Backend) -> None:
     async with Link(backend, server=True, client=True) as link:
         link.client.transport.write_eof()
         await within(link.server.eof)
@@ -87,7 +87,7 @@ async def test_after_eof_both_ways_the_transport_stays_open(backend: World) -> N
             assert await within(end.lost) is None
 
 
-async def test_unread_data_is_delivered_after_both_fins(backend: World) -> None:
+async def test_unread_data_is_delivered_after_both_fins(backend: Backend) -> None:
     """Reading is paused until both FINs are acknowledged. The data is still delivered, then EOF."""
     async with Link(backend, server=True, client=True) as link:
         link.server.transport.pause_reading()
@@ -105,7 +105,7 @@ async def test_unread_data_is_delivered_after_both_fins(backend: World) -> None:
         assert link.server.calls == ["made", "data", "eof"]
 
 
-async def test_pause_and_resume_reading(backend: World) -> None:
+async def test_pause_and_resume_reading(backend: Backend) -> None:
     async with Link(backend) as link:
         transport = link.server.transport
         assert transport.is_reading()
@@ -121,7 +121,7 @@ async def test_pause_and_resume_reading(backend: World) -> None:
         assert await link.server.has(11) == b"wait for it"
 
 
-async def test_pausing_inside_data_received(backend: World) -> None:
+async def test_pausing_inside_data_received(backend: Backend) -> None:
     async with Link(backend) as link:
         server = link.server
         deliveries: list[int] = []
@@ -139,7 +139,7 @@ async def test_pausing_inside_data_received(backend: World) -> None:
         assert max(deliveries) <= 256 * 1024
 
 
-async def test_a_paused_reader_closes_the_window(backend: World) -> None:
+async def test_a_paused_reader_closes_the_window(backend: Backend) -> None:
     async with Link(backend) as link:
         link.server.transport.pause_reading()
         transport = link.client.transport
@@ -151,7 +151,7 @@ async def test_a_paused_reader_closes_the_window(backend: World) -> None:
         assert link.client.calls[-2:] == ["pause", "resume"]
 
 
-async def test_write_buffer_limits(backend: World) -> None:
+async def test_write_buffer_limits(backend: Backend) -> None:
     async with Link(backend) as link:
         transport = link.client.transport
         if not is_uvloop_kernel(backend):
@@ -166,7 +166,7 @@ async def test_write_buffer_limits(backend: World) -> None:
                 transport.set_write_buffer_limits(**wrong)
 
 
-async def test_every_pause_writing_is_followed_by_resume_writing(backend: World) -> None:
+async def test_every_pause_writing_is_followed_by_resume_writing(backend: Backend) -> None:
     async with Link(backend) as link:
         link.server.transport.pause_reading()
         transport = link.client.transport
@@ -181,7 +181,7 @@ async def test_every_pause_writing_is_followed_by_resume_writing(backend: World)
         assert transport.get_write_buffer_size() == 0
 
 
-async def test_close_is_reported_once_and_later_writes_are_ignored(backend: World) -> None:
+async def test_close_is_reported_once_and_later_writes_are_ignored(backend: Backend) -> None:
     async with Link(backend) as link:
         transport = link.client.transport
         transport.write(b"last")
@@ -203,7 +203,7 @@ async def test_close_is_reported_once_and_later_writes_are_ignored(backend: Worl
 
 
 async def test_writes_to_a_lost_connection_are_logged_from_the_fifth(
-    backend: World, caplog: pytest.LogCaptureFixture
+    backend: Backend, caplog: pytest.LogCaptureFixture
 ) -> None:
     if is_uvloop_kernel(backend):
         pytest.skip("uvloop raises RuntimeError for a write to a closed handle")
@@ -220,7 +220,7 @@ async def test_writes_to_a_lost_connection_are_logged_from_the_fifth(
         assert (quiet, bool(caplog.records)) == (0, True)
 
 
-async def test_abort_drops_unsent_data(backend: World) -> None:
+async def test_abort_drops_unsent_data(backend: Backend) -> None:
     async with Link(backend) as link:
         link.server.transport.pause_reading()
         link.client.transport.write(bytes(12 * 1024 * 1024))
@@ -230,7 +230,7 @@ async def test_abort_drops_unsent_data(backend: World) -> None:
         assert await within(link.client.lost) is None
 
 
-async def test_reset_while_writing(backend: World) -> None:
+async def test_reset_while_writing(backend: Backend) -> None:
     """The peer closes with unread data, so it sends RST. Each side gets `connection_lost` once."""
     async with Link(backend) as link:
         link.server.transport.pause_reading()
@@ -243,7 +243,7 @@ async def test_reset_while_writing(backend: World) -> None:
         assert link.client.calls == ["made", "lost"]
 
 
-async def test_set_protocol(backend: World) -> None:
+async def test_set_protocol(backend: Backend) -> None:
     async with Link(backend) as link:
         other = Recorder()
         other.connection_made(link.server.transport)
@@ -279,7 +279,7 @@ class Buffered(asyncio.BufferedProtocol):
 
 
 @pytest.mark.parametrize("size", [1, 999, 300_000])
-async def test_buffered_protocol(backend: World, size: int) -> None:
+async def test_buffered_protocol(backend: Backend, size: int) -> None:
     made: list[Buffered] = []
 
     def factory() -> Buffered:
@@ -299,7 +299,7 @@ async def test_buffered_protocol(backend: World, size: int) -> None:
 
 @pytest.mark.parametrize("method", ["on_data", "on_eof"])
 async def test_an_exception_in_the_protocol_is_reported_and_closes(
-    backend: World, errors: list[dict[str, Any]], method: str
+    backend: Backend, errors: list[dict[str, Any]], method: str
 ) -> None:
     async with Link(backend) as link:
 
@@ -316,7 +316,7 @@ async def test_an_exception_in_the_protocol_is_reported_and_closes(
         await within(link.client.lost)
 
 
-async def test_empty_get_buffer(backend: World, errors: list[dict[str, Any]]) -> None:
+async def test_empty_get_buffer(backend: Backend, errors: list[dict[str, Any]]) -> None:
     lost: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
 
     class Empty(asyncio.BufferedProtocol):

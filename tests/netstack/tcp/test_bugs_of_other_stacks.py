@@ -191,7 +191,7 @@ def test_received_data_takes_about_the_memory_that_is_counted(size, gap, most):
 
 
 def test_an_upload_in_jumbo_frames_continues_while_memory_is_short():
-    """The small buffer must have room for a segment: else the window closes and never opens again."""
+    """The small buffer must hold a whole segment: else the window closes and never opens again."""
     limits = Limits(buffered_bytes=1 << 20)
     pair = Pair(link=Link(mtu=8_951), wire=WireModel(delay=50), limits=limits)
     unread = Peer(pair.b, local=Endpoint(THEIRS.ip + 5, 2_000), iss=7_000, remote_iss=5_000)
@@ -257,7 +257,7 @@ def test_closed_port_answers_a_syn_by_rst_with_seq_0_and_ack():
     assert (rst.tcp.flag_text, rst.tcp.seq, rst.tcp.ack) == ("RA", 0, 6)
 
 
-def test_a_rst_right_after_data_closes_without_an_answer(isns):
+def test_a_rst_right_after_data_closes_without_a_reply(isns):
     host, peer, conn = established(**isns)
     peer.inject("A", 1, 1, b"d" * 100)
     peer.inject("R", 101)
@@ -277,7 +277,7 @@ def test_a_rst_elsewhere_in_the_window_gets_a_challenge_ack(isns):
     assert conn.state is State.ESTABLISHED
 
 
-def test_challenge_acks_are_rate_limited_but_answers_to_data_are_not():
+def test_challenge_acks_are_rate_limited_but_acks_of_data_are_not():
     host, peer, conn = established()
     count = 0
     for _ in range(100):
@@ -491,7 +491,7 @@ def test_without_offload_every_packet_fits_the_mtu(isns):
     assert total == 10 * 700
 
 
-def test_with_offload_a_superframe_carries_a_partial_checksum(isns):
+def test_with_offload_a_gso_packet_carries_a_partial_checksum(isns):
     host, peer, conn = established(link=TSO, wscale=7, wnd=1_000, **isns)
     peer.inject("A", 1, 1, wnd=1_000)
     conn.send(bytes(range(250)) * 20, host.now)
@@ -520,7 +520,7 @@ def test_a_bad_checksum_is_dropped_without_offload():
     assert peer.got() == []
 
 
-def test_a_superframe_is_delivered_once_and_acknowledged_once(isns):
+def test_a_gso_packet_is_delivered_once_and_acknowledged_once(isns):
     host, peer, conn = established(link=TSO, **isns)
     peer.inject("A", 1, 1, bytes(4_000), csum_ok=True)
     assert peer.one().short == ("A", 1, 0, 4_001)

@@ -69,18 +69,18 @@ def test_both_paths_send_the_same_packets_with_heavy_loss(seed):
     )
 
 
-SUPERFRAMES = Link(checksum_offload=True, tso=True)
+GSO_PACKETS = Link(checksum_offload=True, tso=True)
 
 
 @pytest.mark.interpreted
 @pytest.mark.parametrize("loss", [0, 0.01])
 @pytest.mark.parametrize("push_segments", [0, 1])
-def test_fast_and_general_path_send_the_same_superframes(loss, push_segments):
+def test_fast_and_general_path_send_the_same_gso_packets(loss, push_segments):
     options = TcpSettings(push_segments=push_segments)
     wire = WireModel(loss=loss, delay=2 * MILLISECOND)
     up, down = BULK, BULK[:300_000]
     check_same_packets(
-        lambda: run_transfer(Pair(options, link=SUPERFRAMES, wire=wire), up, down, 65_536, 400_000)
+        lambda: run_transfer(Pair(options, link=GSO_PACKETS, wire=wire), up, down, 65_536, 400_000)
     )
 
 
@@ -108,7 +108,7 @@ def test_small_messages_take_the_fast_path():
 
 
 @pytest.mark.interpreted
-def test_several_superframes_are_sent_at_once():
+def test_several_gso_packets_are_sent_at_once():
     found = []
     path = Sender.next_data
 
@@ -118,7 +118,7 @@ def test_several_superframes_are_sent_at_once():
         return size, count
 
     with mock.patch.object(Sender, "next_data", counted):
-        pair = Pair(TcpSettings(), link=SUPERFRAMES, wire=WireModel(delay=2 * MILLISECOND))
+        pair = Pair(TcpSettings(), link=GSO_PACKETS, wire=WireModel(delay=2 * MILLISECOND))
         run_transfer(pair, BULK, b"", 65_536, 400_000)
     assert sum(size * count for size, count in found if size > 60_000) > len(BULK) / 2
     assert max(count for _, count in found) > 1

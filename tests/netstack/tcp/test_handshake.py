@@ -156,7 +156,7 @@ def test_paws_survives_a_timestamp_wrap(isns):
     assert read_all(conn) == b"abc"
 
 
-def test_paws_forgets_after_24_days():
+def test_paws_expires_after_24_days():
     host, peer, conn = established(TcpSettings())
     peer.ts = 1_000_000
     peer.inject("A", 1, 1, b"a")
@@ -331,7 +331,7 @@ def test_the_connection_limit_also_holds_when_handshakes_end():
     assert host.counters["tcp.drop.accept_queue_full"] == 0
 
 
-def test_one_client_leaves_room_for_others():
+def test_one_client_cannot_exhaust_the_connection_limit():
     host, listener = listening(NO_TIMESTAMPS, limits=Limits(connections=3, connections_per_client=2))
     for port in (3_000, 3_001, 3_002):
         peer = Peer(host, local=Endpoint(THEIRS.ip, port))
@@ -481,7 +481,7 @@ def test_sending_continues_at_the_buffer_limit():
 
 
 def connections(count, limits):
-    """Yield host, peer and connection of `count` connections whose peers send superframes."""
+    """Yield host, peer and connection of `count` connections whose peers send GSO packets."""
     host, listener = listening(NO_TIMESTAMPS, Link(mtu=1_040, tso=True, checksum_offload=True), limits)
     for i in range(count):
         peer = Peer(host, local=Endpoint(THEIRS.ip, 3_000 + i))
@@ -745,7 +745,7 @@ def test_every_second_full_segment_is_acknowledged_at_once(isns):
     assert len(acks) == 4
 
 
-def test_a_superframe_has_a_bounded_number_of_segments():
+def test_a_gso_packet_has_a_bounded_number_of_segments():
     """The kernel would cut 64 KiB into 1,800 segments for a peer with the smallest MSS."""
     link = Link(mtu=1_450, checksum_offload=True, tso=True)
     host, _peer, conn = established(link=link, mss=48)
@@ -857,7 +857,7 @@ def test_a_closed_connection_with_a_zero_window_times_out():
 # --- fairness ---
 
 
-def test_connections_take_turns():
+def test_connections_send_in_round_robin_order():
     host, listener = listening(NO_TIMESTAMPS, Link(mtu=1_040))
     conns = []
     for i in range(4):

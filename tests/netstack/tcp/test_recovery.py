@@ -137,7 +137,7 @@ def test_rack_detects_a_lost_retransmission(isns):
     assert conn.info().retransmits == 0, "no timeout was needed"
 
 
-def test_only_the_missing_part_of_a_superframe_is_retransmitted(isns):
+def test_only_the_missing_part_of_a_gso_packet_is_retransmitted(isns):
     _host, peer, conn = sending(adjusted(NO_TLP, initial_cwnd=20), link=OFFLOAD, **isns)
     assert len(conn.snd.board.records) == 1
     sack(peer, (at(1), at(3)), (at(4), at(10)))
@@ -146,7 +146,7 @@ def test_only_the_missing_part_of_a_superframe_is_retransmitted(isns):
     assert conn.snd.flight == 0
 
 
-def test_acks_that_end_inside_a_superframe(isns):
+def test_acks_that_end_inside_a_gso_packet(isns):
     _host, peer, conn = sending(link=OFFLOAD, **isns)
     for n in (2, 4, 7, 10):
         peer.inject("A", 1, at(n))
@@ -282,7 +282,7 @@ def test_a_sacked_probe_counts_despite_an_older_echo():
     assert [s.seq for s in peer.got()] == [at(0)]
 
 
-def test_cwnd_has_room_for_two_superframes():
+def test_cwnd_allows_two_gso_packets():
     """If only one were in flight, nothing but a timer could detect its loss."""
     _host, peer, conn = sending(link=OFFLOAD)
     assert [rec.end - rec.seq for rec in conn.snd.board.records] == [5_000, 5_000]
@@ -290,7 +290,7 @@ def test_cwnd_has_room_for_two_superframes():
     assert [len(s.payload) for s in peer.got()] == [2_000, 2_000, 1_000]
 
 
-def test_loss_of_whole_superframes_causes_no_timeout():
+def test_loss_of_whole_gso_packets_causes_no_timeout():
     net = SimNet(seed=2, impairment=Impairment(loss=0.02, delay=25, bandwidth=10**10))
     link = Link(checksum_offload=True, tso=True)
     client, server = (net.host(ip, link=link) for ip in ("10.0.0.1", "10.0.0.2"))
@@ -583,8 +583,8 @@ def test_close_before_the_syn_is_sent_sends_nothing():
     assert host.sent() == []
 
 
-def test_recovery_of_a_lost_superframe_grows_exponentially():
-    """PRR's slow start reduction bound must not become linear because a superframe gets only one ACK."""
+def test_recovery_of_a_lost_gso_packet_grows_exponentially():
+    """PRR's slow start reduction bound must not become linear because a GSO packet gets only one ACK."""
     link = Link(mtu=1040, checksum_offload=True, tso=True)
     host, peer, conn = sending(link=link)
     conn.snd.cc.cwnd = 60_000

@@ -1,4 +1,4 @@
-"""Answers take the path on which the peer's packets arrive, also after it has changed."""
+"""Replies take the path on which the peer's packets arrive, also after it has changed."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def test_the_connections_of_a_removed_path_end():
         assert peer.one().flags == "SA"
 
 
-def test_half_open_connections_and_time_wait_answer_where_the_segment_came_from():
+def test_half_open_connections_and_time_wait_reply_where_the_segment_came_from():
     host = Host(NO_TIMESTAMPS)
     listener = host.tcp.listen(OURS)
     peer = Peer(host)

@@ -1,4 +1,4 @@
-"""The book's rules: a module changes only its own objects. (Import order: see `tool.importlinter`.)"""
+"""Inside TCP, a module changes only its own objects. (Import order: see `tool.importlinter`.)"""
 
 from __future__ import annotations
 

@@ -13,5 +13,5 @@ def test_fields_are_those_of_struct(data: bytes) -> None:
     assert fields.timestamp_words(data, 20) == tcp.TIMESTAMP_WORDS.unpack_from(data, 20)
 
 
-def test_the_module_knows_whether_it_is_compiled() -> None:
+def test_the_module_detects_whether_it_is_compiled() -> None:
     assert fields.__file__.endswith(".so") == fields.IS_COMPILED

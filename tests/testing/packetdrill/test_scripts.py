@@ -9,7 +9,7 @@ import pytest
 from juneau.testing.packetdrill import run_script
 
 SCRIPTS = sorted((Path(__file__).parents[2] / "scripts").rglob("*.pkt"))
-"""The name of a script's subfolder is its profile; scripts outside a subfolder use `linux`."""
+"""The name of a script's subdirectory is its profile; scripts outside a subdirectory use `linux`."""
 NEAR_WRAP = (2**32 - 1, 2**32 - 2, 2**32 - 600)
 
 

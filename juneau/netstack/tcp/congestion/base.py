@@ -59,9 +59,9 @@ class CongestionControl(ABC):
 
     def _slow_start(self, acked: int) -> int:
         """Grow cwnd by `acked`, up to ssthresh (RFC 3465 without a limit L); return the bytes not used."""
-        room = self.ssthresh - self.cwnd
-        if acked <= room:
+        space = self.ssthresh - self.cwnd
+        if acked <= space:
             self.cwnd += acked
             return 0
         self.cwnd = self.ssthresh
-        return acked - room
+        return acked - space

@@ -1,7 +1,7 @@
 """The scoreboard (RFC 6675): the state of all data between snd_una and snd_nxt.
 
-There is one record per superframe (a buffer of up to 64 KiB that the kernel cuts into segments). A record is
-split where an ACK or a SACK block ends inside it.
+There is one record per GSO packet (a buffer of up to 64 KiB that the kernel splits into segments). A record
+is split where an ACK or a SACK block ends inside it.
 
 Records are in two structures: a list sorted by sequence number, in which neighbouring SACKed records are
 merged, and a ring of the records that are neither SACKed nor lost, sorted by the time of the latest
@@ -33,7 +33,7 @@ class ListHead:
     """Head of the ring: its `newer` is the oldest record in flight, its `older` the newest."""
 
     __slots__ = ("newer", "older")
-    newer: Any  # a Sent, or the head of the ring
+    newer: Any  # a SentSegment, or the head of the ring
     older: Any
 
 
