@@ -15,7 +15,7 @@ TESTS = sorted(set(re.findall(r"`([\w/]+\.py)::(\w+)`", DOC)))
 @pytest.mark.parametrize(("file", "name"), TESTS)
 def test_named_tests_exist(file: str, name: str):
     source = (ROOT / "tests/netstack" / file).read_text()
-    assert re.search(rf"^ *(def |class |){name}\b", source, re.MULTILINE)
+    assert re.search(rf"^ *(def |async def |class |){name}\b", source, re.MULTILINE)
 
 
 def test_named_files_exist():
