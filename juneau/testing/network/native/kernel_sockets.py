@@ -1,0 +1,228 @@
+"""Detects sockets of the real kernel that code on a simulated host has opened. No fault applies to them."""
+
+from __future__ import annotations
+
+import _socket
+import contextlib
+import gc
+import os
+import socket
+import stat
+import sys
+import warnings
+from collections.abc import Callable, Iterator
+from typing import Final, Literal, TypeAlias
+
+from juneau.netstack.types import Misuse
+from juneau.testing.network.patching.shims import outside_simulation
+
+Policy: TypeAlias = Literal["warn", "error"]
+
+ALTERNATIVES: Final = {
+    "psycopg": "asyncpg or pg8000",
+    "psycopg2": "asyncpg or pg8000",
+    "zmq": "inproc:// within a host, and asyncio's streams between hosts",
+    "grpc": "grpclib",
+    "pycurl": "httpx or urllib3",
+    "curl_cffi": "httpx or urllib3",
+    "MySQLdb": "PyMySQL or aiomysql",
+    "confluent_kafka": "aiokafka or kafka-python",
+    "pylibmc": "pymemcache",
+    "ldap": "ldap3",
+    "pycares": "getaddrinfo or dnspython",
+}
+"""Modules that open sockets in C, and what to use instead."""
+
+_SO_PEERNAME: Final = 28
+"""Unlike getpeername, it also works in SYN_SENT."""
+_PROBED_WITHOUT_PROC: Final = 256
+_real_dup: Final = os.dup
+_real_close: Final = os.close
+
+
+class KernelSocketWarning(RuntimeWarning):
+    """Code on a simulated host uses a socket of the real kernel."""
+
+
+class KernelSocketError(RuntimeError):
+    """The same, with `kernel_sockets="error"`, or if the destination is a simulated host."""
+
+
+class KernelSocketMonitor:
+    """Looks for new TCP and UDP sockets among the process's descriptors.
+
+    It misses a socket that is opened and closed at one virtual instant. `libraries` covers known ones.
+    """
+
+    def __init__(
+        self, policy: Policy, is_simulated: Callable[[str], bool], fail: Callable[[BaseException], None]
+    ) -> None:
+        """`is_simulated`: whether a name or an address is that of a simulated host. `fail` ends the run."""
+        if policy not in ("warn", "error"):
+            raise Misuse(f'kernel_sockets={policy!r} (allowed: "warn", "error")')
+        self._policy, self._is_simulated, self._fail = policy, is_simulated, fail
+        self._known: set[int] = set()
+        """The inodes of sockets that are older than the run, reported, or of no interest."""
+        self._reported_ports: set[int] = set()
+        self._probe: int | None = None
+        """An open descriptor, while the monitor is active."""
+        self._lowest_free = -1
+
+    @contextlib.contextmanager
+    def active(self) -> Iterator[None]:
+        """Sockets that are opened in this context, which may be nested, count as a host's."""
+        if self._probe is not None:
+            yield
+            return
+        with outside_simulation():
+            probe = self._probe = os.open("/", os.O_RDONLY)
+        self._ignore_open_sockets()
+        try:
+            yield
+        finally:
+            self._probe = None
+            _real_close(probe)
+
+    @contextlib.contextmanager
+    def suspended(self) -> Iterator[None]:
+        """Run code outside the simulation, where it may use the real network."""
+        self.poll()
+        try:
+            with outside_simulation():
+                yield
+        finally:
+            if self._probe is not None:
+                self._ignore_open_sockets()
+
+    def poll(self) -> None:
+        """Scan if descriptors have changed. A new one has the lowest free number, which is cheap to read."""
+        if self._probe is not None and self._find_lowest_free() != self._lowest_free:
+            self.scan()
+
+    def report(self, library: str, host: str, port: int, verb: str = "connects to") -> None:
+        """Warn of a socket of this module ("": unknown), or raise KernelSocketError and end the run."""
+        self._reported_ports.add(port)
+        is_simulated = self._is_simulated(host)
+        where = f"{host}:{port}" if port else host
+        if is_simulated:
+            effect = f"the real network, although {host} is a simulated host"
+        else:
+            effect = "the real network, where no fault and no virtual time applies"
+        who, hint = (library, f"use {ALTERNATIVES[library]}") if library else _suspects()
+        text = f"{who} {verb} {where} with a socket of the kernel: on {effect} ({hint})"
+        try:
+            if is_simulated or self._policy == "error":
+                raise KernelSocketError(text)
+            warnings.warn(text, KernelSocketWarning, stacklevel=_level_of_the_program(library))
+        except (KernelSocketError, KernelSocketWarning) as error:
+            self._fail(error)  # the program may catch it, and retry
+            raise
+
+    def _find_lowest_free(self) -> int:
+        assert self._probe is not None
+        try:
+            number = _real_dup(self._probe)
+        except OSError:  # EMFILE
+            return -1
+        _real_close(number)
+        return number
+
+    def _ignore_open_sockets(self) -> None:
+        with outside_simulation():
+            self._known = {inode for _, inode in _open_sockets()}
+        self._lowest_free = self._find_lowest_free()
+
+    def scan(self) -> None:
+        """Report the new sockets."""
+        if self._probe is None:
+            return
+        self._lowest_free = self._find_lowest_free()
+        with outside_simulation():
+            for number, inode in _open_sockets():
+                if inode not in self._known:
+                    # OSError: another thread has closed it. `report` has passed the others to `fail`.
+                    with contextlib.suppress(OSError, KernelSocketError, KernelSocketWarning):
+                        self._inspect(number, inode)
+
+    def _inspect(self, number: int, inode: int) -> None:
+        with _borrowed(number) as sock:
+            if sock.family not in (socket.AF_INET, socket.AF_INET6):
+                self._known.add(inode)
+                return
+            peer = _peer(sock)
+            host, port = peer or sock.getsockname()[:2]
+            if not port:
+                return  # neither connected nor bound yet
+            self._known.add(inode)
+            is_simulated = peer is not None and self._is_simulated(host)
+            is_reported = port in self._reported_ports and not is_simulated
+            if is_reported or _belongs_to_another_thread(number) or os.fstat(number).st_ino != inode:
+                return
+            if is_simulated:
+                with contextlib.suppress(OSError):
+                    sock.shutdown(socket.SHUT_RDWR)  # also stops the retransmission of a SYN
+        self.report("", host, port, "connects to" if peer else "is bound to")
+
+
+def _open_sockets() -> list[tuple[int, int]]:
+    """Return the descriptor and the inode of each socket of the process."""
+    try:
+        numbers = list(map(int, os.listdir("/proc/self/fd")))
+    except OSError:
+        numbers = list(range(_PROBED_WITHOUT_PROC))
+    found = []
+    for number in numbers:
+        try:
+            status = os.fstat(number)
+        except OSError:
+            continue
+        if stat.S_ISSOCK(status.st_mode):
+            found.append((number, status.st_ino))
+    return found
+
+
+@contextlib.contextmanager
+def _borrowed(number: int) -> Iterator[_socket.socket]:
+    was_blocking = os.get_blocking(number)
+    sock = _socket.socket(fileno=number)
+    try:
+        if was_blocking and sock.gettimeout() is not None:  # from `setdefaulttimeout`
+            sock.setblocking(True)
+        yield sock
+    finally:
+        sock.detach()
+
+
+def _peer(sock: _socket.socket) -> tuple[str, int] | None:
+    size, address = (16, slice(4, 8)) if sock.family == socket.AF_INET else (28, slice(8, 24))
+    try:
+        raw = sock.getsockopt(socket.SOL_SOCKET, _SO_PEERNAME, size)
+    except OSError:
+        return None
+    host = _socket.inet_ntop(sock.family, raw[address])
+    return host.removeprefix("::ffff:") if "." in host else host, int.from_bytes(raw[2:4], "big")
+
+
+def _belongs_to_another_thread(number: int) -> bool:
+    """On a host, `socket.socket` is simulated. So a real one was created outside the network."""
+    return any(
+        issubclass(type(each), socket.socket) and _socket.socket.fileno(each) == number
+        for each in gc.get_objects()
+    )
+
+
+def _suspects() -> tuple[str, str]:
+    loaded = [name for name in ALTERNATIVES if name in sys.modules]
+    hints = [f"if it is {name}, use {ALTERNATIVES[name]}" for name in loaded]
+    return "C code on a simulated host", "; ".join(
+        hints
+    ) or "use a library that is built on `socket` or asyncio"
+
+
+def _level_of_the_program(library: str) -> int:
+    """Return the `stacklevel` of the first caller outside the test kit and `library`."""
+    frame, level = sys._getframe(1), 1
+    skipped = ("juneau.testing.network.", "contextlib.", f"{library}.")
+    while frame.f_back is not None and f"{frame.f_globals.get('__name__')}.".startswith(skipped):
+        frame, level = frame.f_back, level + 1
+    return level

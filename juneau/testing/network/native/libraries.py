@@ -1,0 +1,119 @@
+"""Shims for known libraries with sockets in C. Outside a network's threads, they call the real functions.
+
+uvloop and aiohttp's aiodns resolver have equivalents in asyncio, which take their place. psycopg, psycopg2
+and pyzmq have none: their destination is reported before they connect.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import os
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Final
+
+from juneau.testing.network.errors import refuse
+from juneau.testing.network.native.import_patches import ImportPatches, Patch
+from juneau.testing.network.patching.shims import Shim, method_shim
+
+_POSTGRESQL_PORT: Final = "5432"
+
+
+def _checked(check: Callable[..., None]) -> Callable[[Any], Any]:
+    """Return a replacement for a function or method: in a network, it calls `check(monitor, …)` first."""
+
+    def replace(real: Any) -> Any:
+        if isinstance(real, classmethod):
+            return classmethod(replace(real.__func__))
+
+        def simulated(network: Any, *args: Any, **kwargs: Any) -> Any:
+            check(network.kernel_socket_monitor, *args, **kwargs)
+            return real(*args, **kwargs)
+
+        return method_shim(real, simulated)
+
+    return replace
+
+
+def _report_libpq(monitor: Any, library: str, parameters: Mapping[str, Any]) -> None:
+    def values(name: str) -> list[str]:
+        return str(parameters.get(name) or os.environ.get(f"PG{name.upper()}", "")).split(",")
+
+    ports = itertools.cycle(values("port"))
+    for host, address in itertools.zip_longest(values("host"), values("hostaddr")):
+        port = next(ports) or _POSTGRESQL_PORT
+        monitor.report(library, address or host or "localhost", int(port) if port.isdigit() else 0)
+
+
+def _psycopg(psycopg: Any) -> Iterator[Patch]:
+    def check(monitor: Any, cls: type, conninfo: str, **kwargs: Any) -> None:
+        _report_libpq(monitor, "psycopg", psycopg.conninfo.conninfo_to_dict(conninfo, **kwargs))
+
+    for connection in (psycopg.Connection, psycopg.AsyncConnection):
+        yield connection, "_get_connection_params", _checked(check)
+
+
+def _psycopg2(psycopg2: Any) -> Iterator[Patch]:
+    def check(monitor: Any, dsn: str, **kwargs: Any) -> None:
+        _report_libpq(monitor, "psycopg2", psycopg2.extensions.parse_dsn(dsn))
+
+    yield psycopg2, "_connect", _checked(check)
+
+
+def _zmq(zmq: Any) -> Iterator[Patch]:
+    def checker(verb: str) -> Callable[..., None]:
+        def check(monitor: Any, sock: Any, addr: object) -> None:
+            transport, _, where = str(addr).partition("://")
+            host, _, port = where.rpartition(";")[2].rpartition(":")  # a source address may precede a ";"
+            if transport != "inproc":
+                monitor.report("zmq", host.strip("[]") or where, int(port) if port.isdigit() else 0, verb)
+
+        return check
+
+    yield zmq.Socket, "connect", _checked(checker("connects to"))
+    yield zmq.Socket, "bind", _checked(checker("binds to"))
+
+
+def _uvloop(uvloop: Any) -> Iterator[Patch]:
+    def replace(real: type) -> Shim:
+        def new_loop(network: Any) -> asyncio.AbstractEventLoop:
+            loop = asyncio.SelectorEventLoop()
+            loop.real_type = real  # type: ignore[attr-defined]  # `uvloop.run` checks the loop's class
+            return loop
+
+        return Shim(real, new_loop)
+
+    yield uvloop, "Loop", replace
+
+
+def _aiohttp_resolver(module: Any) -> Iterator[Patch]:
+    """`AsyncResolver` is aiohttp's default if aiodns is installed. It gets `ThreadedResolver`'s methods."""
+
+    def init(network: Any, resolver: Any, loop: Any = None, *args: Any, **kwargs: Any) -> None:
+        module.ThreadedResolver.__init__(resolver, loop)
+        resolver._manager = resolver._resolver = None  # for `close`
+
+    def resolve(network: Any, resolver: Any, *args: Any, **kwargs: Any) -> Any:
+        return module.ThreadedResolver.resolve(resolver, *args, **kwargs)
+
+    yield module.AsyncResolver, "__init__", lambda real: method_shim(real, init)
+    yield module.AsyncResolver, "resolve", lambda real: method_shim(real, resolve)
+
+
+def _pycares(pycares: Any) -> Iterator[Patch]:
+    def init(*args: Any, **kwargs: Any) -> None:
+        refuse("aiodns and pycares, which query the real name servers", "use getaddrinfo or dnspython")
+
+    yield pycares.Channel, "__init__", lambda real: method_shim(real, init)
+
+
+LIBRARY_PATCHES: Final = ImportPatches(
+    {
+        "aiohttp.resolver": _aiohttp_resolver,
+        "psycopg": _psycopg,
+        "psycopg2": _psycopg2,
+        "pycares": _pycares,
+        "uvloop": _uvloop,
+        "zmq": _zmq,
+    }
+)
