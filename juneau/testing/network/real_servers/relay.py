@@ -1,0 +1,185 @@
+"""Relays the connections of a simulated host to a real server, one step at a time.
+
+Each step (a connect, some data, a FIN or a RST) goes to the server alone, and virtual time stops until the
+server is idle. So the server sees the steps in the same order in every run, and takes no virtual time.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from functools import partial
+from typing import Final, TypeAlias
+
+from juneau.netstack.tcp import TcpConnection
+from juneau.netstack.tcp.states import CLOSED
+from juneau.netstack.types import MILLISECOND, SECOND, CloseReason, Endpoint, Micros, Misuse
+from juneau.testing.clock import Timer
+from juneau.testing.network.hosts.host import Boot, KernelSide
+from juneau.testing.network.patching.shims import outside_simulation
+from juneau.testing.network.real_servers.upstream import RealServerError, Upstream, UpstreamConnection
+
+TICK: Final[Micros] = 10 * MILLISECOND
+"""While virtual time is paced, each tick takes at least as long in real time."""
+GRACE_S: Final = 0.01
+"""Real time that an idle server gets to reply after all: it may have slept briefly, as on a spinlock."""
+_BACKLOG: Final = 4_096
+
+RealNetwork: TypeAlias = Callable[[], AbstractContextManager[None]]
+"""Returns a context in which opening kernel sockets is intended, and gets no warning."""
+
+
+class _Connection(KernelSide):
+    """A client's simulated connection, and the real one that belongs to it."""
+
+    def __init__(
+        self, client: TcpConnection, server: UpstreamConnection, schedule: Callable[[_Connection], None]
+    ) -> None:
+        self.client, self.server = client, server
+        self.has_forwarded_fin = self.client_is_gone = False
+        self.unanswered_since: Micros | None = None
+        """When the server got data, if it has sent nothing since."""
+        self._schedule = schedule
+        client.user, client.nodelay = self, True
+
+    def on_readable(self) -> None:
+        self._schedule(self)
+
+    def on_closed(self, reason: CloseReason) -> None:
+        self.client_is_gone = True
+        self._schedule(self)
+
+
+class Relay(KernelSide):
+    """Listens on a host from its start to its crash.
+
+    It uses the stack directly, so it also works while a blocking client holds up the event loop.
+    """
+
+    def __init__(
+        self, boot: Boot, port: int, upstream: Upstream, real: RealNetwork, *, pace: Micros, real_time: bool
+    ) -> None:
+        self._real_network = real
+        self._boot, self._upstream, self._pace, self._real_time = boot, upstream, pace, real_time
+        self._network = boot.host.network
+        self._clock = self._network.clock
+        self._connections: list[_Connection] = []
+        self._tick: Timer | None = None
+        self._is_closed = False
+        self._listeners = [
+            boot.aio.stack.tcp_listen(Endpoint(ip, port), backlog=_BACKLOG, user=self) for ip in boot.host.ips
+        ]
+        self._schedule(self._deliver)
+
+    def unanswered_since(self) -> list[Micros]:
+        return [each.unanswered_since for each in self._connections if each.unanswered_since is not None]
+
+    def close(self) -> None:
+        """Reset all connections on both sides. The server has processed that when this returns."""
+        self._step(self._reset_in_order)
+        self._abort()
+
+    def _reset_in_order(self) -> None:
+        for connection in self._connections:
+            connection.server.reset()
+            self._upstream.wait_until_idle()
+
+    def _abort(self) -> None:
+        self._is_closed = True
+        if self._tick is not None:
+            self._tick.cancel()
+        for listener in self._listeners:
+            listener.close(self._clock.now)
+        for connection in tuple(self._connections):
+            self._remove(connection)
+        self._boot.settle_kernel()
+
+    def on_accepted(self) -> None:
+        self._schedule(self._accept)
+
+    def _schedule(self, step: Callable[[], None]) -> None:
+        """Run `step` after the packets of this instant, so that their data reaches the server together."""
+        self._clock.call_at(self._clock.now, partial(self._step, step))
+
+    def _schedule_forward(self, connection: _Connection) -> None:
+        self._schedule(partial(self._forward, connection))
+
+    def _step(self, step: Callable[[], None]) -> None:
+        if self._is_closed:
+            return
+        try:
+            with outside_simulation():
+                step()
+        except (RealServerError, Misuse) as error:
+            self._network.fail(error)
+            self._abort()
+        self._boot.settle_kernel()
+
+    def _accept(self) -> None:
+        for listener in self._listeners:
+            while (client := listener.accept()) is not None:
+                with self._real_network():
+                    server = self._upstream.connect()
+                if server is None:
+                    client.abort(self._clock.now)
+                    continue
+                self._connections.append(connection := _Connection(client, server, self._schedule_forward))
+                self._upstream.wait_until_idle()
+                self._deliver()
+                self._forward(connection)
+
+    def _forward(self, connection: _Connection) -> None:
+        """Pass what has arrived from a client to the server."""
+        client, server = connection.client, connection.server
+        if not server.is_reset and client.recv_queue_bytes:
+            server.to_server += b"".join(client.read(client.recv_queue_bytes))
+            connection.unanswered_since = self._clock.now
+            self._upstream.wait_until_idle()
+            if not (server.from_server or server.server_has_closed or server.is_reset):
+                time.sleep(GRACE_S)
+                self._upstream.wait_until_idle()
+            self._deliver()
+        if not server.is_reset and (
+            connection.client_is_gone or (client.at_eof and not connection.has_forwarded_fin)
+        ):
+            connection.has_forwarded_fin = True
+            (server.reset if connection.client_is_gone else server.shutdown)()
+            self._upstream.wait_until_idle()
+            self._deliver()
+
+    def _deliver(self) -> None:
+        """Pass what the server has sent to the clients, and pace virtual time if a reply is missing."""
+        now = self._clock.now
+        for connection in tuple(self._connections):
+            client, server = connection.client, connection.server
+            if server.from_server or server.server_has_closed:
+                connection.unanswered_since = None
+            if server.from_server and client.state is not CLOSED:
+                client.send(bytes(server.from_server), now)
+            server.from_server.clear()
+            if server.server_has_closed:
+                client.shutdown(now)
+            if server.server_has_closed and connection.has_forwarded_fin:
+                client.close(now)
+                server.reset()
+                self._connections.remove(connection)
+            elif server.is_reset:
+                self._remove(connection)
+        if self._tick is None and (
+            self._real_time or any(now < since + self._pace for since in self.unanswered_since())
+        ):
+            on_tick = partial(self._on_tick, time.monotonic() + TICK / SECOND)
+            self._tick = self._clock.call_later(TICK, partial(self._step, on_tick))
+
+    def _remove(self, connection: _Connection) -> None:
+        self._boot.settle_kernel()  # data, such as the server's last error message, precedes the RST
+        connection.client.abort(self._clock.now)
+        connection.server.reset()
+        self._connections.remove(connection)
+
+    def _on_tick(self, real_deadline: float) -> None:
+        self._tick = None
+        time.sleep(max(0.0, real_deadline - time.monotonic()))
+        self._upstream.wait_until_idle()
+        self._deliver()

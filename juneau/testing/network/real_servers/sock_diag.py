@@ -1,0 +1,90 @@
+"""Reads the state of another process's TCP socket through sock_diag(7), as `ss` does. Needs no privilege."""
+
+from __future__ import annotations
+
+import errno
+import os
+import socket
+import struct
+from typing import Final, NamedTuple, TypeAlias
+
+Address: TypeAlias = tuple[str, int]
+
+# TCP states, from include/net/tcp_states.h
+ESTABLISHED: Final = 1
+SYN_RECV: Final = 3
+FIN_WAIT2: Final = 5
+LISTEN: Final = 10
+
+_NETLINK_SOCK_DIAG: Final = 4
+_SOCK_DIAG_BY_FAMILY: Final = 20
+_NLM_F_REQUEST: Final = 1
+_NLMSG_ERROR: Final = 2
+_INET_DIAG_INFO: Final = 2
+_HEADER: Final = struct.Struct("=IHHII")
+_REQUEST: Final = struct.Struct("=BBBxI")
+_SOCKET_ID: Final = struct.Struct("!HH16s16s4x8s")
+_NO_COOKIE: Final = b"\xff" * 8
+_REPLY: Final = struct.Struct("=xB54xIIII")
+"""Of `inet_diag_msg`: state, rqueue, wqueue, uid and inode."""
+_ATTRIBUTE: Final = struct.Struct("=HH")
+_BYTES_RECEIVED: Final = struct.Struct("=128xQ")
+"""Of `tcp_info`."""
+
+
+class SocketState(NamedTuple):
+    state: int
+    unread: int
+    """Bytes in the receive queue."""
+    unacknowledged: int
+    """Bytes in the send queue, and the FIN."""
+    uid: int
+    inode: int
+    received: int | None
+    """Bytes received so far. None for a request socket, and for a closed one in FIN_WAIT2 or TIME_WAIT."""
+
+
+class SockDiag:
+    """Its methods raise OSError if the kernel has no sock_diag for TCP."""
+
+    def __init__(self) -> None:
+        if not hasattr(socket, "AF_NETLINK"):
+            raise OSError(errno.EAFNOSUPPORT, "no netlink")
+        self._socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG)
+
+    def close(self) -> None:
+        self._socket.close()
+
+    def listener(self, local: Address) -> SocketState | None:
+        """Return the listening socket that accepts connections to `local`."""
+        return self._lookup(local, ("::" if ":" in local[0] else "0.0.0.0", 0))
+
+    def connection(self, local: Address, remote: Address) -> SocketState | None:
+        found = self._lookup(local, remote)  # without such a connection, the kernel returns the listener
+        return None if found is None or found.state == LISTEN else found
+
+    def _lookup(self, local: Address, remote: Address) -> SocketState | None:
+        family = socket.AF_INET6 if ":" in local[0] else socket.AF_INET
+        source, destination = (socket.inet_pton(family, ip) for ip, _ in (local, remote))
+        body = _REQUEST.pack(family, socket.IPPROTO_TCP, 1 << _INET_DIAG_INFO - 1, 0xFFFF_FFFF)
+        body += _SOCKET_ID.pack(local[1], remote[1], source, destination, _NO_COOKIE)
+        header = _HEADER.pack(_HEADER.size + len(body), _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST, 0, 0)
+        self._socket.send(header + body)
+        reply = self._socket.recv(8192)
+        if _HEADER.unpack_from(reply)[1] == _NLMSG_ERROR:
+            code = -struct.unpack_from("=i", reply, _HEADER.size)[0]
+            if code == errno.ENOENT:
+                return None
+            raise OSError(code, os.strerror(code))
+        state, unread, unacknowledged, uid, inode = _REPLY.unpack_from(reply, _HEADER.size)
+        return SocketState(state, unread, unacknowledged, uid, inode, _bytes_received(reply))
+
+
+def _bytes_received(reply: bytes) -> int | None:
+    offset = _HEADER.size + _REPLY.size
+    while offset < len(reply):
+        length, kind = _ATTRIBUTE.unpack_from(reply, offset)
+        if kind == _INET_DIAG_INFO:
+            return int(_BYTES_RECEIVED.unpack_from(reply, offset + _ATTRIBUTE.size)[0])
+        offset += length + 3 & ~3
+    return None

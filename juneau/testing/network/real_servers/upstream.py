@@ -1,0 +1,231 @@
+"""The kernel's TCP connections to a real server, and the wait in real time until that server is idle.
+
+All of this runs outside the simulation: `socket` and `time` are the real ones.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import struct
+import time
+from collections.abc import Sequence
+from typing import Final
+
+from juneau.netstack.types import Misuse
+from juneau.testing.network.real_servers import processes
+from juneau.testing.network.real_servers.processes import ProcessTree
+from juneau.testing.network.real_servers.sock_diag import (
+    ESTABLISHED,
+    FIN_WAIT2,
+    SYN_RECV,
+    Address,
+    SockDiag,
+    SocketState,
+)
+
+MAX_REPLY_BYTES: Final = 128 << 20
+"""Limit for what a server sends on one connection before it is idle."""
+_CHUNK: Final = 256 << 10
+_MIN_PAUSE_S: Final = 50e-6
+_MAX_PAUSE_S: Final = 2e-3
+_HANDSHAKE_S: Final = 0.2
+"""With TCP_DEFER_ACCEPT, the server's socket stays in SYN_RECV until data arrives."""
+_USE_QUIET: Final = "pass quiet_ms= to wait for silence instead"
+
+
+class RealServerError(RuntimeError):
+    """A real server has not become idle, so virtual time cannot advance."""
+
+
+class UpstreamConnection:
+    """One connection to the server. Both directions are buffered without backpressure."""
+
+    def __init__(self, sock: socket.socket) -> None:
+        self.socket = sock
+        self.local: Address = sock.getsockname()[:2]
+        self.to_server, self.from_server = bytearray(), bytearray()
+        self.server_has_closed = self.is_reset = False
+        self._sent = 0
+        self._must_send_fin = self._has_sent_fin = False
+        self._opened = time.monotonic()
+        sock.setblocking(False)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))  # `close` sends a RST
+
+    def shutdown(self) -> None:
+        """Send a FIN after `to_server`."""
+        self._must_send_fin = True
+
+    def reset(self) -> None:
+        self.is_reset = True
+        self.socket.close()
+
+    def transfer(self) -> bool:
+        """Send and receive what is possible without blocking. Return whether anything has changed."""
+        if self.is_reset:
+            return False
+        try:
+            return self._receive() or self._send()
+        except OSError:
+            self.reset()
+            return True
+
+    def _receive(self) -> bool:
+        if self.server_has_closed:
+            if error := self.socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+                raise OSError(error, os.strerror(error))
+            return False
+        try:
+            data = self.socket.recv(_CHUNK)
+        except BlockingIOError:
+            return False
+        self.from_server += data
+        self.server_has_closed = not data
+        if hasattr(socket, "TCP_QUICKACK"):  # `is_in_flight` waits for this ACK
+            self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
+        return True
+
+    def _send(self) -> bool:
+        if self.to_server:
+            try:
+                count = self.socket.send(self.to_server[:_CHUNK])
+            except BlockingIOError:
+                return False
+            del self.to_server[:count]
+            self._sent += count
+            return True
+        if self._must_send_fin and not self._has_sent_fin:
+            self._has_sent_fin = True
+            self.socket.shutdown(socket.SHUT_WR)
+            return True
+        return False
+
+    def is_in_flight(self, peer: SocketState | None) -> bool:
+        """Return whether a segment has yet to reach this socket or `peer`, the server's.
+
+        Loopback usually delivers within `send`, but a busy kernel defers that to ksoftirqd.
+        """
+        if peer is not None and peer.state == SYN_RECV:
+            return self._sent > 0 or time.monotonic() - self._opened < _HANDSHAKE_S
+        if peer is None or peer.received is None:
+            return not (self.is_reset or self.server_has_closed)
+        if self.is_reset or peer.unacknowledged:
+            return True
+        if peer.unread:  # an idle server with unread data does not read, and its window may be closed
+            return False
+        lacks_fin = self._must_send_fin and peer.state in (ESTABLISHED, FIN_WAIT2)
+        return lacks_fin or peer.received < self._sent + len(self.to_server)
+
+
+class Upstream:
+    """A real server. See `Network.real_server` for the arguments."""
+
+    def __init__(
+        self, what: str, address: Address, *, pids: Sequence[int], quiet_ms: float | None, timeout_s: float
+    ) -> None:
+        """`what`: the beginning of messages. Raises Misuse if the server cannot be observed."""
+        self._what, self._address = what, address
+        self._pids, self._quiet_ms, self._timeout_s = pids, quiet_ms, timeout_s
+        self._connections: list[UpstreamConnection] = []
+        self._diag: SockDiag | None = None
+        self._tree: ProcessTree | None = None
+        self._listener_inode = 0
+        if quiet_ms is not None:
+            return
+        try:
+            self._diag = SockDiag()
+            if not self._find_processes():
+                raise Misuse(
+                    f"{what}: nothing listens there (start the server first; for DNAT, {_USE_QUIET})"
+                )
+        except OSError as error:
+            self.close()
+            raise Misuse(f"{what}: needs Linux's /proc and sock_diag: {error} ({_USE_QUIET})") from error
+        except Misuse:
+            self.close()
+            raise
+
+    def _find_processes(self) -> bool:
+        """Return whether the server listens. If it has been restarted, find its new processes."""
+        listener = None if self._diag is None else self._diag.listener(self._address)
+        if listener is None or listener.inode == self._listener_inode:
+            return listener is not None
+        owners = processes.owners(listener.inode, listener.uid)
+        tree = ProcessTree([*(owners - {os.getpid()} or owners), *self._pids])
+        hint = f"pass the server's pids=, or {_USE_QUIET}"
+        if os.getpid() in tree.pids:
+            raise Misuse(f"{self._what}: the server is in the test's process (run it on a simulated host)")
+        if not self._listener_inode and (missing := set(self._pids) - tree.pids):
+            raise Misuse(f"{self._what}: there is no process {min(missing)}")
+        if not tree.pids:
+            raise Misuse(f"{self._what}: the process that listens there is not visible in /proc ({hint})")
+        if not self._pids and (forwarders := processes.FORWARDERS & {*map(processes.name_of, owners)}):
+            raise Misuse(f"{self._what}: {min(forwarders)} only forwards this port ({hint})")
+        self._tree, self._listener_inode = tree, listener.inode
+        return True
+
+    def connect(self) -> UpstreamConnection | None:
+        """Return a new connection; None if the server refuses it."""
+        self._find_processes()
+        try:
+            connection = UpstreamConnection(socket.create_connection(self._address, self._timeout_s))
+        except ConnectionError:
+            return None
+        except OSError as error:
+            raise RealServerError(f"{self._what}: connect: {error}") from error
+        self._connections.append(connection)
+        return connection
+
+    def close(self) -> None:
+        for connection in self._connections:
+            connection.reset()
+        if self._diag is not None:
+            self._diag.close()
+
+    def wait_until_idle(self) -> None:
+        """Transfer data until the server has nothing left to do. Raises RealServerError."""
+        start = active = time.monotonic()
+        pause = _MIN_PAUSE_S
+        while True:
+            if self._transfer():
+                active, pause = time.monotonic(), _MIN_PAUSE_S
+            elif self._is_idle(active):
+                break
+            else:
+                time.sleep(pause)
+                pause = min(2 * pause, _MAX_PAUSE_S)
+            if time.monotonic() - start > self._timeout_s:
+                raise RealServerError(
+                    f"{self._what}: not idle after {self._timeout_s:g} real seconds: {self._activity()}"
+                    f" (raise timeout_s for a long request; if it has other work, {_USE_QUIET})"
+                )
+        self._connections = [each for each in self._connections if not each.is_reset]
+
+    def _transfer(self) -> bool:
+        changed = False
+        for connection in self._connections:
+            changed |= connection.transfer()
+            if len(connection.from_server) > MAX_REPLY_BYTES:
+                raise RealServerError(f"{self._what}: a reply has more than {MAX_REPLY_BYTES >> 20} MiB")
+        return changed
+
+    def _is_idle(self, last_transfer: float) -> bool:
+        """The server is idle if no thread of it has run while we found nothing in flight."""
+        tree, diag = self._tree, self._diag
+        if tree is None or diag is None:
+            return time.monotonic() - last_transfer >= (self._quiet_ms or 0) / 1000 and not self._transfer()
+        before = tree.threads()
+        if not all(thread.is_asleep for thread in before):
+            return False
+        if any(each.is_in_flight(diag.connection(self._address, each.local)) for each in self._connections):
+            return False
+        if self._transfer():
+            return False
+        tree.refresh()
+        return tree.threads() == before
+
+    def _activity(self) -> str:
+        threads = [] if self._tree is None else self._tree.threads()
+        busy = [f"{t.name} ({t.tid}) is in state {t.state}" for t in threads if not t.is_asleep]
+        return ", ".join(busy) or "data is still in flight"
