@@ -10,9 +10,20 @@ See docs/network-in-a-process.md.
 
 from juneau.deprecated import forward
 from juneau.testing.network.errors import Deadlock, Livelock, OutOfTime, Stuck
-from juneau.testing.network.faults import Crash, Delay, Loss, Partition, Schedule
+from juneau.testing.network.faults import (
+    Crash,
+    Delay,
+    LookupChange,
+    LookupDelay,
+    LookupFailure,
+    Loss,
+    Partition,
+    Schedule,
+)
 from juneau.testing.network.hosts.host import Host
+from juneau.testing.network.native.kernel_sockets import KernelSocketError, KernelSocketWarning
 from juneau.testing.network.network import Network
+from juneau.testing.network.real_servers.upstream import RealServerError
 from juneau.testing.network.schedules import fault_schedules
 
 __all__ = [
@@ -20,11 +31,17 @@ __all__ = [
     "Deadlock",
     "Delay",
     "Host",
+    "KernelSocketError",
+    "KernelSocketWarning",
     "Livelock",
+    "LookupChange",
+    "LookupDelay",
+    "LookupFailure",
     "Loss",
     "Network",
     "OutOfTime",
     "Partition",
+    "RealServerError",
     "Schedule",
     "Stuck",
     "fault_schedules",

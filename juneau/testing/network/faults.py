@@ -1,15 +1,17 @@
-"""Faults at virtual times, for `Network.inject`. Each prints as the code that makes it."""
+"""Faults at virtual times, for `Network.inject`. Each prints as the code that creates it."""
 
 from __future__ import annotations
 
 import dataclasses
 import json
 import math
-from collections.abc import Iterable, Iterator
+import socket
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 from typing import Any
 
 from juneau.netstack.types import MILLISECOND, Misuse
+from juneau.testing.network.hosts.resolver import LookupImpairment
 from juneau.testing.wire import Impairment
 
 
@@ -48,7 +50,7 @@ class Crash(Fault):
 
 @dataclass(frozen=True, repr=False)
 class LinkFault(Fault):
-    """Concerns the packets between two sides, each the name of a host or several names.
+    """Applies to the packets between two sides, each the name of a host or several names.
 
     `one_way`: only those from `one` to `other`.
     """
@@ -70,12 +72,12 @@ class LinkFault(Fault):
         return (*self.one, *self.other)
 
     def impair(self, link: Impairment) -> Impairment:
-        """Return what `link` is like during this fault."""
+        """Return `link` with this fault applied."""
         raise NotImplementedError
 
 
 class Partition(LinkFault):
-    """No packet arrives."""
+    """Every packet is dropped."""
 
     def impair(self, link: Impairment) -> Impairment:
         return replace(link, down=True)
@@ -83,7 +85,7 @@ class Partition(LinkFault):
 
 @dataclass(frozen=True, repr=False, kw_only=True)
 class Loss(LinkFault):
-    """Of the packets that would arrive, the share `rate` is lost."""
+    """The fraction `rate` of the packets is dropped, in addition to the link's own loss."""
 
     rate: float
 
@@ -98,7 +100,7 @@ class Loss(LinkFault):
 
 @dataclass(frozen=True, repr=False, kw_only=True)
 class Delay(LinkFault):
-    """Each packet takes `ms` milliseconds longer. Later packets do not overtake it."""
+    """Each packet takes `ms` milliseconds longer. Packets are not reordered."""
 
     ms: float
 
@@ -111,13 +113,89 @@ class Delay(LinkFault):
         return replace(link, delay=link.delay + round(self.ms * MILLISECOND))
 
 
+@dataclass(frozen=True, repr=False)
+class LookupFault(Fault):
+    """Applies to the lookups of `name` that begin during the fault. Open connections are not affected.
+
+    `on`: only to lookups on this host or these hosts.
+    """
+
+    name: str
+    _: dataclasses.KW_ONLY
+    on: Any = None
+
+    def __post_init__(self) -> None:
+        if not isinstance(self.name, str):
+            raise Misuse(f"faults: {self.name!r} is not a name (pass one string)")
+        if self.on is not None:
+            object.__setattr__(self, "on", names_of(self.on))
+        super().__post_init__()
+
+    @property
+    def hosts(self) -> tuple[str, ...]:
+        return self.on or ()
+
+    def impairment(self, addresses_of: Callable[[str], tuple[int, ...]]) -> LookupImpairment:
+        """`addresses_of` returns the addresses of a host."""
+        raise NotImplementedError
+
+
+@dataclass(frozen=True, repr=False, kw_only=True)
+class LookupDelay(LookupFault):
+    """Each lookup takes `ms` milliseconds longer."""
+
+    ms: float
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if not 0 <= self.ms < math.inf:
+            raise Misuse(f"{self}: the delay must be 0 or more")
+
+    def impairment(self, addresses_of: Callable[[str], tuple[int, ...]]) -> LookupImpairment:
+        return LookupImpairment(self.name, self.on, delay=round(self.ms * MILLISECOND))
+
+
+@dataclass(frozen=True, repr=False, kw_only=True)
+class LookupFailure(LookupFault):
+    """Each lookup raises gaierror: EAI_AGAIN, as after SERVFAIL, or with `nxdomain` EAI_NONAME."""
+
+    nxdomain: bool = False
+
+    def impairment(self, addresses_of: Callable[[str], tuple[int, ...]]) -> LookupImpairment:
+        return LookupImpairment(
+            self.name, self.on, error=socket.EAI_NONAME if self.nxdomain else socket.EAI_AGAIN
+        )
+
+
+@dataclass(frozen=True, repr=False, kw_only=True)
+class LookupChange(LookupFault):
+    """The name resolves to the addresses of the host or hosts `to`, as after a failover."""
+
+    to: Any
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "to", names_of(self.to))
+        super().__post_init__()
+        if not self.to:
+            raise Misuse(f"{self}: to needs a host (for a name without addresses, use LookupFailure)")
+
+    @property
+    def hosts(self) -> tuple[str, ...]:
+        return (*super().hosts, *self.to)
+
+    def impairment(self, addresses_of: Callable[[str], tuple[int, ...]]) -> LookupImpairment:
+        return LookupImpairment(
+            self.name, self.on, ips=tuple(ip for to in self.to for ip in addresses_of(to))
+        )
+
+
 class Schedule:
     """Faults in the order in which they begin. They may overlap."""
 
     def __init__(self, *faults: Fault) -> None:
         for fault in faults:
-            if not isinstance(fault, Crash | LinkFault):
-                raise Misuse(f"schedule: {fault!r} is no fault (pass each Crash, Partition, Loss or Delay)")
+            if not isinstance(fault, Crash | LinkFault | LookupFault):
+                raise Misuse(f"schedule: {fault!r} is no fault (pass each fault, such as a Crash, by itself)")
         self.faults = tuple(sorted(faults, key=lambda fault: fault.at))
 
     def __iter__(self) -> Iterator[Fault]:

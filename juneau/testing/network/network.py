@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
-from collections.abc import Callable, Coroutine, Iterable, Iterator
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import product
@@ -19,12 +19,15 @@ from juneau.netstack.types import MILLISECOND, SECOND, Link, Micros, Misuse, for
 from juneau.testing.clock import Timer
 from juneau.testing.network.aio.loop_methods import NetworkLoop
 from juneau.testing.network.errors import Stuck
-from juneau.testing.network.faults import Crash, Fault, LinkFault, Schedule
+from juneau.testing.network.faults import Crash, Fault, LinkFault, LookupFault, Schedule
 from juneau.testing.network.hosts.capture import Capture
 from juneau.testing.network.hosts.host import Host
 from juneau.testing.network.hosts.resolver import Resolver
 from juneau.testing.network.hosts.simulation import Simulation
+from juneau.testing.network.native.kernel_sockets import KernelSocketMonitor, Policy
+from juneau.testing.network.native.libraries import LIBRARY_PATCHES
 from juneau.testing.network.patching.python_versions import warn_if_untested
+from juneau.testing.network.real_servers.host import RealServer, RealServerHost
 from juneau.testing.network.scheduler.loop import CURRENT_BOOT, real_loop
 from juneau.testing.network.stdlib.install import Environment
 from juneau.testing.wire import Impairment
@@ -42,6 +45,7 @@ class Network(Simulation):
     `seed` decides everything random: which packets are lost, which host runs first, initial sequence
     numbers, ports, `random` and `os.urandom`. `capture` names a pcapng file for all packets. With
     `real=True`, the standard library (`time`, `random`, `socket` …) is not replaced while the network runs.
+    `kernel_sockets`: whether a socket that a host's code opens in C gives a warning, or ends the run.
     """
 
     loop_class: ClassVar[type[NetworkLoop]] = NetworkLoop
@@ -55,18 +59,22 @@ class Network(Simulation):
         tcp: TcpSettings = TcpSettings(),  # noqa: B008 (frozen)
         capture: str | PathLike[str] | None = None,
         real: bool = False,
+        kernel_sockets: Policy = "warn",
     ) -> None:
         warn_if_untested(stacklevel=2)
+        self.kernel_socket_monitor = KernelSocketMonitor(kernel_sockets, self._is_simulated, self.fail)
         super().__init__(seed, Link(mtu=mtu), limits, tcp, capture, self.loop_class)
         self.hosts: dict[str, Host] = {}
         self.environment = Environment(self, patch=not real)
+        self._is_patched = not real
+        self.loop.before_jump = self.kernel_socket_monitor.poll
         self._links: dict[tuple[str, str], Impairment] = {}
         self._cut: set[tuple[str, str]] = set()
         """The directions that `partition` has cut."""
         self._schedules: list[Schedule] = []
         self._pending: list[Timer] = []
         self._faults: list[Fault] = []
-        """Those of the schedules that have begun and not ended."""
+        """The active faults of all schedules."""
         self._directions: dict[LinkFault, set[tuple[str, str]]] = {}
 
     # Hosts and links
@@ -78,8 +86,73 @@ class Network(Simulation):
 
         The coroutine `boot()` runs on every start of the host; if it raises, `run` ends and raises the same.
         """
-        ips = tuple(map(parse_ip, addresses)) or (0x0A000001 + len(self.hosts),)
-        return self._add_host(name, ips, self._names, boot=boot)
+        return self._add_host(name, self._addresses(addresses), self._names, boot=boot)
+
+    def real_server(
+        self,
+        name: str,
+        at: int | tuple[str, int],
+        *addresses: str,
+        port: int | None = None,
+        on_crash: Callable[[], object] | None = None,
+        on_restart: Callable[[], object] | None = None,
+        pace_s: float = 5.0,
+        real_time: bool = False,
+        timeout_s: float = 30.0,
+        pids: Sequence[int] = (),
+        quiet_ms: float | None = None,
+        allow_remote: bool = False,
+    ) -> Host:
+        """Add a host that relays TCP to the running server `at`: a port of 127.0.0.1, or (address, port).
+
+        The host listens on `port`; by default, that of the server. Virtual time stops while the server works.
+        See docs/real-servers.md for the other arguments, and for what stays reproducible.
+        """
+        server = RealServer(
+            name=name,
+            at=at,
+            port=port,
+            on_crash=on_crash,
+            on_restart=on_restart,
+            pace_s=pace_s,
+            real_time=real_time,
+            timeout_s=timeout_s,
+            pids=pids,
+            quiet_ms=quiet_ms,
+            allow_remote=allow_remote,
+        )
+        real_network = self.kernel_socket_monitor.suspended
+        with real_network():
+            upstream = server.open()
+        create = partial(RealServerHost, server, upstream, real_network)
+        try:
+            return self._add_host(name, self._addresses(addresses), self._names, create=create)
+        except BaseException:
+            upstream.close()
+            raise
+
+    def dns_record(self, name: str, *hosts: Host, rotate: bool = False) -> None:
+        """Let `name` resolve to the addresses of these hosts, in this order. Without hosts, it is removed.
+
+        `rotate`: each lookup begins with the next address, as with round-robin DNS.
+        """
+        if wrong := [host for host in hosts if not isinstance(host, Host)]:
+            raise Misuse(f"dns_record {name}: {wrong[0]!r} is not a host (pass what Network.host returns)")
+        self._names.put(name, tuple(ip for host in hosts for ip in host.ips), rotate=rotate)
+
+    def _addresses(self, given: Sequence[str]) -> tuple[int, ...]:
+        return tuple(map(parse_ip, given)) or (0x0A000001 + len(self.hosts),)
+
+    def _has_name(self, name: str) -> bool:
+        return name.lower() != "localhost" and any(name in host.names for host in self.hosts.values())
+
+    def _is_simulated(self, destination: str) -> bool:
+        """Return whether a name or an address is that of a simulated host."""
+        try:
+            ip = parse_ip(destination)
+        except Misuse:
+            return self._has_name(destination)
+        return any(ip in host.ips for host in self.hosts.values())
 
     def _add_host(
         self,
@@ -89,8 +162,9 @@ class Network(Simulation):
         *,
         vpc: str = "",
         boot: Callable[[], Coroutine[Any, Any, object]] | None = None,
+        create: Callable[..., Host] = Host,
     ) -> Host:
-        """`names`: those that the host can resolve; its own is added."""
+        """`names`: the host's resolver, to which its name is added."""
         taken = {ip: other.name for other in self.hosts.values() if other.vpc == vpc for ip in other.ips}
         for ip in ips:
             if ip in taken:
@@ -98,7 +172,7 @@ class Network(Simulation):
         if name in self.hosts:
             raise Misuse(f"host {name!r}: the name is taken")
         names.add(name, ips)
-        host = self.hosts[name] = Host(self, name, ips, boot, names=names, vpc=vpc)
+        host = self.hosts[name] = create(self, name, ips, boot, names=names, vpc=vpc)
         return host
 
     def link(
@@ -117,7 +191,7 @@ class Network(Simulation):
         queue_bytes: int = 0,
         one_way: bool = False,
     ) -> None:
-        """Set what happens to packets between two hosts (or groups of hosts); see `Impairment`.
+        """Set the loss, delay and bandwidth between two hosts or groups of hosts; see `Impairment`.
 
         `bandwidth` is in bits per second. Between hosts without a link there is a delay of 50 µs and no loss.
         """
@@ -151,7 +225,7 @@ class Network(Simulation):
             self._impair(source, target)
 
     def _impair(self, source: str, target: str) -> None:
-        """Give one direction of the wire its link, with the partitions and faults that are in force."""
+        """Apply the link's settings, the partitions and the active faults to one direction of the wire."""
         link = self._links.get((source, target), self.wire.impairment)
         for fault in self._faults:
             if isinstance(fault, LinkFault) and (source, target) in self._directions[fault]:
@@ -162,7 +236,7 @@ class Network(Simulation):
     # Faults
 
     def inject(self, schedule: Schedule) -> None:
-        """Let the faults of `schedule` happen. Their times are those of `now`, and must not be past.
+        """Schedule these faults. Their times are on the scale of `now`, and must not be in the past.
 
         An exception that leaves the network's `with` block gets the schedule as a note.
         """
@@ -173,6 +247,8 @@ class Network(Simulation):
                 raise Misuse(
                     f"inject {fault}: no host is named {unknown[0]!r} (hosts: {', '.join(self.hosts)})"
                 )
+            if isinstance(fault, LookupFault) and not self._has_name(fault.name):
+                raise Misuse(f"inject {fault}: {fault.name!r} is neither a host nor a name of dns_record")
             if fault.at < self.now:
                 raise Misuse(f"inject {fault}: it is {self.now} s already (inject before the network runs)")
         self._schedules.append(schedule)
@@ -187,7 +263,16 @@ class Network(Simulation):
             self._directions[fault] = set(_directions(one, other, fault.one_way))
             for direction in self._directions[fault]:
                 self._impair(*direction)
-            return
+        elif isinstance(fault, LookupFault):
+            active = self._names.impairments
+            (active.append if begins else active.remove)(fault.impairment(lambda name: self.hosts[name].ips))
+        else:
+            try:
+                self._crash_or_restart(fault, begins)
+            except Exception as error:  # noqa: BLE001 (from a real server's hook; it must not reach a client)
+                self.fail(error)
+
+    def _crash_or_restart(self, fault: Fault, begins: bool) -> None:
         (host,) = (self.hosts[name] for name in fault.hosts)
         if begins and host.up:
             if self._main is not None and self.loop.host_of(self._main) is host:
@@ -197,7 +282,16 @@ class Network(Simulation):
             host.restart()
 
     def explain(self, error: BaseException) -> None:
-        """If faults were injected, add a note to `error`: the code that repeats them, and the capture."""
+        """Add notes to `error`: code that reproduces the faults, the capture, and unanswered requests."""
+        self._explain_faults(error)
+        for host in self._real_servers():
+            if note := host.pacing_note():
+                error.add_note(note)
+
+    def _real_servers(self) -> list[RealServerHost]:
+        return [host for host in self.hosts.values() if isinstance(host, RealServerHost)]
+
+    def _explain_faults(self, error: BaseException) -> None:
         if not self._schedules:
             return
         lines = [f"At {self.now:.6f} s in Network(seed={self.seed!r}), with these faults:"]
@@ -237,7 +331,7 @@ class Network(Simulation):
             raise Misuse("run: this network is running already (in an async def, use await host.run(…))")
         if on is None and len(self.hosts) == 1:
             (on,) = self.hosts.values()
-        with self.environment.entered(), self._deadline(timeout):
+        with self._simulated(), self._deadline(timeout):
             task: asyncio.Task[T] = self.loop.create_task(main) if on is None else on.create_task(main)
             self._main = task
             try:
@@ -247,12 +341,23 @@ class Network(Simulation):
                     raise
             finally:
                 self._main = None
+                self.kernel_socket_monitor.scan()
                 failure, self._failure = self._failure, None
                 if leftovers is not None:
                     self._unwind(leftovers())
             if failure is not None:
                 raise failure
             return result
+
+    @contextlib.contextmanager
+    def _simulated(self) -> Iterator[None]:
+        """Install the shims, and watch for sockets that bypass them."""
+        if not self._is_patched:
+            with self.environment.entered():
+                yield
+            return
+        with self.kernel_socket_monitor.active(), LIBRARY_PATCHES, self.environment.entered():
+            yield
 
     @contextlib.contextmanager
     def _deadline(self, timeout: float | None) -> Iterator[None]:
@@ -263,7 +368,7 @@ class Network(Simulation):
             self.loop.deadline = None
 
     def _tasks_of_run(self) -> list[asyncio.Task[Any]]:
-        """Return the tasks that end with a run."""
+        """Return the tasks that are cancelled at the end of a run."""
         return [task for task in self.loop.tasks() if not self.loop.is_lasting(task)]
 
     def _unwind(self, left: list[asyncio.Task[Any]]) -> None:
@@ -282,15 +387,21 @@ class Network(Simulation):
                 task._log_destroy_pending = False  # type: ignore[attr-defined]
 
     def close(self) -> None:
-        """Crash every host, end all threads and close the event loop. May be called again."""
+        """Crash every host, stop all threads and close the event loop. Idempotent."""
         if self.loop.is_closed():
             return
         for change in self._pending:
             change.cancel()
+        with contextlib.ExitStack() as steps:  # a real server's hook may raise
+            steps.callback(self._close_simulation)
+            for host in self._real_servers():
+                steps.callback(host.close)
+
+    def _close_simulation(self) -> None:
         for host in self.hosts.values():
             if host.up:
                 host.crash()
-        with self.environment.entered():
+        with self._simulated():
             self._unwind(self.loop.tasks())
             self.threads.kill()
         self.loop.close()
@@ -321,8 +432,11 @@ class Network(Simulation):
         before = CURRENT_BOOT.get()
         CURRENT_BOOT.set(on.boot)
         try:
-            with self.environment.entered():
-                yield
+            with self._simulated():
+                try:
+                    yield
+                finally:
+                    self.kernel_socket_monitor.scan()
         except Exception:
             self.raise_failure()  # the more likely cause
             raise

@@ -48,7 +48,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 @pytest.fixture(scope="module")
 def juneau_seed(request: pytest.FixtureRequest) -> int:
-    """A seed for networks that the test makes itself, such as one for each example of Hypothesis."""
+    """A seed for networks that the test creates itself, such as one for each example of Hypothesis."""
     seed: int = request.param
     return seed
 
@@ -82,12 +82,12 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, object, object]:
         return _complete(host, test(*args, **kwargs))
 
     @functools.wraps(test)
-    async def for_a_plugin(*args: Any, **kwargs: Any) -> Any:
+    async def for_async_plugin(*args: Any, **kwargs: Any) -> Any:
         return plain(*args, **kwargs)
 
     is_awaited = type(item).__module__.startswith("pytest_asyncio") or "anyio_backend" in item.funcargs
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(item, "obj", for_a_plugin if is_awaited else plain)
+        patch.setattr(item, "obj", for_async_plugin if is_awaited else plain)
         return (yield)
 
 
@@ -156,6 +156,6 @@ def pytest_runtest_makereport(
 
 
 def _directory(config: pytest.Config) -> Path:
-    """Return the folder for captures: in pytest's cache, unless that is switched off."""
+    """Return the directory for captures: in pytest's cache, unless that is disabled."""
     cache: pytest.Cache | None = getattr(config, "cache", None)
     return Path(tempfile.mkdtemp(prefix="juneau-")) if cache is None else cache.mkdir("juneau")

@@ -3,22 +3,36 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from juneau.netstack.types import Misuse
-from juneau.testing.network.faults import Crash, Delay, Fault, Loss, Partition, Schedule, names_of
+from juneau.testing.network.faults import (
+    Crash,
+    Delay,
+    Fault,
+    LookupChange,
+    LookupDelay,
+    LookupFailure,
+    LookupFault,
+    Loss,
+    Partition,
+    Schedule,
+    names_of,
+)
 
 if TYPE_CHECKING:
     from hypothesis.strategies import SearchStrategy
 
-KINDS: Final = (Partition, Crash, Loss, Delay)
+KINDS: Final = (Partition, Crash, Loss, Delay, LookupFailure, LookupDelay, LookupChange)
 STEPS: Final = 100
-"""Faults begin and end at so many moments. A finer grid would find little more, and shrink more slowly."""
+"""Faults begin and end on a grid of so many steps. A finer one would find little more, and shrink slowly."""
 LENGTHS: Final = (0, 1, 2, 5, 10, 15, 20, 30, 40, 50, 70, 100)
 """In steps. A short fault finds other defects than a long one."""
 RATES: Final = (0.05, 0.2, 0.5, 0.9)
 DELAYS_MS: Final = (10, 100, 500, 2_000)
+LOOKUP_DELAYS_MS: Final = (100, 1_000, 5_000, 10_000)
+"""glibc repeats an unanswered query after 5 s."""
 _SHAPES: Final = ("two hosts", "one and all", "all and one", "groups")
 
 _Variant: TypeAlias = tuple[Any, str, dict[str, Any]]
@@ -33,25 +47,31 @@ def fault_schedules(
     crash: Iterable[str] | None = None,
     kinds: Iterable[type[Fault]] = KINDS,
     max_faults: int = 8,
+    lookups: Iterable[str] | Mapping[str, Iterable[str]] = (),
 ) -> SearchStrategy[Schedule]:
     """Draw faults of the hosts with these names. None begins before `start`, and all are over at `until`.
 
-    `crash`: the hosts that may crash; by default all. A schedule shrinks to fewer faults first, and then to
-    earlier, shorter and milder ones, between fewer hosts.
+    `crash`: the hosts that may crash; by default all. `lookups`: the names whose lookups may be slow or fail;
+    as a mapping, each with the hosts that it may resolve to instead. A schedule shrinks to fewer faults
+    first, and then to earlier, shorter and milder ones, between fewer hosts.
     """
     from hypothesis import strategies as st  # the import takes longer than many a test without it
 
     names = tuple(dict.fromkeys(names_of(hosts)))
-    mortal = names if crash is None else names_of(crash)
+    crashable = names if crash is None else names_of(crash)
     kinds = tuple(kinds)
     if unknown := [kind for kind in kinds if kind not in KINDS]:
-        raise Misuse(
-            f"fault_schedules: {unknown[0]!r} is none of the classes Partition, Crash, Loss and Delay"
-        )
-    possible = [kind for kind in KINDS if kind in kinds and (mortal if kind is Crash else len(names) > 1)]
+        known = ", ".join(kind.__name__ for kind in KINDS)
+        raise Misuse(f"fault_schedules: {unknown[0]!r} is none of the classes {known}")
+    looked_up = names_of(lookups)
+    targets = lookups.items() if isinstance(lookups, Mapping) else ()
+    changes = [(name, to) for name, candidates in targets for to in names_of(candidates)]
+    needs = {Crash: crashable, LookupFailure: looked_up, LookupDelay: looked_up, LookupChange: changes}
+    possible = [kind for kind in KINDS if kind in kinds and needs.get(kind, len(names) > 1)]
     if not possible:
         raise Misuse(
-            "fault_schedules: no fault is possible (a link needs two hosts, a crash one that may crash)"
+            "fault_schedules: no fault is possible (a link needs two hosts, a crash one that may crash, and"
+            " a lookup a name in lookups=)"
         )
     if not 0 <= start < until < math.inf or max_faults < 1:
         raise Misuse(
@@ -64,16 +84,23 @@ def fault_schedules(
     def fault(variant: _Variant, who: int, first: int, length: int) -> Fault:
         kind, shape, fields = variant
         if kind is Crash:
-            return Crash(mortal[who % len(mortal)], at=moment(first), until=moment(first + length))
-        one, other = _sides(names, shape, who)
-        return kind(one, other, at=moment(first), until=moment(first + max(length, 1)), **fields)  # type: ignore[no-any-return]
+            return Crash(crashable[who % len(crashable)], at=moment(first), until=moment(first + length))
+        fields = {**fields, "at": moment(first), "until": moment(first + max(length, 1))}
+        if kind is LookupChange:
+            name, to = changes[who % len(changes)]
+            return LookupChange(name, to=to, **fields)
+        if issubclass(kind, LookupFault):
+            return kind(looked_up[who % len(looked_up)], **fields)  # type: ignore[no-any-return]
+        return kind(*_sides(names, shape, who), **fields)  # type: ignore[no-any-return]
+
+    choices = (len(crashable), _count_splits(len(names)), len(looked_up), len(changes))
 
     # Each fault is exactly four draws. Hypothesis shrinks to the fewest draws, which are then the fewest
     # faults; and it does not reliably delete an element of a list that has more than four.
     faults = st.builds(
         fault,
         st.sampled_from([variant for kind in possible for variant in _variants(kind)]),
-        st.integers(0, math.lcm(len(mortal) or 1, _ways_to_split(len(names)) or 1) - 1),
+        st.integers(0, math.lcm(*filter(None, choices)) - 1),
         st.integers(0, STEPS - 1),
         st.sampled_from(LENGTHS),
     )
@@ -81,20 +108,22 @@ def fault_schedules(
 
 
 def _variants(kind: type[Fault]) -> list[_Variant]:
-    """Return equally many for each kind, the mildest first."""
+    """Return the variants of a kind, the mildest first. Equal counts make all kinds equally likely."""
     strengths: dict[type[Fault], list[dict[str, float]]] = {
         Loss: [{"rate": rate} for rate in RATES],
         Delay: [{"ms": ms} for ms in DELAYS_MS],
+        LookupDelay: [{"ms": ms} for ms in LOOKUP_DELAYS_MS],
+        LookupFailure: [{"nxdomain": nxdomain} for nxdomain in (False, False, True, True)],
     }
     return [
-        (kind, shape, {**strength, "one_way": one_way})
+        (kind, shape, strength if issubclass(kind, LookupFault) else {**strength, "one_way": one_way})
         for strength in strengths.get(kind, [{}] * len(RATES))
         for shape in _SHAPES
         for one_way in (False, True)
     ]
 
 
-def _ways_to_split(count: int) -> int:
+def _count_splits(count: int) -> int:
     return count * (count - 1) << max(count - 2, 0)
 
 
