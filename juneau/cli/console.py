@@ -10,7 +10,6 @@ import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import StrEnum
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final, NoReturn, ParamSpec, TypeVar
 
 import typer
@@ -19,8 +18,6 @@ from juneau.node.base import logs
 
 if TYPE_CHECKING:
     from rich.status import Status
-
-    from juneau.control.api.manifest.problems import Manifest
 
 FAILED: Final = 1
 """Exit status: the command was tried and failed."""
@@ -110,17 +107,6 @@ def _status(error: Exception) -> int:
     if isinstance(error, PlaneError):
         return FAILED
     raise error
-
-
-def read_manifests(files: Iterable[Path]) -> list[Manifest]:
-    """Raises ManifestError. Warnings go to stderr."""
-    from juneau.control import manifests
-
-    found = manifests.load(files, warn)
-    for manifest in found:
-        for warning in manifest.warnings:
-            warn(warning)
-    return found
 
 
 def warn(text: object) -> None:

@@ -400,7 +400,7 @@ CASES = [
         "Ready",
         "VpcNotReady",
         (numbers("vpc-id", 2), vpc("other"), vpc("shop"), subnet("b", "shop")),
-        "Vpc shop has no number yet: see its conditions",
+        "Vpc shop is not ready (it has no id yet): see its conditions",
     ),
     Case(
         Subnet,

@@ -18,7 +18,7 @@ from bench.scale import cluster_objects
 from bench.scale.fake_kernel import fake_kernel, new_plane
 from juneau.control.api import resources as res
 from juneau.control.api.watch_selectors import VPC_LABEL, Selector
-from juneau.control.store.interface import Refused
+from juneau.control.store.api_errors import to_error
 from juneau.node.node import Node
 from juneau.node.sync import reconciler
 
@@ -262,7 +262,7 @@ async def test_a_node_starts_with_the_crds_of_an_earlier_version(cluster, caplog
     class WithOldCrds(Watcher):
         async def list(self, kind: Any, selector: Selector) -> Any:
             if issubclass(kind, res.CustomResource) and selector.node:
-                raise Refused("field label not supported: spec.nodeName")
+                raise to_error({"code": 400, "reason": "BadRequest", "message": "field label not supported"})
             return await super().list(kind, selector)
 
     async with watching(cluster, WithOldCrds) as node:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from ipaddress import IPv4Address
 from typing import Any, Final
 
-from juneau.cli.kubectl import conditions, pods, services, system_pods
+from juneau.cli.kubectl import conditions, legacy_messages, pods, services, system_pods
 from juneau.cli.kubectl.cluster_client import Cluster
 from juneau.cli.kubectl.report import Finding
 from juneau.control.api import resources as res
@@ -37,10 +37,8 @@ def check(cluster: Cluster, resource: Resource) -> Iterator[Finding]:
         case res.RouteTable() | res.TransitGatewayRouteTable():
             yield from conditions.not_ready(cluster, resource)
             for route in () if conditions.is_outdated(resource) else resource.status.routes:
-                if route.state != "Active" and ": " in route.message:  # otherwise it is meant to drop
-                    yield conditions.from_message(
-                        cluster, f"{resource} drops packets to {route.dst}", route.message
-                    )
+                if route.state != "Active" and not conditions.drops_on_request(resource, route):
+                    yield conditions.of_route(cluster, resource, route)
         case res.AllocationPool():
             ready = resource.status.condition("Ready")
             owner = resource.owners[0] if resource.owners and ready and ready.reason == "Exhausted" else None
@@ -48,17 +46,41 @@ def check(cluster: Cluster, resource: Resource) -> Iterator[Finding]:
             yield from conditions.not_ready(cluster, resource, what)
         case res.NetworkInterface():
             yield from conditions.not_ready(cluster, resource)
-            yield from conditions.not_allowed(cluster, resource, str(resource))
+            yield from conditions.not_allowed(resource, str(resource))
         case res.CustomResource():
             yield from conditions.not_ready(cluster, resource)
 
 
-def of_node(cluster: Cluster, traced: Mapping[str, Any]) -> Finding:
-    """Return the cause that a node has found."""
+def of_node(cluster: Cluster, traced: Mapping[str, Any], addresses: Sequence[str] = ()) -> Finding:
+    """Return the cause that a node has found. `addresses`: the packet's destination, then its source."""
     advice = traced["advice"]
     for in_lab, here in _IN_A_CLUSTER.items():
         advice = advice.replace(in_lab, here)
-    return conditions.followed(cluster, Finding(traced["cause"], advice))
+    awaited = _awaited_by_blackhole(cluster, traced, addresses)
+    return conditions.followed(cluster, Finding(traced["cause"], advice), awaited)
+
+
+def _awaited_by_blackhole(
+    cluster: Cluster, traced: Mapping[str, Any], addresses: Sequence[str]
+) -> res.Key | None:
+    """Return the object that a route waits for, if that route drops the traced packet or its reply."""
+    if not traced.get("reason"):
+        return legacy_messages.awaited_by_route(f"{traced['cause']}: {traced['advice']}")
+    table = _about(cluster, traced) if traced["reason"] == Reason.BLACKHOLE else None
+    if isinstance(table, conditions.AnyTable):
+        for address in map(IPv4Address, addresses):
+            matching: list[conditions.AnyRoute] = [
+                each for each in table.status.routes if address in each.dst
+            ]
+            route = max(matching, key=lambda each: each.dst.prefixlen, default=None)
+            if route is not None and route.state != "Active":
+                return conditions.awaited_by_route(cluster, table, route)
+    return None
+
+
+def _about(cluster: Cluster, traced: Mapping[str, Any]) -> Resource | None:
+    kind, *name = traced.get("about") or [""]
+    return cluster.get(res.BY_KIND[kind], *name) if kind else None
 
 
 def root_causes(cluster: Cluster, source: Pod, traced: Mapping[str, Any], target: str = "") -> list[Finding]:
@@ -66,8 +88,7 @@ def root_causes(cluster: Cluster, source: Pod, traced: Mapping[str, Any], target
 
     `target`: ADDRESS:PORT/PROTOCOL, if the node has traced a packet.
     """
-    kind, *name = traced.get("about") or [""]
-    about = cluster.get(res.BY_KIND[kind], *name) if kind else None
+    about = _about(cluster, traced)
     address, _, port = target.partition(":")
     match traced.get("reason"), about:
         case Reason.NO_BACKEND, Service() as service:

@@ -1,33 +1,33 @@
-"""What the controllers have reported about an object, followed to the object that has the cause."""
+"""Turns the conditions and route states of an object into findings, down to the root cause."""
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
-from typing import Final
+from typing import Final, TypeAlias
 
-from juneau.cli.kubectl import system_pods
+from juneau.cli.kubectl import legacy_messages, system_pods
 from juneau.cli.kubectl.cluster_client import Cluster, Forbidden
 from juneau.cli.kubectl.report import Finding
 from juneau.control.api import resources as res
-from juneau.control.api.resources import Resource
+from juneau.control.api.resources import Key, Resource
 from juneau.control.api.resources.network_interface import NAMESPACE_ALLOWED
+from juneau.control.api.resources.routes import ResolvedRoute, ResolvedTransitRoute
 
-_OTHER: Final = re.compile(r"\b([A-Z]\w+) (\S+) (?:is not ready|has no number yet)")
-"""In a message whose advice is `_SEE`."""
-_SEE: Final = "see its conditions"
 _MOST_STEPS: Final = 5
+
+AnyTable: TypeAlias = res.RouteTable | res.TransitGatewayRouteTable
+AnyRoute: TypeAlias = ResolvedRoute | ResolvedTransitRoute
 
 
 def not_ready(cluster: Cluster, resource: Resource, what: str = "") -> Iterator[Finding]:
-    """Yield why an object is not ready. `what`: how that shows."""
+    """Yield why an object is not ready. `what`: the symptom."""
     what, ready = what or f"{resource} is not ready", _ready(resource)
     if ready is None or is_outdated(resource):  # an older report may not be true any more
         yield from system_pods.waits_for_controller(cluster, f"the latest change of {resource} has no effect")
     elif ready.reason == "ReconcileFailed":  # its message is that of any error
         yield Finding(f"{what}: {ready.message}", system_pods.CONTROLLER_LOG)
     elif ready.status != "True":
-        yield from_message(cluster, what, ready.message or ready.reason)
+        yield followed(cluster, from_message(what, ready.message or ready.reason), _awaited(resource, ready))
 
 
 def is_outdated(resource: Resource) -> bool:
@@ -37,38 +37,85 @@ def is_outdated(resource: Resource) -> bool:
     return is_older and not resource.is_deleted
 
 
-def from_message(cluster: Cluster, what: str, message: str) -> Finding:
-    """`message`: as controllers write it: `cause: what to do`."""
+def from_message(what: str, message: str) -> Finding:
+    """Split a controller's message, `cause: advice`, for display."""
     cause, _, advice = message.partition(": ")
-    return followed(cluster, Finding(f"{what}: {cause}", advice))
+    return Finding(f"{what}: {cause}", advice)
 
 
-def of_service(cluster: Cluster, service: res.Service, problem: res.CoreCondition) -> Finding:
+def of_service(service: res.Service, problem: res.CoreCondition) -> Finding:
     # Its message is `what happens: cause: what to do`.
     text = problem.message.replace(": ", ", because ", problem.reason == "AddressNotAllowed")
-    return from_message(cluster, str(service), text)
+    return from_message(str(service), text)
 
 
-def not_allowed(cluster: Cluster, interface: res.NetworkInterface, what: str) -> Iterator[Finding]:
+def not_allowed(interface: res.NetworkInterface, what: str) -> Iterator[Finding]:
     """Yield a finding if a running Pod is in a Subnet that its namespace may not use any more."""
     if (allowed := interface.status.condition(NAMESPACE_ALLOWED)) and allowed.status == "False":
-        yield from_message(cluster, what, allowed.message)
+        yield from_message(what, allowed.message)
 
 
-def followed(cluster: Cluster, finding: Finding) -> Finding:
-    """If a finding only refers to the conditions of another object, add what they say."""
+def of_route(cluster: Cluster, table: AnyTable, route: AnyRoute) -> Finding:
+    """Return why a route of the table's status drops packets."""
+    what = f"{table} drops packets to {route.dst}"
+    return followed(cluster, from_message(what, route.message), awaited_by_route(cluster, table, route))
+
+
+def drops_on_request(table: AnyTable, route: AnyRoute) -> bool:
+    """Return whether the table's spec asks for this blackhole route. Of duplicates, the first counts."""
+    if isinstance(route, ResolvedRoute):
+        return route.via.type == "blackhole"
+    assert isinstance(table, res.TransitGatewayRouteTable)
+    return next((not each.attachment for each in table.spec.routes if each.dst == route.dst), False)
+
+
+def awaited_by_route(cluster: Cluster, table: AnyTable, route: AnyRoute) -> Key | None:
+    """Return the object whose conditions say why a route drops packets."""
+    match route.reason, route, table:
+        case "", _, _:
+            return legacy_messages.awaited_by_route(route.message)
+        case "SubnetNotReady", ResolvedRoute(subnet=name), _:
+            return Key("Subnet", name)
+        case "VpcPeeringNotReady", ResolvedRoute(via=via), _:
+            return Key("VpcPeering", via.vpc_peering)
+        case "NATGatewayNotReady", ResolvedRoute(via=via), _:
+            return Key("NATGateway", via.nat_gateway)
+        case "TransitGatewayAttachmentNotReady", ResolvedTransitRoute(attachment=name), _:
+            return Key("TransitGatewayAttachment", name)
+        case "TransitGatewayAttachmentNotReady", ResolvedRoute(via=via), res.RouteTable(spec=spec):
+            for each in cluster.all(res.TransitGatewayAttachment):
+                if (each.spec.vpc, each.spec.transit_gateway) == (spec.vpc, via.transit_gateway):
+                    return each.key
+    return None
+
+
+def _awaited(resource: Resource, ready: res.Condition) -> Key | None:
+    """Return the object whose conditions say why `resource` is not ready."""
+    match ready.reason, resource:
+        case "ZoneNotReady", res.DNSRecord(spec=record):
+            return Key("DNSZone", record.zone)
+        case "SubnetNotReady", res.NetworkInterface(spec=interface):
+            return Key("Subnet", interface.subnet)
+        case "VpcNotReady", res.Subnet(spec=subnet):
+            return Key("Vpc", subnet.vpc)
+        case "MainRouteTableNotReady", res.Vpc():
+            return Key("RouteTable", resource.name)
+    return None
+
+
+def followed(cluster: Cluster, finding: Finding, awaited: Key | None) -> Finding:
+    """Append the cause that `awaited` reports, and so on, up to the object with the root cause."""
     for _ in range(_MOST_STEPS):
-        named = _OTHER.findall(finding.cause) if finding.advice == _SEE else []
-        kind, name = named[-1] if named else ("", "")
-        try:
-            other = cluster.get(res.BY_KIND[kind], name) if kind in res.BY_KIND else None
-        except Forbidden:
-            return finding._replace(advice=f"ask an administrator about {kind} {name}")
-        ready = _ready(other) if other and not is_outdated(other) else None
-        if ready is None or ready.status == "True":
+        if awaited is None:
             break
-        cause, _, advice = (ready.message or ready.reason).partition(": ")
-        finding = Finding(f"{finding.cause}: {cause}", advice)
+        try:
+            other = cluster.get(res.BY_KIND[awaited.kind], awaited.name)
+        except Forbidden:
+            return finding._replace(advice=f"ask an administrator about {awaited}")
+        ready = _ready(other) if other and not is_outdated(other) else None
+        if other is None or ready is None or ready.status == "True":
+            break
+        finding, awaited = from_message(finding.cause, ready.message or ready.reason), _awaited(other, ready)
     return finding
 
 

@@ -98,9 +98,9 @@ def audit(cluster: Cluster) -> Iterator[Finding]:
         yield Finding(text, POD_CIDR_HINT)
     found = list(_of_objects(cluster))
     # Each problem once: not for every object that waits for the controller, nor for a Pod and its Service.
-    said = {each.advice for each in absent}
-    quoted = {each.cause.rpartition("; ")[2] for each in found if "; " in each.cause}
-    yield from (each for each in found if each.advice not in said and each.cause not in quoted)
+    reported = {each.absent_app for each in absent}
+    covered = {each.covers for each in found}
+    yield from (each for each in found if each.absent_app not in reported and each not in covered)
     for text in sorted(contradictions):
         yield Finding(text, "if it stays, it is a defect of juneau: report it with kubectl juneau sysdump")
 

@@ -23,6 +23,8 @@ from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 
 KINDS: Final = (Pod, Service, res.EndpointSlice, res.NetworkInterface, res.NetworkEndpoint, res.NetworkPolicy)
 
+_WITHOUT_VPC: Final = ("SubnetNotFound", "VpcNotFound")
+"""With these reasons, a Service has no Vpc in which to look for its Pods."""
 _T = TypeVar("_T")
 
 
@@ -147,7 +149,8 @@ def _not_moved_with_namespace(own: RestrictedCluster, pod: Pod) -> Iterator[Find
     namespace = own.get(res.Namespace, pod.namespace)
     if namespace is not None and namespace.subnet not in ("", DEFAULT_SUBNET):
         cause = f"{pod} is in the cluster's own network, but its namespace names Subnet {namespace.subnet}"
-        advice = f"only if it should move: {pods.recreate_advice(pod)}, and annotate its Services with {ANNOTATION}vpc"
+        annotate = f"annotate its Services with {ANNOTATION}vpc"
+        advice = f"only if it should move: {pods.recreate_advice(pod)}, and {annotate}"
         yield Finding(cause, advice)
 
 
@@ -159,9 +162,9 @@ def _name_server(pod: Pod) -> Iterator[Finding]:
 def _service(own: RestrictedCluster, service: Service) -> list[Finding]:
     found = _allowed(services.misspelt_annotations(service), services.unknown_consumers(own, service))
     if problem := service.problem:
-        found.append(conditions.of_service(own, service, problem))
+        found.append(conditions.of_service(service, problem))
     elif (node_ports := service.condition(NODE_PORTS)) and node_ports.status == "False":
-        found.append(conditions.of_service(own, service, node_ports))
-    if problem is None or not problem.reason.endswith("NotFound"):  # otherwise it has no Vpc for its Pods
+        found.append(conditions.of_service(service, node_ports))
+    if problem is None or not problem.reason not in _WITHOUT_VPC:
         found += _allowed(services.backends(own, service))
     return found

@@ -2,22 +2,18 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 from dnslib import QTYPE, DNSRecord
 
-from juneau.cli.kubectl import checks, conditions
+from juneau.cli.kubectl import checks, conditions, legacy_messages
 from juneau.cli.kubectl.cluster_client import Cluster
 from juneau.cli.kubectl.report import Fact, Finding
 from juneau.control.api import resources as res
 from juneau.control.api.manifest.problems import did_you_mean
 from juneau.control.api.resources import Pod
-
-_ZONE: Final = re.compile(r"DNSZone ([^\s,;]+)")
-_OF_CLUSTER: Final = "the cluster's"
-"""How the source of an answer begins if the name is in the cluster's domain."""
+from juneau.model.dns_origin import DnsOrigin, OriginKind
 
 
 class DnsResult(NamedTuple):
@@ -25,6 +21,12 @@ class DnsResult(NamedTuple):
     rcode: str
     source: str
     records: list[Any]
+    origins: list[DnsOrigin]
+    """That of the name; then that of the target, if the name is an alias of one outside the cluster."""
+
+    @property
+    def origin(self) -> DnsOrigin:
+        return self.origins[0]
 
     def facts(self) -> Iterator[Fact]:
         yield "result", f"{self.rcode} for {self.name}"
@@ -52,7 +54,9 @@ def resolve(cluster: Cluster, pod: Pod, name: str, qtype: int = QTYPE.A) -> DnsR
         replies = cluster.ask_many(pod.spec.node_name, "service", [query | {"qname": full} for full in group])
         for full, found in zip(group, replies, strict=True):
             records = DNSRecord.parse(bytes.fromhex(found["message"])).rr
-            answers[full] = DnsResult(full, found["rcode"], found["source"], records)
+            origins = [DnsOrigin(o["kind"], o["text"], o["zone"]) for o in found.get("origins", ())]
+            origins = origins or legacy_messages.dns_origins(found["source"])
+            answers[full] = DnsResult(full, found["rcode"], found["source"], records, origins)
             if answers[full].has(qtype):
                 return answers[full]
     existing = (each for each in answers.values() if each.records or each.rcode == "NOERROR")
@@ -61,7 +65,7 @@ def resolve(cluster: Cluster, pod: Pod, name: str, qtype: int = QTYPE.A) -> DnsR
 
 def _is_namespace(answer: DnsResult) -> bool:
     """Its name exists without records. So `shop` is found, although the Service of this name is missing."""
-    return answer.source.startswith(_OF_CLUSTER) and "svc" in answer.name.split(".")[:2]
+    return answer.origin.kind == OriginKind.CLUSTER_ZONE and "svc" in answer.name.split(".")[:2]
 
 
 def _candidates(pod: Pod, name: str) -> list[list[str]]:
@@ -77,15 +81,15 @@ def _candidates(pod: Pod, name: str) -> list[list[str]]:
 def why_not(cluster: Cluster, pod: Pod, answer: DnsResult) -> list[Finding]:
     """Return why a name has no records of the type that was asked for."""
     if aliases := [str(each.rdata) for each in answer.records if each.rtype == QTYPE.CNAME]:
-        source = answer.source.rpartition("; for ")[2].removeprefix(f"{aliases[-1]}: ")
-        found = why_not(cluster, pod, DnsResult(aliases[-1], answer.rcode, source, []))
+        last = answer.origins[-1]
+        found = why_not(cluster, pod, DnsResult(aliases[-1], answer.rcode, last.text, [], [last]))
         return [
             each._replace(cause=f"{answer.name} is an alias of {aliases[-1]}: {each.cause}") for each in found
         ]
     if answer.rcode == "NOERROR":
         return [Finding(f"{answer.name} exists, but has no record of this type")]
     name = answer.name.lower()
-    if "has not read all objects" in answer.source:
+    if answer.origin.kind == OriginKind.NOT_SYNCED:
         return [
             Finding(f"the daemon of node {pod.spec.node_name} has not read all objects yet", "see its log")
         ]
@@ -96,16 +100,16 @@ def why_not(cluster: Cluster, pod: Pod, answer: DnsResult) -> list[Finding]:
     if answer.rcode == "NXDOMAIN":
         return [Finding(f"{name} does not exist (source: {answer.source})", f"check its spelling{hint}")]
     cause = f"{name}: {answer.source.removeprefix('none: ')}"
-    return [Finding(cause, (_about_servers(cluster, pod, answer.source) + hint).removeprefix("; "))]
+    return [Finding(cause, (_about_servers(cluster, pod, answer.origin) + hint).removeprefix("; "))]
 
 
-def _about_servers(cluster: Cluster, pod: Pod, source: str) -> str:
+def _about_servers(cluster: Cluster, pod: Pod, origin: DnsOrigin) -> str:
     settings = f"spec.virtualServices.dns of Vpc {cluster.vpc_of(pod)} or Subnet {pod.subnet}"
-    if "too many queries" in source:
+    if origin.kind == OriginKind.TOO_MANY_QUERIES:
         return f"kubectl juneau dns cache --node {pod.spec.node_name} shows whether a server does not reply"
-    if "no upstream server" in source:
+    if origin.kind == OriginKind.NO_UPSTREAM:
         return f"name servers in {settings}"
-    if "upstream server" in source:
+    if origin.kind == OriginKind.UPSTREAM:
         return f"check the servers from node {pod.spec.node_name}, or name others in {settings}"
     return ""
 
@@ -116,8 +120,7 @@ def _private(cluster: Cluster, pod: Pod, answer: DnsResult) -> Iterator[Finding]
     for endpoint in objects.named(res.VpcEndpoint, cluster.vpc_of(pod), name):
         if not (endpoint.status.address and endpoint.status.is_true("ServiceAccepted")):
             yield from conditions.not_ready(cluster, endpoint)
-    answered = _ZONE.match(answer.source)
-    if answered and (zone := cluster.get(res.DNSZone, answered[1])):
+    if answer.origin.zone and (zone := cluster.get(res.DNSZone, answer.origin.zone)):
         host = name.removesuffix(zone.spec.domain).rstrip(".") or res.APEX
         records = objects.named(res.DNSRecord, zone.name, host)
         oldest = [each for each in records if not any(other.is_older_than(each) for other in records)]
@@ -128,9 +131,9 @@ def _private(cluster: Cluster, pod: Pod, answer: DnsResult) -> Iterator[Finding]
 def _of_service(cluster: Cluster, pod: Pod, answer: DnsResult) -> Iterator[Finding]:
     """DNS answers as if a Service did not exist if the VPC may not call it. A trace has the rule."""
     name = answer.name.lower()
-    is_local = answer.source.startswith(_OF_CLUSTER)
+    is_local = answer.origin.kind == OriginKind.CLUSTER_ZONE
     short = _short(name, is_local=is_local)
-    if short is None or _ZONE.match(answer.source):
+    if short is None or answer.origin.kind == OriginKind.PRIVATE_ZONE:
         return
     places = list(_places(short, pod.namespace if short == name else ""))
     known = [(ns, each) for ns, each in places if cluster.get(res.Namespace, ns)]

@@ -35,7 +35,7 @@ def check(cluster: Cluster, pod: Pod) -> Iterator[Finding]:
 def inside(cluster: Cluster, pod: Pod) -> Iterator[Finding]:
     """Yield the problems of a Pod that is meant for a Subnet."""
     if interface := interface_of(cluster, pod):
-        yield from conditions.not_allowed(cluster, interface, str(pod))
+        yield from conditions.not_allowed(interface, str(pod))
     yield from no_address(cluster, pod)
     if cluster.vpc_of(pod) != DEFAULT_VPC and pod.spec.node_name:
         yield from system_pods.daemon(cluster, pod.spec.node_name)

@@ -19,6 +19,13 @@ UNSEEN: Final = "not checked"
 class Finding(NamedTuple):
     cause: str
     advice: str = ""
+    covers: Finding | None = None
+    """Another finding that this one quotes, so that `audit` does not print both."""
+    absent_app: str = ""
+    """The Deployment of juneau that has no ready Pod, if that is the cause."""
+
+    def to_json(self) -> dict[str, str]:
+        return {"cause": self.cause, "advice": self.advice}
 
 
 def report(facts: Iterable[Fact], findings: Iterable[Finding], output: Format) -> None:
@@ -28,9 +35,9 @@ def report(facts: Iterable[Fact], findings: Iterable[Finding], output: Format) -
         by_label: dict[str, list[str]] = {}
         for label, text in rows:
             by_label.setdefault(label, []).append(text)
-        emit_json({"facts": by_label, "problems": [each._asdict() for each in found]})
+        emit_json({"facts": by_label, "problems": [each.to_json() for each in found]})
     else:
-        for cause, advice in found:
+        for cause, advice, *_ in found:
             rows += [("", ""), ("cause", cause), *([("try", advice)] if advice else [])]
         print(*aligned([(label, printable(text)) for label, text in rows]), sep="\n")
         where = " in the objects that you may read" if any(label == UNSEEN for label, _ in rows) else ""

@@ -29,7 +29,7 @@ def check(cluster: Cluster, service: Service) -> Iterator[Finding]:
         yield from _no_owner(cluster, service)
         return
     if (problem := service.problem) and problem.reason in ("OutsideServiceCIDR", *NOT_ALLOWED):
-        yield conditions.of_service(cluster, service, problem)
+        yield conditions.of_service(service, problem)
     if not policy.has_service_routing(owner.spec) and (owner.name != DEFAULT_VPC or service.shared):
         cause = f"{service} belongs to {owner}, which has no Service routing"
         yield Finding(cause, f"set spec.service.consume: true in {owner}")
@@ -143,7 +143,7 @@ def _elsewhere(cluster: Cluster, service: Service) -> Iterator[Finding]:
     command = f"kubectl annotate --overwrite -n {service.namespace} service/{service.name} {ANNOTATION}vpc="
     command += vpcs[0] if len(vpcs) == 1 else "VPC, with one of them"
     if why := next((found for pod in running for found in pods.outside(cluster, pod)), None):
-        yield Finding(f"{cause}; {why.cause}", f"{why.advice}; or else {command}")
+        yield Finding(f"{cause}; {why.cause}", f"{why.advice}; or else {command}", covers=why)
     else:
         yield Finding(cause, command)
 

@@ -39,7 +39,7 @@ def write(cluster: Cluster, file: IO[bytes]) -> list[str]:
     """Write a ZIP archive. Return what could not be collected, which is also in its errors.txt."""
     sources = dict(_sources(cluster))
     found = for_each(list(sources), lambda name: sources[name]())
-    found |= for_each(["audit.json"], lambda _: [each._asdict() for each in describe.audit(cluster)])
+    found |= for_each(["audit.json"], lambda _: [each.to_json() for each in describe.audit(cluster)])
     errors = [f"{name}: {each}" for name, each in found.items() if isinstance(each, ClusterError)]
     with ZipFile(file, "w", ZIP_DEFLATED) as archive:
         for name, each in (found | {"errors.txt": "\n".join(errors)}).items():

@@ -30,7 +30,7 @@ def waits_for_controller(cluster: Cluster, what: str) -> Iterator[Finding]:
 
 def _absent(cluster: Cluster, app: str, cause: str) -> Iterator[Finding]:
     if not any(pod.is_ready for pod in cluster.own_pods(app)):
-        yield Finding(cause, f"kubectl describe -n {SYSTEM} deployment/{app}, and its Pods")
+        yield Finding(cause, f"kubectl describe -n {SYSTEM} deployment/{app}, and its Pods", absent_app=app)
 
 
 def daemon(cluster: Cluster, node: str) -> Iterator[Finding]:

@@ -19,14 +19,11 @@ _ADDRESS: Final = re.compile(r"[\d.]+")
 _MOST_TUNNELS: Final = 3
 
 
-def not_connected(cluster: Cluster, pod: Pod, advice: str) -> list[Finding]:
-    """Return why juneau carries no packets of a Pod. `advice`: if it is meant to be an ordinary Pod."""
+def not_connected(cluster: Cluster, pod: Pod, if_ordinary: Finding) -> list[Finding]:
+    """Return why juneau carries no packets of a Pod. `if_ordinary`: for a healthy ordinary Pod."""
     found = [] if has_ended(pod) else [*pods.outside(cluster, pod), *pods.no_address(cluster, pod)]
     found = found or list(pods.not_started(cluster, pod))
-    if not found and cluster.vpc_of(pod) == DEFAULT_VPC:
-        cause = f"{pod} is in the cluster's own network, where juneau can trace neither packets nor names"
-        return [Finding(cause, advice)]
-    return found
+    return [if_ordinary] if not found and cluster.vpc_of(pod) == DEFAULT_VPC else found
 
 
 def cannot_send(cluster: Cluster, pod: Pod) -> list[Finding]:
@@ -34,7 +31,9 @@ def cannot_send(cluster: Cluster, pod: Pod) -> list[Finding]:
     advice = "from there, a VpcEndpoint in Vpc default leads to a Service of a VPC"
     if pods.may_join(pod):
         advice += f"; to be in a VPC, the Pod or its template needs the annotation {ANNOTATION}subnet"
-    return not_connected(cluster, pod, advice) or list(system_pods.daemon(cluster, pod.spec.node_name))
+    cause = f"{pod} is in the cluster's own network, where juneau can trace neither packets nor names"
+    found = not_connected(cluster, pod, Finding(cause, advice))
+    return found or list(system_pods.daemon(cluster, pod.spec.node_name))
 
 
 class Trace:
@@ -76,10 +75,8 @@ class Trace:
 
     def _cannot_receive(self, pod: Pod) -> list[Finding]:
         """No route of a VPC leads to an ordinary Pod."""
-        found = not_connected(self._cluster, pod, BY_SERVICE)
-        if [each.advice for each in found] == [BY_SERVICE]:
-            return [Finding(f"{pod} is in the cluster's own network, to which no route leads", BY_SERVICE)]
-        return found
+        cause = f"{pod} is in the cluster's own network, to which no route leads"
+        return not_connected(self._cluster, pod, Finding(cause, BY_SERVICE))
 
     def _explain(self, traced: dict[str, Any], target: str) -> list[Finding]:
         self.facts += [("through", step) for step in traced["path"]]
@@ -96,7 +93,8 @@ class Trace:
         self.facts.append(("counter", traced["counter"] if result == "dropped" else ""))
         if deeper := checks.root_causes(self._cluster, self._source, traced, target):
             self.facts.append(("because", traced["cause"]))
-        return deeper or [checks.of_node(self._cluster, traced)]
+        addresses = target.partition(":")[0], self._source.status.pod_ip
+        return deeper or [checks.of_node(self._cluster, traced, addresses)]
 
     def _between_nodes(self, nodes: Sequence[str]) -> Iterator[Finding]:
         cluster, here = self._cluster, self._source.spec.node_name

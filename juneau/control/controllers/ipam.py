@@ -36,7 +36,8 @@ would give the next Pod with this address what NetworkPolicies allowed the first
 has missed the end of a VpcEndpoint of Vpc `default` would send its requests to another tenant.
 
 A pinned address skips this delay only in the namespace that had it last."""
-_FOREIGN: Final = f"was in use outside this namespace less than {REUSE_DELAY_S / 60:.0f} minutes ago: wait, or ask for another"
+_FOREIGN: Final = f"was in use outside this namespace less than {REUSE_DELAY_S / 60:.0f} minutes ago:"
+" wait, or ask for another"
 
 
 class PoolController(Controller[AllocationPool]):
@@ -293,8 +294,8 @@ def _has_reuse_delay(pool: AllocationPool) -> bool:
 def _exhausted(pool: AllocationPool) -> str:
     what = "numbers" if pool.spec.type == "number" else "addresses"
     values = f"all {PoolValues(pool.spec).capacity} {what} of AllocationPool {pool.name} are in use"
-    owner = next((f"{owner.kind} {owner.name}" for owner in pool.metadata.owner_references), "")
-    if owner.startswith("Vpc "):
+    owner = next((Key(each.kind, each.name) for each in pool.metadata.owner_references), None)
+    if owner and owner.kind == "Vpc":
         return f"{values}: add a CIDR to spec.endpointPool of {owner}, or delete a VpcEndpoint"
     if owner:
         return f"{values}: delete Pods in {owner}, or use another Subnet"

@@ -1,4 +1,4 @@
-"""RouteTable: its number, and all its routes with their state. A bad route does not affect the others."""
+"""Reconciles RouteTables: allocates the id, and resolves each route. A bad route does not affect others."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import cache, partial
 from ipaddress import IPv4Network
 from itertools import accumulate, chain
-from typing import Final
+from typing import Any, Final, NamedTuple
 
 from juneau.control.api import generated_names
 from juneau.control.api.admission import api_server, nat_gateways
@@ -42,6 +42,18 @@ from juneau.model import policy
 from juneau.model.time_slices import paced
 
 _CONNECTED: Final = Via(type="connected")
+
+
+class RouteProblem(NamedTuple):
+    """Why a route is a blackhole."""
+
+    reason: str
+    message: str
+    """`cause: advice`. The kubectl plugin of 129327f looks for "KIND NAME is not ready" before "see its
+    conditions", and its nodes for the prefix "NATGateway "."""
+
+
+REQUESTED: Final = RouteProblem("Requested", "drops packets, as asked")
 
 
 class _Destinations:
@@ -113,14 +125,15 @@ class RouteTableController(Controller[RouteTable]):
         return tuple(routes)
 
     def _connected(self, table: RouteTable, vpc: Vpc) -> Iterator[ResolvedRoute]:
-        """Yield the routes to the Subnets. Those that are the same as before are not made again: there may be
-        thousands."""
+        """Yield the routes to the Subnets. Unchanged active routes are reused, because there may be
+        thousands.
+        """
         before = {route.subnet: route for route in table.status.routes}
         for subnet in by_address(self.objects.referring(Subnet, vpc)):
-            cidr, missing = subnet.spec.cidr, "" if subnet.status.vni else _no_number(subnet)
+            cidr, problem = subnet.spec.cidr, _without_vni(subnet)
             route = before.get(subnet.name)
-            if route is None or route.message != missing or route.dst != cidr:
-                route = _route(cidr, _CONNECTED, missing, subnet=subnet.name)
+            if route is None or problem or route.state != "Active" or route.dst != cidr:
+                route = _route(cidr, _CONNECTED, problem, subnet=subnet.name)
             yield route
 
     def _automatic(self, vpc: Vpc) -> Iterator[ResolvedRoute]:
@@ -144,53 +157,54 @@ class RouteTableController(Controller[RouteTable]):
             case "natGateway":
                 return _route(route.dst, route.via, self._gateway_problem(route, table))
             case _:
-                return _route(route.dst, route.via, "drops packets, as asked")
+                return _route(route.dst, route.via, REQUESTED)
 
     def _peering(self, route: Route, vpc: Vpc) -> ResolvedRoute:
         name = route.via.vpc_peering
         peering = self.objects.get(VpcPeering, name)
         if peering is None:
-            return _route(route.dst, route.via, f"VpcPeering {name} does not exist: create it")
+            return _route(route.dst, route.via, not_found(Key("VpcPeering", name)))
         peer = peering.spec.peer_of(vpc.name)
         if not peer:
             vpcs = " and ".join(peering.spec.vpcs)
-            missing = f"VpcPeering {name} connects Vpc {vpcs}, not {vpc.name}: name another"
-            return _route(route.dst, route.via, missing)
+            text = f"VpcPeering {name} connects Vpc {vpcs}, not {vpc.name}: name another"
+            return _route(route.dst, route.via, RouteProblem("VpcPeeringForeign", text))
         ranges = self.objects.ranges.overlapping(Key("Vpc", peer), route.dst)
         names = [each.owner.name for each in ranges if not each.is_pool and each.cidr == route.dst]
         same = (found for name in names if (found := self.objects.get(Subnet, name)))
         subnet = max(same, key=lambda subnet: bool(subnet.status.vni), default=None)
         if subnet is None:
             hint = "write the CIDR of one of its Subnets exactly"
-            return _route(route.dst, route.via, f"no Subnet of Vpc {peer} has the CIDR {route.dst}: {hint}")
-        missing = not_ready(peering) or ("" if subnet.status.vni else _no_number(subnet))
-        return _route(route.dst, route.via, missing, subnet=subnet.name)
+            text = f"no Subnet of Vpc {peer} has the CIDR {route.dst}: {hint}"
+            return _route(route.dst, route.via, RouteProblem("SubnetNotFound", text))
+        return _route(route.dst, route.via, not_ready(peering) or _without_vni(subnet), subnet=subnet.name)
 
-    def _gateway_problem(self, route: Route, table: RouteTable) -> str:
+    def _gateway_problem(self, route: Route, table: RouteTable) -> RouteProblem | None:
         gateway = self.objects.get(NATGateway, route.via.nat_gateway)
         if gateway is None:
-            return f"NATGateway {route.via.nat_gateway} does not exist: create it"
+            return not_found(Key("NATGateway", route.via.nat_gateway))
         if cause := nat_gateways.foreign(table, gateway):
-            return f"{cause}: name another"
+            return RouteProblem("NATGatewayForeign", f"{cause}: name another")
         return not_ready(gateway)
 
-    def _transit_problem(self, route: Route, vpc: Vpc, reachable: Callable[[str], _Destinations]) -> str:
+    def _transit_problem(
+        self, route: Route, vpc: Vpc, reachable: Callable[[str], _Destinations]
+    ) -> RouteProblem | None:
         gateway = route.via.transit_gateway
         attachments = self.objects.referring(TransitGatewayAttachment, vpc)
         attachment = next((a for a in attachments if a.spec.transit_gateway == gateway), None)
         if attachment is None:
-            return (
-                f"no TransitGatewayAttachment connects Vpc {vpc.name} to TransitGateway {gateway}: create one"
-            )
+            cause = f"no TransitGatewayAttachment connects Vpc {vpc.name} to TransitGateway {gateway}"
+            return RouteProblem("TransitGatewayAttachmentNotFound", f"{cause}: create one")
         table = self.objects.get(TransitGatewayRouteTable, attachment.association)
         if table is None:
-            return f"TransitGatewayRouteTable {attachment.association} does not exist: create it"
+            return not_found(Key("TransitGatewayRouteTable", attachment.association))
         if waiting := not_ready(attachment):
             return waiting
         if not reachable(table.name).overlaps(route.dst):
             hint = "attach the Vpc that has these addresses, with a propagation to this table"
-            return f"{table} has no route into {route.dst}: {hint}"
-        return ""
+            return RouteProblem("NoTransitRoute", f"{table} has no route into {route.dst}: {hint}")
+        return None
 
     def _reachable(self, vpc: str, transit_table: str) -> _Destinations:
         table = self.objects.get(TransitGatewayRouteTable, transit_table)
@@ -202,20 +216,37 @@ def by_address(subnets: Iterable[Subnet]) -> list[Subnet]:
     return sorted(subnets, key=lambda subnet: int(subnet.spec.cidr.network_address))
 
 
-def not_ready(link: VpcPeering | TransitGatewayAttachment | NATGateway) -> str:
-    """Return why no route may use its target; "" if it is ready."""
-    return "" if link.status.is_true("Ready") else f"{link} is not ready: see its conditions"
+def not_found(key: Key) -> RouteProblem:
+    state = absent(key)
+    return RouteProblem(state.reason, state.message)
 
 
-def _no_number(subnet: Subnet) -> str:
-    return f"Subnet {subnet.name} has no number yet: see its conditions"
+def not_ready(link: VpcPeering | TransitGatewayAttachment | NATGateway) -> RouteProblem | None:
+    """Return why no route may use this target; None if it is ready."""
+    if link.status.is_true("Ready"):
+        return None
+    return RouteProblem(f"{link.kind}NotReady", f"{link} is not ready: see its conditions")
 
 
-def _route(dst: IPv4Network, via: Via, missing: str = "", *, subnet: str = "") -> ResolvedRoute:
+def _without_vni(subnet: Subnet) -> RouteProblem | None:
+    if subnet.status.vni:
+        return None
+    return RouteProblem("SubnetNotReady", f"{subnet} is not ready (it has no VNI yet): see its conditions")
+
+
+def state_fields(problem: RouteProblem | None) -> dict[str, Any]:
+    """Return the state of a route in a status. An active route omits `reason` and `message`."""
+    if problem is None:
+        return {"state": "Active"}
+    return {"state": "Blackhole", "reason": problem.reason, "message": shortened(problem.message)}
+
+
+def _route(
+    dst: IPv4Network, via: Via, problem: RouteProblem | None = None, *, subnet: str = ""
+) -> ResolvedRoute:
     """Without a `subnet`, the field is left out of the printed object."""
-    place = {"subnet": subnet} if subnet else {}
-    reason = {"message": shortened(missing)} if missing else {}
-    return ResolvedRoute(dst=dst, via=via, state="Blackhole" if missing else "Active", **place, **reason)
+    target: dict[str, Any] = {"subnet": subnet} if subnet else {}
+    return ResolvedRoute(dst=dst, via=via, **target, **state_fields(problem))
 
 
 def _summary(routes: tuple[ResolvedRoute, ...]) -> Condition:

@@ -141,7 +141,7 @@ class SubnetController(Controller[Subnet]):
             return blocking
         vpc = self.objects.get(Vpc, subnet.spec.vpc)
         if vpc is not None and not vpc.status.vpc_id:
-            return ready(False, "VpcNotReady", f"Vpc {vpc.name} has no number yet: see its conditions")
+            return ready(False, "VpcNotReady", f"{vpc} is not ready (it has no id yet): see its conditions")
         if waiting:
             return ready(False, "NotReady", "; ".join(waiting))
         if stopped := "; ".join(self.installation.stopped(*self._levels(subnet))):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from ipaddress import IPv4Network
 from itertools import chain
-from typing import Literal
+from typing import Any, Literal
 
 from juneau.control.api import generated_names
 from juneau.control.api.admission import cidr_overlaps, inter_vpc
@@ -30,9 +30,15 @@ from juneau.control.controllers.base import (
     condition,
     pending,
     ready,
-    shortened,
 )
-from juneau.control.controllers.routes import by_address, not_ready
+from juneau.control.controllers.routes import (
+    REQUESTED,
+    RouteProblem,
+    by_address,
+    not_found,
+    not_ready,
+    state_fields,
+)
 from juneau.model.time_slices import paced
 
 
@@ -132,7 +138,7 @@ class TransitGatewayRouteTableController(Controller[TransitGatewayRouteTable]):
         counts = [len(subnets) for _, subnets in wanted]
         shares = _shares(counts, MAX_RESOLVED_ROUTES - len(table.spec.routes))
         propagated = (
-            _route(subnet.spec.cidr, attachment, "propagated", "")
+            _route(subnet.spec.cidr, attachment, "propagated", None)
             for (attachment, subnets), share in zip(wanted, shares, strict=True)
             for subnet in subnets[:share]
         )
@@ -151,19 +157,19 @@ class TransitGatewayRouteTableController(Controller[TransitGatewayRouteTable]):
 
     def _static(self, table: TransitGatewayRouteTable) -> Iterator[ResolvedTransitRoute]:
         for route in table.spec.routes:
-            name, missing = route.attachment, ""
+            name = route.attachment
+            problem: RouteProblem | None
             attachment = self.objects.get(TransitGatewayAttachment, name) if name else None
             if not name:
-                missing = "drops packets, as asked"
+                problem = REQUESTED
             elif attachment is None:
-                missing = f"TransitGatewayAttachment {name} does not exist: create it"
+                problem = not_found(Key("TransitGatewayAttachment", name))
             elif attachment.spec.transit_gateway != table.spec.transit_gateway:
-                missing = (
-                    f"{attachment} connects to TransitGateway {attachment.spec.transit_gateway}: name another"
-                )
+                cause = f"{attachment} connects to TransitGateway {attachment.spec.transit_gateway}"
+                problem = RouteProblem("TransitGatewayAttachmentForeign", f"{cause}: name another")
             else:
-                missing = not_ready(attachment)
-            yield _route(route.dst, attachment, "static", missing)
+                problem = not_ready(attachment)
+            yield _route(route.dst, attachment, "static", problem)
 
     def _propagating(self, table: TransitGatewayRouteTable) -> Iterator[TransitGatewayAttachment]:
         attachments = self.objects.referring(TransitGatewayAttachment, table)
@@ -190,9 +196,7 @@ def _route(
     dst: IPv4Network,
     attachment: TransitGatewayAttachment | None,
     origin: Literal["static", "propagated"],
-    missing: str,
+    problem: RouteProblem | None,
 ) -> ResolvedTransitRoute:
-    target = {"attachment": attachment.name, "vpc": attachment.spec.vpc} if attachment else {}
-    reason = {"message": shortened(missing)} if missing else {}
-    state: Literal["Active", "Blackhole"] = "Blackhole" if missing else "Active"
-    return ResolvedTransitRoute(dst=dst, origin=origin, state=state, **target, **reason)
+    target: dict[str, Any] = {"attachment": attachment.name, "vpc": attachment.spec.vpc} if attachment else {}
+    return ResolvedTransitRoute(dst=dst, origin=origin, **target, **state_fields(problem))

@@ -6,7 +6,15 @@ import re
 from typing import Any, Final
 
 from juneau.control.api.resources import GROUP
-from juneau.control.store.interface import AlreadyExists, Conflict, Expired, NotFound, Refused, StoreError
+from juneau.control.store.interface import (
+    AlreadyExists,
+    BadRequest,
+    Conflict,
+    Expired,
+    NotFound,
+    Refused,
+    StoreError,
+)
 
 _REASONS: Final[dict[type[StoreError], tuple[int, str]]] = {
     NotFound: (404, "NotFound"),
@@ -14,6 +22,7 @@ _REASONS: Final[dict[type[StoreError], tuple[int, str]]] = {
     Conflict: (409, "Conflict"),
     Expired: (410, "Expired"),
     Refused: (403, "Forbidden"),
+    BadRequest: (400, "BadRequest"),
 }
 
 _WEBHOOK: Final = re.compile(rf'^admission webhook "[^"]*{re.escape(GROUP)}" denied the request: ')
@@ -34,7 +43,9 @@ def to_error(status: dict[str, Any]) -> StoreError:
     """Only `code`, `reason` and `message` matter."""
     code, reason = status.get("code"), status.get("reason")
     message = _WEBHOOK.sub("", status.get("message") or reason or f"HTTP status {code}")
-    if code in (400, 403, 422):
+    if code == 400:
+        return BadRequest(message)
+    if code in (403, 422):
         return Refused(message)
     if code == 404:
         return NotFound(message)

@@ -15,7 +15,14 @@ from typing import Any, Final, TypeAlias
 from juneau.control.api.graph.objects import Objects
 from juneau.control.api.resources import BY_KIND, Key, NetworkPolicy, Resource
 from juneau.control.api.watch_selectors import EVERYTHING, Selector
-from juneau.control.store.interface import Expired, NotFound, Refused, Store, StoreError, on_watch_open
+from juneau.control.store.interface import (
+    BadRequest,
+    Expired,
+    NotFound,
+    Store,
+    StoreError,
+    on_watch_open,
+)
 from juneau.model.backoff import Backoff
 from juneau.model.time_slices import checkpoint, paced
 
@@ -182,7 +189,7 @@ class Informer:
                 least = error.seconds
                 log.warning("watch %s: %s", watch.kind.plural, error)
                 self._report_age()
-                if isinstance(error, Refused) and "spec.nodeName" in str(error):
+                if isinstance(error, BadRequest) and watch.selector.node:  # CRDs without selectableFields
                     log.warning("watch the %s of all nodes instead (update the CRDs)", watch.kind.plural)
                     watch.selector, watch.listed = EVERYTHING, None
             if watch.ended_at is None:

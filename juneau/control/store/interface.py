@@ -48,6 +48,10 @@ class Refused(StoreError):
     """Admission refuses the request; the message says what to change."""
 
 
+class BadRequest(Refused):
+    """The server does not support the request, such as a selector for this field."""
+
+
 class Expired(StoreError):
     """The changes since this resource version are no longer known: list again."""
 

@@ -23,7 +23,7 @@ from juneau.control.store.api_errors import from_error, status
 from juneau.control.store.connection import APPLY
 from juneau.control.store.discovery import discovery, table
 from juneau.control.store.embedded import EmbeddedStore
-from juneau.control.store.interface import Conflict, Event, Refused, StoreError
+from juneau.control.store.interface import BadRequest, Conflict, Event, Refused, StoreError
 from juneau.control.store.unix_sockets import listen
 
 _MAX_BODY: Final = 3 << 20
@@ -283,7 +283,8 @@ def _selector(request: web.Request) -> Callable[[Resource], bool]:
     for term in filter(None, request.query.get("fieldSelector", "").split(",")):
         field, _, value = term.partition("=")
         if field not in ("metadata.name", "metadata.namespace"):
-            raise Refused(f"fieldSelector {term}: only metadata.name and metadata.namespace are supported")
+            supported = "only metadata.name and metadata.namespace are supported"
+            raise BadRequest(f"fieldSelector {term}: {supported}")
         wanted[field.removeprefix("metadata.")] = value.removeprefix("=")
     if request.query.get("labelSelector"):
         raise Refused("labelSelector is not supported")

@@ -30,6 +30,7 @@ from juneau.control.store.connection import SocketConnection
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.control.store.interface import (
     AlreadyExists,
+    BadRequest,
     Busy,
     Conflict,
     Expired,
@@ -264,7 +265,7 @@ def test_a_silent_watch_ends(tmp_path, monkeypatch, rest):
 @pytest.mark.parametrize(
     ("code", "reason", "error"),
     [
-        (400, "BadRequest", Refused),
+        (400, "BadRequest", BadRequest),
         (401, "Unauthorized", StoreError),
         (403, "Forbidden", Refused),
         (404, "NotFound", NotFound),

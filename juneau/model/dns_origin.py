@@ -1,0 +1,26 @@
+"""Where the resolver gets the answer for a name. `kubectl juneau` decides by these codes what to check."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from typing import NamedTuple
+
+
+class OriginKind(StrEnum):
+    NOT_SYNCED = "NotSynced"
+    VPC_ENDPOINT = "VpcEndpoint"
+    CLUSTER_ZONE = "ClusterZone"
+    REVERSE_ZONE = "ReverseZone"
+    PRIVATE_ZONE = "DNSZone"
+    UPSTREAM = "Upstream"
+    NO_UPSTREAM = "NoUpstream"
+    TOO_MANY_QUERIES = "TooManyQueries"
+
+
+class DnsOrigin(NamedTuple):
+    kind: str
+    """An `OriginKind`, or one that only a later release has."""
+    text: str
+    """For people."""
+    zone: str = ""
+    """The name of the DNSZone, with `PRIVATE_ZONE`."""
