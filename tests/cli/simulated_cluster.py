@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from unittest.mock import patch
 
 import bpf_prediction
+import node_view
 from typer.testing import CliRunner
 
 from bench.scale.fake_kernel import DictMap, NoProgram, NoTap, fake_kernel
@@ -48,7 +49,7 @@ _TUNNEL = 2
 """Its ifindex."""
 
 
-def ours(kind: str, name: str, **spec: Any) -> Item:
+def ours(kind: str, name: str, /, **spec: Any) -> Item:
     return {"apiVersion": res.API_VERSION, "kind": kind, "metadata": {"name": name}, "spec": spec}
 
 
@@ -191,7 +192,9 @@ class SimulatedCluster(Cluster):
             raise ClusterError(str(error)) from None
 
     async def _answer(self, name: str, path: str, queries: Sequence[dict[str, str]]) -> list[Any]:
-        view = views.view(await self._watched(name), name, only_used=True, domain=self._installation.domain)
+        view = node_view.view(
+            await self._watched(name), name, only_used=True, domain=self._installation.domain
+        )
         started = {
             (each.namespace, each.name) for each in self.store.objects.all(res.Pod) if each.status.pod_ip
         }

@@ -21,6 +21,7 @@ import dns.flags
 import dns.message
 import dns.rcode
 import pytest
+from node_view import view
 from waiting import WAIT_TIMEOUT_S, wait_until
 
 from bench.peers.process import CACHE
@@ -30,7 +31,6 @@ from juneau.control.api.graph.objects import Objects
 from juneau.control.store.client import ApiStore
 from juneau.control.store.cluster_connection import ClusterConnection
 from juneau.model.ids import TenantId
-from juneau.node.sync.views import view
 from juneau.services.dns.resolver import Resolver
 from juneau.services.dns.settings import ResolverSettings
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+import node_view
 import pytest
 from cluster import Cluster, parse
 from hypothesis import given, settings
@@ -29,7 +30,6 @@ from juneau.control.api.resources import (
 )
 from juneau.control.audit import audit
 from juneau.control.store.interface import NotFound, Refused
-from juneau.node.sync import views as node
 
 ROUTING = "{service: {consume: true}}"
 POOL = "{service: {consume: true}, endpointPool: {cidrs: [10.80.255.0/28]}}"
@@ -162,7 +162,7 @@ async def test_what_waits_says_why_and_reaches_no_node(cluster: Cluster):
     assert {each: cluster.state(*each).reason for each in reasons} == reasons
     web = cluster.get(Service, "web")
     assert (web.problem.reason, web.metadata.labels[PROXY_NAME]) == ("VpcNotFound", "juneau")
-    view = node.view(cluster.objects)
+    view = node_view.view(cluster.objects)
     assert (list(view.subnets), view.attachments, view.endpoints) == (["default"], {}, {})
     assert not view.transit_tables["spokes"].routes
 
@@ -180,7 +180,7 @@ async def test_a_subnet_does_not_use_the_later_table_of_another_vpc(cluster: Clu
     assert cluster.state(Subnet, "a").reason == "RouteTableNotFound"
     await cluster.apply(ours("RouteTable", "extra", "{vpc: green}"))
     assert cluster.state(Subnet, "a").reason == "RouteTableForeign"
-    assert "a" not in node.view(cluster.objects).subnets
+    assert "a" not in node_view.view(cluster.objects).subnets
     await cluster.apply(subnet("a", "blue"))
     assert cluster.state(Subnet, "a").status == "True"
 
@@ -192,7 +192,7 @@ async def test_an_attachment_does_not_use_the_later_table_of_another_gateway(clu
     await cluster.apply(ours("TransitGatewayRouteTable", "spokes", "{transitGateway: other}"))
     assert cluster.state(TransitGatewayAttachment, "blue").reason == "RouteTableForeign"
     assert not cluster.get(TransitGatewayRouteTable, "spokes").status.routes
-    assert not node.view(cluster.objects).attachments
+    assert not node_view.view(cluster.objects).attachments
 
 
 async def test_a_record_is_checked_against_its_later_zone(cluster: Cluster):
@@ -231,7 +231,7 @@ async def test_a_subnet_that_slipped_past_admission_waits(cluster: Cluster, firs
     await cluster.apply(late)
     cluster.admits = True
     assert cluster.state(Subnet, "late").reason == "Overlapping"
-    assert "late" not in node.view(cluster.objects).subnets
+    assert "late" not in node_view.view(cluster.objects).subnets
     await (cluster.apply(end) if end else cluster.delete(VpcPeering, "bridge"))
     assert cluster.state(Subnet, "late").status == "True"
 

@@ -6,6 +6,7 @@ import asyncio
 from contextlib import AsyncExitStack
 from ipaddress import IPv4Address, IPv4Network
 
+import node_view
 import pytest
 from cluster import Cluster, parse
 from json_api import Client, JsonApi
@@ -16,7 +17,6 @@ from juneau.control.api.installation import Installation
 from juneau.control.api.resources import Pod, Subnet
 from juneau.control.controllers.events import ConditionEventRecorder
 from juneau.model import external_addresses
-from juneau.node.sync import views
 from juneau.testing.network import Network
 
 FIRST, SECOND = IPv4Network("10.244.0.0/16"), IPv4Network("100.64.0.0/10")
@@ -58,7 +58,7 @@ async def run_pod(
 
 def closed(cluster: Cluster, *addresses: str) -> list[bool]:
     """Return whether a node keeps gateways and the proxy away from each address."""
-    view = views.view(cluster.objects)
+    view = node_view.view(cluster.objects)
     found = [
         external_addresses.owner_of(view, IPv4Address(each)) == external_addresses.AddressOwner.PODS
         for each in addresses

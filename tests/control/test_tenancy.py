@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import node_view
 import pytest
 from cluster import Cluster, parse
 from manifest_text import endpoint, pod, service, subnet, vpc
@@ -20,7 +21,6 @@ from juneau.control.audit import open_vpcs
 from juneau.control.store.interface import Refused
 from juneau.model.settings import ServerNotAllowed, read
 from juneau.model.tenancy import Tenancy
-from juneau.node.sync import views as node
 from juneau.services.dns.settings import DnsSettings
 from juneau.services.ntp.settings import NtpSettings
 from juneau.services.syslog.settings import SyslogSettings
@@ -37,9 +37,9 @@ def state(cluster, name, type_="Ready"):
 async def test_narrowing_leaves_running_pods_alone_and_reports_them(cluster: Cluster):
     await cluster.apply(OPEN, subnet("a", "blue"), pod("p", "a"), WEB, endpoint("e", "blue"))
     assert state(cluster, "p", "NamespaceAllowed") is None
-    before = node.view(cluster.objects).pods
+    before = node_view.view(cluster.objects).pods
     await cluster.apply(NARROW)
-    view = node.view(cluster.objects)
+    view = node_view.view(cluster.objects)
     assert (view.pods, state(cluster, "p").status) == (before, "True")
     assert (
         "Namespace default may not use Vpc blue any more" in state(cluster, "p", "NamespaceAllowed").message
@@ -85,7 +85,10 @@ async def test_a_running_pod_cannot_move_by_a_changed_annotation(embedded: Clust
         moved = embedded.get(Pod, "p").with_metadata(annotations={"juneau.loutres.me/subnet": name})
         await embedded.store.update(moved)
         await embedded.settled()
-        assert (state(embedded, "p").reason, node.view(embedded.objects).pods) == ("NamespaceNotAllowed", {})
+        assert (state(embedded, "p").reason, node_view.view(embedded.objects).pods) == (
+            "NamespaceNotAllowed",
+            {},
+        )
 
 
 async def test_the_next_pod_of_a_stateful_set_does_not_inherit_the_right(embedded: Cluster):

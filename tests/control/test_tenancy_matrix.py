@@ -9,6 +9,7 @@ from contextlib import AsyncExitStack
 from ipaddress import IPv4Address
 from pathlib import Path
 
+import node_view
 import pytest
 import pytest_asyncio
 from cluster import SERVICES, Cluster
@@ -19,7 +20,6 @@ from juneau.control.api.resources import BY_KIND, NetworkInterface, Pod, Service
 from juneau.control.store.interface import Refused
 from juneau.model.settings import ServerNotAllowed
 from juneau.model.tenancy import Tenancy
-from juneau.node.sync import views as node
 from juneau.services.runtime.settings import SettingsReader
 from juneau.services.syslog.service import SyslogService
 from juneau.services.syslog.settings import SyslogSettings
@@ -67,7 +67,7 @@ class Tenant:
 
     @property
     def view(self):
-        return node.view(self.cluster.objects, tenancy=self.cluster.installation.tenancy)
+        return node_view.view(self.cluster.objects, tenancy=self.cluster.installation.tenancy)
 
     async def pod(self, place="", spec=None, **annotations):
         spec = {"nodeSelector": {J + "ready": "true"}} | (spec or {})

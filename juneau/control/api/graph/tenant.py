@@ -6,6 +6,7 @@ from typing import Final
 
 from juneau.control.api import resources as res
 from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.references import targets
 from juneau.control.api.resources import Key, Resource
 from juneau.model.cluster import DEFAULT_VPC
 
@@ -54,17 +55,13 @@ def _parent(resource: Resource) -> Key | None:
             return None if resource.awaited_subnet else Key("Vpc", resource.vpc)
         case res.EndpointSlice():
             return Key("Service", resource.service, resource.namespace)
-        case res.DNSRecord():
-            return Key("DNSZone", resource.spec.zone)
         case res.AllocationClaim():
             user = resource.spec.resource_ref
             return Key(user.kind, user.name, user.namespace)
-        case res.VpcPeering():
-            return Key("Vpc", resource.spec.vpcs[0])
-        case res.TransitGatewayRouteTable():
-            return Key("TransitGateway", resource.spec.transit_gateway)
     if vpc := getattr(getattr(resource, "spec", None), "vpc", ""):
         return Key("Vpc", vpc)
+    if required := next((key for reference, key in targets(resource) if reference.required), None):
+        return required
     owner = next(iter(resource.owners), None)
     if owner is None or not isinstance(resource, res.CustomResource):
         return None
