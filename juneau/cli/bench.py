@@ -26,7 +26,7 @@ def bench(context: typer.Context) -> None:
     checkout = Path(juneau.__file__).resolve().parent.parent
     if not (checkout / "bench" / "__main__.py").is_file():
         fail(
-            f"bench: no folder bench in {checkout} (clone the repository and run `make bench`)",
+            f"bench: no directory bench in {checkout} (clone the repository and run `make bench`)",
             USAGE,
         )
     path = os.pathsep.join(filter(None, (str(checkout), os.environ.get("PYTHONPATH"))))

@@ -1,4 +1,4 @@
-"""The options for the address ranges of a cluster, which the control plane, nodes and `validate` share."""
+"""The options for the cluster's Pod and Service CIDRs, shared by the control plane, nodes and `validate`."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ SERVICE_CIDR: Final = "10.96.0.0/12"
 _LONGEST_PREFIX: Final = 28
 _MAX_EXTRA_POD_CIDRS: Final = 64
 
-ServiceCidr = Annotated[str, typer.Option(help="The range of ClusterIPs.")]
+ServiceCidr = Annotated[str, typer.Option(help="The Service CIDR: the range of ClusterIPs.")]
 ExtraServiceCidrs = Annotated[
-    list[str] | None, typer.Option(help="A further range of ClusterIPs. May be repeated.")
+    list[str] | None, typer.Option(help="An additional Service CIDR. May be repeated.")
 ]
-PodCidr = Annotated[str, typer.Option(help="The range of ordinary Pods: Subnet default.")]
+PodCidr = Annotated[str, typer.Option(help="The Pod CIDR of the cluster network: Subnet default.")]
 ExtraPodCidrs = Annotated[
-    list[str] | None, typer.Option(help="A further range of ordinary Pods. May be repeated.")
+    list[str] | None, typer.Option(help="An additional Pod CIDR of the cluster network. May be repeated.")
 ]
 
 
@@ -41,7 +41,7 @@ def extra_pod_cidrs(given: list[str] | None) -> tuple[IPv4Network, ...]:
 
 
 def with_dns(found: IPv4Network) -> IPv4Network:
-    """Return a range of ClusterIPs, unless it lacks the address of the cluster's DNS server."""
+    """Return the Service CIDR. Fail if it is too small for the address of the cluster's DNS server."""
     if found.prefixlen > _LONGEST_PREFIX:
         fail(f"--service-cidr {found}: too small (the prefix is at most /{_LONGEST_PREFIX})", USAGE)
     return found

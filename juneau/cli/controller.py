@@ -74,7 +74,7 @@ def controller(
 ) -> None:
     """Run the controllers of a cluster.
 
-    Of several such processes one works, and the others wait until it ends.
+    With several replicas, leader election chooses the one that runs them.
     """
     from juneau.control.controllers.leader_election import LeadershipLost
     from juneau.control.controllers.process import run
@@ -96,8 +96,8 @@ def webhook(
     service_cidr: ServiceCidr = SERVICE_CIDR,
     pod_cidr: PodCidr = "10.244.0.0/16",
     services: Services = None,
-    address: Annotated[str, typer.Option(help="The address to listen at.")] = "0.0.0.0",
-    port: Annotated[int, typer.Option(help="The port to listen at.")] = 9443,
+    address: Annotated[str, typer.Option(help="The address to listen on.")] = "0.0.0.0",
+    port: Annotated[int, typer.Option(help="The port to listen on.")] = 9443,
     host: Annotated[
         list[str] | None,
         typer.Option(
@@ -136,7 +136,7 @@ def wait_for_nodes(
     namespace: Namespace = "juneau-system",
     timeout: Annotated[float, typer.Option(min=1, help="In seconds.")] = 240,
 ) -> None:
-    """Wait until the Pods of a DaemonSet are ready on all nodes that work. The Helm chart calls this."""
+    """Wait until the Pods of a DaemonSet are ready on all healthy nodes. The Helm chart calls this."""
     import asyncio
 
     from juneau.control import rollout

@@ -1,4 +1,4 @@
-"""`juneau crds` and `juneau explain`: what describes juneau's kinds."""
+"""`juneau crds` and `juneau explain`: the CRDs and the field reference of juneau's kinds."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ def register(app: typer.Typer) -> None:
 
 def crds(
     output_dir: Annotated[
-        Path | None, typer.Option(metavar="DIR", help="Write a file for each kind into this folder.")
+        Path | None, typer.Option(metavar="DIR", help="Write a file for each kind into this directory.")
     ] = None,
 ) -> None:
     """Print the CustomResourceDefinitions of juneau's kinds.
 
-    A cluster takes them from `kubectl apply -f -`.
+    Install them with `kubectl apply -f -`.
     """
     from juneau.control.api.discovery.crds import files
 

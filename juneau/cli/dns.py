@@ -24,7 +24,7 @@ from juneau.cli.console import (
 from juneau.cli.lab import Name, control_socket
 
 app = typer.Typer(
-    help="Ask the DNS resolver of a lab or node, and see its cache and log.", no_args_is_help=True
+    help="Query the DNS resolver of a lab or node, and see its cache and log.", no_args_is_help=True
 )
 
 _POLL_S: Final = 0.3
@@ -47,13 +47,13 @@ def query(
     domain: Annotated[str, typer.Argument(metavar="NAME", help="The full name; no search list is used.")],
     record_type: Annotated[str, typer.Argument(metavar="[TYPE]", help="For example AAAA or SRV.")] = "A",
     pod: Annotated[
-        str, typer.Option(autocompletion=completion.pods, help="The Pod that asks: NAME or NAMESPACE/NAME.")
+        str, typer.Option(autocompletion=completion.pods, help="The client Pod: NAME or NAMESPACE/NAME.")
     ] = "",
-    subnet: Annotated[str, typer.Option(help="Ask like the Pods of this Subnet.")] = "",
+    subnet: Annotated[str, typer.Option(help="Resolve as a Pod of this Subnet.")] = "",
     name: Name = "lab",
     output: OutputOption = Format.table,
 ) -> None:
-    """Ask as a Pod would. Print the answer as in a zone file, and where it comes from."""
+    """Resolve a name as a Pod would. Print the answer as in a zone file, and where it comes from."""
     from dnslib import DNSRecord
 
     if bool(pod) == bool(subnet):
@@ -91,7 +91,7 @@ def _record(record: Any) -> dict[str, Any]:
 @handled
 def cache(
     vpc: VpcOption = "",
-    flush: Annotated[bool, typer.Option("--flush", help="Forget these replies instead.")] = False,
+    flush: Annotated[bool, typer.Option("--flush", help="Flush these replies instead.")] = False,
     name: Name = "lab",
     output: OutputOption = Format.table,
 ) -> None:

@@ -50,10 +50,10 @@ def services(
     name: Name = "lab",
     output: OutputOption = Format.table,
 ) -> None:
-    """List the services in each Subnet: where they answer, and how much.
+    """List the services in each Subnet: their addresses, ports and request counts.
 
     CONNS are open TCP connections. REQUESTS count since the daemon started. FAILURES are drops,
-    refusals and errors; `juneau drops` has the reasons. STATE is "bound", or why the service does not answer.
+    refusals and errors; `juneau drops` has the reasons. STATE is "bound", or why the service is not bound.
     """
     found = _only(_only(_ask(name, "services"), "service", service), "vpc", vpc)
     found.sort(key=lambda row: (row["service"], row["vpc"], row["subnet"]))

@@ -1,4 +1,4 @@
-"""What the commands can say if they were installed without the packages that they need."""
+"""Reports the version, or a missing extra, when the command's dependencies are not installed."""
 
 import sys
 from typing import NoReturn

@@ -1,4 +1,4 @@
-"""`juneau new-service`: begins a package with a service."""
+"""`juneau new-service`: scaffolds a package with a service."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def register(app: typer.Typer) -> None:
 def new_service(
     name: Annotated[str, typer.Argument(help="Name of the service: lower-case letters, digits and '-'.")],
 ) -> None:
-    """Make a folder NAME with a service, its settings, its tests and two VPCs to try it in."""
+    """Create a directory NAME with a service, its settings, its tests and two VPCs to try it in."""
     module = name.replace("-", "_")
     if not _NAME.fullmatch(name) or len(name) > 40:
         fail(f"new-service {name}: use lower-case letters and digits, and '-' between them", USAGE)
@@ -44,7 +44,7 @@ def new_service(
             target.write_text(pattern.sub(lambda found: names[found[0]], text), encoding="utf-8")
             print(target)
     except FileExistsError:
-        fail(f"new-service {name}: the folder {directory} exists already", USAGE)
+        fail(f"new-service {name}: the directory {directory} exists already", USAGE)
     except OSError as error:
         fail(f"new-service {name}: {error.filename}: {error.strerror or error}", FAILED)
 

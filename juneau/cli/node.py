@@ -35,7 +35,7 @@ def node(
         Path | None, typer.Option(help="Socket of a lab's API server. Default: the cluster's API server.")
     ] = None,
     kubeconfig: Kubeconfig = None,
-    control: Annotated[Path, typer.Option(help="The control socket to make.")] = CONTROL,
+    control: Annotated[Path, typer.Option(help="Path of the control socket.")] = CONTROL,
     address: Annotated[
         str,
         typer.Option(help="Where other nodes reach this one: its InternalIP. Default: there are no others."),
@@ -51,7 +51,7 @@ def node(
         ),
     ] = 0,
     tap: Annotated[str, typer.Option(help="Name of the TAP.")] = "juneau-svc0",
-    pins: Annotated[str, typer.Option(help="Folder of the pinned maps.")] = "/sys/fs/bpf/juneau",
+    pins: Annotated[str, typer.Option(help="Directory of the pinned BPF maps.")] = "/sys/fs/bpf/juneau",
     host_netns: Annotated[
         Path | None,
         typer.Option(
@@ -61,17 +61,17 @@ def node(
     service_cidr: Annotated[
         str,
         typer.Option(
-            help="Carry calls of ordinary Pods to these ClusterIPs, and answer their DNS queries. Default:"
+            help="Proxy this Service CIDR for ordinary Pods, and answer their DNS queries. Default:"
             " leave it to kube-proxy and the cluster's DNS."
         ),
     ] = "",
     cni_conf_dir: Annotated[
         Path | None,
         typer.Option(
-            help="Folder with the container runtime's CNI configurations. Default: install no CNI plugin."
+            help="Directory with the container runtime's CNI configurations. Default: install no CNI plugin."
         ),
     ] = None,
-    cni_bin_dir: Annotated[Path, typer.Option(help="Folder with the CNI plugins.")] = Path("/opt/cni/bin"),
+    cni_bin_dir: Annotated[Path, typer.Option(help="Directory with the CNI plugins.")] = Path("/opt/cni/bin"),
     cni_plugin: Annotated[Path, typer.Option(help="The CNI plugin to install.")] = Path(
         "/usr/lib/juneau/juneau-cni"
     ),
@@ -83,14 +83,14 @@ def node(
     ] = "",
     drain: Annotated[
         float,
-        typer.Option(min=0, help="How long connections to services may go on after SIGTERM, in seconds."),
+        typer.Option(min=0, help="How long connections to services may continue after SIGTERM, in seconds."),
     ] = 0,
     respawn: Annotated[
         bool,
         typer.Option("--respawn", help="Run in a child process, and replace it at once if it is killed."),
     ] = False,
     uninstall: Annotated[
-        bool, typer.Option("--uninstall", help="Remove what this command has made on the node, and exit.")
+        bool, typer.Option("--uninstall", help="Remove what this command has created on the node, and exit.")
     ] = False,
     services: Services = None,
     worker_memory: Annotated[
@@ -106,7 +106,7 @@ def node(
         int, typer.Option(min=0, help="A thread sends to Pods whose packets take longer, in microseconds.")
     ] = 200,
     log_level: LogLevel = "",
-    parent: Annotated[int, typer.Option(help="End together with the process of this id.")] = 0,
+    parent: Annotated[int, typer.Option(help="Exit when the process with this pid exits.")] = 0,
     cluster_domain: ClusterDomain = CLUSTER_DOMAIN,
     places: Annotated[str, typer.Option(hidden=True, help="From a lab, as JSON: see load.placed.")] = "{}",
     strict: Strict = False,
@@ -117,7 +117,7 @@ def node(
 
     It connects Pods, and runs services in their VPCs.
 
-    SIGTERM ends it. Pods of a Subnet still reach each other then, and the next daemon takes over.
+    It exits on SIGTERM. Pods of a Subnet still reach each other then, and the next daemon takes over.
     """
     need_root("node")
     prometheus, tenancy_rules = _metrics_address(metrics), tenancy(strict, servers)

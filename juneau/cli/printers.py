@@ -1,4 +1,4 @@
-"""Objects of the cluster as text: what `juneau get` and `juneau describe` print."""
+"""Formats objects for `juneau get` and `juneau describe`."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def show(found: Sequence[Resource], output: Output, *, as_list: bool, namespaces
 
 
 def _tables(found: Sequence[Resource], *, wide: bool, namespaces: bool) -> Iterator[str]:
-    """Yield a table for each kind. If there are several, the kind stands before each name."""
+    """Yield a table for each kind. If there are several, each name is prefixed with its kind."""
     from juneau.control.api.discovery.printer_columns import rows
 
     groups = [(kind, list(group)) for kind, group in groupby(found, type)]

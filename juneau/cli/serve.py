@@ -48,7 +48,7 @@ def serve(
 ) -> None:
     """Serve a handler to a Pod in a temporary VPC.
 
-    The VPC has one Subnet, 10.80.0.0/24, and one Pod, 10.80.0.10. The handler answers at 10.80.0.3. Without
+    The VPC has one Subnet, 10.80.0.0/24, and one Pod, 10.80.0.10. The handler listens at 10.80.0.3. Without
     --exec, it serves until Ctrl-C.
     """
     need_root("serve")

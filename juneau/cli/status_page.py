@@ -1,4 +1,4 @@
-"""`juneau status-page`: what a node does, live in a browser.
+"""`juneau status-page`: a live web page of a node's Subnets, services, connections and drops.
 
 The page shows the connections of all tenants, so the node daemon has no port for it. This command opens one
 on the loopback interface. Other users of the machine, Pods with `hostNetwork` and web sites in the browser
@@ -40,7 +40,7 @@ def status_page(
 ) -> None:
     """Serve a live page with Subnets, services, connections and drops, until Ctrl-C.
 
-    Open the address that it prints. Whoever knows it can see the connections of all tenants. From another
+    Open the address that it prints. Anyone with this URL can see the connections of all tenants. From another
     machine, forward the port with `kubectl port-forward` or `ssh -L`.
     """
     import secrets

@@ -13,7 +13,7 @@ Strict = Annotated[
     bool,
     typer.Option(
         "--strict-tenancy",
-        help="A namespace may use only the Vpc that its label leads to, or one that selects it.",
+        help="A namespace may use only the Vpc of the Subnet in its label, or one that selects it.",
     ),
 ]
 AllowedServers = Annotated[
@@ -28,7 +28,7 @@ AllowSubnetOverlap = Annotated[
     bool,
     typer.Option(
         "--allow-subnet-overlap",
-        help="With --strict-tenancy: new Subnets may overlap the cluster's own ranges and nodes.",
+        help="With --strict-tenancy: new Subnets may overlap the cluster's CIDRs and node addresses.",
     ),
 ]
 

@@ -1,4 +1,4 @@
-"""The control plane: resources, the store that keeps them, and the controllers that make them true."""
+"""The control plane: the API resources, their store, and the controllers that reconcile them."""
 
 from juneau.deprecated import forward
 

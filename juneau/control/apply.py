@@ -1,4 +1,4 @@
-"""Brings objects in a store into the state that manifests describe, as `kubectl apply` does.
+"""Applies manifests to a store, with a three-way merge like `kubectl apply`.
 
 The manifest applied last is kept in an annotation, the same one that kubectl uses. So a field that was
 removed from the manifest is removed from the object, and fields that others have set stay.
@@ -61,7 +61,7 @@ async def _apply(store: Store, resource: Resource) -> Outcome:
 
 
 async def replace(store: Store, old: Resource, new: Resource) -> None:
-    """Delete `old`, wait until it is gone, and create `new`. If `new` is refused, `old` is made again."""
+    """Delete `old`, wait until it is gone, and create `new`. If `new` is refused, `old` is recreated."""
     await store.delete(type(old), old.name, old.namespace, uid=old.metadata.uid)
     await wait_gone_soon(store, old)
     try:
@@ -73,7 +73,7 @@ async def replace(store: Store, old: Resource, new: Resource) -> None:
 
 
 async def wait_gone(store: Store, resource: Resource) -> None:
-    """Wait until this very object no longer exists."""
+    """Wait until the object with this uid no longer exists."""
     while True:
         try:
             found = await store.get(type(resource), resource.name, resource.namespace)

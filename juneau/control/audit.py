@@ -1,6 +1,6 @@
-"""Finds objects that contradict each other. On an idle cluster there are none.
+"""Checks the consistency of IPAM claims, leases and statuses. An idle cluster has no inconsistencies.
 
-While objects change, controllers may be between two steps: what counts is what a second run still reports.
+While objects change, controllers may be between two steps: only findings that a second run repeats are real.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 
 _LISTED: Final = 5
 _FIXED_SERVICE: Final = "status.services."
-"""Values of these fields need no claim: a service may ask for a fixed address."""
+"""Values of these fields need no claim: a service may have a fixed address."""
 
 
 class _Use(NamedTuple):
@@ -40,7 +40,7 @@ class _Use(NamedTuple):
     field: str
     value: str
     scope: str
-    """Where no other object may have the same value."""
+    """The scope in which the value must be unique."""
 
 
 def audit(objects: Objects) -> list[str]:
@@ -50,7 +50,7 @@ def audit(objects: Objects) -> list[str]:
 
 
 def service_ranges(objects: Objects) -> Iterator[str]:
-    """Yield a line if ClusterIPs are outside the ranges that juneau was told. RouteTables show these."""
+    """Yield a line if ClusterIPs are outside the configured Service CIDRs. RouteTables show these."""
     routes = (route for table in objects.all(RouteTable) for route in table.status.routes)
     ranges = sorted({route.dst for route in routes if route.via.type == "service"})
     outside = [each for each in objects.all(Service) if each.is_outside(ranges)]
@@ -63,7 +63,7 @@ def service_ranges(objects: Objects) -> Iterator[str]:
 
 
 def pod_ranges(objects: Objects) -> Iterator[str]:
-    """Yield a line if ordinary Pods are outside the ranges that nodes close."""
+    """Yield a line if ordinary Pods are outside the Pod CIDRs that nodes block for egress from Vpcs."""
     subnet = objects.get(Subnet, DEFAULT_SUBNET)
     if subnet is None:
         return

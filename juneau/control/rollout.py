@@ -1,4 +1,4 @@
-"""Waits until a DaemonSet has done its task on all nodes. Helm cannot wait for a hook of this kind."""
+"""Waits until a DaemonSet's Pods are ready on all healthy nodes. Helm cannot wait for a DaemonSet hook."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ async def _check(connection: Connection, namespace: str, name: str, *, each_node
 
 
 async def _unfinished(connection: Connection, namespace: str, name: str) -> tuple[set[str], set[str]]:
-    """Return the nodes where the Pod is not ready: those that work, and those that are down."""
+    """Return the nodes where the Pod is not ready: those that are healthy, and those that are down."""
     selector = {"labelSelector": f"app={name}"}
     pods = await connection.request("GET", paths.collection(Pod, namespace), query=selector)
     nodes = await connection.request("GET", paths.collection(Node))

@@ -1,4 +1,4 @@
-"""`kubectl juneau`: finds the causes of problems in a cluster. It needs neither root nor Linux."""
+"""`kubectl juneau`: diagnoses network problems in a cluster. It needs neither root nor Linux."""
 
 from juneau.cli.missing_extras import explain
 from juneau.deprecated import forward

@@ -1,4 +1,4 @@
-"""Problems that show in the objects of a cluster. A check follows references to the object with the cause."""
+"""Checks an object for problems, and follows its references to the object with the root cause."""
 
 from __future__ import annotations
 

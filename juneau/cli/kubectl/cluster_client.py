@@ -1,4 +1,4 @@
-"""The objects and node daemons of a cluster. kubectl makes all requests, so every way to log in works."""
+"""Reads a cluster's objects and queries its node daemons through kubectl, so any authentication works."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class ClusterError(Exception):
 
 
 class Forbidden(ClusterError):
-    """The user lacks a right. The object may exist or not."""
+    """The user lacks an RBAC permission. The object may exist or not."""
 
 
 class Cluster:
@@ -116,7 +116,7 @@ class Cluster:
         return self.objects.get(kind, name, namespace)
 
     def find(self, kind: type[R], text: str) -> R:
-        """Return the object that a user calls NAME or NAMESPACE/NAME. Raises ClusterError."""
+        """Return the object that a user names as NAME or NAMESPACE/NAME. Raises ClusterError."""
         written, _, name = text.rpartition("/")
         place = (written or self.namespace) if kind.namespaced else ""
         if found := self.get(kind, name, place):
@@ -145,14 +145,14 @@ class Cluster:
         return max(found, key=lambda pod: (pod.is_ready, not pod.is_deleted), default=None)
 
     def exec_arguments(self, node: str, *options: str) -> list[str]:
-        """Return the arguments of kubectl that run a command beside the daemon of a node."""
+        """Return the arguments of kubectl that run a command in the container of a node's daemon."""
         pod = self.daemon(node)
         if pod is None:
             raise ClusterError(f"node {node} has no daemon of juneau (see kubectl juneau audit)")
         return ["exec", f"--namespace={SYSTEM}", pod.name, "--container=node", *options, "--"]
 
     def ask(self, node: str, path: str, /, **query: str) -> Any:
-        """Return the answer of a daemon's control socket."""
+        """Send a request to a daemon's control socket, and return the response."""
         return self.ask_many(node, path, [query])[0]
 
     def ask_many(self, node: str, path: str, queries: Sequence[dict[str, str]]) -> Any:

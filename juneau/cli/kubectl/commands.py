@@ -53,7 +53,7 @@ Nodes = Annotated[list[str] | None, typer.Option("--node", help="Only this node.
 
 
 def run() -> None:
-    """Take kubectl's options out first, because they may stand anywhere."""
+    """Take kubectl's options out first, because they may be anywhere on the command line."""
     parser = argparse.ArgumentParser("kubectl juneau", add_help=False, allow_abbrev=False)
     parser.add_argument("-n", "--namespace", default="")
     for name in _FOR_KUBECTL:
@@ -111,7 +111,7 @@ def trace(
 ) -> None:
     """Say which rule, route or missing backend stops a packet.
 
-    No packet is sent to a Pod. If the path leads to another node, a few packets test the tunnel.
+    No packet is sent to a Pod. If the path crosses nodes, a few packets test the VXLAN tunnel.
     """
     cluster: Cluster = context.obj
     if "://" in target:
@@ -125,7 +125,7 @@ def trace(
 def query(
     context: typer.Context,
     name: Annotated[str, typer.Argument(help="Without a final dot, the Pod's search list is used.")],
-    pod: Annotated[str, typer.Option("--pod", "--from", help="The Pod that asks: NAME or NAMESPACE/NAME.")],
+    pod: Annotated[str, typer.Option("--pod", "--from", help="The client Pod: NAME or NAMESPACE/NAME.")],
     record_type: Annotated[str, typer.Argument(metavar="[TYPE]", help="For example AAAA or SRV.")] = "A",
     output: OutputOption = Format.table,
 ) -> None:
@@ -145,7 +145,7 @@ def query(
 def audit(context: typer.Context, output: OutputOption = Format.table) -> None:
     """Look for problems in all objects of the cluster.
 
-    Also for addresses that are lost or given out twice. It asks no node and no DNS server.
+    Also for addresses that IPAM has leaked or allocated twice. It queries no node and no DNS server.
     """
     cluster: Cluster = context.obj
     found = list(objects.audit(cluster))
@@ -165,7 +165,7 @@ def sysdump(
     """
     cluster: Cluster = context.obj
     file = file or Path(time.strftime("juneau-sysdump-%Y%m%d-%H%M%S.zip"))
-    cluster.read(SYSTEM)  # make no file if the cluster does not answer
+    cluster.read(SYSTEM)  # create no file if the cluster is unreachable
     try:
         with open(file, "xb", opener=partial(os.open, mode=0o600)) as opened:
             errors = write(cluster, opened)
@@ -205,7 +205,7 @@ def drops(
 def cache(
     context: typer.Context,
     vpc: VpcOption = "",
-    flush: Annotated[bool, typer.Option("--flush", help="Forget these replies instead.")] = False,
+    flush: Annotated[bool, typer.Option("--flush", help="Flush these replies instead.")] = False,
     nodes: Nodes = None,
     output: OutputOption = Format.table,
 ) -> None:
@@ -222,7 +222,7 @@ def log(
 
 
 def _on_nodes(cluster: Cluster, nodes: list[str] | None, output: Format, *command: str) -> None:
-    """Print the answer of each node. Exit with 1 if one is missing."""
+    """Print the output of each node. Exit with 1 if one is missing."""
     chosen = [cluster.find(Node, name) for name in nodes] if nodes else cluster.all(Node)
     cluster.read(SYSTEM)
     found = for_each(

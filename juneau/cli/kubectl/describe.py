@@ -1,4 +1,4 @@
-"""`kubectl juneau describe` and `audit`: objects with what belongs to them, and their problems."""
+"""`kubectl juneau describe` and `audit`: objects with their dependents, and their problems."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from juneau.control.api import resources as res
 from juneau.control.api.admission.tenancy import of_service
 from juneau.control.api.conversion.service_access import service_of, vpc_of
 from juneau.control.api.discovery.printer_columns import rows
+from juneau.control.api.graph.references import REFERENCES
 from juneau.control.api.installation import SERVICE_CIDR_HINT
 from juneau.control.api.ipam.pod_cidrs import POD_CIDR_HINT
 from juneau.control.api.resources import Pod, Resource, Service, Subnet, Vpc, VpcEndpoint
@@ -28,16 +29,17 @@ _AUDITED: Final[tuple[type[Resource], ...]] = (
     res.AllocationPool,
     res.ServiceNATAttachment,
 )
-_OF_VPC: Final = (
+_FIRST: Final = (
     Subnet,
     res.RouteTable,
     VpcEndpoint,
     res.NATGateway,
     res.VpcPeering,
     res.TransitGatewayAttachment,
-    res.DNSZone,
-    res.ServiceNATAttachment,
 )
+_REFERRING: Final = [r.kind for r in REFERENCES if r.target is Vpc and issubclass(r.kind, res.CustomResource)]
+_OF_VPC: Final = tuple(dict.fromkeys((*_FIRST, *_REFERRING)))
+"""The kinds whose problems are also their Vpc's, in the order of the report."""
 
 
 def facts(cluster: Cluster, resource: Resource) -> Iterator[Fact]:
@@ -47,7 +49,7 @@ def facts(cluster: Cluster, resource: Resource) -> Iterator[Fact]:
 
 
 def sections(cluster: Cluster, resource: Resource) -> Iterator[Iterable[Fact]]:
-    """Yield the facts in groups that need different rights."""
+    """Yield the facts in groups that need different RBAC permissions."""
     yield [(resource.kind.lower(), f"{resource.namespace}/{resource.name}".lstrip("/"))]
     match resource:
         case Pod():
@@ -70,7 +72,7 @@ def sections(cluster: Cluster, resource: Resource) -> Iterator[Iterable[Fact]]:
 
 
 def notes(cluster: Cluster) -> Iterator[Fact]:
-    """What is worth knowing, but need not be the cause of anything that the user has asked about."""
+    """Yield problems of the control plane, which need not be the cause of the object's problems."""
     for each in system_pods.control_plane(cluster):
         yield "note", each.cause
 
@@ -161,7 +163,7 @@ def _pod(cluster: Cluster, pod: Pod) -> Iterator[Fact]:
     yield "dns", ", ".join(pod.spec.dns_config.nameservers) or f"dnsPolicy: {pod.spec.dns_policy}"
     yield (
         "probe ports",
-        ", ".join(f"{probe} stands for {own}" for probe, own in pods.probe_ports(pod).items()),
+        ", ".join(f"{probe} stands for {own}" for probe, own in pods.original_ports(pod).items()),
     )
     for service in cluster.all(Service, pod.namespace):
         if service.selects(pod):

@@ -1,7 +1,7 @@
-"""`kubectl juneau describe` for a user who may read only some objects, such as those of the own namespace.
+"""`kubectl juneau describe` for a user whose RBAC permissions are limited, for example to one namespace.
 
-A check that needs a forbidden object is left out, and the report names the object. What controllers have
-written into the objects of the namespace takes its place.
+A check that needs a forbidden object is left out, and the report names the object. The statuses of the
+namespace's own objects are used instead.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class RestrictedCluster(Cluster):
         super().__init__(namespace=cluster.namespace)
         self.program = cluster.program
         self.unseen: dict[str, None] = {}
-        """What was needed and is forbidden."""
+        """The objects that a check needed, but that RBAC forbids reading."""
         self._answers: dict[tuple[str, ...], Forbidden | None] = {}
 
     def read(self, namespace: str = "") -> None:

@@ -35,7 +35,7 @@ class DnsResult(NamedTuple):
             yield "answer", " ".join(record.toZone().split())
 
     def has(self, qtype: int) -> bool:
-        """An alias alone is not what was asked for."""
+        """Return whether there is a record of this type. A CNAME alone does not count."""
         return self.rcode == "NOERROR" and any(qtype in (each.rtype, QTYPE.ANY) for each in self.records)
 
     @property
@@ -44,7 +44,7 @@ class DnsResult(NamedTuple):
 
 
 def resolve(cluster: Cluster, pod: Pod, name: str, qtype: int = QTYPE.A) -> DnsResult:
-    """Ask the resolver of the Pod's node. Like glibc, go on after a name without records of this type.
+    """Query the resolver of the Pod's node. Like glibc, continue after a name without records of this type.
 
     If nothing is found, return the answer for a name that exists, or else that for `name`.
     """
@@ -69,7 +69,7 @@ def _is_namespace(answer: DnsResult) -> bool:
 
 
 def _candidates(pod: Pod, name: str) -> list[list[str]]:
-    """Return the full names in the order of resolv.conf(5), in groups that are asked for together."""
+    """Return the full names in the order of resolv.conf(5), in groups that are queried together."""
     config = pod.spec.dns_config
     longer = [] if name.endswith(".") else [f"{name}.{domain}" for domain in config.searches]
     ndots = next((o.value for o in config.options if o.name == "ndots" and o.value), "")
@@ -79,7 +79,7 @@ def _candidates(pod: Pod, name: str) -> list[list[str]]:
 
 
 def why_not(cluster: Cluster, pod: Pod, answer: DnsResult) -> list[Finding]:
-    """Return why a name has no records of the type that was asked for."""
+    """Return why a name has no records of the queried type."""
     if aliases := [str(each.rdata) for each in answer.records if each.rtype == QTYPE.CNAME]:
         last = answer.origins[-1]
         found = why_not(cluster, pod, DnsResult(aliases[-1], answer.rcode, last.text, [], [last]))
@@ -115,7 +115,10 @@ def _about_servers(cluster: Cluster, pod: Pod, origin: DnsOrigin) -> str:
 
 
 def _private(cluster: Cluster, pod: Pod, answer: DnsResult) -> Iterator[Finding]:
-    """Yield the problems of the objects that should give this name. Of duplicates, the older one answers."""
+    """Yield the problems of the objects that should define this name.
+
+    Of duplicates, the older one is served.
+    """
     name, objects = answer.name.lower().rstrip("."), cluster.objects
     for endpoint in objects.named(res.VpcEndpoint, cluster.vpc_of(pod), name):
         if not (endpoint.status.address and endpoint.status.is_true("ServiceAccepted")):
@@ -129,7 +132,7 @@ def _private(cluster: Cluster, pod: Pod, answer: DnsResult) -> Iterator[Finding]
 
 
 def _of_service(cluster: Cluster, pod: Pod, answer: DnsResult) -> Iterator[Finding]:
-    """DNS answers as if a Service did not exist if the VPC may not call it. A trace has the rule."""
+    """DNS answers as if a Service did not exist if the VPC may not call it. A trace finds the rule."""
     name = answer.name.lower()
     is_local = answer.origin.kind == OriginKind.CLUSTER_ZONE
     short = _short(name, is_local=is_local)
@@ -164,7 +167,7 @@ def _short(name: str, *, is_local: bool) -> str | None:
 
 
 def _places(short: str, own: str) -> Iterator[tuple[str, str]]:
-    """Yield namespace and name of the Services that may be meant. A Pod's name may stand before them.
+    """Yield namespace and name of the Services that may be meant. A Pod's name may precede them.
 
     `own`: the namespace that the search list adds; "": none.
     """

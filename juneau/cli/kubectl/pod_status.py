@@ -1,4 +1,4 @@
-"""What a Pod is doing, as far as its object shows."""
+"""Summarizes the status of a Pod."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def has_ended(pod: Pod) -> bool:
 
 
 def state(pod: Pod) -> str:
-    """Say it in a few words."""
+    """Return the Pod's state in a few words."""
     if pod.is_deleted and not has_ended(pod):
         return "terminating"
     if pod.is_ready:

@@ -1,4 +1,4 @@
-"""Problems of a Pod: it is not in its Subnet, has no network, or asks another DNS server."""
+"""Checks a Pod: it may be outside its Subnet, have no network, or use the wrong DNS server."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from juneau.cli.kubectl.suggestions import mistakes
 from juneau.control.api import generated_names
 from juneau.control.api import resources as res
 from juneau.control.api.resources import ANNOTATION, Pod, Service
-from juneau.model import probe_ports as probes
+from juneau.model import probe_ports
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 
 _LEFT_ALONE: Final = ("kube-system", SYSTEM)
-"""The namespaces for which no webhook is asked."""
+"""The namespaces that the webhooks exclude."""
 _MIRROR: Final = "kubernetes.io/config.mirror"
 _SKIP: Final = "dns-inject-skip"
 _CLUSTER_FIRST: Final = ("", "ClusterFirst", "ClusterFirstWithHostNet")
@@ -42,7 +42,7 @@ def inside(cluster: Cluster, pod: Pod) -> Iterator[Finding]:
 
 
 def interface_of(cluster: Cluster, pod: Pod) -> res.NetworkInterface | None:
-    """That of an earlier Pod with the same name does not count."""
+    """Return the Pod's NetworkInterface, but not that of an earlier Pod with the same name."""
     found = cluster.get(res.NetworkInterface, generated_names.interface(pod.name), pod.namespace)
     return found if found is not None and found.spec.pod_ref.uid == pod.metadata.uid else None
 
@@ -54,7 +54,7 @@ def may_join(pod: Pod) -> bool:
 
 
 def recreate_advice(pod: Pod) -> str:
-    """Say how to get a new Pod. Nobody replaces one without an owner."""
+    """Return how to recreate the Pod. No controller replaces one without an owner."""
     owner = next((each for each in pod.owners if each.controller), None)
     return f"delete it, so that {owner.kind} {owner.name} replaces it" if owner else "create it again"
 
@@ -150,13 +150,13 @@ def _warnings(cluster: Cluster, pod: Pod) -> list[str]:
     return [event["message"] for event in events if event.get("message")]
 
 
-def probe_ports(pod: Pod) -> dict[int, int]:
-    return probes.read(pod.metadata.annotation(probes.ANNOTATION))
+def original_ports(pod: Pod) -> dict[int, int]:
+    return probe_ports.read(pod.metadata.annotation(probe_ports.ANNOTATION))
 
 
 def redirected_probe(cluster: Cluster, pod: Pod) -> Iterator[Finding]:
     """Yield a finding if the kubelet has followed a redirect to a port at which it cannot reach the Pod."""
-    if pod.is_ready or not pod.status.pod_ip or not (ports := probe_ports(pod)):
+    if pod.is_ready or not pod.status.pod_ip or not (ports := original_ports(pod)):
         return
     failed = rf'probe failed: \w+ "(https?://{re.escape(pod.status.pod_ip)}(?::(\d+))?(?:/[^"]*)?)"'
     for text in reversed(_warnings(cluster, pod)):
@@ -168,7 +168,7 @@ def redirected_probe(cluster: Cluster, pod: Pod) -> Iterator[Finding]:
 
 
 def name_server(cluster: Cluster, pod: Pod) -> Iterator[Finding]:
-    """Yield a finding if a Pod asks the node's or the cluster's server, and has not said that it wants to."""
+    """Yield a finding if a Pod uses the node's or the cluster's DNS server without having opted out."""
     if has_no_server(pod):
         yield from other_server(cluster, pod)
 
@@ -178,7 +178,7 @@ def has_no_server(pod: Pod) -> bool:
 
 
 def other_server(cluster: Cluster, pod: Pod) -> Iterator[Finding]:
-    """Yield a finding if a Pod of a VPC first asks another server than that of its Subnet."""
+    """Yield a finding if a Pod of a VPC has a first name server other than its Subnet's."""
     subnet, spec = cluster.get(res.Subnet, pod.subnet), pod.spec
     if subnet is None or subnet.spec.vpc == DEFAULT_VPC:
         return

@@ -1,4 +1,4 @@
-"""Problems of a Service: of its annotations, of its Vpc, and of its Pods."""
+"""Checks a Service: its annotations, its Vpc, and its backends."""
 
 from __future__ import annotations
 
@@ -105,7 +105,7 @@ def of_endpoint(cluster: Cluster, endpoint: res.VpcEndpoint) -> Iterator[Finding
 
 
 def backends(cluster: Cluster, service: Service, port: str = "") -> Iterator[Finding]:
-    """Yield why no Pod answers for a Service. `port`: only at this one, such as `80/tcp`."""
+    """Yield why a Service has no ready backend. `port`: only at this one, such as `80/tcp`."""
     if not service.spec.selector or service.spec.type == "ExternalName":
         return
     running = _running(cluster, service)
@@ -129,7 +129,7 @@ def _running(cluster: Cluster, service: Service) -> list[Pod]:
 
 
 def _serves(service: Service, pod: Pod) -> bool:
-    """A Pod that is being deleted but still ready does, if there is no other."""
+    """A terminating Pod that is still ready serves too, if there is no other."""
     return pod.is_ready or (service.spec.publish_not_ready_addresses and bool(pod.status.pod_ip))
 
 

@@ -1,4 +1,4 @@
-"""Finds what somebody meant to write."""
+"""Detects misspelt names and annotations."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def similarity(one: str, other: str) -> float:
 
 
 def mistakes(resource: Resource, key: str) -> Iterator[str]:
-    """Yield failed attempts to write one of our annotations."""
+    """Yield misspelt, empty or misplaced forms of one of juneau's annotations."""
     if resource.metadata.annotation(key):
         return
     if ANNOTATION + key in resource.metadata.labels:

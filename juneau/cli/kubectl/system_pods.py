@@ -1,4 +1,4 @@
-"""Problems of juneau's own Pods."""
+"""Checks juneau's own Pods: controller, webhooks and node daemons."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ CONTROLLER_LOG: Final = f"kubectl logs -n {SYSTEM} -l app={_CONTROLLER}"
 
 
 def control_plane(cluster: Cluster) -> Iterator[Finding]:
-    """These stop no packet, so they are the cause only of what waits for them."""
+    """The data path works without these, so they explain only pending changes."""
     for app, effect in _WITHOUT.items():
         yield from _absent(cluster, app, f"no Pod of {app} is ready: {effect}")
 
 
 def waits_for_controller(cluster: Cluster, what: str) -> Iterator[Finding]:
-    """Yield a finding if no controller runs. One that does needs only a moment."""
+    """Yield a finding if no controller runs. A running one catches up in a moment."""
     return _absent(cluster, _CONTROLLER, f"{what}: no Pod of {_CONTROLLER} is ready")
 
 
@@ -34,7 +34,7 @@ def _absent(cluster: Cluster, app: str, cause: str) -> Iterator[Finding]:
 
 
 def daemon(cluster: Cluster, node: str) -> Iterator[Finding]:
-    """Pods that are connected reach each other without it."""
+    """Yield a finding if the daemon is not ready. Attached Pods reach each other without it."""
     pod = cluster.daemon(node)
     if pod is not None and pod.is_ready:
         return

@@ -1,4 +1,4 @@
-"""`kubectl juneau trace`: the prediction of the sender's node, and the causes that this node cannot see."""
+"""`kubectl juneau trace`: the sender's node predicts the path, and the plugin adds cluster-wide causes."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ class Trace:
         return None if self._cluster.get(Service, *place) else self._cluster.get(Pod, *place)
 
     def _cannot_receive(self, pod: Pod) -> list[Finding]:
-        """No route of a VPC leads to an ordinary Pod."""
+        """A VPC has no route to an ordinary Pod."""
         cause = f"{pod} is in the cluster's own network, to which no route leads"
         return not_connected(self._cluster, pod, Finding(cause, BY_SERVICE))
 

@@ -1,4 +1,4 @@
-"""Runs `juneau.node.tunnel_check` on two nodes. No object shows a firewall or a small MTU between them."""
+"""Tests the VXLAN tunnel between two nodes for firewall and MTU problems, with `juneau.node.tunnel_check`."""
 
 from __future__ import annotations
 

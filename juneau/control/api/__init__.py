@@ -1,4 +1,4 @@
-"""The resources and the rules of admission: pure functions, used by the lab and by the webhooks."""
+"""The resources and the admission rules: pure functions, used by the lab and by the webhooks."""
 
 from juneau.deprecated import forward
 

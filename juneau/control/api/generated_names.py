@@ -1,4 +1,4 @@
-"""Names of the objects that controllers make. Different objects never get the same name."""
+"""Names of the objects that controllers create. Different objects never get the same name."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def _join(*parts: str) -> str:
 
 
 def _name(wanted: str, source: str = "", *, ambiguous: bool = False) -> str:
-    """Return `wanted`. If it is too long, invalid or could be read in two ways, add a hash of `source`."""
+    """Return `wanted`. If it is too long, invalid or ambiguous, add a hash of `source`."""
     valid = re.sub(r"[^a-z0-9.-]", "-", wanted)
     if valid == wanted and len(wanted) <= _MAX and _HASH not in wanted and not ambiguous:
         return wanted

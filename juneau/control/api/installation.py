@@ -1,4 +1,4 @@
-"""What controllers and admission must know of the cluster and of the installed services."""
+"""The settings that controllers and admission need: the cluster's CIDRs, tenancy and installed services."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from juneau.model.tenancy import TRUSTING, Tenancy
 log = logging.getLogger(__name__)
 
 SERVICE_CIDR: Final = IPv4Network("10.96.0.0/12")
-"""ClusterIPs come from this range: the default of kubeadm and kind."""
+"""The Service CIDR: the default of kubeadm and kind."""
 SERVICE_CIDR_HINT: Final = "set the chart's serviceCIDR and extraServiceCIDRs to the cluster's ranges"
 POD_CIDR: Final = IPv4Network("10.244.0.0/16")
 
@@ -31,27 +31,27 @@ class Installation:
     init_image: str = "busybox:1.37"
     """Image of the init container that writes services' files into Pods; it needs `sh` and `printf`."""
     allocate_in_default: bool = False
-    """Whether juneau gives addresses to Pods of Subnet `default`. In a cluster, its CNI plugin does."""
+    """Whether juneau's IPAM serves Subnet `default`. In a cluster, the cluster's CNI plugin does."""
     extra_service_cidrs: Sequence[IPv4Network] = ()
-    """Further ranges of ClusterIPs: a cluster may have several ServiceCIDRs."""
+    """Additional Service CIDRs: a cluster may have several ServiceCIDRs."""
     domain: str = CLUSTER_DOMAIN
     """The cluster's DNS domain."""
     tenancy: Tenancy = TRUSTING
     extra_pod_cidrs: Sequence[IPv4Network] = ()
-    """Further ranges of ordinary Pods, such as a second IP pool of the cluster's network plugin."""
+    """Additional Pod CIDRs, such as a second IP pool of the cluster's CNI plugin."""
 
     @property
     def pod_cidrs(self) -> list[IPv4Network]:
-        """All ranges of ordinary Pods, each once."""
+        """All Pod CIDRs, without duplicates."""
         return list(dict.fromkeys((self.pod_cidr, *self.extra_pod_cidrs)))
 
     @property
     def service_cidrs(self) -> list[IPv4Network]:
-        """All ranges of ClusterIPs, each once."""
+        """All Service CIDRs, without duplicates."""
         return list(dict.fromkeys((self.service_cidr, *self.extra_service_cidrs)))
 
     def service_cidr_at(self, cidr: IPv4Network) -> IPv4Network | None:
-        """Return a range of ClusterIPs that overlaps `cidr`."""
+        """Return a Service CIDR that overlaps `cidr`."""
         return next(filter(cidr.overlaps, self.service_cidrs), None)
 
     def enabled(self, *levels: Mapping[str, Mapping[str, Any]]) -> Iterator[InstalledService]:
@@ -64,7 +64,7 @@ class Installation:
                 settings = self._settings(service, levels)
             except InvalidSettings:  # then it does not run
                 continue
-            except Exception:  # of the service's own code, which must not prevent new Pods and Subnets
+            except Exception:  # raised by the service's code, which must not prevent new Pods and Subnets
                 log.exception("service %s: read its settings", service.name)
                 continue
             if settings.enabled:

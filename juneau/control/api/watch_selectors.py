@@ -1,4 +1,4 @@
-"""Which objects of a kind a client lists and watches. A node asks only for those that concern it."""
+"""Label and field selectors for lists and watches, so that a node receives only the objects that it needs."""
 
 from __future__ import annotations
 
@@ -7,8 +7,9 @@ from typing import Final, NamedTuple
 from juneau.control.api.resources import GROUP, Resource
 
 VPC_LABEL: Final = f"{GROUP}/in-vpc"
-"""Of NetworkInterfaces, ServiceNATAttachments, Services and their EndpointSlices. Objects without it are sent
-to all nodes."""
+"""Set on NetworkInterfaces, ServiceNATAttachments, Services and their EndpointSlices. Objects without it are
+sent to all nodes.
+"""
 _LABEL_LENGTH: Final = 63
 
 

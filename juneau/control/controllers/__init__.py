@@ -1,7 +1,7 @@
-"""Controllers: each makes the objects of one kind true, and writes in their status what it did.
+"""Controllers: each reconciles the objects of one kind, and reports the result in their status.
 
-A controller compares what is with what should be, and never relies on having seen each change. So it may be
-stopped between any two writes.
+A controller is level-triggered: it compares actual and desired state, and does not rely on seeing each
+change. So it may be stopped between any two writes.
 """
 
 from juneau.deprecated import forward

@@ -1,4 +1,4 @@
-"""What every controller does: write status and other objects, claim values, and protect what is in use."""
+"""The base class of controllers: status updates, owned objects, IPAM claims and finalizers."""
 
 from __future__ import annotations
 
@@ -32,27 +32,27 @@ C = TypeVar("C", bound=Resource)
 WITHIN_LIMITS: Final = "WithinLimits"
 """The type of a condition that an object has only while it is False."""
 _MESSAGE: Final = 1024
-"""Characters of a message. Some list a tenant's ports or names, and the schema refuses long ones."""
+"""The maximum length of a message. Some list a tenant's ports or names, and the schema refuses long ones."""
 
 
 class TryAgain(Exception):
-    """The status says what is missing, but no object that a controller watches will show that it has come."""
+    """Requeue the object with backoff: it waits for something that causes no watch event."""
 
 
 class Controller(Generic[R]):
-    """Makes the objects of `kind` true."""
+    """Reconciles the objects of `kind`."""
 
     kind: ClassVar[type[Resource]]
     last: ClassVar[bool] = False
-    """Whether changes of many other objects concern each of these."""
+    """Whether this kind has low priority in the queue, because it depends on many objects."""
 
     def __init__(self, store: Store, informer: Informer, installation: Installation) -> None:
         self.store, self.installation = store, installation
         self._informer = informer
         self._refused: dict[Key, frozenset[Key]] = {}
-        """Objects that break a rule of admission → themselves, and the objects that are the reason."""
+        """Objects that break a rule of admission → themselves, and the objects that cause it."""
         self._stopping: dict[Key, dict[Key, None]] = {}
-        """The same, the other way round."""
+        """The reverse index of `_refused`."""
 
     @property
     def objects(self) -> Objects:
@@ -60,15 +60,15 @@ class Controller(Generic[R]):
 
     @property
     def manager(self) -> str:
-        """The name under which the API server remembers which fields this controller has written."""
+        """The field manager of this controller, for server-side apply."""
         return f"juneau-{self.kind.__name__.lower()}"
 
     def related(self, changed: Resource) -> Iterator[Key | Resource]:
-        """Yield the objects of `kind` to look at after `changed` has changed, itself and its owner aside."""
+        """Yield the objects of `kind` to reconcile after a change of `changed`, except itself and its owner."""
         yield from ()
 
     def freed(self, changed: Key) -> list[Key]:
-        """Return the objects that `refusal` has stopped, and that `changed` may let go on."""
+        """Return the objects that `refusal` has blocked, and that `changed` may unblock."""
         if not self._refused:
             return []
         found = [*self._stopping.get(changed, ())]
@@ -112,11 +112,11 @@ class Controller(Generic[R]):
         return None
 
     async def reconcile(self, resource: R) -> None:
-        """Make `resource` true. Called after each change that may matter; it may be stopped anywhere."""
+        """Reconcile `resource`. Called after each relevant change; it may be cancelled at any point."""
         raise NotImplementedError
 
     async def finalize(self, resource: R) -> None:
-        """Let an object go that is being deleted, once nobody uses it."""
+        """Remove the finalizer of an object that is being deleted, once no other object uses it."""
         if FINALIZER not in resource.metadata.finalizers:
             return
         reference, user = next(users(self.objects, resource), (None, None))
@@ -140,7 +140,7 @@ class Controller(Generic[R]):
             self._informer.learn(await self.store.apply_status(changed, self.manager))
 
     async def own(self, owner: Resource, wanted: C, keepers: tuple[OwnerReference, ...] = ()) -> C | None:
-        """Make `wanted` exist, owned by `owner`. None: it still has another owner.
+        """Create or update `wanted`, owned by `owner`. None: it still has another owner.
 
         Fields that the spec of `wanted` does not set are left to others. `keepers`: further owners. It stays
         while one of them exists, and then belongs to the next `owner`.
@@ -166,13 +166,13 @@ class Controller(Generic[R]):
     async def _create(self, wanted: C) -> C:
         try:
             created = await self.store.create(wanted, self.manager)
-        except AlreadyExists as error:  # our copy of the objects is old
+        except AlreadyExists as error:  # the informer cache is stale
             raise Conflict(str(error)) from None
         self._informer.learn(created)
         return created
 
     async def disown(self, found: Resource) -> None:
-        """Delete an object that a controller made."""
+        """Delete an object that a controller created."""
         try:
             await self.store.delete(type(found), found.name, found.namespace, uid=found.metadata.uid)
         except NotFound:
@@ -181,8 +181,8 @@ class Controller(Generic[R]):
     async def collect(self, owner: Resource, found: Resource) -> None:
         """Delete `found` if it belonged to an earlier object with the name of `owner`.
 
-        Kubernetes' garbage collection overlooks that an object was deleted and created again while it did not
-        see the API server, and would never delete `found`.
+        Kubernetes' garbage collection misses an object that was deleted and recreated while it was
+        disconnected from the API server, and would never delete `found`.
         """
         older, newer = (str(each.metadata.creation_timestamp) for each in (found, owner))
         names = {(reference.kind, reference.name) for reference in found.owners}
@@ -194,7 +194,8 @@ class Controller(Generic[R]):
     ) -> AllocationClaim | None:
         """Claim a value of `pool` for a field of `owner`. None: an earlier owner has the claim or the pool.
 
-        Call `release` with all claims afterwards, because an earlier pool waits until nobody uses it.
+        Call `release` with all claims afterwards, because an earlier pool is deleted only when it has no
+        claims.
         """
         found = self.objects.get(AllocationPool, pool)
         if found is not None and found.is_deleted:
@@ -217,7 +218,7 @@ class Controller(Generic[R]):
         return await self.own(owner, AllocationClaim(metadata=ObjectMeta(name=name), spec=spec))
 
     async def release(self, owner: Resource, *kept: AllocationClaim | None) -> None:
-        """Give back the values that `owner` has, except those of the claims `kept`."""
+        """Release the values that `owner` has, except those of the claims `kept`."""
         names = {claim.name for claim in kept if claim is not None}
         for found in self.objects.owned(owner.metadata.uid):
             if isinstance(found, AllocationClaim) and found.name not in names:
@@ -232,7 +233,7 @@ def owners_of_old_pool(changed: Resource) -> Iterator[Key]:
 
 
 def claimed_id(claim: AllocationClaim | None) -> int:
-    """Return the number that a claim has; 0: none yet."""
+    """Return the id that is allocated to a claim; 0: none yet."""
     return claim.status.value.number if claim else 0
 
 

@@ -1,10 +1,10 @@
-"""DNSZone and DNSRecord: whether they can answer, and with which addresses."""
+"""Reconciles DNSZones and DNSRecords: their readiness, and the addresses of each record."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
-from juneau.control.api.admission import private_dns as names
+from juneau.control.api.admission.private_dns import full_name
 from juneau.control.api.conversion import private_dns
 from juneau.control.api.resources import (
     Condition,
@@ -68,7 +68,7 @@ class DNSRecordController(Controller[DNSRecord]):
             await self.report(record, ready(True, "Ready"), addresses=tuple(map(str, found)))
 
     def _vpc(self, record: DNSRecord) -> str:
-        """Return the Vpc of the record. Raises Unusable if its zone, or another record, stops it."""
+        """Return the Vpc of the record. Raises UnusableRecord if its zone, or another record, blocks it."""
         name = record.spec.zone
         zone = self.objects.get(DNSZone, name)
         if zone is None:
@@ -77,7 +77,7 @@ class DNSRecordController(Controller[DNSRecord]):
             raise private_dns.UnusableRecord(
                 "ZoneNotReady", f"DNSZone {name} is not ready: see its conditions"
             )
-        for refusal in names.full_name(self.objects, record, self.installation):  # its zone may be younger
+        for refusal in full_name(self.objects, record, self.installation):  # its zone may be younger
             raise private_dns.UnusableRecord("InvalidName", refusal.message)
         if older := private_dns.older_record(self.objects, record):
             text = f"{older} has the name {record.spec.name} too and is older: delete one of the two"

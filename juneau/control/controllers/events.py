@@ -26,7 +26,7 @@ from juneau.control.store.events import write_event
 _PAUSE_S: Final = 1.0
 """While an object changes faster, only its last state is reported."""
 _MAX_PENDING: Final = 1000
-"""Objects whose Events are not written yet. If there are more, the oldest are left out."""
+"""The most objects with unwritten Events. Above it, the oldest are dropped."""
 
 
 class ConditionEventRecorder:

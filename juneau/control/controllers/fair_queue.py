@@ -1,7 +1,7 @@
-"""Which objects controllers and nodes must look at: round-robin among tenants, and FIFO within one.
+"""The work queue of controllers and nodes: round-robin among tenants, and FIFO within one.
 
-An object that is added several times is looked at once. Some kinds come last, because changes of many others
-concern them: when a RouteTable has its turn, all new Subnets of its Vpc are there.
+Keys are deduplicated. Some kinds come last, because they depend on many other objects: a RouteTable is
+reconciled once after all new Subnets of its Vpc.
 """
 
 from __future__ import annotations
@@ -17,23 +17,24 @@ from juneau.model.backoff import Backoff
 
 _RETRIES: Final = Backoff(0.01, 30.0)
 _LONGEST_WAIT_S: Final = 1.0
-"""The kinds that come last wait no longer for others."""
+"""The longest that the kinds that come last wait for other kinds."""
 _COOLDOWN_FACTOR: Final = 20
-"""An object of these kinds is looked at again only after so many times the CPU time of the last look. So a
-table with thousands of routes is not computed again for each new one."""
+"""An object of these kinds is reconciled again only after this multiple of the CPU time of its last
+reconcile. So a table with thousands of routes is not computed again for each new one.
+"""
 _MAX_COOLDOWN_S: Final = 1.0
 _MAX_QUICK_RETRIES: Final = 6
-"""An object that failed so often will not succeed soon."""
+"""After this many failures, an object's retries no longer keep the queue from being idle."""
 _SHARED: Final = object()
 
 
 class _TenantQueue:
     def __init__(self) -> None:
         self.waiting: OrderedDict[Key, float] = OrderedDict()
-        """Key → since when it waits. A dict would search its first key behind all that were taken."""
+        """Key → when it was queued. In a plain dict, finding the first key skips all removed entries."""
         self.last: OrderedDict[Key, float] = OrderedDict()
         self.running: dict[Key, float] = {}
-        """Key → the CPU time when its look began."""
+        """Key → the CPU time when its reconcile began."""
 
     def all(self) -> tuple[Key, ...]:
         return *self.waiting, *self.last, *self.running
@@ -69,9 +70,9 @@ class WorkQueue:
         self._queues: OrderedDict[Hashable, _TenantQueue] = OrderedDict()
         """Of the tenants that have work; the one that was served last is at the end."""
         self._tenants: dict[Key, Hashable] = {}
-        """Of the objects that wait or run."""
+        """The tenant of each queued or running object."""
         self._cooldowns: dict[Key, float] = {}
-        """Key → until when."""
+        """Key → the end of its cooldown."""
         self._again: set[Key] = set()
         """Added while they were running."""
         self._failures: dict[Key, int] = {}
@@ -108,7 +109,7 @@ class WorkQueue:
         return key
 
     async def drained(self, tenants: Collection[Hashable] | None = None) -> None:
-        """Wait until each object that these tenants (None: all) have in the queue now has been looked at."""
+        """Wait until each object that these tenants (None: all) have in the queue now has been processed."""
         queues = filter(None, map(self._queues.get, self._queues if tenants is None else (*tenants, _SHARED)))
         pending = Counter({key: 1 + (key in self._again) for queue in queues for key in queue.all()})
         if not pending:
@@ -130,7 +131,7 @@ class WorkQueue:
         self._finish(key)
 
     def failed(self, key: Key, least: float = 0.0) -> None:
-        """Add the object again after a while, longer each time, and after `least` seconds."""
+        """Requeue the object with exponential backoff, after at least `least` seconds."""
         count = self._failures[key] = self._failures.get(key, 0) + 1
         self._delay(key, max(least, _RETRIES.nth(count)))
         if count >= _MAX_QUICK_RETRIES:  # perhaps only the report of the failure has changed it
@@ -139,7 +140,7 @@ class WorkQueue:
 
     @property
     def is_idle(self) -> bool:
-        """Nothing waits or runs; objects that failed for good may still be tried again later."""
+        """Nothing waits or runs; objects that keep failing may still be retried later."""
         soon = (key for key in self._delayed if self._failures.get(key, 0) < _MAX_QUICK_RETRIES)
         return not (self._queues or any(soon))
 
@@ -150,7 +151,7 @@ class WorkQueue:
         )
 
     def _next(self) -> Key | None:
-        """Only tenants with a running object are passed over, so the search is short."""
+        """Only tenants with a running object are skipped, so the search is short."""
         for tenant, queue in self._queues.items():
             if len(queue.running) != self._per_tenant and (due := queue.due(self._kinds)):
                 key, _ = due.popitem(last=False)

@@ -1,7 +1,7 @@
-"""`spec.ingress` of a VpcEndpoint: a twin of its Service, whose only address is that of the endpoint.
+"""Builds the ingress Service for `spec.ingress` of a VpcEndpoint. Its only address is the endpoint's.
 
-Ingress controllers call the addresses in a Service's EndpointSlices. Those of a Vpc's Pods mean something
-else in the cluster's own network; that of the endpoint is routed to juneau on every node.
+Ingress controllers connect to the addresses in a Service's EndpointSlices. The addresses of a Vpc's Pods are
+not routed in the cluster network, but that of the endpoint is routed to juneau on every node.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ _MANAGED_BY: Final = "endpointslice.kubernetes.io/managed-by"
 
 
 def objects(endpoint: VpcEndpoint, service: Service, address: str) -> tuple[Service, EndpointSlice]:
-    """Return the twin and its EndpointSlice.
+    """Return the ingress Service and its EndpointSlice.
 
-    The twin is headless and belongs to the Vpc of `service`, so it gives its namespace nothing in the
+    The Service is headless and belongs to the Vpc of `service`, so it gives its namespace nothing in the
     cluster's own network that tenancy.strict would forbid.
     """
     key = ingress_service_key(endpoint)
@@ -42,7 +42,7 @@ def objects(endpoint: VpcEndpoint, service: Service, address: str) -> tuple[Serv
     )
     ports = _ports(service)
     spec = ServiceSpec(cluster_ip="None", ports=[ServicePort.model_validate(port) for port in ports])
-    # With a name of its own for each content, the new slice is there before the old one goes.
+    # The name has a hash of the content, so the new slice is created before the old one is deleted.
     digest = blake2b(repr((endpoint.metadata.uid, address, ports)).encode(), digest_size=4).hexdigest()
     labels = {SERVICE_NAME_LABEL: key.name, _MANAGED_BY: GROUP}
     return (
@@ -59,7 +59,7 @@ def objects(endpoint: VpcEndpoint, service: Service, address: str) -> tuple[Serv
 
 
 def content(resource: Resource) -> object:
-    """Return what must be as `objects` makes it. Others may add labels and annotations."""
+    """Return the fields that must match those of `objects`. Others may add labels and annotations."""
     match resource:
         case Service(spec=spec):
             return resource.key, resource.vpc, spec.cluster_ip, spec.selector, _ports(resource)

@@ -1,4 +1,4 @@
-"""Gives numbers and addresses out.
+"""IPAM: allocates addresses and ids from AllocationPools to AllocationClaims.
 
 A lease marks a value as used. Its name contains the value, so the store refuses a second lease for it, even
 if two controllers run by mistake. The lease belongs to its claim, and the claim to its object: they are
@@ -31,11 +31,12 @@ from juneau.control.controllers.reuse_delay import ReuseDelay
 from juneau.model.cluster import DEFAULT_VPC
 
 REUSE_DELAY_S: Final = 600.0
-"""How long a free address is passed over, unless no other is free. A node that has missed the end of a Pod
-would give the next Pod with this address what NetworkPolicies allowed the first. An ingress controller that
-has missed the end of a VpcEndpoint of Vpc `default` would send its requests to another tenant.
+"""How long a free address is not reused, unless no other is free. A node that has missed the deletion of a
+Pod would give the next Pod with this address what NetworkPolicies allowed the first. An ingress controller
+that has missed the deletion of a VpcEndpoint of Vpc `default` would send its requests to another tenant.
 
-A pinned address skips this delay only in the namespace that had it last."""
+A pinned address skips this delay only in the namespace that had it last.
+"""
 _FOREIGN: Final = f"was in use outside this namespace less than {REUSE_DELAY_S / 60:.0f} minutes ago:"
 " wait, or ask for another"
 
@@ -104,7 +105,7 @@ class ClaimController(Controller[AllocationClaim]):
                 self._namespaces[lease.metadata.uid] = old.spec.resource_ref.namespace
 
     def _claims_outside_pool(self, pool: AllocationPool) -> Iterator[Key]:
-        """Yield the claims whose value the pool has lost, if its ranges may have changed."""
+        """Yield the claims whose value is no longer in the pool, if its ranges may have changed."""
         seen, _ = self._start.get(pool.name, ("", 0))
         if seen != _version(pool):
             self._start[pool.name] = _version(pool), 0
@@ -137,7 +138,7 @@ class ClaimController(Controller[AllocationClaim]):
         """Return whether the object that owns it is gone.
 
         Kubernetes does not delete the claim if that object has a namespace, because claims have none. It also
-        overlooks an object that is deleted and created again while its garbage collector is disconnected.
+        misses an object that is deleted and created again while its garbage collector is disconnected.
         """
         used_by = claim.spec.resource_ref
         key = Key(used_by.kind, used_by.name, used_by.namespace)
@@ -151,12 +152,12 @@ class ClaimController(Controller[AllocationClaim]):
         return found is None or found.metadata.uid != uid
 
     def _is_valid(self, lease: AllocationLease) -> bool:
-        """Return False if the pool has lost the range of this value."""
+        """Return False if the value is no longer in the pool's ranges."""
         pool = self.objects.get(AllocationPool, lease.spec.pool_ref.name)
         return pool is None or lease.spec.value in PoolValues(pool.spec)
 
     async def _allocate(self, claim: AllocationClaim) -> AllocationLease | None:
-        """Take a value, or report why there is none."""
+        """Allocate a value, or report why there is none."""
         wanted, namespace = _requested(claim), claim.spec.resource_ref.namespace
         reasons, is_delayed = [], False
         for name in (reference.name for reference in claim.spec.pool_refs):
@@ -235,7 +236,7 @@ class ClaimController(Controller[AllocationClaim]):
                 yield from self._pending.pop(name, ())
 
     def _restart(self, name: str, value: AllocationValue) -> None:
-        """Continue at this value of a pool, if it comes first."""
+        """Move the pool's search position back to this value, unless it is before it already."""
         pool = self.objects.get(AllocationPool, name)
         position = PoolValues(pool.spec).position(value) if pool else None
         if pool is None or position is None:

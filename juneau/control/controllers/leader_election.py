@@ -1,7 +1,8 @@
-"""Makes one of several processes the leader, by a Lease of Kubernetes.
+"""Leader election with a Kubernetes Lease.
 
-Clocks of different machines differ, so nobody reads the times in the Lease. Whoever waits measures with its
-own clock how long the Lease has not changed. The leader gives up before that can be long enough for others.
+Clocks of different machines differ, so the timestamps in the Lease are ignored. A candidate measures with its
+own clock how long the Lease has not changed. The leader steps down before any candidate can consider the
+Lease expired.
 """
 
 from __future__ import annotations
@@ -24,18 +25,18 @@ class ElectionTimings:
     """Seconds. These are the values of Kubernetes' own controllers."""
 
     lease: float = 15.0
-    """A Lease that was not renewed for so long is free."""
+    """A Lease that was not renewed for this long has expired."""
     deadline: float = 10.0
-    """A leader that could not renew its Lease for so long gives up."""
+    """A leader that could not renew its Lease for this long steps down."""
     retry: float = 2.0
 
 
 _LONGEST_PAUSE: Final = 1.2
-"""Between two looks at the Lease, in units of `ElectionTimings.retry`."""
+"""Between two reads of the Lease, in units of `ElectionTimings.retry`."""
 
 
 class LeadershipLost(Exception):
-    """This process must end: another one may lead now."""
+    """This process must exit, because another one may be the leader now."""
 
 
 class LeaderElection:
@@ -52,12 +53,12 @@ class LeaderElection:
         self._collection = f"/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases"
         self._name = name
         self._lease: dict[str, Any] = {}
-        """As it was last seen."""
+        """The Lease as it was last read."""
         self._seen_at = 0.0
-        """When it was first seen so."""
+        """When this version of it was first read."""
 
     async def lead(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Wait until this process is the leader, and do `work`. Then let another one lead.
+        """Wait until this process is the leader, and do `work`. Then release the Lease.
 
         Raises LeadershipLost, after `work` was cancelled.
         """
@@ -167,7 +168,7 @@ class LeaderElection:
         while self._is_ours():
             try:
                 await self._write(self._identity, self._lease["spec"]["leaseTransitions"])
-            except Conflict:  # an earlier answer was lost, or somebody has changed a label
+            except Conflict:  # an earlier response was lost, or a label was changed
                 await self._read_lease()
             else:
                 return True
@@ -177,7 +178,7 @@ class LeaderElection:
         return (self._lease.get("spec") or {}).get("holderIdentity") == self._identity
 
     async def _release(self) -> None:
-        """Let another process lead at once. If this fails, it waits until the Lease is free."""
+        """Release the Lease. If this fails, the next leader waits until it has expired."""
         if not self._is_ours():
             return
         try:

@@ -1,4 +1,4 @@
-"""Runs all controllers on one copy of the store."""
+"""Runs all controllers on one informer cache and one work queue."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ class Manager:
 
     @property
     def is_idle(self) -> bool:
-        """There is nothing left to do; objects that failed for good may still be tried again later."""
+        """There is nothing left to do; objects that keep failing may still be retried later."""
         return self._queue.is_idle and not self._backlog
 
     async def settled(self, latest: Callable[[type[Resource]], int]) -> None:
@@ -95,7 +95,7 @@ class Manager:
         if owner := next((each for each in changed.owners if each.controller), None):
             yield Key(owner.kind, owner.name, changed.namespace if is_namespaced(owner.kind) else "")
         if is_old:
-            yield from (target for _, target in targets(changed))  # it may wait for its last user to go
+            yield from (target for _, target in targets(changed))  # its finalizer may be removable now
         for controller in self.controllers.values():
             for related in (*controller.related(changed), *controller.freed(changed.key)):
                 yield related if isinstance(related, Key) else related.key
@@ -121,7 +121,7 @@ class Manager:
             key = await self._queue.take()
             try:
                 await self._reconcile(self.controllers[key.kind], key)
-            except (Conflict, TryAgain) as error:  # Conflict: our copy was old
+            except (Conflict, TryAgain) as error:  # Conflict: the cache was stale
                 log.debug("%s: %s", key, error)
                 self._queue.failed(key)
             except NotFound:

@@ -1,4 +1,4 @@
-"""NATGateway: its number, and whether a route leads to it."""
+"""Reconciles NATGateways: allocates the table id, and reports whether a route points to the gateway."""
 
 from __future__ import annotations
 

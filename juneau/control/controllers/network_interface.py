@@ -1,4 +1,4 @@
-"""The interfaces of Pods, and the nodes' source addresses in provider Vpcs."""
+"""Reconciles Pods' NetworkInterfaces, and ServiceNATAttachments: nodes' SNAT addresses in provider Vpcs."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class PodController(Controller[Pod]):
     async def reconcile(self, pod: Pod) -> None:
         name = generated_names.interface(pod.name)
         found = self.objects.get(NetworkInterface, name, pod.namespace)
-        if pod.status.phase in ("Succeeded", "Failed"):  # it will not run again: give its address back
+        if pod.status.phase in ("Succeeded", "Failed"):  # it will not run again: release its address
             if found is not None and not pod.stateful_set:
                 await self.disown(found)
             return
@@ -68,12 +68,14 @@ class PodController(Controller[Pod]):
             await self.disown(found)
             raise Conflict(f"{found} is replaced, because {pod} may not have its address")
         metadata = ObjectMeta(name=name, namespace=pod.namespace, labels={VPC_LABEL: label})
-        # That of a StatefulSet's Pod stays until the next Pod of this name comes, which gets its address.
+        # The interface of a StatefulSet's Pod is kept for the next Pod of this name, which gets its address.
         await self.own(pod, NetworkInterface(metadata=metadata, spec=spec), pod.stateful_set)
 
 
 def _is_for_another(found: NetworkInterface, new: NetworkInterfaceSpec, label: str) -> bool:
-    """Return whether it belonged to another Vpc, or to an earlier Pod with this name in another place."""
+    """Return whether it belonged to another Vpc, or to an earlier Pod with this name and another Subnet or
+    address.
+    """
     old = found.spec
     has_moved = old.pod_ref.uid != new.pod_ref.uid and (old.subnet, old.address) != (new.subnet, new.address)
     return has_moved or found.metadata.labels.get(VPC_LABEL, label) != label
@@ -150,7 +152,7 @@ class NetworkInterfaceController(Controller[NetworkInterface]):
 
 
 def _allowed(interface: NetworkInterface, refusal: Refusal | None) -> Iterator[Condition]:
-    """A running Pod stays when its namespace loses the right. Only then does it get this condition."""
+    """A running Pod stays when its namespace loses access. Only then does it get this condition."""
     if refusal is not None:
         text = f"{refusal.cause} any more, and the Pod stays only while it runs: delete it, or {refusal.hint}"
         yield condition(NAMESPACE_ALLOWED, False, "NamespaceNotAllowed", text)
@@ -216,7 +218,7 @@ class ServiceNATAttachmentController(Controller[ServiceNATAttachment]):
             await self.disown(attachment)
             return
         label = label_of(vpc.name)
-        if attachment.metadata.labels.get(VPC_LABEL) != label:  # an earlier release made it
+        if attachment.metadata.labels.get(VPC_LABEL) != label:  # an earlier release created it
             attachment = await self.store.label(attachment.with_metadata(labels={VPC_LABEL: label}))
             self._informer.learn(attachment)
         claim, source = None, vpc.spec.nat_source_subnet

@@ -1,4 +1,4 @@
-"""The status of Subnet `default`: the Pod ranges that nodes close, and whether ordinary Pods are outside."""
+"""Computes the status of Subnet `default`: the Pod CIDRs that nodes block, and Pods outside them."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ class PodCidrTracker:
     def __init__(self, installation: Installation) -> None:
         self._ranges = tuple(installation.pod_cidrs)
         self._outside: dict[Key, IPv4Address] = {}
-        """Ordinary Pods outside the ranges, in the order in which they were found."""
+        """Ordinary Pods outside the Pod CIDRs, in the order in which they were found."""
 
     def on_pod_change(self, objects: Objects, changed: Pod) -> bool:
         """Call it for each change of a Pod. Return whether the status may change."""
@@ -28,7 +28,7 @@ class PodCidrTracker:
         return address != before
 
     def blocked_cidrs(self, subnet: Subnet) -> tuple[IPv4Network, ...]:
-        """`spec.cidr` is immutable, and may be outdated. It stays closed while Pods depend on that."""
+        """`spec.cidr` is immutable, and may be outdated. It stays blocked while Pods have addresses in it."""
         is_needed = any(address in subnet.spec.cidr for address in self._outside.values())
         return (*self._ranges, subnet.spec.cidr) if is_needed else self._ranges
 

@@ -1,4 +1,4 @@
-"""The controllers as a process beside others: only the leader works."""
+"""The controller process: leader election, the health port, and the manager, which only the leader runs."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ async def run(
     *,
     health_port: int = 0,
 ) -> None:
-    """Run until cancelled. Raises LeadershipLost; then the process must end.
+    """Run until cancelled. Raises LeadershipLost; then the process must exit.
 
     `namespace`: of the Lease. `health_port`: for probes; 0: none.
     """
@@ -58,7 +58,7 @@ async def run(
 
 @asynccontextmanager
 async def _answering_probes(port: int) -> AsyncIterator[None]:
-    """An answer says that the event loop runs. A replica that waits for the Lease is healthy too."""
+    """A response shows that the event loop runs. A replica that waits for the Lease is healthy too."""
 
     async def healthy(_: web.Request) -> web.Response:
         return web.Response(text="ok\n")
@@ -80,7 +80,7 @@ async def _answering_probes(port: int) -> AsyncIterator[None]:
 
 
 async def _prepare(store: ApiStore, installation: Installation) -> None:
-    """Make Vpc `default` and the rest. This needs the webhooks, which may start later than we do."""
+    """Create Vpc `default` and the other initial objects. This needs the webhooks, which may start later."""
     while True:
         try:
             return await bootstrap(store, installation)

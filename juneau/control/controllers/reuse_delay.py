@@ -47,7 +47,7 @@ class ReuseDelay:
     def fallbacks(self, namespace: str) -> Iterator[str]:
         """Yield the addresses for a pool that has no others, first those that `namespace` has freed.
 
-        So a tenant cannot cycle through the pool to get at the address that another has just freed.
+        So a tenant cannot cycle through the pool to obtain the address that another has just freed.
         """
         yield from self._by_namespace.get(namespace, ())
         yield from self._freed

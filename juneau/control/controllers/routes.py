@@ -114,7 +114,9 @@ class RouteTableController(Controller[RouteTable]):
         await self.report(table, state, _summary(routes), table_id=table_id, routes=routes)
 
     async def _routes(self, table: RouteTable, vpc: Vpc) -> tuple[ResolvedRoute, ...]:
-        """Resolve all routes. Automatic ones win over those of the user, and of these the first one does."""
+        """Resolve all routes. Automatic routes take precedence over the user's, and of duplicates the first
+        does.
+        """
         routes = [each async for each in paced(chain(self._connected(table, vpc), self._automatic(vpc)))]
         taken = {route.dst for route in routes if route.state == "Active"} if table.spec.routes else set()
         reachable = cache(partial(self._reachable, vpc.name))

@@ -1,4 +1,4 @@
-"""Service: the Vpc of one that came before its Subnet, and conditions for one that cannot answer."""
+"""Reconciles Services: sets the Vpc of one that was created before its Subnet, and reports conditions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Subnet: its number, the pool of its addresses, and the addresses of gateway and services."""
+"""Reconciles Subnets: allocates the VNI, the address pool, and the addresses of gateway and services."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ class SubnetController(Controller[Subnet]):
         is_new = not subnet.status.vni and subnet.spec.vpc != DEFAULT_VPC
         if is_new and (blocking := self._blocking_condition(subnet) or self._late_refusal(subnet)):
             await self.release(subnet)
-            await self.report(subnet, blocking)  # without a number, nodes and routes leave it out
+            await self.report(subnet, blocking)  # without a VNI, nodes and routes ignore it
             return
         vni = await self.claim(subnet, generated_names.VNIS, "status.vni")
         waiting = [] if claimed_id(vni) else [pending(vni)]
@@ -95,9 +95,9 @@ class SubnetController(Controller[Subnet]):
     async def _claims(
         self, subnet: Subnet, enabled: Sequence[InstalledService]
     ) -> dict[str, AllocationClaim | None]:
-        """Claim an address for each service that does not ask for a fixed one.
+        """Claim an address for each service without a fixed one.
 
-        A service that is disabled keeps the address that it had, because running Pods know it.
+        A service that is disabled keeps the address that it had, because running Pods are configured with it.
         """
         pool, running = generated_names.subnet_pool(subnet.name), {service.name for service in enabled}
         found = {}
@@ -149,7 +149,7 @@ class SubnetController(Controller[Subnet]):
         return ready(True, "ReconcileSucceeded", "; ".join(self._taken(subnet)))
 
     def _blocking_condition(self, subnet: Subnet) -> Condition | None:
-        """Return why a Subnet gives out no addresses, whether it has done so before or not."""
+        """Return why a Subnet allocates no addresses, whether it has done so before or not."""
         table = [Key("RouteTable", subnet.spec.route_table)] if subnet.spec.route_table else []
         if missing := self.missing(Key("Vpc", subnet.spec.vpc), *table):
             return missing

@@ -1,4 +1,4 @@
-"""VpcPeering, and TransitGateway with its attachments and route tables."""
+"""Reconciles VpcPeerings, and TransitGateways with their attachments and route tables."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ class VpcPeeringController(Controller[VpcPeering]):
 
 
 def _was_checked(link: VpcPeering | TransitGatewayAttachment) -> bool:
-    """A connection that works goes on: a Subnet that comes later and overlaps is the one that waits."""
+    """A ready link stays ready. If a later Subnet overlaps, that Subnet is the one that is not ready."""
     return link.status.is_true("Ready") and link.status.observed_generation == link.metadata.generation
 
 

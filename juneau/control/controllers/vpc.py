@@ -1,4 +1,4 @@
-"""Vpc: its number, main route table and endpoint pool."""
+"""Reconciles Vpcs: allocates the id, and creates the main RouteTable and the endpoint pool."""
 
 from __future__ import annotations
 
@@ -102,8 +102,8 @@ class VpcController(Controller[Vpc]):
         if pool is None or vpc.name == DEFAULT_VPC or nodes <= (capacity := PoolValues(pool.spec).capacity):
             return ""
         return (
-            f"Subnet {source} has {capacity} addresses for {nodes} nodes, so some nodes cannot call its Services "
-            "for other Vpcs: name a larger Subnet in spec.service.provider.natSourceSubnet"
+            f"Subnet {source} has {capacity} addresses for {nodes} nodes, so some nodes cannot call its "
+            "Services for other Vpcs: name a larger Subnet in spec.service.provider.natSourceSubnet"
         )
 
     def _problem(self, vpc: Vpc, table: RouteTable | None) -> Condition | None:

@@ -1,4 +1,4 @@
-"""VpcEndpoint: its address, whether its Service may be reached, and whether the Service has backends."""
+"""Reconciles VpcEndpoints: allocates the address, and checks access to the Service and its backends."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from typing import Final
 
 from juneau.control.api import generated_names
-from juneau.control.api.admission import ingress as inbound
 from juneau.control.api.admission import tenancy
+from juneau.control.api.admission.ingress import SERVICE_SUFFIX, ingress_service_key
 from juneau.control.api.conversion import private_dns
 from juneau.control.api.resources import (
     ANNOTATION,
@@ -56,7 +56,7 @@ class VpcEndpointController(Controller[VpcEndpoint]):
                     yield from self.objects.referring(VpcEndpoint, service)
             case Service():
                 yield from self.objects.referring(VpcEndpoint, changed)
-                if (name := changed.name.removesuffix(inbound.SERVICE_SUFFIX)) != changed.name:
+                if (name := changed.name.removesuffix(SERVICE_SUFFIX)) != changed.name:
                     yield from self.objects.referring(VpcEndpoint, Key("Service", name, changed.namespace))
             case VpcEndpoint():
                 for name in changed.spec.dns_names:
@@ -107,11 +107,11 @@ class VpcEndpointController(Controller[VpcEndpoint]):
     async def _reconcile_ingress_service(
         self, endpoint: VpcEndpoint, address: str, state: Condition
     ) -> Condition | None:
-        """Make or remove what `spec.ingress` asks for. `address` "": there is none, as `state` says."""
+        """Create or delete the ingress Service. `address` "": the endpoint has none, and `state` says why."""
         if not endpoint.spec.ingress or endpoint.spec.vpc != DEFAULT_VPC:
             await self._keep(endpoint)
             return None
-        key, service = inbound.ingress_service_key(endpoint), self.objects.at(_service(endpoint))
+        key, service = ingress_service_key(endpoint), self.objects.at(_service(endpoint))
         if not address or not isinstance(service, Service):
             await self._keep(endpoint)
             return condition(_INGRESS, False, state.reason, state.message)
@@ -138,7 +138,7 @@ class VpcEndpointController(Controller[VpcEndpoint]):
                 await self.disown(found)
 
     def _taken_names(self, endpoint: VpcEndpoint) -> str:
-        """Return a message about `dnsNames` that do not lead here; "" if there are none.
+        """Return a message about `dnsNames` that resolve to another endpoint; "" if there are none.
 
         Nodes compute `dnsNames` again when this message changes.
         """
@@ -180,7 +180,7 @@ class VpcEndpointController(Controller[VpcEndpoint]):
             return condition("Ready", False, reason, allocated.message)
         key = _service(endpoint)
         service = self.objects.get(Service, key.name, key.namespace)
-        if accepted.status != "True" or service is None:  # it may have gone a moment ago
+        if accepted.status != "True" or service is None:  # it may just have been deleted
             return condition("Ready", False, "ServiceNotAccepted", accepted.message)
         if service.spec.ports and not any(policy.is_carried(port.protocol) for port in service.spec.ports):
             return condition("Ready", False, "BackendUnavailable", accepted.message)
@@ -210,7 +210,7 @@ class VpcEndpointController(Controller[VpcEndpoint]):
 
 
 def _unreachable_ports(service: Service) -> str:
-    """Return a message about the ports of a protocol that is not carried; "" if there are none."""
+    """Return a message about the ports of an unsupported protocol; "" if there are none."""
     ports = [
         f"{port.port}/{port.protocol}" for port in service.spec.ports if not policy.is_carried(port.protocol)
     ]

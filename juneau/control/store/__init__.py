@@ -1,6 +1,6 @@
-"""Where the objects of the cluster are kept, and how controllers and nodes follow them.
+"""Object storage: the client of an API server, the informer, and an in-memory store with its server.
 
-Everybody uses the interface in `interface`. `embedded` keeps objects in memory, for the lab and for tests.
+All stores implement `interface.Store`. `embedded` keeps objects in memory, for the lab and for tests.
 """
 
 from juneau.deprecated import forward

@@ -1,4 +1,4 @@
-"""How a Kubernetes API server reports errors: as `Status` objects."""
+"""Converts between StoreErrors and the `Status` objects in which a Kubernetes API server reports errors."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _REASONS: Final[dict[type[StoreError], tuple[int, str]]] = {
 }
 
 _WEBHOOK: Final = re.compile(rf'^admission webhook "[^"]*{re.escape(GROUP)}" denied the request: ')
-"""The API server puts this before what our own webhooks say."""
+"""The API server prefixes the messages of juneau's webhooks with this."""
 
 
 def status(code: int, reason: str, message: str) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""The store of a Kubernetes API server, or of a lab, which answers like one."""
+"""The `Store` that is a client of a Kubernetes API server, or of a lab's compatible server."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from juneau.control.store.interface import Event, Expired, Listing, StoreError, 
 log = logging.getLogger(__name__)
 
 _PAGE: Final = 500
-"""Objects in one answer, so that neither side needs memory for all of them at once."""
+"""Objects per page of a list, so that neither side needs memory for all of them at once."""
 _WATCH_S: Final = (300, 600)
-"""The server ends a watch after a time in this range. So not all clients come back at the same moment."""
+"""The server ends a watch after a time in this range. The jitter spreads the clients' reconnects."""
 
 _IDENTITY: Final = ("name", "namespace", "uid", "resourceVersion")
 
@@ -129,7 +129,7 @@ class ApiStore:
                 yield Event(type_, _version(found))
                 continue
             readable = await self._readable(kind, [found])
-            if type_ == "DELETED" and not readable:  # the watcher may know an earlier version of it
+            if type_ == "DELETED" and not readable:  # the watcher may have cached an earlier version of it
                 raise Expired(f"an object of {kind.plural} that cannot be read was deleted: list again")
             for resource in readable:
                 yield Event(type_, _version(found), resource)
@@ -144,7 +144,7 @@ class ApiStore:
     async def _patch(
         self, resource: R, subresource: str, metadata: dict[str, Any], fields: dict[str, Any], manager: str
     ) -> R:
-        """Apply on the server's side. Uid and version make it fail if the object has changed."""
+        """Server-side apply. Uid and version make it fail if the object has changed."""
         known = resource.to_json()
         metadata |= {key: known["metadata"][key] for key in _IDENTITY if key in known["metadata"]}
         body = {"apiVersion": known["apiVersion"], "kind": known["kind"], "metadata": metadata} | fields
@@ -158,7 +158,7 @@ class ApiStore:
         return await self._read(type(resource), response)
 
     async def _readable(self, kind: type[R], found: Iterable[dict[str, Any]]) -> Sequence[R]:
-        """Leave out what cannot be read: one such object must not hide all the others."""
+        """Skip objects that cannot be parsed: one such object must not hide all the others."""
         readable = []
         for item in found:
             try:

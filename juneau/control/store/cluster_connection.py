@@ -21,7 +21,7 @@ from juneau.control.store.interface import StoreError
 from juneau.control.store.liveness import MonitoredSockets
 
 _HEARTBEAT: Final = "/livez", {"exclude": "etcd"}
-"""Everybody may ask for it, and the server answers at once also when it makes other requests wait."""
+"""It needs no RBAC permission, and API Priority and Fairness does not queue it."""
 _READ_BYTES: Final = 2**21
 
 
@@ -54,7 +54,7 @@ class ClusterConnection(Connection):
         await self._client.close()
 
     async def _beat(self) -> None:
-        """Any answer will do, also a refusal."""
+        """Any response counts, also an error status."""
         sent = _call(self._heartbeat_client, "GET", *_HEARTBEAT, None, {"Accept": JSON}, ClientTimeout())
         async with await sent as response:
             await response.read()

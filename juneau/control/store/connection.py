@@ -1,4 +1,4 @@
-"""Requests to a Kubernetes API server, in JSON. Subclasses of `Connection` say how they get there."""
+"""JSON requests and watches to a Kubernetes API server. Subclasses of `Connection` provide the transport."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ MERGE: Final = "application/merge-patch+json"
 JSON_PATCH: Final = "application/json-patch+json"
 JSON: Final = "application/json"
 ONLY_METADATA: Final = f"{JSON};as=PartialObjectMetadataList;g=meta.k8s.io;v=v1,{JSON}"
-"""For the header Accept of a list. A lab answers with whole objects."""
+"""For the header Accept of a list. A lab responds with whole objects."""
 
 _REQUEST: Final = ClientTimeout(total=60)
 _WATCH: Final = ClientTimeout(total=None, sock_connect=10, sock_read=90)
@@ -69,7 +69,7 @@ class Connection(ABC):
         content_type: str = JSON,
         accept: str = JSON,
     ) -> Any:
-        """Return the JSON of the answer."""
+        """Return the JSON of the response."""
         headers = {"Content-Type": content_type, "Accept": accept}
         try:
             async with await self._send(method, path, query or {}, body, headers, _REQUEST) as response:
@@ -82,7 +82,7 @@ class Connection(ABC):
             raise self._lost(method, path, error) from error
 
     async def watch(self, path: str, query: Mapping[str, str]) -> AsyncGenerator[Any, None]:
-        """Yield the JSON of each line. It ends if nothing comes for too long."""
+        """Yield the JSON of each line. It ends after the read timeout."""
         try:
             async with await self._send("GET", path, query, None, {"Accept": JSON}, _WATCH) as response:
                 await _check(response)
@@ -93,7 +93,7 @@ class Connection(ABC):
             raise self._lost("GET", path, error) from error
 
     def _warn(self, header: str) -> None:  # noqa: B027
-        """Take a warning of the server. It is for people, so controllers and nodes drop it."""
+        """Handle a Warning header. It is meant for users, so controllers and nodes ignore it."""
 
     def _lost(self, method: str, path: str, error: Exception) -> Unavailable:
         cause = str(error) or type(error).__name__
@@ -147,7 +147,7 @@ async def _check(response: ClientResponse) -> None:
 
 
 async def _lines(content: StreamReader) -> AsyncIterator[bytes]:
-    """Yield lines of any length. It ends if nothing comes for too long."""
+    """Yield lines of any length. It ends after the read timeout."""
     parts: list[bytes] = []
     while True:
         try:

@@ -1,4 +1,4 @@
-"""Decodes the answers of an API server without blocking the event loop.
+"""Decodes the responses of an API server without blocking the event loop.
 
 A tenant can store objects of 1.5 MB, and a list has 500 objects on each page. `json.loads` and pydantic would
 each hold the GIL from the first byte to the last.

@@ -1,4 +1,4 @@
-"""What kubectl asks an API server for beside the objects: which kinds there are, and tables to print."""
+"""API discovery documents and `Table` responses, which kubectl needs from a lab's API server."""
 
 from __future__ import annotations
 

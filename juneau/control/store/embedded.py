@@ -1,9 +1,9 @@
 """A store in memory. It behaves like a Kubernetes API server with its garbage collector.
 
 Differences, because there are no controllers of Kubernetes beside it:
-- What is left without an owner, or without its namespace, is deleted at once and without asking admission.
+- An object whose owners or namespace are deleted is deleted at once, without admission.
 - Creating an object creates its namespace too. Pods have no grace period.
-- It does not remember which manager wrote a field.
+- It does not track field managers.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ list for warnings. Returns the new version, perhaps changed. Raises ValueError t
 
 class EmbeddedStore:
     is_reproducible = True
-    """Its answers take no time, so the same requests give the same ids and addresses."""
+    """Its requests complete without delay, so the same requests give the same ids and addresses."""
 
     def __init__(
         self, admit: Admit = lambda objects, new, old, warnings: new, *, history: int = _HISTORY
@@ -218,7 +218,7 @@ class EmbeddedStore:
         return created
 
     def _record(self, kind: Literal["ADDED", "MODIFIED", "DELETED"], resource: R) -> R:
-        """Give the object the next version, and tell the watchers."""
+        """Give the object the next version, and notify the watchers."""
         self.version += 1
         resource = _with(resource, {"resource_version": str(self.version)})
         old = self.objects.remove(resource.key) if kind == "DELETED" else self.objects.put(resource)
@@ -289,7 +289,7 @@ class _History:
     def __init__(self, size: int, version: int) -> None:
         self.events: deque[_Change] = deque(maxlen=size)
         self.forgotten = version
-        """The version of the last change that is no longer here."""
+        """The version of the newest change that was evicted."""
         self.changed = asyncio.Event()
         """Set by the next change."""
 

@@ -1,4 +1,4 @@
-"""Keeps a copy of the objects in a store up to date, and reports every change."""
+"""The informer: lists and watches a store, caches its objects, and reports every change."""
 
 from __future__ import annotations
 
@@ -30,9 +30,9 @@ log = logging.getLogger(__name__)
 
 _RETRIES: Final = Backoff(0.2, 30.0)
 _HEALTHY_S: Final = 5.0
-"""After a watch that lasted so long, the delays start again with the first."""
+"""After a watch that lasted so long, the backoff is reset."""
 _REPORT_S: Final = 10.0
-"""The least time between two log lines about the age of the copy."""
+"""The least time between two log lines about the age of the cache."""
 
 OnChange: TypeAlias = Callable[[Resource | None, Resource | None], None]
 """Called with the old and the new version of an object; None: it did not exist, or no longer exists."""
@@ -43,16 +43,16 @@ class _Watch:
     kind: type[Any]
     selector: Selector
     earlier: Sequence[_Watch] = ()
-    """The kind's earlier watches by node. Their objects are theirs alone."""
+    """The kind's earlier watches by node. Objects that they match belong only to them."""
     listed: Selector | None = None
-    """What the copy has; None: everything must be listed."""
+    """The selector that the cache was listed with; None: everything must be listed."""
     seen: int | None = None
     """Where the watch continues; None: it was never listed."""
     ahead: dict[Selector, int] = field(default_factory=dict)
     """Objects that were listed later than `seen`, with the version of that list."""
     task: asyncio.Task[None] | None = None
     ended_at: float | None = None
-    """Since when changes do not arrive, in the loop's time; None: they do."""
+    """When the watch ended, in the loop's time; None: it is open."""
 
     def has(self, resource: Resource) -> bool:
         """Return whether an object that the selector matches belongs to this watch."""
@@ -75,19 +75,19 @@ class Informer:
         No object may match two of them, unless the first one selects by node.
         """
         self.objects = Objects()
-        """The copy. Read only."""
+        """The cache. Read only."""
         self.seen: dict[type[Resource], int] = {}
-        """How far the copy is, by kind; without an entry, the kind has not been listed yet."""
+        """The resource version of the cache, by kind; without an entry, the kind has not been listed yet."""
         self._store, self._on_change = store, on_change
         self._watches = [each for k in kinds for each in _watches(k, (selectors or {}).get(k, [EVERYTHING]))]
         self._advanced = asyncio.Event()
         """Set when a watch has made progress."""
         self._synced = asyncio.Event()
         self._reported_at: float | None = None
-        """When the log last said that the copy is old; None: not since it was up to date."""
+        """When the log last said that the cache is stale; None: not since it was up to date."""
 
     async def run(self) -> None:
-        """Follow the store until cancelled. If it does not answer, the copy stays as it is."""
+        """Watch the store until cancelled. While it is unavailable, the cache keeps its content."""
         self._group = asyncio.TaskGroup()
         async with self._group:
             for watch in self._watches:
@@ -95,7 +95,7 @@ class Informer:
                 self._start(watch)
 
     async def select(self, labels: Mapping[type[Resource], frozenset[str]]) -> None:
-        """Give `labels` to each kind's selector that has some, and wait until the copy has their objects.
+        """Give `labels` to each kind's selector that has some, and wait until the cache has their objects.
 
         Only the objects of new labels are listed. Call it after `wait_synced`, from one task.
         """
@@ -111,7 +111,7 @@ class Informer:
         await self._until(lambda: all(watch.listed == watch.selector for watch in watches))
 
     async def catch_up(self, kind: type[NetworkPolicy], namespace: str) -> None:
-        """Wait until the copy has every change that was made to a namespace's objects before this call.
+        """Wait until the cache has every change that was made to a namespace's objects before this call.
 
         It costs one small request, and waits only if there are such changes that have not arrived. The
         kind must have no selectors. Raises StoreError.
@@ -154,12 +154,12 @@ class Informer:
         await self._synced.wait()
 
     def learn(self, resource: Resource) -> None:
-        """Take over an object that the store has just returned, without waiting for the watch."""
+        """Cache an object that the store has just returned, without waiting for the watch."""
         if _version(resource) > self.seen.get(type(resource), 0):  # otherwise the watch was faster
             self._put(resource)
 
     async def refresh(self, key: Key) -> bool:
-        """Read one object from the store now. Return whether the copy was old."""
+        """Read one object from the store now. Return whether the cache was stale."""
         before = self.objects.at(key)
         try:
             self.learn(await self._store.get(BY_KIND[key.kind], key.name, key.namespace))
@@ -197,7 +197,7 @@ class Informer:
             if clock() - watching_since > _HEALTHY_S:
                 delay = _RETRIES.first_s
             if was_listed and watch.listed is None:
-                continue  # usual after a restart of the API server: it answers, so list now
+                continue  # usual after a restart of the API server: it is available, so list now
             await asyncio.sleep(least + delay * random.uniform(0.5, 1.5))
             delay = _RETRIES.after(delay)
 
@@ -219,7 +219,7 @@ class Informer:
             log.info("changes in the cluster arrive again: the view of it was at least %.0f s old", age_s)
 
     async def _complete(self, watch: _Watch) -> None:
-        """List what the copy lacks."""
+        """List what the cache lacks."""
         if watch.listed is None:
             self._advance(watch, await self._list(watch, watch.selector))
         elif added := frozenset(watch.selector.labels or ()).difference(watch.listed.labels or ()):
@@ -237,12 +237,12 @@ class Informer:
         async for resource in paced(filter(watch.has, items)):
             found.add(resource.key)
             self._put(resource)
-        # Objects of a later version were made after the list.
+        # Objects of a later version were created after the list.
         await self._drop(watch, selector, lambda known: known.key not in found and _version(known) <= version)
         return version
 
     async def _drop(self, watch: _Watch, part: Selector, is_gone: Callable[[Resource], bool]) -> None:
-        """Remove objects of a part of a watch from the copy."""
+        """Remove objects of a part of a watch from the cache."""
         async for known in paced(self.objects.all(watch.kind)):
             is_current = self.objects.at(known.key) is known
             if is_current and part.matches(known) and watch.has(known) and is_gone(known):
@@ -270,14 +270,14 @@ class Informer:
         if old is not None and _version(old) >= _version(resource):
             return  # known already: this process wrote it
         if old is not None and old.metadata.uid != resource.metadata.uid:
-            self._on_change(self.objects.remove(old.key), None)  # deleted and made again
+            self._on_change(self.objects.remove(old.key), None)  # deleted and recreated
             old = None
         self.objects.put(resource)
         self._on_change(old, resource)
 
     def _remove(self, resource: Resource) -> None:
         old = self.objects.at(resource.key)
-        if old is not None and _version(old) < _version(resource):  # otherwise it was made again meanwhile
+        if old is not None and _version(old) < _version(resource):  # otherwise it was recreated meanwhile
             self._on_change(self.objects.remove(old.key), None)
 
 

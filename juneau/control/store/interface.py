@@ -1,4 +1,4 @@
-"""What a store of cluster objects can do. It behaves like a Kubernetes API server."""
+"""The `Store` protocol and its errors. A store behaves like a Kubernetes API server."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ class StoreError(Exception):
 
 
 class Unavailable(StoreError):
-    """The store did not answer."""
+    """The store did not respond."""
 
 
 class Busy(StoreError):
-    """The store asks to come back later."""
+    """The server is throttling requests, and has sent Retry-After."""
 
     def __init__(self, message: str, seconds: float) -> None:
         super().__init__(message)
@@ -70,7 +70,7 @@ class Versions(NamedTuple):
 
 
 class Event(NamedTuple, Generic[R]):
-    """A change, or a bookmark: it has no object and only says how far the watcher is."""
+    """A change, or a bookmark: it has no object and only advances the resource version."""
 
     type: Literal["ADDED", "MODIFIED", "DELETED", "BOOKMARK"]
     resource_version: int
@@ -78,7 +78,7 @@ class Event(NamedTuple, Generic[R]):
 
 
 class Store(Protocol):
-    """All methods raise StoreError if the store does not answer. A write may have happened nevertheless."""
+    """All methods raise StoreError if the store does not respond. A write may have happened nevertheless."""
 
     async def get(self, kind: type[R], name: str, namespace: str = "") -> R:
         """Raises NotFound."""
@@ -90,7 +90,7 @@ class Store(Protocol):
         """Return which objects a namespace has now: a consistent read, of their metadata only."""
 
     async def create(self, resource: R, manager: str = "juneau") -> R:
-        """`manager`: who writes the fields; a Kubernetes API server remembers it.
+        """`manager`: the field manager, which a Kubernetes API server records.
 
         Raises AlreadyExists or Refused.
         """
@@ -123,7 +123,8 @@ class Store(Protocol):
         """Like `annotate`, for labels."""
 
     async def delete(self, kind: type[R], name: str, namespace: str = "", *, uid: str = "") -> None:
-        """With `uid`, only this very object. An object with finalizers stays until they are removed.
+        """With `uid`, only if the object has this uid. An object with finalizers stays until they are
+        removed.
 
         Raises NotFound, Conflict (another uid) or Refused.
         """

@@ -1,8 +1,8 @@
-"""Finds dead connections to an API server within 20 s. A watch sends nothing, so it would not notice.
+"""Detects dead connections to an API server within 20 s. A watch only reads, so it would not notice.
 
-There are two means. TCP's keepalive finds a single connection that leads nowhere any more, for example after
-a node's link was down. A heartbeat finds a server that hangs, or a load balancer that has lost its server:
-their kernels still answer the keepalive.
+TCP keepalive detects a single half-open connection, for example after
+a node's link was down. A heartbeat request detects a hung server, or a load balancer without a backend, whose
+kernels still acknowledge keepalives.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class MonitoredSockets:
         return made
 
     async def guard(self, beat: Callable[[], Awaitable[None]], where: str) -> None:
-        """Until cancelled, end all connections whenever `beat` gets no answer.
+        """Until cancelled, shut down all connections whenever `beat` times out.
 
         `beat` must use one connection of its own: a new one would say nothing about those that are older.
         """

@@ -1,4 +1,4 @@
-"""Where a Kubernetes API server has the objects of each kind."""
+"""The URL paths of each kind on a Kubernetes API server."""
 
 from __future__ import annotations
 

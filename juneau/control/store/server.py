@@ -1,6 +1,6 @@
 """Serves an embedded store as a Kubernetes API server would.
 
-Not offered: PATCH, except the server-side apply of controllers; label selectors, and field selectors other
+Not supported: PATCH, except the server-side apply of controllers; label selectors, and field selectors other
 than `metadata.name`.
 """
 
@@ -61,7 +61,7 @@ class ApiServer:
         await listen(self._runner, path)
 
     async def start_on(self, listener: socket.socket) -> None:
-        """Serve everybody who can reach this socket. For a read-only server: with Pods, one runs commands."""
+        """Serve without authentication. Only for a read-only server, because creating a Pod runs commands."""
         await self._runner.setup()
         await web.SockSite(self._runner, listener).start()
 
@@ -141,7 +141,7 @@ class _Collection(Generic[R]):
                             await response.write(self._bookmark(event))
                     elif selected(event.resource):
                         await response.write(_event(event.type, encode(event.resource)))
-        except ConnectionError:  # the client has gone
+        except ConnectionError:  # the client has disconnected
             pass
         except StoreError as error:
             await response.write(_event("ERROR", _json(from_error(error))))
@@ -278,7 +278,7 @@ def _names(request: web.Request) -> tuple[str, str]:
 
 
 def _selector(request: web.Request) -> Callable[[Resource], bool]:
-    """Return what selects the objects that the request asks for."""
+    """Return a predicate for the namespace and field selector of the request."""
     wanted = dict(request.match_info)
     for term in filter(None, request.query.get("fieldSelector", "").split(",")):
         field, _, value = term.partition("=")

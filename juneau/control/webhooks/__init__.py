@@ -1,4 +1,4 @@
-"""Admission webhooks: what a Kubernetes API server asks about each change."""
+"""The admission webhooks, which the Kubernetes API server calls for each change."""
 
 from juneau.deprecated import forward
 

@@ -1,7 +1,7 @@
-"""Gives the webhooks a certificate, and tells the API server to trust it.
+"""Issues and rotates the webhooks' serving certificate, and keeps `caBundle` up to date.
 
-All replicas share it in a Secret. A replica that the API server finds at another name adds this name. A new
-certificate comes with a new authority; the API server trusts the new and the old one, so replicas may change
+All replicas share it in a Secret. A replica with another host name adds that name to it. A new
+certificate comes with a new CA; the API server trusts the new and the old one, so replicas may change
 to the new certificate at different times.
 """
 
@@ -30,13 +30,14 @@ from juneau.control.webhooks.certificates import (
 log = logging.getLogger(__name__)
 
 NAME: Final = "juneau-webhook"
-"""Of the Secret, and of the Service."""
+"""The name of the Secret, and of the Service."""
 LIFETIME: Final = timedelta(days=90)
 _RENEW: Final = 1 / 3
 """The part of the lifetime that is left when a certificate is replaced."""
 _CHECK_S: Final = 10.0
-"""How often a replica looks for a new certificate. It uses one only at the next look, because by then all API
-servers know the authority."""
+"""How often a replica reads the Secret. It serves a new certificate only after the next read, because by then
+all API servers trust its CA.
+"""
 _CONFIGURATIONS: Final = tuple(
     f"/apis/admissionregistration.k8s.io/v1/{kind}webhookconfigurations/juneau"
     for kind in ("mutating", "validating")
@@ -53,14 +54,14 @@ class CertificateRotation:
         lifetime: timedelta = LIFETIME,
         check_s: float = _CHECK_S,
     ) -> None:
-        """`hosts`: the names and IP addresses at which the API server finds the webhooks."""
+        """`hosts`: the names and IP addresses at which the API server connects to the webhooks."""
         self.context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
         """For the server. New connections use the latest certificate."""
         self._connection, self._hosts = connection, frozenset(hosts)
         self._secret = f"/api/v1/namespaces/{namespace}/secrets/{NAME}"
         self._lifetime, self._check_s = lifetime, check_s
         self._seen: Certificate | None = None
-        """At the last look."""
+        """The certificate in the Secret at the last read."""
         self._served: Certificate | None = None
 
     async def start(self) -> None:
@@ -115,7 +116,7 @@ class CertificateRotation:
         return {"ca.crt": authority.certificate + before, "tls.crt": chain, "tls.key": key}
 
     async def _trust(self, authorities: bytes) -> None:
-        """Tell the API server which authorities to trust."""
+        """Write `caBundle` in the webhook configurations."""
         wanted = base64.b64encode(authorities).decode()
         for path in _CONFIGURATIONS:
             configuration = await self._connection.request("GET", path)

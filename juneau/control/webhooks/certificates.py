@@ -1,4 +1,4 @@
-"""Certificates of an authority of our own."""
+"""A self-signed certificate authority, and the X.509 certificates that it issues."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 _SKEW: Final = timedelta(minutes=5)
-"""Clocks of other machines may be so far behind."""
+"""Clocks of other machines may be this far behind."""
 _USES: Final = (ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH)
 
 
@@ -36,7 +36,7 @@ class CertificateAuthority:
         self.certificate = _pem(builder.add_extension(usage, critical=True).sign(self._key, hashes.SHA256()))
 
     def issue(self, name: str, hosts: Sequence[str] = (), organization: str = "") -> Certificate:
-        """Make a certificate for a server at these names and IP addresses, or for a client."""
+        """Issue a certificate for a server at these names and IP addresses, or for a client."""
         key = ec.generate_private_key(ec.SECP256R1())
         builder = _builder(_name(name, organization), self._subject, key, self._key, self._lifetime)
         builder = builder.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
@@ -53,7 +53,7 @@ class CertificateAuthority:
 
 
 def remaining(chain: bytes) -> float:
-    """Return which part of its lifetime a certificate has left: 1 when it is new, 0 when it ends."""
+    """Return which part of its lifetime a certificate has left: 1 when it is new, 0 when it expires."""
     found = x509.load_pem_x509_certificate(chain)
     start, end = found.not_valid_before_utc + _SKEW, found.not_valid_after_utc
     return (end - datetime.now(UTC)) / (end - start)

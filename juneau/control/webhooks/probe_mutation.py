@@ -20,7 +20,7 @@ _PAUSE_S: Final = 0.05
 async def choose(informer: Informer, pod: Pod, deadline: float) -> Pod:
     """Return a new Pod with probe ports. A copy that needs none gets its own ports back.
 
-    `deadline`: until when to wait for the number of a new Vpc, in the loop's time. Raises ValueError.
+    `deadline`: until when to wait for the id of a new Vpc, in the loop's time. Raises ValueError.
     """
     subnet = subnet_of(informer.objects, pod)
     own = probe_ports.read(
@@ -50,14 +50,14 @@ def keep(pod: Pod, old: Pod) -> Pod:
 
 
 async def _vpc_id(informer: Informer, name: str, deadline: float) -> int:
-    """Return the Vpc's number. A new one gets it after some milliseconds."""
+    """Return the Vpc's id. A new one gets it after some milliseconds."""
     pause = _PAUSE_S
     while True:
         vpc = informer.objects.get(Vpc, name)
         if vpc is not None and vpc.status.vpc_id:
             return vpc.status.vpc_id
         if asyncio.get_running_loop().time() + pause > deadline:
-            cause = f"Vpc {name} has no number yet, which the ports of probes and hooks need"
+            cause = f"Vpc {name} has no id yet, which the ports of probes and hooks need"
             raise ValueError(f"{cause} (try again; do juneau's controllers run?)")
         await asyncio.sleep(pause)
         pause *= 2

@@ -1,4 +1,4 @@
-"""`spec.apiServer` of a Vpc: where its Pods call the API server, and what would be in the way."""
+"""Admission rules for `spec.apiServer` of a Vpc: the API server's ClusterIP, and CIDRs that shadow it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ SERVICE: Final = Key("Service", API_SERVER[1], API_SERVER[0])
 
 
 def address(objects: Objects, installation: Installation) -> IPv4Address:
-    """Return its ClusterIP, which is in its certificate. Kubernetes gives it the first of the range."""
+    """Return the ClusterIP, which is in the server's certificate: the first address of the Service CIDR."""
     service = objects.at(SERVICE)
     if isinstance(service, Service) and service.has_cluster_ip:
         return IPv4Address(service.spec.cluster_ip)
@@ -25,7 +25,7 @@ def address(objects: Objects, installation: Installation) -> IPv4Address:
 
 
 def hidden(objects: Objects, vpc: Vpc, installation: Installation) -> Iterator[Refusal]:
-    """Yield a refusal if the address has another meaning in the Vpc."""
+    """Yield a refusal if a Subnet or endpoint pool of the Vpc contains the address."""
     at = address(objects, installation)
     for found in objects.ranges.overlapping(vpc.key, IPv4Network(at)):
         cause = f"spec.apiServer: {found} has the API server's address {at}"

@@ -1,4 +1,4 @@
-"""Addresses that must not overlap: within a Vpc, and between connected Vpcs."""
+"""Admission rules against overlapping CIDRs: within a Vpc, between connected Vpcs, and with Services."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ def unicast(what: str, cidr: IPv4Network) -> Iterator[Refusal]:
 def with_others(
     objects: Objects, what: str, new: OwnedCidr, counts: Callable[[OwnedCidr], bool] | None = None
 ) -> Iterator[Refusal]:
-    """Refuse the new CIDR of a Subnet or pool if it overlaps another that can be reached from there.
+    """Refuse the new CIDR of a Subnet or pool if it overlaps a CIDR that is reachable from its Vpc.
 
-    `counts`: which of the others matter; None: all.
+    `counts`: selects the other CIDRs to consider; None: all.
     """
     found = next(filter(counts, _conflicts(objects, new, topology.places(objects, new.vpc))), None)
     if found is not None and found.vpc == new.vpc:
@@ -57,7 +57,7 @@ def between(
 
 
 def with_services(objects: Objects, new: OwnedCidr, installation: Installation) -> Iterator[Refusal]:
-    """Refuse a new Subnet in the Service CIDR if Pods that can reach it also call Services."""
+    """Refuse a new Subnet in the Service CIDR if Pods that can reach it also have Service routing."""
     services = installation.service_cidr_at(new.cidr)
     if services is None:
         return

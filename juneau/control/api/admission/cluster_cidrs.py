@@ -1,7 +1,8 @@
-"""Ranges of Vpcs that overlap the cluster's own network.
+"""Admission rules for Vpc CIDRs that overlap the cluster network.
 
-The kubelet, the API server and ingress controllers dial a Pod's address in the node's network. If somebody
-else has that address there, they reach the wrong party, and a tenant can choose whom by pinning an address.
+The kubelet, the API server and ingress controllers connect to a Pod's address from the node's network
+namespace. If another host has that address there, they reach that host, and a tenant can choose it by pinning
+an address.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from juneau.model.addressing import METADATA
 from juneau.model.cluster import DEFAULT_VPC
 
 _CONSEQUENCE: Final = (
-    "so a program in the cluster's own network that calls such an address may reach the wrong party"
+    "so a client in the cluster network that connects to such an address may reach the wrong host"
 )
 _ANOTHER: Final = "choose another range"
 
@@ -41,7 +42,7 @@ def with_hosts(
 
 
 def of_subnet(objects: Objects, new: Subnet, installation: Installation) -> Iterator[Refusal]:
-    """With strict tenancy, refuse a new Subnet that overlaps any range of the cluster."""
+    """With strict tenancy, refuse a new Subnet that overlaps any CIDR of the cluster."""
     tenancy, cidr = installation.tenancy, new.spec.cidr
     if not tenancy.strict or tenancy.allow_subnet_overlap or new.spec.vpc == DEFAULT_VPC:
         return
@@ -57,5 +58,6 @@ def _others(objects: Objects, cidr: IPv4Network, installation: Installation) -> 
         yield Refusal(f"spec.cidr {cidr} overlaps the link-local or metadata range {special}, {_CONSEQUENCE}")
     for found in objects.ranges.overlapping(Key("Vpc", DEFAULT_VPC), cidr):
         if found.is_pool:
-            cause = f"spec.cidr {cidr} overlaps the endpoint pool {found.cidr} of Vpc {DEFAULT_VPC}, {_CONSEQUENCE}"
+            pool = f"the endpoint pool {found.cidr} of Vpc {DEFAULT_VPC}"
+            cause = f"spec.cidr {cidr} overlaps {pool}, {_CONSEQUENCE}"
             yield Refusal(cause, because=(found.owner,))

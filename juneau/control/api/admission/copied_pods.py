@@ -1,7 +1,7 @@
-"""Finds what juneau gave to another Pod, of which a new one is a copy.
+"""Warns if a new Pod is a copy of a mutated Pod, and carries settings of another Subnet.
 
 A copy may lack the annotations, and an author may have written the same values by hand. So they are not
-changed; admission warns if they cannot work in the new place.
+changed; admission warns if they cannot work in the new Pod's Subnet or namespace.
 """
 
 from __future__ import annotations
@@ -26,15 +26,15 @@ from juneau.model.cluster import DEFAULT_VPC
 _HINT: Final = "if this is a copy of a running Pod, use its original manifest"
 _ADDRESS: Final = re.compile(r"[0-9]{1,3}(?:\.[0-9]{1,3}){3}")
 _VALUES: Final = 16
-"""Different values of the variables of one service, that are compared."""
+"""How many distinct values of one service's variables are compared."""
 _ADDRESSES: Final = 4
-"""Of one value, that are looked up."""
+"""How many addresses in one value are looked up."""
 _SAME_CIDR: Final = 4
 """Subnets with one CIDR that are compared. Most services have the same address in all of them."""
 
 
 def traces(objects: Objects, given: Pod, made: Pod, installation: Installation) -> Iterator[Refusal]:
-    """`given`: the Pod as its author wrote it; `made`: as admission has completed it."""
+    """`given`: the Pod as its author wrote it; `made`: after mutation."""
     subnet = pod_creation.subnet_of(objects, made)
     causes = [
         *_dns(objects, given, subnet, installation),
@@ -91,7 +91,7 @@ def _variables(objects: Objects, pod: Pod, own: Subnet | None, installation: Ins
 
 
 def _probes(objects: Objects, pod: Pod) -> Iterator[str]:
-    if pod.metadata.annotation(probe_ports.ANNOTATION):  # it says what the ports stand for
+    if pod.metadata.annotation(probe_ports.ANNOTATION):  # it maps them to the original ports
         return
     containers = (*pod.spec.init_containers, *pod.spec.containers)
     declared = {port.container_port for container in containers for port in container.ports}

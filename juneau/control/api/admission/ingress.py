@@ -1,4 +1,4 @@
-"""The ways into a Vpc: node ports and ingress controllers. Admission warns, and controllers report."""
+"""Admission rules for ingress into a Vpc: node ports and ingress Services. Controllers report them too."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from juneau.model import policy
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 
 SERVICE_SUFFIX: Final = "-juneau"
-"""Ends the name of the Service that `spec.ingress` makes. The controller may create no others."""
+"""The name suffix of the ingress Service that `spec.ingress` creates. The controller may create no others."""
 _LONGEST_NAME: Final = 63
 
 
@@ -20,7 +20,7 @@ _LONGEST_NAME: Final = 63
 
 
 def closed(objects: Objects, service: Service) -> Refusal | None:
-    """Return why the node ports of a Service do not answer. A missing Vpc is left to another rule."""
+    """Return why the node ports of a Service are not served. A missing Vpc is left to another rule."""
     vpc = objects.get(Vpc, service.vpc)
     if vpc is None or vpc.name == DEFAULT_VPC or vpc.spec.node_ports or not service.has_node_ports:
         return None
@@ -29,7 +29,7 @@ def closed(objects: Objects, service: Service) -> Refusal | None:
 
 
 def ignored(service: Service) -> Iterator[Refusal]:
-    """Yield the fields for calls from outside that have no effect in a Vpc, or another one."""
+    """Yield a warning for each field about external traffic that a Vpc ignores or treats differently."""
     spec = service.spec
     if service.vpc == DEFAULT_VPC:
         return
@@ -44,7 +44,7 @@ def ignored(service: Service) -> Iterator[Refusal]:
         yield Refusal(cause, "use Cluster")
     if spec.allocate_load_balancer_node_ports is False and not all(port.node_port for port in spec.ports):
         cause = "allocateLoadBalancerNodePorts is false, but a load balancer needs node ports to enter a Vpc"
-        yield Refusal(cause, "leave it out, and let the load balancer call nodes, not Pods")
+        yield Refusal(cause, "leave it out, and let the load balancer target nodes, not Pods")
     if others := [f"{p.port}/{p.protocol}" for p in spec.ports if not policy.is_carried(p.protocol)]:
         yield Refusal(f"{', '.join(others)} gets no node port in a Vpc: only TCP and UDP are carried")
 
@@ -78,7 +78,7 @@ def of_endpoint(new: VpcEndpoint, old: VpcEndpoint | None) -> Iterator[Refusal]:
 
 
 def of_backend(objects: Objects, key: Key) -> Refusal | None:
-    """Return why an Ingress should not name this Service, which may still be to come."""
+    """Return why an Ingress should not name this Service, which need not exist yet."""
     service, namespace = objects.at(key), objects.get(Namespace, key.namespace)
     if isinstance(service, Service):
         is_in_vpc = service.vpc != DEFAULT_VPC and service.spec.type != "ExternalName"
@@ -86,8 +86,6 @@ def of_backend(objects: Objects, key: Key) -> Refusal | None:
         is_in_vpc = namespace is not None and namespace.subnet not in ("", DEFAULT_SUBNET)
     if not is_in_vpc or key.name.endswith(SERVICE_SUFFIX):
         return None
-    cause = (
-        f"{key} is in a Vpc, so a controller outside it reaches nobody, or a stranger with a Pod's address"
-    )
+    cause = f"{key} is in a Vpc, so an ingress controller outside it reaches no Pod, or the wrong one"
     hint = f"name {key.name}{SERVICE_SUFFIX}, which a VpcEndpoint with vpc: default and ingress: true makes"
     return Refusal(cause, hint, (key,))

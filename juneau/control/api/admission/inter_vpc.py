@@ -1,4 +1,4 @@
-"""Rules for VpcEndpoint, VpcPeering and the parts of a TransitGateway."""
+"""Admission rules for VpcEndpoint, VpcPeering, and TransitGateway with its attachments and route tables."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def peering(
     if old is not None:
         return
     one, other = new.spec.vpcs
-    yield from _on_node(*new.spec.vpcs)
+    yield from _not_default_vpc(*new.spec.vpcs)
     if one == other:
         yield Refusal(f"spec.vpcs: both are Vpc {one}", "name two different Vpcs")
     elif same := next(
@@ -48,7 +48,7 @@ def peering(
         yield from cidr_overlaps.between(objects, one, [Key("Vpc", other)], installation)
 
 
-def _on_node(*vpcs: str) -> Iterator[Refusal]:
+def _not_default_vpc(*vpcs: str) -> Iterator[Refusal]:
     if DEFAULT_VPC in vpcs:
         cause = f"Vpc {DEFAULT_VPC} is the cluster's own network, which juneau cannot connect to others"
         yield Refusal(cause, "share a Service, or create a VpcEndpoint")
@@ -61,7 +61,7 @@ def attachment(
     installation: Installation,
 ) -> Iterator[Refusal]:
     gateway = new.spec.transit_gateway
-    yield from _on_node(new.spec.vpc)
+    yield from _not_default_vpc(new.spec.vpc)
     for other in objects.referring(TransitGatewayAttachment, Key("Vpc", new.spec.vpc)) if old is None else ():
         if other.spec.transit_gateway == gateway:
             cause = f"{other} connects Vpc {new.spec.vpc} to TransitGateway {gateway} already"

@@ -1,4 +1,4 @@
-"""Rules for NATGateway, and for the routes that lead to one."""
+"""Admission rules for NATGateway, and for the routes that point to one."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def gateway(
 
 
 def without_effect(new: NATGateway, installation: Installation) -> Iterator[Refusal]:
-    """Yield a warning for each listed range that opens nothing."""
+    """Yield a warning for each listed CIDR that allows no additional egress."""
     never = [
         *(BlockedCidr(cidr, AddressOwner.SPECIAL) for cidr in external_addresses.SPECIAL),
         *(BlockedCidr(cidr, AddressOwner.PODS) for cidr in installation.pod_cidrs),

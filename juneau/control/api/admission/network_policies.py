@@ -1,4 +1,4 @@
-"""Rules for NetworkPolicies: juneau's limits, and what an API server refuses by itself.
+"""Admission rules for NetworkPolicies: juneau's size limits, and the validation that an API server does.
 
 Only a lab and `juneau validate` need the latter.
 """

@@ -1,4 +1,4 @@
-"""Rules for Vpc, Subnet and RouteTable."""
+"""Admission rules for Vpc, Subnet and RouteTable."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from juneau.model import policy
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 
 MAX_SUBNETS: Final = 3500
-"""Of one Vpc. Its RouteTables list them all, beside other routes, and have room for 4,096."""
+"""Per Vpc. Each of its RouteTables has a route for every Subnet, and at most 4,096 routes."""
 
 
 def vpc(objects: Objects, new: Vpc, old: Vpc | None, installation: Installation) -> Iterator[Refusal]:
@@ -46,7 +46,7 @@ def vpc(objects: Objects, new: Vpc, old: Vpc | None, installation: Installation)
     if old is None or new.spec.endpoint_pool != old.spec.endpoint_pool:
         cidrs = new.spec.endpoint_pool.cidrs if new.spec.endpoint_pool else ()
         yield from _pool(objects, new, cidrs, installation)
-        if old is not None:  # VpcEndpoints that came before their Vpc have no address
+        if old is not None:  # VpcEndpoints that were created before their Vpc have no address
             yield from _endpoints(objects, new, cidrs)
     yield from api_server.of_vpc(objects, new, old, installation)
     yield from ingress.of_vpc(new)
@@ -73,7 +73,7 @@ def _pool(
 
 
 def _endpoints(objects: Objects, new: Vpc, cidrs: tuple[IPv4Network, ...]) -> Iterator[Refusal]:
-    """Refuse to take a range away while VpcEndpoints have addresses there."""
+    """Refuse to remove a CIDR from the pool while VpcEndpoints have addresses in it."""
     for endpoint in objects.referring(VpcEndpoint, new):
         address = endpoint.status.address
         if not cidrs:

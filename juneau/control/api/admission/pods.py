@@ -1,4 +1,4 @@
-"""Rules for Pods."""
+"""Admission rules for Pods."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def pod(objects: Objects, new: Pod, old: Pod | None, installation: Installation)
         objects, tenancy.namespace_of(objects, new), place, installation.tenancy
     ):
         yield refusal._replace(waits=False)
-        return  # other refusals could name the Pods of a stranger
+        return  # other refusals could name another tenant's Pods
     if new.spec.host_network:
         for key in ("subnet", "address"):
             if new.metadata.annotation(key):
@@ -63,7 +63,7 @@ def pod(objects: Objects, new: Pod, old: Pod | None, installation: Installation)
 
 
 def _host_ports(new: Pod, subnet: Subnet) -> Iterator[Refusal]:
-    """CRI-O would forward such a port to whoever has the Pod's address in the cluster's own network."""
+    """CRI-O would forward such a port to the host that has the Pod's address in the cluster network."""
     for container in (*new.spec.init_containers, *new.spec.containers):
         for port in container.ports:
             if number := (port.model_extra or {}).get("hostPort"):
@@ -92,7 +92,7 @@ def _address(objects: Objects, new: Pod, subnet: Subnet, installation: Installat
 
 
 def _holder(objects: Objects, new: Pod, subnet: Subnet) -> Resource | None:
-    """Return what has the address that `new` asks for, or will get it."""
+    """Return the object that has the address that `new` requests, or will be allocated it."""
     for pod in objects.pinned(subnet.name, new.pinned_address):
         if pod.key != new.key and not pod.is_deleted:
             return pod

@@ -1,4 +1,4 @@
-"""Rules for DNSZone and DNSRecord, and for the names of VpcEndpoints."""
+"""Admission rules for DNSZone and DNSRecord, and for the `dnsNames` of VpcEndpoints."""
 
 from __future__ import annotations
 

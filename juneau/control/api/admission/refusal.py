@@ -1,4 +1,4 @@
-"""Why a change is refused, and the rules for all kinds: references and fields that cannot change."""
+"""The result of an admission rule, and the rules for all kinds: references and immutable fields."""
 
 from __future__ import annotations
 
@@ -25,19 +25,20 @@ from juneau.control.api.resources.meta import IMMUTABLE
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 
 _ALWAYS: Final = (Key("Vpc", DEFAULT_VPC), Key("Subnet", DEFAULT_SUBNET))
-"""juneau makes them. If they are missing, it has just been installed, and must not stop other Pods."""
+"""The controller creates these. They are missing only just after installation, which must not block Pods."""
 _LISTED: Final = 10
 _REPORTED: Final = 20
-"""Refusals, or warnings, of one change."""
+"""The most refusals, or warnings, that are reported for one request."""
 
 
 class Refusal(NamedTuple):
     cause: str
     hint: str = ""
     because: tuple[Key, ...] = ()
-    """The other objects on whose state this depends. A webhook, whose copies may be old, reads them again."""
+    """The other objects that this depends on. A webhook reads them again, because its cache may be stale."""
     waits: bool = False
-    """An object that is still to come can end this. So the change is admitted with a warning, and waits."""
+    """Creating another object can resolve this, so the change is admitted with a warning and stays pending.
+    """
     meanwhile: str = ""
     """The hint of that warning, if `hint` is not right for it."""
 
@@ -54,11 +55,11 @@ class Refusal(NamedTuple):
 
 
 Warnings: TypeAlias = list[Refusal] | None
-"""Where admission puts its warnings. None: nobody would read them, so it does not look for any."""
+"""Collects the warnings of admission. None: the caller discards warnings, so they are not computed."""
 
 
 def first_of(refusals: Iterable[Refusal]) -> list[Refusal]:
-    """Return as many as a person would read. Rules are generators, so the others are never computed."""
+    """Return the first `_REPORTED` refusals. Rules are generators, so the others are never computed."""
     found = list(islice(refusals, _REPORTED + 1))
     return [*found[:_REPORTED], Refusal("further problems are not listed")] if found[_REPORTED:] else found
 
@@ -89,7 +90,7 @@ def unusable(
             and key not in _ALWAYS
             and (refusal := existing(objects, field, key, suggests=suggests))
         ):
-            # What a Pod gets from its Subnet cannot be added to it later.
+            # A Pod's spec is immutable, so the mutation for its Subnet cannot be applied later.
             yield key, refusal._replace(waits=False) if isinstance(new, Pod) else refusal
 
 
@@ -110,10 +111,10 @@ def existing(objects: Objects, field: str, key: Key, *, suggests: bool = True) -
 
 
 def unknown(new: Resource, old: Resource | None) -> Iterator[Refusal]:
-    """Refuse annotations with juneau's prefix that it does not know, because they would have no effect.
+    """Refuse unknown annotations with juneau's prefix, because they would have no effect.
 
-    Labels too, but only where juneau reads some: others may be for selectors. What the object had before may
-    stay, because otherwise nobody could change anything else of it.
+    Labels too, but only where juneau reads some: others may be for selectors. Keys that the object already
+    had are accepted, or else no other field of it could be updated.
     """
     labels = LABELS.get(new.kind, ())
     groups = [("annotation", "annotations", ANNOTATIONS.get(new.kind, ()))]

@@ -1,4 +1,4 @@
-"""Rules for the settings of services, in `spec.virtualServices` of Vpcs and Subnets."""
+"""Admission rules for the settings of services, in `spec.virtualServices` of Vpcs and Subnets."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def of_vpc(objects: Objects, new: Vpc, old: Vpc | None, installation: Installati
         if refusals := list(_review(new, name, installation, given)):
             yield from refusals
             continue
-        # Both together must be valid, too. Subnets that came before the Vpc are left to their controller.
+        # The merged settings must be valid too. The controller checks Subnets created before the Vpc.
         model = services[name].settings or ServiceSettings
         for subnet in objects.referring(Subnet, new) if old else ():
             if own := subnet.spec.virtual_services.get(name):

@@ -1,4 +1,4 @@
-"""Why a Service would not answer in its Vpc. Admission warns of it, and its controller reports it."""
+"""Finds why a Service is not served in its Vpc. Admission warns of it, and its controller reports it."""
 
 from __future__ import annotations
 

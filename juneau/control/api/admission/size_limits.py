@@ -44,7 +44,7 @@ _LIMITS_OF: Final = {
 class ExceededLimit(NamedTuple):
     limit: Limit
     fields: tuple[str, ...]
-    """Those that have entries."""
+    """The fields that have entries."""
     entries: int
 
     def __str__(self) -> str:
@@ -85,7 +85,7 @@ def count(limit: Limit, document: Document) -> ExceededLimit:
 
 
 def is_limited(objects: Objects, new: Document, old: Document | None) -> bool:
-    """Return False for objects of the cluster's own network, to which no limit applies."""
+    """Return False for objects of the cluster network, to which no limit applies."""
     metadata = _field(new, "metadata")
     name, namespace = _text(metadata, "name"), _text(metadata, "namespace") or DEFAULT_NAMESPACE
     found = objects.get(Namespace, namespace)

@@ -1,4 +1,4 @@
-"""Which namespace may use which Vpc and Subnet. Admission, controllers and nodes all ask here."""
+"""Tenancy rules: which namespace may use which Vpc and Subnet. For admission, controllers and nodes."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def _not_selected(namespace: Namespace, place: Vpc | Subnet, what: str) -> Refus
 
 
 def namespace_of(objects: Objects, resource: Resource) -> Namespace:
-    """A lab makes a namespace together with its first object."""
+    """A lab creates a namespace together with its first object."""
     found = objects.get(Namespace, resource.namespace)
     return found or Namespace.model_validate({"metadata": {"name": resource.namespace}})
 
@@ -82,7 +82,7 @@ def of_service(objects: Objects, service: Service, tenancy: Tenancy) -> Refusal 
 
 
 def of_backend(objects: Objects, service: Service, backend: Endpoint, tenancy: Tenancy) -> Refusal | None:
-    """Return why a Service may not lead to an address that one of its EndpointSlices lists.
+    """Return why a Service may not forward to an address that one of its EndpointSlices lists.
 
     A Pod of its own namespace is always allowed: nodes check that the Pod has this address.
     """
@@ -106,7 +106,7 @@ def is_restricted(vpc: Vpc, tenancy: Tenancy) -> bool:
 
 
 def services_concerned(objects: Objects, changed: Resource, tenancy: Tenancy) -> Iterator[Service]:
-    """Yield the Services about which, or about whose backends, the rules may decide otherwise now."""
+    """Yield the Services for which, or for whose backends, this change may alter the rules' result."""
     match changed:
         case Namespace():
             yield from objects.inside(Service, changed.name)
@@ -124,7 +124,7 @@ def services_concerned(objects: Objects, changed: Resource, tenancy: Tenancy) ->
 def namespace(
     objects: Objects, new: Namespace, old: Namespace | None, installation: Installation
 ) -> Iterator[Refusal]:
-    """Other labels may change, even if no selector matches afterwards: so an operator takes a right away."""
+    """Other labels may change, even if no selector matches afterwards: an operator revokes access so."""
     if new.subnet and new.subnet != (old.subnet if old else ""):
         yield from filter(None, [into_subnet(objects, new, new.subnet, installation.tenancy)])
 
@@ -132,7 +132,7 @@ def namespace(
 def service(
     objects: Objects, new: Service, old: Service | None, installation: Installation
 ) -> Iterator[Refusal]:
-    """A Service that has lost its right may still be changed, but not opened further."""
+    """A Service whose namespace has lost access may still be updated, but not shared with more Vpcs."""
     is_shared_anew = new.shared and not (
         old and old.shared and old.allowed_consumers == new.allowed_consumers
     )

@@ -1,4 +1,4 @@
-"""Changes that are allowed, but may not do what their author expects. Admission warns of them."""
+"""Admission warnings: changes that are allowed, but may not do what their author expects."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ _LISTED: Final = 3
 def find(
     objects: Objects, given: Resource, made: Resource, old: Resource | None, installation: Installation
 ) -> Iterator[Refusal]:
-    """`given`: the object as its author wrote it; `made`: as admission has completed it."""
+    """`given`: the object as its author wrote it; `made`: after mutation."""
     match given, made:
         case Pod(), Pod() if old is None:
             yield from _label(made, "subnet", made.subnet)
@@ -63,7 +63,7 @@ def find(
 
 
 def _label(made: Pod | Service, key: str, place: str, annotation: str = "") -> Iterator[Refusal]:
-    """Only a namespace chooses by a label. For selectors, others may have the label beside the annotation."""
+    """The label has an effect only on a namespace. Beside the annotation, it may be meant for selectors."""
     value = made.metadata.labels.get(ANNOTATION + key)
     is_placed = place != DEFAULT_VPC if annotation else value == place
     if value is not None and not is_placed:

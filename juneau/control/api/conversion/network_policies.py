@@ -1,6 +1,6 @@
-"""NetworkPolicies and Pods as `model.netpol.semantics` knows them.
+"""Converts NetworkPolicies and Pods to the types of `model.netpol.semantics`.
 
-What juneau does not carry, such as SCTP and IPv6, and what it cannot read permits nothing.
+The conversion fails closed: unsupported parts, such as SCTP and IPv6, and invalid ones allow nothing.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ def shortfalls(given: NetworkPolicy) -> Iterator[str]:
 
 
 def policy_of(given: NetworkPolicy) -> Policy:
-    """It reads only `podSelector` and `policyTypes` at once."""
+    """Only `podSelector` and `policyTypes` are converted here; the rules are converted on first use."""
     spec = given.spec
     directions = frozenset(each for each in Direction if each.title() in spec.directions)
     return Policy(given.namespace, given.name, _selector(spec.pod_selector), directions, _Body(given))
@@ -127,7 +127,7 @@ def _rule(given: IngressRule | EgressRule, namespace: str) -> Steps[Rule]:
 
 
 def _pods(peer: PolicyPeer, namespace: str) -> PeerSelector | None:
-    """None: it matches nobody."""
+    """None: it matches no peer."""
     if peer.namespace_selector is None and peer.pod_selector is None:
         return None
     namespaces = namespace if peer.namespace_selector is None else _selector(peer.namespace_selector)
@@ -135,7 +135,7 @@ def _pods(peer: PolicyPeer, namespace: str) -> PeerSelector | None:
 
 
 def _block(given: IpBlock) -> Steps[Block | None]:
-    """None: it matches nobody."""
+    """None: it matches no peer."""
     ranges = []
     for text in (given.cidr, *given.without):
         found = _range(text)
@@ -147,7 +147,7 @@ def _block(given: IpBlock) -> Steps[Block | None]:
 
 
 def _range(cidr: str) -> tuple[int, int] | None:
-    """Return the first and the last address; None: it is no CIDR of IPv4."""
+    """Return the first and the last address; None: it is not an IPv4 CIDR."""
     found = _CIDR.fullmatch(cidr)
     if found is None:
         return None

@@ -14,9 +14,9 @@ class PolicySize(NamedTuple):
     """The elements of all lists and maps: rules, peers, ports, `except`, selector terms and their values."""
     exceptions: int = 0
     selectors: int = 0
-    """Peers with selectors."""
+    """The number of peers with selectors."""
     pairs: int = 0
-    """Of a peer and a port, in all rules."""
+    """The number of (peer, port) pairs in all rules."""
 
 
 LIMITS: Final = PolicySize(

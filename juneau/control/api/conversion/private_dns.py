@@ -1,4 +1,4 @@
-"""Private DNS: which object has a name that several ask for, and which addresses a DNSRecord has."""
+"""Private DNS: resolves conflicts between objects with the same name, and computes a record's addresses."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from juneau.model.time_slices import paced
 
 
 class UnusableRecord(Exception):
-    """The addresses of a DNSRecord are not known."""
+    """The addresses of a DNSRecord cannot be determined."""
 
     def __init__(self, reason: str, message: str) -> None:
         super().__init__(message)
@@ -64,7 +64,7 @@ def older_endpoints(objects: Objects, endpoint: VpcEndpoint) -> dict[str, VpcEnd
 async def addresses(objects: Objects, record: DNSRecord, vpc: str) -> list[IPv4Address]:
     """Return the addresses of a record in a zone of `vpc`, sorted. Raises Unusable.
 
-    If one source is wrong, the others do not count either: otherwise nobody would notice missing addresses.
+    One invalid source invalidates the whole record, so that missing addresses do not go unnoticed.
     """
     found = {address for source in record.spec.sources for address in _addresses(objects, source, vpc)}
     found |= {address async for address in _of_pods(objects, record.pod_selectors, vpc)}

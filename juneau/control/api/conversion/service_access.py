@@ -1,4 +1,4 @@
-"""Vpcs and Services as `model.policy` needs them: for nodes, and for commands that run anywhere."""
+"""Converts Vpcs and Services to the types of `model.policy`, for nodes and the kubectl plugin."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def service_of(service: res.Service) -> Service | None:
         and service.spec.type != "ExternalName"
         and service.spec.cluster_ip != "None"
     ):
-        return None  # the API server has not given it a ClusterIP yet, or one of IPv6
+        return None  # the API server has not allocated a ClusterIP yet, or it is IPv6
     return Service(
         namespace=service.namespace,
         name=service.name,

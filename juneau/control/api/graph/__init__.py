@@ -1,1 +1,1 @@
-"""The objects in memory with their indexes, and what follows from the references between them."""
+"""The in-memory object graph: indexes, references, deletion protection, topology and tenants."""

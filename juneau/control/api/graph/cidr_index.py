@@ -1,4 +1,4 @@
-"""The address ranges in use, by place: in each Vpc, and at each TransitGatewayRouteTable.
+"""An index of the CIDRs in use, by place. A place is a Vpc or a TransitGatewayRouteTable.
 
 Finding those that overlap a CIDR is a binary search.
 """
@@ -17,7 +17,7 @@ _SHORTEST_PREFIX: Final = 16
 """Neither Subnets nor endpoint pools have a shorter prefix."""
 
 _Entry: TypeAlias = tuple[int, int, Key, str]
-"""A range as it is sorted: first address, prefix length, owner and Vpc."""
+"""The sort key of a CIDR: first address, prefix length, owner and Vpc."""
 
 
 class OwnedCidr(NamedTuple):
@@ -35,7 +35,7 @@ class OwnedCidr(NamedTuple):
 
 
 class CidrIndex:
-    """The ranges of a Vpc are also at the TransitGatewayRouteTables that it shares with other Vpcs."""
+    """A Vpc's CIDRs are also indexed under the TransitGatewayRouteTables that it shares with others."""
 
     def __init__(self) -> None:
         self._places: dict[Key, _SortedCidrs] = {}
@@ -86,7 +86,7 @@ class _SortedCidrs:
         self.ranges: dict[_Entry, OwnedCidr] = {}
         self._sorted: list[_Entry] = []
         self._lengths: Counter[int] = Counter()
-        """How many ranges have each prefix length."""
+        """How many CIDRs have each prefix length."""
 
     def add(self, entry: _Entry, found: OwnedCidr) -> None:
         if entry not in self.ranges:
@@ -100,7 +100,7 @@ class _SortedCidrs:
             self._lengths[entry[1]] -= 1
 
     def overlapping(self, cidr: IPv4Network) -> Iterator[OwnedCidr]:
-        """Yield the ranges inside `cidr`, then those that contain it."""
+        """Yield the CIDRs inside `cidr`, then those that contain it."""
         first, own = int(cidr.network_address), cidr.prefixlen
         yield from self._between((first, own), (first + (1 << (32 - own)), 0))
         for length in sorted(self._lengths):

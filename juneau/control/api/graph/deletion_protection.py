@@ -1,4 +1,4 @@
-"""What is in use cannot be deleted."""
+"""Deletion protection: a finalizer keeps an object while other objects refer to it."""
 
 from __future__ import annotations
 
@@ -10,9 +10,11 @@ from juneau.control.api.graph.references import PROTECTED, REFERENCES, Reference
 from juneau.control.api.resources import BY_KIND, GROUP, AllocationClaim, Key, Resource, is_namespaced
 
 FINALIZER: Final = f"{GROUP}/in-use"
-"""On each object of a protected kind. It stays until nobody uses the object."""
+"""On each object of a protected kind. It is removed when no object uses this one."""
 _MAX_OWNER_DEPTH: Final = 8
-"""Owners that are followed. juneau's own chains have 4; tenants can write longer ones, and cycles."""
+"""How many owner references are followed. juneau's own chains have 4; tenants can write longer ones, and
+cycles.
+"""
 
 
 def users(objects: Objects, target: Resource) -> Iterator[tuple[Reference, Resource]]:
@@ -27,7 +29,7 @@ def users(objects: Objects, target: Resource) -> Iterator[tuple[Reference, Resou
 
 
 def live_root_owner(objects: Objects, resource: Resource) -> Resource | None:
-    """Return the object that `resource` was made for, or itself. None: it is being deleted, so both go."""
+    """Return the top controlling owner of `resource`, or itself. None: one of them is being deleted."""
     for _ in range(_MAX_OWNER_DEPTH):
         if resource.is_deleted:
             return None

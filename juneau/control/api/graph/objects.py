@@ -1,7 +1,7 @@
-"""A set of objects with indexes: who refers to whom, who owns whom, and which addresses are in use.
+"""An in-memory set of objects, indexed by references, owners, namespaces, DNS names and addresses.
 
-Controllers and admission read it. Each query costs as much as its answer is long, however many objects there
-are.
+Controllers and admission read it. The cost of a query is linear in its result, and independent of the number
+of objects.
 """
 
 from __future__ import annotations
@@ -44,9 +44,9 @@ class Objects:
         self._referring: dict[tuple[Key, type[Resource]], dict[Key, None]] = {}
         self._owned: dict[str, dict[Key, None]] = {}
         self._pinned: dict[tuple[str, str], dict[Key, None]] = {}
-        """Subnet and address → the Pods that ask for it."""
+        """Subnet and address → the Pods that pin it."""
         self._named: dict[tuple[type[Resource], str, str], dict[Key, None]] = {}
-        """Kind, place and DNS name → the objects that ask for the name."""
+        """Kind, Vpc or zone, and DNS name → the objects that request the name."""
         self._selecting: dict[tuple[str, ...], dict[Key, None]] = {}
         """Namespace, and a label that its selector needs, if any → the DNSRecords that select Pods there."""
         self._subnets: dict[tuple[int, int], dict[Key, None]] = {}
@@ -92,11 +92,11 @@ class Objects:
                 yield (cast("Subnet", self._objects[Subnet][key]) for key in keys)
 
     def owned(self, uid: str) -> list[Resource]:
-        """Return the objects that were made for the one with this uid."""
+        """Return the objects whose owner has this uid."""
         return [self._objects[_KINDS[key.kind]][key] for key in self._owned.get(uid, ())]
 
     def pinned(self, subnet: str, address: str) -> list[Pod]:
-        """Return the Pods whose annotation asks for this address."""
+        """Return the Pods whose annotation pins this address."""
         return [cast("Pod", self._objects[Pod][key]) for key in self._pinned.get((subnet, address), ())]
 
     def named(self, kind: type[R], place: str, name: str) -> list[R]:
@@ -182,7 +182,7 @@ class Objects:
 
 
 def only_status_differs(old: Resource, new: Resource) -> bool:
-    """May return False although it is so."""
+    """A cheap test, with false negatives."""
     one, other = old.metadata, new.metadata
     return (
         getattr(old, "spec", None) is getattr(new, "spec", None)

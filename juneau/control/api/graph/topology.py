@@ -1,4 +1,4 @@
-"""Which Vpcs can reach which: by a VpcPeering, or through a TransitGateway."""
+"""Which Vpcs are connected, by a VpcPeering or through a TransitGateway."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""Address and number ranges: the values of a pool, and the Pod CIDRs of the cluster. Controllers allocate."""
+"""IPAM data: the addresses or ids of a pool, and the cluster's Pod CIDRs. Controllers allocate from them."""

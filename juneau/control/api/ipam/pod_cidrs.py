@@ -1,4 +1,4 @@
-"""Whether the configured Pod ranges cover all ordinary Pods. NAT gateways and the proxy rely on it."""
+"""Checks that the configured Pod CIDRs cover all ordinary Pods. NAT gateways and the proxy rely on it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The values of an AllocationPool, in the order in which they are given out."""
+"""The addresses or ids of an AllocationPool, in allocation order."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _ALL_USABLE: Final = 31
 
 
 class PoolValues:
-    """Positions count from 0. A position may be one of an excluded address, which is None."""
+    """Positions count from 0. The value at the position of an excluded address is None."""
 
     def __init__(self, spec: AllocationPoolSpec) -> None:
         self._is_ip = spec.type == "ip"
@@ -30,7 +30,7 @@ class PoolValues:
 
     @property
     def capacity(self) -> int:
-        """How many values can be given out."""
+        """How many values can be allocated."""
         return len(self) - sum(any(a <= value <= b for a, b in self._ranges) for value in self._excluded)
 
     def at(self, position: int) -> AllocationValue | None:
@@ -61,13 +61,13 @@ class PoolValues:
 
 
 def endpoint_range(cidrs: tuple[IPv4Network, ...]) -> IpRange:
-    """Return the addresses for VpcEndpoints. The first of each CIDR is kept back, if there are others."""
+    """Return the addresses for VpcEndpoints. The first of each CIDR is reserved, if there are others."""
     firsts = (str(cidr[1]) for cidr in cidrs if cidr.prefixlen < _ALL_USABLE)
     return IpRange(cidrs=cidrs, excluded=tuple(firsts))
 
 
 def _number(address: str) -> int:
-    """Return the address as a number; -1, which no pool has, if it is none: users may write anything."""
+    """Return the address as a number; -1, which is in no pool, if the text is not a valid address."""
     try:
         return int(IPv4Address(address))
     except AddressValueError:

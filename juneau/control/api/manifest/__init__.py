@@ -1,1 +1,1 @@
-"""Resources as people write them: source locations, exported objects, and normalized CIDRs."""
+"""Resources in manifests: source locations, exported objects, and normalized CIDRs."""

@@ -1,4 +1,4 @@
-"""Makes manifests from exports: objects as `kubectl get` and `juneau get` print them."""
+"""Converts exported objects, as `kubectl get` and `juneau get` print them, back into manifests."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def is_export(resource: Resource) -> bool:
 
 
 def as_written(resource: R) -> R:
-    """Return the object without what is true only in the cluster or lab that it was exported from."""
+    """Return the object without the fields that are specific to the cluster or lab it came from."""
     if not is_export(resource) and LAST_APPLIED not in resource.metadata.annotations:
         return resource
     data = resource.to_json()
@@ -78,7 +78,9 @@ def _remove_token(spec: dict[str, Any]) -> None:
 
 
 def is_recreated_by_controller(resource: Resource, others: Container[Key]) -> bool:
-    """Return whether this is an export of what controllers make. `others`: what is applied with it."""
+    """Return whether this is an export of an object that a controller creates. `others`: what is applied with
+    it.
+    """
     if not is_export(resource):
         return False
     if isinstance(resource, Service | EndpointSlice):
@@ -90,7 +92,7 @@ def is_recreated_by_controller(resource: Resource, others: Container[Key]) -> bo
 
 
 def _workload(pod: Pod, kind: str, name: str) -> Key:
-    """On a cluster, a Deployment makes its Pods through a ReplicaSet, whose name is its own and a hash."""
+    """On a cluster, a Deployment creates its Pods through a ReplicaSet, whose name is its own and a hash."""
     if kind == "ReplicaSet":
         return Key("Deployment", name.rpartition("-")[0], pod.namespace)
     return Key(kind, name, pod.namespace)

@@ -1,4 +1,4 @@
-"""Resources with the place where they were written, and problems found in them."""
+"""Resources with their source location, and problems found in them."""
 
 from __future__ import annotations
 
@@ -44,14 +44,14 @@ class Manifest(NamedTuple):
     where: str
     resource: Resource
     warnings: tuple[str, ...] = ()
-    """What is allowed, but perhaps not meant. Each is a line, with the place where it was written."""
+    """One line for each warning, with its source location."""
 
     def problem(self, cause: str, hint: str = "") -> Problem:
         return Problem(self.where, str(self.resource), cause, hint)
 
 
 def did_you_mean(wrong: str, known: Sequence[str]) -> str:
-    """A hint for a misspelt name: the most similar known one, or else what there is."""
+    """A hint for a misspelt name: the most similar known one, or else a list of them."""
     if close := difflib.get_close_matches(wrong, known, n=1):
         return f"did you mean {close[0]}?"
     more = ", …" if known[_LISTED:] else ""

@@ -1,4 +1,4 @@
-"""Configuration files of services, such as that for NTP, in a new Pod.
+"""Injects the configuration files of services, such as that for NTP, into a new Pod.
 
 An init container writes them into emptyDirs, which are mounted in all containers.
 """
@@ -37,14 +37,14 @@ def writer_of(spec: PodSpec) -> Container | None:
 def with_files(spec: PodSpec, files: Mapping[str, str], image: str) -> PodSpec:
     """Return the spec with exactly these files: path → text. It may have some already.
 
-    That is so in a copy of another Pod, and if the API server asks again after other webhooks.
+    That happens in a copy of another Pod, and when the API server reinvokes the webhook.
     """
     writer = writer_of(spec)
     if writer is None and (not files or any(each.name == WRITER for each in spec.init_containers)):
         return spec
     commands: list[str] = []
     volumes: dict[str, str] = {}
-    """Folder → name of its volume."""
+    """Directory → name of its volume."""
     for path, text in files.items():
         directory, _, name = path.rpartition("/")
         volume = volumes.setdefault(directory, f"{WRITER}-{len(volumes)}")

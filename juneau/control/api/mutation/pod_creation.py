@@ -1,7 +1,7 @@
-"""What a new Pod of a Vpc gets: its Subnet, the DNS there, and what services need their clients to know.
+"""Mutates a new Pod of a Vpc: sets its Subnet and DNS, and injects the client configuration of services.
 
-That is an environment variable, or a configuration file. All of it adds to what the author wrote, and adding
-it again changes nothing.
+Client configuration is environment variables or files. The mutation only adds to the manifest, and is
+idempotent.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ def subnet_of(objects: Objects, pod: Pod) -> Subnet | None:
 
 
 def _with_subnet(objects: Objects, pod: Pod) -> Pod:
-    """Write the Subnet that the namespace names into the Pod, which stays there if the namespace changes."""
+    """Copy the namespace's Subnet into the Pod's annotation, so that relabelling does not move the Pod."""
     namespace = objects.get(Namespace, pod.namespace)
     if namespace is None or not namespace.subnet or pod.metadata.annotation("subnet"):
         return pod
@@ -140,7 +140,7 @@ def _with_env(spec: PodSpec, env: Mapping[str, str]) -> PodSpec:
 
 
 def _address(subnet: Subnet, service: InstalledService) -> str:
-    """Return the address of a service, "" if it has none. Only a fixed one is known at once."""
+    """Return the address of a service, "" if it has none. Only a fixed one is known before IPAM has run."""
     if service.offset is None:
         return next((s.address for s in subnet.status.services if s.name == service.name), "")
     return str(addressing.service_address(subnet.spec.cidr, service.offset) or "")

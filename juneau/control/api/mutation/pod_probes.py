@@ -1,4 +1,4 @@
-"""Where the kubelet calls a Pod over the network."""
+"""Finds the network probes and lifecycle hooks of a Pod: those for which the kubelet opens a connection."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ _CALLS: Final = ("httpGet", "tcpSocket", "grpc")
 
 
 def calls(spec: Mapping[str, Any]) -> Iterator[tuple[dict[str, Any], int]]:
-    """Yield each network call to the Pod itself, by a probe or a hook, and the number of its port."""
+    """Yield each probe or hook handler that connects to the Pod itself, with its port number."""
     for container, call in _all(spec):
         named = {port.get("name"): port["containerPort"] for port in container.get("ports", ())}
         port = named.get(str(call.get("port")), call.get("port"))  # a lab does not check probes
@@ -20,7 +20,7 @@ def calls(spec: Mapping[str, Any]) -> Iterator[tuple[dict[str, Any], int]]:
 
 
 def hosts(spec: Mapping[str, Any]) -> list[str]:
-    """Return the hosts that the other calls name."""
+    """Return the hosts that the other handlers name."""
     return list(dict.fromkeys(str(call["host"]) for _, call in _all(spec) if call.get("host")))
 
 

@@ -1,8 +1,8 @@
 """Keeps what juneau has added to a Pod when its manifest is applied again.
 
-The manifest would take it away, and Kubernetes allows almost no change of a Pod's spec. The additions come
-from the running Pod, because the settings of its Subnet may have changed since it was created. What the
-author has changed stays changed, so the API server judges it as it would without juneau.
+The manifest would remove the additions, and Kubernetes allows almost no change of a Pod's spec. The additions
+come from the running Pod, because the settings of its Subnet may have changed since it was created. The
+author's own changes are kept, so the API server validates them as it would without juneau.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""What a Service of a Vpc gets: a label that keeps kube-proxy away from it, and one that names the Vpc.
+"""Mutates a Service of a Vpc: adds a label that makes kube-proxy ignore it, and one that names the Vpc.
 
-kube-proxy would send its packets to whoever has the addresses of its Pods in the cluster's own network. So a
-new Service in a namespace whose Pods are in a Vpc belongs to that Vpc too, unless it names another.
+kube-proxy would forward its packets to the hosts that have the addresses of its Pods in the cluster's own
+network. So a new Service in a namespace whose Pods are in a Vpc belongs to that Vpc too, unless it names
+another.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 from juneau.model.tenancy import TRUSTING, Tenancy
 
 PROXY_NAME: Final = "service.kubernetes.io/service-proxy-name"
-"""kube-proxy leaves out Services with this label."""
+"""kube-proxy ignores Services with this label."""
 _OURS: Final = "juneau"
 
 
@@ -28,7 +29,7 @@ def mutate_service(
     service = with_vpc(objects, _annotated(service, _unwritten_vpc(objects, service, before)))
     labels = service.metadata.labels
     if service.vpc != DEFAULT_VPC:
-        # Another proxy would carry it in the cluster's own network.
+        # Another proxy would serve it in the cluster's own network.
         wanted = labels | {PROXY_NAME: _OURS} if tenancy.strict else {PROXY_NAME: _OURS, **labels}
         if service.awaited_subnet:
             wanted.pop(VPC_LABEL, None)
@@ -55,7 +56,7 @@ def _annotated(service: Service, vpc: str) -> Service:
 def _unwritten_vpc(objects: Objects, service: Service, old: Service | None) -> str:
     """Return the annotation for a Service that comes without one; "": none.
 
-    Only a new Service follows its namespace. An older one stays where it is, because its Pods do.
+    Only a new Service inherits the Vpc of its namespace. An existing one keeps its Vpc, as its Pods do.
     """
     namespace = objects.get(Namespace, service.namespace)
     if (
