@@ -104,7 +104,7 @@ def cache(
         if output is Format.json:
             emit_json({"flushed": count})
         else:
-            print(f"forgot {count} replies")
+            print(f"flushed {count} replies")
         return
     replies, failing = _ask(name, "cache", vpc=vpc), _ask(name, "failing")
     if output is Format.json:

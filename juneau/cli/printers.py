@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 _WITH_KEYS_OF_USERS: Final = ("labels", "annotations", "selector")
 _DROPS: Final = {
     "refused": "refused (no ready backend, no such port, or no connection)",
-    "ended": "connections whose backend is gone",
+    "ended": "connections whose backend was removed",
     "no_source_port": "no source port left",
     "too_many_flows": "too many connections of the Vpc",
     "dropped": "other reasons (see juneau drops)",

@@ -1,4 +1,4 @@
-"""Lets the real BPF program predict for a node whose maps are in memory. Without root, tests are skipped."""
+"""Runs the real BPF program on the in-memory maps of a simulated node. Without root, tests are skipped."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Completion on the command line, as bash asks for it."""
+"""Shell completion, invoked as bash does."""
 
 from __future__ import annotations
 

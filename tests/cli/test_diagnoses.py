@@ -1,4 +1,4 @@
-"""Each cause follows from what the command has seen, and following its advice helps."""
+"""The causes that `kubectl juneau` reports are supported by the objects, and its advice resolves them."""
 
 from __future__ import annotations
 
@@ -164,7 +164,7 @@ ROUTES = {
     "the internet": Case("198.51.100.7:443", [], "no ready Subnet has this address", "use the HTTP proxy"),
     "a node": Case("192.0.2.2:22", [], "it is the address of node two", "a Service without selector"),
     "an ordinary Pod's address": Case("10.244.0.9:80", [], "it is in the cluster's own network", BY_SERVICE),
-    "an ordinary Pod": Case("old:80", [pod("old")], "to which no route leads", BY_SERVICE),
+    "an ordinary Pod": Case("old:80", [pod("old")], "to which a Vpc has no route", BY_SERVICE),
     "a Subnet that waits": Case(
         "10.85.0.9:80",
         [ours("Subnet", "early", vpc="late", cidr="10.85.0.0/24")],
@@ -222,7 +222,7 @@ SERVICES = {
     "its Pods are older than the label": Case(
         "web:80",
         [pod("web"), LABELLED, service("web")],
-        "but its Pods are in Vpc default; Pod default/web is in the cluster's own network: it was created",
+        "but its Pods are in Vpc default; Pod default/web is in the cluster network: it was created",
         "create it again; or else kubectl annotate",
     ),
     "only on its own node": Case(
@@ -323,7 +323,7 @@ NAMES = {
         "dns query web --pod own",
         [WEB, service("web", "blue")]
         + [pod("own", "blue", spec={"dnsPolicy": "None", "dnsConfig": {"nameservers": ["10.80.0.2"]}})],
-        "the search list of Pod default/own (empty) does not lead from web to the Service",
+        "the search list of Pod default/own (empty) does not expand web to the Service's name",
     ),
     "both reasons for another server": Case(
         "dns query web --pod own",
@@ -422,7 +422,7 @@ def test_a_terminating_pod_still_serves():
 # juneau's own Pods
 
 
-def test_what_stops_no_packet_is_only_noted():
+def test_a_control_plane_outage_is_only_a_note():
     with world(*BLUE, pod("web", "blue", node="two"), service("web", "blue")) as cluster:
         cluster.down = {"controller", "webhook", "two"}
         for target in ("web:80", "default/web:80"):
@@ -445,7 +445,7 @@ def test_what_waits_for_the_controller_says_so_instead_of_an_outdated_cause():
             assert cause.endswith("no Pod of juneau-controller is ready")
 
 
-def test_a_trace_says_that_its_node_gets_no_changes():
+def test_a_trace_notes_a_stale_informer_cache():
     with world(*BLUE) as cluster:
         assert "note" not in cluster.run(full("10.80.0.20:80")).facts
         cluster.view_age_s = 40
@@ -503,7 +503,7 @@ def test_a_probe_that_was_redirected_to_the_pods_own_port(port: str, is_found: b
 # `juneau trace` alone
 
 
-def test_a_trace_knows_the_names_that_dns_knows():
+def test_a_trace_resolves_the_same_names_as_dns():
     sources = [{"ip": "10.80.0.20"}]
     wiki = ours("DNSRecord", "wiki", zone="corp", type="A", sources=sources)
     wiki["spec"]["name"] = "wiki"

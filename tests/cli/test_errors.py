@@ -27,7 +27,7 @@ def as_root(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.delenv("JUNEAU_LAB", raising=False)
 
 
-def test_commands_ask_the_node_daemon_where_no_lab_is_up(
+def test_commands_use_the_node_daemon_if_no_lab_is_up(
     as_root: None, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ):
     (tmp_path / "node.sock").touch()

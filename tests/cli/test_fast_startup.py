@@ -1,4 +1,4 @@
-"""What makes the start of a command short changes nothing that the command does."""
+"""The optimizations of the command's startup time do not change its behaviour."""
 
 from __future__ import annotations
 

@@ -51,11 +51,11 @@ HEALTHY = [
 
 
 def run(command: str, *changed: dict[str, Any]) -> tuple[int, str]:
-    class Written(Cluster):
+    class StaticCluster(Cluster):
         def items(self, *arguments: str) -> list[dict[str, Any]]:
             return [{"message": "no sandbox\x1b[2J"}] if arguments[0] == "events" else [*HEALTHY, *changed]
 
-    result = CliRunner().invoke(app, command, obj=Written(namespace="default"), catch_exceptions=False)
+    result = CliRunner().invoke(app, command, obj=StaticCluster(namespace="default"), catch_exceptions=False)
     return result.exit_code, result.output
 
 

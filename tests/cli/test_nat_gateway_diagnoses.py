@@ -1,4 +1,4 @@
-"""`kubectl juneau trace` leads from a closed Vpc to a server outside, one field at a time."""
+"""`kubectl juneau trace` names each missing field for egress through a NATGateway."""
 
 from simulated_cluster import NODES, core, network, ours, pod, world
 
@@ -16,7 +16,7 @@ def said(cluster, target):
     return f"{problem['cause']}: {problem['advice']}"
 
 
-def test_the_advice_opens_the_way():
+def test_following_the_advice_enables_egress():
     with world(*BLUE, API) as cluster:
         assert "create a NATGateway and a route of type natGateway" in said(cluster, "11.0.0.10:443")
         cluster.apply(TABLE)

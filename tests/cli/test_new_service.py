@@ -38,7 +38,7 @@ def test_the_package_passes_its_tests_whatever_the_name(tmp_path: Path, monkeypa
         ("json", "Python has a module json"),
         ("pydantic", "Python has a module pydantic"),
         ("virtual-service", "juneau uses this name"),
-        ("here", "the folder here exists already"),
+        ("here", "the directory here exists already"),
     ],
 )
 def test_names_that_would_not_work_are_refused(

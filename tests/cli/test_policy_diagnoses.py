@@ -48,6 +48,6 @@ def test_describe_says_what_isolates_a_pod_and_whom_a_policy_selects():
         facts = cluster.run("describe netpol out").facts
         assert facts["selects"] == [
             "Pod default/web, in Subnet blue",
-            "Pod default/ordinary, in the cluster's own network, whose plugin decides",
+            "Pod default/ordinary, in the cluster network, where its CNI plugin enforces it",
         ]
         assert "SCTP allows nothing" in facts["note"][0]

@@ -41,7 +41,7 @@ def test_the_traffic_of_an_endpoint_has_only_the_reasons_that_occurred():
         "  Sent: 1 packets, 1 bytes",
         "  Received: 3 packets, 4 bytes",
         "  Not passed:",
-        "    Connections whose backend is gone: 2",
+        "    Connections whose backend was removed: 2",
         "  Ready backends: none",
     ]
 

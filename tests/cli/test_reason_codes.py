@@ -17,6 +17,8 @@ TRANSIT_ROUTES = [{"dst": "10.7.0.0/16"}, {"dst": "10.8.0.0/16", "attachment": "
 ITEMS = [
     *network("blue", "10.80.0.0/24"),
     pod("client", "blue"),
+    *network("red", "10.8.0.0/24"),
+    pod("server", "red", "10.8.0.10"),
     ours("TransitGateway", "hub"),
     ours("TransitGatewayAttachment", "blue", transitGateway="hub", vpc="blue", propagations=["late"]),
     ours("RouteTable", "blue", vpc="blue", routes=ROUTES),
@@ -74,7 +76,7 @@ def without_codes(cluster):
 @pytest.mark.parametrize(
     ("command", "cause"),
     [
-        ("trace --from client --to 10.8.0.1:80", ROOT_CAUSE),
+        ("trace --from client --to default/server:80", ROOT_CAUSE),
         ("dns query db --pod client", "is an alias of db.example.com."),
         ("dns query web --pod client", "there is no Service default/web"),
     ],

@@ -125,7 +125,7 @@ def test_pods_are_checked_in_the_subnet_of_their_namespace(validate: Validate):
     assert (status, "outside Subnet blue" in line) == (2, True)
 
 
-def test_a_fixed_cluster_ip_is_not_given_to_another_service(validate: Validate):
+def test_a_fixed_cluster_ip_is_not_allocated_to_another_service(validate: Validate):
     assert validate(f"{service('a')}---\n{fixed('b')}") == (0, [])
 
 
@@ -199,13 +199,13 @@ def test_a_cluster_refuses_packages_with_one_offset(validate: Validate, monkeypa
         "node --name n --cni-conf-dir none --cni-plugin none",
     ],
 )
-def test_every_command_names_the_option_with_a_wrong_range(validate: Validate, monkeypatch, command: str):
+def test_every_command_names_the_option_with_an_invalid_cidr(validate: Validate, monkeypatch, command: str):
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     result = CliRunner().invoke(app, [*command.split(), "--service-cidr", "10.96.0.1/12"])
     line = "error: --service-cidr 10.96.0.1/12: not an IPv4 CIDR: 10.96.0.1/12 has host bits set\n"
     assert (result.exit_code, result.stderr) == (2, line)
 
 
-def test_a_range_without_room_for_dns_is_refused(validate: Validate):
+def test_a_service_cidr_too_small_for_dns_is_refused(validate: Validate):
     line = "error: --service-cidr 10.96.0.0/29: too small (the prefix is at most /28)"
     assert validate("", "--service-cidr", "10.96.0.0/29") == (2, [line])

@@ -53,14 +53,14 @@ class Cluster:
     async def start(self, store: Any = None) -> None:
         """Start the controllers. They may be stopped and started again on the same store.
 
-        With `store`, they see this one, for example a `Witness`.
+        With `store`, they see this one, for example a `CountingStore`.
         """
         await bootstrap(self.controllers, self.installation)
         self.manager = Manager(store or self.controllers, CONTROLLERS, self.installation)
         self._task = asyncio.create_task(self.manager.run())
 
     async def stop(self) -> BaseException | None:
-        """Stop the controllers. Return why they had ended before, if they had."""
+        """Stop the controllers. Return the error with which they had exited, if any."""
         self._task.cancel()
         await asyncio.wait([self._task])
         return None if self._task.cancelled() else self._task.exception()
@@ -84,7 +84,7 @@ class Cluster:
             await self.manager.settled(self.store.latest)
 
     async def apply(self, *given: str | Resource) -> None:
-        """Create or change these objects, and wait until the controllers have followed."""
+        """Create or change these objects, and wait until the controllers have reconciled them."""
         await self.write(*given)
         await self.settled()
 
@@ -131,7 +131,7 @@ def node(name: str, address: str) -> Node:
     return Node(metadata=ObjectMeta(name=name), status=status)
 
 
-class Witness:
+class CountingStore:
     """Passes calls on to a store, and counts the writes."""
 
     def __init__(self, store: EmbeddedStore) -> None:

@@ -1,4 +1,4 @@
-"""A proxy between juneau and the API server. It counts what juneau asks, and disturbs it."""
+"""A proxy between juneau and the API server. It counts requests and injects faults."""
 
 from __future__ import annotations
 
@@ -112,7 +112,7 @@ class FaultyProxy:
                         if self.fault == "silent" and self._is_concerned(request):
                             await asyncio.sleep(3600)
                         await response.write(chunk)
-                except ClientError:  # too late for another answer
+                except ClientError:  # too late for another response
                     if request.transport is not None:
                         request.transport.abort()
                 return response

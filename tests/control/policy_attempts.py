@@ -157,10 +157,10 @@ def _of_controller(used: dict[str, Any], deleted: dict[str, Any]) -> Iterator[At
     yield Attempt("juneau-controller", "PATCH", f"{SERVICES}/plain", placed)
     yield Attempt("juneau-controller", "PATCH", f"{SERVICES}/waits", {"spec": {"ports": [{"port": 81}]}})
 
-    twin = _service("web-juneau", ownerReferences=[GONE | {"kind": "VpcEndpoint"}])
-    slice_ = _with(twin, {"metadata": {"labels": {"kubernetes.io/service-name": "web-juneau"}}})
+    ingress_service = _service("web-juneau", ownerReferences=[GONE | {"kind": "VpcEndpoint"}])
+    slice_ = _with(ingress_service, {"metadata": {"labels": {"kubernetes.io/service-name": "web-juneau"}}})
     for path, body in (
-        (SERVICES, twin),
+        (SERVICES, ingress_service),
         (
             "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices",
             {"metadata": slice_["metadata"], "addressType": "IPv4", "endpoints": []},

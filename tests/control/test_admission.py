@@ -286,7 +286,7 @@ NAMES_OF_ENDPOINTS = {
         "(choose another name)",
         named("web", "blue", "www.internal, api.internal"),
     ),
-    "in the cluster's own network": Case(
+    "in the cluster network": Case(
         (vpc("default", pool("10.9.0.0/28", more=", service: {provider: {natSourceSubnet: default}}")), POOL),
         named("web", "default", "db.internal"),
         f"VpcEndpoint web: spec.dnsNames: {_OWN_DNS} (leave them out)",
@@ -304,7 +304,7 @@ ZONES = {
         "DNSZone internal: spec.vpc: there is no Vpc green (create it first, or name another: blue, default)",
         INTERNAL,
     ),
-    "the cluster's own network": Case(
+    "the cluster network": Case(
         (BLUE,),
         ours("DNSZone", "internal", "{vpc: default, domain: shop.internal}"),
         f"DNSZone internal: spec.vpc: {_OWN_DNS} (name another Vpc)",
@@ -649,17 +649,17 @@ CONNECTIONS = {
         "(create it first, or name another: blue, default)",
         attachment("x", "blue"),
     ),
-    "peering of the cluster's own network": Case(
+    "peering of the cluster network": Case(
         (BLUE, GREEN),
         ours("VpcPeering", "p", "{vpcs: [blue, default]}"),
-        "VpcPeering p: Vpc default is the cluster's own network, which juneau cannot connect to others "
+        "VpcPeering p: Vpc default is the cluster network, which juneau cannot connect to others "
         "(share a Service, or create a VpcEndpoint)",
         ours("VpcPeering", "p", "{vpcs: [blue, green]}"),
     ),
-    "attachment of the cluster's own network": Case(
+    "attachment of the cluster network": Case(
         (BLUE, HUB),
         attachment("x", "default"),
-        "TransitGatewayAttachment x: Vpc default is the cluster's own network, which juneau cannot connect "
+        "TransitGatewayAttachment x: Vpc default is the cluster network, which juneau cannot connect "
         "to others (share a Service, or create a VpcEndpoint)",
         attachment("x", "blue"),
     ),
@@ -774,10 +774,10 @@ PODS = {
         f"{_WHERE}security-groups: security groups are not supported (leave it out)",
         annotated(pod("p", "a"), "security-groups: ''"),
     ),
-    "further networks": Case(
+    "additional networks": Case(
         (BLUE, A),
         annotated(pod("p", "a"), "networks: '[]'"),
-        f"{_WHERE}networks: further networks are not supported (leave it out)",
+        f"{_WHERE}networks: additional networks are not supported (leave it out)",
         annotated(pod("p", "a"), 'dns-inject-skip: "true"'),
     ),
     "elastic ip": Case(
@@ -819,10 +819,10 @@ PODS = {
         f"{_WHERE}address 10.80.0.10/24: not an IPv4 address (write it as 10.80.0.10, without a prefix)",
         pod("p", "a", "10.80.0.10"),
     ),
-    "address in the cluster's own network": Case(
+    "address in the cluster network": Case(
         (BLUE, A),
         pod("p", "", "10.244.0.10"),
-        f"{_WHERE}address 10.244.0.10: the cluster's own network chooses addresses in Subnet default "
+        f"{_WHERE}address 10.244.0.10: the cluster's CNI plugin allocates addresses in Subnet default "
         "(leave it out)",
         pod("p"),
     ),

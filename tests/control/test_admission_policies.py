@@ -30,7 +30,7 @@ async def test_a_tenant_cannot_make_the_api_server_or_the_kubelet_dial_its_addre
     await check_tenants(plane)
 
 
-def test_the_policy_for_metadata_covers_every_right_to_write():
+def test_the_policy_for_metadata_covers_every_rbac_write_permission():
     """Except for the Lease in juneau-system. The status of a custom resource ignores metadata."""
 
     def documents(name):

@@ -1,4 +1,4 @@
-"""Changes that admission allows, but not in silence."""
+"""Changes that admission allows with a warning."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""After any fault between controllers and API server the end state is right, and the server is spared."""
+"""After any fault between controllers and API server the end state is right, and the request rate stays
+bounded.
+"""
 
 from __future__ import annotations
 

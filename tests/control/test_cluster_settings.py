@@ -1,4 +1,4 @@
-"""A cluster with several ranges of ClusterIPs, and with a domain of its own."""
+"""A cluster with several Service CIDRs, and with a domain of its own."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ async def other():
     await cluster.stop()
 
 
-async def test_each_range_has_a_route(other: Cluster):
+async def test_each_service_cidr_has_a_route(other: Cluster):
     routes = other.get(RouteTable, "blue").status.routes
     found = [str(route.dst) for route in routes if route.via.type == "service"]
     assert found == ["10.96.0.0/12", "172.20.0.0/16", "100.64.0.0/10"]
@@ -40,13 +40,13 @@ async def test_each_range_has_a_route(other: Cluster):
         (vpc("late", "{service: {consume: true}}"), "100.64.0.0/10"),
     ],
 )
-async def test_nothing_may_hide_one_of_the_ranges(other: Cluster, document: str, range_: str):
+async def test_nothing_may_shadow_a_service_cidr(other: Cluster, document: str, range_: str):
     await other.apply(vpc("late"), subnet("late", "late", "100.100.0.0/24"))
     with pytest.raises(Refused, match=f"overlaps the Service CIDR {range_}"):
         await other.apply(document)
 
 
-async def test_the_audit_names_a_cluster_ip_outside_the_ranges(other: Cluster):
+async def test_the_audit_names_a_cluster_ip_outside_the_service_cidrs(other: Cluster):
     await other.apply(service("inside", "{clusterIP: 172.20.0.9}"), service("headless", "{clusterIP: None}"))
     assert not list(service_ranges(other.objects))
     other.objects.put(*parse(service("web", "{clusterIP: 10.43.0.7}")))

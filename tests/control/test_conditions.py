@@ -102,7 +102,7 @@ async def test_the_example_of_the_vpcendpoint_document(cluster: Cluster):
     assert is_part(yaml.safe_load(DOCUMENT_ROUTES), cluster.get(RouteTable, "guest-vpc").to_json())
 
 
-async def test_an_endpoint_says_which_ports_are_not_carried(cluster: Cluster):
+async def test_an_endpoint_reports_ports_of_unsupported_protocols(cluster: Cluster):
     ports = "[{name: a, port: 80}, {name: b, port: 3868, protocol: SCTP}]"
     web = service("web", f"{{clusterIP: 10.96.0.10, ports: {ports}}}")
     await cluster.apply(GUEST, web, backends("web"), endpoint("e", "guest"))
@@ -110,7 +110,7 @@ async def test_an_endpoint_says_which_ports_are_not_carried(cluster: Cluster):
         state = cluster.state(VpcEndpoint, "e", condition)
         assert (state.status, state.message) == (
             "True",
-            "Service default/web cannot be reached at 3868/SCTP: only TCP and UDP are carried",
+            "Service default/web cannot be reached at 3868/SCTP: only TCP and UDP are supported",
         )
 
 
@@ -303,7 +303,7 @@ CASES = [
             backends("web"),
             endpoint("e", "guest"),
         ),
-        "only TCP and UDP are carried",
+        "only TCP and UDP are supported",
     ),
     Case(Vpc, "shop", "Ready", "ReconcileSucceeded", (vpc("shop"),)),
     Case(
@@ -343,7 +343,7 @@ CASES = [
         "Ready",
         "NotReady",
         (numbers("vpc-id", 2), vpc("other"), vpc("shop")),
-        "all 1 numbers of AllocationPool vpc-id are in use: raise its spec.number.max",
+        "all 1 ids of AllocationPool vpc-id are in use: raise its spec.number.max",
     ),
     Case(
         Vpc,
@@ -408,7 +408,7 @@ CASES = [
         "Ready",
         "NotReady",
         (numbers("subnet-vni", 2), vpc("shop"), subnet("a", "shop")),
-        "all 1 numbers of AllocationPool subnet-vni are in use",
+        "all 1 ids of AllocationPool subnet-vni are in use",
     ),
     Case(
         Subnet,
@@ -425,7 +425,7 @@ CASES = [
         "Ready",
         "NotReady",
         (numbers("route-table-id", 2), vpc("shop")),
-        "all 1 numbers of AllocationPool route-table-id are in use",
+        "all 1 ids of AllocationPool route-table-id are in use",
     ),
     Case(
         RouteTable,
@@ -461,7 +461,7 @@ CASES = [
         "Ready",
         "Pending",
         (numbers("subnet-vni", 2), vpc("shop"), subnet("a", "shop")),
-        "all 1 numbers of AllocationPool subnet-vni are in use",
+        "all 1 ids of AllocationPool subnet-vni are in use",
     ),
     Case(
         AllocationClaim,

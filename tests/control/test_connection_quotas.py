@@ -1,4 +1,4 @@
-"""Clients that hold connections at the ports of the webhooks and of the controller."""
+"""Connection quotas on the ports of the webhooks and of the controller."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ async def has_ended(reader: asyncio.StreamReader) -> bool:
     return True
 
 
-class Port:
+class WebhookPort:
     def __init__(self, port: int) -> None:
         self.address = "127.0.0.1", port
         self.timeouts: list[float] = []
@@ -78,7 +78,7 @@ class Port:
         return {}
 
     @asynccontextmanager
-    async def clients(self) -> AsyncIterator[Port]:
+    async def clients(self) -> AsyncIterator[WebhookPort]:
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(4096, hard)), hard))
         try:
@@ -97,9 +97,9 @@ def number() -> Iterator[int]:
 
 
 @pytest.fixture
-async def port(number: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Port]:
+async def port(number: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[WebhookPort]:
     """The webhooks' port. Reviews wait for `answers`."""
-    made, authority = Port(number), CertificateAuthority("test", timedelta(days=1))
+    made, authority = WebhookPort(number), CertificateAuthority("test", timedelta(days=1))
     (tmp_path / "pem").write_bytes(b"".join(authority.issue("webhook", ["127.0.0.1"])))
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     context.load_cert_chain(tmp_path / "pem")
@@ -116,7 +116,7 @@ async def port(number: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
     assert made.quotas.pods.held == made.quotas.others.held == 0
 
 
-async def test_pods_take_nothing_from_an_api_server_with_many_requests(port: Port):
+async def test_pods_do_not_use_the_quota_of_a_busy_api_server(port: WebhookPort):
     """It has more connections than any Pod, and more than all of them may have."""
     waiting = await asyncio.gather(*(port.send(API_SERVER, post(REVIEW)) for _ in range(300)))
     for address in PODS * 10:
@@ -132,7 +132,7 @@ async def test_pods_take_nothing_from_an_api_server_with_many_requests(port: Por
     assert total(text, "webhook_evictions_total") == 401 - connection_quotas.POD_CONNECTIONS
 
 
-async def test_an_unknown_client_with_many_connections_loses_only_its_own(port: Port):
+async def test_an_unknown_client_with_many_connections_loses_only_its_own(port: WebhookPort):
     port.quotas.others.connections = 20
     waiting = [await port.send(API_SERVER, post(REVIEW)) for _ in range(8)]
     silent = [await port.send(UNKNOWN, b"", tls=False) for _ in range(40)]
@@ -143,7 +143,7 @@ async def test_an_unknown_client_with_many_connections_loses_only_its_own(port: 
 
 
 @pytest.mark.parametrize("source", [POD, UNKNOWN])
-async def test_unfinished_bodies_have_a_common_limit(port: Port, source: str):
+async def test_unfinished_bodies_have_a_common_limit(port: WebhookPort, source: str):
     quota = port.quotas.of(source)
     quota.max_bytes = connection_quotas.POD_BYTES
     waiting = await port.send(API_SERVER, post(REVIEW))
@@ -154,7 +154,7 @@ async def test_unfinished_bodies_have_a_common_limit(port: Port, source: str):
     assert await status(waiting) == 200
 
 
-async def test_an_api_server_keeps_its_connection_for_any_amount_of_reviews(port: Port):
+async def test_an_api_server_keeps_its_connection_for_any_amount_of_reviews(port: WebhookPort):
     port.quotas.others.max_bytes = 7 << 20
     port.answers.set()
     reader = await port.send(API_SERVER, b"")
@@ -164,27 +164,29 @@ async def test_an_api_server_keeps_its_connection_for_any_amount_of_reviews(port
 
 
 @pytest.mark.parametrize(("said", "seconds"), [(b"30s", 30), (b"1s", 1), (b"31s", 5), (b"0s", 5), (b"", 5)])
-async def test_a_review_has_the_time_for_which_the_api_server_waits(port: Port, said: bytes, seconds: int):
+async def test_a_review_has_the_time_for_which_the_api_server_waits(
+    port: WebhookPort, said: bytes, seconds: int
+):
     port.answers.set()
     request = post(REVIEW).replace(b" HTTP/", b"?timeout=%s HTTP/" % said, 1)
     assert await status(await port.send(API_SERVER, request)) == 200
     assert port.timeouts == [seconds]
 
 
-async def test_a_pod_gets_one_answer_on_a_connection(port: Port):
+async def test_a_pod_gets_no_keep_alive(port: WebhookPort):
     reader = await port.send(POD, PROBE * 2)
     assert await status(reader) == 200
     assert await has_ended(reader)
 
 
-async def test_a_review_ends_with_its_connection(port: Port):
+async def test_a_review_ends_with_its_connection(port: WebhookPort):
     await port.send(POD, post(REVIEW))
     await until(lambda: port.reviews == 1)
     port.writers[0].transport.abort()
     await until(lambda: port.reviews == 0)
 
 
-async def test_nonsense_does_not_fill_the_log(port: Port, caplog: pytest.LogCaptureFixture):
+async def test_invalid_requests_are_not_logged(port: WebhookPort, caplog: pytest.LogCaptureFixture):
     for data in (b"nonsense\r\n\r\n", *map(post, (b"\xff", b"[]", b'{"request": 1}', b"[" * 100_000))):
         assert await status(await port.send(POD, data)) == 400
     assert await has_ended(await port.send(POD, PROBE, tls=False))
@@ -211,7 +213,7 @@ def test_an_address_that_an_api_server_may_have_is_not_that_of_a_pod(other: Pod 
 
 
 async def test_the_controller_answers_the_kubelet_beside_many_connections(number: int):
-    port = Port(number)
+    port = WebhookPort(number)
     async with process._answering_probes(port.address[1]), port.clients():
         kubelet = await port.send(API_SERVER, b"")
         silent = [await port.send(POD, b"GET /") for _ in range(process.CONNECTIONS + 10)]

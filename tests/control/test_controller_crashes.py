@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 import pytest
-from cluster import Cluster, Witness, node
+from cluster import Cluster, CountingStore, node
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from manifest_text import endpoint, pod, subnet, vpc
@@ -72,29 +72,29 @@ CONNECTIONS |= {f"delete {key}": key for key in _keys(CONNECTIONS)}
 CHANGES |= {f"delete {key}": key for key in KEYS}
 
 
-class Life(NamedTuple):
+class ProcessLifetime(NamedTuple):
     """What users do while one process of the controllers runs, and when it ends."""
 
     changes: list[str]
     """Names of `CHANGES`."""
     pause: int
-    """How often the controllers have a turn between two changes."""
+    """Event loop iterations between two changes."""
     last: int
     """The number of its writes."""
     is_written: bool
     """Whether the store still gets the write at which the process ends."""
     latency: int = 0
-    """How often others have a turn before and after each write."""
+    """Event loop iterations before and after each write."""
 
 
 class Crash(BaseException):
-    """The process ends."""
+    """The process crashes."""
 
 
-class Mortal(Witness):
-    """Ends the process at one of its writes."""
+class CrashingStore(CountingStore):
+    """Crashes the process at one of its writes."""
 
-    def __init__(self, store: EmbeddedStore, life: Life) -> None:
+    def __init__(self, store: EmbeddedStore, life: ProcessLifetime) -> None:
         super().__init__(store)
         self._life = life
 
@@ -113,7 +113,7 @@ FEWER = settings(max_examples=settings.default.max_examples // 4)
 """Each example takes 0.1 s."""
 LIVES = st.lists(
     st.builds(
-        Life,
+        ProcessLifetime,
         st.lists(st.sampled_from(list(CHANGES)), max_size=8),
         st.integers(0, 20),
         st.integers(0, 200),
@@ -128,7 +128,7 @@ LIVES = st.lists(
 @pytest.mark.slow
 @FEWER
 @given(LIVES)
-def test_crashes_change_nothing_in_the_end(lives: list[Life]):
+def test_crashes_change_nothing_in_the_end(lives: list[ProcessLifetime]):
     first = lives[0]._replace(changes=EVERYTHING + lives[0].changes)
     asyncio.run(check([first, *lives[1:]]))
 
@@ -138,7 +138,14 @@ def test_crashes_change_nothing_in_the_end(lives: list[Life]):
 def test_a_crash_at_each_write(is_written: bool):
     few = ["red", "r", "e", "p"]
     for last in range(60):
-        asyncio.run(check([Life(few, 3, last, is_written), Life(["delete Pod default/p"], 0, 2, False)]))
+        asyncio.run(
+            check(
+                [
+                    ProcessLifetime(few, 3, last, is_written),
+                    ProcessLifetime(["delete Pod default/p"], 0, 2, False),
+                ]
+            )
+        )
 
 
 @pytest.mark.slow
@@ -149,21 +156,23 @@ def test_a_crash_at_each_write(is_written: bool):
 def test_after_a_restart_there_is_nothing_to_do(changes: list[str], pause: int, latency: int):
     """Otherwise the controllers have missed a change."""
     everything = EVERYTHING + CONNECTED
-    asyncio.run(restart(Life(everything + changes, pause, last=2**32, is_written=True, latency=latency)))
+    asyncio.run(
+        restart(ProcessLifetime(everything + changes, pause, last=2**32, is_written=True, latency=latency))
+    )
 
 
-async def restart(life: Life) -> None:
+async def restart(life: ProcessLifetime) -> None:
     cluster = Cluster()
     await cluster.store.create(NODE)
     await live(cluster, life, set())
-    witness = Witness(cluster.store)
+    witness = CountingStore(cluster.store)
     await cluster.start(witness)
     await cluster.settled()
     await cluster.stop()
     assert not witness.writes
 
 
-async def check(lives: list[Life]) -> None:
+async def check(lives: list[ProcessLifetime]) -> None:
     cluster, expected = Cluster(), set[Key]()
     await cluster.store.create(NODE)
     for life in lives:
@@ -178,8 +187,8 @@ async def check(lives: list[Life]) -> None:
     assert summary(objects) == summary(undisturbed)
 
 
-async def live(cluster: Cluster, life: Life, expected: set[Key]) -> None:
-    await cluster.start(Mortal(cluster.store, life))
+async def live(cluster: Cluster, life: ProcessLifetime, expected: set[Key]) -> None:
+    await cluster.start(CrashingStore(cluster.store, life))
     for change in map((CHANGES | CONNECTIONS).__getitem__, life.changes):
         with suppress(StoreError):  # refused, or there is nothing to delete
             if isinstance(change, str):

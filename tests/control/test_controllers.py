@@ -1,4 +1,4 @@
-"""What controllers make of objects: addresses, source addresses, routes, and objects of their own."""
+"""What controllers reconcile: IPAM, SNAT addresses, routes, and the objects that they own."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from ipaddress import IPv4Network
 from typing import Any
 
 import pytest
-from cluster import Cluster, Witness, node
+from cluster import Cluster, CountingStore, node
 from manifest_text import endpoint, pod, subnet, vpc
 from test_conditions import GATEWAY, GUEST, POOL, PROVIDER, attachment, backends, ours, with_ip
 
@@ -90,7 +90,7 @@ async def test_an_address_that_a_pod_has_is_not_given_to_a_service_installed_lat
 
 
 @pytest.mark.parametrize("cluster", ["embedded"], indirect=True)  # Kubernetes would look for the StatefulSet
-async def test_a_pod_of_a_stateful_set_comes_back_with_its_address(cluster: Cluster):
+async def test_a_recreated_pod_of_a_stateful_set_keeps_its_address(cluster: Cluster):
     owner = "{apiVersion: apps/v1, kind: StatefulSet, name: db, uid: '7', controller: true}"
     await cluster.apply(*SHOP, pod("web", "a"))
     member = pod("db-0", "a").replace("{name: db-0", f"{{ownerReferences: [{owner}], name: db-0")
@@ -109,7 +109,7 @@ async def test_a_pod_of_a_stateful_set_comes_back_with_its_address(cluster: Clus
         assert cluster.get(NetworkInterface, "db-0.eth0").status.address == address
 
 
-async def test_each_node_has_one_source_address_in_a_provider_vpc(cluster: Cluster):
+async def test_each_node_has_one_snat_address_in_a_provider_vpc(cluster: Cluster):
     await cluster.apply(node("n1", "192.0.2.1"), node("n2", "192.0.2.2"))
     await cluster.apply(vpc("shop"), subnet("a", "shop"), subnet("b", "shop", "10.80.1.0/24"))
 
@@ -146,7 +146,7 @@ async def test_nothing_is_allocated_in_subnet_default(cluster: Cluster):
     ],
     ids=str,
 )
-def test_the_first_address_of_an_endpoint_pool_is_kept_back(cidrs: list[str], addresses: list[int]):
+def test_the_first_address_of_an_endpoint_pool_is_reserved(cidrs: list[str], addresses: list[int]):
     spec = AllocationPoolSpec(type="ip", ip=endpoint_range(tuple(map(IPv4Network, cidrs))))
     values = PoolValues(spec)
     found = [value.ip for position in range(len(values)) if (value := values.at(position))]
@@ -310,7 +310,7 @@ async def test_the_same_names_work_again_at_once(cluster: Cluster):
         assert cluster.get(NetworkInterface, "p.eth0").status.address == "10.80.0.5"
 
 
-async def test_a_finished_pod_gives_its_address_back(cluster: Cluster):
+async def test_a_finished_pod_releases_its_address(cluster: Cluster):
     await cluster.apply(*SHOP, pod("p", "a"))
     found = cluster.get(Pod, "p")
     status = found.status.model_copy(update={"phase": "Succeeded"})
@@ -337,7 +337,7 @@ async def test_a_pod_that_started_in_another_network_is_reported(cluster: Cluste
     assert (await start("10.80.0.5")).status == "True"
 
 
-async def test_addresses_that_are_none_do_no_harm(cluster: Cluster):
+async def test_invalid_addresses_do_no_harm(cluster: Cluster):
     cluster.admits = False
     excluded = "{type: ip, ip: {cidrs: [10.0.0.0/30], excluded: [10.0.0.999]}}"
     await cluster.apply(
@@ -361,7 +361,7 @@ async def test_a_subnet_that_provides_source_addresses_can_be_made_again_at_once
     assert cluster.get(ServiceNATAttachment, "n1--shop").status.assigned_ip in ("10.80.7.4", "10.80.7.5")
 
 
-class Overloaded(Witness):
+class Overloaded(CountingStore):
     """Refuses the first writes, as an API server that has too much to do."""
 
     blames = False

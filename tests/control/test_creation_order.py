@@ -1,4 +1,4 @@
-"""Objects may come and go in any order, as those of a Helm chart do."""
+"""Objects may be created and deleted in any order, as those of a Helm chart are."""
 
 from __future__ import annotations
 
@@ -267,7 +267,7 @@ async def test_a_service_gets_the_vpc_of_a_later_subnet(cluster: Cluster):
     assert (web.problem, web.metadata.labels["juneau.loutres.me/in-vpc"]) == (None, "blue")
 
 
-async def test_only_new_services_follow_their_namespace(cluster: Cluster):
+async def test_only_new_services_inherit_the_vpc_of_their_namespace(cluster: Cluster):
     await cluster.apply(vpc("blue"), vpc("green"), subnet("a", "blue"), subnet("b", "green"))
     await cluster.apply(namespace("older", ""), plain_service("older"), namespace("older", "a"))
     await cluster.apply(plain_service("older", "{version: '2'}"))

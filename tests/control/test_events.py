@@ -54,12 +54,12 @@ def test_only_the_last_of_many_quick_changes_is_an_event():
     assert [event["reason"] for event in found] == ["Done"]
 
 
-def test_a_state_that_comes_back_at_once_is_no_event():
+def test_a_state_that_reverts_at_once_is_no_event():
     found = written((True, "Done", 0), (False, "NotReady", 5.5), (True, "Done", 0.1), (True, "Done", 5))
     assert [event["reason"] for event in found] == ["Done"]
 
 
-def test_people_find_the_state_of_an_interface_at_its_pod():
+def test_the_event_of_an_interface_is_about_its_pod():
     spec = NetworkInterfaceSpec(pod_ref=PodReference(name="p", uid="8"), subnet="a")
     interface = NetworkInterface(metadata=ObjectMeta(name="p.eth0", namespace="shop", uid="7"), spec=spec)
     (event,) = written((False, "PodNotInSubnet", 0), of=interface)

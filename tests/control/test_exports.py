@@ -61,7 +61,7 @@ def test_a_cluster_ip_stays_only_if_its_author_chose_it(address: str, applied: s
     assert as_written(one(text)).spec.cluster_ip == kept
 
 
-def test_what_controllers_make_is_skipped():
+def test_objects_that_controllers_create_are_skipped():
     template = {"selector": {}, "template": {"spec": {}}}
     texts = [
         exported("Deployment", "web", template, "apps/v1"),
@@ -77,12 +77,12 @@ def test_what_controllers_make_is_skipped():
 
 
 async def test_apply_gives_up(monkeypatch: pytest.MonkeyPatch):
-    class Contested(EmbeddedStore):
+    class ConflictingStore(EmbeddedStore):
         async def update(self, resource):
             raise Conflict("changed again")
 
     monkeypatch.setattr(applying, "_POLL_S", 0)
-    store = Contested()
+    store = ConflictingStore()
     await apply(store, one(service("a")))
     with pytest.raises(StoreError, match="not applied in 100 attempts: changed again"):
         await apply(store, one(service("a", "{ports: [{port: 81}]}")))

@@ -21,7 +21,7 @@ async def test_an_object_that_is_added_twice_is_taken_once():
     assert queue.is_idle
 
 
-async def test_an_object_that_changes_while_it_is_looked_at_is_taken_again():
+async def test_an_object_that_changes_while_it_is_processed_is_requeued():
     queue = WorkQueue()
     queue.add(SUBNET)
     assert await queue.take() == SUBNET
@@ -86,7 +86,7 @@ def by_namespace(key):
     return key.namespace
 
 
-async def test_tenants_are_served_in_turn_and_each_in_order():
+async def test_tenants_are_served_round_robin_and_each_in_order():
     queue, many, few = WorkQueue(tenant_of=by_namespace), pods("many", 1000), pods("few", 2)
     for key in (*many, *few):
         queue.add(key)
@@ -112,7 +112,7 @@ async def test_kinds_that_come_last_do_not_wait_for_other_tenants():
     assert TABLE in [await queue.take(), await queue.take()]
 
 
-async def test_a_waiting_object_follows_its_new_tenant():
+async def test_a_queued_object_moves_to_its_new_tenant():
     tenants = {SUBNET: "a", TABLE: "a", POD: "b"}
     queue = WorkQueue(tenant_of=tenants.get, per_tenant=1)
     for key in (SUBNET, TABLE):
@@ -129,7 +129,7 @@ async def test_a_waiting_object_follows_its_new_tenant():
 async def test_drained_waits_for_the_present_objects_of_the_named_tenants():
     queue = WorkQueue(tenant_of=by_namespace)
     queue.add(POD)
-    queue.add(await queue.take())  # it changes while it is looked at
+    queue.add(await queue.take())  # it changes while it is processed
     queue.add(SUBNET)
     drained = asyncio.create_task(queue.drained([POD.namespace]))
     await asyncio.sleep(0)

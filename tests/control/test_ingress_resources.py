@@ -1,4 +1,4 @@
-"""The API server, node ports and ingress controllers: what admission says and what controllers make."""
+"""Admission and controllers for `spec.apiServer`, node ports and ingress Services."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def exposed(more="", type_="NodePort", port="{port: 80}", name="web"):
     return service(name, f"{{type: {type_}, ports: [{port}]{more}}}", "blue")
 
 
-def door(name="door", to="web", vpc="default", ingress="true"):
+def ingress_endpoint(name="entry", to="web", vpc="default", ingress="true"):
     spec = f"{{vpc: {vpc}, service: {{namespace: default, name: {to}}}, ingress: {ingress}}}"
     return ours("VpcEndpoint", name, spec)
 
@@ -69,10 +69,14 @@ async def test_a_subnet_that_came_past_admission_keeps_the_address_of_the_api_se
         ((vpc("blue"), subnet("a", "blue", "10.96.0.0/24")), vpc("blue", API), "Subnet a 10.96.0.0/24 has"),
         ((), vpc("default", API), "reaches it anyway"),
         ((), vpc("default", OPEN), "has them anyway"),
-        ((vpc("blue", POOL),), door(vpc="blue"), "needs vpc: default"),
-        ((vpc("default", POOL),), door(to="w" * 57), "more than 63 characters"),
-        ((vpc("default", POOL),), door(to="w" * 56), ""),
-        ((vpc("default", POOL), door()), door(to="other", ingress="false"), "cannot be changed"),
+        ((vpc("blue", POOL),), ingress_endpoint(vpc="blue"), "needs vpc: default"),
+        ((vpc("default", POOL),), ingress_endpoint(to="w" * 57), "more than 63 characters"),
+        ((vpc("default", POOL),), ingress_endpoint(to="w" * 56), ""),
+        (
+            (vpc("default", POOL), ingress_endpoint()),
+            ingress_endpoint(to="other", ingress="false"),
+            "cannot be changed",
+        ),
     ],
 )
 def test_refusals(given, change, text):
@@ -98,7 +102,7 @@ def test_refusals(given, change, text):
         (OPEN, exposed(", loadBalancerSourceRanges: [192.0.2.0/24]", "LoadBalancer"), ""),
     ],
 )
-def test_the_author_of_a_service_learns_what_is_not_honoured(spec, change, text):
+def test_unsupported_fields_of_a_service_get_a_warning(spec, change, text):
     said = warnings(existing(vpc("blue", spec), subnet("a", "blue")), change)
     assert [text in each for each in said] == [True] * bool(text), said
 
@@ -145,8 +149,8 @@ def test_a_lab_chooses_node_ports_and_keeps_them():
 
 
 @pytest.fixture
-async def twins(cluster):
-    """Returns the addresses and ports of the twins' EndpointSlices."""
+async def ingress_slices(cluster):
+    """Returns the addresses and ports of the ingress Services' EndpointSlices."""
     await cluster.apply(vpc("default", POOL), vpc("blue", PROVIDER), subnet("a", "blue"))
     await cluster.apply(service("web", WEB % 80, "blue"))
     return lambda: [
@@ -156,37 +160,44 @@ async def twins(cluster):
     ]
 
 
-async def test_the_twin_has_only_the_address_of_its_endpoint_and_only_while_that_is_accepted(cluster, twins):
-    await cluster.apply(door())
-    address, twin = cluster.get(VpcEndpoint, "door").status.address, cluster.get(Service, "web-juneau")
-    assert twins() == [(address, 80, "http")]
-    assert (twin.vpc, twin.spec.cluster_ip, twin.spec.selector) == ("blue", "None", {})
+async def test_the_ingress_service_has_only_the_address_of_its_accepted_endpoint(cluster, ingress_slices):
+    await cluster.apply(ingress_endpoint())
+    address, ingress_service = (
+        cluster.get(VpcEndpoint, "entry").status.address,
+        cluster.get(Service, "web-juneau"),
+    )
+    assert ingress_slices() == [(address, 80, "http")]
+    assert (ingress_service.vpc, ingress_service.spec.cluster_ip, ingress_service.spec.selector) == (
+        "blue",
+        "None",
+        {},
+    )
     await cluster.apply(service("web", WEB % 81, "blue"))
-    assert twins() == [(address, 81, "http")]
+    assert ingress_slices() == [(address, 81, "http")]
     assert cluster.get(Service, "web-juneau").spec.ports[0].port == 81
     await cluster.apply(vpc("blue", "{service: {consume: true}}"))
-    assert twins() == []
-    assert "is no provider" in cluster.state(VpcEndpoint, "door", "IngressServiceCreated").message
+    assert ingress_slices() == []
+    assert "is no provider" in cluster.state(VpcEndpoint, "entry", "IngressServiceCreated").message
     await cluster.apply(vpc("blue", PROVIDER))
     await cluster.delete(Service, "web-juneau")
-    assert cluster.get(Service, "web-juneau").metadata.uid != twin.metadata.uid
-    await cluster.apply(door(ingress="false"))
-    assert twins() == []
+    assert cluster.get(Service, "web-juneau").metadata.uid != ingress_service.metadata.uid
+    await cluster.apply(ingress_endpoint(ingress="false"))
+    assert ingress_slices() == []
     assert cluster.objects.get(Service, "web-juneau", "default") is None
-    assert cluster.get(VpcEndpoint, "door").status.condition("IngressServiceCreated") is None
+    assert cluster.get(VpcEndpoint, "entry").status.condition("IngressServiceCreated") is None
 
 
-async def test_a_service_of_somebody_else_does_not_become_a_twin(cluster, twins):
-    await cluster.apply(service("web-juneau", vpc="blue"), door())
-    assert twins() == []
-    assert cluster.state(VpcEndpoint, "door").reason == "NameTaken"
+async def test_a_foreign_service_is_not_adopted_as_the_ingress_service(cluster, ingress_slices):
+    await cluster.apply(service("web-juneau", vpc="blue"), ingress_endpoint())
+    assert ingress_slices() == []
+    assert cluster.state(VpcEndpoint, "entry").reason == "NameTaken"
     await cluster.delete(Service, "web-juneau")
-    assert len(twins()) == 1
-    await cluster.delete(VpcEndpoint, "door")
-    assert twins() == []
+    assert len(ingress_slices()) == 1
+    await cluster.delete(VpcEndpoint, "entry")
+    assert ingress_slices() == []
 
 
-async def test_a_twin_that_was_refused_comes_when_the_quota_allows_it(cluster, twins, monkeypatch):
+async def test_a_refused_ingress_service_is_retried(cluster, ingress_slices, monkeypatch):
     create = VpcEndpointController._create
 
     async def within_quota(self, wanted):
@@ -196,15 +207,15 @@ async def test_a_twin_that_was_refused_comes_when_the_quota_allows_it(cluster, t
 
     with monkeypatch.context() as quota:
         quota.setattr(VpcEndpointController, "_create", within_quota)
-        await cluster.apply(door())
-        assert cluster.state(VpcEndpoint, "door", "IngressServiceCreated").message == "exceeded quota"
+        await cluster.apply(ingress_endpoint())
+        assert cluster.state(VpcEndpoint, "entry", "IngressServiceCreated").message == "exceeded quota"
 
     async def is_created():
         await cluster.settled()
-        return cluster.state(VpcEndpoint, "door", "IngressServiceCreated").status == "True"
+        return cluster.state(VpcEndpoint, "entry", "IngressServiceCreated").status == "True"
 
     await until(is_created)
-    assert len(twins()) == 1
+    assert len(ingress_slices()) == 1
 
 
 @pytest.mark.parametrize(
@@ -219,9 +230,9 @@ def test_an_ingress_that_names_a_service_of_a_vpc_gets_a_warning(name, warns):
 
 
 @pytest.mark.api
-def test_a_controller_creates_and_deletes_only_twins(installed):
+def test_a_controller_creates_and_deletes_only_ingress_services(installed):
     """Whoever takes one over must not redirect or remove other Services."""
-    owner = {"apiVersion": "juneau.loutres.me/v1alpha1", "kind": "VpcEndpoint", "name": "door", "uid": "1"}
+    owner = {"apiVersion": "juneau.loutres.me/v1alpha1", "kind": "VpcEndpoint", "name": "entry", "uid": "1"}
 
     def allowed(*command, text=""):
         command = *command, "--dry-run=server"

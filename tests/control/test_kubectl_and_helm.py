@@ -1,4 +1,4 @@
-"""kubectl and Helm on a real API server: charts in their own order, and objects that come back."""
+"""kubectl and Helm on a real API server: charts in their own order, and objects that are applied again."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ async def test_helm_installs_a_whole_network_and_leaves_nothing(cluster, helm, t
         ("serviceCIDR=10.43.0.0/16,extraServiceCIDRs={10.96.0.0/12}", False),
     ],
 )
-async def test_helm_warns_of_a_range_that_is_not_the_clusters(helm, tmp_path, values, warns):
+async def test_helm_warns_of_a_cidr_that_is_not_the_clusters(helm, tmp_path, values, warns):
     """Only the notes of juneau's chart: its objects exist already."""
     names = ("values.yaml", "templates/NOTES.txt", "templates/_helpers.tpl")
     folder = chart(tmp_path, {name: (DEPLOY / "chart" / name).read_text() for name in names})

@@ -107,7 +107,7 @@ async def tenant(installed: Installed) -> AsyncIterator[User]:
     ("what", "expected"),
     [
         ("pod web", ("in Subnet red of Vpc red", "backend of Service", "no problem found in the objects")),
-        ("pod old", ("in the cluster's own network, but its namespace names Subnet red",)),
+        ("pod old", ("in the cluster network, but its namespace names Subnet red",)),
         ("pod stays", ("may not use Vpc blue any more", "spec.allowedNamespaces")),
         ("pod refused", ("has no address in Subnet blue", "may not use Vpc blue", "spec.allowedNamespaces")),
         ("pod waits", ("Subnet orphan is not ready", "ask an administrator about Subnet orphan")),
@@ -146,13 +146,13 @@ async def test_a_missing_object_of_the_namespace_is_missing(tenant: User):
         ("sysdump", "list .*pods.* in namespace juneau-system"),
     ],
 )
-async def test_other_commands_name_the_missing_right(tenant: User, command: str, right: str):
-    with pytest.raises(Forbidden, match=f"^you lack the right to {right} "):
+async def test_other_commands_name_the_missing_permission(tenant: User, command: str, right: str):
+    with pytest.raises(Forbidden, match=f"^you lack the RBAC permission to {right} "):
         await tenant.run(command)
 
 
-async def test_exec_is_named_as_a_right(tenant: User):
-    with pytest.raises(Forbidden, match=rf"lack the right to \w+ pods/exec in namespace {HOME}"):
+async def test_exec_is_named_as_a_permission(tenant: User):
+    with pytest.raises(Forbidden, match=rf"lack the RBAC permission to \w+ pods/exec in namespace {HOME}"):
         await asyncio.to_thread(tenant.cluster().kubectl, "exec", f"--namespace={HOME}", "web", "--", "true")
 
 

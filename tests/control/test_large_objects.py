@@ -338,5 +338,5 @@ async def test_a_message_that_lists_long_names_or_many_ports_is_shortened(cluste
     )
     (state,) = cluster.get(Service, "large").status.conditions
     assert len(state.message) <= 1024
-    assert state.message.endswith("only TCP and UDP are carried")
+    assert state.message.endswith("only TCP and UDP are supported")
     assert cluster.get(RouteTable, "long").status.routes[0].message.endswith(": name another")

@@ -1,4 +1,4 @@
-"""Never two leaders at once, whatever happens to the connections; and soon a new one when a leader ends."""
+"""Never two leaders at once, whatever happens to the connections; and soon a new one when a leader exits."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ TERMS = ElectionTimings()
 
 
 class Candidate:
-    """A process that ends when it loses, and is started again after a second."""
+    """A process that exits when it loses the Lease, and is started again after a second."""
 
     def __init__(self, name: str, api: JsonApi, leaders: list[str]) -> None:
         self.name, self.client, self._leaders = name, Client(api), leaders
@@ -84,7 +84,7 @@ def test_there_is_never_more_than_one_leader(steps: list[tuple[int, Trouble, flo
 @pytest.mark.parametrize("seed", range(10))
 @pytest.mark.parametrize(("trouble", "seconds"), [("refused", TERMS.lease), ("", 3)])
 def test_another_process_takes_over_within_the_lease(trouble: Trouble, seconds: float, seed: int):
-    """At once if the leader ended in an orderly way."""
+    """At once if the leader exited cleanly."""
 
     async def main(api: JsonApi, candidates: list[Candidate], leaders: list[str]) -> None:
         await asyncio.sleep(30)

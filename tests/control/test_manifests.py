@@ -147,7 +147,7 @@ def test_all_problems_are_reported_at_once():
     assert len(refused(text)) == 3
 
 
-def test_load_reads_the_manifests_of_a_folder_in_order_and_no_other_files(tmp_path: Path):
+def test_load_reads_the_manifests_of_a_directory_in_order_and_no_other_files(tmp_path: Path):
     for name in ("b.yml", "a.yaml"):
         (tmp_path / name).write_text(f"{OURS}kind: Vpc\nmetadata: {{name: {name[0]}}}\n")
     (tmp_path / "check.sh").write_text("echo")

@@ -65,7 +65,7 @@ async def test_a_vpc_cannot_use_the_gateway_of_another_in_either_order(cluster: 
 @pytest.mark.parametrize(
     ("manifest", "cause"),
     [
-        (gateway("default"), "the cluster's own network"),
+        (gateway("default"), "the cluster network"),
         (table(via="type: natGateway"), "via.natGateway is missing"),
     ],
 )
@@ -78,20 +78,20 @@ async def test_what_cannot_work_is_refused(cluster: Cluster, manifest, cause):
 @pytest.mark.parametrize(
     ("private", "expected"),
     [
-        ("169.254.169.254/32", "stays closed, because it is a link-local"),
-        ("10.244.3.0/24", "stays closed, because it is in the cluster's Pod range"),
-        ("10.96.0.0/12", "stays closed, because it is in the cluster's Service range"),
-        ("8.8.8.0/24", "public addresses are open anyway"),
+        ("169.254.169.254/32", "stays blocked, because it is a link-local"),
+        ("10.244.3.0/24", "stays blocked, because it is in the cluster's Pod range"),
+        ("10.96.0.0/12", "stays blocked, because it is in the cluster's Service range"),
+        ("8.8.8.0/24", "public addresses are allowed anyway"),
         ("10.0.0.0/8", None),
     ],
 )
-async def test_a_range_that_opens_nothing_gets_a_warning(cluster: Cluster, private, expected):
+async def test_a_cidr_without_effect_gets_a_warning(cluster: Cluster, private, expected):
     await cluster.apply(vpc("blue"))
     found = cluster.warn(cluster.objects, *parse(gateway(private=private)), None)
     assert [expected in str(each) for each in found] == [True] * bool(expected)
 
 
-async def test_with_strict_tenancy_the_operator_says_which_private_ranges_may_be_opened():
+async def test_strict_tenancy_allows_only_the_operators_private_cidrs():
     cluster = Cluster(tenancy=STRICT)
     await cluster.start()
     try:

@@ -138,7 +138,7 @@ async def address_of_new(shop, name):
     return shop.get(NetworkInterface, f"{name}.eth0").status.address
 
 
-async def test_a_free_address_is_given_out_last(shop):
+async def test_a_freed_address_is_allocated_last(shop):
     first, second = [await address_of_new(shop, name) for name in "ab"]
     await shop.delete(Pod, "b")
     await shop.delete(Pod, "a")
@@ -149,7 +149,7 @@ async def test_a_free_address_is_given_out_last(shop):
     assert len(set(given)) == len(given) > 2
 
 
-async def test_a_free_address_comes_back_after_its_rest(shop, monkeypatch):
+async def test_a_freed_address_is_reused_after_the_delay(shop, monkeypatch):
     monkeypatch.setattr(ipam, "REUSE_DELAY_S", 0.01)
     first, _ = [await address_of_new(shop, name) for name in "ab"]
     await shop.delete(Pod, "a")

@@ -1,4 +1,4 @@
-"""A node follows the store in short turns of its event loop, and skips work that changes nothing.
+"""A node applies watch events in short time slices, and skips work that changes nothing.
 
 The time budget of a turn is 0 here, so each task takes one step in a turn.
 """
@@ -88,7 +88,7 @@ async def test_a_burst_of_events(cluster):
         assert max(counts) <= FEW < COUNT <= sum(counts)
 
 
-async def test_the_backends_of_a_shared_service_are_read_in_turns_and_once(cluster):
+async def test_the_backends_of_a_shared_service_are_read_once_in_time_slices(cluster):
     await cluster.write(*map(ordinary_slice, range(COUNT)))
     (shared,) = parse(web("web", 5))
     shared = shared.with_metadata(annotations={f"{res.ANNOTATION}shared-service": "true"})
@@ -111,7 +111,7 @@ async def test_a_namespace_loses_its_vpc(cluster):
         assert max(counts) <= FEW < COUNT == sum(counts)
 
 
-async def test_a_label_that_gives_no_right_concerns_no_service(cluster):
+async def test_a_label_that_grants_no_access_affects_no_service(cluster):
     async with calls_by_turn(TimedQueue, "add", "Service") as counts, watching(cluster) as node:
         await cluster.write(namespace(team="blue", colour="green"))
         await until(lambda: "colour" in node.follower.informer.objects.get(res.Namespace, "default").labels)

@@ -95,7 +95,7 @@ def web(name: str, number: int, **annotations: str) -> str:
     return service(name, f"{{clusterIP: 10.96.0.{number}, ports: [{{port: 80}}]}}", **annotations)
 
 
-async def test_the_first_pod_of_a_vpc_brings_the_others_and_the_last_takes_them(cluster, monkeypatch):
+async def test_a_vpc_is_watched_from_its_first_local_pod_to_its_last(cluster, monkeypatch):
     monkeypatch.setattr(reconciler, "_REPAIR_S", 0.1)
     await cluster.apply(web("blue", 10, vpc="blue"), web("green", 11, vpc="green"))
     await cluster.apply(*(slice_of(cluster, name, name) for name in ("blue", "green")))
@@ -203,7 +203,7 @@ async def test_a_deleted_source_address_of_an_earlier_version_leaves_the_view(cl
 
 
 async def test_a_pod_of_an_unwatched_vpc_is_never_taken_for_an_ordinary_backend(cluster):
-    """Its address may belong to a stranger in the cluster's own network."""
+    """Its address may belong to another host in the cluster network."""
     ordinary = {"addresses": ["10.244.0.9"], "targetRef": {"kind": "Pod", "name": "ordinary"}}
     await cluster.apply(web("web", 10), endpoint("e", "blue"))
     async with watching(cluster) as node:

@@ -1,4 +1,4 @@
-"""The ranges of ordinary Pods: from the controller's flags to the nodes, and Pods outside them."""
+"""The cluster's Pod CIDRs: from the controller's flags to the nodes, and Pods outside them."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def closed(cluster: Cluster, *addresses: str) -> list[bool]:
     return found
 
 
-async def test_a_pod_outside_is_reported_until_its_range_is_added(cluster: Cluster):
+async def test_a_pod_outside_is_reported_until_its_cidr_is_added(cluster: Cluster):
     await install(cluster, FIRST)
     await cluster.apply(vpc("blue"), subnet("blue", "blue"))
     await run_pod(cluster, "inside", "10.244.1.5")
@@ -99,7 +99,7 @@ async def test_a_pod_outside_is_reported_until_its_range_is_added(cluster: Clust
     assert not list(audit.pod_ranges(cluster.objects))
 
 
-async def test_a_range_that_was_too_wide_opens_once_no_pod_depends_on_it(cluster: Cluster):
+async def test_an_outdated_cidr_is_unblocked_once_no_pod_is_in_it(cluster: Cluster):
     """As on EKS, with the whole AWS VPC as podCIDR."""
     pods, forgotten, database = "10.0.1.5", "10.0.2.5", "10.0.200.5"
     await install(cluster, "10.0.0.0/16")
@@ -112,14 +112,14 @@ async def test_a_range_that_was_too_wide_opens_once_no_pod_depends_on_it(cluster
 
 
 @pytest.mark.parametrize("cidr", ["10.128.0.0/14", "10.131.255.248/29"])
-async def test_a_range_need_not_have_the_size_of_a_subnet(cluster: Cluster, cidr: str):
+async def test_a_pod_cidr_need_not_have_the_size_of_a_subnet(cluster: Cluster, cidr: str):
     await install(cluster, cidr)
     assert cluster.state(Subnet, "default").status == "True"
     assert closed(cluster, "10.131.255.250", "10.132.0.1") == [True, False]
 
 
 @pytest.mark.parametrize("cluster", ["embedded"], indirect=True)
-async def test_beside_an_earlier_controller_nodes_close_the_cidr_of_subnet_default(cluster: Cluster):
+async def test_with_an_earlier_controller_nodes_block_the_cidr_of_subnet_default(cluster: Cluster):
     await install(cluster, FIRST, SECOND)
     await cluster.stop()
     found = cluster.get(Subnet, "default")
@@ -129,12 +129,12 @@ async def test_beside_an_earlier_controller_nodes_close_the_cidr_of_subnet_defau
     assert closed(cluster, "10.244.1.5", "100.64.0.4") == [True, False]
 
 
-async def test_warnings_know_all_ranges():
+async def test_warnings_cover_all_pod_cidrs():
     cluster = Cluster(extra_pod_cidrs=[SECOND])
     await cluster.write(vpc("blue"))
     for text, expected in (
         (subnet("a", "blue", "100.64.1.0/24"), f"overlaps the cluster's Pod range {SECOND}"),
-        (ours("NATGateway", "a", "{vpc: blue, allowedPrivateCIDRs: [100.64.1.0/24]}"), "stays closed"),
+        (ours("NATGateway", "a", "{vpc: blue, allowedPrivateCIDRs: [100.64.1.0/24]}"), "stays blocked"),
     ):
         (warning,) = cluster.warn(cluster.objects, parse(text)[0], None)
         assert expected in warning.cause

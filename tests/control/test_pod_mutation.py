@@ -121,7 +121,7 @@ def test_an_init_container_writes_the_files_of_services(tmp_path: Path):
     assert (tmp_path / "juneau-files-1/env").read_text() == "10.80.0.9"
 
 
-def test_files_in_one_folder_share_a_volume():
+def test_files_in_one_directory_share_a_volume():
     key = InstalledService("key", 4, PodFile("/etc/chrony/key", "x"))
     spec = created(pod("p", "a", spec=f"{{{CONTAINERS}}}"), NTP, key).spec
     assert mounts(spec.containers[0]) == {"/etc/chrony": "juneau-files-0"}

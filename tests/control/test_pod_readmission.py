@@ -1,4 +1,4 @@
-"""A Pod that the webhooks have changed comes back to them. It ends as without juneau, or with a warning."""
+"""A mutated Pod is admitted again: the result is the same as without juneau, or there is a warning."""
 
 from __future__ import annotations
 
@@ -214,15 +214,15 @@ def test_a_container_of_another_webhook_gets_the_same(pod, added, field):
     assert WEBHOOKS.ask(again) == (again, [])
 
 
-def test_a_pod_that_joins_a_subnet_after_our_turn_gets_a_warning():
+def test_a_pod_that_a_later_webhook_puts_into_a_subnet_gets_a_warning():
     metadata = {"name": "p", "namespace": "plain", "annotations": {SUBNET: "a"}}
     pod = {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": {"containers": [{"name": "web"}]}}
     (warning,) = WEBHOOKS.ask(pod, mutates=False)[1]
     assert "it lacks DNS settings" in warning
 
 
-def test_variables_that_win_over_env_from_get_a_warning():
+def test_variables_that_override_env_from_get_a_warning():
     spec = {"containers": [{"name": "web", "envFrom": [{"configMapRef": {"name": "own"}}]}]}
     pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p", "namespace": "shop-a"}, "spec": spec}
     (warning,) = WEBHOOKS.ask(pod)[1]
-    assert "juneau sets http_proxy, no_proxy, which wins over envFrom" in warning
+    assert "juneau sets http_proxy, no_proxy, which takes precedence over envFrom" in warning

@@ -34,7 +34,7 @@ spec: {podSelector: {}}
 """
 
 
-class Link:
+class InterruptibleStore:
     """The store as the node sees it. `interrupt` disturbs the watch of one kind, until `restore`."""
 
     def __init__(self, store: Any, proxy: FaultyProxy | None, admin: Any) -> None:
@@ -79,8 +79,8 @@ class Link:
             return
 
 
-class Scene:
-    def __init__(self, cluster: Cluster, link: Link, node: Node) -> None:
+class BarrierSetup:
+    def __init__(self, cluster: Cluster, link: InterruptibleStore, node: Node) -> None:
         self.cluster, self.link, self.node = cluster, link, node
         self.follower = NodeReconciler(link, node, cluster_objects.node_name(0), only_used=True)
         self.isolated: list[int] = []
@@ -119,7 +119,7 @@ async def running(cluster: Cluster, request: pytest.FixtureRequest, monkeypatch:
     await cluster.apply(cluster_objects.node(0), vpc("blue"), subnet("blue", "blue"))
 
     @asynccontextmanager
-    async def run() -> AsyncIterator[Scene]:
+    async def run() -> AsyncIterator[BarrierSetup]:
         async with AsyncExitStack() as stack:
             store, proxy = cluster.store, None
             if isinstance(store, ApiStore):
@@ -129,7 +129,7 @@ async def running(cluster: Cluster, request: pytest.FixtureRequest, monkeypatch:
                 store = await stack.enter_async_context(ApiStore(connection, lean=True))
             node = Node(new_plane(stack.enter_context(fake_kernel())), [])
             stack.push_async_callback(node.close)
-            scene = Scene(cluster, Link(store, proxy, cluster.store), node)
+            scene = BarrierSetup(cluster, InterruptibleStore(store, proxy, cluster.store), node)
             task = asyncio.create_task(scene.follower.run())
             stack.push_async_callback(asyncio.wait, [task])
             stack.callback(task.cancel)

@@ -221,7 +221,7 @@ def test_another_controller_takes_over_and_does_nothing_twice(
 
 
 @pytest.mark.measures
-def test_a_controller_that_is_stopped_gives_its_lease_up(example: Processes):
+def test_a_stopped_controller_releases_its_lease(example: Processes):
     """So the next one need not wait until the Lease has expired."""
     (old,) = (process for process in example.running if "controller" in process.args)
     assert example.end(old) == 0

@@ -1,4 +1,4 @@
-"""Helm's hooks wait for all nodes that work. tests/e2e has them on a cluster without a node that is down."""
+"""Helm's hooks wait for all healthy nodes. tests/e2e has them on a cluster without a node that is down."""
 
 from __future__ import annotations
 
@@ -37,6 +37,6 @@ async def test_a_node_that_is_down_is_named_and_left_out(caplog: pytest.LogCaptu
     assert "node b is left out" in caplog.text
 
 
-async def test_a_node_that_works_must_do_the_task():
+async def test_a_healthy_node_needs_a_ready_pod():
     with pytest.raises(StoreError, match=r"not done after 0\.2 s: its Pod is not ready on b "):
         await rollout.wait_for_nodes(server("True"), "juneau-system", "task", 0.2)

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from resource import RUSAGE_SELF, getrusage
 
 import pytest
-from cluster import Cluster, Witness
+from cluster import Cluster, CountingStore
 from manifest_text import endpoint, subnet, vpc
 from test_conditions import POOL, backends, with_ip
 
@@ -38,10 +38,10 @@ def work(count: int, per_vpc: int) -> tuple[int, int]:
     return sum(entry.callcount for entry in profile.getstats()), witness.writes
 
 
-async def converge(resources: list[Resource]) -> Witness:
+async def converge(resources: list[Resource]) -> CountingStore:
     """Create these objects, and return what the controllers did."""
     cluster = Cluster()
-    witness = Witness(cluster.store)
+    witness = CountingStore(cluster.store)
     await cluster.start(witness)
     for resource in resources:
         await cluster.write(resource)

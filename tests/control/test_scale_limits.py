@@ -1,4 +1,4 @@
-"""Operators learn of a limit where they meet it. A change of one Node costs the same in any cluster."""
+"""An exceeded limit is reported on the object. A change of one Node costs the same in any cluster."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from juneau.control.api.resources import Node, RouteTable, Vpc
 from juneau.control.store.interface import Refused
 
 
-async def test_a_subnet_for_which_route_tables_have_no_room_is_refused():
+async def test_a_subnet_that_does_not_fit_into_route_tables_is_refused():
     cluster = Cluster()
     await cluster.write(vpc("blue"), vpc("green"))
     [first] = parse(subnet("first", "blue", "10.0.0.0/16"))
@@ -27,7 +27,7 @@ async def test_a_subnet_for_which_route_tables_have_no_room_is_refused():
         await cluster.write(subnet("more", "blue", "10.2.0.0/24"))
 
 
-def test_a_route_table_has_room_for_all_that_admission_allows():
+def test_a_route_table_holds_all_routes_that_admission_allows():
     def most(kind, *path: str) -> int:
         found = crds.schema(kind)
         for name in path:

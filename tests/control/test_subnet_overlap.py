@@ -1,4 +1,4 @@
-"""With strict tenancy, a new Subnet has no address of the cluster's own network."""
+"""With strict tenancy, a new Subnet has no address of the cluster network."""
 
 from __future__ import annotations
 
@@ -73,6 +73,6 @@ async def test_a_subnet_that_works_stays_ready_and_editable(start):
 async def test_otherwise_it_works_with_a_warning(start, tenancy):
     cluster = await start(tenancy)
     (warning,) = cluster.warn(cluster.objects, parse(subnet("a", "blue", "10.244.7.0/24"))[0], None)
-    assert "may reach the wrong party" in warning.cause
+    assert "may reach the wrong host" in warning.cause
     await cluster.apply(*(subnet(f"s{number}", "blue", cidr) for number, cidr in enumerate(OVERLAPS)))
     assert {cluster.state(Subnet, f"s{number}").status for number in range(len(OVERLAPS))} == {"True"}

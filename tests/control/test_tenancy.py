@@ -1,4 +1,4 @@
-"""Rights of namespaces that change, and the rules around them. test_tenancy_matrix.py has the table."""
+"""Granting and revoking a namespace's access to Vpcs. test_tenancy_matrix.py has the table."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ async def test_a_running_pod_cannot_move_by_a_changed_annotation(embedded: Clust
         )
 
 
-async def test_the_next_pod_of_a_stateful_set_does_not_inherit_the_right(embedded: Cluster):
+async def test_the_next_pod_of_a_stateful_set_does_not_inherit_revoked_access(embedded: Cluster):
     owner = OwnerReference(api_version="apps/v1", kind="StatefulSet", name="db", uid="1", controller=True)
     member = parse(pod("db-0", "a"))[0].with_metadata(owner_references=(owner,))
     await embedded.apply(OPEN, subnet("a", "blue"), member)
@@ -132,7 +132,7 @@ async def test_the_audit_names_vpcs_that_are_open_to_all(embedded: Cluster, foun
 
 
 @pytest.mark.parametrize("kind", [Vpc, Subnet])
-async def test_the_clusters_own_network_takes_no_selector(embedded: Cluster, kind):
+async def test_the_cluster_network_takes_no_selector(embedded: Cluster, kind):
     found = embedded.get(kind, "default").to_json()
     found["spec"]["allowedNamespaces"] = {}
     with pytest.raises(Refused, match="takes no selector"):

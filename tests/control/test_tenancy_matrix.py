@@ -1,4 +1,6 @@
-"""The table of docs/tenants.md: each way into or out of a Vpc, with each setting, also without webhooks."""
+"""The table of docs/tenants.md: each kind of access to a Vpc, under each tenancy setting, also without
+webhooks.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,7 @@ pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 ROOT = Path(__file__).parents[2]
 POLICY = ROOT / "deploy/chart/strict-tenancy.yaml"
-ROWS = re.search(r"<!-- entrances -->\n.*\n.*\n((?:\|.*\n)*)", (ROOT / "docs/tenants.md").read_text())[1]
+ROWS = re.search(r"<!-- matrix -->\n.*\n.*\n((?:\|.*\n)*)", (ROOT / "docs/tenants.md").read_text())[1]
 SETTINGS = ("default", "selectors", "strict")
 TABLE = {
     cells[0]: dict(zip(SETTINGS, cells[1:], strict=True))
@@ -141,7 +143,7 @@ ENTRANCES = {
         (),
     ),
     "an EndpointSlice with an address of the second Subnet": (Tenant.slice, ()),
-    "a new namespace whose label leads to another Vpc": (Tenant.namespace, BLUE),
+    "a new namespace whose label names a Subnet of another Vpc": (Tenant.namespace, BLUE),
     "a Vpc whose syslog sink is not on the operator's list": (Tenant.sink, ("192.0.2.7", "allowedServers")),
 }
 
@@ -232,7 +234,7 @@ async def test_with_webhooks(tenant, entrance):
 
 @pytest.mark.parametrize("entrance", ENTRANCES)
 async def test_without_webhooks(tenant, entrance):
-    """Only an API server has the policy that guards the cluster's own network; a lab always has admission."""
+    """Only an API server has the policy that guards the cluster network; a lab always has admission."""
     enter, named = ENTRANCES[entrance]
     tenant.cluster.admits = named == OUT and not tenant.has_policy
     try:

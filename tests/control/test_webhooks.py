@@ -1,4 +1,4 @@
-"""What the webhooks answer, with a copy of the objects that is old; and when the API server asks them."""
+"""The webhooks' responses with a stale informer cache, their configuration, and certificate rotation."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ POOL = "{endpointPool: {cidrs: [10.80.255.0/28]}}"
 
 
 class Webhooks:
-    """A store without admission, and webhooks whose copy of it is empty."""
+    """A store without admission, and webhooks whose informer cache is empty."""
 
     def __init__(self) -> None:
         self.store = EmbeddedStore()
@@ -91,7 +91,7 @@ async def webhooks() -> AsyncIterator[Webhooks]:
     return Webhooks()
 
 
-async def test_an_old_copy_refuses_nothing_that_is_right(webhooks: Webhooks):
+async def test_a_stale_cache_refuses_no_valid_change(webhooks: Webhooks):
     """Objects of one manifest come within milliseconds."""
     await webhooks.create(vpc("blue", POOL), subnet("a", "blue"))
     for new in (subnet("b", "blue", "10.80.1.0/24"), endpoint("e", "blue"), pod("p", "a")):
@@ -103,7 +103,7 @@ async def test_an_old_copy_refuses_nothing_that_is_right(webhooks: Webhooks):
     assert (response["allowed"], response["warnings"]) == (True, [message])
 
 
-async def test_a_deletion_waits_for_nobody_who_is_gone(webhooks: Webhooks):
+async def test_a_deleted_user_in_the_cache_does_not_block_a_deletion(webhooks: Webhooks):
     await webhooks.create(vpc("blue"), subnet("a", "blue"), pod("p", "a"))
     running = asyncio.create_task(webhooks.informer.run())
     await webhooks.informer.wait_synced()
@@ -116,7 +116,7 @@ async def test_a_deletion_waits_for_nobody_who_is_gone(webhooks: Webhooks):
 
 
 async def test_an_interface_is_collected_when_its_pod_is_gone(webhooks: Webhooks):
-    """Also if the copy of the objects is old, and if there is a new Pod with the same name."""
+    """Also if the informer cache is stale, and if there is a new Pod with the same name."""
     await webhooks.create(vpc("blue"), subnet("a", "blue"), pod("p", "a"))
     running = asyncio.create_task(webhooks.informer.run())
     await webhooks.informer.wait_synced()
@@ -183,7 +183,7 @@ async def number(webhooks: Webhooks, name: str, vpc_id: int) -> None:
 async def test_probes_and_hooks_get_ports_that_no_other_vpc_uses(webhooks: Webhooks):
     await webhooks.create(vpc("blue"), subnet("a", "blue"))
     asked = asyncio.create_task(webhooks.changes(pod("p", "a", spec=PROBED)))
-    await asyncio.sleep(0.1)  # the Vpc is new: the webhook waits until it has a number
+    await asyncio.sleep(0.1)  # the Vpc is new: the webhook waits until it has an id
     await number(webhooks, "blue", 1007)
     changes = await asked
     assert changes[f"/metadata/annotations/{ANNOTATION.replace('/', '~1')}"] == "20070=8080,20071=9090"
@@ -206,7 +206,7 @@ async def test_a_manifest_may_be_a_copy_of_a_running_pod(webhooks: Webhooks):
 
 
 async def test_containers_that_others_add_later_get_ports_too(webhooks: Webhooks):
-    """The API server then asks again."""
+    """The API server then reinvokes the webhook."""
     await webhooks.create(vpc("blue"), subnet("a", "blue"))
     await number(webhooks, "blue", 7)
     first = yaml.safe_load(pod("p", "a", spec=PROBED))
@@ -223,7 +223,7 @@ async def test_containers_that_others_add_later_get_ports_too(webhooks: Webhooks
     )
 
 
-async def test_nobody_chooses_probe_ports(webhooks: Webhooks):
+async def test_users_cannot_choose_probe_ports(webhooks: Webhooks):
     await webhooks.create(vpc("blue"), subnet("a", "blue"))
     chosen = pod("p", "a").replace("annotations: {", f"annotations: {{{ANNOTATION}: 20080=80, ")
     assert (await webhooks.changes(chosen))[f"/metadata/annotations/{ANNOTATION.replace('/', '~1')}"] == ""
@@ -287,7 +287,7 @@ async def test_a_service_belongs_to_the_vpc_of_its_namespace(webhooks: Webhooks)
     assert await changes("default", "kubernetes") == {}, "the cluster needs it"
 
 
-async def test_kube_proxy_leaves_out_the_services_of_a_vpc(webhooks: Webhooks):
+async def test_kube_proxy_ignores_the_services_of_a_vpc(webhooks: Webhooks):
     """Only as long as they belong to it: the label goes when the annotation goes."""
     path, ours = "/metadata/labels", {"service.kubernetes.io/service-proxy-name": "juneau"}
     ours["juneau.loutres.me/in-vpc"] = "blue"
@@ -307,7 +307,7 @@ async def test_what_the_api_server_will_refuse_itself_is_left_to_it(webhooks: We
     assert "not an IPv4 CIDR" in (await webhooks.ask(wrong))["status"]["message"]
 
 
-def test_the_api_server_asks_about_every_kind_that_has_rules():
+def test_the_webhooks_cover_every_kind_that_has_rules():
     documents = yaml.safe_load_all(
         (Path(__file__).parents[2] / "deploy/chart/templates/webhooks.yaml").read_text()
     )
@@ -352,7 +352,10 @@ def installed() -> JsonApi:
 
 
 async def test_connections_work_at_every_moment_of_a_rotation(monkeypatch: pytest.MonkeyPatch):
-    """Two replicas share a certificate. They look in turns, and each of them replaces it once."""
+    """Two replicas share a certificate.
+
+    They read the Secret alternately, and each of them replaces it once.
+    """
     api, seen = installed(), set()
     replicas = [CertificateRotation(Client(api), "juneau-system", ["127.0.0.1"]) for _ in range(2)]
     for replica in replicas:
@@ -373,7 +376,7 @@ async def test_connections_work_at_every_moment_of_a_rotation(monkeypatch: pytes
         return ssl.create_default_context(cadata=bundle)
 
     for look in range(10):
-        before = trusted()  # an API server may be one look behind
+        before = trusted()  # an API server may be one check behind
         monkeypatch.setattr(certificate_rotation, "_RENEW", 2 if look in (0, 5) else 0)
         await replicas[look % 2]._attempt()
         for context, server in product((before, trusted()), servers):
@@ -399,7 +402,7 @@ async def test_a_running_replica_replaces_its_certificate(monkeypatch: pytest.Mo
     running.cancel()
 
 
-async def test_prometheus_learns_when_the_certificate_ends():
+async def test_a_metric_has_the_expiry_of_the_certificate():
     replica = CertificateRotation(
         Client(installed()), "juneau-system", ["127.0.0.1"], lifetime=timedelta(hours=1)
     )

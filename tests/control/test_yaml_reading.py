@@ -77,7 +77,7 @@ spec:
         ),
     ],
 )
-def test_what_is_doubtful_is_named(tmp_path: Path, data: bytes, warning: str):
+def test_ambiguous_values_get_a_warning(tmp_path: Path, data: bytes, warning: str):
     assert load(tmp_path, CONFIG.encode() + data)[1] == [warning]
 
 

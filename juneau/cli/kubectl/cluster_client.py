@@ -73,7 +73,7 @@ class Cluster:
         except OSError as error:
             raise ClusterError(f"run kubectl: {error.strerror} (is it on the PATH?)") from None
         except subprocess.TimeoutExpired:
-            text = f"no answer within {TIMEOUT_S} s (try kubectl get nodes)"
+            text = f"no response within {TIMEOUT_S} s (try kubectl get nodes)"
             raise ClusterError(f"kubectl {arguments[0]}: {text}") from None
         if done.returncode:
             raise (Forbidden if _FORBIDDEN.search(done.stderr) else ClusterError)(last_error(done.stderr))
@@ -172,7 +172,7 @@ def last_error(printed: str) -> str:
         return _missing_permissions(refusals)
     lines = [line for line in printed.splitlines() if line and not line.startswith("command terminated")]
     hint = " (is juneau installed in this cluster?)" if "have a resource type" in printed else ""
-    return lines[-1].removeprefix("error: ") + hint if lines else "kubectl ended without an answer"
+    return lines[-1].removeprefix("error: ") + hint if lines else "kubectl exited without output"
 
 
 def _missing_permissions(refusals: Iterable[tuple[str, str, str]]) -> str:
@@ -185,7 +185,7 @@ def _missing_permissions(refusals: Iterable[tuple[str, str, str]]) -> str:
         for (verb, namespace), names in resources.items()
     )
     hint = "ask an administrator; the role view in a namespace is enough to describe its Pods and Services"
-    return f"you lack the right to {' and to '.join(permissions)} ({hint})"
+    return f"you lack the RBAC permission to {' and to '.join(permissions)} ({hint})"
 
 
 def for_each(names: Sequence[str], ask: Callable[[str], T]) -> dict[str, T | ClusterError]:

@@ -38,7 +38,7 @@ _FIRST: Final = (
     res.TransitGatewayAttachment,
 )
 _REFERRING: Final = [r.kind for r in REFERENCES if r.target is Vpc and issubclass(r.kind, res.CustomResource)]
-_OF_VPC: Final = tuple(dict.fromkeys((*_FIRST, *_REFERRING)))
+_OF_VPC: Final[tuple[type[Resource], ...]] = tuple(dict.fromkeys((*_FIRST, *_REFERRING)))
 """The kinds whose problems are also their Vpc's, in the order of the report."""
 
 
@@ -152,7 +152,7 @@ def place(cluster: Cluster, pod: Pod) -> str:
 
 def _network(cluster: Cluster, pod: Pod) -> str:
     vpc = cluster.vpc_of(pod)
-    network = "in the cluster's own network" if vpc == DEFAULT_VPC else f"in Subnet {pod.subnet} of Vpc {vpc}"
+    network = "in the cluster network" if vpc == DEFAULT_VPC else f"in Subnet {pod.subnet} of Vpc {vpc}"
     has_foreign_address = pod.status.pod_ip and list(pods.no_address(cluster, pod))
     return f"of another network, not {network}" if has_foreign_address else network
 

@@ -148,7 +148,7 @@ def _not_moved_with_namespace(own: RestrictedCluster, pod: Pod) -> Iterator[Find
         return
     namespace = own.get(res.Namespace, pod.namespace)
     if namespace is not None and namespace.subnet not in ("", DEFAULT_SUBNET):
-        cause = f"{pod} is in the cluster's own network, but its namespace names Subnet {namespace.subnet}"
+        cause = f"{pod} is in the cluster network, but its namespace names Subnet {namespace.subnet}"
         annotate = f"annotate its Services with {ANNOTATION}vpc"
         advice = f"only if it should move: {pods.recreate_advice(pod)}, and {annotate}"
         yield Finding(cause, advice)

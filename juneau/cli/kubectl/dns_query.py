@@ -154,7 +154,7 @@ def _of_service(cluster: Cluster, pod: Pod, answer: DnsResult) -> Iterator[Findi
         yield from checks.root_causes(cluster, pod, traced) or [checks.of_node(cluster, traced)]
     elif not is_local:  # the node has used the usual search list
         searches = " ".join(pod.spec.dns_config.searches) or "empty"
-        cause = f"the search list of {pod} ({searches}) does not lead from {name} to the Service"
+        cause = f"the search list of {pod} ({searches}) does not expand {name} to the Service's name"
         yield Finding(cause, "write its whole name, or add the cluster's domains to dnsConfig.searches")
 
 

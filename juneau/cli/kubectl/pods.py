@@ -66,7 +66,7 @@ def _change(pod: Pod, how: str) -> str:
 
 def outside(cluster: Cluster, pod: Pod) -> Iterator[Finding]:
     """Yield why a Pod that seems to be meant for a Subnet is not there."""
-    what, key = f"{pod} is in the cluster's own network", f"{ANNOTATION}subnet"
+    what, key = f"{pod} is in the cluster network", f"{ANNOTATION}subnet"
     if pod.metadata.annotation("subnet"):
         if pod.subnet != DEFAULT_SUBNET and cluster.get(res.Subnet, pod.subnet) is None:
             yield Finding(f"{pod} names Subnet {pod.subnet}, which does not exist", "create it")
@@ -163,7 +163,7 @@ def redirected_probe(cluster: Cluster, pod: Pod) -> Iterator[Finding]:
         if (found := re.search(failed, text)) and int(found[2] or 0) not in ports:
             why = "in a Subnet, the kubelet reaches only probe ports"
             cause = f"a probe of {pod} was redirected to {found[1]}; {why}"
-            yield Finding(cause, "give the probe the path that the redirect leads to")
+            yield Finding(cause, "give the probe the path of the redirect's target")
             return
 
 
@@ -186,7 +186,7 @@ def other_server(cluster: Cluster, pod: Pod) -> Iterator[Finding]:
     if spec.dns_policy == "None":
         if (first := next(iter(spec.dns_config.nameservers), ours)) != ours:
             trace = f"kubectl juneau trace --from {pod.namespace}/{pod.name} --to {first}:53/udp"
-            yield Finding(f"{pod} asks {first}, not the DNS server of its Subnet, {ours}", trace)
+            yield Finding(f"{pod} queries {first}, not the DNS server of its Subnet, {ours}", trace)
     else:
         yield wrong_dns_server(pod, ours)
 
@@ -195,7 +195,7 @@ def wrong_dns_server(pod: Pod, ours: str = "") -> Finding:
     """For a Pod of a VPC whose dnsPolicy is not `None`. `ours`: the server of its Subnet, if it is known."""
     spec, ours = pod.spec, ours or "the address .2"
     whose = "the cluster" if spec.dns_policy in _CLUSTER_FIRST else "its node"
-    what = f"{pod} asks the DNS server of {whose}, not that of its Subnet, {ours}"
+    what = f"{pod} queries the DNS server of {whose}, not that of its Subnet, {ours}"
     reasons = [f"dnsPolicy: {spec.dns_policy}"] if spec.dns_policy not in _CLUSTER_FIRST else []
     reasons += [f"the annotation {ANNOTATION}{_SKIP}"] if pod.metadata.annotation(_SKIP) == "true" else []
     if reasons:
@@ -203,4 +203,4 @@ def wrong_dns_server(pod: Pod, ours: str = "") -> Finding:
     if may_join(pod):
         return Finding(f"{what}: juneau's webhook has not changed it", recreate_advice(pod))
     advice = _change(pod, f"with dnsPolicy: None and {ours} in dnsConfig.nameservers")
-    return Finding(f"{what}: juneau's webhook leaves such Pods alone", advice)
+    return Finding(f"{what}: juneau's webhook does not mutate such Pods", advice)

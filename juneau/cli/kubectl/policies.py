@@ -33,7 +33,11 @@ def of_policy(cluster: Cluster, given: NetworkPolicy) -> Iterator[Fact]:
     running = [pod for pod in pods if not has_ended(pod)]
     for pod in running:
         is_ours = pod.subnet != DEFAULT_SUBNET
-        where = f"in Subnet {pod.subnet}" if is_ours else "in the cluster's own network, whose plugin decides"
+        where = (
+            f"in Subnet {pod.subnet}"
+            if is_ours
+            else "in the cluster network, where its CNI plugin enforces it"
+        )
         yield "selects", f"{pod}, {where}"
     if not running:
         yield "selects", "no Pod"

@@ -28,10 +28,10 @@ def not_connected(cluster: Cluster, pod: Pod, if_ordinary: Finding) -> list[Find
 
 def cannot_send(cluster: Cluster, pod: Pod) -> list[Finding]:
     """Return why the node of a Pod cannot say what happens to its packets."""
-    advice = "from there, a VpcEndpoint in Vpc default leads to a Service of a VPC"
+    advice = "from there, a VpcEndpoint in Vpc default gives access to a Service of a VPC"
     if pods.may_join(pod):
         advice += f"; to be in a VPC, the Pod or its template needs the annotation {ANNOTATION}subnet"
-    cause = f"{pod} is in the cluster's own network, where juneau can trace neither packets nor names"
+    cause = f"{pod} is in the cluster network, where juneau can trace neither packets nor names"
     found = not_connected(cluster, pod, Finding(cause, advice))
     return found or list(system_pods.daemon(cluster, pod.spec.node_name))
 
@@ -75,7 +75,7 @@ class Trace:
 
     def _cannot_receive(self, pod: Pod) -> list[Finding]:
         """A VPC has no route to an ordinary Pod."""
-        cause = f"{pod} is in the cluster's own network, to which no route leads"
+        cause = f"{pod} is in the cluster network, to which a Vpc has no route"
         return not_connected(self._cluster, pod, Finding(cause, BY_SERVICE))
 
     def _explain(self, traced: dict[str, Any], target: str) -> list[Finding]:
@@ -83,7 +83,7 @@ class Trace:
         self.facts.append(("note", traced.get("note", "")))
         if not traced["cause"]:
             found = list(self._between_nodes(traced.get("nodes", ())))
-            hint = "; if the call fails all the same, check that a program listens at the target's port"
+            hint = "; if the connection still fails, check that a process listens on the target's port"
             self.facts.append(
                 ("result", "leaves the sender's node" if found else "passes" + hint * (":" in target))
             )

@@ -64,7 +64,7 @@ class Controller(Generic[R]):
         return f"juneau-{self.kind.__name__.lower()}"
 
     def related(self, changed: Resource) -> Iterator[Key | Resource]:
-        """Yield the objects of `kind` to reconcile after a change of `changed`, except itself and its owner."""
+        """Yield the objects of `kind` to reconcile after `changed` changed, except itself and its owner."""
         yield from ()
 
     def freed(self, changed: Key) -> list[Key]:

@@ -293,7 +293,7 @@ def _has_reuse_delay(pool: AllocationPool) -> bool:
 
 
 def _exhausted(pool: AllocationPool) -> str:
-    what = "numbers" if pool.spec.type == "number" else "addresses"
+    what = "ids" if pool.spec.type == "number" else "addresses"
     values = f"all {PoolValues(pool.spec).capacity} {what} of AllocationPool {pool.name} are in use"
     owner = next((Key(each.kind, each.name) for each in pool.metadata.owner_references), None)
     if owner and owner.kind == "Vpc":

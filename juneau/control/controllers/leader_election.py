@@ -89,7 +89,7 @@ class LeaderElection:
             async with asyncio.timeout(self._timings.deadline):
                 return await self._take()
         except (StoreError, TimeoutError) as error:
-            log.warning("lease %s: %s", self._name, error or "no answer")
+            log.warning("lease %s: %s", self._name, error or "timed out")
             return False
 
     async def _take(self) -> bool:
@@ -159,7 +159,7 @@ class LeaderElection:
                         raise LeadershipLost(f"another process took the lease {self._name}")
                 renewed = started
             except (StoreError, TimeoutError) as error:
-                log.warning("renew lease %s: %s", self._name, error or "no answer")
+                log.warning("renew lease %s: %s", self._name, error or "timed out")
                 if clock() >= renewed + self._timings.deadline:
                     raise LeadershipLost(f"the lease {self._name} could not be renewed") from error
 
@@ -185,4 +185,4 @@ class LeaderElection:
             async with asyncio.timeout(self._timings.retry):
                 await self._write("", self._lease["spec"]["leaseTransitions"])
         except (StoreError, TimeoutError) as error:
-            log.info("release lease %s: %s", self._name, error or "no answer")
+            log.info("release lease %s: %s", self._name, error or "timed out")

@@ -41,7 +41,7 @@ class NATGatewayController(Controller[NATGateway]):
             return condition("Routed", True, "RouteFound")
         route = f"{{dst: 0.0.0.0/0, via: {{type: natGateway, natGateway: {gateway.name}}}}}"
         hint = f"add {route} to spec.routes of RouteTable {gateway.spec.vpc}"
-        return condition("Routed", False, "NoRoute", f"no route leads to it: {hint}")
+        return condition("Routed", False, "NoRoute", f"no route points to it: {hint}")
 
 
 def _written_routes(table: RouteTable) -> Iterator[Via]:

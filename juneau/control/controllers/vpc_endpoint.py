@@ -216,7 +216,7 @@ def _unreachable_ports(service: Service) -> str:
     ]
     if not ports:
         return ""
-    return f"{service} cannot be reached at {', '.join(ports)}: only TCP and UDP are carried"
+    return f"{service} cannot be reached at {', '.join(ports)}: only TCP and UDP are supported"
 
 
 def _refused(reason: str, message: str) -> Condition:

@@ -81,7 +81,7 @@ class CertificateRotation:
         """In the text format of Prometheus. Call `start` first."""
         assert self._served is not None
         name, end = "juneau_webhook_cert_expiry_timestamp_seconds", expiry(self._served.chain).timestamp()
-        return f"# HELP {name} When the served certificate ends.\n# TYPE {name} gauge\n{name} {end:.0f}\n"
+        return f"# HELP {name} When the served certificate expires.\n# TYPE {name} gauge\n{name} {end:.0f}\n"
 
     async def _attempt(self) -> None:
         try:

@@ -107,7 +107,7 @@ async def test_errors_are_status_objects(http):
         assert message in status["message"]
 
 
-async def test_a_deletion_is_answered_with_what_is_left(http):
+async def test_a_deletion_returns_the_remaining_object(http):
     await ask(http, "POST", PODS, {"metadata": {"name": "web", "finalizers": ["x"]}})
     _, left = await ask(http, "DELETE", f"{PODS}/web")
     assert "deletionTimestamp" in left["metadata"]
@@ -287,7 +287,7 @@ async def test_errors_of_any_api_server_are_understood(tmp_path, code, reason, e
     await runner.cleanup()
 
 
-async def test_a_busy_server_says_when_to_come_back(tmp_path):
+async def test_retry_after_becomes_a_busy_error(tmp_path):
     async def answer(request):
         return web.Response(status=429, text="too many requests", headers={"Retry-After": "7"})
 

@@ -73,7 +73,7 @@ async def test_a_new_token_is_read(server: Server):
         assert await connection.request("GET", "/") == "hello"
 
 
-async def test_a_new_authority_is_trusted(server: Server):
+async def test_a_new_ca_is_trusted(server: Server):
     async with ClusterConnection(server.folder / "config") as connection:
         assert await connection.request("GET", "/") == "hello"
         server.renew()

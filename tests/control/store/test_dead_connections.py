@@ -1,4 +1,4 @@
-"""A client finds out that its connections to the API server are dead, and says how old its view is."""
+"""A client detects dead connections to the API server, and reports the age of its informer cache."""
 
 from __future__ import annotations
 
@@ -131,7 +131,7 @@ def test_a_watch_whose_packets_are_lost_is_replaced(
 
 @pytest.mark.measures
 @LOOPS
-def test_connections_that_only_a_kernel_answers_are_replaced(
+def test_connections_to_a_hung_server_are_replaced(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, new_loop: Callable
 ):
     """As behind a load balancer that has lost its server. New connections work."""

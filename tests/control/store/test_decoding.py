@@ -1,4 +1,4 @@
-"""Large answers of an API server are decoded in short steps, with the same result."""
+"""Large responses of an API server are decoded in short steps, with the same result."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""An informer has the objects of the store, whatever interrupts it."""
+"""The informer cache converges to the store's objects after any interruption."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ class Connection:
         self.end = asyncio.Event()
 
 
-class Follower:
+class ChangeChecker:
     """Checks that the reported changes fit together."""
 
     def __init__(self, store) -> None:
@@ -103,7 +103,7 @@ def simulate(main, *, seed=0, history=1000):
     async def run() -> None:
         store = EmbeddedStore(history=history)
         connection = Connection(store)
-        follower = Follower(connection)
+        follower = ChangeChecker(connection)
         running = asyncio.create_task(follower.informer.run())
         await main(store, connection, follower)
         connection.is_down = False
@@ -168,7 +168,7 @@ breaks = st.tuples(st.sampled_from(BREAKS), st.sampled_from((0, 0.1, 1, 70)))
     st.sampled_from((2, 1000)),
     st.sampled_from((0, 0.5)),
 )
-def test_after_any_writes_and_interruptions_the_copy_is_right(steps, seed, history, pause):
+def test_after_any_writes_and_interruptions_the_cache_is_correct(steps, seed, history, pause):
     """Some writes are learnt at once, as controllers do, and some are only seen in the watch."""
 
     async def main(store, connection, follower):
@@ -226,7 +226,7 @@ def test_a_watch_that_ended_continues_without_a_new_list():
 
 
 @pytest.mark.parametrize("fails", ["list", "slow list", "watch", "both end at once"])
-def test_a_store_that_always_fails_is_asked_ever_less_often(fails, caplog):
+def test_a_failing_store_is_retried_with_backoff(fails, caplog):
     async def main(store, connection, follower):
         async def fail(*_):
             connection.requests["failed"] += 1

@@ -1,4 +1,4 @@
-"""An informer whose selectors change while objects come, go and get other labels."""
+"""An informer whose selectors change while objects are created, deleted and relabelled."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ async def write(store: EmbeddedStore, name: str, label: str | None) -> None:
     st.lists(st.tuples(WRITES, st.frozensets(st.sampled_from("abc"), min_size=1)), min_size=1, max_size=6),
     st.sampled_from([2, 1000]),
 )
-def test_the_copy_has_exactly_the_selected_objects(steps, history):
+def test_the_cache_has_exactly_the_selected_objects(steps, history):
     async def main() -> None:
         store = EmbeddedStore(history=history)
         connection = Connection(store)
@@ -57,7 +57,7 @@ def test_the_copy_has_exactly_the_selected_objects(steps, history):
         network.run(main())
 
 
-async def test_the_past_of_a_new_label_is_not_reported():
+async def test_earlier_events_of_a_new_label_are_not_reported():
     """The watch continues from before the list. A deleted Pod must not take its address back for a moment."""
     store, reported = EmbeddedStore(), asyncio.Queue()
     informer = Informer(store, [Namespace], lambda old, new: reported.put_nowait(new), SELECTORS)

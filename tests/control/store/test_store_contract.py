@@ -231,7 +231,7 @@ async def test_an_object_stays_until_its_finalizers_are_removed(store):
     assert await history(store, Vpc, start) == [(event, "blue") for event in events]
 
 
-async def test_objects_follow_their_last_owner(store):
+async def test_objects_are_deleted_with_their_last_owner(store):
     one, two = await store.create(vpc("one")), await store.create(vpc("two"))
     await store.create(subnet("both", owner_references=(one.owner_reference(), two.owner_reference())))
     child = await store.create(subnet("child", owner_references=(one.owner_reference(),)))
@@ -267,7 +267,7 @@ async def test_an_owned_object_with_a_finalizer_is_marked(store):
     assert (await store.get(Subnet, "blue")).is_deleted
 
 
-async def test_namespaces_separate_names_and_take_their_objects_along(store):
+async def test_namespaces_separate_names_and_are_deleted_with_their_objects(store):
     for namespace in ("one", "two"):
         await store.create(pod(namespace=namespace))
     assert {p.namespace for p in (await store.list(Pod)).items} == {"one", "two"}
@@ -320,7 +320,7 @@ async def test_a_slow_reader_gets_everything_that_is_still_known(store):
         assert [(await anext(events)).resource.name for _ in range(39)] == [f"v{n}" for n in range(1, 40)]
 
 
-async def test_changes_that_are_forgotten_expire(store):
+async def test_a_watch_from_an_evicted_version_expires(store):
     start = (await store.list(Vpc)).resource_version
     for number in range(51):
         await store.create(vpc(f"v{number}"))
@@ -331,7 +331,7 @@ async def test_changes_that_are_forgotten_expire(store):
             await changes(store, Vpc, unknown, 1)
 
 
-async def test_bookmarks_say_how_far_a_silent_watch_is(store, monkeypatch):
+async def test_bookmarks_advance_an_idle_watch(store, monkeypatch):
     monkeypatch.setattr(embedded_module, "_BOOKMARK_S", 0.05)
     async with aclosing(store.watch(Vpc, (await store.list(Vpc)).resource_version)) as events:
         await store.create(subnet())

@@ -36,7 +36,7 @@ def of_vpc(objects: Objects, new: Vpc, old: Vpc | None, installation: Installati
     if not new.spec.api_server or (old and old.spec.api_server):
         return
     if new.name == DEFAULT_VPC:
-        yield Refusal("spec.apiServer: the cluster's own network reaches it anyway", "leave it out")
+        yield Refusal("spec.apiServer: the cluster network reaches it anyway", "leave it out")
     else:
         yield from hidden(objects, new, installation)
 

@@ -73,7 +73,7 @@ def _dns(objects: Objects, pod: Pod, own: Subnet | None, installation: Installat
         yield f"dnsConfig.nameservers: {server} answers only in {place}, and the Pod is not there"
     namespace = next(iter(config.searches), "").partition(".")[0]
     if namespace != pod.namespace and config.searches[:3] == pod_creation.searches(namespace, domain):
-        yield f"dnsConfig.searches: short names lead to namespace {namespace}, not to {pod.namespace}"
+        yield f"dnsConfig.searches: short names resolve in namespace {namespace}, not to {pod.namespace}"
 
 
 def _variables(objects: Objects, pod: Pod, own: Subnet | None, installation: Installation) -> Iterator[str]:

@@ -46,12 +46,12 @@ def ignored(service: Service) -> Iterator[Refusal]:
         cause = "allocateLoadBalancerNodePorts is false, but a load balancer needs node ports to enter a Vpc"
         yield Refusal(cause, "leave it out, and let the load balancer target nodes, not Pods")
     if others := [f"{p.port}/{p.protocol}" for p in spec.ports if not policy.is_carried(p.protocol)]:
-        yield Refusal(f"{', '.join(others)} gets no node port in a Vpc: only TCP and UDP are carried")
+        yield Refusal(f"{', '.join(others)} gets no node port in a Vpc: only TCP and UDP are supported")
 
 
 def of_vpc(new: Vpc) -> Iterator[Refusal]:
     if new.name == DEFAULT_VPC and new.spec.node_ports:
-        cause = "spec.service.provider.nodePorts: the cluster's own network has them anyway"
+        cause = "spec.service.provider.nodePorts: the cluster network has them anyway"
         yield Refusal(cause, "leave it out")
 
 
@@ -86,6 +86,7 @@ def of_backend(objects: Objects, key: Key) -> Refusal | None:
         is_in_vpc = namespace is not None and namespace.subnet not in ("", DEFAULT_SUBNET)
     if not is_in_vpc or key.name.endswith(SERVICE_SUFFIX):
         return None
-    cause = f"{key} is in a Vpc, so an ingress controller outside it reaches no Pod, or the wrong one"
+    effect = "fails to connect, or reaches a host with a Pod's address"
+    cause = f"{key} is in a Vpc, so an ingress controller outside it {effect}"
     hint = f"name {key.name}{SERVICE_SUFFIX}, which a VpcEndpoint with vpc: default and ingress: true makes"
     return Refusal(cause, hint, (key,))

@@ -50,7 +50,7 @@ def peering(
 
 def _not_default_vpc(*vpcs: str) -> Iterator[Refusal]:
     if DEFAULT_VPC in vpcs:
-        cause = f"Vpc {DEFAULT_VPC} is the cluster's own network, which juneau cannot connect to others"
+        cause = f"Vpc {DEFAULT_VPC} is the cluster network, which juneau cannot connect to others"
         yield Refusal(cause, "share a Service, or create a VpcEndpoint")
 
 

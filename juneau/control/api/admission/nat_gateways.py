@@ -21,7 +21,7 @@ def gateway(
     _objects: Objects, new: NATGateway, _old: NATGateway | None, installation: Installation
 ) -> Iterator[Refusal]:
     if new.spec.vpc == DEFAULT_VPC:
-        cause = f"Vpc {DEFAULT_VPC} is the cluster's own network, whose Pods leave it without juneau"
+        cause = f"Vpc {DEFAULT_VPC} is the cluster network, whose egress does not pass through juneau"
         yield Refusal(cause, "name another Vpc")
     for cidr in new.spec.allowed_private_cidrs:
         if not installation.tenancy.allows_range(cidr):
@@ -38,10 +38,10 @@ def without_effect(new: NATGateway, installation: Installation) -> Iterator[Refu
     ]
     for cidr in new.spec.allowed_private_cidrs:
         if owner := _owner(never, cidr):
-            yield Refusal(f"{_FIELD}: {cidr} stays closed, because it is {owner.value}", "leave it out")
+            yield Refusal(f"{_FIELD}: {cidr} stays blocked, because it is {owner.value}", "leave it out")
         elif not any(map(cidr.overlaps, external_addresses.PRIVATE)):
             hint = "to limit what Pods reach, narrow the dst of the route"
-            yield Refusal(f"{_FIELD}: {cidr} is public, and public addresses are open anyway", hint)
+            yield Refusal(f"{_FIELD}: {cidr} is public, and public addresses are allowed anyway", hint)
 
 
 def _owner(never: list[BlockedCidr], cidr: IPv4Network) -> AddressOwner | None:

@@ -99,7 +99,7 @@ def subnet(
         yield from _cidr(objects, new, installation)
         owner = Key("Vpc", new.spec.vpc)
         if objects.count_referring(Subnet, owner) >= MAX_SUBNETS:
-            cause = f"{owner} has {MAX_SUBNETS} Subnets, and its RouteTables have no room for more"
+            cause = f"{owner} has {MAX_SUBNETS} Subnets, and its RouteTables are full"
             yield Refusal(cause, "delete one, or use another Vpc")
     if new.spec.route_table and new.name == DEFAULT_SUBNET:
         yield Refusal("spec.routeTable: Subnet default always uses the main table", "leave it out")

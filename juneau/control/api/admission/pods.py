@@ -26,7 +26,7 @@ from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 
 _UNSUPPORTED = {
     "security-groups": "security groups",
-    "networks": "further networks",
+    "networks": "additional networks",
     "elastic-ip": "elastic IPs",
 }
 
@@ -81,7 +81,7 @@ def _address(objects: Objects, new: Pod, subnet: Subnet, installation: Installat
         yield Refusal(f"{where}: not an IPv4 address", "write it as 10.80.0.10, without a prefix")
         return
     if subnet.spec.vpc == DEFAULT_VPC and not installation.allocate_in_default:
-        yield Refusal(f"{where}: the cluster's own network chooses addresses in {subnet}", "leave it out")
+        yield Refusal(f"{where}: the cluster's CNI plugin allocates addresses in {subnet}", "leave it out")
     elif address not in cidr:
         yield Refusal(f"{where}: outside {subnet} {cidr}", another)
     elif owner := addressing.reserved(cidr, installation.services).get(address):

@@ -34,7 +34,7 @@ def into_vpc(objects: Objects, namespace: Namespace, name: str, tenancy: Tenancy
     if name == DEFAULT_VPC:
         if not (tenancy.strict and home):
             return None
-        cause = f"{namespace} may not use Vpc {DEFAULT_VPC}, the cluster's own network"
+        cause = f"{namespace} may not use Vpc {DEFAULT_VPC}, the cluster network"
         hint = f"with tenancy.strict, only namespaces without the label {ANNOTATION}subnet may"
         return Refusal(cause, hint, (namespace.key,))
     vpc = objects.get(Vpc, name)
@@ -144,5 +144,5 @@ def selector(new: Vpc | Subnet) -> Iterator[Refusal]:
     found = new.spec.allowed_namespaces
     if found is not None and new.name in (DEFAULT_VPC, DEFAULT_SUBNET):
         hint = "with the chart's tenancy.strict, namespaces that name a Subnet cannot use it"
-        yield Refusal(f"{_FIELD}: the cluster's own network takes no selector", hint)
+        yield Refusal(f"{_FIELD}: the cluster network takes no selector", hint)
     yield from expressions(_FIELD, found) if found else ()

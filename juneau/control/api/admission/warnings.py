@@ -95,7 +95,7 @@ def _pod(objects: Objects, given: Pod, made: Pod) -> Iterator[Refusal]:
         own = {each.name for each in container.env}
         added = [each.name for each in completed.get(name, container).env if each.name not in own]
         if added and (container.model_extra or {}).get("envFrom"):
-            cause = f"container {name}: juneau sets {', '.join(added)}, which wins over envFrom"
+            cause = f"container {name}: juneau sets {', '.join(added)}, which takes precedence over envFrom"
             yield Refusal(cause, "to keep another value, name the variable in env")
 
 
@@ -111,7 +111,7 @@ def _move(objects: Objects, given: Service, made: Service, old: Service) -> Iter
     namespace = objects.get(Namespace, made.namespace)
     subnet = objects.get(Subnet, namespace.subnet) if namespace else None
     if made.vpc != old.vpc:
-        yield Refusal(f"it moves from Vpc {old.vpc} to the cluster's own network", hint)
+        yield Refusal(f"it moves from Vpc {old.vpc} to the cluster network", hint)
     elif subnet is None or subnet.spec.vpc != made.vpc:
         yield Refusal(f"it stays in Vpc {old.vpc}, which is not that of its namespace", hint)
 

@@ -12,11 +12,11 @@ from juneau.model.cluster import DEFAULT_SUBNET
 PODS_IN_RANGE: Final = "PodsInRange"
 """The type of a condition of Subnet `default`."""
 POD_CIDR_HINT: Final = "set the chart's podCIDR and extraPodCIDRs to all ranges of the cluster's Pod network"
-EXPOSED: Final = "so NAT gateways and the HTTP proxy do not know that it is in the cluster"
+EXPOSED: Final = "so NAT gateways and the HTTP proxy do not block it as a cluster address"
 
 
 def address_outside(pod: Pod, ranges: Iterable[IPv4Network]) -> IPv4Address | None:
-    """Return the address of a running Pod of the cluster's own network, if it is in none of `ranges`."""
+    """Return the address of a running Pod of the cluster network, if it is in none of `ranges`."""
     if pod.subnet != DEFAULT_SUBNET or pod.spec.host_network or pod.status.phase in ("Succeeded", "Failed"):
         return None
     try:

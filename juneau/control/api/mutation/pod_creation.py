@@ -61,7 +61,7 @@ def mutate_pod(objects: Objects, pod: Pod, installation: Installation) -> Pod:
 
 
 def subnet_of(objects: Objects, pod: Pod) -> Subnet | None:
-    """Return the Subnet that a Pod names; None if it is missing, or the cluster's own network."""
+    """Return the Subnet that a Pod names; None if it is missing, or the cluster network."""
     subnet = None if pod.spec.host_network else objects.get(Subnet, pod.subnet)
     return subnet if subnet and subnet.spec.vpc != DEFAULT_VPC else None
 

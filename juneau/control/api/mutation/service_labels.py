@@ -1,8 +1,7 @@
 """Mutates a Service of a Vpc: adds a label that makes kube-proxy ignore it, and one that names the Vpc.
 
-kube-proxy would forward its packets to the hosts that have the addresses of its Pods in the cluster's own
-network. So a new Service in a namespace whose Pods are in a Vpc belongs to that Vpc too, unless it names
-another.
+kube-proxy would forward its packets to the hosts that have the addresses of its Pods in the cluster network.
+So a new Service in a namespace whose Pods are in a Vpc belongs to that Vpc too, unless it names another.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ def mutate_service(
     service = with_vpc(objects, _annotated(service, _unwritten_vpc(objects, service, before)))
     labels = service.metadata.labels
     if service.vpc != DEFAULT_VPC:
-        # Another proxy would serve it in the cluster's own network.
+        # Another proxy would serve it in the cluster network.
         wanted = labels | {PROXY_NAME: _OURS} if tenancy.strict else {PROXY_NAME: _OURS, **labels}
         if service.awaited_subnet:
             wanted.pop(VPC_LABEL, None)
