@@ -137,7 +137,7 @@ def test_every_node_answers_a_client_outside_and_itself(shops, far):
 def test_an_ingress_that_names_the_vpc_service_is_warned_that_it_reaches_another_host(shops, ingress):
     shops.apply(service("direct", "north", selector={"app": "shop"}, ports=[{"port": 80}]))
     create = "create", "-n=north", "ingress", "direct", "--rule=direct.example/*=direct:80"
-    warning = "a stranger with a Pod's address (name direct-juneau"  # the API server waits only 1 s for it
+    warning = "a host with a Pod's address (name direct-juneau"  # the API server waits only 1 s for it
     wait_until(lambda: warning in shops.kubectl(*create, "--dry-run=server"))
     shops.kubectl(*create)
     url = f"http://{ingress}/"

@@ -155,7 +155,7 @@ def test_dns_query_shows_the_source_of_the_answer(shared: LabCli):
 def test_dns_cache_and_log(shared: LabCli):
     shared.ok("dns", "query", "www.example", "--pod", "blue")
     assert "www.example." in shared.ok("dns", "cache", "--vpc", "blue")
-    assert "forgot" in shared.ok("dns", "cache", "--flush")
+    assert "flushed" in shared.ok("dns", "cache", "--flush")
     assert shared.json("dns", "cache")["replies"] == []
     assert shared.json("dns", "log", "--vpc", "blue")[-1]["name"] == "www.example."
     done = shared.run("dns", "log", "--vpc", "default")
