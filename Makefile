@@ -64,7 +64,7 @@ foreign: setup-test
 	@$(PY) tests/foreign/libraries.py
 	@$(PY) tests/foreign/clients.py
 	@$(PY) tests/foreign/raft.py
-	@$(PY) -m pytest -q --timeout 1800 examples/raft
+	@$(PY) -m pytest -q --timeout 1800 examples/raft examples/booking
 
 ## wheels   in dist/: a pure wheel for every Python, and a compiled one for each supported Python, or for those in PYTHONS="3.11 3.13"
 wheels:

@@ -10,6 +10,7 @@ import signal
 import socket
 import subprocess
 import time
+from pathlib import Path
 
 import pytest
 import redis
@@ -20,7 +21,7 @@ from ports import reserved_port
 from waiting import wait_until
 
 from juneau.netstack.types import Misuse
-from juneau.testing.network import Crash, Deadlock, Network, RealServerError, Schedule
+from juneau.testing.network import Crash, Deadlock, Network, Partition, RealServerError, Schedule
 
 LONG_S = 200
 """A limit in real time that only a defect reaches."""
@@ -168,14 +169,13 @@ def test_a_blocking_client_works_in_the_thread_of_the_event_loop(server):
         assert net.run(main(), on=net.hosts["app"]) == 1
 
 
-def test_a_partition_applies_to_its_clients(server):
-    with network(server) as net, net.entered(net.hosts["app"]), client(socket_timeout=60) as r:
-        r.incr("n")
-        net.partition(net.hosts["cache"], net.hosts["app"], one_way=True)
-        with pytest.raises(redis.TimeoutError):
-            r.incr("n")
-        assert 60 < net.now < 61
-    assert server.call("GET", "n") == b"2"
+def test_the_example_of_the_docs_loses_a_reply_in_a_partition(server):
+    page = (Path(__file__).parents[3] / "docs" / "real-servers.md").read_text()
+    code = page.split("```python\n")[1].split("```")[0]
+    assert code.count("6379") == 1
+    exec(code.replace("6379", f"{server.port}, port=6379"), names := {})
+    assert 60 < names["net"].now < 61
+    assert server.call("GET", "visits") == b"1"
 
 
 def test_racing_clients_get_the_same_results_in_every_run_also_beside_a_busy_process(server):
@@ -222,6 +222,13 @@ def test_after_pace_s_a_missing_reply_is_a_deadlock_with_a_note(server):
     (note,) = caught.value.__notes__
     assert note.startswith(f"The real server cache at 127.0.0.1:{server.port} has not replied")
     assert "pace_s=0.03" in note
+
+
+def test_a_request_that_has_not_fully_arrived_does_not_slow_virtual_time(server):
+    with connected(server, pace_s=86_400) as (net, r):
+        net.inject(Schedule(Partition("app", "cache", at=net.now + 0.015, until=net.now + 400)))
+        assert r.set("large", bytes(100_000))
+        assert net.now > 400, "in real time, this test would time out"
 
 
 def test_keys_expire_in_real_time(server):

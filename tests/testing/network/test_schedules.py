@@ -26,21 +26,21 @@ def arrivals(*faults, times=range(6), prepare=lambda net: None):
     """Send a datagram from a to b, and one back, at each of `times`. Return when b and a get them."""
     seen = {"a": [], "b": []}
 
-    async def talk():
+    async def send_datagrams():
         name, loop = socket.gethostname(), asyncio.get_running_loop()
 
-        class Note(asyncio.DatagramProtocol):
+        class Recorder(asyncio.DatagramProtocol):
             def datagram_received(self, data, addr):
                 seen[name].append(round(loop.time(), 2))
 
-        transport, _ = await loop.create_datagram_endpoint(Note, ("0.0.0.0", 9))
+        transport, _ = await loop.create_datagram_endpoint(Recorder, ("0.0.0.0", 9))
         for when in times:
             if when >= loop.time():
                 loop.call_at(when, transport.sendto, b"x", (net.hosts["a" if name == "b" else "b"].ip, 9))
 
     with Network() as net:
-        net.host("a", boot=talk)
-        net.host("b", boot=talk)
+        net.host("a", boot=send_datagrams)
+        net.host("b", boot=send_datagrams)
         net.inject(Schedule(*faults))
         prepare(net)
         net.run(asyncio.sleep(10), on=net.host("test"))
@@ -101,7 +101,7 @@ def test_faults_happen_while_a_call_blocks_the_event_loop():
 
 @settings(FIXED, max_examples=40)
 @given(fault_schedules(NAMES, start=1, until=7, crash=["c"]))
-def test_a_drawn_schedule_keeps_to_its_limits_and_prints_as_its_code(schedule):
+def test_a_drawn_schedule_stays_within_its_limits_and_prints_as_its_code(schedule):
     assert eval(repr(schedule), vars(juneau.testing.network).copy()) == schedule
     assert all(1 <= fault.at <= fault.until <= 7 for fault in schedule)
     assert {fault.host for fault in schedule if isinstance(fault, Crash)} <= {"c"}

@@ -12,6 +12,7 @@ from contextlib import AbstractContextManager
 from functools import partial
 from typing import Final, TypeAlias
 
+from juneau.netstack import seq
 from juneau.netstack.tcp import TcpConnection
 from juneau.netstack.tcp.states import CLOSED
 from juneau.netstack.types import MILLISECOND, SECOND, CloseReason, Endpoint, Micros, Misuse
@@ -39,7 +40,7 @@ class _Connection(KernelSide):
         self.client, self.server = client, server
         self.has_forwarded_fin = self.client_is_gone = False
         self.unanswered_since: Micros | None = None
-        """When the server got data, if it has sent nothing since."""
+        """When the server got the last of the client's data, if it has sent nothing since."""
         self._schedule = schedule
         client.user, client.nodelay = self, True
 
@@ -134,9 +135,11 @@ class Relay(KernelSide):
         client, server = connection.client, connection.server
         if not server.is_reset and client.recv_queue_bytes:
             server.to_server += b"".join(client.read(client.recv_queue_bytes))
-            connection.unanswered_since = self._clock.now
+            connection.unanswered_since = None
             self._upstream.wait_until_idle()
-            if not (server.from_server or server.server_has_closed or server.is_reset):
+            has_replied = server.from_server or server.server_has_closed or server.is_reset
+            if not has_replied and not self._has_data_in_transit(client):
+                connection.unanswered_since = self._clock.now
                 time.sleep(GRACE_S)
                 self._upstream.wait_until_idle()
             self._deliver()
@@ -147,6 +150,16 @@ class Relay(KernelSide):
             (server.reset if connection.client_is_gone else server.shutdown)()
             self._upstream.wait_until_idle()
             self._deliver()
+
+    def _has_data_in_transit(self, client: TcpConnection) -> bool:
+        """Return whether the client has written more than has arrived. Then its request may be incomplete."""
+        return any(
+            seq.extend(seq.low(sender.snd.queue.end), client.rcv.nxt) > client.rcv.nxt
+            for boot in self._network.kernels
+            if isinstance(boot, Boot) and client.remote.ip in boot.host.ips
+            for sender in boot.aio.stack.tcp.connections()
+            if (sender.local, sender.remote) == (client.remote, client.local)
+        )
 
     def _deliver(self) -> None:
         """Pass what the server has sent to the clients, and pace virtual time if a reply is missing."""
