@@ -1,4 +1,4 @@
-"""Answers the questions of `juneau dns` about a running resolver."""
+"""Serves the requests of `juneau dns`: test queries, the cache and the query log of a running resolver."""
 
 from __future__ import annotations
 
@@ -10,13 +10,14 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final
 
 from juneau.model.cluster import ClusterView, Subnet, Vpc
+from juneau.model.dns_origin import DnsOrigin, OriginKind
 from juneau.services.dns import names
 from juneau.services.dns.message import Query, Rcode, build_query, parse_query, type_text
 from juneau.services.dns.resolver import RCODE_EVENTS, QuerySender, Resolver
 from juneau.services.framework import QuestionError
 
 _ROWS_AT_ONCE: Final = 64
-"""Rows made in one turn of the event loop."""
+"""Rows built in one event loop iteration."""
 _HOW_TO_LOG: Final = "set spec.virtualServices.dns.queryLog: true in a Vpc or Subnet"
 
 
@@ -41,7 +42,7 @@ class Inspector:
         }
 
     async def query(self, qname: str, qtype: str = "1", pod: str = "", subnet: str = "") -> dict[str, Any]:
-        """Ask as a Pod (NAMESPACE/NAME) or as any Pod of a Subnet. Return the answer, and who gave it."""
+        """Resolve as a Pod (NAMESPACE/NAME) or as any Pod of a Subnet. Return the answer and its origin."""
         if bool(pod) == bool(subnet):
             raise QuestionError("name either a Pod or a Subnet that asks")
         where, client = self._pod(pod) if pod else self._subnet(subnet)
@@ -58,7 +59,7 @@ class Inspector:
             "subnet": where.name,
             "client": client,
             "rcode": _rcode(wire[3] & 0x0F),
-            "source": self._source(parse_query(message), caller, events, wire[3] & 0x0F),
+            **self._origin(parse_query(message), caller, events, wire[3] & 0x0F),
             "events": events,
             "message": wire.hex(),
         }
@@ -130,27 +131,31 @@ class Inspector:
             raise QuestionError(f"no Subnet {name} (Subnets: {', '.join(sorted(subnets))})")
         return subnets[name], str(subnets[name].dns)
 
-    # Who answered
+    # The origin of an answer
 
-    def _source(self, query: Query, caller: QuerySender, events: Counter[str], rcode: int) -> str:
-        if origin := self._resolver.origin(query.qname, query.qtype, caller):
-            target = self._resolver.alias_target(query.qname, query.qtype, caller)
-            if target is None:
-                return origin
-            question = query._replace(qname=target)
-            return f"{origin}; for {names.text(target)}: {self._server(question, caller, events, rcode)}"
-        return self._server(query, caller, events, rcode)
+    def _origin(self, query: Query, caller: QuerySender, events: Counter[str], rcode: int) -> dict[str, Any]:
+        """Return `source`, for people, and `origins`: that of the name, then that of an alias's target."""
+        local = self._resolver.origin(query.qname, query.qtype, caller)
+        origins = [local or self._server(query, caller, events, rcode)]
+        text = origins[0].text
+        if local and (target := self._resolver.alias_target(query.qname, query.qtype, caller)) is not None:
+            origins.append(self._server(query._replace(qname=target), caller, events, rcode))
+            text += f"; for {names.text(target)}: {origins[1].text}"
+        return {"source": text, "origins": [each._asdict() for each in origins]}
 
-    def _server(self, query: Query, caller: QuerySender, events: Counter[str], rcode: int) -> str:
-        """Say which server answered a query for a name that is not local, or why none did."""
+    def _server(self, query: Query, caller: QuerySender, events: Counter[str], rcode: int) -> DnsOrigin:
+        """Return which upstream server answered a forwarded query, or why none did."""
         source, rule = self._resolver.source(query.qname, caller), caller.settings.rule_for(query.qname)
         chosen = f"forward rule for {names.text(rule)}" if rule is not None else ""
         if not source.servers:
             if not source.is_chosen:
-                return "none: the node has no upstream server"
-            return f"refused: {chosen or 'virtualServices.dns'} has no upstream servers"
+                return DnsOrigin(OriginKind.NO_UPSTREAM, "none: the node has no upstream server")
+            text = f"refused: {chosen or 'virtualServices.dns'} has no upstream servers"
+            return DnsOrigin(OriginKind.NO_UPSTREAM, text)
         if events.keys() & {"dns.forward.too_many", "dns.forward.too_many_per_client"}:
-            return "refused: too many queries wait for upstream servers"
+            return DnsOrigin(
+                OriginKind.TOO_MANY_QUERIES, "refused: too many queries wait for upstream servers"
+            )
         known = self._resolver.forwarder.server_of(query, source)
         server = f"upstream server {known or ' or '.join(map(str, source.servers))}"
         if events["dns.cache.stale"]:
@@ -159,7 +164,7 @@ class Inspector:
             server = f"cache: reply of {server}"
         elif rcode == Rcode.SERVFAIL:
             server = f"none: no usable reply of {server}"
-        return f"{server} ({chosen})" if chosen else server
+        return DnsOrigin(OriginKind.UPSTREAM, f"{server} ({chosen})" if chosen else server)
 
 
 def _rcode(number: int) -> str:

@@ -14,6 +14,7 @@ from operator import attrgetter
 from typing import Final, NamedTuple
 
 from juneau.model.cluster import ClusterView, DnsRecord, DnsZone, Vpc, VpcEndpoint
+from juneau.model.dns_origin import DnsOrigin, OriginKind
 from juneau.services.dns import names
 from juneau.services.dns.message import Answer, Rcode, Record, Type
 from juneau.services.dns.zone import Node, answer_from, soa_of
@@ -138,12 +139,13 @@ class PrivateNames:
     def endpoint_names(self, vpc: Vpc) -> Container[bytes]:
         return self._names(vpc).endpoints
 
-    def zone_of(self, name: bytes, vpc: Vpc) -> str:
-        """Say which DNSZone has the name, for people; "": none."""
+    def zone_of(self, name: bytes, vpc: Vpc) -> DnsOrigin | None:
+        """Return the DNSZone that contains the name."""
         found = self._names(vpc).zone_of(name)
         if found is None:
-            return ""
-        return f"DNSZone {found[0].name}" + ("" if found[0].ready else ", which is not ready")
+            return None
+        text = f"DNSZone {found[0].name}" + ("" if found[0].ready else ", which is not ready")
+        return DnsOrigin(OriginKind.PRIVATE_ZONE, text, found[0].name)
 
     def _names(self, vpc: Vpc) -> _Names:
         found = self._known.get(vpc.name)

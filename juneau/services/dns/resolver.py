@@ -17,6 +17,7 @@ from functools import partial
 from typing import Final, NamedTuple, TypeAlias
 
 from juneau.model.cluster import CLUSTER_DOMAIN, ClusterView, Subnet, Vpc
+from juneau.model.dns_origin import DnsOrigin, OriginKind
 from juneau.model.ids import TenantId
 from juneau.netstack.types import Malformed
 from juneau.services.dns import names
@@ -357,16 +358,16 @@ class Resolver:
             return zone.answer(name, qtype, caller.vpc, caller.subnet.dns)
         return answer_reverse(zone, name, qtype, caller.vpc) or private.of_zone(name, qtype, caller.vpc)
 
-    def origin(self, name: bytes, qtype: int, caller: QuerySender) -> str:
-        """Say which local data has the answer, for people. "": none, so that a server is asked."""
+    def origin(self, name: bytes, qtype: int, caller: QuerySender) -> DnsOrigin | None:
+        """Return which local data has the answer. None: the query is forwarded to an upstream server."""
         if not self._zone.view.synced:
-            return "none: this node has not read all objects yet"
+            return DnsOrigin(OriginKind.NOT_SYNCED, "none: this node has not read all objects yet")
         if endpoint := self._private.endpoint_of(name, caller.vpc):
-            return f"VpcEndpoint {endpoint}"
+            return DnsOrigin(OriginKind.VPC_ENDPOINT, f"VpcEndpoint {endpoint}")
         if self._zone.contains(name):
-            return "the cluster's Services and Pods"
+            return DnsOrigin(OriginKind.CLUSTER_ZONE, "the cluster's Services and Pods")
         if answer_reverse(self._zone, name, qtype, caller.vpc):
-            return "private reverse zone"
+            return DnsOrigin(OriginKind.REVERSE_ZONE, "private reverse zone")
         return self._private.zone_of(name, caller.vpc)
 
     def alias_target(self, name: bytes, qtype: int, caller: QuerySender) -> bytes | None:
