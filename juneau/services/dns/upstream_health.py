@@ -74,7 +74,9 @@ class UpstreamHealth:
             return False
         if self._known.pop(server, None) is not None:  # it is probed again after LOOP_S
             self._looping[server] = self._clock() + LOOP_S
-            log.error("DNS server %s sends queries back to this node: it is left out for a minute", server)
+            log.error(
+                "DNS server %s forwards queries back to this node (a loop): skipped for a minute", server
+            )
         return True
 
     def failing(self) -> list[str]:

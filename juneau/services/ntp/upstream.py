@@ -66,7 +66,7 @@ class Reply(NamedTuple):
         """Return the reading of the server's clock (RFC 5905 section 8). Raises UnusableReply."""
         packet = self.packet
         if packet.stratum == 0 and packet.reference_id == b"RATE":
-            raise KissOfDeathRate("the server wants fewer queries (RATE)")
+            raise KissOfDeathRate("the server limits the rate of queries (RATE)")
         if packet.stratum == 0 and packet.reference_id in (b"DENY", b"RSTR"):
             raise KissOfDeathDeny(f"the server refuses queries ({packet.reference_id.decode()})")
         if packet.leap == UNSYNCHRONISED or packet.stratum == 0:

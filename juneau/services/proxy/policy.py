@@ -35,7 +35,7 @@ def check_host(settings: ProxySettings, host: Host, port: int) -> None:
 def check_address(settings: ProxySettings, view: ClusterView, address: IPv4Address, port: int) -> None:
     """Check the address of an allowed host."""
     if not external_addresses.is_known(view):
-        raise Failure(Reason.NOT_READY, "the node does not know the cluster's addresses yet (try again)")
+        raise Failure(Reason.NOT_READY, "the node has not synced the cluster's addresses (try again)")
     if reason := _never(view, address):
         raise forbidden(reason, address)
     if _is_denied(settings, address, port):

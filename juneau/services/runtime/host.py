@@ -394,7 +394,7 @@ class ServiceHost:
                     listeners=hosted.listeners,
                 )
             except Exception as error:  # of the service's own code
-                log.exception("service %s: find out where it runs", service)
+                log.exception("service %s: determine its Subnets", service)
                 self._add_errors({_without_port(service, each.name): repr(error) for each in present})
                 continue
             if service in self._failed:

@@ -75,8 +75,8 @@ class SyslogService(VirtualService):
         messages = {key: len(each.queue) for key, each in found.items()}
         sizes = {key: each.queued_bytes for key, each in found.items()}
         up = {key: int(not each.error) for key, each in found.items()}
-        yield Family("syslog_queue_messages", "Messages that wait for the sink.", labels, messages)
-        yield Family("syslog_queue_bytes", "Bytes that wait for the sink.", labels, sizes)
+        yield Family("syslog_queue_messages", "Messages queued for the sink.", labels, messages)
+        yield Family("syslog_queue_bytes", "Bytes queued for the sink.", labels, sizes)
         yield Family("syslog_sink_up", "0 if the last connection to the sink failed or broke.", labels, up)
 
     def view_changed(self, vpcs: Collection[Vpc]) -> None:

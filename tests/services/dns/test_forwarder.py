@@ -664,7 +664,7 @@ async def test_a_server_that_causes_a_forwarding_loop_is_skipped(caplog):
             assert len(looping.asked) == asked
             world.resolver.close()
     assert world.events["dns.forward.loop"] == 1
-    assert "sends queries back to this node" in caplog.text
+    assert "forwards queries back to this node" in caplog.text
 
 
 async def test_a_negative_answer_says_how_long_it_may_be_cached():
