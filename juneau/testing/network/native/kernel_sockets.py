@@ -86,7 +86,7 @@ class KernelSocketMonitor:
     @contextlib.contextmanager
     def suspended(self) -> Iterator[None]:
         """Run code outside the simulation, where it may use the real network."""
-        self.poll()
+        self.scan()
         try:
             with outside_simulation():
                 yield

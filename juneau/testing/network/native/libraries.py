@@ -101,7 +101,8 @@ def _aiohttp_resolver(module: Any) -> Iterator[Patch]:
 
 
 def _pycares(pycares: Any) -> Iterator[Patch]:
-    def init(*args: Any, **kwargs: Any) -> None:
+    def init(network: Any, channel: Any, *args: Any, **kwargs: Any) -> None:
+        channel._channel = None  # for `__del__`
         refuse("aiodns and pycares, which query the real name servers", "use getaddrinfo or dnspython")
 
     yield pycares.Channel, "__init__", lambda real: method_shim(real, init)
