@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import logging
-from ipaddress import IPv4Network
 from typing import Final
 
 from juneau.control.api import resources as res
 from juneau.control.api.graph.objects import Objects
-from juneau.model.cluster import CLUSTER_DOMAIN, ClusterView
+from juneau.model.cluster import ClusterView
 from juneau.model.steps import Steps
-from juneau.model.tenancy import TRUSTING, Tenancy
 from juneau.model.time_slices import checkpoint
 from juneau.node.features import registry
 
@@ -20,24 +18,6 @@ KINDS: Final[tuple[type[res.Resource], ...]] = tuple(
     dict.fromkeys([*(kind.resource for kind in registry.KINDS), res.Pod, res.Namespace])
 )
 """The kinds of resources that a view is made of."""
-
-
-def view(
-    objects: Objects,
-    node: str = "",
-    service_cidr: IPv4Network | None = None,
-    *,
-    only_used: bool = False,
-    domain: str = CLUSTER_DOMAIN,
-    tenancy: Tenancy = TRUSTING,
-) -> ClusterView:
-    """Return the view of `node`, in one step. The other arguments: as in ClusterView."""
-    found = ClusterView(
-        node=node, service_cidr=service_cidr, only_used=only_used, domain=domain, tenancy=tenancy
-    )
-    for _ in fill_in_steps(found, objects):
-        pass
-    return found
 
 
 async def fill(empty: ClusterView, objects: Objects) -> None:
