@@ -157,7 +157,7 @@ def _targets(
     for other in sorted(found, key=lambda each: each.vpc):
         back = _look_up(view, other, source)
         if other.vpc == DEFAULT_VPC:
-            refusals.append("it is in the cluster network, which cannot be connected to a Vpc")
+            refusals.append("it is in the cluster's own network, which cannot be connected to a Vpc")
         elif overlap := own.overlap(other.vpc):
             refusals.append(f"it is in Vpc {other.vpc}, which cannot be connected: {overlap}")
         elif isinstance(back, Subnet) and back.name != subnet.name:
