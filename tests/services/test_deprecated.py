@@ -253,6 +253,7 @@ def test_a_listener_takes_its_batch_handler_as_handle_train():
         changed = replace(listener, handle_train=repr)
     with old("Listener.handle_batch"):
         assert (listener.handle_train, changed.handle_batch) == (print, repr)
+    assert juneau.services.Listener(listener.proto, 53, None, None, None, {}, print) == listener
 
 
 def test_an_address_is_lent_to_a_worker_and_taken_back():
