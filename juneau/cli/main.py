@@ -1,4 +1,4 @@
-"""The program `juneau` with all its sub-commands."""
+"""The `juneau` command with all its sub-commands."""
 
 from __future__ import annotations
 

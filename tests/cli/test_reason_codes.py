@@ -62,6 +62,11 @@ def test_a_condition_is_followed_by_its_reason():
         assert problem["cause"] == "DNSRecord r is not ready: text: Vpc late does not exist"
 
 
+@pytest.mark.parametrize("cause", ["has no number yet", "is not ready (it has no VNI yet)"])
+def test_a_route_without_a_reason_names_its_subnet_in_either_wording(cause):
+    assert legacy_messages.awaited_by_route(f"Subnet a {cause}: see its conditions") == res.Key("Subnet", "a")
+
+
 def without_codes(cluster):
     """Make the nodes reply as those of 129327f do."""
     ask_many = cluster.ask_many

@@ -155,7 +155,7 @@ def test_fields_that_a_lab_does_not_honour_are_named(validate: Validate):
     ("text", "warning"),
     [
         (manifest("ConfigMap", "c", stringData={"a": "b"}), "a lab ignores stringData"),
-        (with_volume(hostPath={"path": "/x"}), "mounts an empty folder: v"),
+        (with_volume(hostPath={"path": "/x"}), "mounts an empty directory: v"),
         (pod("p", spec="{containers: [{name: c, image: nginx}]}"), "without a command runs nothing: c"),
         (
             f"{vpc('a', '{endpointPool: {cidrs: [10.9.0.0/28]}}')}---\n{endpoint('e', 'a')}",

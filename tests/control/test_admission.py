@@ -998,7 +998,7 @@ def test_vpcs_that_are_no_longer_connected_may_have_the_same_addresses():
 @pytest.mark.parametrize("kind", ["Vpc", "Subnet"])
 def test_the_default_network_cannot_be_deleted(kind: str):
     objects = existing(BLUE)
-    with pytest.raises(ValueError, match=f"{kind} default: it is the cluster's own network"):
+    with pytest.raises(ValueError, match=f"{kind} default: it is the cluster network"):
         Admission(INSTALLATION)(objects, None, objects.at(Key(kind, "default")))
     assert Admission(INSTALLATION)(objects, None, objects.at(Key("Vpc", "blue"))) is None
 

@@ -212,7 +212,9 @@ def _vpc(cluster: Cluster, vpc: Vpc) -> Iterator[Fact]:
     yield "consumer", "yes: Pods may call shared Services of other Vpcs" if spec.consume else "no"
     yield (
         "provider",
-        f"yes: calls come from Subnet {spec.nat_source_subnet}" if spec.nat_source_subnet else "no",
+        f"yes: connections are SNATed into Subnet {spec.nat_source_subnet}"
+        if spec.nat_source_subnet
+        else "no",
     )
     for subnet in objects.referring(Subnet, vpc):
         yield "subnet", f"{subnet.name}, {_addresses(cluster, subnet)}"

@@ -12,7 +12,7 @@ from typing import Final
 from juneau.control.api.resources import BY_KIND, Key
 from juneau.model.dns_origin import DnsOrigin, OriginKind
 
-_WAITS: Final = re.compile(r"\b([A-Z]\w+) (\S+) (?:is not ready|has no number yet): see its conditions$")
+_WAITS: Final = re.compile(r"\b([A-Z]\w+) (\S+) (?:is not ready|has no number yet)")
 _ORIGINS: Final = {
     OriginKind.NOT_SYNCED: "none: this node has not read all objects",
     OriginKind.VPC_ENDPOINT: "VpcEndpoint ",
@@ -26,8 +26,8 @@ _ORIGINS: Final = {
 
 def awaited_by_route(message: str) -> Key | None:
     """Return the object that a route's message says is not ready."""
-    found = _WAITS.search(message)
-    return Key(found[1], found[2]) if found and found[1] in BY_KIND else None
+    named = _WAITS.findall(message) if message.endswith(": see its conditions") else []
+    return Key(*named[-1]) if named and named[-1][0] in BY_KIND else None
 
 
 def dns_origins(source: str) -> list[DnsOrigin]:

@@ -1,10 +1,10 @@
-// The status page. juneau/node/observe/overview.py sends counters; this file makes rates of them and draws them.
+// The status page. juneau/node/observe/overview.py sends counters; this file computes and draws rates.
 // Names and errors may come from tenants and from other people's services: they are only ever used as text.
 
 const INTERVAL_MS = 1000;
-const REST = 10; // After a slow answer, wait so many times as long: the node's time belongs to the Pods.
+const BACKOFF = 10; // After a slow response, wait this many times as long, to limit the load on the node.
 const POINTS = 60; // of a chart
-const RECENT = 10; // The verdict and the order of rows go by so many points, so that they do not flicker.
+const RECENT = 10; // The verdict and the order of rows use this many points, so that they do not flicker.
 const FIRST_ROWS = 6;
 const MORE_ROWS = 50;
 
@@ -17,7 +17,7 @@ let isPaused = false;
 
 // From counters to rates
 
-/** Makes the series of one answer from those of the answer before. */
+/** Computes the series of one response from those of the previous one. */
 class Sample {
   constructor(clock) {
     this.clock = clock;
@@ -295,7 +295,7 @@ async function poll() {
   let wait = INTERVAL_MS;
   try {
     if (!isPaused && !document.hidden) await update();
-    wait = Math.min(15_000, Math.max(wait, REST * (performance.now() - began)));
+    wait = Math.min(15_000, Math.max(wait, BACKOFF * (performance.now() - began)));
   } catch (error) {
     drawVerdict("bad", "No answer from the node.", error.message);
     $("main").classList.add("stale");

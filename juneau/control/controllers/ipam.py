@@ -125,7 +125,7 @@ class ClaimController(Controller[AllocationClaim]):
                 await self.collect(claim, lease)
         valid = [lease for lease in leases if self._is_valid(lease)]
         kept = next((lease for lease in valid if lease.spec.value == claim.status.value), None)
-        kept = kept or next(iter(valid), None)  # there may be one that was made just before a crash
+        kept = kept or next(iter(valid), None)  # there may be one that was created just before a crash
         for lease in leases:
             if lease is not kept:
                 await self.disown(lease)

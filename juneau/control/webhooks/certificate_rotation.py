@@ -87,7 +87,7 @@ class CertificateRotation:
         try:
             await self._check()
         except Conflict:
-            log.info("another replica has just made a certificate")
+            log.info("another replica has just issued a certificate")
         except NotFound as error:
             log.error("certificate of the webhooks: %s (install juneau again)", error)
         except StoreError as error:

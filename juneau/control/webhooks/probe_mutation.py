@@ -65,7 +65,7 @@ async def _vpc_id(informer: Informer, name: str, deadline: float) -> int:
 
 
 def _replaced(pod: dict[str, Any], own: Mapping[int, int], chosen: Mapping[int, int]) -> Pod:
-    """Return the Pod with other ports. `own`: probe port → its own port; `chosen`: the other way round."""
+    """Return the Pod with other ports. `own`: probe port → its own port; `chosen`: the inverse."""
     for call, port in calls(pod.get("spec", {})):
         wanted = own.get(port, port)
         call["port"] = chosen.get(wanted, wanted)

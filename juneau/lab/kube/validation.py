@@ -57,7 +57,7 @@ def limits(resource: Resource) -> Iterator[str]:
     if names := [name.removeprefix(f"{path}.") for name in ignored if f".{WRITER}." not in name]:
         yield f"a lab ignores {', '.join(names)}"
     if empty := [volume.name for volume in spec.mounted_volumes if not volume.is_supported]:
-        yield f"a lab has no volumes of this type, and mounts an empty folder: {', '.join(empty)}"
+        yield f"a lab has no volumes of this type, and mounts an empty directory: {', '.join(empty)}"
     if idle := [c.name for c in spec.all_containers if not c.command and c.image not in ("", "none")]:
         yield f"a lab has no images, so a container without a command runs nothing: {', '.join(idle)}"
 

@@ -171,7 +171,7 @@ def _is_same(new: Resource, old: Resource) -> bool:
 
 def _deletion(objects: Objects, old: Resource) -> Iterator[Refusal]:
     if old.key in (Key("Vpc", DEFAULT_VPC), Key("Subnet", DEFAULT_SUBNET)):
-        yield Refusal("it is the cluster's own network and cannot be deleted")
+        yield Refusal("it is the cluster network and cannot be deleted")
         return
     owner = live_root_owner(objects, old)
     if owner is None:  # it is deleted with its owner; its finalizer stays until it is unused

@@ -88,5 +88,5 @@ def of_backend(objects: Objects, key: Key) -> Refusal | None:
         return None
     effect = "fails to connect, or reaches a host with a Pod's address"
     cause = f"{key} is in a Vpc, so an ingress controller outside it {effect}"
-    hint = f"name {key.name}{SERVICE_SUFFIX}, which a VpcEndpoint with vpc: default and ingress: true makes"
+    hint = f"name {key.name}{SERVICE_SUFFIX}, which a VpcEndpoint with vpc: default and ingress: true creates"
     return Refusal(cause, hint, (key,))

@@ -69,7 +69,7 @@ def attachment(
     added = sorted(new.tables - (old.tables if old else frozenset()))
     yield from foreign_tables(objects, gateway, added)
     for key in added:
-        if key.name != gateway:  # the gateway makes a table of its own name
+        if key.name != gateway:  # the gateway's controller creates a table of its own name
             field = "spec.association" if key.name == new.association else "spec.propagations"
             yield from filter(None, [existing(objects, field, key)])
     yield from cidr_overlaps.between(objects, new.spec.vpc, added, installation)
