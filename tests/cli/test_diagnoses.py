@@ -163,7 +163,9 @@ ROUTES = {
     ),
     "the internet": Case("198.51.100.7:443", [], "no ready Subnet has this address", "use the HTTP proxy"),
     "a node": Case("192.0.2.2:22", [], "it is the address of node two", "a Service without selector"),
-    "an ordinary Pod's address": Case("10.244.0.9:80", [], "network, which cannot be connected to a Vpc", BY_SERVICE),
+    "an ordinary Pod's address": Case(
+        "10.244.0.9:80", [], "network, which cannot be connected to a Vpc", BY_SERVICE
+    ),
     "an ordinary Pod": Case("old:80", [pod("old")], "to which a Vpc has no route", BY_SERVICE),
     "a Subnet that waits": Case(
         "10.85.0.9:80",

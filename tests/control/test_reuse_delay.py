@@ -73,7 +73,7 @@ async def test_after_the_delay_the_address_is_kept_for_the_pod_that_waits(
 ):
     await shared.delete(Pod, "first")
     assert await start(shared, "early", "other", PINNED) == ""
-    expire, take = ReuseDelay.expire, ipam.ClaimController._take
+    expire, take = ReuseDelay.expire, ipam.ClaimController._allocate
 
     async def not_yet(self, claim):
         if claim.spec.requested_ip:
@@ -82,7 +82,7 @@ async def test_after_the_delay_the_address_is_kept_for_the_pod_that_waits(
 
     monkeypatch.setattr(ReuseDelay, "expire", lambda self, now: expire(self, now + ipam.REUSE_DELAY_S))
     with monkeypatch.context() as patch:  # the other Pod comes before the next attempt
-        patch.setattr(ipam.ClaimController, "_take", not_yet)
+        patch.setattr(ipam.ClaimController, "_allocate", not_yet)
         assert await start(shared, "unpinned") not in ("", PINNED)
         if gives_up:
             await shared.delete(Pod, "early", "other")
