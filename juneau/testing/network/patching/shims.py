@@ -10,6 +10,7 @@ import contextlib
 import functools
 import threading
 from collections.abc import Callable, Iterator
+from types import BuiltinFunctionType, FunctionType
 from typing import Any, Final
 
 
@@ -21,6 +22,8 @@ class _ThreadState(threading.local):
 
 
 THIS_THREAD: Final = _ThreadState()
+SHIMS: Final[dict[Any, Any]] = {}
+"""By the real function. `stdlib.install` fills it."""
 
 
 @contextlib.contextmanager
@@ -37,7 +40,7 @@ def outside_simulation() -> contextlib.AbstractContextManager[None]:
 
 
 class Shim:
-    """Calls `simulated(world, …)` or `real(…)`. Like a built-in function, it never becomes a method."""
+    """Calls `simulated(simulation, …)` or `real(…)`. Like a built-in function, it never becomes a method."""
 
     def __init__(self, real: Any, simulated: Callable[..., Any]) -> None:
         functools.update_wrapper(self, real, updated=())
@@ -76,6 +79,20 @@ class Shim:
 
     def __mro_entries__(self, bases: object) -> tuple[type, ...]:
         return (self.real,)
+
+
+def with_shims(value: Any) -> Any:
+    """Return the shim for a real function, also inside a `partial`; any other value is returned as it is.
+
+    In `net.run(asyncio.to_thread(time.sleep, 1))`, the function is looked up before the shims are installed.
+    """
+    if type(value) is functools.partial:
+        return functools.partial(_shim_of(value.func), *map(_shim_of, value.args), **value.keywords)
+    return _shim_of(value)
+
+
+def _shim_of(value: Any) -> Any:
+    return SHIMS.get(value, value) if type(value) in (BuiltinFunctionType, FunctionType) else value
 
 
 def method_shim(real: Callable[..., Any], simulated: Callable[..., Any]) -> Callable[..., Any]:

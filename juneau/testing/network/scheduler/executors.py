@@ -17,6 +17,7 @@ from concurrent.futures import thread as thread_pools
 from typing import Any, Final
 
 from juneau.testing.network.errors import warn
+from juneau.testing.network.patching.shims import with_shims
 from juneau.testing.network.scheduler.crashes import Killed
 from juneau.testing.network.scheduler.loop import OUTLASTS_RUN, TaskOwner, running_boot
 
@@ -29,7 +30,8 @@ _real_shutdown_of_processes: Final = ProcessPoolExecutor.shutdown
 class ExecutorTable:
     """The thread pools of one network. The methods replace those of the executors."""
 
-    def __init__(self) -> None:
+    def __init__(self, run_first_slice: Callable[[threading.Thread], None]) -> None:
+        self._run_first_slice = run_first_slice
         self._creators: weakref.WeakKeyDictionary[Executor, TaskOwner | None] = weakref.WeakKeyDictionary()
         self._replicas: weakref.WeakKeyDictionary[Executor, dict[TaskOwner | None, ThreadPoolExecutor]] = (
             weakref.WeakKeyDictionary()
@@ -48,9 +50,12 @@ class ExecutorTable:
             raise RuntimeError("cannot schedule new futures after shutdown")
         boot = running_boot()
         local = self._pool_of(boot, pool)
+        workers = set(local._threads)
         future = _real_submit(local, _run_job, boot, OUTLASTS_RUN.get(), fn, args, kwargs)
-        for thread in local._threads:  # at exit, Python would join them, also if the network is still open
-            thread_pools._threads_queues.pop(thread, None)  # type: ignore[attr-defined]
+        for worker in local._threads - workers:
+            # At exit, Python would join it, also if the network is still open.
+            thread_pools._threads_queues.pop(worker, None)  # type: ignore[attr-defined]
+            self._run_first_slice(worker)  # as on CPython, it has begun its job when `submit` returns
         return future
 
     def shutdown(self, pool: Executor, wait: bool = True, *, cancel_futures: bool = False) -> None:
@@ -100,7 +105,7 @@ def _run_job(
     if boot is not None and not boot.alive:  # the worker has caught `Killed` in the previous job
         raise Killed
     OUTLASTS_RUN.set(outlasts_run)
-    return fn(*args, **kwargs)
+    return with_shims(fn)(*args, **kwargs)
 
 
 def _shares_memory(pool: Executor) -> bool:

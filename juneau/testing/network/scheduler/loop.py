@@ -213,6 +213,9 @@ class VirtualLoop(asyncio.BaseEventLoop):
     def is_lasting(self, task: asyncio.Task[Any]) -> bool:
         return task in self._lasting
 
+    def boot_of(self, task: asyncio.Task[Any]) -> TaskOwner | None:
+        return self._tasks.get(task)
+
     def host_of(self, task: asyncio.Task[Any]) -> Any:
         """Return the host of an unfinished task, or None."""
         boot = self._tasks.get(task)

@@ -12,6 +12,7 @@ import asyncio
 import contextlib
 import sys
 import threading
+import time
 import weakref
 from collections.abc import Callable
 from contextlib import AbstractContextManager
@@ -32,6 +33,8 @@ from juneau.testing.network.scheduler.loop import (
 
 SLICE_LIMIT: Final = 30.0
 """Real seconds that a thread's time slice may last."""
+INTERRUPT_LIMIT: Final = 1.0
+"""Real seconds for which a KeyboardInterrupt is delayed, so that the running time slice can end."""
 KILLS: Final = 100
 """How often `Killed` is raised in a thread that catches it, before the thread is abandoned."""
 SPIN_CALLS: Final = 5_000
@@ -43,6 +46,7 @@ SPIN_PAUSE: Final = MILLISECOND
 REAL_START: Final = threading.Thread.start
 REAL_JOIN: Final = threading.Thread.join
 _real_acquire: Final = _thread.LockType.acquire
+_real_start_new_thread: Final = _thread.start_new_thread
 
 Stall: TypeAlias = Callable[[], AbstractContextManager[Callable[[Micros | None], bool]]]
 
@@ -50,9 +54,12 @@ Stall: TypeAlias = Callable[[], AbstractContextManager[Callable[[Micros | None],
 class _SimulatedThread:
     """The scheduler's state of a thread. It is runnable if `ready` is None, or `ready()` is true."""
 
-    def __init__(self, thread: threading.Thread) -> None:
-        self.name = thread.name
-        self.thread = weakref.ref(thread)
+    def __init__(self, thread: threading.Thread | None) -> None:
+        self.name = "of _thread" if thread is None else thread.name
+        self.thread: Callable[[], threading.Thread | None] = (
+            (lambda: None) if thread is None else weakref.ref(thread)
+        )
+        self.ident = 0
         self.boot = running_boot()
         self.outlasts_run = OUTLASTS_RUN.get()
         self.ready: Callable[[], bool] | None = None
@@ -63,22 +70,44 @@ class _SimulatedThread:
         self.interrupted_loops: list[asyncio.AbstractEventLoop] = []
         """The program's own event loops, as of `asyncio.run`, in which `Killed` was raised."""
         self._kills = 0
+        self._is_running = False
         self._resumed = _thread.allocate_lock()
         self._suspended = _thread.allocate_lock()
         _real_acquire(self._resumed)
         _real_acquire(self._suspended)
 
     def run_slice(self) -> None:
-        """Run the thread until it blocks or exits. Called by the loop's thread."""
-        self._resumed.release()
-        if not _real_acquire(self._suspended, timeout=SLICE_LIMIT):
+        """Run the thread until it blocks or exits. The calling thread waits meanwhile."""
+        try:
+            if not self._is_running and not self.done:
+                self._is_running = True
+                self._resumed.release()
+            has_ended = self._wait_for_end_of_slice(SLICE_LIMIT)
+        except BaseException:  # of a signal handler, such as KeyboardInterrupt; the caller will clean up
+            self._wait_for_end_of_slice(INTERRUPT_LIMIT)
+            raise
+        if not has_ended:
             raise RuntimeError(
                 f"thread {self.name} has been running or blocked outside the network for {SLICE_LIMIT:.0f} s"
                 " (does it wait for a kernel socket or a process, or in C code?)"
             )
-        if self.done and not self.abandoned and (thread := self.thread()) is not None:
+        if self.done and not self.abandoned:
             with outside_simulation():
-                REAL_JOIN(thread, SLICE_LIMIT)  # its last steps must not overlap with the next time slice
+                self._join()  # its last steps must not overlap with the next time slice
+
+    def _wait_for_end_of_slice(self, timeout: float) -> bool:
+        while self._is_running:
+            if not _real_acquire(self._suspended, True, timeout):
+                return False
+        return True
+
+    def _join(self) -> None:
+        if (thread := self.thread()) is not None:
+            REAL_JOIN(thread, SLICE_LIMIT)
+            return
+        deadline = time.monotonic() + SLICE_LIMIT
+        while self.ident in sys._current_frames() and time.monotonic() < deadline:
+            time.sleep(0)
 
     def is_runnable(self, now: Micros) -> bool:
         due = self.deadline is not None and self.deadline <= now
@@ -87,7 +116,9 @@ class _SimulatedThread:
     def end_slice(self) -> None:
         if not self.done and self._kills >= KILLS:
             self.done = self.abandoned = True
-        self._suspended.release()
+        self._is_running = False
+        if self._suspended.locked():  # not if the caller has seen `_is_running` without waiting
+            self._suspended.release()
 
     def wait_for_slice(self) -> None:
         _real_acquire(self._resumed)
@@ -116,7 +147,7 @@ class ThreadScheduler:
         )
         self._spin_at: Micros = -1
         self._spin_left = 0
-        self.executors = ExecutorTable()
+        self.executors = ExecutorTable(self.run_first_slice)
         self.loop_thread = threading.get_ident()
         """The thread that has entered the network last."""
         self.enter_network: Callable[[], AbstractContextManager[None]] | None = None
@@ -160,26 +191,41 @@ class ThreadScheduler:
         finally:
             thread._daemonic = daemon  # type: ignore[attr-defined]
         assert thread.ident is not None
-        self._threads[thread.ident] = self._of_thread[thread] = state
+        state.ident = thread.ident
+        self._threads[state.ident] = self._of_thread[thread] = state
+
+    def start_without_object(self, body: Callable[[], object]) -> int:
+        """Start a thread that `threading` has no record of, as `_thread` does. Return its ident."""
+        state = _SimulatedThread(None)
+        state.ident = _real_start_new_thread(self._run, (state, THIS_THREAD.simulation, body))
+        self._threads[state.ident] = state
+        return state.ident
+
+    def run_first_slice(self, thread: threading.Thread) -> None:
+        """Run a thread that was just started until it blocks, before the caller continues."""
+        self._run_slice(self._of_thread[thread])
 
     def _run(self, state: _SimulatedThread, simulation: Any, body: Callable[[], object]) -> None:
         """Of the starter's context variables, the thread gets only the kit's: the others are CPython's."""
-        thread = threading.current_thread()
+        thread = state.thread()
         CURRENT_BOOT.set(state.boot)
         OUTLASTS_RUN.set(state.outlasts_run)
         _CURRENT.thread, THIS_THREAD.simulation, THIS_THREAD.boot = state, simulation, state.boot
         try:
             state.wait_for_slice()
             body()
-        except BaseException:  # noqa: BLE001 (reported by `threading`, but within the time slice)
+        except BaseException:
             if not state.killed:
-                with contextlib.suppress(Killed):
+                if thread is None:
+                    raise
+                with contextlib.suppress(Killed):  # as `threading` does, but within the time slice
                     thread._invoke_excepthook(thread)  # type: ignore[attr-defined]
         finally:
             while state.interrupted_loops:
                 discard_loop(state.interrupted_loops.pop())
             _CURRENT.thread = THIS_THREAD.simulation = None
-            _remove_overrides(thread)
+            if thread is not None:
+                _remove_overrides(thread)
             state.done = True
             state.end_slice()
 
@@ -188,13 +234,18 @@ class ThreadScheduler:
     def run_ready(self) -> bool:
         """Give a time slice to each runnable thread; return whether there was one."""
         ran = False
-        for ident, state in tuple(self._threads.items()):
+        for state in tuple(self._threads.values()):
             if state.is_runnable(self._clock.now):  # only now: the thread before it may have taken the lock
-                state.run_slice()
+                self._run_slice(state)
                 ran = True
-                if state.done:
-                    del self._threads[ident]
         return ran
+
+    def _run_slice(self, state: _SimulatedThread) -> None:
+        try:
+            state.run_slice()
+        finally:
+            if state.done and self._threads.get(state.ident) is state:
+                del self._threads[state.ident]
 
     def parked(self) -> list[str]:
         return [
@@ -292,6 +343,10 @@ class ThreadScheduler:
         assert self.enter_network is not None
         with self.enter_network() if is_between_runs else contextlib.nullcontext():
             threading.Thread.join(thread, timeout)
+
+    def boot_of(self, thread: threading.Thread) -> TaskOwner | None:
+        state = self._of_thread.get(thread)
+        return None if state is None else state.boot
 
     def is_done(self, thread: threading.Thread) -> bool:
         state = self._of_thread.get(thread)

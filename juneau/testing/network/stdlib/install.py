@@ -7,6 +7,7 @@ from __future__ import annotations
 import _socket
 import _ssl
 import _thread
+import asyncio
 import contextlib
 import ctypes
 import fcntl
@@ -31,10 +32,10 @@ from juneau.testing.network.errors import refuse
 from juneau.testing.network.hosts.host import current_boot
 from juneau.testing.network.hosts.simulation import Simulation
 from juneau.testing.network.patching.aliases import AliasFinder
-from juneau.testing.network.patching.shims import THIS_THREAD, Shim, in_simulation, method_shim
+from juneau.testing.network.patching.shims import SHIMS, THIS_THREAD, Shim, in_simulation, method_shim
 from juneau.testing.network.scheduler import crashes
 from juneau.testing.network.scheduler.loop import CURRENT_BOOT, is_on_crashed_host
-from juneau.testing.network.stdlib import clocks, locks, os_calls, polling, sockets
+from juneau.testing.network.stdlib import clocks, isolation, locks, os_calls, polling, sockets
 from juneau.testing.network.stdlib.tls import TlsOnSocket
 
 _MISSING: Final = object()
@@ -58,6 +59,11 @@ _SIMULATED: Final[dict[Any, dict[str, Callable[..., Any]]]] = {
         "close": os_calls.by_descriptor(socket.close, sockets.close),
     },
     _thread: {"start_new_thread": locks.start_new_thread},
+    threading: {
+        "enumerate": isolation.enumerate_threads,
+        "active_count": lambda simulation: len(isolation.enumerate_threads(simulation)),
+    },
+    asyncio.tasks: {"all_tasks": isolation.all_tasks},
 }
 """By module and name. Each function gets the `Simulation` as its first argument."""
 
@@ -145,10 +151,11 @@ _REPLACED: Final[dict[tuple[Any, str], Any]] = {
 _OF_DATETIME: Final = {
     (cls, name): classmethod(Shim(vars(cls)[name], call)) for (cls, name), call in clocks.DATETIME.items()
 }
-_ALIASES: Final = AliasFinder(
+SHIMS.update(
     {shim.real: shim for shim in _FUNCTIONS.values()}
     | {getattr(cls, name): new.__get__(None, cls) for (cls, name), new in _OF_DATETIME.items()}
 )
+_ALIASES: Final = AliasFinder(SHIMS)
 
 
 def _set_in_c_type(cls: type, name: str, value: Any) -> None:

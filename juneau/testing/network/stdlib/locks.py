@@ -31,6 +31,7 @@ _real_acquire: Final = _thread.LockType.acquire
 _real_reentrant_acquire: Final = _RLock.acquire
 _real_acquire_restore: Final = _RLock._acquire_restore
 _real_get: Final = queue.SimpleQueue.get
+_real_start_new_thread: Final = _thread.start_new_thread
 _real_is_alive: Final = threading.Thread.is_alive
 
 _acquired_in_network: Final[set[int]] = set()
@@ -206,7 +207,7 @@ def is_alive(simulation: Simulation, thread: threading.Thread) -> bool:
 
 def start_new_thread(
     simulation: Simulation, function: Callable[..., object], args: tuple[Any, ...], kwargs: Any = None, /
-) -> int | None:
-    thread = threading.Thread(target=function, args=args, kwargs=kwargs, daemon=True)
-    simulation.threads.start(thread)
-    return thread.ident
+) -> int:
+    if not callable(function) or not isinstance(args, tuple) or not isinstance(kwargs, dict | None):
+        _real_start_new_thread(function, args, kwargs or {})  # raises CPython's error
+    return simulation.threads.start_without_object(lambda: function(*args, **(kwargs or {})))
