@@ -119,7 +119,7 @@ def run_suite(
 ) -> Tally:
     """Run each test on its own. Classes named in `leave_out` are neither run nor counted."""
     tally = Tally()
-    for test in _flatten(suite):
+    for test in flatten(suite):
         name = test.id()
         if (only and only not in name) or type(test).__name__ in leave_out:
             continue
@@ -132,10 +132,10 @@ def run_suite(
     return tally
 
 
-def _flatten(suite: unittest.TestSuite) -> Iterator[unittest.TestCase]:
+def flatten(suite: unittest.TestSuite) -> Iterator[unittest.TestCase]:
     for item in suite:
         if isinstance(item, unittest.TestSuite):
-            yield from _flatten(item)
+            yield from flatten(item)
         else:
             yield item
 
@@ -166,10 +166,10 @@ class TookTooLong(BaseException):
 
 @contextlib.contextmanager
 def _alarm() -> Iterator[None]:
-    def ring(*_: object) -> None:
+    def expire(*_: object) -> None:
         raise TookTooLong(f"{REAL_SECONDS} real seconds")
 
-    before = signal.signal(signal.SIGALRM, ring)
+    before = signal.signal(signal.SIGALRM, expire)
     signal.alarm(REAL_SECONDS)
     try:
         yield
