@@ -252,7 +252,7 @@ def test_a_subprocess_runs_in_real_time(net):
     ("call", "words"),
     [
         (lambda: socket.socket(socket.AF_UNIX), "unix sockets"),
-        (lambda: socket.socket(socket.AF_INET6), "AF_INET6"),
+        (lambda: socket.socket(socket.AF_PACKET), "AF_PACKET"),
         (lambda: socket.socket(type=socket.SOCK_RAW), "sockets of type 3"),
         (lambda: socket.sethostname("x"), "sethostname"),
     ],
