@@ -40,6 +40,7 @@ RENAMED_MEMBERS: Final = {
     "juneau.services:Listener.handle_train": "handle_batch",
     "juneau.testing.machine:TwoStacks.lose_contact": "partition_briefly",
     "juneau.testing.machine:TwoStacks.what_arrives_is_what_was_sent": "received_bytes_are_the_sent_bytes",
+    "juneau.testing.sim:SimHost.cut_superframes": "segment_gso",
 }
 """Attributes and methods of a class, with their names today."""
 

@@ -1,4 +1,4 @@
-"""Virtual time: it advances only when a test says so, and calls run in a reproducible order."""
+"""Virtual time: it advances only when a test advances it, and calls run in a reproducible order."""
 
 from __future__ import annotations
 

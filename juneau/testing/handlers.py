@@ -10,10 +10,10 @@ from juneau.netstack.aio.streams import StreamReader, StreamWriter
 from juneau.testing.network.scheduler.loop import CURRENT_BOOT
 
 UNDRAINED_BYTES: Final = 4096
-"""Most bytes that a handler may write without `await writer.drain()`, not counting its latest writes: those
-since it last waited for anything."""
+"""How many bytes a handler may write without `await writer.drain()`, not counting those of the current
+iteration of the event loop."""
 READS_AFTER_END: Final = 100
-"""Most attempts to read from a connection that has ended."""
+"""How often a handler may read from a closed connection."""
 OUTLIVED_S: Final = 60.0
 """Virtual seconds that a handler may continue after its connection was lost."""
 
@@ -23,7 +23,7 @@ class ServiceDefect(AssertionError):
 
 
 def watch(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """Let the streams of one connection check how they are used."""
+    """Replace the classes of one connection's streams with those that check their use."""
     reader.__class__, writer.__class__ = _Reader, _Writer
 
 
@@ -38,7 +38,7 @@ def defect(what: str) -> ServiceDefect:
 class _Writer(StreamWriter):
     _undrained = 0
     _undrained_before = 0
-    """Those of earlier turns of the event loop."""
+    """Those of earlier iterations of the event loop."""
     _iteration = -1
 
     def write(self, data: Any) -> None:

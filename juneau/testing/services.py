@@ -53,11 +53,11 @@ FIRST_POD: Final = 10
 """Position of the first Pod's address in its Subnet."""
 FIRST_VNI: Final = 100
 LOGS: Final = host.log, serve_tasks.log, registry.log
-"""Here a node reports what goes wrong in a service."""
+"""The loggers to which a node reports errors of services."""
 
 
 class _Loop(ServiceLoop, NetworkLoop):  # as in a worker process of a node
-    """Servers that a service opens with asyncio's functions answer at its virtual addresses."""
+    """Servers that a service opens with asyncio's functions listen on its virtual addresses."""
 
 
 class ServiceNetwork(Network):
@@ -76,7 +76,7 @@ class ServiceNetwork(Network):
     ) -> None:
         """Start the services. If one fails to start, this raises its error."""
         self.view = ClusterView()
-        """The cluster as the services see it. Change it with `put`."""
+        """The services' view of the cluster. Change it with `put`."""
         self.metrics = Metrics()
         self._may_raise = may_raise
         self._claims = tuple(service.claim for service in services)
@@ -128,9 +128,9 @@ class ServiceNetwork(Network):
         return pod
 
     def put(self, *items: Item) -> None:
-        """Add objects to the cluster, or replace those of the same name, and let the services follow.
+        """Add objects to the cluster, or replace those of the same name, and reconcile the services.
 
-        Within a run, this happens in the next turn of the event loop.
+        Within a run, this happens in the next iteration of the event loop.
         """
         for item in items:
             unknown = set(item.settings) - self._services_known if isinstance(item, Vpc | Subnet) else ()
@@ -140,7 +140,7 @@ class ServiceNetwork(Network):
         self._update()
 
     def remove(self, *items: Item) -> None:
-        """Remove objects of the cluster, such as a VPC, and let the services follow."""
+        """Remove objects of the cluster, such as a VPC, and reconcile the services."""
         for item in items:
             self.view.remove(item)
         self._update()
@@ -182,14 +182,14 @@ class ServiceNetwork(Network):
         return found, ip
 
     def _owners(self, subnet: Subnet) -> dict[IPv4Address, str]:
-        """Return the addresses that no Pod can have, each with its owner."""
+        """Return the addresses that are reserved, each with its owner."""
         chosen = {ip: f"service {name}" for name, ip in subnet.services}
         return chosen | dict(addressing.reserved(subnet.cidr, self._claims))
 
     # The services
 
     def _update(self) -> None:
-        """Bind the services where they should run. Raise what they raise, or let the current run raise it."""
+        """Bind the services where they should run. Their errors are raised here, or by the current run."""
         task = self.node.create_task(self._bind())
         if self.loop.is_running():
             task.add_done_callback(self.on_boot_done)
@@ -235,7 +235,7 @@ class ServiceNetwork(Network):
         return True
 
     def _on_loop_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        """asyncio calls this for errors of tasks and protocols that nobody handles."""
+        """asyncio calls this for unhandled errors of tasks and protocols."""
         boot = CURRENT_BOOT.get()
         if boot is not None and boot.host is self.node and "exception" in context:
             self.on_error(context["exception"], context["message"], of_handler=True)
@@ -245,7 +245,7 @@ class ServiceNetwork(Network):
     # Running
 
     def _tasks_of_run(self) -> list[asyncio.Task[Any]]:
-        """Return the tasks of the Pods only: services and upstream servers are there for the next run."""
+        """Return the tasks of the Pods only: services and upstream servers keep running for the next run."""
         tasks = self.loop.tasks()
         return [task for task in tasks if (of := self.loop.host_of(task)) is None or of.vpc]
 
@@ -342,7 +342,7 @@ class _VpcStack(AsyncStack):
             self._network.wire.send_tx(self._interface, packet)
 
     def _from_wire(self, packet: bytes, source: str, csum_ok: bool) -> None:
-        if self._network.stalled:  # a node's stacks stand still too while its event loop is blocked
+        if self._network.stalled:  # a node's stacks stall too while its event loop is blocked
             self.loop.call_soon(self._from_wire, packet, source, csum_ok)
         elif self._network.node.up:
             self._network.node.boot.run(self._take, packet, source, csum_ok)
@@ -373,7 +373,7 @@ class _Registry(Registry):
 
 
 class _Maps:
-    """Takes the place of the packet plane's maps. Packets find their way by the wire's addresses."""
+    """A no-op fake of the packet plane's maps: the wire delivers packets by their destination address."""
 
     def bind_service(self, spec: ServiceSpec, /) -> None: ...
     def unbind_service(self, spec: ServiceSpec, /) -> None: ...
@@ -382,7 +382,7 @@ class _Maps:
 
 
 class _ErrorFilter(logging.Filter):
-    """Removes the errors of services from the log, and lets the run raise them."""
+    """Removes the errors of services from the log, so that the run raises them instead."""
 
     def __init__(self, network: ServiceNetwork) -> None:
         super().__init__()

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from random import Random
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
+from juneau.deprecated import forward
 from juneau.netstack.stack import Stack
 from juneau.netstack.types import SECOND, Endpoint, Link, Micros, TxPacket, parse_ip
 from juneau.testing.clock import Timer, VirtualClock
@@ -17,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class Machine(Protocol):
-    """A sans-IO protocol machine, as `Sim` drives it; `juneau.netstack.stack.Stack` is one."""
+    """A sans-IO protocol state machine, as `Sim` drives it; `juneau.netstack.stack.Stack` is one."""
 
     def handle_timeout(self, now: Micros, /) -> None: ...
 
@@ -66,7 +67,7 @@ class SimHost:
         """The stack's events, oldest first; stays empty if `on_event` is set."""
         self.on_event: Callable[[Event], object] | None = None
         self.on_send: Callable[[TxPacket], object] | None = None
-        self.cut_superframes = False
+        self.segment_gso = False
         """Cut each GSO packet (one large TCP packet, as with TSO) into segments before it is sent."""
         self._timer: Timer | None = None
         net.wire.attach(name, self._receive)
@@ -112,7 +113,7 @@ class SimHost:
     def _send(self, packet: TxPacket) -> None:
         if self.on_send is not None:
             self.on_send(packet)
-        self.net.wire.send_tx(self.name, packet, cut=self.cut_superframes)
+        self.net.wire.send_tx(self.name, packet, cut=self.segment_gso)
 
     def _receive(self, packet: bytes, source: str, csum_ok: bool) -> None:
         self.stack.receive(packet, source, self.net.now, csum_ok=csum_ok)
@@ -177,3 +178,6 @@ class SimNet:
                 still = "nothing is pending" if self.clock.next_deadline() is None else "still busy"
                 raise AssertionError(f"not done after {timeout / SECOND:g} virtual seconds ({still})")
         return self.now - start
+
+
+forward(globals())

@@ -166,7 +166,7 @@ def overlapping_fragments(draw: st.DrawFn, base: st.SearchStrategy[bytes]) -> li
 
 @st.composite
 def impairments(draw: st.DrawFn, *, loss: float = 0.1) -> Impairment:
-    """Draw the impairments of a bad wire over which TCP still works. `loss` is the highest probability."""
+    """Draw the impairments of a lossy wire over which TCP still works. `loss` is the highest probability."""
     return Impairment(
         loss=draw(st.floats(0, loss)),
         delay=draw(st.integers(0, 100_000)),

@@ -60,7 +60,7 @@ def test_pods_with_the_same_address_are_different_clients():
             (b"hello\n", "10.80.0.10", "blue", "blue-subnet-1", TenantId(1, 101), "greet"),
             (b"hello\n", "10.80.0.10", "green", "green-subnet-1", TenantId(2, 102), "greet"),
         ]
-        assert b"green" in net.run(ask(), on=green)  # services run on after the first run
+        assert b"green" in net.run(ask(), on=green)  # services keep running after the first run
         for pod, tenant in ((blue, TenantId(1, 101)), (green, TenantId(2, 102))):
             with net.entered(pod):
                 assert repr((b"hi", "10.80.0.10", pod.vpc, tenant)).encode() == ask_udp(b"hi")
@@ -216,7 +216,7 @@ def test_an_error_after_the_last_run_is_raised_at_the_end():
         assert net.run(ask(service="late"), on=net.pod("blue")) == b""
 
 
-def test_a_client_that_leaves_is_no_error():
+def test_a_client_that_disconnects_is_no_error():
     async def leave():
         _, writer = await asyncio.open_connection("greet", 7000)
         await asyncio.sleep(1)
@@ -271,7 +271,7 @@ class Ticker(VirtualService):
         return vpc.consume
 
 
-def test_services_run_on_between_runs_and_follow_the_cluster():
+def test_services_keep_running_between_runs_and_watch_the_cluster():
     ticker = Ticker()
     with ServiceNetwork(ticker) as net:
         pod = net.pod("blue")

@@ -77,13 +77,13 @@ def test_a_transfer_is_complete_and_both_hosts_get_a_closed_event(tso: bool, rou
     assert rough == (set(net.wire.fates) > {"delivered"})
 
 
-def test_superframes_are_cut_if_the_host_says_so():
+def test_gso_packets_are_segmented_on_request():
     net = SimNet()
     sizes: list[int] = []
     link = Link(mtu=1500, checksum_offload=True, tso=True)
     client, server = net.host("10.0.0.1", link=link), net.host("10.0.0.2", link=link)
     server.listen(80)
-    client.cut_superframes = True
+    client.segment_gso = True
     net.wire.log = []
     conn = client.connect(server, 80)
     conn.send(DATA, net.now)

@@ -62,7 +62,7 @@ def test_loss_is_near_its_probability(loss: float, low: int, high: int):
     assert line.wire.fates.get("lost", 0) == 1000 - len(line.got)
 
 
-def test_duplicates_come_twice():
+def test_a_duplicated_packet_arrives_twice():
     line = Line(Impairment(duplicate=1.0))
     sent = line.send(5)
     assert line.order == [packet for packet in sent for _ in range(2)]
@@ -155,7 +155,7 @@ def test_a_partial_checksum_counts_as_verified_unless_the_packet_is_corrupted():
     assert seen is None or not (seen.ip.checksum_ok and seen.l4_checksum_ok)
 
 
-def test_a_superframe_is_cut_into_segments():
+def test_a_gso_packet_is_cut_into_segments():
     line = Line(Impairment())
     payload = bytes(range(250))
     line.wire.send_tx("a", _partial(payload, gso_size=100), cut=True)

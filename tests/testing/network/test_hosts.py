@@ -1,4 +1,4 @@
-"""How long the programs of a host live, and networks in async tests."""
+"""The lifetime of a host's tasks and threads, and networks in async tests."""
 
 from __future__ import annotations
 
@@ -95,12 +95,12 @@ async def test_run_works_in_an_async_test():
     assert (asyncio.get_running_loop(), asyncio.current_task()) == (real, task)
 
 
-async def test_entered_in_an_async_test_says_what_to_do():
+async def test_entered_in_an_async_test_names_an_alternative():
     with Network() as net, pytest.raises(Misuse, match=r"plain def test.*juneau_host"):
         net.entered(net.host("here")).__enter__()
 
 
-def test_run_within_a_run_says_what_to_do():
+def test_run_within_a_run_names_an_alternative():
     async def main():
         net.run(asyncio.sleep(1))
 

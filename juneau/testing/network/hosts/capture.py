@@ -98,11 +98,11 @@ class Recorder:
 
 
 RECORDER: Final = Recorder()
-"""Switched on by the pytest plugin."""
+"""Enabled by the pytest plugin."""
 
 
 class CaptureLog(list[Trace]):
-    """A list for `SimulatedWire.log` that passes each appended packet on instead of storing it."""
+    """A list for `SimulatedWire.log` that writes each appended packet to a capture instead of storing it."""
 
     def __init__(self, capture: Capture | Recording, now: Callable[[], Micros]) -> None:
         super().__init__()

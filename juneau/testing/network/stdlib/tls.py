@@ -20,12 +20,12 @@ T = TypeVar("T")
 HEADER: Final = 5
 """Bytes before each TLS record; the last two are its length."""
 RECORD: Final = 16 * 1024
-"""Most bytes of the program in one record."""
+"""The largest plaintext of one record, bytes."""
 _INCOMPLETE: Final = "The operation did not complete (%s)"
 
 
 class TlsOnSocket:
-    """Takes the place of `_ssl._SSLSocket`: OpenSSL works in memory, and this moves its records."""
+    """Replaces `_ssl._SSLSocket`: OpenSSL works in memory, and this moves its records."""
 
     def __init__(self, context: Any, sock: SimSocket, *args: Any, **kwargs: Any) -> None:
         self._sock = weakref.ref(sock)
@@ -78,7 +78,9 @@ class TlsOnSocket:
             try:
                 result = call(*args)
             except ssl.SSLWantReadError:
-                if self._outgoing.pending or what != "read":  # a read does not wait for another's write
+                if (
+                    self._outgoing.pending or what != "read"
+                ):  # a read does not wait for another thread's write
                     self._flush(what, deadline)
                 self._fill(what, deadline)
             except ssl.SSLError:
