@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 LIMITS = Limits(rcv_buffer=16_384, min_rcv_buffer=4_096, buffered_bytes=64 * 1024)
 ENDS_WITHIN = 3_600 * SECOND
-"""By then every retransmission has given up and every TIME-WAIT has ended."""
+"""By then all retransmissions have timed out and every TIME-WAIT has expired."""
 
 
 @dataclass(eq=False)
@@ -54,6 +54,9 @@ class NearWrap:
 
 class TwoStacks(RuleBasedStateMachine):
     """Received bytes are the sent bytes, once and in order; memory stays limited; every connection ends."""
+
+    client_ip, server_ip = "10.0.0.1", "10.0.0.2"
+    """A subclass may set IPv6 addresses."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -96,8 +99,8 @@ class TwoStacks(RuleBasedStateMachine):
     @initialize(bad=st.one_of(st.just(PERFECT), impairments()), tso=st.booleans(), near_wrap=st.booleans())
     def begin(self, bad: Impairment, tso: bool, near_wrap: bool) -> None:
         self.net.wire.impairment = bad
-        self.client = self._host("10.0.0.1", tso, near_wrap)
-        self.server = self._host("10.0.0.2", tso, near_wrap)
+        self.client = self._host(self.client_ip, tso, near_wrap)
+        self.server = self._host(self.server_ip, tso, near_wrap)
         self.listener = self.server.listen(80, backlog=4)
 
     @precondition(lambda self: len(self.halves) < 8)
@@ -151,9 +154,9 @@ class TwoStacks(RuleBasedStateMachine):
 
     @rule()
     def partition_briefly(self) -> None:
-        self.net.wire.partition("10.0.0.1", "10.0.0.2")
+        self.net.wire.partition(self.client_ip, self.server_ip)
         self.net.advance(300 * MILLISECOND)
-        self.net.wire.heal("10.0.0.1", "10.0.0.2")
+        self.net.wire.heal(self.client_ip, self.server_ip)
 
     # --- invariants ---
 

@@ -22,19 +22,18 @@ from test.support import socket_helper
 DESCRIPTORS = 2048
 """test_above_fd_setsize opens as many sockets as the process may. It needs more than 1024."""
 
-NO_IPV6 = "IPv6: the stack is IPv4 only"
 NO_SIGNALS = "sends a signal to interrupt a call: signals are not simulated"
 NO_PROCESSES = "the server forks or starts processes, which have no simulated sockets"
 NO_UNIX = "unix sockets are not simulated, apart from socketpair"
 
 EXCLUDED: dict[str, Exclusions] = {
     "test_socket": [
-        (r"UDP6|UDPLITE6|ipv6|IPv6|tcp6|dual_?stack|flowinfo", NO_IPV6),
         (
             r"UDPLITE|SCTP|CAN|ISOTP|J1939|RDS|VSOCK|Bluetooth|TIPC|QIPCRTR|CryptoAPI",
             "other protocols than TCP and UDP are not simulated",
         ),
         (r"UnixStream|UnixDomain|AbstractNamespace|SCMRights|SendRecvFds|test_socket_fileno$", NO_UNIX),
+        (r"RFC3542Ancillary", "ancillary data is not simulated"),
         (r"Interrupted|[sS]endall_interrupted", NO_SIGNALS),
         (r"testRefCountGetNameInfo", "counts references in C code; a traceback through ours holds more"),
         (r"test_sethostname", "renames the machine"),
@@ -45,7 +44,6 @@ EXCLUDED: dict[str, Exclusions] = {
     "test_httplib": [],
     "test_httpservers": [
         (r"CGIHTTPServerTestCase\.(?!test_url_collapse_path)", NO_PROCESSES),
-        (r"ipv6", NO_IPV6),
     ],
 }
 
@@ -69,9 +67,9 @@ def main() -> int:
     support.verbose = 0
     most = min(DESCRIPTORS, resource.getrlimit(resource.RLIMIT_NOFILE)[1])
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-    socket_helper.IPV6_ENABLED = False  # it has asked the real kernel
+    socket_helper.IPV6_ENABLED = True  # it has probed the real kernel
     total = Tally()
-    with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
+    with tempfile.TemporaryDirectory() as directory, contextlib.chdir(directory):
         for name in args.modules:
             tally = run_suite(load(name), EXCLUDED[name], only=args.only, verbose=args.v)
             print(tally.line(name), flush=True)

@@ -22,6 +22,14 @@ TestTwoStacks = TwoStacks.TestCase
 TestTwoStacks.settings = settings(stateful_step_count=20, deadline=None)
 
 
+class TwoIpv6Stacks(TwoStacks):
+    client_ip, server_ip = "2001:db8::1", "2001:db8::2"
+
+
+TestTwoIpv6Stacks = TwoIpv6Stacks.TestCase
+TestTwoIpv6Stacks.settings = settings(TestTwoStacks.settings, max_examples=10)
+
+
 @given(strategies.any_packets(src=PEER, dst=SERVER))
 def test_drawn_packets_are_valid(raw: bytes):
     head, body = packets.Ipv4.decode(raw), raw[20:]
@@ -93,13 +101,13 @@ trains = st.lists(
 
 @given(trains, st.integers(0, 5 * SECOND))
 @settings(deadline=None, suppress_health_check=[HealthCheck.too_slow, HealthCheck.data_too_large])
-def test_a_stack_accepts_any_packets_and_sends_valid_ones(train: list[list[bytes]], gap: int):
+def test_a_stack_accepts_any_packets_and_sends_valid_ones(batch: list[list[bytes]], gap: int):
     stack = Stack(limits=LIMITS, rng=Random(1), secret=bytes(16))
     stack.add_address(parse_ip(SERVER))
     stack.tcp_listen(Endpoint(parse_ip(SERVER), 80), backlog=2)
     stack.udp_bind(Endpoint(parse_ip(SERVER), 53))
     now = 1 * SECOND
-    for pieces in train:
+    for pieces in batch:
         for raw in pieces:
             stack.receive(raw, "path", now)
         for tx in stack.take_packets(now):

@@ -1,6 +1,6 @@
-"""Make the same socket calls on a simulated host and on the kernel's loopback, and compare what they give.
+"""Make the same socket calls on a simulated host and on the kernel's loopback, and compare their results.
 
-Where the machine avoids a call, docs/network-in-a-process.md names the difference.
+Where the machine avoids a call, docs/simulated-sockets.md names the difference.
 `make fuzz` runs it longer.
 """
 
@@ -16,7 +16,7 @@ import struct
 import termios
 import time
 from collections import defaultdict
-from socket import IPPROTO_TCP, SOCK_DGRAM, SOCK_STREAM, SOL_SOCKET
+from socket import AF_INET, AF_INET6, IPPROTO_IPV6, IPPROTO_TCP, SOCK_DGRAM, SOCK_STREAM, SOL_SOCKET
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -29,7 +29,7 @@ from juneau.testing.network import Network
 pytestmark = pytest.mark.root
 
 LONG = os.environ.get("HYPOTHESIS_PROFILE") == "long"
-PATIENCE = 10.0
+SETTLE_TIMEOUT = 10.0
 """Real seconds for the kernel to reach the simulated state. It usually has, when a call returns."""
 BRIEF = 0.001
 """Timeout of calls that would block."""
@@ -42,7 +42,12 @@ EVENTS = 0x2FFF
 
 sockets = st.integers(0, MOST_SOCKETS - 1)
 ports = st.integers(0, PORTS - 1)
-ips = st.sampled_from(["127.0.0.1", "0.0.0.0", "127.0.0.2"])
+LOOPBACK, WILDCARD = ("127.0.0.1", "::1"), ("0.0.0.0", "::")
+"""An address is a pair: one for AF_INET sockets, and one for AF_INET6 sockets."""
+MAPPED = [(ip, f"::ffff:{ip}") for ip in ("127.0.0.1", "0.0.0.0", "127.0.0.2")]
+ips = st.sampled_from([LOOPBACK, WILDCARD, *MAPPED])
+foreign_ips = st.sampled_from([("192.0.2.1", "2001:db8::9"), ("192.0.2.1", "::ffff:192.0.2.1")])
+choices = st.integers(0, 1)
 payloads = st.sampled_from([b"abc", b"", b"x", bytes(range(250)) * 8])
 sizes = st.sampled_from([100, 0, 1, 2, 5000])
 receive_flags = st.sets(
@@ -51,6 +56,7 @@ receive_flags = st.sets(
 send_flags = st.sampled_from([0, socket.MSG_DONTWAIT, socket.MSG_NOSIGNAL])
 timeouts = st.sampled_from([None, 0, BRIEF])
 
+V6ONLY = IPPROTO_IPV6, socket.IPV6_V6ONLY
 SETTABLE = {
     (SOL_SOCKET, socket.SO_REUSEADDR): [1, 0, 7, b"x"],
     (SOL_SOCKET, socket.SO_KEEPALIVE): [1, 0],
@@ -60,11 +66,14 @@ SETTABLE = {
     (SOL_SOCKET, socket.SO_RCVBUF): [100_000, 200_000],
     (SOL_SOCKET, socket.SO_RCVLOWAT): [3, 0],
     (SOL_SOCKET, socket.SO_TYPE): [1],
+    V6ONLY: [1, 0, 7],
+    (IPPROTO_IPV6, socket.IPV6_UNICAST_HOPS): [9, 256],
     (IPPROTO_TCP, socket.TCP_KEEPIDLE): [600, 0, 40_000],
     (IPPROTO_TCP, socket.TCP_KEEPCNT): [3, 0, 128],
     (IPPROTO_TCP, socket.TCP_USER_TIMEOUT): [600_000, -1],
 }
 READABLE = [
+    V6ONLY,
     *(
         (SOL_SOCKET, name)
         for name in (socket.SO_ERROR, socket.SO_ACCEPTCONN, socket.SO_TYPE, socket.SO_PROTOCOL)
@@ -93,6 +102,9 @@ class Side:
             sock.setsockopt(IPPROTO_TCP, socket.TCP_NODELAY, 1)
         return sock
 
+    def address(self, index, ip, port):
+        return ip[self[index].family == AF_INET6], 0 if port is None else self.first_port + port
+
     def outcome(self, call):
         try:
             return self.comparable(call(self))
@@ -101,8 +113,9 @@ class Side:
 
     def comparable(self, value):
         match value:
-            case (str(ip), int(port)):
-                return ip, "ephemeral" if port in EPHEMERAL else port and f"port {port - self.first_port}"
+            case (str(ip), int(port), *rest):
+                name = "ephemeral" if port in EPHEMERAL else port and f"port {port - self.first_port}"
+                return ip, name, *rest
             case tuple() | list():
                 return [self.comparable(item) for item in value]
             case socket.socket():
@@ -145,7 +158,7 @@ def peer_name(sock):
 
 class BothSides(RuleBasedStateMachine):
     kind = SOCK_STREAM
-    patience = PATIENCE
+    families = (AF_INET,)
 
     def __init__(self):
         super().__init__()
@@ -159,7 +172,7 @@ class BothSides(RuleBasedStateMachine):
         with self.net.entered(self.host):
             assert self.simulated.outcome(call) == expected
             state = self.simulated.state()
-        deadline = time.monotonic() + self.patience
+        deadline = time.monotonic() + SETTLE_TIMEOUT
         while self.kernel.state() != state and time.monotonic() < deadline:
             time.sleep(0.001)
         assert state == self.kernel.state()
@@ -178,22 +191,34 @@ class BothSides(RuleBasedStateMachine):
         calls.add(call)
         return True
 
-    def has_room(self):
+    def changes_family(self, sock, ip):
+        """Return whether a dual-stack UDP socket that has connected over IPv6 would now use IPv4."""
+        real = self.kernel[sock]
+        if self.kind != SOCK_DGRAM or real.family != AF_INET6 or real.fileno() < 0 or ip not in MAPPED:
+            return False
+        return real.getsockname()[0] == "::1" and not real.getsockopt(*V6ONLY)
+
+    def first_socket(self):
+        """Return the address at which a socket of either family reaches the first one."""
+        return LOOPBACK if self.kernel[0].family == AF_INET6 else MAPPED[0]
+
+    def below_socket_limit(self):
         return len(self.kernel.sockets) < MOST_SOCKETS
 
-    @rule()
-    def create(self):
-        if self.has_room():
-            self.both(lambda side: side.add(socket.socket(type=self.kind)))
+    @rule(choice=choices)
+    def create(self, choice):
+        family = self.families[choice % len(self.families)]
+        if self.below_socket_limit():
+            self.both(lambda side: side.add(socket.socket(family, self.kind)))
 
     @rule(sock=sockets)
     def dup(self, sock):
-        if self.has_room():
+        if self.below_socket_limit():
             self.both(lambda side: side.add(side[sock].dup()))
 
-    @rule(sock=sockets, ip=ips | st.just("192.0.2.1"), port=ports | st.none())
+    @rule(sock=sockets, ip=ips | foreign_ips, port=ports | st.none())
     def bind(self, sock, ip, port):
-        self.both(lambda side: side[sock].bind((ip, 0 if port is None else side.first_port + port)))
+        self.both(lambda side: side[sock].bind(side.address(sock, ip, port)))
 
     @rule(sock=sockets)
     def listen(self, sock):
@@ -206,16 +231,18 @@ class BothSides(RuleBasedStateMachine):
             child, address = side[sock].accept()
             return side.add(child), address
 
-        if self.has_room():
+        if self.below_socket_limit():
             self.both(call)
 
     @rule(sock=sockets, ip=ips, port=ports, name=st.sampled_from(["connect", "connect_ex"]))
     def connect(self, sock, ip, port, name):
+        if self.changes_family(sock, ip):
+            return
         own = self.kernel.outcome(lambda side: side[sock].getsockname())
         if f"port {port}" in own and not self.allows(sock, "", not_after="shutdown"):
             return  # a socket that is shut down connects to itself
         if self.allows(sock, "connect", not_after="listen"):  # versions of Linux differ
-            self.both(lambda side: getattr(side[sock], name)((ip, side.first_port + port)))
+            self.both(lambda side: getattr(side[sock], name)(side.address(sock, ip, port)))
 
     @rule(sock=sockets, data=payloads, flags=send_flags, name=st.sampled_from(["send", "sendall"]))
     def send(self, sock, data, flags, name):
@@ -223,7 +250,8 @@ class BothSides(RuleBasedStateMachine):
 
     @rule(sock=sockets, data=payloads, ip=ips, port=ports)
     def sendto(self, sock, data, ip, port):
-        self.both(lambda side: side[sock].sendto(data, (ip, side.first_port + port)))
+        if not self.changes_family(sock, ip):
+            self.both(lambda side: side[sock].sendto(data, side.address(sock, ip, port)))
 
     @rule(sock=sockets, parts=st.lists(payloads, max_size=2))
     def sendmsg(self, sock, parts):
@@ -279,34 +307,52 @@ class BothSides(RuleBasedStateMachine):
 
 
 class Tcp(BothSides):
-    @initialize(steps=st.sampled_from([5, 4, 3, 1]), reuse=st.booleans(), timeout=timeouts)
-    def begin(self, steps, reuse, timeout):
-        """Go some of the way to a connection, which random calls would seldom find."""
-        self.create()
-        self.create()
+    @initialize(
+        steps=st.sampled_from([5, 4, 3, 1]),
+        reuse=st.booleans(),
+        timeout=timeouts,
+        pair=st.tuples(choices, choices),
+        listen_at=st.sampled_from([LOOPBACK, WILDCARD]),
+    )
+    def begin(self, steps, reuse, timeout, pair, listen_at):
+        """Make some of the calls that open a connection, which random calls would seldom find."""
+        for choice in pair:
+            self.create(choice)
         self.setsockopt(0, ((SOL_SOCKET, socket.SO_REUSEADDR), int(reuse)))
-        way = (
+        calls = (
             lambda: self.settimeout(1, timeout),
-            lambda: self.bind(0, "127.0.0.1", 0),
+            lambda: self.bind(0, listen_at, 0),
             lambda: self.listen(0),
-            lambda: self.connect(1, "127.0.0.1", 0, "connect"),
+            lambda: self.connect(1, self.first_socket(), 0, "connect"),
             lambda: self.accept(0),
         )
-        for step in way[:steps]:
-            step()
+        for call in calls[:steps]:
+            call()
 
 
 class Udp(BothSides):
     kind = SOCK_DGRAM
 
-    @initialize(bound=st.sampled_from([2, 1, 0]), connected=st.booleans())
-    def begin(self, bound, connected):
-        self.create()
-        self.create()
-        for n in range(bound):
-            self.bind(n, "127.0.0.1", n)
+    @initialize(
+        bound=st.lists(st.sampled_from([LOOPBACK, WILDCARD]), max_size=2),
+        connected=st.booleans(),
+        pair=st.tuples(choices, choices),
+    )
+    def begin(self, bound, connected, pair):
+        for choice in pair:
+            self.create(choice)
+        for n, ip in enumerate(bound):
+            self.bind(n, ip, n)
         if connected:
-            self.connect(1, "127.0.0.1", 0, "connect")
+            self.connect(1, self.first_socket(), 0, "connect")
+
+
+class TcpBothFamilies(Tcp):
+    families = AF_INET6, AF_INET
+
+
+class UdpBothFamilies(Udp):
+    families = AF_INET6, AF_INET
 
 
 def compare(machine, **changes):
@@ -320,6 +366,6 @@ def compare(machine, **changes):
         run_state_machine_as_test(machine, settings=settings(usual, **chosen | changes))
 
 
-@pytest.mark.parametrize("machine", [Tcp, Udp])
-def test_calls_give_what_linux_gives(machine):
+@pytest.mark.parametrize("machine", [Tcp, Udp, TcpBothFamilies, UdpBothFamilies])
+def test_calls_have_the_results_of_linux(machine):
     compare(machine)

@@ -12,16 +12,19 @@ import signal
 import socket
 import ssl as ssl_module
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Any, NoReturn
 
 from juneau.netstack.aio import Server, start_tls
 from juneau.netstack.aio.tls import TlsTimeouts
-from juneau.netstack.types import Endpoint, format_ip, parse_ip
-from juneau.testing.network.aio import socket_takeover
+from juneau.netstack.types import Endpoint, format_ip, parse_ip, unmap_ipv4
+from juneau.testing.network.aio import happy_eyeballs, socket_takeover
 from juneau.testing.network.aio.executor_methods import ExecutorLoop
-from juneau.testing.network.aio.socket_transports import adopt_connection
+from juneau.testing.network.aio.socket_transports import adopt_connection, adopt_datagram
 from juneau.testing.network.errors import refuse
 from juneau.testing.network.hosts.host import current_boot
+from juneau.testing.network.hosts.resolver import AddressInfo
+from juneau.testing.network.stdlib.sockets import SimSocket
 
 ProtocolFactory = Callable[[], asyncio.BaseProtocol]
 
@@ -53,11 +56,14 @@ class NetworkLoop(ExecutorLoop):
             ssl, ssl_handshake_timeout=ssl_handshake_timeout, ssl_shutdown_timeout=ssl_shutdown_timeout
         )
         boot = current_boot()
+        extra = {}
         if sock is not None:
             if host is not None or port is not None:
                 raise ValueError("host/port and sock can not be specified at the same time")
-            endpoint = socket_takeover.claim_listener(sock)
-            hosts, port = [format_ip(endpoint.ip)], endpoint.port
+            endpoints = socket_takeover.claim_listener(sock)
+            hosts, port = [format_ip(endpoint.ip) for endpoint in endpoints], endpoints[0].port
+            if sock.family == socket.AF_INET6:
+                extra["family"] = sock.family  # IPv4 clients have mapped addresses
         elif host is None and port is None:
             raise ValueError("Neither host/port nor sock were specified")
         else:
@@ -74,6 +80,7 @@ class NetworkLoop(ExecutorLoop):
                 ssl=ssl,
                 backlog=backlog,
                 start_serving=start_serving,
+                extra=extra,
                 ssl_handshake_timeout=ssl_handshake_timeout,
                 ssl_shutdown_timeout=ssl_shutdown_timeout,
             )
@@ -114,7 +121,6 @@ class NetworkLoop(ExecutorLoop):
         interleave: int | None = None,
         all_errors: bool = False,
     ) -> tuple[Any, Any]:
-        """`happy_eyeballs_delay` and `interleave` have no effect: addresses are tried one after another."""
         _only_with(
             ssl,
             server_hostname=server_hostname,
@@ -134,18 +140,36 @@ class NetworkLoop(ExecutorLoop):
             )
         if host is None and port is None:
             raise ValueError("host and port was not specified and no sock specified")
-        infos = await self.resolve(host, port, family, socket.SOCK_STREAM, proto, flags)
+        hints = family, socket.SOCK_STREAM, proto, flags
+        infos = await self.resolve(host, port, *hints)
+        local_infos = None if local_addr is None else await self.resolve(*local_addr[:2], *hints)
+        if interleave is None:
+            interleave = int(happy_eyeballs_delay is not None)
+        infos = happy_eyeballs.interleaved(infos, interleave)
         errors: list[OSError] = []
         try:
-            for info in infos:
-                try:
-                    return await self._connect(
-                        protocol_factory, info[4], local_addr, ssl, server_hostname, timeouts, family
-                    )
-                except ssl_module.SSLError:
-                    raise
-                except OSError as error:
-                    errors.append(error)
+            if len(infos) > 1 and happy_eyeballs_delay is not None:
+                attempts = [partial(self._connect_socket, info, local_infos) for info in infos]
+                if winner := await happy_eyeballs.race(attempts, happy_eyeballs_delay, errors):
+                    with winner:
+                        return await adopt_connection(
+                            winner,
+                            protocol_factory,
+                            ssl=ssl,
+                            server_hostname=server_hostname,
+                            timeouts=timeouts,
+                        )
+            else:
+                for info in infos:
+                    try:
+                        local = _matching(local_infos, info)
+                        return await self._connect(
+                            protocol_factory, info[4], local, ssl, server_hostname, timeouts
+                        )
+                    except ssl_module.SSLError:
+                        raise
+                    except OSError as error:
+                        errors.append(error)
             if all_errors:
                 raise ExceptionGroup("create_connection failed", errors)
             if len(errors) == 1:
@@ -157,32 +181,41 @@ class NetworkLoop(ExecutorLoop):
     async def _connect(
         self,
         protocol_factory: ProtocolFactory,
-        remote: tuple[str, int],
-        local_addr: tuple[str, int] | None,
+        remote: tuple[Any, ...],
+        local: tuple[Any, ...] | None,
         ssl: Any,
         server_hostname: str | None,
         timeouts: TlsTimeouts,
-        family: int,
     ) -> tuple[Any, Any]:
         boot = current_boot()
-        ip = remote[0] if remote[0] != "0.0.0.0" else "127.0.0.1"
-        local = (format_ip(boot.source(parse_ip(ip))), 0)
-        if local_addr is not None:
-            info = (await self.network.names.getaddrinfo_async(*local_addr[:2], family, socket.SOCK_STREAM))[
-                0
-            ]
-            local = info[4]
-            boot.ports.check(Endpoint(parse_ip(local[0]), local[1]), reuse=True)
+        ip = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(remote[0], remote[0])
+        source = format_ip(boot.source(unmap_ipv4(parse_ip(ip))))
+        if local is not None:
+            boot.ports.check(Endpoint(unmap_ipv4(parse_ip(local[0])), local[1]), reuse=True)
         return await boot.aio.create_connection(
             protocol_factory,
             ip,
             remote[1],
             ssl=ssl,
             server_hostname=server_hostname,
-            local_addr=local,
+            local_addr=(source, 0) if local is None else (local[0], local[1]),
             ssl_handshake_timeout=timeouts.handshake,
             ssl_shutdown_timeout=timeouts.shutdown,
+            extra={"family": socket.AF_INET6} if ":" in ip else None,
         )
+
+    async def _connect_socket(self, info: AddressInfo, local_infos: list[AddressInfo] | None) -> SimSocket:
+        """Connect without creating a protocol, which only the winner of a race gets."""
+        sock = SimSocket(*info[:3])
+        try:
+            sock.setblocking(False)
+            if (local := _matching(local_infos, info)) is not None:
+                sock.bind(local)
+            await self.sock_connect(sock, info[4])
+        except BaseException:
+            sock.close()
+            raise
+        return sock
 
     async def connect_accepted_socket(
         self,
@@ -242,22 +275,45 @@ class NetworkLoop(ExecutorLoop):
         if sock is not None:
             if any((local_addr, remote_addr, family, proto, flags, reuse_port, allow_broadcast)):
                 raise ValueError("socket modifier keyword arguments can not be used when sock is specified")
+            if socket_takeover.is_ipv6_datagram(sock):
+                return await adopt_datagram(sock, protocol_factory)
             local_addr, remote_addr = socket_takeover.claim_datagram(sock)
         elif not (family or local_addr or remote_addr):
             raise ValueError("unexpected address family")
-        names = self.network.names
-        local, remote = [
-            None
-            if addr is None
-            else (await names.getaddrinfo_async(addr[0], addr[1], family, socket.SOCK_DGRAM, proto, flags))[
-                0
-            ][4]
-            for addr in (local_addr, remote_addr)
-        ]
+        by_family: dict[int, list[Any]] = {}
+        """The local and the remote address."""
+        for side, addr in enumerate((local_addr, remote_addr)):
+            if addr is not None:
+                for info in await self.resolve(addr[0], addr[1], family, socket.SOCK_DGRAM, proto, flags):
+                    pair = by_family.setdefault(info[0], [None, None])
+                    pair[side] = pair[side] or info[4]
+        errors = []
+        for each, (local, remote) in (by_family or {family or socket.AF_INET: [None, None]}).items():
+            if (local is None, remote is None) == (local_addr is None, remote_addr is None):
+                try:
+                    return await self._open_datagram(protocol_factory, each, local, remote)
+                except OSError as error:
+                    errors.append(error)
+        raise errors[0] if errors else ValueError("can not get address information")
+
+    async def _open_datagram(
+        self, protocol_factory: ProtocolFactory, family: int, local: Any, remote: Any
+    ) -> tuple[Any, Any]:
         boot = current_boot()
-        if remote is not None and (local is None or local[0] == "0.0.0.0"):
-            local = (format_ip(boot.source(parse_ip(remote[0]))), 0 if local is None else local[1])
-        return await boot.aio.create_datagram_endpoint(protocol_factory, local, remote)
+        if family != socket.AF_INET6:
+            if remote is not None and (local is None or local[0] == "0.0.0.0"):
+                local = (format_ip(boot.source(parse_ip(remote[0]))), 0 if local is None else local[1])
+            return await boot.aio.create_datagram_endpoint(protocol_factory, local, remote)
+        sock = SimSocket(family, socket.SOCK_DGRAM)
+        try:
+            if local is not None:
+                sock.bind(local)
+            if remote is not None:
+                sock.connect(remote)
+        except BaseException:
+            sock.close()
+            raise
+        return await adopt_datagram(sock, protocol_factory, remote)
 
     # Signals, unix sockets, pipes and subprocesses, which are not simulated
 
@@ -291,6 +347,16 @@ class NetworkLoop(ExecutorLoop):
 
     async def subprocess_shell(self, *args: Any, **kwargs: Any) -> NoReturn:
         refuse("subprocesses", "run the program as a task on a host of its own")
+
+
+def _matching(local_infos: list[AddressInfo] | None, remote: AddressInfo) -> tuple[Any, ...] | None:
+    """Return the first local address of the family of `remote`; None if the program has passed none."""
+    if local_infos is None:
+        return None
+    for info in local_infos:
+        if info[0] == remote[0]:
+            return info[4]
+    raise OSError(f"no matching local address with family={remote[0]!r} found")
 
 
 def _check_signal(sig: int) -> None:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import errno
 import socket
-from collections.abc import Callable
+import weakref
+from collections.abc import Callable, MutableMapping
 from functools import partial
 from typing import Any, Final
 
@@ -31,8 +32,10 @@ class SocketLoop(VirtualLoop):
         self.network = network
         self._readers: Watched = {}
         self._writers: Watched = {}
+        self._transports: MutableMapping[int, Any] = weakref.WeakValueDictionary()
+        """asyncio's own transports add themselves here."""
 
-    # Watching
+    # Readers and writers
 
     def add_reader(self, fd: Any, callback: Callable[..., object], *args: Any) -> None:  # type: ignore[override]
         """Call `callback` in each iteration while `fd` is readable. Raises Misuse unless `fd` is a socket or
@@ -48,6 +51,15 @@ class SocketLoop(VirtualLoop):
 
     def remove_writer(self, fd: Any) -> bool:
         return self._remove(self._writers, fd)
+
+    def _add_reader(self, fd: int, callback: Callable[..., object], *args: Any, context: Any = None) -> None:
+        """asyncio's own transports call these private variants."""
+        self.add_reader(fd, callback, *args)
+
+    def _add_writer(self, fd: int, callback: Callable[..., object], *args: Any, context: Any = None) -> None:
+        self.add_writer(fd, callback, *args)
+
+    _remove_reader, _remove_writer = remove_reader, remove_writer
 
     def _add(self, watched: Watched, fd: Any, callback: Callable[..., object], args: tuple[Any, ...]) -> None:
         self._check_closed()

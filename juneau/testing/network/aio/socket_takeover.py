@@ -17,18 +17,23 @@ from juneau.testing.network.stdlib.sockets import SimSocket
 E = TypeVar("E", bound=SocketFile)
 
 
-def claim_listener(sock: Any) -> Endpoint:
-    """Return the address of a bound socket, and close its own listener: a server listens there instead."""
+def claim_listener(sock: Any) -> tuple[Endpoint, ...]:
+    """Return the addresses of a bound socket, and close its own listener: a server takes its place."""
     return _socket_file(sock, TcpSocketFile).pass_to_server()
 
 
 def claim_connection(sock: Any) -> TcpSocketFile:
-    """Return the end of a connected socket, for a transport that takes it over."""
+    """Return the file of a connected socket, for a transport that takes it over."""
     file = _socket_file(sock, TcpSocketFile)
     file.connection()
     if file.is_taken_over:
         raise os_error(errno.EBUSY, f"{sock!r} already has a transport")
     return file
+
+
+def is_ipv6_datagram(sock: Any) -> bool:
+    """Raises ValueError unless `sock` is a UDP socket of this network."""
+    return _socket_file(sock, UdpSocketFile).ipv6
 
 
 def claim_datagram(sock: Any) -> tuple[Address | None, Address | None]:

@@ -1,8 +1,9 @@
-"""Turn a connected socket, which the program created itself, into an asyncio transport."""
+"""Turn a simulated socket into an asyncio transport."""
 
 from __future__ import annotations
 
 import asyncio
+from asyncio import selector_events
 from collections.abc import Callable
 from typing import Any
 
@@ -10,6 +11,7 @@ from juneau.netstack.aio import TcpTransport
 from juneau.netstack.aio.connect import handed_over
 from juneau.netstack.aio.tls import TlsTimeouts, ssl_protocol
 from juneau.testing.network.aio.socket_takeover import claim_connection
+from juneau.testing.network.stdlib.sockets import SimSocket
 
 
 async def adopt_connection(
@@ -38,6 +40,40 @@ async def adopt_connection(
             server_side=server_side,
             server_hostname=server_hostname,
         )
-    transport: Any = TcpTransport(aio, file.connection(), outer, extra={})
+    transport: Any = TcpTransport(
+        aio, file.connection(), outer, extra={"family": file.family} if file.ipv6 else {}
+    )
     file.pass_to_transport(transport)
     return await handed_over(transport, outer, waiter, tls=bool(ssl)), protocol
+
+
+class _DatagramTransport(selector_events._SelectorDatagramTransport):  # type: ignore[name-defined,misc]
+    """asyncio's own transport. That of the stack has one address family, and an AF_INET6 socket has both."""
+
+    def __init__(self, sock: SimSocket, *args: Any, **kwargs: Any) -> None:
+        self._aio = sock.open_file().boot.aio
+        super().__init__(self._aio.loop, sock, *args, **kwargs)
+        self._aio.resources[self] = None  # a crash of the host aborts it
+
+    def __repr__(self) -> str:
+        return f"<DatagramTransport {self.get_extra_info('sockname')}>"
+
+    def _call_connection_lost(self, exc: Exception | None) -> None:
+        self._aio.resources.pop(self, None)
+        super()._call_connection_lost(exc)
+
+
+async def adopt_datagram(
+    sock: SimSocket, protocol_factory: Callable[[], asyncio.BaseProtocol], remote: Any = None
+) -> tuple[Any, Any]:
+    """Return the transport and the protocol, after `connection_made`. `remote`: the only destination."""
+    sock.setblocking(False)
+    waiter = asyncio.get_running_loop().create_future()
+    protocol = protocol_factory()
+    transport = _DatagramTransport(sock, protocol, remote, waiter)
+    try:
+        await waiter
+    except BaseException:
+        transport.close()
+        raise
+    return transport, protocol

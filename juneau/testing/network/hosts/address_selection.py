@@ -39,10 +39,10 @@ _MULTICAST: Final = parse_ip("ff00::")
 
 def source_address(own: Sequence[int], remote: int) -> int | None:
     """Return the source address of a host with the addresses `own`; None if it has none of that family."""
-    if is_loopback(remote):
-        return LOOPBACK_IPV6 if is_ipv6(remote) else LOOPBACK_IP
     if remote in own:
         return remote
+    if is_loopback(remote):
+        return LOOPBACK_IPV6 if is_ipv6(remote) else LOOPBACK_IP
     if not is_ipv6(remote):
         return next((ip for ip in own if not is_ipv6(ip)), None)
     label = _policy(remote).label
@@ -57,10 +57,11 @@ def sort_destinations(own: Sequence[int], destinations: Iterable[int]) -> list[i
     """Sort as a host with the addresses `own` does. Equally good destinations keep their order."""
 
     def rank(ip: int) -> tuple[int, ...]:
-        ip = unmap_ipv4(ip)
-        source, policy = source_address(own, ip), _policy(ip)
+        source, policy = source_address(own, unmap_ipv4(ip)), _policy(ip)
         if source is None:  # rule 1
             return 1, -policy.precedence, _scope(ip)
+        if is_ipv6(ip):  # glibc ranks a mapped address as an IPv6 address
+            source = map_ipv4(source)
         return (
             0,
             _scope(source) != _scope(ip),  # rule 2

@@ -14,33 +14,69 @@ from juneau.netstack.aio import AsyncStack
 from juneau.netstack.aio.errors import os_error
 from juneau.netstack.aio.scheduler import deliver
 from juneau.netstack.stack import Stack
-from juneau.netstack.types import Micros, Misuse, Path, TxPacket, format_ip
+from juneau.netstack.types import (
+    LOOPBACK_IPV6,
+    Micros,
+    Misuse,
+    Path,
+    TxPacket,
+    format_ip,
+    is_ipv6,
+    is_loopback,
+    is_wildcard,
+    unmap_ipv4,
+)
+from juneau.netstack.wire import ipv6
+from juneau.testing.network.hosts.address_selection import (
+    LOOPBACK_IP,
+    is_multicast,
+    needs_zone,
+    source_address,
+)
 from juneau.testing.network.hosts.ports import PortTable
 from juneau.testing.network.hosts.resolver import Resolver
 from juneau.testing.network.hosts.simulation import Simulation
 from juneau.testing.network.patching.shims import THIS_THREAD
 from juneau.testing.network.scheduler.loop import CURRENT_BOOT, OUTLASTS_RUN, running_boot
+from juneau.testing.packets import destination
 
 T = TypeVar("T")
 
-LOOPBACK_IP: Final = 0x7F000001
 LOOPBACK_DELAY: Final[Micros] = 10
-"""Not 0, so that time passes while programs of one host talk. Calls of sockets do not wait for it."""
+"""Not 0, so that time passes during an exchange within one host. Socket calls do not wait for it."""
 KERNEL_BURST: Final = 1024
-"""Most packets that a host takes from its stack at once, where the event loop does not."""
+"""The batch size for packets that `settle_kernel` takes from the stack."""
 REAP_ROUNDS: Final = 100
 """How many times the tasks of a crashed host are cancelled before they are abandoned."""
 
 
 class KernelSide:
-    """Base class of sockets that get their events even while a blocking call holds up the event loop."""
+    """Base class of sockets that get their events even while a blocking call stalls the event loop."""
 
 
 class _HostStack(AsyncStack):
-    default_source = 0
+    host_ips: tuple[int, ...] = ()
 
     def source(self, remote: int) -> int:
-        return self.default_source
+        """For IPv4, this is the host's first address, also towards loopback."""
+        first = next((ip for ip in self.host_ips if not is_ipv6(ip)), None)
+        return _source(self.host_ips, remote) if first is None or is_ipv6(remote) else first
+
+
+def _source(own: tuple[int, ...], remote: int) -> int:
+    if (source := source_address(own, remote)) is None:
+        family = "IPv6" if is_ipv6(remote) else "IPv4"
+        raise os_error(errno.ENETUNREACH, f"{format_ip(remote)}: this host has no {family} address")
+    return source
+
+
+def check_addresses(name: str, ips: tuple[int, ...], mtu: int) -> None:
+    """Raise Misuse for an IPv6 address that a simulated host cannot have."""
+    for ip in filter(is_ipv6, ips):
+        if is_wildcard(ip) or is_loopback(ip) or is_multicast(ip) or needs_zone(ip) or unmap_ipv4(ip) != ip:
+            raise Misuse(f"host {name}: {format_ip(ip)} is not a global or unique local unicast address")
+        if mtu < ipv6.MIN_MTU:
+            raise Misuse(f"host {name}: the network's mtu is {mtu}, and IPv6 needs {ipv6.MIN_MTU} or more")
 
 
 class Boot:
@@ -55,7 +91,7 @@ class Boot:
         network = host.network
         random = self.random = Random(f"{network.seed}/{host.name}/{number}")
         self._looped: deque[tuple[Micros, bytes]] = deque()
-        """Packets on their way from this host to itself, and when they arrive."""
+        """Loopback packets in flight, with their arrival times."""
         stack = Stack(
             link=network.link_type,
             limits=network.limits,
@@ -64,7 +100,7 @@ class Boot:
             secret=random.randbytes(32),
         )
         stack.loopback = True
-        for ip in (*host.ips, LOOPBACK_IP):
+        for ip in (*host.ips, LOOPBACK_IP, LOOPBACK_IPV6):
             stack.add_address(ip)
         self.aio = _HostStack(
             stack,
@@ -74,7 +110,7 @@ class Boot:
             name=host.name,
             route=self._route,
         )
-        self.aio.default_source = host.ips[0]
+        self.aio.host_ips = host.ips
         self.ports = PortTable(stack, random)
 
     def run(self, call: Callable[..., T], *args: Any, **kwargs: Any) -> T:
@@ -92,10 +128,8 @@ class Boot:
         return ip in self.aio.stack.addresses
 
     def source(self, remote_ip: int) -> int:
-        """Return the source address for packets to `remote_ip`."""
-        if not self.owns(remote_ip):
-            return self.host.ips[0]
-        return remote_ip if remote_ip in self.host.ips else LOOPBACK_IP
+        """Return the source address for packets to `remote_ip`. Raises OSError (ENETUNREACH)."""
+        return _source(self.host.ips, remote_ip)
 
     def receive(self, packet: bytes, source: str, csum_ok: bool) -> None:
         """Process a packet from the wire."""
@@ -131,7 +165,7 @@ class Boot:
         self.run(self.aio.wake)  # also arms the stack's timer
 
     def flush_loopback(self) -> None:
-        """Deliver at once what the host has sent to itself. Linux does so before `send` returns."""
+        """Deliver all loopback packets at once. Linux does so before `send` returns."""
         while self._looped and self.alive:
             self.aio.receive(self._looped.popleft()[1], "lo", self.aio.clock(), csum_ok=True)
             self.settle_kernel()
@@ -148,7 +182,7 @@ class Boot:
             return
         network = self.host.network
         for packet in packets:
-            if self.owns(int.from_bytes(packet.header[16:20], "big")):
+            if self.owns(destination(packet.header)):
                 raw, arrives = packet.to_bytes(), network.clock.now + LOOPBACK_DELAY
                 network.capture_packet(f"{self.host.name} lo", "out", raw)
                 self._looped.append((arrives, raw))
@@ -180,7 +214,7 @@ class Host:
     ) -> None:
         self.network, self.name, self.ips, self.names, self.vpc = network, name, ips, names, vpc
         self.interfaces = [name]
-        """The names of its connections to the wire."""
+        """The names of its endpoints on the wire."""
         self._on_start = boot
         self._boots = 0
         self._boot: Boot | None = None
@@ -191,7 +225,13 @@ class Host:
 
     @property
     def ip(self) -> str:
+        """The host's first address."""
         return format_ip(self.ips[0])
+
+    @property
+    def ipv6(self) -> str | None:
+        """The host's first IPv6 address, if it has one besides ::1."""
+        return next((format_ip(ip) for ip in self.ips if is_ipv6(ip)), None)
 
     @property
     def up(self) -> bool:
@@ -224,9 +264,9 @@ class Host:
         return await self.create_task(coro)
 
     def crash(self) -> None:
-        """Power the host off. It sends no FIN and no RST, so its peers notice only by their timeouts.
+        """Power the host off. It sends no FIN and no RST, so its peers detect it only by timeouts.
 
-        Its tasks are cancelled, its threads end and its timers never fire. None can use the network.
+        Its tasks are cancelled, its threads exit and its timers never fire. None can use the network.
         """
         boot = self.boot
         self._boot, boot.alive = None, False

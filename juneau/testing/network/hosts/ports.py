@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import errno
+from collections.abc import Callable, Sequence
 from random import Random
 from typing import Protocol
 
 from juneau.netstack.aio.errors import os_error
 from juneau.netstack.aio.sock import address
 from juneau.netstack.stack import Stack
-from juneau.netstack.types import Endpoint, FourTuple
+from juneau.netstack.types import Endpoint, FourTuple, Misuse, Refused, is_ipv6, is_wildcard
+from juneau.netstack.udp import EPHEMERAL_PORTS
 
 
 class BoundSocket(Protocol):
@@ -18,13 +20,17 @@ class BoundSocket(Protocol):
     local: Endpoint
 
     @property
+    def endpoints(self) -> Sequence[Endpoint]:
+        """`local`; for a dual-stack socket, the wildcard of each family."""
+
+    @property
     def reuses(self) -> bool:
         """SO_REUSEADDR or SO_REUSEPORT is set."""
 
 
 class PortTable:
     def __init__(self, stack: Stack, random: Random) -> None:
-        self._tcp, self._random = stack.tcp, random
+        self._stack, self._tcp, self._random = stack, stack.tcp, random
         self.streams: dict[int, list[BoundSocket]] = {}
         self.datagrams: dict[int, list[BoundSocket]] = {}
         self.exclusive: set[FourTuple] = set()
@@ -34,10 +40,27 @@ class PortTable:
         """Return an ephemeral TCP port on which no socket is bound or listens."""
         ports = range(self._tcp.settings.ephemeral_low, self._tcp.settings.ephemeral_high + 1)
         listening = {listener.local.port for listener in self._tcp.listeners()}
+        return self._search(ports, lambda port: port not in self.streams and port not in listening)
+
+    def free_for_udp(self, endpoints: Sequence[Endpoint]) -> int:
+        """Return an ephemeral UDP port that is free at the addresses of all `endpoints`."""
+
+        def is_free(port: int) -> bool:
+            try:
+                for endpoint in endpoints:  # asyncio's IPv4 transports are known only to the stack
+                    self._stack.udp_bind(Endpoint(endpoint.ip, port)).close()
+            except Misuse:
+                return False
+            except Refused as exc:
+                raise os_error(errno.ENOBUFS, str(exc)) from exc
+            return port not in self.datagrams
+
+        return self._search(EPHEMERAL_PORTS, is_free)
+
+    def _search(self, ports: range, is_free: Callable[[int], bool]) -> int:
         start = self._random.randrange(len(ports))
         for step in range(len(ports)):
-            port = ports[(start + step) % len(ports)]
-            if port not in self.streams and port not in listening:
+            if is_free(port := ports[(start + step) % len(ports)]):
                 return port
         raise os_error(errno.EADDRINUSE, "bind: no ephemeral port is free")
 
@@ -46,19 +69,20 @@ class PortTable:
         if not local.port:
             return
         others = [(listener.local, False) for listener in self._tcp.listeners()]
-        others += [(h.local, h.reuses) for h in self.streams.get(local.port, ()) if h is not binder]
+        bound = self.streams.get(local.port, ())
+        others += [(other, sock.reuses) for sock in bound if sock is not binder for other in sock.endpoints]
         for entry in (*self._tcp.connections(), *self._tcp.time_waits()):
             flow = entry.flow
-            if flow.local_port == local.port and getattr(entry, "user", None) not in self.streams.get(
-                local.port, ()
-            ):
+            if flow.local_port == local.port and getattr(entry, "user", None) not in bound:
                 others.append((Endpoint(flow.local_ip, flow.local_port), flow not in self.exclusive))
         if any(overlap(local, other) and not (reuse and reuses) for other, reuses in others):
             raise os_error(errno.EADDRINUSE, f"bind {address(local)!r}")
 
 
 def overlap(one: Endpoint, other: Endpoint) -> bool:
-    return one.port == other.port and (one.ip == other.ip or not one.ip or not other.ip)
+    if one.port != other.port or is_ipv6(one.ip) != is_ipv6(other.ip):
+        return False
+    return one.ip == other.ip or is_wildcard(one.ip) or is_wildcard(other.ip)
 
 
 def release_port(table: dict[int, list[BoundSocket]], sock: BoundSocket) -> None:

@@ -27,7 +27,7 @@ from juneau.netstack.types import (
     unmap_ipv4,
 )
 from juneau.testing.network.hosts.address_selection import LOOPBACK_IP, needs_zone, sort_destinations
-from juneau.testing.network.scheduler.loop import CURRENT_BOOT
+from juneau.testing.network.scheduler.loop import running_boot
 
 AddressInfo = tuple[socket.AddressFamily, socket.SocketKind, int, str, tuple[Any, ...]]
 
@@ -286,7 +286,7 @@ def family_of(ip: int) -> socket.AddressFamily:
 
 def _client() -> Any:
     """Return the Host whose code is running, or None."""
-    boot = CURRENT_BOOT.get()
+    boot = running_boot()
     return None if boot is None else boot.host
 
 

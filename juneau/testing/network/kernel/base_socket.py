@@ -1,4 +1,7 @@
-"""The kernel's side of a socket: what the system calls of TCP and UDP have in common."""
+"""The kernel's side of a socket: what the system calls of TCP and UDP have in common.
+
+An AF_INET6 socket takes IPv4-mapped addresses, but stores them as IPv4 addresses, as the stack does.
+"""
 
 from __future__ import annotations
 
@@ -9,15 +12,15 @@ from select import POLLHUP, POLLIN, POLLOUT, POLLRDHUP, POLLRDNORM, POLLWRNORM
 from typing import ClassVar, Final, NamedTuple, TypeVar
 
 from juneau.netstack.aio.errors import os_error
-from juneau.netstack.types import Endpoint, format_ip
+from juneau.netstack.types import ANY_IPV6, LOOPBACK_IPV6, Endpoint, is_ipv6, is_wildcard, unmap_ipv4
+from juneau.testing.network.hosts.address_selection import LOOPBACK_IP, is_multicast
 from juneau.testing.network.hosts.descriptors import File, held
-from juneau.testing.network.hosts.host import LOOPBACK_IP, Boot, KernelSide
+from juneau.testing.network.hosts.host import Boot, KernelSide
 from juneau.testing.network.kernel import socket_options
 from juneau.testing.network.kernel.socket_options import INT, Option, SocketOptions
 
 T = TypeVar("T")
 
-UNBOUND: Final = Endpoint(0, 0)
 INADDR_BROADCAST: Final = 0xFFFF_FFFF
 IN: Final = POLLIN | POLLRDNORM
 OUT: Final = POLLOUT | POLLWRNORM
@@ -41,16 +44,19 @@ class Received(NamedTuple):
 
 
 class SocketFile(File, KernelSide):
-    """One end of a connection, or a socket that has none. Errors are OSErrors with Linux's numbers."""
+    """The open file of a socket, which its descriptors share. Errors are OSErrors with Linux's numbers."""
 
     kind: ClassVar[socket.SocketKind]
     protocol: ClassVar[int]
 
-    def __init__(self, boot: Boot) -> None:
+    def __init__(self, boot: Boot, *, ipv6: bool = False) -> None:
         super().__init__()
         self.boot = boot
-        self.options = SocketOptions(tcp=self.kind is socket.SOCK_STREAM)
-        self.local = UNBOUND
+        self.ipv6 = ipv6
+        self.options = SocketOptions(tcp=self.kind is socket.SOCK_STREAM, ipv6=ipv6)
+        self._wildcard = ANY_IPV6 if ipv6 else 0
+        self.local = Endpoint(self._wildcard, 0)
+        self._has_port = False
         self.remote: Endpoint | None = None
         self.pair_peer: SocketFile | None = None
         """The other end of a `socketpair`."""
@@ -76,7 +82,7 @@ class SocketFile(File, KernelSide):
         raise NotImplementedError
 
     def unread(self) -> int:
-        """Return the answer to FIONREAD."""
+        """Return the result of FIONREAD."""
         raise NotImplementedError
 
     def listen(self, backlog: int) -> None:
@@ -86,7 +92,7 @@ class SocketFile(File, KernelSide):
         raise os_error(errno.EOPNOTSUPP)
 
     def linger(self) -> None:
-        """Wait as SO_LINGER says, before the last descriptor is closed."""
+        """Wait as SO_LINGER specifies, before the last descriptor is closed."""
 
     def peer(self) -> Endpoint:
         if self.remote is None:
@@ -94,6 +100,8 @@ class SocketFile(File, KernelSide):
         return self.remote
 
     def set_option(self, option: Option, value: bytes) -> None:
+        if option == socket_options.V6ONLY and self.ipv6 and self._has_port:
+            raise os_error(errno.EINVAL, "IPV6_V6ONLY: the socket is already bound")
         self.options.set(option, value)
 
     def get_option(self, option: Option) -> bytes:
@@ -111,7 +119,17 @@ class SocketFile(File, KernelSide):
 
     @property
     def family(self) -> socket.AddressFamily:
-        return socket.AF_INET if self.pair_peer is None else socket.AF_UNIX
+        if self.pair_peer is not None:
+            return socket.AF_UNIX
+        return socket.AF_INET6 if self.ipv6 else socket.AF_INET
+
+    @property
+    def endpoints(self) -> tuple[Endpoint, ...]:
+        return self._endpoints_of(self.local)
+
+    @property
+    def _is_v6only(self) -> bool:
+        return bool(self.options.number(socket_options.V6ONLY))
 
     @property
     def is_listening(self) -> bool:
@@ -148,16 +166,44 @@ class SocketFile(File, KernelSide):
     def _shut_events(self, read_shut: bool) -> int:
         return (IN | POLLRDHUP | POLLHUP * self._write_shut) if read_shut else 0
 
-    def _check_local(self, local: Endpoint) -> None:
-        if local.ip and not self.boot.owns(local.ip):
-            raise os_error(errno.EADDRNOTAVAIL, f"bind {format_ip(local.ip)}:{local.port}")
+    def _endpoints_of(self, local: Endpoint) -> tuple[Endpoint, ...]:
+        """Return what binding to `local` occupies. The stack has one wildcard for each family."""
+        is_dual_stack = local.ip == ANY_IPV6 and not self._is_v6only
+        return (local, Endpoint(0, local.port)) if is_dual_stack else (local,)
+
+    def _check_bind(self, local: Endpoint, *, is_bound: bool) -> Endpoint:
+        """Return `local` without a mapped address. The families check for errors in different orders."""
+        local = Endpoint(unmap_ipv4(local.ip), local.port)
+        if self.ipv6 and not is_bound and not is_ipv6(local.ip) and self._is_v6only:
+            raise os_error(errno.EINVAL, f"bind {local}: IPV6_V6ONLY is set")
+        if not (self.ipv6 and is_bound) and not is_wildcard(local.ip) and not self.boot.owns(local.ip):
+            raise os_error(errno.EADDRNOTAVAIL, f"bind {local}")
+        if is_bound:
+            raise os_error(errno.EINVAL, "bind: the socket is already bound")
+        return local
+
+    def _on_bound(self, local: Endpoint) -> None:
+        if is_ipv6(local.ip) and local.ip != ANY_IPV6:
+            self.options.set(socket_options.V6ONLY, INT.pack(1))
 
     def _target(self, remote: Endpoint) -> Endpoint:
-        """0.0.0.0 means this host."""
-        return Endpoint(remote.ip or self.local.ip or LOOPBACK_IP, remote.port)
+        """Return `remote` without a mapped address. A wildcard means this host."""
+        ip, local = unmap_ipv4(remote.ip), self.local.ip
+        if ip == ANY_IPV6:
+            ip = LOOPBACK_IPV6 if is_ipv6(local) else LOOPBACK_IP
+        if is_ipv6(ip) and not is_ipv6(local):
+            raise os_error(errno.EAFNOSUPPORT, f"{remote}: the socket has an IPv4-mapped address")
+        if not is_ipv6(ip) and (self._is_v6only or (is_ipv6(local) and local != ANY_IPV6)):
+            raise os_error(errno.ENETUNREACH, f"{remote}: the socket is for IPv6 only")
+        return Endpoint(ip or (LOOPBACK_IP if is_wildcard(local) else local), remote.port)
+
+    def _source(self, remote: Endpoint) -> int:
+        """Return the source address for `remote`. Raises OSError (ENETUNREACH)."""
+        default = self.boot.source(remote.ip)
+        return default if is_wildcard(self.local.ip) else self.local.ip
 
     def _deadline(self, flags: int, limit: Option) -> float | None:
-        """Return until when a call may wait; None: for ever."""
+        """Return until when a call may wait; None: without limit."""
         now = self.boot.host.network.now
         if not self.blocking or flags & DONTWAIT:
             return now
@@ -187,5 +233,4 @@ class SocketFile(File, KernelSide):
 
 
 def is_multicast_or_broadcast(ip: int) -> bool:
-    """Return whether `ip` is a multicast or the broadcast address."""
-    return ip >> 28 == 0xE or ip == INADDR_BROADCAST
+    return is_multicast(ip) or ip == INADDR_BROADCAST

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import socket
 import struct
-from socket import IPPROTO_IP, IPPROTO_TCP, SOL_SOCKET
+from socket import IPPROTO_IP, IPPROTO_IPV6, IPPROTO_TCP, SOL_SOCKET
 from typing import Final, TypeAlias
 
 from juneau.netstack.aio.errors import os_error
@@ -28,6 +28,7 @@ KEEPIDLE: Final = IPPROTO_TCP, socket.TCP_KEEPIDLE
 KEEPINTVL: Final = IPPROTO_TCP, socket.TCP_KEEPINTVL
 KEEPCNT: Final = IPPROTO_TCP, socket.TCP_KEEPCNT
 USER_TIMEOUT: Final = IPPROTO_TCP, socket.TCP_USER_TIMEOUT
+V6ONLY: Final = IPPROTO_IPV6, socket.IPV6_V6ONLY
 
 ERROR: Final = SOL_SOCKET, socket.SO_ERROR
 TYPE: Final = SOL_SOCKET, socket.SO_TYPE
@@ -42,7 +43,7 @@ _TIMEVAL: Final = struct.Struct("ll")
 _LARGEST: Final = 2**31 - 1
 
 _FLAGS: Final = frozenset(
-    {REUSEADDR, REUSEPORT, BROADCAST, KEEPALIVE, NODELAY, (IPPROTO_TCP, socket.TCP_CORK)}
+    {REUSEADDR, REUSEPORT, BROADCAST, KEEPALIVE, NODELAY, V6ONLY, (IPPROTO_TCP, socket.TCP_CORK)}
 )
 _NUMBERS: Final[dict[Option, tuple[int, int, int]]] = {
     KEEPIDLE: (7_200, 1, 32_767),
@@ -56,9 +57,11 @@ _NUMBERS: Final[dict[Option, tuple[int, int, int]]] = {
     (IPPROTO_TCP, socket.TCP_QUICKACK): (1, 0, _LARGEST),
     (IPPROTO_IP, socket.IP_TOS): (0, 0, 255),
     (IPPROTO_IP, socket.IP_TTL): (64, 1, 255),
+    (IPPROTO_IPV6, socket.IPV6_TCLASS): (0, -1, 255),
+    (IPPROTO_IPV6, socket.IPV6_UNICAST_HOPS): (64, -1, 255),
     (SOL_SOCKET, socket.SO_PRIORITY): (0, 0, _LARGEST),
 }
-"""The default, the least and the largest value."""
+"""The default, the minimum and the maximum value."""
 _LEAST_BUFFER: Final = {SNDBUF: 4_608, RCVBUF: 2_304}
 _LARGEST_BUFFER: Final = 4 * 1024 * 1024
 """As net.core.wmem_max and rmem_max."""
@@ -68,12 +71,12 @@ _STRUCTS: Final = {LINGER: _LINGER, RCVTIMEO: _TIMEVAL, SNDTIMEO: _TIMEVAL}
 class SocketOptions:
     """The options of one socket, each in the bytes of its C type."""
 
-    def __init__(self, *, tcp: bool) -> None:
-        self._tcp = tcp
+    def __init__(self, *, tcp: bool, ipv6: bool) -> None:
+        self._tcp, self._ipv6 = tcp, ipv6
         self.given: dict[Option, bytes] = {}
 
     def set(self, option: Option, value: bytes) -> None:
-        if option in _READ_ONLY or (option[0] == IPPROTO_TCP and not self._tcp):
+        if option in _READ_ONLY or self._lacks_level(option):
             raise os_error(errno.ENOPROTOOPT)
         if option not in _FLAGS and option not in _NUMBERS and option not in _STRUCTS:
             _warn(option)
@@ -86,8 +89,8 @@ class SocketOptions:
 
     def get(self, option: Option) -> bytes | None:
         """Return None for an option that is neither simulated nor set."""
-        if option[0] == IPPROTO_TCP and not self._tcp:
-            raise os_error(errno.EOPNOTSUPP)
+        if self._lacks_level(option):
+            raise os_error(errno.ENOPROTOOPT if self._ipv6 else errno.EOPNOTSUPP)
         if option in self.given:
             return self.given[option]
         if option in _STRUCTS:
@@ -96,6 +99,9 @@ class SocketOptions:
             return INT.pack(self.number(option))
         _warn(option)
         return None
+
+    def _lacks_level(self, option: Option) -> bool:
+        return (option[0] == IPPROTO_TCP and not self._tcp) or (option[0] == IPPROTO_IPV6 and not self._ipv6)
 
     def number(self, option: Option) -> int:
         if option in self.given:
@@ -121,6 +127,8 @@ def _stored(option: Option, value: bytes) -> int:
         raise os_error(errno.EINVAL)
     if option in _LEAST_BUFFER:  # Linux doubles the value, for its own bookkeeping
         return max(2 * min(number % 2**32, _LARGEST_BUFFER), _LEAST_BUFFER[option])
+    if option[0] == IPPROTO_IPV6 and number == -1:
+        return _NUMBERS[option][0]
     return (number or 1) if option == RCVLOWAT else number
 
 

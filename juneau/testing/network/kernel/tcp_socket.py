@@ -45,7 +45,7 @@ _OF_STACK: Final = (
 
 
 class _ConnectState(Enum):
-    """What `connect` has told the program so far. It decides the result of the next `connect`."""
+    """What `connect` has reported so far (Linux's `socket->state`). It decides the next call's result."""
 
     UNCONNECTED = 0
     IN_PROGRESS = 1
@@ -56,24 +56,28 @@ class _ConnectState(Enum):
 class TcpSocketFile(SocketFile):
     kind, protocol = socket.SOCK_STREAM, socket.IPPROTO_TCP
 
-    def __init__(self, boot: Boot) -> None:
-        super().__init__(boot)
+    def __init__(self, boot: Boot, *, ipv6: bool = False) -> None:
+        super().__init__(boot, ipv6=ipv6)
         self._conn: TcpConnection | None = None
-        self._listener: TcpListener | None = None
+        self._listeners: list[TcpListener] = []
+        """One for each of `endpoints`. They share one accept queue."""
         self._connect_state = _ConnectState.UNCONNECTED
-        self._has_port = False
-        self._bind_address = Endpoint(0, 0)
-        """The argument of `bind`. What it leaves open is given up when the connection ends."""
+        self._bind_address = self.local
+        """The argument of `bind`. An address or port that it left open is released with the connection."""
         self._accepted = 0
         self._resets_on_data = False
         """Both directions are shut down, so that more data resets the connection."""
         self._unread_at_shutdown = b""
-        """Unread data from before that."""
+        """Data that was unread at that shutdown."""
         self.is_taken_over = False
-        """A transport or a server of asyncio has taken over."""
+        """A transport or a server of asyncio owns the connection or the port."""
         self._transport: TcpTransport | None = None
 
     # State
+
+    @property
+    def _listener(self) -> TcpListener | None:
+        return self._listeners[0] if self._listeners else None
 
     @property
     def is_listening(self) -> bool:
@@ -102,7 +106,7 @@ class TcpSocketFile(SocketFile):
         return len(self._unread_at_shutdown) + (0 if self._conn is None else self._conn.recv_queue_bytes)
 
     def _send_space(self) -> int:
-        """Return how many bytes `send` takes now. If none, the stack will report when there is room."""
+        """Return how many bytes `send` takes now. If none, the stack will report when there is space."""
         assert self._conn is not None
         space = self.options.number(socket_options.SNDBUF) - self._conn.send_queue_bytes
         if space <= 0:
@@ -155,17 +159,17 @@ class TcpSocketFile(SocketFile):
     # Addresses and options
 
     def bind(self, local: Endpoint) -> None:
-        self._check_local(local)
-        if self._has_port or not self._is_idle:
-            raise os_error(errno.EINVAL, "bind: the socket is already bound")
-        self.local = Endpoint(0, self.local.port)  # also if the port is taken
+        local = self._check_bind(local, is_bound=self._has_port or not self._is_idle)
+        self.local = Endpoint(self._wildcard, self.local.port)  # also if the port is taken
         self._check_port(local)
+        self._on_bound(local)
         self._bind_address = local
         self._take_port(Endpoint(local.ip, local.port or self.boot.ports.free()))
 
     def _check_port(self, local: Endpoint) -> None:
         try:
-            self.boot.ports.check(local, reuse=self.reuses, binder=self)
+            for endpoint in self._endpoints_of(local):
+                self.boot.ports.check(endpoint, reuse=self.reuses, binder=self)
         except OSError as error:
             if self.options.number(socket_options.REUSEPORT):
                 error.add_note(unsupported("two listeners on one port", "let threads share one socket"))
@@ -207,7 +211,8 @@ class TcpSocketFile(SocketFile):
     def listen(self, backlog: int) -> None:
         backlog = min(backlog, MAX_BACKLOG)
         if self._listener is not None:
-            self._listener.backlog = backlog
+            for listener in self._listeners:
+                listener.backlog = backlog
             return
         if self._connect_state is not _ConnectState.UNCONNECTED:
             raise os_error(errno.EINVAL, "listen: the socket has called connect")
@@ -215,7 +220,13 @@ class TcpSocketFile(SocketFile):
             self._check_port(self.local)
         else:
             self._take_port(Endpoint(self.local.ip, self.boot.ports.free()))
-        self._listener = self.boot.aio.stack.tcp_listen(self.local, backlog=backlog, user=self)
+        for endpoint in self.endpoints:
+            self._listeners.append(self.boot.aio.stack.tcp_listen(endpoint, backlog=backlog, user=self))
+            self._listeners[-1].queue = self._listeners[0].queue
+
+    def _stop_listening(self) -> None:
+        while self._listeners:
+            self._listeners.pop().close(self._now())
 
     def accept(self) -> TcpSocketFile:
         deadline = self._deadline(0, socket_options.RCVTIMEO)
@@ -226,7 +237,7 @@ class TcpSocketFile(SocketFile):
         conn = self._listener.queue.popleft()  # `accept` of the stack would skip one that was reset
         conn.on_accept()
         self._accepted += 1
-        child = TcpSocketFile(self.boot)
+        child = TcpSocketFile(self.boot, ipv6=self.ipv6)
         child.options.given = dict(self.options.given)
         child._connect_state = _ConnectState.CONNECTED
         child._attach(conn)
@@ -265,7 +276,7 @@ class TcpSocketFile(SocketFile):
         if not remote.port:  # our stack sends no SYN to port 0
             raise os_error(errno.ECONNREFUSED)
         aio = self.boot.aio
-        local = Endpoint(self.local.ip or self.boot.source(remote.ip), self.local.port * self._has_port)
+        local = Endpoint(self._source(remote), self.local.port * self._has_port)
         path = aio.route(remote.ip) if aio.route is not None else None
         try:
             conn = aio.stack.tcp_connect(remote, local=local, path=path, now=self._now())
@@ -275,14 +286,13 @@ class TcpSocketFile(SocketFile):
         self._attach(conn)
 
     def _disconnect(self) -> None:
-        """Make the socket as new, but for its options and what `bind` has chosen."""
-        if self._listener is not None:
-            self._listener.close(self._now())
+        """Reset the socket, except for its options and its bound address."""
+        self._stop_listening()
         if self._conn is not None:
             self._conn.user = None
             self._conn.abort(self._now())
         self._release_port()
-        self._conn = self._listener = self.remote = None
+        self._conn = self.remote = None
         self._connect_state, self._unread_at_shutdown = _ConnectState.UNCONNECTED, b""
         self._read_shut = self._write_shut = self._resets_on_data = False
         self.local = Endpoint(self._bind_address.ip, self.local.port)
@@ -323,7 +333,7 @@ class TcpSocketFile(SocketFile):
         return Received(b"" if flags & TRUNC else bytes(data), len(data))
 
     def _is_at_eof(self) -> bool:
-        """Return whether to wait for no more data."""
+        """Return whether no more data can arrive."""
         return self._has_fin or self._read_shut or self._is_idle or bool(self.error)
 
     def _read(self, size: int) -> bytes:
@@ -410,15 +420,14 @@ class TcpSocketFile(SocketFile):
     def release(self) -> None:
         self.refresh()
         self._release_port(even_if_bound=True)
-        if self._listener is not None:
-            self._listener.close(self._now())
+        self._stop_listening()
         if self._conn is not None and not self.is_taken_over:
             self._conn.user = None
             if self._unread_at_shutdown or self.options.linger() == 0:
                 self._conn.abort(self._now())
             else:
                 self._conn.close(self._now())
-        self._conn = self._listener = None
+        self._conn = None
         self.boot.settle_kernel()
 
     def _now(self) -> int:
@@ -440,11 +449,11 @@ class TcpSocketFile(SocketFile):
         if self.error:
             transport.on_closed(CloseReason.RESET)
 
-    def pass_to_server(self) -> Endpoint:
-        """Give the address to a server, which listens there instead of this socket."""
+    def pass_to_server(self) -> tuple[Endpoint, ...]:
+        """Give the addresses to a server, which listens there instead of this socket."""
         if not self._has_port or self.is_taken_over:
             raise os_error(errno.EINVAL, "create_server: the socket is not bound, or another server uses it")
         self._disconnect()
         self._release_port(even_if_bound=True)
         self.is_taken_over = True
-        return self.local
+        return self.endpoints

@@ -6,12 +6,20 @@ import errno
 import socket
 from collections import deque
 from select import POLLERR, POLLWRBAND
+from typing import Final
 
 from juneau.netstack.aio.errors import os_error
-from juneau.netstack.types import Endpoint, Misuse, Refused, TxPacket
+from juneau.netstack.types import Endpoint, Misuse, Refused, TxPacket, is_ipv6, is_wildcard
 from juneau.netstack.udp import UDP_OVERHEAD, Datagram, UdpSocket
-from juneau.netstack.wire.icmp import CODE_PORT, UNREACHABLE, IcmpErrorKind
-from juneau.netstack.wire.udp import MAX_PAYLOAD
+from juneau.netstack.wire.icmp import (
+    CODE_PORT,
+    ICMPV6,
+    UNREACHABLE,
+    V6_CODE_PORT,
+    V6_UNREACHABLE,
+    IcmpErrorKind,
+)
+from juneau.netstack.wire.udp import MAX_PAYLOAD, MAX_PAYLOAD_IPV6
 from juneau.testing import packets
 from juneau.testing.network.errors import unsupported
 from juneau.testing.network.hosts.host import Boot
@@ -32,16 +40,20 @@ from juneau.testing.network.kernel.base_socket import (
     is_multicast_or_broadcast,
 )
 
-_QUOTED = 28
-"""Bytes of a datagram in an ICMP error: the headers of IPv4 and UDP."""
+_PORT_UNREACHABLE: Final = {
+    False: (UNREACHABLE, CODE_PORT, 28),
+    True: (V6_UNREACHABLE, V6_CODE_PORT, ICMPV6.max_quote),
+}
+"""By `is_ipv6`: type, code, and how many bytes of the packet the error quotes (RFC 792, RFC 4443 3.1)."""
 
 
 class UdpSocketFile(SocketFile):
     kind, protocol = socket.SOCK_DGRAM, socket.IPPROTO_UDP
 
-    def __init__(self, boot: Boot) -> None:
-        super().__init__(boot)
-        self._udp: UdpSocket | None = None
+    def __init__(self, boot: Boot, *, ipv6: bool = False) -> None:
+        super().__init__(boot, ipv6=ipv6)
+        self._sockets: list[UdpSocket] = []
+        """One for each of `endpoints`."""
         self._queue: deque[Datagram] = deque()
         self._queued_bytes = 0
 
@@ -55,8 +67,8 @@ class UdpSocketFile(SocketFile):
     # Events of the stack
 
     def on_datagrams(self) -> None:
-        while self._udp is not None and (datagram := self._udp.receive()) is not None:
-            if self.remote not in (None, datagram.remote) or self.local.ip not in (0, datagram.local.ip):
+        for datagram in [each for udp in self._sockets for each in iter(udp.receive, None)]:
+            if self.remote not in (None, datagram.remote) or not self._occupies(datagram.local):
                 self._send_port_unreachable(datagram)
             elif self._queued_bytes + _charge(datagram) > self.boot.aio.stack.limits.udp_socket_bytes:
                 self.boot.aio.stack.counters.drop("udp.socket_full")
@@ -66,16 +78,17 @@ class UdpSocketFile(SocketFile):
         self.changed()
 
     def _send_port_unreachable(self, datagram: Datagram) -> None:
-        """A connected socket is a closed port for all but its peer."""
+        """For all senders but its peer, a connected socket is a closed port."""
         here, there = datagram.local, datagram.remote
         sent = packets.udp(
             bytes(datagram.payload), src=there.ip, dst=here.ip, sport=there.port, dport=here.port
         )
-        error = packets.icmp(sent[:_QUOTED], src=here.ip, dst=there.ip, type=UNREACHABLE, code=CODE_PORT)
+        kind, code, quoted = _PORT_UNREACHABLE[is_ipv6(here.ip)]
+        error = packets.icmp(sent[:quoted], src=here.ip, dst=there.ip, type=kind, code=code)
         self.boot.send([TxPacket(datagram.path, error)])
 
     def on_error(self, remote: Endpoint, kind: IcmpErrorKind) -> None:
-        """Only a connected socket learns of ICMP errors."""
+        """As on Linux, ICMP errors are reported only on a connected socket."""
         if remote == self.remote and kind is IcmpErrorKind.PORT:
             self.error = errno.ECONNREFUSED
             self.changed()
@@ -83,39 +96,54 @@ class UdpSocketFile(SocketFile):
     # System calls
 
     def bind(self, local: Endpoint) -> None:
-        self._check_local(local)
-        if self._udp is not None:
-            raise os_error(errno.EINVAL, "bind: the socket is already bound")
+        local = self._check_bind(local, is_bound=self._has_port)
         bound = self.boot.ports.datagrams
-        if any(overlap(local, other.local) for other in bound.get(local.port, ())):
+        if self.ipv6 and not local.port:  # the stack would check the port in one family only
+            local = Endpoint(local.ip, self.boot.ports.free_for_udp(self._endpoints_of(local)))
+        others = [endpoint for other in bound.get(local.port, ()) for endpoint in other.endpoints]
+        if any(overlap(own, other) for own in self._endpoints_of(local) for other in others):
             error = os_error(errno.EADDRINUSE, f"bind {local}")
             if self.reuses:
                 error.add_note(unsupported("two UDP sockets on one port", "let threads share one socket"))
             raise error
-        try:
-            self._udp = self.boot.aio.stack.udp_bind(local, user=self)
-        except (Misuse, Refused) as exc:
-            raise os_error(errno.EADDRINUSE, f"bind {local}: {exc}") from exc
-        self.local = self._udp.local
+        self._open_sockets(local)
+        self._on_bound(local)
+        self._has_port = True
         bound.setdefault(self.local.port, []).append(self)
 
-    def _bound(self) -> UdpSocket:
-        if self._udp is None:
+    def _open_sockets(self, local: Endpoint) -> None:
+        try:
+            for endpoint in self._endpoints_of(local):
+                self._sockets.append(self.boot.aio.stack.udp_bind(endpoint, user=self))
+        except (Misuse, Refused) as exc:
+            self._close_sockets()
+            raise os_error(errno.EADDRINUSE, f"bind {local}: {exc}") from exc
+        self.local = self._sockets[0].local
+
+    def _autobind(self) -> None:
+        if not self._has_port:
             self.bind(self.local)
-        assert self._udp is not None
-        return self._udp
+
+    def _occupies(self, local: Endpoint) -> bool:
+        return any(overlap(own, local) for own in self.endpoints)
 
     def connect(self, remote: Endpoint) -> None:
-        self._bound()
-        self.remote = remote = self._unicast(remote)
-        self.local = Endpoint(self.local.ip or self.boot.source(remote.ip), self.local.port)
+        self._autobind()
+        remote = self._unicast(remote)
+        local = Endpoint(self._source(remote), self.local.port)
+        if self.ipv6 and is_wildcard(self.local.ip):  # free the port for other sockets, as Linux does
+            self.on_datagrams()
+            self._close_sockets()
+            self._open_sockets(local)
+        self.local, self.remote = local, remote
 
     def _unicast(self, remote: Endpoint) -> Endpoint:
+        remote = self._target(remote)
         if remote.ip == INADDR_BROADCAST and not self.options.number(socket_options.BROADCAST):
             raise os_error(errno.EACCES)
         if is_multicast_or_broadcast(remote.ip):
             raise OSError(errno.ENETUNREACH, unsupported("broadcast and multicast", "send to each host"))
-        return self._target(remote)
+        return remote
 
     def peer(self) -> Endpoint:
         if not super().peer().port:
@@ -139,7 +167,7 @@ class UdpSocketFile(SocketFile):
         return Received(data, whole if flags & TRUNC else len(data), datagram.remote, TRUNC * (whole > size))
 
     def send(self, data: memoryview, flags: int, to: Endpoint | None = None) -> int:
-        udp = self._bound()
+        self._autobind()
         if len(data) > 0xFFFF:
             raise os_error(errno.EMSGSIZE)
         if flags & OOB:
@@ -152,14 +180,16 @@ class UdpSocketFile(SocketFile):
         if not remote.port:
             raise os_error(errno.EINVAL)
         remote = self._unicast(remote)
-        if len(data) > MAX_PAYLOAD:
+        source = self._source(remote)
+        if len(data) > (MAX_PAYLOAD_IPV6 if is_ipv6(remote.ip) else MAX_PAYLOAD):
             raise os_error(errno.EMSGSIZE)
         self._raise_error()
         if self._write_shut:
             raise os_error(errno.EPIPE)
         route = self.boot.aio.route
         path = None if route is None else route(remote.ip)
-        udp.send(bytes(data), remote, path, local_ip=self.local.ip or self.boot.source(remote.ip))
+        udp = next(udp for udp in self._sockets if is_ipv6(udp.local.ip) == is_ipv6(remote.ip))
+        udp.send(bytes(data), remote, path, local_ip=source)
         self.boot.settle_kernel()
         return len(data)
 
@@ -170,11 +200,16 @@ class UdpSocketFile(SocketFile):
 
     def release(self) -> None:
         self.refresh()
-        if self._udp is not None:
-            self._udp.user = None
-            self._udp.close()
-            self._udp = None
+        if self._has_port:
+            self._has_port = False
+            self._close_sockets()
             release_port(self.boot.ports.datagrams, self)
+
+    def _close_sockets(self) -> None:
+        while self._sockets:
+            udp = self._sockets.pop()
+            udp.user = None
+            udp.close()
 
 
 def _charge(datagram: Datagram) -> int:

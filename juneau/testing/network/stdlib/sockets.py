@@ -19,10 +19,12 @@ from typing import Any, Final, TypeVar
 
 from juneau.netstack.aio.errors import os_error
 from juneau.netstack.aio.sock import address
-from juneau.netstack.types import Endpoint
+from juneau.netstack.types import ANY_IPV6, Endpoint, map_ipv4
 from juneau.testing.network.errors import unsupported
+from juneau.testing.network.hosts.address_selection import LOOPBACK_IP
 from juneau.testing.network.hosts.descriptors import FIRST_DESCRIPTOR, READABLE, STALE, WRITABLE
-from juneau.testing.network.hosts.host import LOOPBACK_IP, current_boot
+from juneau.testing.network.hosts.host import current_boot
+from juneau.testing.network.hosts.resolver import MAX_FLOWINFO
 from juneau.testing.network.hosts.simulation import Simulation
 from juneau.testing.network.kernel import socket_options
 from juneau.testing.network.kernel.base_socket import INADDR_BROADCAST, Received, SocketFile
@@ -43,7 +45,7 @@ _LONGEST: Final = 2**63 / 1e9
 
 
 class SimSocket(socket.socket):
-    """A TCP or UDP socket, IPv4 only. It belongs to the host whose code created it.
+    """A TCP or UDP socket, for IPv4 or IPv6. It belongs to the host whose code created it.
 
     Its own attributes are private, because subclasses of `socket.socket` derive from it too; see `simulated`.
     """
@@ -121,7 +123,7 @@ class SimSocket(socket.socket):
         return self.__simulation.now + self.__timeout if self.__timeout else None
 
     def when_ready(self, events: int, call: Callable[[SocketFile], T], deadline: float | None = None) -> T:
-        """Make a call that may block. With a timeout, the descriptor does not: `poll` waits in its place."""
+        """Make a call that may block. With a timeout, CPython polls a non-blocking descriptor instead."""
         if (deadline := deadline or SimSocket.deadline(self)) is None:
             return self.__call(call)
         while self.__call(lambda file: file.wait(lambda: file.events() & events, deadline, "a socket")):
@@ -134,25 +136,38 @@ class SimSocket(socket.socket):
     # Addresses and options
 
     def __parse(self, where: Any, caller: str) -> Endpoint:
+        """Flow label and zone of an IPv6 address are checked, and have no effect."""
+        ipv6 = self.__family == socket.AF_INET6
+        family = socket.AF_INET6 if ipv6 else socket.AF_INET
         if not isinstance(where, tuple):
-            raise TypeError(f"{caller}(): AF_INET address must be tuple, not {type(where).__name__}")
-        if len(where) != 2:
+            raise TypeError(f"{caller}(): {family.name} address must be tuple, not {type(where).__name__}")
+        if ipv6 and not 2 <= len(where) <= 4:
+            raise TypeError("AF_INET6 address must be a tuple (host, port[, flowinfo[, scopeid]])")
+        if not ipv6 and len(where) != 2:
             raise TypeError("AF_INET address must be a pair (host, port)")
-        host, port = where[0], operator.index(where[1])
+        host, (port, *extra) = where[0], map(operator.index, where[1:])
         if isinstance(host, bytes | bytearray):
             host = host.decode("ascii", "replace")
         if not isinstance(host, str):
             raise TypeError(f"str, bytes or bytearray expected, not {type(host).__name__}")
         if "\0" in host:
             raise TypeError("host name must not contain null character")
-        ip = {"": 0, "<broadcast>": INADDR_BROADCAST}.get(host)
-        ip = self.__simulation.names.resolve(host)[0] if ip is None else ip
+        if ipv6 and host in ("<broadcast>", "255.255.255.255"):
+            raise OSError("address family mismatched")
+        ip = {"": ANY_IPV6 if ipv6 else 0, "<broadcast>": INADDR_BROADCAST}.get(host)
+        ip = self.__simulation.names.resolve(host, family)[0] if ip is None else ip
         if not 0 <= port <= 0xFFFF:
             raise OverflowError(f"{caller}(): port must be 0-65535.")
+        if extra and not 0 <= extra[0] <= MAX_FLOWINFO:
+            raise OverflowError(f"{caller}(): flowinfo must be 0-{MAX_FLOWINFO}.")
         return Endpoint(ip, port)
 
     def __show(self, where: Endpoint | None) -> Any:
-        return None if where is None or self.__family == socket.AF_UNIX else address(where)
+        if where is None or self.__family == socket.AF_UNIX:
+            return None
+        return address(
+            Endpoint(map_ipv4(where.ip), where.port) if self.__family == socket.AF_INET6 else where
+        )
 
     def bind(self, address: Any, /) -> None:
         local = self.__parse(address, "bind")
@@ -396,14 +411,16 @@ def _connect(file: SocketFile, remote: Endpoint, deadline: float | None) -> None
 def _new_file(family: int, type: int, proto: int) -> SocketFile:
     if family == socket.AF_UNIX:
         raise OSError(errno.EAFNOSUPPORT, unsupported("unix sockets", "use socketpair, or TCP on 127.0.0.1"))
-    if family not in (-1, socket.AF_INET):
+    if family not in (-1, socket.AF_INET, socket.AF_INET6):
         name = getattr(_member(socket.AddressFamily, family), "name", family)
-        raise OSError(errno.EAFNOSUPPORT, unsupported(f"the address family {name}", "use AF_INET"))
+        raise OSError(
+            errno.EAFNOSUPPORT, unsupported(f"the address family {name}", "use AF_INET or AF_INET6")
+        )
     kind = _FILE_TYPES.get(socket.SOCK_STREAM if type == -1 else type & ~_TYPE_FLAGS)
     if kind is None or proto not in (-1, 0, kind.protocol):
         what = f"sockets of type {type} and protocol {proto}"
         raise OSError(errno.EPROTONOSUPPORT, unsupported(what, "use TCP or UDP"))
-    return kind(current_boot())
+    return kind(current_boot(), ipv6=family == socket.AF_INET6)
 
 
 def _file_of(simulation: Simulation, number: int) -> SocketFile:
