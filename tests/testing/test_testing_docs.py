@@ -1,4 +1,4 @@
-"""Run the examples of the pages about testing services and the stack."""
+"""Run the examples of the pages about testing services, the stack and IPv6."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from hypothesis import Phase, settings
 
-PAGES = ("testing-a-service.md", "packetdrill.md", "testing-the-stack.md")
+PAGES = ("testing-a-service.md", "packetdrill.md", "testing-the-stack.md", "simulated-ipv6.md")
 TEXT = "".join((Path(__file__).parents[2] / "docs" / page).read_text(encoding="utf-8") for page in PAGES)
 BLOCKS = re.findall(r"^```python\n(.*?)^```$", TEXT, re.MULTILINE | re.DOTALL)
 
@@ -26,7 +26,7 @@ def test_example(number: int):
 
 
 def test_all_examples_are_found():
-    assert len(BLOCKS) == 6
+    assert len(BLOCKS) == 7
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from typing import Any
 
 from juneau.netstack.types import MILLISECOND, Misuse
 from juneau.testing.network.hosts.resolver import LookupImpairment
-from juneau.testing.wire import Impairment
+from juneau.testing.wire import Family, Impairment, families
 
 
 @dataclass(frozen=True, repr=False, kw_only=True)
@@ -52,15 +52,17 @@ class Crash(Fault):
 class LinkFault(Fault):
     """Applies to the packets between two sides, each the name of a host or several names.
 
-    `one_way`: only those from `one` to `other`.
+    `one_way`: only those from `one` to `other`. `family`: only those of "ipv4" or "ipv6".
     """
 
     one: Any
     other: Any
     _: dataclasses.KW_ONLY
     one_way: bool = False
+    family: Family | None = None
 
     def __post_init__(self) -> None:
+        families(self.family)
         for side in ("one", "other"):
             object.__setattr__(self, side, names_of(getattr(self, side)))
         super().__post_init__()

@@ -15,13 +15,13 @@ from typing import Any, ClassVar, Final, Self, TypeVar
 
 from juneau.netstack.limits import Limits
 from juneau.netstack.tcp import TcpSettings
-from juneau.netstack.types import MILLISECOND, SECOND, Link, Micros, Misuse, format_ip, parse_ip
+from juneau.netstack.types import MILLISECOND, SECOND, Link, Micros, Misuse, format_ip, is_ipv6, parse_ip
 from juneau.testing.clock import Timer
 from juneau.testing.network.aio.loop_methods import NetworkLoop
 from juneau.testing.network.errors import Stuck
 from juneau.testing.network.faults import Crash, Fault, LinkFault, LookupFault, Schedule
 from juneau.testing.network.hosts.capture import Capture
-from juneau.testing.network.hosts.host import Host
+from juneau.testing.network.hosts.host import Host, check_addresses
 from juneau.testing.network.hosts.resolver import Resolver
 from juneau.testing.network.hosts.simulation import Simulation
 from juneau.testing.network.native.kernel_sockets import KernelSocketMonitor, Policy
@@ -30,11 +30,15 @@ from juneau.testing.network.patching.python_versions import warn_if_untested
 from juneau.testing.network.real_servers.host import RealServer, RealServerHost
 from juneau.testing.network.scheduler.loop import CURRENT_BOOT, real_loop
 from juneau.testing.network.stdlib.install import Environment
-from juneau.testing.wire import Impairment
+from juneau.testing.wire import Family, Impairment, families
 
 T = TypeVar("T")
 Hosts = Host | Iterable[Host]
+_Direction = tuple[str, str, Family]
+"""Source and target on the wire, and an address family."""
 
+FIRST_IPV4: Final = parse_ip("10.0.0.1")
+FIRST_IPV6: Final = parse_ip("2001:db8::1")
 UNWIND: Final = 30 * SECOND
 """Virtual time that cancelled tasks get at the end of a run to clean up."""
 
@@ -68,25 +72,30 @@ class Network(Simulation):
         self.environment = Environment(self, patch=not real)
         self._is_patched = not real
         self.loop.before_jump = self.kernel_socket_monitor.poll
-        self._links: dict[tuple[str, str], Impairment] = {}
-        self._cut: set[tuple[str, str]] = set()
+        self._links: dict[_Direction, Impairment] = {}
+        self._cut: set[_Direction] = set()
         """The directions that `partition` has cut."""
         self._schedules: list[Schedule] = []
         self._pending: list[Timer] = []
         self._faults: list[Fault] = []
         """The active faults of all schedules."""
-        self._directions: dict[LinkFault, set[tuple[str, str]]] = {}
+        self._directions: dict[LinkFault, set[_Direction]] = {}
 
     # Hosts and links
 
     def host(
-        self, name: str, *addresses: str, boot: Callable[[], Coroutine[Any, Any, object]] | None = None
+        self,
+        name: str,
+        *addresses: str,
+        boot: Callable[[], Coroutine[Any, Any, object]] | None = None,
+        ipv6: bool = False,
     ) -> Host:
         """Add a host and start it. Without `addresses`, the first host gets 10.0.0.1, the second 10.0.0.2 …
 
+        With `ipv6`, it also gets 2001:db8::1, 2001:db8::2 …, unless `addresses` has an IPv6 address.
         The coroutine `boot()` runs on every start of the host; if it raises, `run` ends and raises the same.
         """
-        return self._add_host(name, self._addresses(addresses), self._names, boot=boot)
+        return self._add_host(name, self._addresses(addresses, ipv6=ipv6), self._names, boot=boot)
 
     def real_server(
         self,
@@ -140,8 +149,9 @@ class Network(Simulation):
             raise Misuse(f"dns_record {name}: {wrong[0]!r} is not a host (pass what Network.host returns)")
         self._names.put(name, tuple(ip for host in hosts for ip in host.ips), rotate=rotate)
 
-    def _addresses(self, given: Sequence[str]) -> tuple[int, ...]:
-        return tuple(map(parse_ip, given)) or (0x0A000001 + len(self.hosts),)
+    def _addresses(self, given: Sequence[str], *, ipv6: bool = False) -> tuple[int, ...]:
+        ips = tuple(map(parse_ip, given)) or (FIRST_IPV4 + len(self.hosts),)
+        return (*ips, FIRST_IPV6 + len(self.hosts)) if ipv6 and not any(map(is_ipv6, ips)) else ips
 
     def _has_name(self, name: str) -> bool:
         return name.lower() != "localhost" and any(name in host.names for host in self.hosts.values())
@@ -165,6 +175,7 @@ class Network(Simulation):
         create: Callable[..., Host] = Host,
     ) -> Host:
         """`names`: the host's resolver, to which its name is added."""
+        check_addresses(name, ips, self.link_type.mtu)
         taken = {ip: other.name for other in self.hosts.values() if other.vpc == vpc for ip in other.ips}
         for ip in ips:
             if ip in taken:
@@ -190,10 +201,12 @@ class Network(Simulation):
         bandwidth: int = 0,
         queue_bytes: int = 0,
         one_way: bool = False,
+        family: Family | None = None,
     ) -> None:
         """Set the loss, delay and bandwidth between two hosts or groups of hosts; see `Impairment`.
 
         `bandwidth` is in bits per second. Between hosts without a link there is a delay of 50 µs and no loss.
+        `family`, here and in `partition` and `heal`: only for "ipv4" or "ipv6".
         """
         impairment = Impairment(
             loss=loss,
@@ -206,32 +219,37 @@ class Network(Simulation):
             bandwidth=bandwidth,
             queue_bytes=queue_bytes,
         )
-        for source, target in _directions(one, other, one_way):
-            self._links[source, target] = impairment
-            self._cut.discard((source, target))
-            self._impair(source, target)
+        for direction in _directions(one, other, one_way, family):
+            self._links[direction] = impairment
+            self._cut.discard(direction)
+            self._impair(direction)
 
-    def partition(self, one: Hosts, other: Hosts, *, one_way: bool = False) -> None:
+    def partition(
+        self, one: Hosts, other: Hosts, *, one_way: bool = False, family: Family | None = None
+    ) -> None:
         """Drop every packet between the two sides until `heal`. `one_way`: from `one` to `other` only."""
-        for source, target in _directions(one, other, one_way):
-            self._cut.add((source, target))
-            self._impair(source, target)
+        for direction in _directions(one, other, one_way, family):
+            self._cut.add(direction)
+            self._impair(direction)
 
-    def heal(self, one: Hosts | None = None, other: Hosts | None = None) -> None:
+    def heal(
+        self, one: Hosts | None = None, other: Hosts | None = None, *, family: Family | None = None
+    ) -> None:
         """Undo `partition`, between two sides or everywhere; the links are as before."""
         all_hosts = tuple(self.hosts.values())
-        for source, target in _directions(one or all_hosts, other or all_hosts, False):
-            self._cut.discard((source, target))
-            self._impair(source, target)
+        for direction in _directions(one or all_hosts, other or all_hosts, False, family):
+            self._cut.discard(direction)
+            self._impair(direction)
 
-    def _impair(self, source: str, target: str) -> None:
+    def _impair(self, direction: _Direction) -> None:
         """Apply the link's settings, the partitions and the active faults to one direction of the wire."""
-        link = self._links.get((source, target), self.wire.impairment)
+        link = self._links.get(direction, self.wire.impairment)
         for fault in self._faults:
-            if isinstance(fault, LinkFault) and (source, target) in self._directions[fault]:
+            if isinstance(fault, LinkFault) and direction in self._directions[fault]:
                 link = fault.impair(link)
-        down = link.down or (source, target) in self._cut
-        self.wire.impair(replace(link, down=down), source=source, target=target)
+        down = link.down or direction in self._cut
+        source, target, family = direction
+        self.wire.impair(replace(link, down=down), source=source, target=target, family=family)
 
     # Faults
 
@@ -260,9 +278,9 @@ class Network(Simulation):
         (self._faults.append if begins else self._faults.remove)(fault)
         if isinstance(fault, LinkFault):
             one, other = ([self.hosts[name] for name in side] for side in (fault.one, fault.other))
-            self._directions[fault] = set(_directions(one, other, fault.one_way))
+            self._directions[fault] = set(_directions(one, other, fault.one_way, fault.family))
             for direction in self._directions[fault]:
-                self._impair(*direction)
+                self._impair(direction)
         elif isinstance(fault, LookupFault):
             active = self._names.impairments
             (active.append if begins else active.remove)(fault.impairment(lambda name: self.hosts[name].ips))
@@ -449,14 +467,15 @@ def _micros(milliseconds: float) -> Micros:
     return round(milliseconds * MILLISECOND)
 
 
-def _directions(one: Hosts, other: Hosts, one_way: bool) -> Iterator[tuple[str, str]]:
+def _directions(one: Hosts, other: Hosts, one_way: bool, family: Family | None) -> Iterator[_Direction]:
+    selected = families(family)
     for a in _group(one):
         for b in _group(other):
             if a is not b:
-                for pair in product(a.interfaces, b.interfaces):
-                    yield pair
+                for source, target, each in product(a.interfaces, b.interfaces, selected):
+                    yield source, target, each
                     if not one_way:
-                        yield pair[::-1]
+                        yield target, source, each
 
 
 def _group(hosts: Hosts) -> tuple[Host, ...]:

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from juneau.netstack.types import Misuse
+from juneau.testing import wire
 from juneau.testing.network.faults import (
     Crash,
     Delay,
@@ -48,18 +49,24 @@ def fault_schedules(
     kinds: Iterable[type[Fault]] = KINDS,
     max_faults: int = 8,
     lookups: Iterable[str] | Mapping[str, Iterable[str]] = (),
+    families: Iterable[wire.Family | None] = (None,),
 ) -> SearchStrategy[Schedule]:
     """Draw faults of the hosts with these names. None begins before `start`, and all are over at `until`.
 
     `crash`: the hosts that may crash; by default all. `lookups`: the names whose lookups may be slow or fail;
     as a mapping, each with the hosts that it may resolve to instead. A schedule shrinks to fewer faults
     first, and then to earlier, shorter and milder ones, between fewer hosts.
+
+    `families`: each fault of a link affects one of these: "ipv4", "ipv6", or None for both.
     """
     from hypothesis import strategies as st  # the import takes longer than many a test without it
 
     names = tuple(dict.fromkeys(names_of(hosts)))
     crashable = names if crash is None else names_of(crash)
     kinds = tuple(kinds)
+    families = tuple(families) or (None,)
+    for family in families:
+        wire.families(family)
     if unknown := [kind for kind in kinds if kind not in KINDS]:
         known = ", ".join(kind.__name__ for kind in KINDS)
         raise Misuse(f"fault_schedules: {unknown[0]!r} is none of the classes {known}")
@@ -99,7 +106,9 @@ def fault_schedules(
     # faults; and it does not reliably delete an element of a list that has more than four.
     faults = st.builds(
         fault,
-        st.sampled_from([variant for kind in possible for variant in _variants(kind)]),
+        st.sampled_from(
+            [variant for kind in possible for family in families for variant in _variants(kind, family)]
+        ),
         st.integers(0, math.lcm(*filter(None, choices)) - 1),
         st.integers(0, STEPS - 1),
         st.sampled_from(LENGTHS),
@@ -107,7 +116,7 @@ def fault_schedules(
     return st.lists(faults, max_size=max_faults).map(lambda drawn: Schedule(*drawn))
 
 
-def _variants(kind: type[Fault]) -> list[_Variant]:
+def _variants(kind: type[Fault], family: wire.Family | None) -> list[_Variant]:
     """Return the variants of a kind, the mildest first. Equal counts make all kinds equally likely."""
     strengths: dict[type[Fault], list[dict[str, float]]] = {
         Loss: [{"rate": rate} for rate in RATES],
@@ -116,7 +125,11 @@ def _variants(kind: type[Fault]) -> list[_Variant]:
         LookupFailure: [{"nxdomain": nxdomain} for nxdomain in (False, False, True, True)],
     }
     return [
-        (kind, shape, strength if issubclass(kind, LookupFault) else {**strength, "one_way": one_way})
+        (
+            kind,
+            shape,
+            strength if issubclass(kind, LookupFault) else {**strength, "one_way": one_way, "family": family},
+        )
         for strength in strengths.get(kind, [{}] * len(RATES))
         for shape in _SHAPES
         for one_way in (False, True)
