@@ -282,6 +282,8 @@ class TcpSocketFile(SocketFile):
             conn = aio.stack.tcp_connect(remote, local=local, path=path, now=self._now())
         except (Misuse, Refused) as exc:
             raise os_error(errno.EADDRNOTAVAIL, f"connect {remote}: {exc}") from exc
+        if self.ipv6 and self._bind_address.ip == 0:  # Linux does not return to ::ffff:0.0.0.0
+            self._bind_address = Endpoint(local.ip, self._bind_address.port)
         self.error = 0
         self._attach(conn)
 
