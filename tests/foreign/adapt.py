@@ -31,10 +31,12 @@ class Networks:
         self._fresh = False
         self.share = False
         """If True, `new_loop` returns the current loop while it is open: for loops in several threads."""
+        self.ipv6 = False
+        """If True, the host has an IPv6 address, so that passive lookups return `::` too."""
 
     def enter(self, seed: int = 0) -> Network:
         network = Network(seed)
-        host = network.host("here", "10.0.0.1")
+        host = network.host("here", "10.0.0.1", ipv6=self.ipv6)
         self._stack.callback(network.close)
         self._stack.enter_context(network.entered(host))
         self.current, self._fresh = network, True
@@ -142,6 +144,7 @@ def flatten(suite: unittest.TestSuite) -> Iterator[unittest.TestCase]:
 
 def _run_one(test: unittest.TestCase, name: str, tally: Tally) -> None:
     result = unittest.TestResult()
+    NETWORKS.ipv6 = "dual_stack" in name
     try:
         with _alarm(), NETWORKS.test():
             unittest.TestSuite([test]).run(result)  # also runs setUpClass and setUpModule

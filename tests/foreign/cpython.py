@@ -55,8 +55,7 @@ EXCLUDED: Exclusions = [
     (r"_pipe|pipe_|_pty", "pipes and terminals are not simulated"),
     (r"subprocess|new_process", "subprocesses are not simulated"),
     (r"signal_handl", "signals are not simulated: handlers are accepted, but never called"),
-    (r"ipv6|dual_stack", "IPv6: the stack is IPv4 only"),
-    (r"multiple_hosts_ipv4", "replaces getaddrinfo and sockets by mocks, with addresses that no host has"),
+    (r"multiple_hosts_ipv[46]", "replaces getaddrinfo and sockets by mocks, with addresses that no host has"),
     (r"reuse_port", "SO_REUSEPORT: two sockets cannot listen on the same port of the stack"),
     (r"test_create_server_sock$", "compares file descriptors, which our servers do not have"),
     (
