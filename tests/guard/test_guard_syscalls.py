@@ -160,7 +160,7 @@ def _strace(require: Callable[[str], None]) -> None:
 
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TracedLab]:
-    lab = TracedLab(tmp_path_factory.mktemp("guard"), "guard_work:Handlers")
+    lab = TracedLab(tmp_path_factory.mktemp("guard"), "guard_workloads:Handlers")
     yield lab
     lab.down()
 
