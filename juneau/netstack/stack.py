@@ -22,6 +22,7 @@ from juneau.netstack.types import (
     ANY_IPV6,
     COPY_BYTES,
     LOOPBACK_IPV6,
+    MAX_IPV4,
     Buffer,
     Endpoint,
     Link,
@@ -385,7 +386,7 @@ def is_martian(ip: int) -> bool:
 
     That is: 0.0.0.0/8, `::`, loopback, multicast, reserved, broadcast and IPv4-mapped addresses.
     """
-    if is_ipv6(ip):
+    if ip > MAX_IPV4:
         return not LOOPBACK_IPV6 < ip < _IPV6_MULTICAST or unmap_ipv4(ip) != ip
     return not 0x0100_0000 <= ip < 0xE000_0000 or ip >> 24 == 127
 

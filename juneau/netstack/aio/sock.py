@@ -38,7 +38,7 @@ _text: Final = lru_cache(4096)(format_ip)
 
 def address(endpoint: Endpoint, family: object = None) -> Address:
     """With `family` AF_INET6, an IPv4 endpoint has a mapped address, as on a dual-stack socket."""
-    ip, port = endpoint
+    ip, port = endpoint.ip, endpoint.port
     if ip <= MAX_IPV4 and family != socket.AF_INET6:
         return _text(ip), port
     return _text(map_ipv4(ip)), port, 0, 0

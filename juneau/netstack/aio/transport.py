@@ -78,15 +78,16 @@ class TcpTransport(transports._FlowControlMixin):
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         conn = self._channel.conn
+        family = self._info["family"] if "family" in self._info else None  # noqa: SIM401 (saves a call)
         match name:
             case "peername":
-                return address(conn.remote, self._info.get("family"))
+                return address(conn.remote, family)
             case "sockname":
-                return address(conn.local, self._info.get("family"))
+                return address(conn.local, family)
             case "socket":
                 local, remote = (
-                    address(conn.local, self._info.get("family")),
-                    address(conn.remote, self._info.get("family")),
+                    address(conn.local, family),
+                    address(conn.remote, family),
                 )
                 return StackSocket(socket.SOCK_STREAM, local, remote, conn, self._driver)
             case "path":
