@@ -112,24 +112,24 @@ ROUTES = {
         [*network("green", "10.80.0.0/24"), pod("twin", "green", "10.80.0.10")],
         "overlaps with Pod default/client",
     ),
-    "no way back from a Vpc that the node leaves out": Case(
+    "no return route from a Vpc that the node leaves out": Case(
         "far:80",
         [*RED, PEERING, THERE],
-        "there is no way back: RouteTable red, which Subnet red uses, has no route to 10.80.0.10",
+        "there is no return route: RouteTable red, which Subnet red uses, has no route to 10.80.0.10",
         "add a route to 10.80.0.0/24 to RouteTable red",
         [BACK],
     ),
     "the same behind a gateway": Case(
         "far:80",
         [*RED, GATEWAY, attached("blue"), attached("red"), by_gateway("blue")],
-        "there is no way back: RouteTable red",
+        "there is no return route: RouteTable red",
         followed=[by_gateway("red")],
     ),
     "the way back leads to another Vpc": Case(
         "far:80",
         [*RED, *network("green", "10.80.0.0/24"), ours("VpcPeering", "other", vpcs=["green", "red"])]
         + [PEERING, THERE, routes("red", other="10.80.0.0/24")],
-        "in Subnet red of Vpc red, the address 10.80.0.10 leads to Subnet green of Vpc green",
+        "in Subnet red of Vpc red, the address 10.80.0.10 routes to Subnet green of Vpc green",
         BY_SERVICE,
     ),
     "not attached": Case(

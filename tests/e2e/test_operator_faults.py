@@ -37,7 +37,7 @@ _FAULTS: Final = {  # the Pod and the address whose call fails, the operator's c
     "no route back": (
         "front 10.82.0.100:8080",
         "trace --from front --to ledger:8080",
-        "no way back: RouteTable bank, which Subnet bank uses, has no route",
+        "no return route: RouteTable bank, which Subnet bank uses, has no route",
     ),
     "Service shared with others": (
         "front invoices",

@@ -56,7 +56,7 @@ def test_killed_daemons_interrupt_no_traffic(busy: Client, say: Callable[[str], 
 
 
 def _kills(cluster: Client, daemon: str) -> int:
-    return cluster.kubectl("logs", "-n=juneau-system", daemon).count("daemon was ended by signal 9")
+    return cluster.kubectl("logs", "-n=juneau-system", daemon).count("daemon was killed by signal 9")
 
 
 @pytest.mark.measures

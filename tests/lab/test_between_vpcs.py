@@ -304,7 +304,7 @@ FAULTS = {
         "consumer",
         "vendor",
         "bpf.no_way_back",
-        "there is no way back: RouteTable vendor, which Subnet vendor uses, has no route to 10.84.0.10",
+        "there is no return route: RouteTable vendor, which Subnet vendor uses, has no route to 10.84.0.10",
         applied(routes("vendor")),
     ),
     "no peering": Fault(
@@ -374,7 +374,7 @@ def test_trace_names_the_cause(lab: EndpointLab, fault: Fault):
         ("consumer", "10.90.0.5:80", "dropped", "no VpcEndpoint and no Service has the address 10.90.0.5"),
         ("shop", "10.82.0.10:8080", "passes", "TransitGatewayRouteTable hub: 10.82.0.0/24 to closed"),
         ("default", "default-private:80", "passes", "Service default/default-private of Vpc default"),
-        ("default", "10.81.0.10:80", "not carried by juneau", "the network of the node"),
+        ("default", "10.81.0.10:80", "not carried by juneau", "the host network"),
     ],
 )
 def test_further_output_of_trace(lab: EndpointLab, source: str, target: str, result: str, text: str):

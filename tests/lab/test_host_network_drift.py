@@ -107,7 +107,7 @@ def test_what_another_process_removes_is_restored(shared: LabCli, damage: str):
         )
 
     def restorations() -> int:
-        return shared.ok("lab", "logs").count("restored what another program has removed")
+        return shared.ok("lab", "logs").count("restored what another process has removed")
 
     before, count = state(), restorations()
     assert any(line.startswith("10.96.0.0/") for line in before)

@@ -84,7 +84,7 @@ def trace(node: Node, source: str, target: str, vpc: str = "", *, view_age_s: fl
     if inside is not None:
         address, to = inside[0], to._replace(port=inside[1])
     elif _is_on_node(view, pod, address):
-        text = "Pods of Vpc default are in the network of the node, which carries this packet without juneau"
+        text = "Pods of Vpc default are in the host network, which carries this packet without juneau"
         return answer | _result("not carried by juneau", Cause(text, ""))
     path = plane.path_to(view.vpcs[pod.vpc].vpc_id, pod.ip)
     ifindex = plane.host_ifindex if pod.vpc == DEFAULT_VPC else path.ifindex if path else 0

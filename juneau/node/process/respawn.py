@@ -37,7 +37,7 @@ def continue_in_child() -> None:
         kills = [at for at in kills if now - at < _WITHIN_S] + [now]
         if status >= 0 or is_ending or len(kills) >= _MOST_KILLS:
             raise SystemExit(status if status >= 0 else 128 - status)
-        log.error("the node daemon was ended by signal %d: starting it again", -status)
+        log.error("the node daemon was killed by signal %d: starting it again", -status)
     exit_with(parent)
     signal.pthread_sigmask(signal.SIG_SETMASK, before)
 

@@ -207,7 +207,7 @@ class NodeReconciler:
             return
         if restored:
             self._restorations += 1
-            log.warning("restored what another program has removed: %s", "; ".join(restored))
+            log.warning("restored what another process has removed: %s", "; ".join(restored))
 
     async def _compare(self, what: str) -> None:
         """Resync the node. The newest interface wins an address: that of a terminated Pod may still exist."""

@@ -307,4 +307,4 @@ async def test_a_restoration_is_reported_also_if_the_resync_comes_first(monkeypa
     monkeypatch.setattr("juneau.node.sync.reconciler._REPAIR_S", 0.01)
     monkeypatch.setattr(Node, "restore", restore)
     async with started(EmbeddedStore()):
-        await until(lambda: "restored what another program has removed: a rule" in caplog.messages)
+        await until(lambda: "restored what another process has removed: a rule" in caplog.messages)

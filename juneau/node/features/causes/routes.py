@@ -135,12 +135,12 @@ def _return_route(view: ClusterView, peer: Subnet, subnet: Subnet, source: IPv4A
             cause = _propagate(view, found, [subnet])
         case _:
             cause = Cause(_routed_elsewhere(peer, source, found), BY_SERVICE)
-    return cause._replace(text=f"there is no way back: {cause.text}")
+    return cause._replace(text=f"there is no return route: {cause.text}")
 
 
 def _routed_elsewhere(peer: Subnet, source: IPv4Address, to: Subnet | None) -> str:
     where = f"Subnet {to.name} of Vpc {to.vpc}" if to else "Services"
-    return f"in Subnet {peer.name} of Vpc {peer.vpc}, the address {source} leads to {where}"
+    return f"in Subnet {peer.name} of Vpc {peer.vpc}, the address {source} routes to {where}"
 
 
 # What could be added
@@ -157,11 +157,11 @@ def _targets(
     for other in sorted(found, key=lambda each: each.vpc):
         back = _look_up(view, other, source)
         if other.vpc == DEFAULT_VPC:
-            refusals.append("it is in the cluster's own network, which cannot be connected to a Vpc")
+            refusals.append("it is in the cluster network, which cannot be connected to a Vpc")
         elif overlap := own.overlap(other.vpc):
             refusals.append(f"it is in Vpc {other.vpc}, which cannot be connected: {overlap}")
         elif isinstance(back, Subnet) and back.name != subnet.name:
-            refusals.append(f"there would be no way back: {_routed_elsewhere(other, source, back)}")
+            refusals.append(f"there would be no return route: {_routed_elsewhere(other, source, back)}")
         else:
             usable.append(other)
     return usable or Cause(refusals[0], BY_SERVICE)
