@@ -17,7 +17,6 @@ import types
 from pathlib import Path
 
 import aiohttp
-import psycopg
 import psycopg2
 import pytest
 import uvicorn
@@ -28,6 +27,7 @@ from own_loopback import own_loopback
 from juneau.netstack.types import Misuse
 from juneau.testing.network import KernelSocketError, KernelSocketWarning, Network
 
+psycopg = pytest.importorskip("psycopg", reason="no libpq", exc_type=ImportError)
 pytestmark = pytest.mark.root
 LIBC = ctypes.CDLL(None)
 

@@ -255,6 +255,13 @@ def test_half_close_and_close_reach_both_sides(server):
                 assert file.read() == reply
 
 
+def test_a_client_with_ipv6_reaches_a_server_with_ipv4(server):
+    with Network() as net:
+        net.real_server("cache", server.port, port=6379, ipv6=True, timeout_s=LONG_S)
+        with net.entered(net.host("app", ipv6=True)), client("2001:db8::1") as r:
+            assert r.ping()
+
+
 def test_a_crash_resets_the_connections_on_both_sides_and_calls_the_hooks(server):
     calls = []
 

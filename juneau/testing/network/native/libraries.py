@@ -1,7 +1,8 @@
 """Shims for known libraries with sockets in C. Outside a network's threads, they call the real functions.
 
 uvloop and aiohttp's aiodns resolver have equivalents in asyncio, which take their place. psycopg, psycopg2
-and pyzmq have none: their destination is reported before they connect.
+and pyzmq have none: their destination is reported before they connect. `LIBRARY_PATCHES` also installs the
+shim for anyio's worker threads.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from typing import Any, Final
 from juneau.testing.network.errors import refuse
 from juneau.testing.network.native.import_patches import ImportPatches, Patch
 from juneau.testing.network.patching.shims import Shim, method_shim
+from juneau.testing.network.stdlib.isolation import patch_anyio
 
 _POSTGRESQL_PORT: Final = "5432"
 
@@ -111,6 +113,7 @@ def _pycares(pycares: Any) -> Iterator[Patch]:
 LIBRARY_PATCHES: Final = ImportPatches(
     {
         "aiohttp.resolver": _aiohttp_resolver,
+        "anyio.lowlevel": patch_anyio,
         "psycopg": _psycopg,
         "psycopg2": _psycopg2,
         "pycares": _pycares,

@@ -1,0 +1,305 @@
+"""The hosts of a simulated network, their names, the links between them, and the faults of all three."""
+
+from __future__ import annotations
+
+import contextvars
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
+from dataclasses import replace
+from functools import partial
+from itertools import product
+from typing import Any, Final
+
+from juneau.netstack.types import MILLISECOND, SECOND, Micros, Misuse, format_ip, is_ipv6, parse_ip
+from juneau.testing.clock import Timer
+from juneau.testing.network.faults import Crash, Fault, LinkFault, LookupFault, Schedule
+from juneau.testing.network.hosts.capture import Capture
+from juneau.testing.network.hosts.host import Host, check_addresses
+from juneau.testing.network.hosts.resolver import Resolver
+from juneau.testing.network.hosts.simulation import Simulation
+from juneau.testing.network.native.kernel_sockets import KernelSocketMonitor, Policy
+from juneau.testing.network.real_servers.host import RealServer, RealServerHost
+from juneau.testing.wire import Family, Impairment, families
+
+Hosts = Host | Iterable[Host]
+_Direction = tuple[str, str, Family]
+"""Source and target on the wire, and an address family."""
+
+FIRST_IPV4: Final = parse_ip("10.0.0.1")
+FIRST_IPV6: Final = parse_ip("2001:db8::1")
+
+
+class Topology(Simulation):
+    """The part of `Network` that configures it. `Network` adds running programs on it."""
+
+    def __init__(self, *args: Any, kernel_sockets: Policy) -> None:
+        """`args`: those of `Simulation`."""
+        self.kernel_socket_monitor = KernelSocketMonitor(kernel_sockets, self._is_simulated, self.fail)
+        super().__init__(*args)
+        self.hosts: dict[str, Host] = {}
+        self._links: dict[_Direction, Impairment] = {}
+        self._cut: set[_Direction] = set()
+        """The directions that `partition` has cut."""
+        self._schedules: list[Schedule] = []
+        self._pending: list[Timer] = []
+        self._faults: list[Fault] = []
+        """The active faults of all schedules."""
+        self._directions: dict[LinkFault, set[_Direction]] = {}
+
+    # Hosts and links
+
+    def host(
+        self,
+        name: str,
+        *addresses: str,
+        boot: Callable[[], Coroutine[Any, Any, object]] | None = None,
+        ipv6: bool = False,
+    ) -> Host:
+        """Add a host and start it. Without `addresses`, the first host gets 10.0.0.1, the second 10.0.0.2 …
+
+        With `ipv6`, it also gets 2001:db8::1, 2001:db8::2 …, unless `addresses` has an IPv6 address.
+        The coroutine `boot()` runs on every start of the host; if it raises, `run` ends and raises the same.
+        """
+        return self._add_host(name, self._addresses(addresses, ipv6=ipv6), self._names, boot=boot)
+
+    def real_server(
+        self,
+        name: str,
+        at: int | tuple[str, int],
+        *addresses: str,
+        port: int | None = None,
+        ipv6: bool = False,
+        on_crash: Callable[[], object] | None = None,
+        on_restart: Callable[[], object] | None = None,
+        pace_s: float = 5.0,
+        real_time: bool = False,
+        timeout_s: float = 30.0,
+        pids: Sequence[int] = (),
+        quiet_ms: float | None = None,
+        allow_remote: bool = False,
+    ) -> Host:
+        """Add a host that relays TCP to the running server `at`: a port of 127.0.0.1, or (address, port).
+
+        The host listens on `port`; by default, that of the server. Virtual time stops while the server works.
+        See docs/real-servers.md for the other arguments, and for what stays reproducible.
+        """
+        server = RealServer(
+            name=name,
+            at=at,
+            port=port,
+            on_crash=on_crash,
+            on_restart=on_restart,
+            pace_s=pace_s,
+            real_time=real_time,
+            timeout_s=timeout_s,
+            pids=pids,
+            quiet_ms=quiet_ms,
+            allow_remote=allow_remote,
+        )
+        real_network = self.kernel_socket_monitor.suspended
+        with real_network():
+            upstream = server.open()
+        create = partial(RealServerHost, server, upstream, real_network)
+        try:
+            return self._add_host(name, self._addresses(addresses, ipv6=ipv6), self._names, create=create)
+        except BaseException:
+            upstream.close()
+            raise
+
+    def dns_record(self, name: str, *hosts: Host, rotate: bool = False) -> None:
+        """Let `name` resolve to the addresses of these hosts, in this order. Without hosts, it is removed.
+
+        `rotate`: each lookup begins with the next address, as with round-robin DNS.
+        """
+        if wrong := [host for host in hosts if not isinstance(host, Host)]:
+            raise Misuse(f"dns_record {name}: {wrong[0]!r} is not a host (pass what Network.host returns)")
+        self._names.put(name, tuple(ip for host in hosts for ip in host.ips), rotate=rotate)
+
+    def _addresses(self, given: Sequence[str], *, ipv6: bool = False) -> tuple[int, ...]:
+        ips = tuple(map(parse_ip, given)) or (FIRST_IPV4 + len(self.hosts),)
+        return (*ips, FIRST_IPV6 + len(self.hosts)) if ipv6 and not any(map(is_ipv6, ips)) else ips
+
+    def _has_name(self, name: str) -> bool:
+        return name.lower() != "localhost" and any(name in host.names for host in self.hosts.values())
+
+    def _is_simulated(self, destination: str) -> bool:
+        """Return whether a name or an address is that of a simulated host."""
+        try:
+            ip = parse_ip(destination)
+        except Misuse:
+            return self._has_name(destination)
+        return any(ip in host.ips for host in self.hosts.values())
+
+    def _add_host(
+        self,
+        name: str,
+        ips: tuple[int, ...],
+        names: Resolver,
+        *,
+        vpc: str = "",
+        boot: Callable[[], Coroutine[Any, Any, object]] | None = None,
+        create: Callable[..., Host] = Host,
+    ) -> Host:
+        """`names`: the host's resolver, to which its name is added."""
+        check_addresses(name, ips, self.link_type.mtu)
+        taken = {ip: other.name for other in self.hosts.values() if other.vpc == vpc for ip in other.ips}
+        for ip in ips:
+            if ip in taken:
+                raise Misuse(f"host {name}: {taken[ip]} has the address {format_ip(ip)}")
+        if name in self.hosts:
+            raise Misuse(f"host {name!r}: the name is taken")
+        names.add(name, ips)
+        host = self.hosts[name] = create(self, name, ips, boot, names=names, vpc=vpc)
+        return host
+
+    def link(
+        self,
+        one: Hosts,
+        other: Hosts,
+        *,
+        loss: float = 0.0,
+        delay_ms: float = 0.0,
+        jitter_ms: float = 0.0,
+        duplicate: float = 0.0,
+        reorder: float = 0.0,
+        reorder_ms: float = 1.0,
+        corrupt: float = 0.0,
+        bandwidth: int = 0,
+        queue_bytes: int = 0,
+        one_way: bool = False,
+        family: Family | None = None,
+    ) -> None:
+        """Set the loss, delay and bandwidth between two hosts or groups of hosts; see `Impairment`.
+
+        `bandwidth` is in bits per second. Between hosts without a link there is a delay of 50 µs and no loss.
+        `family`, here and in `partition` and `heal`: only for "ipv4" or "ipv6".
+        """
+        impairment = Impairment(
+            loss=loss,
+            delay=_micros(delay_ms),
+            jitter=_micros(jitter_ms),
+            duplicate=duplicate,
+            reorder=reorder,
+            reorder_delay=_micros(reorder_ms),
+            corrupt=corrupt,
+            bandwidth=bandwidth,
+            queue_bytes=queue_bytes,
+        )
+        for direction in _directions(one, other, one_way, family):
+            self._links[direction] = impairment
+            self._cut.discard(direction)
+            self._impair(direction)
+
+    def partition(
+        self, one: Hosts, other: Hosts, *, one_way: bool = False, family: Family | None = None
+    ) -> None:
+        """Drop every packet between the two sides until `heal`. `one_way`: from `one` to `other` only."""
+        for direction in _directions(one, other, one_way, family):
+            self._cut.add(direction)
+            self._impair(direction)
+
+    def heal(
+        self, one: Hosts | None = None, other: Hosts | None = None, *, family: Family | None = None
+    ) -> None:
+        """Undo `partition`, between two sides or everywhere; the links are as before."""
+        all_hosts = tuple(self.hosts.values())
+        for direction in _directions(one or all_hosts, other or all_hosts, False, family):
+            self._cut.discard(direction)
+            self._impair(direction)
+
+    def _impair(self, direction: _Direction) -> None:
+        """Apply the link's settings, the partitions and the active faults to one direction of the wire."""
+        link = self._links.get(direction, self.wire.impairment)
+        for fault in self._faults:
+            if isinstance(fault, LinkFault) and direction in self._directions[fault]:
+                link = fault.impair(link)
+        down = link.down or direction in self._cut
+        source, target, family = direction
+        self.wire.impair(replace(link, down=down), source=source, target=target, family=family)
+
+    # Faults
+
+    def inject(self, schedule: Schedule) -> None:
+        """Schedule these faults. Their times are on the scale of `now`, and must not be in the past.
+
+        An exception that leaves the network's `with` block gets the schedule as a note.
+        """
+        if not isinstance(schedule, Schedule):
+            raise Misuse(f"inject {schedule!r}: not a schedule (pass Schedule(fault, …))")
+        for fault in schedule:
+            if unknown := [name for name in fault.hosts if name not in self.hosts]:
+                raise Misuse(
+                    f"inject {fault}: no host is named {unknown[0]!r} (hosts: {', '.join(self.hosts)})"
+                )
+            if isinstance(fault, LookupFault) and not self._has_name(fault.name):
+                raise Misuse(f"inject {fault}: {fault.name!r} is neither a host nor a name of dns_record")
+            if fault.at < self.now:
+                raise Misuse(f"inject {fault}: it is {self.now} s already (inject before the network runs)")
+        self._schedules.append(schedule)
+        for when, fault, begins in schedule.changes():
+            change = partial(contextvars.Context().run, self._change, fault, begins)
+            self._pending.append(self.clock.call_at(round(when * SECOND), change))
+
+    def _change(self, fault: Fault, begins: bool) -> None:
+        (self._faults.append if begins else self._faults.remove)(fault)
+        if isinstance(fault, LinkFault):
+            one, other = ([self.hosts[name] for name in side] for side in (fault.one, fault.other))
+            self._directions[fault] = set(_directions(one, other, fault.one_way, fault.family))
+            for direction in self._directions[fault]:
+                self._impair(direction)
+        elif isinstance(fault, LookupFault):
+            active = self._names.impairments
+            (active.append if begins else active.remove)(fault.impairment(lambda name: self.hosts[name].ips))
+        else:
+            try:
+                self._crash_or_restart(fault, begins)
+            except Exception as error:  # noqa: BLE001 (from a real server's hook; it must not reach a client)
+                self.fail(error)
+
+    def _crash_or_restart(self, fault: Fault, begins: bool) -> None:
+        (host,) = (self.hosts[name] for name in fault.hosts)
+        if begins and host.up:
+            if self._main is not None and self.loop.host_of(self._main) is host:
+                self.fail(Misuse(f"{fault}: the test itself runs on {host.name} (give it a host of its own)"))
+            host.crash()
+        elif not host.up and not any(isinstance(f, Crash) and f.host == host.name for f in self._faults):
+            host.restart()
+
+    def explain(self, error: BaseException) -> None:
+        """Add notes to `error`: code that reproduces the faults, the capture, and unanswered requests."""
+        self._explain_faults(error)
+        for host in self._real_servers():
+            if note := host.pacing_note():
+                error.add_note(note)
+
+    def _real_servers(self) -> list[RealServerHost]:
+        return [host for host in self.hosts.values() if isinstance(host, RealServerHost)]
+
+    def _explain_faults(self, error: BaseException) -> None:
+        if not self._schedules:
+            return
+        lines = [f"At {self.now:.6f} s in Network(seed={self.seed!r}), with these faults:"]
+        lines += [f"net.inject({schedule!r})" for schedule in self._schedules]
+        if isinstance(self._capture, Capture):
+            lines.append(f"Packets: {self._capture.path}")
+        elif self._capture is None:
+            lines.append("For the packets, pass capture=PATH to Network, or use juneau's pytest plugin.")
+        error.add_note("\n".join(lines))
+
+
+def _micros(milliseconds: float) -> Micros:
+    return round(milliseconds * MILLISECOND)
+
+
+def _directions(one: Hosts, other: Hosts, one_way: bool, family: Family | None) -> Iterator[_Direction]:
+    selected = families(family)
+    for a in _group(one):
+        for b in _group(other):
+            if a is not b:
+                for source, target, each in product(a.interfaces, b.interfaces, selected):
+                    yield source, target, each
+                    if not one_way:
+                        yield target, source, each
+
+
+def _group(hosts: Hosts) -> tuple[Host, ...]:
+    return (hosts,) if isinstance(hosts, Host) else tuple(hosts)
