@@ -156,11 +156,12 @@ def traffic_of(resource: Resource, lab: str) -> str:
 
 @handled
 def delete(
+    context: typer.Context,
     objects: Annotated[
         list[str] | None, typer.Argument(metavar="KIND NAME", autocompletion=completion.objects)
     ] = None,
     files: OptionalFiles = None,
-    namespace: Namespace = "",
+    namespace: Namespace = "default",
     no_wait: Annotated[bool, typer.Option("--no-wait", help="Return before the objects are gone.")] = False,
     lab: Name = "lab",
 ) -> None:
@@ -173,12 +174,14 @@ def delete(
         fail("delete: give either KIND and NAME, or -f FILE", USAGE)
     if objects and len(objects) == 1 and "/" not in objects[0]:
         fail(f"delete: which {objects[0]}? Give a name", USAGE)
+    source = context.get_parameter_source("namespace")
+    is_namespace_given = source is not None and source.name != "DEFAULT"
 
     async def run(store: ApiStore) -> bool:
         if files:
-            targets = _in_manifests(files, namespace)
+            targets = _in_manifests(files, namespace if is_namespace_given else "")
         else:
-            found = await _find(store, _select(objects or []), namespace or "default")
+            found = await _find(store, _select(objects or []), namespace)
             targets = [(type(r), r.name, r.namespace) for r in found]
         return await _delete(store, targets, wait=not no_wait)
 

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 from manifest_text import subnet, vpc
 from typer.testing import CliRunner
 
-from juneau.cli import lab
+from juneau.cli import lab, objects
 from juneau.cli.main import app
 from juneau.cli.manifest_files import read_manifests, warn_of_pods_outside_vpcs
 from juneau.control import manifests
+from juneau.control.api.resources import Pod
 
 SHOP = (
     f"{vpc('blue')}---\n{subnet('blue', 'blue')}---\n"
@@ -106,3 +109,18 @@ def test_a_detached_lab_gets_the_option(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(lab, "_detached", started.extend)
     CliRunner().invoke(app, ["lab", "up", "-d", "-f", "shop.yaml", "-n", "shop", "-o", "json"])
     assert "--namespace=shop" in started
+
+
+@pytest.mark.parametrize(
+    ("metadata", "options", "namespace"),
+    [("", [], "default"), ("", ["-n", "shop"], "shop"), (", namespace: other", [], "other")],
+)
+def test_delete_applies_the_option_only_if_it_is_given(
+    monkeypatch: pytest.MonkeyPatch, metadata: str, options: list[str], namespace: str
+):
+    deleted = AsyncMock(return_value=True)
+    monkeypatch.setattr(objects, "_delete", deleted)
+    monkeypatch.setattr(objects, "_with_store", lambda lab, what, run: asyncio.run(run(None)))
+    Path("f").write_text(pod(metadata))
+    assert CliRunner().invoke(app, ["delete", "-f", "f", *options], catch_exceptions=False).exit_code == 0
+    assert deleted.call_args.args[1] == [(Pod, "web", namespace)]
