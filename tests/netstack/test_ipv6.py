@@ -227,8 +227,8 @@ class TestHeaders:
     @given(strategies.extension_chains(strategies.udp_packets(dport=53, **TO_US)))
     def test_any_chain_is_delivered_or_counted_as_dropped(self, packet: bytes):
         sim = DualStack()
-        for reply in sim.receive(packet):
-            oracle.check(reply)
+        for reply in map(decode, sim.receive(packet)):  # not scapy, which rewrites a malformed quotation
+            assert (reply.l4_checksum_ok, reply.icmp.payload) == (True, packet[:1232])
         delivered, counters = sim.datagrams(), sim.stack.counters
         is_held = len(sim.stack._reassembler) == 1
         assert len(delivered) + (counters.last_drop is not None) + is_held == 1
