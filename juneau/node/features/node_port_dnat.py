@@ -13,6 +13,7 @@ from functools import partial
 from itertools import islice
 from typing import Final, TypeAlias, TypeVar
 
+from juneau.model.ids import Protocol
 from juneau.model.steps import batched
 from juneau.model.time_slices import paced
 from juneau.node.features.base import HostNetnsRunner
@@ -30,6 +31,9 @@ NODE: Final[ServiceName] = "", ""
 _FLUSH_SHARE: Final = 0.2
 """How much of the time dumps of the conntrack table may take."""
 _RETRY_S: Final = 5.0
+_REPEAT_AFTER_S: Final[tuple[float, ...]] = 2.0, 8.0, 50.0
+"""Pauses between further flushes of a UDP port. kube-proxy may still have the rule for a Service that has
+moved into a Vpc, and it leaves its conntrack entries behind when it removes that rule."""
 _T = TypeVar("_T")
 
 
@@ -49,6 +53,9 @@ class Dnat:
         self._backlog: dict[Element, None] = {}
         self._writing: asyncio.Task[None] | None = None
         self._to_flush: set[node_port_rules.Port] = set()
+        self._to_repeat: set[node_port_rules.Port] = set()
+        """The UDP ports of `_to_flush` that have changed since their last flush."""
+        self._repeating: set[asyncio.Task[None]] = set()
         self._flushing: asyncio.Task[None] | None = None
         self._next_flush_at = 0.0
 
@@ -114,7 +121,7 @@ class Dnat:
         await self._flush_all(self._owned.get(owner, ()))
 
     async def close(self) -> None:
-        tasks = [task for task in (self._writing, self._flushing) if task and task.cancel()]
+        tasks = [task for task in (self._writing, self._flushing, *self._repeating) if task and task.cancel()]
         await asyncio.gather(*tasks, return_exceptions=True)
 
     @property
@@ -128,6 +135,8 @@ class Dnat:
             with failing("write the nftables rules for node ports"):
                 await (self._write_table(only) if self._is_needed else self._remove_table())
             self._is_known = True
+            # Elements that were removed while no daemon ran, or before it could flush, have left no trace.
+            self._flush_ports({node_port_rules.ALL_UDP})
 
     async def _write_table(self, only: Sequence[Element] | None) -> None:
         self._written, self._samples = await self._in_host_netns(node_port_rules.declare), {}
@@ -148,9 +157,26 @@ class Dnat:
 
     def _flush(self, elements: Iterable[Element]) -> None:
         """Delete the conntrack entries that these have outdated, in the background."""
-        self._to_flush.update(filter(None, map(node_port_rules.port_to_flush, elements)))
+        ports = set(filter(None, map(node_port_rules.port_to_flush, elements)))
+        self._to_repeat.update(port for port in ports if port[0] == Protocol.UDP)
+        self._flush_ports(ports)
+
+    def _flush_ports(self, ports: set[node_port_rules.Port]) -> None:
+        self._to_flush |= ports
         if self._to_flush and self._flushing is None:
             self._flushing = asyncio.create_task(self._keep_flushing(), name="flush conntrack entries")
+
+    def _schedule_repeats(self) -> None:
+        async def repeat() -> None:
+            for pause_s in _REPEAT_AFTER_S:
+                await asyncio.sleep(pause_s)
+                self._flush_ports(ports)
+
+        ports, self._to_repeat = self._to_repeat, set()
+        if ports and self._written:
+            task = asyncio.create_task(repeat(), name="flush conntrack entries again")
+            self._repeating.add(task)
+            task.add_done_callback(self._repeating.discard)
 
     async def _keep_writing(self) -> None:
         try:
@@ -194,6 +220,7 @@ class Dnat:
                 await asyncio.sleep(self._next_flush_at - time.monotonic())
                 async with self._lock:  # not in the middle of a resync
                     ports, self._to_flush, written = self._to_flush, set(), self._written
+                    self._schedule_repeats()
                 started = time.monotonic()
                 try:
                     await self._in_host_netns(

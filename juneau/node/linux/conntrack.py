@@ -23,7 +23,7 @@ _ADDRESSES, _PORTS = 1, 2
 _SOURCE, _DESTINATION = 1, 2
 _PROTOCOL, _SOURCE_PORT, _DESTINATION_PORT, _ICMP_ID, _ICMP_TYPE, _ICMP_CODE = range(1, 7)
 _ORIGINAL_FLAGS, _REPLY_FLAGS = 1, 2
-_BY_PROTOCOL, _BY_PORT = 1 << 3, 1 << 5  # net/netfilter/nf_conntrack_netlink.c
+_BY_PROTOCOL, _BY_SOURCE_PORT, _BY_PORT = 1 << 3, 1 << 4, 1 << 5  # net/netfilter/nf_conntrack_netlink.c
 _IPV4: Final = bytes([socket.AF_INET, 0, 0, 0])
 _ECHO_REQUEST: Final = b"\x08"
 _WITH_PORTS: Final = frozenset({socket.IPPROTO_TCP, socket.IPPROTO_UDP})
@@ -56,25 +56,30 @@ def table_size() -> int:
     return int(Path("/proc/sys/net/netfilter/nf_conntrack_max").read_text())
 
 
-def entries(proto: int | None = None, port: int | None = None) -> Iterator[Entry]:
-    """Yield the entries for TCP, UDP and ICMP: all, those of `proto`, or those to its `port` at any address.
+def entries(
+    proto: int | None = None, port: int | None = None, src_port: int | None = None
+) -> Iterator[Entry]:
+    """Yield the entries for TCP, UDP and ICMP: all, those of `proto`, or those with these original ports.
 
     The kernel walks its whole table for each call, also with a filter.
     """
-    for message in netlink.dump(netlink.NETFILTER, _GET, _IPV4, _filter(proto, port) if proto else {}):
-        length, src, dst, found, src_port, dst_port = _TUPLE.unpack_from(message.body + bytes(_TUPLE.size))
+    wanted = _filter(proto, port, src_port) if proto else {}
+    for message in netlink.dump(netlink.NETFILTER, _GET, _IPV4, wanted):
+        length, src, dst, found, from_port, dst_port = _TUPLE.unpack_from(message.body + bytes(_TUPLE.size))
         if found in _WITH_PORTS or found == socket.IPPROTO_ICMP:
             _, to, client, _, to_port, client_port = _TUPLE.unpack_from(message.body, length)
             if found == socket.IPPROTO_ICMP:
                 dst_port = client_port = bytes(2)
-            original = Tuple(src, dst, src_port, dst_port, found)
+            original = Tuple(src, dst, from_port, dst_port, found)
             yield Entry(original, Tuple(to, client, to_port, client_port, found), message)
 
 
-def _filter(proto: int, port: int | None) -> Mapping[int, bytes]:
+def _filter(proto: int, port: int | None, src_port: int | None) -> Mapping[int, bytes]:
     ports, flags = attribute(_PROTOCOL, bytes([proto])), _BY_PROTOCOL
     if port is not None:
         ports, flags = ports + attribute(_DESTINATION_PORT, port.to_bytes(2)), flags | _BY_PORT
+    if src_port is not None:
+        ports, flags = ports + attribute(_SOURCE_PORT, src_port.to_bytes(2)), flags | _BY_SOURCE_PORT
     return {
         _ORIGINAL | NESTED: attribute(_PORTS | NESTED, ports),
         _FILTER | NESTED: attribute(_ORIGINAL_FLAGS, struct.pack("=I", flags))

@@ -27,9 +27,13 @@ RESTRICTED: Final = RANGE[0]
 
 Port: TypeAlias = tuple[int, int]
 """A protocol and a destination port before DNAT."""
+ALL_UDP: Final[Port] = Protocol.UDP, 0
+"""Stands for every UDP port."""
 
 _PRIORITY: Final = -99
 """After kube-proxy, so that Services of the cluster network take precedence."""
+_EPHEMERAL_PORT: Final = (32_768).to_bytes(2)
+"""The start of Linux's default ip_local_port_range."""
 _ADDRESSES, _NODE_PORTS, _BALANCERS = "addresses", "node_ports", "balancers"
 _PORT: Final = struct.Struct("!B3xH2x")
 _TARGET: Final = struct.Struct("!IH2x")
@@ -95,7 +99,7 @@ def port_to_flush(element: Element) -> Port | None:
     The packet plane itself ends TCP connections to a node port.
     """
     if element.set == _ADDRESSES:
-        return None
+        return ALL_UDP
     proto, port = _PORT.unpack(element.key[-_PORT.size :])
     return (proto, port) if proto == Protocol.UDP or element.set == _BALANCERS else None
 
@@ -107,7 +111,7 @@ def flush_outdated(
 
     Conntrack keeps the NAT decision of a flow's first packet for as long as packets arrive. So a UDP client
     that sent before the rule existed would never be DNATed, and one whose load balancer was deleted would
-    stay.
+    stay. UDP entries are deleted whoever has made them; TCP connections stay with their earlier server.
 
     `admits(node port, client)`: whether the source ranges of that Service allow the client.
     """
@@ -115,26 +119,47 @@ def flush_outdated(
 
 
 def _entries(ports: Collection[Port]) -> Iterator[conntrack.Entry]:
-    """One dump for each protocol, however many ports there are."""
+    """At most two dumps for each protocol, however many ports there are."""
     for proto in (Protocol.TCP, Protocol.UDP):
-        if wanted := {port.to_bytes(2): port for of, port in ports if of == proto}:
-            only = next(iter(wanted.values())) if len(wanted) == 1 else None
-            yield from (each for each in conntrack.entries(proto, only) if each.original.dst_port in wanted)
+        wanted = {port.to_bytes(2): port for of, port in ports if of == proto}
+        if (proto, 0) in ports:
+            yield from conntrack.entries(proto)
+        elif len(wanted) == 1:
+            [only] = wanted.values()
+            yield from conntrack.entries(proto, only)
+            yield from conntrack.entries(proto, None, only) if proto == Protocol.UDP else ()
+        elif wanted:
+            for each in conntrack.entries(proto):
+                if each.original.dst_port in wanted or each.original.src_port in wanted:
+                    yield each
+
+
+def _target(elements: Mapping[Element, bytes], address: bytes, port: bytes, proto: int) -> bytes | None:
+    """Return the address and port to which the rules DNAT this destination."""
+    key = _PORT.pack(proto, int.from_bytes(port))
+    target = elements.get(Element(_NODE_PORTS, key)) if Element(_ADDRESSES, address) in elements else None
+    return target or elements.get(Element(_BALANCERS, address + key))
 
 
 def _is_outdated(
     entry: conntrack.Entry, elements: Mapping[Element, bytes], admits: Callable[[int, bytes], bool]
 ) -> bool:
     (client, dialled, _, port, proto), reached = entry.original, entry.reply.src
-    key = _PORT.pack(proto, int.from_bytes(port))
-    target = elements.get(Element(_NODE_PORTS, key)) if Element(_ADDRESSES, dialled) in elements else None
-    target = target or elements.get(Element(_BALANCERS, dialled + key))
-    if reached == dialled:
-        return proto == Protocol.UDP and target is not None
-    if not reached.startswith(_IN_RANGE):  # kube-proxy has DNATed it
-        return False
+    target = _target(elements, dialled, port, proto)
+    if not reached.startswith(_IN_RANGE):  # no DNAT, or that of kube-proxy or of a hostPort
+        return proto == Protocol.UDP and (target is not None or _is_from_former_server(entry, elements))
     if target is None or target[4:6] != entry.reply.src_port:
         return True
     # BPF checks the clients that reach RESTRICTED. Others are older than the ranges, or than this version.
     is_unchecked = target.startswith(_RESTRICTED) and reached != _RESTRICTED
     return is_unchecked and not admits(int.from_bytes(entry.reply.src_port), client)
+
+
+def _is_from_former_server(entry: conntrack.Entry, elements: Mapping[Element, bytes]) -> bool:
+    """Return whether the former owner of an address and port has sent first, as SIP peers do.
+
+    Its peer's packets then count as replies, which bypass the rules. Ephemeral and SNATed source ports are
+    left alone: otherwise a load balancer at the node's address would receive the replies to other clients.
+    """
+    source, _, port, _, proto = entry.original
+    return port < _EPHEMERAL_PORT and _target(elements, source, port, proto) is not None

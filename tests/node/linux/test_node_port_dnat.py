@@ -7,6 +7,7 @@ import socket
 from collections import Counter
 from functools import partial
 from ipaddress import IPv4Address
+from itertools import repeat
 
 import pytest
 from test_host_link import NODE, SERVER, connected, world  # noqa: F401
@@ -54,8 +55,8 @@ class DnatHarness:
     async def inside(self, work):
         return await asyncio.to_thread(run_inside, self.places.node, work)
 
-    async def put(self, *exposures):
-        changed = await self.dnat.put(node_port_dnat.NODE, map(node_port_rules.node_address, OWN))
+    async def put(self, *exposures, own=OWN):
+        changed = await self.dnat.put(node_port_dnat.NODE, map(node_port_rules.node_address, own))
         for each in exposures:
             changed += await self.dnat.put((each.namespace, each.name), each.elements(OWN))
         await self.dnat.write(changed)
@@ -78,12 +79,20 @@ class DnatHarness:
             for original, reply, _ in run_inside(self.places.node, lambda: list(conntrack.entries()))
         }
 
+    def dialled(self):
+        """Return the destinations of all entries before DNAT."""
+        return {
+            (str(IPv4Address(original.dst)), int.from_bytes(original.dst_port), original.proto)
+            for original, _, _ in run_inside(self.places.node, lambda: list(conntrack.entries()))
+        }
+
     def rules(self):
         return self.places.in_node("nft", "--terse", "list", "table", "ip", "juneau_in")
 
 
 @pytest.fixture
-async def harness(connected):  # noqa: F811
+async def harness(connected, monkeypatch):  # noqa: F811
+    monkeypatch.setattr(node_port_dnat, "_REPEAT_AFTER_S", ())
     host_link.set_routes(connected.node, [node_port_rules.RANGE])
     made = DnatHarness(connected)
     yield made
@@ -210,6 +219,74 @@ async def test_upgrade_and_rollback_keep_the_connections_of_clients_in_range(har
     await again.put(web)
     assert list(again.reached().values()) == ["0.77.0.0:30000"]
     assert again.call(NODE, 30_001) is None
+
+
+GAME = exposure("game", (5_060, UDP, 30_001), (5_060, TCP, 30_001), balancers=[BALANCER])
+OTHER = exposure("other", (80, TCP, 30_000))
+KUBE_PROXY = nftables.Table("ip", "kube_proxy")
+
+
+def serve_in_kube_proxy():
+    """Write rules like those of kube-proxy for GAME on the cluster network, and for an unrelated Service."""
+    lines = ["meta l4proto { tcp, udp } th dport { 5060, 30001, 30002 } dnat to 192.0.2.2:7"]
+    nftables.Rules(
+        KUBE_PROXY, [nftables.Chain("services", "nat hook prerouting priority -100", lines)]
+    ).write()
+
+
+async def test_udp_entries_of_kube_proxy_are_deleted_when_a_service_moves_into_a_vpc(harness):
+    await harness.put(OTHER)
+    await harness.inside(serve_in_kube_proxy)
+    calls = (NODE, 30_001, UDP), (BALANCER, 5_060, UDP), (NODE, 30_001, TCP), (NODE, 30_002, UDP)
+    assert {harness.call(*each) for each in calls} == {"192.0.2.2:7"}
+    await harness.inside(KUBE_PROXY.remove)
+    await harness.put(GAME)
+    assert harness.dialled() == {(NODE, 30_001, TCP), (NODE, 30_002, UDP)}
+
+
+async def test_udp_entries_that_kube_proxy_makes_after_the_move_are_deleted_too(harness, monkeypatch):
+    monkeypatch.setattr(node_port_dnat, "_REPEAT_AFTER_S", repeat(0.05))
+    await harness.put(OTHER)
+    await harness.inside(serve_in_kube_proxy)
+    await harness.put(GAME)
+    await until(lambda: harness.call(NODE, 30_001, UDP) == "192.0.2.2:7")
+    await harness.inside(KUBE_PROXY.remove)
+    await until(lambda: not harness.dialled())
+
+
+async def test_udp_entries_follow_the_addresses_of_the_node(harness):
+    await harness.put(GAME, own=[BALANCER + 1])
+    assert harness.call(NODE, 30_001, UDP) == f"{NODE}:30001"
+    await harness.put(GAME)
+    assert not harness.dialled()
+    assert harness.call(NODE, 30_001, UDP) == "0.77.117.49:30001"
+    await harness.put(GAME, own=[BALANCER + 1])
+    assert not harness.dialled()
+
+
+@pytest.mark.parametrize("remaining", [(), (OTHER,)], ids=["the last Service", "the table was flushed"])
+async def test_udp_entries_of_a_service_that_was_deleted_while_no_daemon_ran_are_deleted(harness, remaining):
+    await harness.put(GAME, *remaining)
+    assert harness.call(NODE, 30_001, UDP) == harness.call(BALANCER, 5_060, UDP) == "0.77.117.49:30001"
+    assert harness.call(NODE, 30_002, UDP)
+    if remaining:
+        harness.places.in_node("nft", "delete table ip juneau_in")
+    again = DnatHarness(harness.places)
+    await again.put(*remaining)
+    await again.dnat.close()
+    assert harness.dialled() == {(NODE, 30_002, UDP)}
+
+
+@pytest.mark.parametrize("more", [(), ((40_000, UDP, 30_002),)], ids=["one port", "several ports"])
+async def test_a_udp_entry_that_the_former_server_has_opened_is_deleted(harness, more):
+    await harness.put(OTHER)
+    for port in (30_001, 40_000):
+        with await harness.inside(partial(socket.socket, type=socket.SOCK_DGRAM)) as server:
+            server.bind((NODE, port))
+            server.sendto(b"x", (SERVER[0], port))
+    assert len(harness.dialled()) == 2
+    await harness.put(exposure("sip", (30_001, UDP, 30_001), *more, balancers=OWN))
+    assert harness.dialled() == {(SERVER[0], 40_000, UDP)}, "an ephemeral port is that of a client"
 
 
 def test_packets_of_the_tunnel_make_no_conntrack_entries(connected):  # noqa: F811
