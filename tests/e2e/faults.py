@@ -63,8 +63,8 @@ def daemon_down(cluster: Client) -> Iterator[None]:
         cluster.kubectl("rollout", "status", system, "daemonset/juneau-node")
 
 
-def plugin(cluster: Client, command: str, status: int = 0, *, options: str = "") -> str:
-    """Return the output of `kubectl juneau`, errors too."""
+def plugin(cluster: Client, command: str, status: int | None = 0, *, options: str = "") -> str:
+    """Return the output of `kubectl juneau`, errors too. `status`: the expected one; None: any."""
     path = f"{Path(sys.executable).parent}:{cluster.programs}:{os.environ['PATH']}"
     options = options or f"--kubeconfig {cluster.kubeconfig} -n {NAMESPACE}"
     done = subprocess.run(
@@ -74,7 +74,7 @@ def plugin(cluster: Client, command: str, status: int = 0, *, options: str = "")
         text=True,
         timeout=200,
     )
-    assert done.returncode == status, done.stdout + done.stderr
+    assert status in (None, done.returncode), done.stdout + done.stderr
     return done.stdout + done.stderr
 
 

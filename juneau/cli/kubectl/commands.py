@@ -16,7 +16,7 @@ import typer
 from juneau.cli.console import FAILED, USAGE, Format, OutputOption, emit_json, fail
 from juneau.cli.dns import VpcOption, type_number
 from juneau.cli.kubectl import describe as objects
-from juneau.cli.kubectl import describe_as_tenant, dns_query, pods, system_pods
+from juneau.cli.kubectl import describe_as_tenant, dns_query, encryption, pods, system_pods
 from juneau.cli.kubectl.cluster_client import SYSTEM, Cluster, ClusterError, Forbidden, for_each
 from juneau.cli.kubectl.report import report
 from juneau.cli.kubectl.sysdump import write
@@ -151,7 +151,7 @@ def audit(context: typer.Context, output: OutputOption = Format.table) -> None:
     found = list(objects.audit(cluster))
     counts = (f"{len(cluster.objects.all(kind))} {kind.plural}" for kind in (Node, Vpc, Subnet, Pod))
     notes = (("note", text) for text in open_vpcs(cluster.objects))
-    report([("checked", ", ".join(counts)), *notes], found, output)
+    report([("checked", ", ".join(counts)), *notes, *encryption.warnings(cluster)], found, output)
 
 
 @app.command()

@@ -1,0 +1,31 @@
+"""The warning of `audit` about nodes whose CNI plugin encrypts Pod traffic, but not our VXLAN tunnel."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from juneau.cli.kubectl.cluster_client import Cluster, Forbidden
+from juneau.cli.kubectl.report import UNSEEN, Fact
+from juneau.control.api.resources import DEFAULT_NAMESPACE
+from juneau.node import TUNNEL_NOT_ENCRYPTED
+
+_NAMED: Final = 5
+"""Nodes in one warning."""
+
+
+def warnings(cluster: Cluster) -> Iterator[Fact]:
+    """Read the Events of the node daemons. It is no finding, because the nodes' network may be encrypted."""
+    selector = f"--field-selector=reason={TUNNEL_NOT_ENCRYPTED},involvedObject.kind=Node"
+    try:
+        events = cluster.items("events", f"--namespace={DEFAULT_NAMESPACE}", selector)
+    except Forbidden as error:
+        yield UNSEEN, f"encryption between nodes: {error}"
+        return
+    nodes: dict[str, set[str]] = {}
+    for event in events:
+        if event.get("reason") == TUNNEL_NOT_ENCRYPTED:
+            nodes.setdefault(event["message"], set()).add(event["involvedObject"]["name"])
+    for message, names in sorted(nodes.items()):
+        more = f" and {len(names) - _NAMED} more nodes" if len(names) > _NAMED else ""
+        yield "warning", f"on {', '.join(sorted(names)[:_NAMED])}{more}, {message}"
