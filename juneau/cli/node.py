@@ -22,6 +22,8 @@ from juneau.node.base import logs
 
 if TYPE_CHECKING:
     from juneau.control.store.connection import Connection
+    from juneau.model.tenancy import Tenancy
+    from juneau.node.process.allowed_servers import AllowedServersFile
 
 
 def register(app: typer.Typer) -> None:
@@ -112,6 +114,10 @@ def node(
     strict: Strict = False,
     servers: AllowedServers = None,
     audit_policies: AuditPolicies = False,
+    allowed_servers_file: Annotated[
+        Path | None,
+        typer.Option(help="Further values of --allowed-server, one on each line. Changes need no restart."),
+    ] = None,
 ) -> None:
     """Run the node daemon of a cluster or of a lab, which starts it by itself.
 
@@ -121,6 +127,9 @@ def node(
     """
     need_root("node")
     prometheus, tenancy_rules = _metrics_address(metrics), tenancy(strict, servers)
+    servers_file = None
+    if allowed_servers_file:
+        servers_file, tenancy_rules = _read_servers(allowed_servers_file, tenancy_rules)
     cluster_ips = with_dns(cidr("--service-cidr", service_cidr)) if service_cidr else None
     from juneau.node.base.memory import no_collections
 
@@ -182,7 +191,7 @@ def node(
         cluster_domain,
         tenancy_rules,
     )
-    run(settings, _connection(api, kubeconfig), own, found, opening.result())
+    run(settings, _connection(api, kubeconfig), own, found, opening.result(), servers_file)
 
 
 def _respawn(api: Path | None, kubeconfig: Path | None) -> None:
@@ -194,6 +203,18 @@ def _respawn(api: Path | None, kubeconfig: Path | None) -> None:
     own_services()
     _connection(api, kubeconfig)
     continue_in_child()
+
+
+def _read_servers(path: Path, flags: Tenancy) -> tuple[AllowedServersFile, Tenancy]:
+    from juneau.node.process.allowed_servers import AllowedServersFile
+
+    if not flags.strict:
+        fail("--allowed-servers-file: has no effect without --strict-tenancy", USAGE)
+    file = AllowedServersFile(path, flags)
+    try:
+        return file, file.read()
+    except ValueError as error:
+        fail(f"--allowed-servers-file: {error}", USAGE)
 
 
 def _metrics_address(metrics: str) -> tuple[str, int] | None:

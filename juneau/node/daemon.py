@@ -128,6 +128,9 @@ class Daemon:
         """The node's informer cache."""
         return self._reconciler.informer.objects
 
+    async def set_allowed_servers(self, tenancy: Tenancy) -> None:
+        await self._reconciler.set_allowed_servers(tenancy)
+
     def progress(self) -> dict[str, Any]:
         """Return how far the node has applied the store's changes.
 

@@ -20,6 +20,7 @@ from typing import Any, Final, TypeVar
 
 from juneau.model.cluster import ClusterView, Item, Subnet, Vpc
 from juneau.model.index import Index, Named, name_of
+from juneau.model.tenancy import Tenancy
 from juneau.node import affected
 from juneau.node.base import memory
 from juneau.node.base.tasks import HandoverLock, attempt, postponed, uninterrupted
@@ -169,6 +170,15 @@ class Node:
             self.view.namespaces = names
             self.host.view_changed(set(self.view.vpcs.values()))
             self.workers.set_namespaces(names)
+
+    @uninterrupted
+    async def set_tenancy(self, tenancy: Tenancy) -> None:
+        """Check the settings of all services again, which starts or stops those that name a server."""
+        async with self._lock:
+            self.view.tenancy = tenancy
+            self.host.view_changed(set(self.view.vpcs.values()))
+            self.workers.set_tenancy(tenancy)
+            await self._update_services(self.host.subnets)
 
     @uninterrupted
     async def attach(self, nic: Nic) -> None:

@@ -9,9 +9,11 @@ import subprocess
 import time
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import images
 import pytest
+import yaml
 from doc_blocks import ROOT
 from doc_commands import follow
 
@@ -61,6 +63,18 @@ def test_policies_are_only_audited_on_request() -> None:
     default = template().stdout
     assert "- --respawn" in default
     assert "--audit-policies" not in default
+
+
+def test_a_change_of_the_allowed_servers_replaces_no_node_daemon() -> None:
+    def rendered(servers: str) -> dict[tuple[str, str], Any]:
+        text = template(f"--set=tenancy.strict=true,tenancy.allowedServers={servers}").stdout
+        return {(each["kind"], each["metadata"]["name"]): each for each in yaml.safe_load_all(text) if each}
+
+    one, two = rendered("{192.0.2.1}"), rendered("{192.0.2.1,logs.example:514}")
+    changed = {key for key in two if one[key] != two[key]}
+    deployments = {("Deployment", "juneau-controller"), ("Deployment", "juneau-webhook")}
+    assert changed == {("ConfigMap", "juneau-tenancy"), *deployments}
+    assert two["ConfigMap", "juneau-tenancy"]["data"] == {"allowed-servers": "192.0.2.1\nlogs.example:514"}
 
 
 def test_pod_ranges_and_the_overlap_of_subnets_go_to_both_deployments() -> None:

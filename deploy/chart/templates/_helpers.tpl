@@ -78,9 +78,6 @@ metadata:
 {{- define "juneau.cluster" }}
 {{- if dig "strict" false (.Values.tenancy | default dict) }}
         - --strict-tenancy
-{{- range .Values.tenancy.allowedServers }}
-        - {{ printf "--allowed-server=%s" . | quote }}
-{{- end }}
 {{- end }}
 {{- if ne (.Values.clusterDomain | default "cluster.local") "cluster.local" }}
         - --cluster-domain={{ .Values.clusterDomain }}

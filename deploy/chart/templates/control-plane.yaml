@@ -39,6 +39,9 @@ spec:
         - --extra-pod-cidr={{ . }}
         {{- end }}
         {{- include "juneau.cluster" $ }}
+        {{- range dig "allowedServers" list ($.Values.tenancy | default dict) }}
+        - {{ printf "--allowed-server=%s" . | quote }}
+        {{- end }}
         {{- if dig "allowSubnetOverlap" false ($.Values.tenancy | default dict) }}
         - --allow-subnet-overlap
         {{- end }}

@@ -1,3 +1,4 @@
+{{- $strict := dig "strict" false (.Values.tenancy | default dict) }}
 {{- with .Values.node -}}
 apiVersion: v1
 kind: ServiceAccount
@@ -40,6 +41,9 @@ spec:
         - --audit-policies
         {{- end }}
         {{- include "juneau.cluster" $ }}
+        {{- if $strict }}
+        - --allowed-servers-file=/etc/juneau/tenancy/allowed-servers
+        {{- end }}
         - --log-level={{ $.Values.logLevel }}
         env:
         - {name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
@@ -54,12 +58,18 @@ spec:
         volumeMounts:
         {{- include "juneau.volumeMounts" $ | nindent 8 }}
         {{- include "juneau.nodeVolumeMounts" $ | nindent 8 }}
+        {{- if $strict }}
+        - {name: tenancy, mountPath: /etc/juneau/tenancy, readOnly: true}
+        {{- end }}
         {{- range .extraVolumeMounts }}
         - {{ toJson . }}
         {{- end }}
       volumes:
       {{- include "juneau.volumes" $ | nindent 6 }}
       {{- include "juneau.nodeVolumes" $ | nindent 6 }}
+      {{- if $strict }}
+      - {name: tenancy, configMap: {name: juneau-tenancy}}
+      {{- end }}
       {{- range .extraVolumes }}
       - {{ toJson . }}
       {{- end }}

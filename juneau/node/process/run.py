@@ -19,6 +19,8 @@ from juneau.node.base import memory
 from juneau.node.base.tasks import contain_exits
 from juneau.node.cni.startup_taint import admit_pods
 from juneau.node.daemon import Daemon, DaemonSettings
+from juneau.node.process import encryption_check
+from juneau.node.process.allowed_servers import AllowedServersFile
 from juneau.node.process.drain import drain
 from juneau.node.process.event_writer import EventWriter
 from juneau.packetplane.plane import PacketPlane
@@ -39,6 +41,7 @@ def run(
     services: Sequence[VirtualService],
     packages: Sequence[ServicePackage],
     plane: PacketPlane,
+    servers_file: AllowedServersFile | None = None,
 ) -> None:
     """Watch the store until SIGTERM or SIGINT. Pods stay connected afterwards."""
     import uvloop
@@ -47,10 +50,15 @@ def run(
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(_FILES, hard)), hard))
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         make = partial(Daemon, settings, services=services, packages=packages, plane=plane)
-        runner.run(_main(connection, settings, make))
+        runner.run(_main(connection, settings, make, servers_file))
 
 
-async def _main(connection: Connection, settings: DaemonSettings, make: Callable[..., Daemon]) -> None:
+async def _main(
+    connection: Connection,
+    settings: DaemonSettings,
+    make: Callable[..., Daemon],
+    servers_file: AllowedServersFile | None = None,
+) -> None:
     loop = asyncio.get_running_loop()
     contain_exits(loop)
     ended = asyncio.Event()
@@ -60,16 +68,18 @@ async def _main(connection: Connection, settings: DaemonSettings, make: Callable
         daemon = make(store=store)
 
         async def follow() -> None:
-            others = []
+            others: list[Awaitable[None]] = []
             if not isinstance(connection, SocketConnection):  # a lab has neither RBAC nor Events
                 events = EventWriter(connection, daemon.objects, settings.name)
                 daemon.node.events.sink = events.add
                 await check_permissions(connection, settings.name)
-                others.append(events.run())
+                others += events.run(), encryption_check.run(daemon.node.events, settings.name)
             if settings.cni:
                 others.append(
                     admit_pods(connection, settings.name, settings.cni, labels=settings.tenancy.strict)
                 )
+            if servers_file:
+                others.append(servers_file.watch(settings.tenancy, daemon.set_allowed_servers))
             await asyncio.gather(daemon.wait(), daemon.wake_clients(), *others)
 
         try:

@@ -112,6 +112,14 @@ class NodeReconciler:
         """Wait until all Pods are connected that an earlier daemon has connected."""
         await self._synced.wait()
 
+    async def set_allowed_servers(self, tenancy: Tenancy) -> None:
+        """Apply a tenancy that differs from the current one only in its `servers`."""
+        await self.wait_synced()
+        self.tenancy = tenancy
+        await self._node.set_tenancy(tenancy)
+        for gateway in self._informer.objects.all(res.NATGateway):
+            self._queue.add(gateway.key)
+
     def progress(self) -> dict[str, Any]:
         """Return how far the node has applied the store's changes, ready for JSON."""
         seen = {kind.__name__: version for kind, version in self._informer.seen.items()}

@@ -9,6 +9,7 @@ from dataclasses import asdict
 from typing import Any
 
 from juneau.model.cluster import ClusterView, Item, Subnet
+from juneau.model.tenancy import Tenancy
 from juneau.node.base.tasks import attempt, in_thread
 from juneau.node.linux.nftables import Rules
 from juneau.node.workers import egress_rules, kernel_names, messages
@@ -128,6 +129,9 @@ class Workers:
 
     def set_namespaces(self, names: frozenset[str]) -> None:
         self._send("namespaces", names)
+
+    def set_tenancy(self, tenancy: Tenancy) -> None:
+        self._send("tenancy", tenancy)
 
     def path_removed(self, ifindex: int) -> None:
         for worker in self._workers:

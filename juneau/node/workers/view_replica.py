@@ -58,6 +58,10 @@ class ViewReplica:
             case "namespaces":
                 self.view.namespaces = change
                 self._host.view_changed(set(self.view.vpcs.values()))
+            case "tenancy":
+                self.view.tenancy = change
+                self._host.view_changed(set(self.view.vpcs.values()))
+                await self._host.update(self.view)
 
     async def _update(self, versions: list[Item]) -> None:
         if vpcs := affected.vpcs(self.view, versions):

@@ -67,8 +67,8 @@ class Delayed:
 
 
 class ControlPlane:
-    def __init__(self) -> None:
-        self.installation = Installation()
+    def __init__(self, installation: Installation | None = None) -> None:
+        self.installation = installation or Installation()
         self.store = EmbeddedStore(Admission(self.installation))
         self.plane = RecordingPlane()
         self.controllers = asyncio.create_task(asyncio.sleep(0))

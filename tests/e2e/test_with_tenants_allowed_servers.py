@@ -1,0 +1,27 @@
+"""`tenancy.allowedServers` reaches running node daemons. test_with_tenants.py has enabled strict tenancy."""
+
+import itertools
+import json
+
+import pytest
+from waiting import wait_until
+
+pytestmark = pytest.mark.cluster
+
+SYSTEM = "-n=juneau-system"
+_SERIAL = itertools.count()
+
+
+def test_running_daemons_reload_the_allowed_servers(juneau):
+    daemons = juneau.kubectl("get", "pod", SYSTEM, "-l=app=juneau-node", "-o=name").split()
+    assert len(daemons) == len(juneau.nodes)
+    patch = json.dumps({"data": {"allowed-servers": "192.0.2.53\nlogs.example:514"}})
+    juneau.kubectl("patch", "configmap/juneau-tenancy", SYSTEM, "--field-manager=helm", f"--patch={patch}")
+    for daemon in daemons:
+        wait_until(lambda: "allowed servers: 192.0.2.53, logs.example:514" in log(juneau, daemon))  # noqa: B023
+
+
+def log(cluster, daemon):
+    """Any change of a Pod makes the kubelet update its volumes at once, instead of within a minute."""
+    cluster.kubectl("annotate", daemon, SYSTEM, "--overwrite", f"test={next(_SERIAL)}")
+    return cluster.kubectl("logs", daemon, SYSTEM)
