@@ -30,8 +30,8 @@ ManifestNamespace = Annotated[
 ]
 
 
-def read_manifests(files: Iterable[Path], namespace: str = "") -> list[Manifest]:
-    """Raises ManifestError. Warnings go to stderr."""
+def read_manifests(files: Iterable[Path], namespace: str = "", *, others_ok: bool = False) -> list[Manifest]:
+    """Raises ManifestError. Warnings go to stderr. Arguments as for `manifests.load`."""
     from pydantic import TypeAdapter, ValidationError
 
     from juneau.control import manifests
@@ -42,7 +42,7 @@ def read_manifests(files: Iterable[Path], namespace: str = "") -> list[Manifest]
             TypeAdapter(Label).validate_python(namespace)
         except ValidationError:
             fail(f"--namespace {namespace!r}: not a DNS label (at most 63 of a-z, 0-9 and -)", USAGE)
-    found = manifests.load(files, warn, namespace)
+    found = manifests.load(files, warn, namespace, others_ok=others_ok)
     for manifest in found:
         for warning in manifest.warnings:
             warn(warning)

@@ -156,7 +156,6 @@ def traffic_of(resource: Resource, lab: str) -> str:
 
 @handled
 def delete(
-    context: typer.Context,
     objects: Annotated[
         list[str] | None, typer.Argument(metavar="KIND NAME", autocompletion=completion.objects)
     ] = None,
@@ -174,12 +173,10 @@ def delete(
         fail("delete: give either KIND and NAME, or -f FILE", USAGE)
     if objects and len(objects) == 1 and "/" not in objects[0]:
         fail(f"delete: which {objects[0]}? Give a name", USAGE)
-    source = context.get_parameter_source("namespace")
-    is_namespace_given = source is not None and source.name != "DEFAULT"
 
     async def run(store: ApiStore) -> bool:
         if files:
-            targets = _in_manifests(files, namespace if is_namespace_given else "")
+            targets = _in_manifests(files, namespace)
         else:
             found = await _find(store, _select(objects or []), namespace)
             targets = [(type(r), r.name, r.namespace) for r in found]
@@ -376,7 +373,8 @@ def _in_manifests(files: Iterable[Path], namespace: str) -> list[tuple[type[Reso
     """Return the objects in the manifests, those that refer to others first."""
     from juneau.control.api.resources import creation_order
 
-    found = [manifest.resource for manifest in read_manifests(files, namespace)]
+    # Unlike with kubectl, an object may name another namespace than -n: releases have accepted that.
+    found = [manifest.resource for manifest in read_manifests(files, namespace, others_ok=True)]
     found.sort(key=creation_order, reverse=True)
     return [(type(r), r.name, r.namespace) for r in found]
 

@@ -48,16 +48,21 @@ _HINTS: Final = {"string_type": "put it in quotes", "tuple_type": "write [a, b]"
 
 
 def load(
-    paths: Iterable[Path], warn: Callable[[str], object] = log.warning, namespace: str = ""
+    paths: Iterable[Path],
+    warn: Callable[[str], object] = log.warning,
+    namespace: str = "",
+    *,
+    others_ok: bool = False,
 ) -> list[Manifest]:
     """Return the resources in these files, and in the `*.yaml`, `*.yml` and `*.json` files of directories.
 
     `-` is the standard input. `warn` gets a line for each warning, and for the kinds that are skipped.
-    `namespace` is kubectl's `-n`: the namespace of objects that name none; any other is an error.
+    `namespace` is kubectl's `-n`: the namespace of objects that name none; any other is an error,
+    unless `others_ok`.
 
     Raises ManifestError with all problems, not only the first one.
     """
-    paths, reader = list(paths), _Reader(warn, namespace)
+    paths, reader = list(paths), _Reader(warn, namespace, others_ok=others_ok)
     for path in _files(paths, reader.problems):
         reader.read_file(path)
     if reader.is_empty:
@@ -86,8 +91,10 @@ def _files(paths: Iterable[Path], problems: list[Problem]) -> Iterator[Path]:
 
 
 class _Reader:
-    def __init__(self, warn: Callable[[str], object], namespace: str = "") -> None:
-        self._namespace = namespace
+    def __init__(
+        self, warn: Callable[[str], object], namespace: str = "", *, others_ok: bool = False
+    ) -> None:
+        self._namespace, self._others_ok = namespace, others_ok
         self.problems: list[Problem] = []
         self._found: list[Manifest] = []
         self._skipped: Counter[str] = Counter()
@@ -167,7 +174,7 @@ class _Reader:
         given = _given(data)
         if self._namespace and model.namespaced and isinstance(metadata := given.get("metadata"), dict):
             named = metadata.setdefault("namespace", self._namespace)
-            if named != self._namespace:
+            if named != self._namespace and not self._others_ok:
                 cause = f"namespace {named!r} does not match --namespace {self._namespace}"
                 line = document.line_of(["metadata", "namespace"])
                 return self._refuse(line, what, cause, "remove one of them")

@@ -113,9 +113,14 @@ def test_a_detached_lab_gets_the_option(monkeypatch: pytest.MonkeyPatch):
 
 @pytest.mark.parametrize(
     ("metadata", "options", "namespace"),
-    [("", [], "default"), ("", ["-n", "shop"], "shop"), (", namespace: other", [], "other")],
+    [
+        ("", [], "default"),
+        ("", ["-n", "shop"], "shop"),
+        (", namespace: other", [], "other"),
+        (", namespace: other", ["-n", "shop"], "other"),
+    ],
 )
-def test_delete_applies_the_option_only_if_it_is_given(
+def test_delete_applies_the_option_to_objects_without_a_namespace(
     monkeypatch: pytest.MonkeyPatch, metadata: str, options: list[str], namespace: str
 ):
     deleted = AsyncMock(return_value=True)
