@@ -101,6 +101,15 @@ def test_localhost_and_passive_lookups_stay_ipv4_unless_the_host_has_ipv6(net, h
             assert sock.getsockname()[0] == "::1"
 
 
+@pytest.mark.parametrize(("name", "listed"), [(None, "0.0.0.0"), ("", "0.0.0.0"), ("localhost", "127.0.0.1")])
+def test_a_program_that_has_probed_for_ipv6_reaches_its_own_server(net, name, listed):
+    with contextlib.closing(run(net, asyncio.start_server(tell_peer, name, 81), on="four")) as server:
+        assert [sock.getsockname() for sock in server.sockets] == [(listed, 81)]
+        assert run(net, ask("::1", 81), on="four")[1] == "::1"
+    with pytest.raises(ConnectionRefusedError):
+        run(net, ask("::1", 81), on="four")
+
+
 def test_a_dual_stack_socket_shows_ipv4_clients_with_mapped_addresses(net):
     async def listen():
         sock = socket.create_server(("::", 81), family=AF_INET6, dualstack_ipv6=True)

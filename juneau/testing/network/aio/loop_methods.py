@@ -16,6 +16,7 @@ from functools import partial
 from typing import Any, NoReturn
 
 from juneau.netstack.aio import Server, start_tls
+from juneau.netstack.aio.sock import StackSocket
 from juneau.netstack.aio.tls import TlsTimeouts
 from juneau.netstack.types import Endpoint, format_ip, parse_ip, unmap_ipv4
 from juneau.testing.network.aio import happy_eyeballs, socket_takeover
@@ -27,6 +28,14 @@ from juneau.testing.network.hosts.resolver import AddressInfo
 from juneau.testing.network.stdlib.sockets import SimSocket
 
 ProtocolFactory = Callable[[], asyncio.BaseProtocol]
+
+
+class _ServerWithUnlistedLoopback(Server):
+    """On a host without an IPv6 address: also accepts on ::1, which `sockets` omits (decision 0047)."""
+
+    @property
+    def sockets(self) -> tuple[StackSocket, ...]:
+        return super().sockets[:-1]
 
 
 class NetworkLoop(ExecutorLoop):
@@ -56,7 +65,7 @@ class NetworkLoop(ExecutorLoop):
             ssl, ssl_handshake_timeout=ssl_handshake_timeout, ssl_shutdown_timeout=ssl_shutdown_timeout
         )
         boot = current_boot()
-        extra = {}
+        extra, unlisted = {}, []
         if sock is not None:
             if host is not None or port is not None:
                 raise ValueError("host/port and sock can not be specified at the same time")
@@ -68,14 +77,16 @@ class NetworkLoop(ExecutorLoop):
             raise ValueError("Neither host/port nor sock were specified")
         else:
             hosts = await self._local(host, family, flags)
+            if port and host in (None, "", "localhost") and not family and boot.host.ipv6 is None:
+                unlisted = ["::1"]
         if not port and (len(hosts) > 1 or not start_serving):
             port = boot.ports.free()
         try:
-            for ip in hosts:
+            for ip in hosts + unlisted:
                 boot.ports.check(Endpoint(parse_ip(ip), port or 0), reuse=reuse_address is not False)
-            return await boot.aio.create_server(
+            server = await boot.aio.create_server(
                 protocol_factory,
-                hosts,
+                hosts + unlisted,
                 port,
                 ssl=ssl,
                 backlog=backlog,
@@ -89,6 +100,9 @@ class NetworkLoop(ExecutorLoop):
             reason = os.strerror(error.errno or 0).lower()  # asyncio's wording: some programs search for it
             message = f"error while attempting to bind on address {where!r}: {reason}"
             raise OSError(error.errno, message) from error
+        if unlisted:
+            server.__class__ = _ServerWithUnlistedLoopback
+        return server
 
     async def _local(self, host: str | Sequence[str] | None, family: int, flags: int) -> list[str]:
         """Return the addresses to listen on."""
