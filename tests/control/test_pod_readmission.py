@@ -7,6 +7,7 @@ import base64
 import json
 from copy import deepcopy
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from manifest_text import subnet, vpc
@@ -15,7 +16,8 @@ from test_creation_order import namespace
 
 from juneau.control.api.admission import Admission
 from juneau.control.api.installation import Installation
-from juneau.control.api.resources import ALL
+from juneau.control.api.resources import ALL, Pod
+from juneau.control.store.client import read
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.control.store.informer import Informer
 from juneau.control.webhooks.review import Reviewer
@@ -32,7 +34,7 @@ OFF = "{virtualServices: {ntp: {enabled: false}, proxy: {enabled: false}}}"
 
 
 class Webhooks:
-    def __init__(self, blue="{}"):
+    def __init__(self, blue="{}", running=()):
         found = parse(
             *(vpc("blue", blue) + "status: {vpcID: 7}\n", vpc("green", OFF) + "status: {vpcID: 8}\n"),
             *(subnet("a", "blue"), subnet("b", "blue", "10.80.1.0/24"), subnet("c", "green", "10.81.0.0/24")),
@@ -44,6 +46,8 @@ class Webhooks:
         for each in found:
             store.objects.put(each)
             informer.objects.put(each)
+        for each in running:
+            informer.objects.put(read(Pod, each, lean=True))
         admission = Admission(Installation(SERVICES))
         self._reviewer = Reviewer(informer, admission)
 
@@ -199,6 +203,65 @@ def test_a_copy_is_like_a_new_pod_or_gets_a_warning(pod, place, annotations):
     named = {key: value for key, value in kept.items() if key == SUBNET}
     new, _ = WEBHOOKS.ask(pod | {"metadata": {"name": "q", "namespace": place, "annotations": named}})
     assert bool(warnings) == (effect(copy) != effect(new))
+
+
+def debug_copy(live, *, probes=True, init_containers=True):
+    """Return what `kubectl debug --copy-to` creates. It always keeps hooks."""
+    spec = deepcopy(live["spec"])
+    for each in () if probes else spec["containers"]:
+        each.pop("readinessProbe", None)
+    if not init_containers:
+        spec.pop("initContainers", None)
+    spec["containers"].append({"name": "debugger", "ports": []})
+    return live | {"metadata": {"name": "copy", "namespace": live["metadata"]["namespace"]}, "spec": spec}
+
+
+@given(PODS, st.booleans(), st.booleans())
+def test_a_debug_copy_is_like_a_copy_of_the_manifest(pod, probes, init_containers):
+    live, _ = WEBHOOKS.ask(pod)
+    webhooks, kept = Webhooks(running=[live]), {"probes": probes, "init_containers": init_containers}
+    copy, warnings = webhooks.ask(debug_copy(live, **kept))
+    assert (effect(copy), warnings) == (effect(WEBHOOKS.ask(debug_copy(pod, **kept))[0]), [])
+    assert webhooks.ask(copy) == webhooks.ask(copy, mutates=False) == (copy, [])
+
+
+def probed(name, port, *, place="shop-a", volume="token", image="web"):
+    """Return a running Pod. All of them have the same probe port."""
+    web = {"name": "web", "image": image, "readinessProbe": {"httpGet": {"port": port}}}
+    spec = {"containers": [web], "volumes": [{"name": volume}]}
+    metadata = {"name": name, "namespace": place}
+    return WEBHOOKS.ask({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec})[0]
+
+
+@pytest.mark.parametrize(
+    ("other", "has_original", "is_restored"),
+    [
+        ({"port": 8080}, True, True),
+        ({"port": 9090, "volume": "other"}, True, True),
+        ({"port": 9090, "image": "other"}, True, True),
+        ({"port": 9090}, True, False),
+        ({"port": 9090, "volume": "other"}, False, False),
+        ({"port": 8080, "place": "bank-a"}, False, False),
+    ],
+    ids=["replica", "other volume", "other image", "ambiguous", "original deleted", "other namespace"],
+)
+def test_a_copy_gets_the_ports_of_its_original_or_a_warning(other, has_original, is_restored):
+    live = probed("p", 8080)
+    copy, warnings = Webhooks(running=[probed("q", **other), *[live] * has_original]).ask(debug_copy(live))
+    assert (effect(copy)["web"][3] == [8080]) == is_restored
+    assert ["juneau chose for another Pod" in each for each in warnings] == [True] * (not is_restored)
+
+
+@pytest.mark.parametrize("has_owner", [False, True], ids=["declared port", "replica of a workload"])
+def test_a_port_in_the_range_of_probe_ports_may_be_the_applications(has_owner):
+    live = probed("p", 8080)
+    pod, port = debug_copy(live), probe_ports.ports_of(7)[0]
+    if has_owner:
+        owner = {"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "web", "uid": "1", "controller": True}
+        pod["metadata"]["ownerReferences"] = [owner]
+    else:
+        pod["spec"]["containers"][0]["ports"] = [{"containerPort": port}]
+    assert effect(Webhooks(running=[live]).ask(pod)[0])["web"][3] == [port]
 
 
 @given(PODS, container("mesh"), st.sampled_from(["containers", "initContainers"]))

@@ -23,7 +23,7 @@ from juneau.control.api.resources import Pod, Subnet, Vpc
 from juneau.model import probe_ports
 from juneau.model.cluster import DEFAULT_VPC
 
-_HINT: Final = "if this is a copy of a running Pod, use its original manifest"
+_HINT: Final = "to copy a running Pod, use its original manifest, or kubectl debug --keep-annotations"
 _ADDRESS: Final = re.compile(r"[0-9]{1,3}(?:\.[0-9]{1,3}){3}")
 _VALUES: Final = 16
 """How many distinct values of one service's variables are compared."""
@@ -93,10 +93,7 @@ def _variables(objects: Objects, pod: Pod, own: Subnet | None, installation: Ins
 def _probes(objects: Objects, pod: Pod) -> Iterator[str]:
     if pod.metadata.annotation(probe_ports.ANNOTATION):  # it maps them to the original ports
         return
-    containers = (*pod.spec.init_containers, *pod.spec.containers)
-    declared = {port.container_port for container in containers for port in container.ports}
-    called = {port for _, port in pod_probes.calls(pod.to_json().get("spec", {})) if port in probe_ports.ALL}
-    if not (called := called - declared):
+    if not (called := pod_probes.undeclared_probe_ports(pod)):
         return
     vpcs = (vpc for vpc in objects.all(Vpc) if vpc.status.vpc_id and vpc.name != DEFAULT_VPC)
     if found := called.intersection(port for vpc in vpcs for port in probe_ports.ports_of(vpc.status.vpc_id)):

@@ -30,6 +30,7 @@ from juneau.control.api.resources import (
     Vpc,
     VpcEndpoint,
 )
+from juneau.model import probe_ports
 
 _K = TypeVar("_K")
 _KINDS = {kind.__name__: kind for kind in LAB_KINDS}
@@ -45,6 +46,8 @@ class Objects:
         self._owned: dict[str, dict[Key, None]] = {}
         self._pinned: dict[tuple[str, str], dict[Key, None]] = {}
         """Subnet and address → the Pods that pin it."""
+        self._probed: dict[str, dict[Key, None]] = {}
+        """Namespace → its Pods that have probe ports."""
         self._named: dict[tuple[type[Resource], str, str], dict[Key, None]] = {}
         """Kind, Vpc or zone, and DNS name → the objects that request the name."""
         self._selecting: dict[tuple[str, ...], dict[Key, None]] = {}
@@ -95,6 +98,9 @@ class Objects:
         """Return the objects whose owner has this uid."""
         return [self._objects[_KINDS[key.kind]][key] for key in self._owned.get(uid, ())]
 
+    def with_probe_ports(self, namespace: str) -> list[Pod]:
+        return [cast("Pod", self._objects[Pod][key]) for key in self._probed.get(namespace, ())]
+
     def pinned(self, subnet: str, address: str) -> list[Pod]:
         """Return the Pods whose annotation pins this address."""
         return [cast("Pod", self._objects[Pod][key]) for key in self._pinned.get((subnet, address), ())]
@@ -144,6 +150,8 @@ class Objects:
             self._inside.setdefault((type(new), new.namespace), {})[new.key] = None
         if isinstance(new, Pod) and new.pinned_address:
             self._pinned.setdefault((new.subnet, new.pinned_address), {})[new.key] = None
+        if isinstance(new, Pod) and new.metadata.annotation(probe_ports.ANNOTATION):
+            self._probed.setdefault(new.namespace, {})[new.key] = None
         for place, name in _names(new):
             self._named.setdefault((type(new), place, name), {})[new.key] = None
         if isinstance(new, DNSRecord):
@@ -164,6 +172,7 @@ class Objects:
         _discard(self._inside, (type(old), old.namespace), old.key)
         if isinstance(old, Pod):
             _discard(self._pinned, (old.subnet, old.pinned_address), old.key)
+            _discard(self._probed, old.namespace, old.key)
         for place, name in _names(old):
             _discard(self._named, (type(old), place, name), old.key)
         if isinstance(old, DNSRecord):

@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
+from juneau.control.api.resources import Pod
+from juneau.model import probe_ports
+
 _PROBES: Final = ("startupProbe", "livenessProbe", "readinessProbe")
 _HOOKS: Final = ("postStart", "preStop")
 _CALLS: Final = ("httpGet", "tcpSocket", "grpc")
@@ -17,6 +20,13 @@ def calls(spec: Mapping[str, Any]) -> Iterator[tuple[dict[str, Any], int]]:
         port = named.get(str(call.get("port")), call.get("port"))  # a lab does not check probes
         if isinstance(port, int) and not call.get("host"):  # a name that the container lacks stays
             yield call, port
+
+
+def undeclared_probe_ports(pod: Pod) -> set[int]:
+    """Return the ports of probes and hooks that are in the range of probe ports, and no `containerPort`."""
+    containers = (*pod.spec.init_containers, *pod.spec.containers)
+    declared = {port.container_port for container in containers for port in container.ports}
+    return {port for _, port in calls(pod.to_json().get("spec", {})) if port in probe_ports.ALL} - declared
 
 
 def hosts(spec: Mapping[str, Any]) -> list[str]:

@@ -1,0 +1,71 @@
+"""Restores the probe ports annotation of a copy of a Pod, such as `kubectl debug --copy-to` creates.
+
+The copy has the probe ports of its original in its spec, but no annotation that maps them to the
+application's ports. Nothing in it names the original, so that is looked up in the same namespace.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Final
+
+from juneau.control.api.graph.objects import Objects
+from juneau.control.api.mutation import pod_probes
+from juneau.control.api.resources import ANNOTATION, Container, Pod
+from juneau.model import probe_ports
+
+_HANDLERS: Final = ("startup_probe", "liveness_probe", "readiness_probe", "lifecycle")
+_COMPARED: Final = ("image", "command", "args", "env", "ports")
+"""The author of a copy may have changed some of them."""
+
+
+def with_probe_ports(objects: Objects, pod: Pod) -> Pod:
+    """Return a new Pod with the annotation of its original, or unchanged if that is unknown or ambiguous."""
+    if pod.metadata.annotation(probe_ports.ANNOTATION):
+        return pod
+    if any(owner.controller for owner in pod.owners):  # its replicas must not depend on another Pod
+        return pod
+    ports = pod_probes.undeclared_probe_ports(pod)
+    if not 0 < len(ports) <= probe_ports.PER_VPC:
+        return pod
+    found = list(_originals(objects, pod, ports))
+    best = max((similarity for similarity, _ in found), default=0)
+    annotations = {annotation for similarity, annotation in found if similarity == best}
+    if len(annotations) != 1:
+        return pod
+    restored = {ANNOTATION + probe_ports.ANNOTATION: annotations.pop()}
+    return pod.with_metadata(annotations=pod.metadata.annotations | restored)
+
+
+def _originals(objects: Objects, copy: Pod, ports: set[int]) -> Iterator[tuple[int, str]]:
+    """For each Pod that may be the original, yield the number of equal fields, and what `ports` map to.
+
+    It has the same volumes, and all probes and hooks of the copy. The volume with the ServiceAccount's token
+    has a random name, so usually only the original and its other copies match.
+    """
+    volumes, containers = [each.name for each in copy.spec.volumes], _containers(copy)
+    handlers = [
+        (name, field, handler)
+        for name, container in containers.items()
+        for field in _HANDLERS
+        if (handler := getattr(container, field))
+    ]
+    for pod in objects.with_probe_ports(copy.namespace):
+        if [each.name for each in pod.spec.volumes] != volumes:
+            continue
+        theirs: dict[str, Any] = _containers(pod)
+        if any(getattr(theirs.get(name), field, None) != handler for name, field, handler in handlers):
+            continue
+        mapped = probe_ports.read(pod.metadata.annotation(probe_ports.ANNOTATION))
+        if ports <= mapped.keys():
+            similarity = sum(
+                getattr(container, field) == getattr(containers[name], field)
+                for name, container in theirs.items()
+                if name in containers
+                for field in _COMPARED
+            )
+            yield similarity, probe_ports.write({port: mapped[port] for port in sorted(ports)})
+
+
+def _containers(pod: Pod) -> dict[str, Container]:
+    return {each.name: each for each in (*pod.spec.init_containers, *pod.spec.containers)}
