@@ -8,20 +8,39 @@ spec:
     provider: {natSourceSubnet: shop}  # calls from other Vpcs come from an address of this Subnet
 ---
 apiVersion: juneau.loutres.me/v1alpha1
-kind: Subnet
-metadata: {name: shop}
-spec: {vpc: shop, cidr: 10.81.0.0/24}
----
-apiVersion: juneau.loutres.me/v1alpha1
 kind: Vpc
 metadata: {name: bank}
 spec:
   service: {consume: true}
 ---
 apiVersion: juneau.loutres.me/v1alpha1
+kind: VpcPeering
+metadata: {name: shop-bank}
+spec: {vpcs: [shop, bank]}
+---
+apiVersion: juneau.loutres.me/v1alpha1
+kind: RouteTable
+metadata: {name: shop-routes}
+spec:
+  vpc: shop
+  routes: [{dst: 10.82.0.0/24, via: {type: vpcPeering, vpcPeering: shop-bank}}]
+---
+apiVersion: juneau.loutres.me/v1alpha1
+kind: RouteTable
+metadata: {name: bank-routes}
+spec:
+  vpc: bank
+  routes: [{dst: 10.81.0.0/24, via: {type: vpcPeering, vpcPeering: shop-bank}}]
+---
+apiVersion: juneau.loutres.me/v1alpha1
+kind: Subnet
+metadata: {name: shop}
+spec: {vpc: shop, cidr: 10.81.0.0/24, routeTable: shop-routes}
+---
+apiVersion: juneau.loutres.me/v1alpha1
 kind: Subnet
 metadata: {name: bank}
-spec: {vpc: bank, cidr: 10.82.0.0/24}
+spec: {vpc: bank, cidr: 10.82.0.0/24, routeTable: bank-routes}
 ---
 apiVersion: v1
 kind: Service
@@ -34,25 +53,6 @@ metadata:
 spec:
   selector: {app: till}
   ports: [{port: 80, targetPort: 8080}]
----
-apiVersion: juneau.loutres.me/v1alpha1
-kind: VpcPeering
-metadata: {name: shop-bank}
-spec: {vpcs: [shop, bank]}
----
-apiVersion: juneau.loutres.me/v1alpha1
-kind: RouteTable
-metadata: {name: shop}
-spec:
-  vpc: shop
-  routes: [{dst: 10.82.0.0/24, via: {type: vpcPeering, vpcPeering: shop-bank}}]
----
-apiVersion: juneau.loutres.me/v1alpha1
-kind: RouteTable
-metadata: {name: bank}
-spec:
-  vpc: bank
-  routes: [{dst: 10.81.0.0/24, via: {type: vpcPeering, vpcPeering: shop-bank}}]
 ---
 apiVersion: v1
 kind: Pod

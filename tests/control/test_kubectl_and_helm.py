@@ -4,21 +4,25 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shlex
 import subprocess
 
 import pytest
 import yaml
+from doc_blocks import block
 from installed import DEPLOY
 from kubernetes_cluster import KubernetesCluster
 from manifest_text import pod, service, subnet, vpc
 from test_creation_order import CHART, ROUTING, keys, namespace, plain_service
-from test_pod_readmission import SERVICES
+from test_pod_readmission import PROBE_PORTS, SERVICES
 
-from juneau.control.api.resources import Pod, Service, Subnet
+from juneau.control.api.mutation import pod_probes
+from juneau.control.api.resources import Pod, RouteTable, Service, Subnet, Vpc
 from juneau.control.store import paths
 from juneau.control.store.cluster_connection import ClusterConnection
 from juneau.control.store.connection import MERGE
 from juneau.control.store.interface import Refused
+from juneau.model import probe_ports
 
 pytestmark = pytest.mark.api
 
@@ -85,6 +89,32 @@ async def test_helm_installs_a_whole_network_and_leaves_nothing(cluster, helm, t
     assert keys(cluster) == before
 
 
+@pytest.mark.parametrize("side", ["false", "true"], ids=["client", "server"])
+async def test_helm_adds_a_route_to_an_existing_vpc_and_removes_it(cluster, helm, tmp_path, side):
+    before = keys(cluster)
+    folder = chart(tmp_path, {"templates/all.yaml": block("docs/resources.md", "chart", "gotemplate")})
+    for egress in (False, True, False, True):
+        await helm("upgrade", "--install", "blue", folder, f"--server-side={side}", f"--set=egress={egress}")
+        await cluster.settled()
+        table = cluster.get(RouteTable, cluster.get(Subnet, "blue").spec.route_table or "blue")
+        routes = {str(route.dst): route.state for route in table.status.routes}
+        assert routes == {"10.80.0.0/24": "Active"} | ({"0.0.0.0/0": "Active"} if egress else {})
+        assert (cluster.objects.get(RouteTable, "blue-routes") is not None) == egress
+        assert (cluster.state(Vpc, "blue").status, cluster.state(Subnet, "blue").status) == ("True", "True")
+    await helm("uninstall", "blue")
+    await cluster.settled()
+    assert keys(cluster) == before
+
+
+async def test_kubectl_create_adds_the_manuals_gateway_to_an_existing_vpc(cluster, kubectl):
+    await cluster.apply(vpc("blue"), subnet("blue", "blue"))
+    await kubectl("create", "-f", "-", text=block("docs/nat-gateway.md", "gateway", "yaml"))
+    await kubectl(*shlex.split(block("docs/nat-gateway.md", "associate", "sh"))[1:])
+    await cluster.settled()
+    route = cluster.get(RouteTable, cluster.get(Subnet, "blue").spec.route_table).status.routes[-1]
+    assert (route.via.nat_gateway, route.state) == ("blue", "Active")
+
+
 @pytest.mark.parametrize(
     ("values", "warns"),
     [
@@ -136,6 +166,37 @@ async def test_a_copy_without_annotations_gets_a_warning(cluster, kubectl, spec,
     assert "Warning" not in await kubectl("create", "-f", "-", text=pod("p", "a", spec=spec))
     copy = json.loads(await kubectl("get", "pod/p", "-o", "json")) | {"metadata": {"name": "copy"}}
     assert warning in await kubectl("create", "-f", "-", text=json.dumps(copy))
+
+
+@pytest.mark.parametrize(
+    ("flags", "ports"),
+    [
+        ((), [8083, 8084]),
+        (("--keep-readiness",), [8080, 8083, 8084]),
+        (("--keep-liveness", "--keep-startup", "--keep-init-containers=false"), [8081, 8082, 8083]),
+        (("--keep-readiness", "--set-image=*=other"), [8080, 8083, 8084]),
+        (("--keep-readiness", "--keep-annotations"), [8080, 8083, 8084]),
+    ],
+    ids=["hook and sidecar", "readiness", "no init containers", "other image", "annotations"],
+)
+async def test_a_copy_by_kubectl_debug_probes_the_applications_ports(cluster, kubectl, flags, ports):
+    spec = """{
+      initContainers: [{name: mesh, image: none, restartPolicy: Always, startupProbe: {grpc: {port: 8084}}}],
+      containers: [{
+        name: web, image: none, readinessProbe: {httpGet: {port: 8080}}, livenessProbe: {grpc: {port: 8081}},
+        startupProbe: {tcpSocket: {port: 8082}}, lifecycle: {postStart: {httpGet: {port: 8083}}}}]}"""
+    await cluster.apply(vpc("blue"), subnet("a", "blue"), namespace("debug", "a"))
+    await kubectl("create", "-f", "-", text=pod("p", spec=spec).replace("p,", "p, namespace: debug,", 1))
+    await cluster.settled()
+    said = await kubectl("debug", "-n=debug", "p", "--profile=general", "--image=none", "--copy-to=q", *flags)
+    assert "Warning" not in said
+    original, copy = json.loads(await kubectl("get", "-n=debug", "pod/p", "pod/q", "-o=json"))["items"]
+    mapped = probe_ports.read(copy["metadata"]["annotations"][PROBE_PORTS])
+    assert sorted(mapped[port] for _, port in pod_probes.calls(copy["spec"])) == ports
+    assert copy["spec"]["initContainers"][0] == original["spec"]["initContainers"][0], "it writes the files"
+    for container in copy["spec"]["containers"]:
+        assert [each["name"] for each in container["env"]] == ["http_proxy", "no_proxy"]
+        assert [each["mountPath"] for each in container["volumeMounts"]].count("/etc/chrony") == 1
 
 
 async def test_our_key_as_a_label_gets_a_warning(cluster, kubectl):

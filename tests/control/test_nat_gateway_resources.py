@@ -25,6 +25,12 @@ def route(cluster, owner="blue"):
     return found.state, found.message
 
 
+async def test_the_advice_names_the_table_that_a_subnet_uses(cluster: Cluster):
+    await cluster.apply(vpc("blue"), gateway(), ours("RouteTable", "own", "{vpc: blue}"))
+    await cluster.apply(ours("Subnet", "a", "{vpc: blue, cidr: 10.80.0.0/24, routeTable: own}"))
+    assert cluster.state(NATGateway, "out", "Routed").message.endswith("to spec.routes of RouteTable own")
+
+
 async def test_each_step_says_what_is_missing(cluster: Cluster):
     await cluster.apply(gateway())
     assert cluster.state(NATGateway, "out").reason == "VpcNotFound"

@@ -19,5 +19,6 @@ async def test_the_manifests_work_together(cluster: Cluster):
     assert cluster.state(DNSRecord, "shop-web").status == "True"
     assert cluster.get(VpcEndpoint, "api").status.address == "10.80.255.2"
     assert cluster.get(VpcEndpoint, "api").status.is_true("ServiceAccepted")
-    for table in (cluster.get(RouteTable, "shop"), cluster.get(TransitGatewayRouteTable, "hub-guests")):
+    tables = cluster.get(RouteTable, "bank-routes"), cluster.get(TransitGatewayRouteTable, "hub-guests")
+    for table in tables:
         assert {route.state for route in table.status.routes} == {"Active"}

@@ -7,7 +7,17 @@ from itertools import takewhile
 
 from juneau.control.api import generated_names
 from juneau.control.api.admission import nat_gateways
-from juneau.control.api.resources import AUTOMATIC, Condition, Key, NATGateway, Resource, RouteTable, Via, Vpc
+from juneau.control.api.resources import (
+    AUTOMATIC,
+    Condition,
+    Key,
+    NATGateway,
+    Resource,
+    RouteTable,
+    Subnet,
+    Via,
+    Vpc,
+)
 from juneau.control.controllers.base import Controller, claimed_id, condition, pending, ready
 
 
@@ -18,7 +28,7 @@ class NATGatewayController(Controller[NATGateway]):
         match changed:
             case Vpc():
                 yield from self.objects.referring(NATGateway, changed)
-            case RouteTable():
+            case RouteTable() | Subnet():
                 yield from self.objects.referring(NATGateway, Key("Vpc", changed.spec.vpc))
 
     async def reconcile(self, gateway: NATGateway) -> None:
@@ -40,7 +50,9 @@ class NATGatewayController(Controller[NATGateway]):
         if any(via.type == "natGateway" and via.nat_gateway == gateway.name for via in vias):
             return condition("Routed", True, "RouteFound")
         route = f"{{dst: 0.0.0.0/0, via: {{type: natGateway, natGateway: {gateway.name}}}}}"
-        hint = f"add {route} to spec.routes of RouteTable {gateway.spec.vpc}"
+        subnets = self.objects.referring(Subnet, Key("Vpc", gateway.spec.vpc))
+        named = min(filter(None, (each.spec.route_table for each in subnets)), default=gateway.spec.vpc)
+        hint = f"add {route} to spec.routes of RouteTable {named}"
         return condition("Routed", False, "NoRoute", f"no route points to it: {hint}")
 
 
