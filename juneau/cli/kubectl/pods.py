@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 from juneau.cli.kubectl import conditions, system_pods
 from juneau.cli.kubectl.cluster_client import SYSTEM, Cluster, Forbidden
@@ -143,11 +143,15 @@ def _see(pod: Pod) -> str:
 
 
 def _warnings(cluster: Cluster, pod: Pod) -> list[str]:
-    """Return the messages of the Pod's warnings, the oldest first."""
+    return [event["message"] for event in warning_events(cluster, pod)]
+
+
+def warning_events(cluster: Cluster, pod: Pod) -> list[dict[str, Any]]:
+    """Return the Pod's warnings that have a message, the oldest first."""
     about = f"--field-selector=type=Warning,involvedObject.uid={pod.metadata.uid}"
     events = cluster.items("events", f"--namespace={pod.namespace}", about)
     events.sort(key=lambda event: event.get("lastTimestamp") or event.get("eventTime") or "")
-    return [event["message"] for event in events if event.get("message")]
+    return [event for event in events if event.get("message")]
 
 
 def original_ports(pod: Pod) -> dict[int, int]:
