@@ -80,7 +80,7 @@ static __always_inline int from_ipv4(struct __sk_buff *skb, const struct nic_val
 		return verdict;
 	to_gateway = nic->is_host || same_mac(destination_mac(ip), subnet->gateway_mac);
 	if (to_gateway)
-		route = find_route(subnet, ip->daddr);
+		route = find_port_route(subnet, ip->daddr, packet->dst_port, packet->proto);
 	if (is_service_route(&route) || route.type == ROUTE_GATEWAY)
 		return to_endpoint(skb, nic, subnet, ip, packet, &route, config);
 	if (ip->daddr == subnet->nat_ip || (nic->is_host && ip->daddr == bpf_htonl(GATEWAY_SOURCE)))

@@ -135,6 +135,7 @@ enum route_type {
 	ROUTE_TRANSIT = 6, /* to a TransitGateway, whose table is looked up next */
 	ROUTE_VPC = 7, /* only in transit_map: to the Subnets of a VPC */
 	ROUTE_GATEWAY = 8, /* egress from the cluster, through a NATGateway */
+	ROUTE_BALANCER = 9, /* only in balancer_route_map: to a node port of the VPC, which is the target */
 };
 
 struct route_value {
@@ -143,6 +144,17 @@ struct route_value {
 	 * if the VPC may connect to shared Services of others; GATEWAY: the table_id in gateway_map
 	 */
 	__u32 target;
+};
+
+/* balancer_route_map: the routes of Pods to the load balancers of their own VPC. They are by port, because Services of
+ * several VPCs can share an address. The value is a struct route_value.
+ */
+struct balancer_route_key {
+	__u32 table_id;
+	__be32 ip;
+	__be16 port;
+	__u8 proto;
+	__u8 pad;
 };
 
 /* transit_map: the route tables of TransitGateways, with the key and value of route_map. */
@@ -211,12 +223,15 @@ struct endpoint_value {
 
 /* service_map: the ports of Services. Ready backends are numbered from 0 in slot_map. backend_map has all
  * backends, also those that only keep their connections.
+ *
+ * A node port with externalTrafficPolicy Local has a second set of entries, with `is_local`, for new flows from the
+ * host network. It has only the backends on this node.
  */
 struct service_key {
 	__be32 cluster_ip;
 	__be16 port;
 	__u8 proto;
-	__u8 pad;
+	__u8 is_local;
 };
 
 struct service_value {
@@ -258,6 +273,7 @@ enum backend_state {
  *
  * balancer_map: the key is a node port, a __u32; the value is the ClusterIP of its Service. source_range_map, a trie:
  * the source CIDRs of that Service. prefix_len includes the 32 bits of cluster_ip. The value, a __u32, is unused.
+ * Under the cluster_ip of a VPC's node ports, it has the clients that externalTrafficPolicy Local does not restrict.
  */
 #define NODE_PORT_BASE 0x004d0000 /* 0.77.0.0 */
 

@@ -41,8 +41,8 @@ static __always_inline int is_routed(const struct endpoint_flow_key *key, struct
 
 	if (!subnet)
 		return 0;
-	route = find_route(subnet, key->endpoint_ip);
-	return flow->gateway ? has_egress_route(flow, &route) : has_backend(key, flow, &route);
+	route = find_port_route(subnet, key->endpoint_ip, key->endpoint_port, key->proto);
+	return flow->gateway ? has_egress_route(flow, &route) : has_backend(nic, key, flow, &route);
 }
 
 /* Revalidate a flow after a change: is it still allowed, and does its backend still exist? Returns 0, DROP_NO_FLOW if
@@ -74,11 +74,13 @@ static __always_inline int target_service(const struct nic_value *nic, const str
 {
 	struct endpoint_value *endpoint = find_endpoint(nic->vpc_id, key, route);
 	struct service_value *service;
+	struct backend_key at = {};
 
 	if (!endpoint)
 		return DROP_NO_ENDPOINT;
 	flow->cluster_ip = endpoint->cluster_ip;
-	service = find_service(key, flow->cluster_ip);
+	at.service = service_key_of(key, flow, route);
+	service = find_service(nic, key, &at.service);
 	if (!service || (packet->proto == IPPROTO_TCP && !is_syn(packet)))
 		return REFUSED;
 	if (!packet->has_ports)
@@ -87,7 +89,7 @@ static __always_inline int target_service(const struct nic_value *nic, const str
 		return REFUSED;
 	if (is_at_limit(nic->vpc_id, config))
 		return DROP_TOO_MANY_FLOWS;
-	return choose_backend(nic, key, flow, service, flow->first_seen_ns);
+	return choose_backend(nic, key, flow, &at, service, flow->first_seen_ns);
 }
 
 /* Choose a backend, a source address and a port. Returns 0, REFUSED, or the drop reason. */
@@ -117,7 +119,7 @@ static __always_inline int open_flow(const struct nic_value *nic, const struct s
 		return problem;
 	if (is_charged(nic, flow, config) && !has_conntrack_quota(flow, config))
 		return DROP_CONNTRACK_QUOTA;
-	is_local = flow->backend_vpc_id == nic->vpc_id && !nic->is_host;
+	is_local = nic->is_host ? keeps_client_address(key, flow) : flow->backend_vpc_id == nic->vpc_id;
 	if (!allocate_port(key, flow, is_local ? ENDPOINT_LOCAL_PORT : ENDPOINT_NODE_PORT,
 		       is_local ? ENDPOINT_LOCAL_PORTS : ENDPOINT_NODE_PORTS, now))
 		return DROP_NO_SOURCE_PORT;

@@ -8,6 +8,7 @@
 #include "routes.h"
 
 #define GOLDEN_RATIO 0x9e3779b97f4a7c15ull
+#define LINK_LOCAL 0xa9fe /* 169.254.0.0/16 */
 
 /* Return the endpoint address of a flow: for a load balancer, that of its node port. */
 static __always_inline __be32 endpoint_address(const struct endpoint_flow_key *key)
@@ -16,17 +17,20 @@ static __always_inline __be32 endpoint_address(const struct endpoint_flow_key *k
 							       key->endpoint_ip;
 }
 
+static __always_inline int has_source_range(__be32 cluster_ip, __be32 client_ip)
+{
+	struct source_range_key range = {.prefix_len = 64, .cluster_ip = cluster_ip, .client_ip = client_ip};
+
+	return !!source_range_map.lookup(&range);
+}
+
 /* loadBalancerSourceRanges. Every entry allows something, so one that is missing can only deny. */
 static __always_inline int is_in_source_range(const struct endpoint_flow_key *key)
 {
-	struct source_range_key range = {.prefix_len = 64, .client_ip = key->client_ip};
 	__u32 node_port = bpf_ntohs(key->endpoint_port);
 	__be32 *service = balancer_map.lookup(&node_port);
 
-	if (!service)
-		return 0;
-	range.cluster_ip = *service;
-	return !!source_range_map.lookup(&range);
+	return service && has_source_range(*service, key->client_ip);
 }
 
 /* Find the Service that a client in a VPC may reach with `flow`. `route`: the client's route to the destination. */
@@ -38,18 +42,71 @@ static __always_inline struct endpoint_value *find_endpoint(__u32 vpc_id, const 
 
 	if (!is_service_route(route) || (flow->endpoint_ip == bpf_htonl(NODE_PORT_BASE) && !is_in_source_range(flow)))
 		return 0;
+	if (route->type == ROUTE_BALANCER)
+		key.ip = bpf_htonl(NODE_PORT_BASE | route->target);
 	found = endpoint_map.lookup(&key);
-	if (found || !route->target)
+	if (found || route->type != ROUTE_SERVICE || !route->target)
 		return found;
 	key.vpc_id = 0;
 	return endpoint_map.lookup(&key);
 }
 
-static __always_inline struct service_value *find_service(const struct endpoint_flow_key *key, __be32 cluster_ip)
+/* Return the port of its Service that a flow reaches. `route`: the client's. */
+static __always_inline struct service_key service_key_of(const struct endpoint_flow_key *key, const struct endpoint_flow *flow,
+							 const struct route_value *route)
 {
-	struct service_key port = {.cluster_ip = cluster_ip, .port = key->endpoint_port, .proto = key->proto};
+	return (struct service_key){.cluster_ip = flow->cluster_ip,
+				    .port = route->type == ROUTE_BALANCER ? bpf_htons(route->target) : key->endpoint_port,
+				    .proto = key->proto};
+}
 
-	return service_map.lookup(&port);
+/* Find the backends for a new flow, and set `port->is_local` if they are those of externalTrafficPolicy Local.
+ *
+ * Clients in the cluster are DNATed by their own node, so no load balancer can steer them to a node with backends.
+ * If this one has none, they get those of other nodes.
+ */
+static __always_inline struct service_value *find_service(const struct nic_value *nic, const struct endpoint_flow_key *key,
+							  struct service_key *port)
+{
+	struct service_value *local;
+
+	if (nic->is_host) {
+		port->is_local = 1;
+		local = service_map.lookup(port);
+		if (local && (local->slots || !has_source_range(port->cluster_ip, key->client_ip)))
+			return local;
+		port->is_local = 0;
+	}
+	return service_map.lookup(port);
+}
+
+/* Whether an address means nothing else to the Pods of a Subnet: it is not that of a Pod, a Service, an endpoint or a
+ * node that they can reach. So no selector matches it (`class_of_peer`).
+ */
+static __always_inline int is_external(__u32 subnet_id, const struct subnet_value *subnet, __be32 ip)
+{
+	struct arp_key neighbour = {.subnet_id = subnet_id, .ip = ip};
+	__u32 type;
+
+	if (bpf_ntohl(ip) >> 16 == LINK_LOCAL || arp_table.lookup(&neighbour))
+		return 0;
+	type = find_route(subnet, ip).type;
+	return !type || type == ROUTE_GATEWAY || type == ROUTE_BLACKHOLE;
+}
+
+/* An EndpointSlice may name the wrong node, and only this node could reverse the DNAT of the replies. */
+static __always_inline int is_on_this_node(const struct endpoint_flow *flow)
+{
+	struct arp_key at = {.subnet_id = flow->backend_subnet_id, .ip = flow->backend_ip};
+	struct arp_value *pod = arp_table.lookup(&at);
+
+	return pod && !pod->node;
+}
+
+/* Whether the backend of a flow from the host network sees the client's address. */
+static __always_inline int keeps_client_address(const struct endpoint_flow_key *key, const struct endpoint_flow *flow)
+{
+	return flow->nat_ip == key->client_ip && flow->backend_vpc_id != JUNEAU_DEFAULT_VPC;
 }
 
 /* Multiplicative hashing. With a single round, neighbouring ports and VPCs would get related backends. */
@@ -100,39 +157,38 @@ static __always_inline struct backend_value *pick_backend(struct backend_key *ke
 	return backend_map.lookup(key);
 }
 
-/* Select a backend of its Service for a new flow, and the SNAT address. Returns 0, or the drop reason.
- */
+/* Select a backend of `at->service` for a new flow, and the SNAT address. Returns 0, or the drop reason. */
 static __always_inline int choose_backend(const struct nic_value *nic, const struct endpoint_flow_key *key,
-					  struct endpoint_flow *flow, const struct service_value *service, __u64 now)
+					  struct endpoint_flow *flow, struct backend_key *at,
+					  const struct service_value *service, __u64 now)
 {
-	struct backend_key at = {
-		.service = {.cluster_ip = flow->cluster_ip, .port = key->endpoint_port, .proto = key->proto}};
-	struct backend_value *backend = pick_backend(&at, service, nic->vpc_id, key->client_ip, now);
+	struct backend_value *backend = pick_backend(at, service, nic->vpc_id, key->client_ip, now);
 	struct subnet_value *subnet;
 
 	if (!backend) /* the node is replacing it at this moment: the client retransmits */
 		return DROP_NO_BACKEND_LINK;
 	flow->backend_vpc_id = backend->vpc_id;
 	flow->backend_subnet_id = backend->subnet_id;
-	flow->backend_ip = at.at.ip;
-	flow->backend_port = at.at.port;
+	flow->backend_ip = at->at.ip;
+	flow->backend_port = at->at.port;
 	subnet = subnet_map.lookup(&backend->subnet_id);
 	if (!subnet)
 		return DROP_UNKNOWN_SUBNET;
 	flow->nat_ip = subnet->nat_ip;
 	/* Inside a VPC the client's address is kept. Hairpin traffic is SNATed to the endpoint's address. */
 	if (backend->vpc_id == nic->vpc_id && !nic->is_host)
-		flow->nat_ip = key->client_ip == at.at.ip ? key->endpoint_ip : key->client_ip;
+		flow->nat_ip = key->client_ip == at->at.ip ? key->endpoint_ip : key->client_ip;
+	else if (at->service.is_local && is_on_this_node(flow) && is_external(flow->backend_subnet_id, subnet, key->client_ip))
+		flow->nat_ip = key->client_ip;
 	return flow->nat_ip ? 0 : DROP_NO_SOURCE;
 }
 
 /* Whether the flow's address still maps to its Service, and that still has the backend. `route`: the client's. */
-static __always_inline int has_backend(const struct endpoint_flow_key *key, struct endpoint_flow *flow,
-				       const struct route_value *route)
+static __always_inline int has_backend(const struct nic_value *nic, const struct endpoint_flow_key *key,
+				       struct endpoint_flow *flow, const struct route_value *route)
 {
-	struct backend_key at = {
-		.service = {.cluster_ip = flow->cluster_ip, .port = key->endpoint_port, .proto = key->proto},
-		.at = {.ip = flow->backend_ip, .port = flow->backend_port}};
+	struct backend_key at = {.service = service_key_of(key, flow, route),
+				 .at = {.ip = flow->backend_ip, .port = flow->backend_port}};
 	struct endpoint_value *endpoint = find_endpoint(flow->vpc_id, key, route);
 	struct backend_value *backend;
 	struct subnet_value *backend_subnet;
@@ -144,8 +200,13 @@ static __always_inline int has_backend(const struct endpoint_flow_key *key, stru
 		return 0;
 	/* The node's former SNAT address may belong to a Pod by now. */
 	backend_subnet = subnet_map.lookup(&flow->backend_subnet_id);
-	return backend_subnet &&
-	       (flow->nat_ip == backend_subnet->nat_ip || flow->nat_ip == key->client_ip || flow->nat_ip == key->endpoint_ip);
+	if (!backend_subnet)
+		return 0;
+	if (flow->nat_ip == backend_subnet->nat_ip)
+		return 1;
+	if (nic->is_host) /* so may the address of an external client */
+		return keeps_client_address(key, flow) && is_external(flow->backend_subnet_id, backend_subnet, key->client_ip);
+	return flow->nat_ip == key->client_ip || flow->nat_ip == key->endpoint_ip;
 }
 
 /* Find the interface, the node and the Ethernet addresses for the backend. Returns 0 if it is not connected. */

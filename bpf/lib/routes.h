@@ -30,6 +30,20 @@ static __always_inline struct route_value find_route(const struct subnet_value *
 	return none;
 }
 
+/* As `find_route`, for one port: that may be a load balancer of the Subnet's VPC. */
+static __always_inline struct route_value find_port_route(const struct subnet_value *subnet, __be32 dst, __be16 port,
+							  __u8 proto)
+{
+	struct route_value route = find_route(subnet, dst), *balancer;
+
+	if (route.type == ROUTE_CONNECTED || route.type == ROUTE_PEER || route.type == ROUTE_SERVICE)
+		return route;
+	struct balancer_route_key at = {.table_id = subnet->table_id, .ip = dst, .port = port, .proto = proto};
+
+	balancer = balancer_route_map.lookup(&at);
+	return balancer ? *balancer : route;
+}
+
 /* Whether the other VPC has a return route to the sender. Without one, even one-way traffic is dropped. */
 static __always_inline int has_return_route(const struct nic_value *nic, const struct subnet_value *peer)
 {
@@ -40,7 +54,7 @@ static __always_inline int has_return_route(const struct nic_value *nic, const s
 
 static __always_inline int is_service_route(const struct route_value *route)
 {
-	return route->type == ROUTE_ENDPOINT || route->type == ROUTE_SERVICE;
+	return route->type == ROUTE_ENDPOINT || route->type == ROUTE_SERVICE || route->type == ROUTE_BALANCER;
 }
 
 #endif

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import socket
 from asyncio.sslproto import SSLProtocol
 from collections import Counter
 from collections.abc import Callable
@@ -117,6 +118,12 @@ class QuotaListener:
             return _CountedConnection(protocol, self._quota_of, self._open)
 
         self._server = await loop.create_server(accept, host, port, backlog=backlog, reuse_port=reuse_port)
+
+    async def accept(self, factory: Callable[[], asyncio.Protocol], bound: socket.socket) -> None:
+        """As `listen`, on a socket that may belong to another network namespace. `close` closes it."""
+        self._server = await asyncio.get_running_loop().create_server(
+            lambda: _CountedConnection(factory(), self._quota_of, self._open), sock=bound, backlog=_BACKLOG
+        )
 
     def close(self) -> None:
         if self._server is not None:

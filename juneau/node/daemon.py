@@ -19,6 +19,7 @@ from juneau.model.tenancy import TRUSTING, Tenancy
 from juneau.node.base.tasks import attempt, in_thread
 from juneau.node.cni.service import CniService
 from juneau.node.cni.settings import CniSettings
+from juneau.node.features.health_check_ports import HealthCheckPorts
 from juneau.node.features.node_ports import NodePorts
 from juneau.node.linux import host_link
 from juneau.node.linux.conntrack_quota import ConntrackQuota
@@ -170,6 +171,7 @@ class Daemon:
                 "close the packet plane", in_thread(lambda: plane.close(keep_pins=keep_kernel_state))
             )
         elif hasattr(self, "node"):
+            await self.node.feature(HealthCheckPorts).close()
             await self.node.feature(NodePorts).close()
             await self.node.close(keep_kernel_state=keep_kernel_state)
         if not keep_kernel_state:

@@ -21,6 +21,7 @@ from juneau.lab.kube import node_port_allocator
 
 PROVIDER = "{service: {provider: {natSourceSubnet: a}}}"
 OPEN = "{service: {provider: {natSourceSubnet: a, nodePorts: true}}}"
+PRESERVING = "{service: {provider: {natSourceSubnet: a, nodePorts: true, preserveClientIP: true}}}"
 POOL = "{service: {provider: {natSourceSubnet: default}}, endpointPool: {cidrs: [10.9.0.0/24]}}"
 API = "{apiServer: true}"
 WEB = "{clusterIP: 10.96.0.80, ports: [{name: http, port: %d, appProtocol: http}]}"
@@ -69,6 +70,7 @@ async def test_a_subnet_that_came_past_admission_keeps_the_address_of_the_api_se
         ((vpc("blue"), subnet("a", "blue", "10.96.0.0/24")), vpc("blue", API), "Subnet a 10.96.0.0/24 has"),
         ((), vpc("default", API), "reaches it anyway"),
         ((), vpc("default", OPEN), "has them anyway"),
+        ((), vpc("blue", PRESERVING.replace("nodePorts: true", "nodePorts: false")), "set nodePorts: true"),
         ((vpc("blue", POOL),), ingress_endpoint(vpc="blue"), "needs vpc: default"),
         ((vpc("default", POOL),), ingress_endpoint(to="w" * 57), "more than 63 characters"),
         ((vpc("default", POOL),), ingress_endpoint(to="w" * 56), ""),
@@ -94,8 +96,13 @@ def test_refusals(given, change, text):
         ("{service: {consume: true}}", exposed(), "provider.nodePorts: true and natSourceSubnet in Vpc blue"),
         (PROVIDER, exposed(type_="LoadBalancer"), "(set spec.service.provider.nodePorts: true in Vpc blue)"),
         (PROVIDER, exposed(", externalIPs: [192.0.2.1]", "ClusterIP"), "externalIPs are not served"),
-        (OPEN, exposed(", externalTrafficPolicy: Local"), "Pods see an address of the node (use Cluster)"),
-        (OPEN, exposed(", externalTrafficPolicy: Local", "LoadBalancer"), "healthCheckNodePort"),
+        (OPEN, exposed(", externalTrafficPolicy: Local"), "Pods see an address of the node"),
+        (
+            OPEN,
+            exposed(", externalTrafficPolicy: Local", "LoadBalancer"),
+            "preserveClientIP: true in Vpc blue",
+        ),
+        (PRESERVING, exposed(", externalTrafficPolicy: Local", "LoadBalancer"), ""),
         (OPEN, exposed(", internalTrafficPolicy: Local"), ""),
         (OPEN, exposed(", allocateLoadBalancerNodePorts: false", "LoadBalancer"), "needs node ports"),
         (OPEN, exposed(port="{port: 80, protocol: SCTP}"), "80/SCTP gets no node port"),

@@ -65,6 +65,11 @@ spec:
                         description: Allows ingress through Services of type NodePort and LoadBalancer. Anyone who
                           may write a Service of the Vpc can then expose it to every client that reaches a node.
                         type: boolean
+                      preserveClientIP:
+                        description: 'Honours externalTrafficPolicy Local: each node uses only its own backends,
+                          and these Pods and their NetworkPolicies see the client''s address instead of one from
+                          natSourceSubnet. Needs nodePorts.'
+                        type: boolean
                     required:
                     - natSourceSubnet
                     type: object

@@ -16,6 +16,7 @@ from juneau.control.api.resources import (
     Resource,
     Service,
     Subnet,
+    Vpc,
     now,
 )
 from juneau.control.api.resources.core import NODE_PORTS, SERVICE_READY, ServiceStatus
@@ -72,7 +73,8 @@ class ServiceController(Controller[Service]):
             return condition(NODE_PORTS, False, "NodePortsNotAllowed", closed.message)
         if problem is not None and problem.reason in _LEFT_OUT:
             return problem
-        return condition(NODE_PORTS, True, "Open", "; ".join(map(str, ingress.ignored(service))))
+        ignored = ingress.ignored(service, self.objects.get(Vpc, service.vpc))
+        return condition(NODE_PORTS, True, "Open", "; ".join(map(str, ignored)))
 
 
 def _text(state: Condition | CoreCondition | None) -> tuple[str, str] | None:

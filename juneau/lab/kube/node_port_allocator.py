@@ -11,7 +11,41 @@ RANGE: Final = range(30000, 32768)
 
 
 def assign(objects: Objects, service: Service, old: Resource | None) -> Service:
-    """Return the Service with a node port for each port. It keeps those that it had. Raises ValueError."""
+    """Return the Service with all its node ports. It keeps those that it had. Raises ValueError."""
+    service = _assign_ports(objects, service, old)
+    given = service.spec.health_check_node_port
+    before = old.spec.health_check_node_port if isinstance(old, Service) else 0
+    if not service.needs_health_check:
+        if given not in (0, before):
+            raise ValueError(
+                "spec.healthCheckNodePort: needs type LoadBalancer and externalTrafficPolicy Local"
+            )
+        number = 0
+    else:
+        taken = _taken(objects, service) | {port.node_port: service for port in service.spec.ports}
+        number = given or before or next((each for each in reversed(RANGE) if each not in taken), 0)
+        if number not in RANGE:
+            raise ValueError(f"spec.healthCheckNodePort {number}: not between {RANGE[0]} and {RANGE[-1]}")
+        if number in taken:
+            raise ValueError(f"spec.healthCheckNodePort {number}: taken by {taken[number]}")
+    if number == given:
+        return service
+    fields = service.spec.model_dump(by_alias=True, exclude_unset=True, exclude={"health_check_node_port"})
+    spec = service.spec.model_validate(fields | ({"healthCheckNodePort": number} if number else {}))
+    return service.model_copy(update={"spec": spec})
+
+
+def _taken(objects: Objects, service: Service) -> dict[int, Service]:
+    """Return the node ports of all other Services."""
+    return {
+        number: each
+        for each in objects.all(Service)
+        if each.key != service.key
+        for number in (each.spec.health_check_node_port, *(port.node_port for port in each.spec.ports))
+    }
+
+
+def _assign_ports(objects: Objects, service: Service, old: Resource | None) -> Service:
     spec = service.spec
     before = {port.name: port.node_port for port in old.spec.ports} if isinstance(old, Service) else {}
     if not service.has_node_ports:
@@ -20,8 +54,7 @@ def assign(objects: Objects, service: Service, old: Resource | None) -> Service:
         return _with(service, [0] * len(spec.ports))
     if spec.cluster_ip == "None":
         raise ValueError(f"spec.clusterIP: type {spec.type} cannot be headless")
-    others = (each for each in objects.all(Service) if each.key != service.key)
-    taken = {port.node_port: each for each in others for port in each.spec.ports}
+    taken = _taken(objects, service)
     chosen = [(port.node_port, port.protocol) for port in spec.ports if port.node_port]
     for number, protocol in chosen:
         if number not in RANGE:
@@ -32,7 +65,8 @@ def assign(objects: Objects, service: Service, old: Resource | None) -> Service:
         return service
     own = {number for number, _ in chosen}
     kept = {name: number for name, number in before.items() if number not in own}
-    free = (number for number in RANGE if number not in taken and number not in {*own, *kept.values()})
+    reserved = {*own, *kept.values(), spec.health_check_node_port}
+    free = (number for number in RANGE if number not in taken and number not in reserved)
     numbers = [port.node_port or kept.get(port.name) or next(free, 0) for port in spec.ports]
     if not all(numbers):
         raise ValueError(f"spec.ports: all node ports from {RANGE[0]} to {RANGE[-1]} are taken")

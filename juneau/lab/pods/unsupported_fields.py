@@ -29,8 +29,7 @@ _OTHERS: Final[dict[type[BaseModel], _UnmodelledFields]] = {
     res.ConfigMap: _UnmodelledFields("immutable"),
     res.Secret: _UnmodelledFields("immutable"),
     core.ServiceSpec: _UnmodelledFields(
-        "clusterIPs ipFamilies ipFamilyPolicy healthCheckNodePort loadBalancerIP loadBalancerClass"
-        " trafficDistribution"
+        "clusterIPs ipFamilies ipFamilyPolicy loadBalancerIP loadBalancerClass trafficDistribution"
     ),
     core.ContainerPort: _UnmodelledFields(ignored="hostPort hostIP"),
     workloads.TemplateMeta: _UnmodelledFields("name namespace generateName creationTimestamp", "finalizers"),

@@ -14,10 +14,10 @@ from juneau.node.features.causes import WRONG_MAPS, Cause, Reason
 from juneau.node.features.causes.services import key_of, no_backend
 from juneau.node.features.causes.traced_packet import Stage, Step, TracedPacket
 from juneau.node.features.lookup import Lookup
-from juneau.node.features.node_ports import NodePortSpec, NodePortVpc, node_ports_of
+from juneau.node.features.node_ports import NodePortSpec, NodePortVpc, node_ports_of, served
 from juneau.node.features.services import missing_backend, missing_source
 from juneau.node.linux import node_port_rules
-from juneau.packetplane.bpf.abi import PlaneCounter
+from juneau.packetplane.bpf.abi import PlaneCounter, RouteType
 
 
 class NodePortCauses(Feature[None]):
@@ -30,7 +30,7 @@ class NodePortCauses(Feature[None]):
         key = key_of(found.service)
         yield Step(Stage.SERVICE, f"node port {found.node_port} of {key} of Vpc {found.service.vpc}", key)
         if packet.predicted.counter is PlaneCounter.PASS_TO_BACKEND:
-            yield Step(Stage.RECEIVER, f"one of these backends: {', '.join(_backends(packet.view, found))}")
+            yield Step(Stage.RECEIVER, f"one of these backends: {', '.join(_backends(packet, found))}")
 
     def cause(self, packet: TracedPacket) -> Cause | None:
         view, predicted, vpc, found = packet.view, packet.predicted, packet.pod.vpc, _destination(packet)
@@ -50,7 +50,10 @@ class NodePortCauses(Feature[None]):
                 return missing_source(view, found.service)
             case PlaneCounter.DROP_NO_BACKEND_LINK:
                 return missing_backend(view, found.service, predicted.backend)
-            case _ if predicted.is_refused and _backends(view, found):
+            case _ if predicted.is_refused and _is_local(packet, found) and _only_elsewhere(view, found):
+                text = f"{key_of(found.service)} has externalTrafficPolicy Local, and no backend on this node"
+                return Cause(text, "connect to a node that passes the check at its healthCheckNodePort")
+            case _ if predicted.is_refused and _backends(packet, found):
                 return WRONG_MAPS
             case _ if predicted.is_refused:
                 return no_backend(view, replace(found.service, only_local=False), found.port)
@@ -78,6 +81,8 @@ def _with_node_port(view: ClusterView, number: int, proto: int) -> _NodePortTarg
 
 def _destination(packet: TracedPacket) -> _NodePortTarget | None:
     view, probe = packet.view, packet.probe
+    if (route := packet.predicted.route) and route.type == RouteType.BALANCER:
+        return _with_node_port(view, route.target, probe.proto)
     is_node = probe.dst in node_port_rules.RANGE or probe.dst in view.node_addresses
     return _with_node_port(view, probe.port, probe.proto) if is_node else None
 
@@ -88,8 +93,23 @@ def _arrives(packet: TracedPacket) -> bool:
     return at is not None and int(at) in packet.view.vpc_by_id
 
 
-def _backends(view: ClusterView, found: _NodePortTarget) -> list[str]:
-    ports = filter(None, node_ports_of(Lookup(view), found.exposure, found.service))
+def _is_local(packet: TracedPacket, found: _NodePortTarget) -> bool:
+    """Return whether `externalTrafficPolicy: Local` applies to the packet."""
+    exposed = served(Lookup(packet.view), (found.service.namespace, found.service.name))
+    return packet.pod.vpc == DEFAULT_VPC and exposed is not None and exposed.is_local
+
+
+def _only_elsewhere(view: ClusterView, found: _NodePortTarget) -> bool:
+    return not _ready(view, found, is_local=True) and bool(_ready(view, found, is_local=False))
+
+
+def _backends(packet: TracedPacket, found: _NodePortTarget) -> list[str]:
+    local = _ready(packet.view, found, is_local=True) if _is_local(packet, found) else []
+    return local or _ready(packet.view, found, is_local=False)
+
+
+def _ready(view: ClusterView, found: _NodePortTarget, *, is_local: bool) -> list[str]:
+    ports = filter(None, node_ports_of(Lookup(view), found.exposure, found.service, is_local=is_local))
     wanted = (each for each in ports if (each.port, each.proto) == (found.node_port, found.port.proto))
     return [f"{each.ip}:{each.port}" for port in wanted for each in port.backends if each.ready]
 

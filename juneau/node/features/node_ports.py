@@ -1,18 +1,18 @@
 """Node ports and load balancers for the Services of Vpcs that allow them. See decision 0034.
 
 For the packet plane, all node ports of a VPC are the ports of one Service. Two kinds of endpoints forward to
-it: for the host network, the addresses of `linux/node_port_rules.py`; for Pods of the VPC, those of the
-nodes.
+it: for the host network, the addresses of `linux/node_port_rules.py`; for Pods of the VPC, those of
+`in_vpc_node_ports.py`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from ipaddress import IPv4Address, IPv4Network
-from typing import Final, NamedTuple, TypeAlias
+from typing import ClassVar, Final, NamedTuple, TypeAlias
 
 from juneau.control.api import resources as res
 from juneau.control.api.graph.objects import Objects
@@ -20,20 +20,18 @@ from juneau.control.api.resources import Key
 from juneau.model import policy
 from juneau.model.cluster import DEFAULT_VPC, ClusterView, Machine, RouteTable, Service, Vpc
 from juneau.model.ids import DEFAULT_VPC_ID, Protocol
-from juneau.model.index import Groups
+from juneau.model.index import Named
 from juneau.model.time_slices import paced
 from juneau.node import affected
 from juneau.node.features import flow_metrics
 from juneau.node.features.backends import ports_in_steps
 from juneau.node.features.base import Feature, FeatureContext, Kind
-from juneau.node.features.causes.routes import longest
 from juneau.node.features.lookup import Lookup
 from juneau.node.features.node_port_dnat import NODE, Dnat
-from juneau.node.features.routes import TABLES_BY_VPC
 from juneau.node.linux import node_port_rules
 from juneau.node.linux.host_network import Repair
 from juneau.node.linux.nft_elements import Element
-from juneau.packetplane import EndpointEntry, Nic, RouteEntry, RouteType, ServiceEntry, ServicePortEntry
+from juneau.packetplane import EndpointEntry, RouteEntry, RouteType, ServiceEntry, ServicePortEntry
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps import map_entries
 from juneau.packetplane.maps.map_entries import MapEntry
@@ -41,12 +39,12 @@ from juneau.packetplane.maps.map_entries import MapEntry
 BALANCER_PORTS: Final = 4_096
 """The most pairs of a load balancer's address and a port for one Service. One address is always served."""
 Name: TypeAlias = tuple[str, str]
-_NICS_BY_VPC: Final = Groups(Nic, lambda nic: nic.tenant.vpc_id)
 
 
 @dataclass(frozen=True, slots=True)
 class NodePortVpc:
     name: str
+    preserves_client_ip: bool = False
 
 
 class Port(NamedTuple):
@@ -65,6 +63,10 @@ class NodePortSpec:
     balancers: tuple[IPv4Address, ...]
     clients: tuple[str, ...]
     """`loadBalancerSourceRanges`, not parsed yet; none: all clients are allowed."""
+    vpc: str = DEFAULT_VPC
+    is_local: bool = False
+    """`externalTrafficPolicy: Local`."""
+    health_check_port: int = 0
 
     def served_balancers(self, own: Collection[IPv4Address]) -> list[IPv4Address]:
         """`own`: the node's addresses. They come first, because some controllers list those of all nodes."""
@@ -85,6 +87,8 @@ class ExposedService(NamedTuple):
     exposure: NodePortSpec
     service: Service
     vpc: Vpc
+    is_local: bool = False
+    """It has `externalTrafficPolicy: Local`, and its Vpc honours that."""
 
 
 class _Applied(NamedTuple):
@@ -98,7 +102,7 @@ class _Applied(NamedTuple):
 def _open_vpc(vpc: res.Vpc, _: Objects, view: ClusterView) -> NodePortVpc | None:
     """In a lab, juneau also does the work of kube-proxy."""
     is_open = view.service_cidr is not None if vpc.name == DEFAULT_VPC else vpc.spec.node_ports
-    return NodePortVpc(vpc.name) if is_open else None
+    return NodePortVpc(vpc.name, vpc.spec.preserve_client_ip) if is_open else None
 
 
 def _exposure(service: res.Service, _: Objects, view: ClusterView) -> NodePortSpec | None:
@@ -107,7 +111,16 @@ def _exposure(service: res.Service, _: Objects, view: ClusterView) -> NodePortSp
     carried = (each for each in service.spec.ports if each.node_port and policy.is_carried(each.protocol))
     ports = tuple(Port(each.port, Protocol[each.protocol], each.node_port) for each in carried)
     clients = tuple(service.spec.load_balancer_source_ranges)
-    return NodePortSpec(service.namespace, service.name, ports, tuple(_balancers(service)), clients)
+    return NodePortSpec(
+        service.namespace,
+        service.name,
+        ports,
+        tuple(_balancers(service)),
+        clients,
+        vpc=service.vpc,
+        is_local=service.has_local_ingress,
+        health_check_port=service.spec.health_check_node_port if service.needs_health_check else 0,
+    )
 
 
 def _balancers(service: res.Service) -> Iterator[IPv4Address]:
@@ -118,12 +131,12 @@ def _balancers(service: res.Service) -> Iterator[IPv4Address]:
                 yield IPv4Address(each.ip)
 
 
-def _all_ports(vpc: Vpc) -> IPv4Address:
+def all_ports(vpc: Vpc) -> IPv4Address:
     """Return what stands in the maps for the ClusterIP of all node ports of a VPC. No Service has it."""
     return IPv4Address(vpc.vpc_id)
 
 
-def _addresses_of(machine: Machine | None) -> tuple[IPv4Address, ...]:
+def addresses_of(machine: Machine | None) -> tuple[IPv4Address, ...]:
     return machine.addresses if machine else ()
 
 
@@ -132,22 +145,29 @@ def node_ports_of(
     exposure: NodePortSpec,
     service: Service,
     warn: Callable[[str, str], None] = lambda *_: None,
+    *,
+    is_local: bool = False,
 ) -> Iterator[ServicePortEntry | None]:
     """As `ports_in_steps`. `internalTrafficPolicy` is not about node ports."""
     numbers: dict[tuple[int, int], int] = {(each.port, each.proto): each.node_port for each in exposure.ports}
-    for port in ports_in_steps(cluster, replace(service, only_local=False), warn):
+    for port in ports_in_steps(cluster, replace(service, only_local=is_local), warn):
         number = numbers.get((port.port, port.proto)) if port else None
+        if port and is_local:  # established flows are checked against the list of all backends
+            port = port._replace(backends=tuple(each for each in port.backends if each.ready))
         yield port._replace(port=number) if port and number else None
 
 
 def served(cluster: Lookup, name: Name) -> ExposedService | None:
     """A Service whose namespace may not use its Vpc is not in the view."""
     exposure, service = cluster.find(NodePortSpec, name), cluster.find(Service, name)
-    vpc = cluster.vpc(service.vpc) if service and cluster.find(NodePortVpc, service.vpc) else None
-    return ExposedService(exposure, service, vpc) if exposure and service and vpc else None
+    allowed = cluster.find(NodePortVpc, service.vpc) if service else None
+    vpc = cluster.vpc(allowed.name) if allowed else None
+    if not (exposure and service and allowed and vpc):
+        return None
+    return ExposedService(exposure, service, vpc, exposure.is_local and allowed.preserves_client_ip)
 
 
-def _route(table_id: int, address: IPv4Address) -> Iterator[MapEntry]:
+def endpoint_route(table_id: int, address: IPv4Address) -> Iterator[MapEntry]:
     route = RouteEntry(IPv4Network(address), RouteType.ENDPOINT)
     return map_entries.of_routes(abi.ROUTE_MAP, table_id, [route])
 
@@ -155,7 +175,7 @@ def _route(table_id: int, address: IPv4Address) -> Iterator[MapEntry]:
 class PerServiceFeature(Feature[Name]):
     """The key is the namespace and the name of a Service with node ports."""
 
-    triggers = (NodePortSpec,)
+    triggers: ClassVar[tuple[type[Named], ...]] = (NodePortSpec,)
     is_preemptible = True
 
     def keys(self, view: ClusterView, item: NodePortSpec) -> Iterator[Name]:
@@ -187,22 +207,26 @@ class NodePorts(PerServiceFeature):
         table = cluster.find(RouteTable, DEFAULT_VPC) if found else None
         if not found or not table or not cluster.find(Machine, cluster.view.node):
             return
-        exposure, service, vpc = found
+        exposure, service, vpc, is_local = found
         warn = partial(cluster.warn, self.subject(cluster.view, key))
         for port in node_ports_of(cluster, exposure, service, warn):
             if port is None:
                 yield None
                 continue
             address = IPv4Address(abi.NODE_PORT_BASE + port.port)
-            yield from map_entries.of_service(ServiceEntry(_all_ports(vpc), (port,)))
-            yield from map_entries.of_endpoint(EndpointEntry(DEFAULT_VPC_ID, address, _all_ports(vpc)))
-            yield from _route(table.table_id, address)
+            yield from map_entries.of_service(ServiceEntry(all_ports(vpc), (port,)))
+            yield from map_entries.of_endpoint(EndpointEntry(DEFAULT_VPC_ID, address, all_ports(vpc)))
+            yield from endpoint_route(table.table_id, address)
+        for port in node_ports_of(cluster, exposure, service, is_local=True) if is_local else ():
+            local = ServiceEntry(all_ports(vpc), (port,) if port else ())
+            yield from map_entries.of_service(local, is_local=True)
+            yield None
         if exposure.balancers:
-            yield from _route(table.table_id, node_port_rules.RESTRICTED)
+            yield from endpoint_route(table.table_id, node_port_rules.RESTRICTED)
 
     async def after_write(self, view: ClusterView, keys: Collection[Name], *, is_all: bool) -> None:
         changed, narrowed = list[Element](), []
-        own = _addresses_of(view.machines.get(view.node))
+        own = addresses_of(view.machines.get(view.node))
         if self._dnat and own != self._own:
             self._own = own
             changed += await self._dnat.put(NODE, map(node_port_rules.node_address, own))
@@ -255,53 +279,3 @@ class NodePorts(PerServiceFeature):
     async def close(self) -> None:
         if self._dnat is not None:
             await self._dnat.close()
-
-
-class InVpcNodePorts(Feature[tuple[str, str]]):
-    """Pods of a VPC with node ports reach these at any node's address, and nothing else there.
-
-    The key is the names of the Vpc and of the node. Routes are scarce, so only VPCs with Pods here get them.
-    """
-
-    triggers = (NodePortVpc, Machine, Nic)
-    is_preemptible = True
-
-    def keys(self, view: ClusterView, item: NodePortVpc | Machine | Nic) -> Iterable[tuple[str, str]]:
-        if isinstance(item, Machine):
-            return ((vpc, item.name) for vpc in view.all(NodePortVpc) if _has_pods_here(view, vpc))
-        if isinstance(item, NodePortVpc):
-            name, is_concerned = item.name, _has_pods_here(view, item.name)
-        else:
-            name = affected.tenant(view, item)
-            is_first_or_last = len(view[_NICS_BY_VPC].get(item.tenant.vpc_id, ())) <= 1
-            is_concerned = is_first_or_last and name in view.all(NodePortVpc)
-        return [(name, node) for node in view.machines] if is_concerned else ()
-
-    def tenant(self, view: ClusterView, key: tuple[str, str]) -> str:
-        return key[0]
-
-    async def all_keys(self, view: ClusterView) -> Iterable[tuple[str, str]]:
-        return [key for machine in view.machines.values() for key in self.keys(view, machine)]
-
-    def entries(self, cluster: Lookup, key: tuple[str, str]) -> Iterator[MapEntry | None]:
-        """A Subnet or a route of the VPC that covers the address takes precedence."""
-        name, node = key
-        vpc = cluster.vpc(name) if cluster.find(NodePortVpc, name) else None
-        for address in _addresses_of(cluster.find(Machine, node)):
-            if vpc is None or not _has_pods_here(cluster.view, name) or cluster.subnet_at(name, address):
-                continue
-            at = abi.EndpointKey(vpc.vpc_id, address.packed).pack()
-            yield MapEntry(abi.ENDPOINT_MAP, at, _all_ports(vpc).packed, rank=-1)
-            for table in list(cluster.group(TABLES_BY_VPC, name)):
-                yield from _route(table.table_id, address) if _is_free(table, address) else [None]
-
-
-def _has_pods_here(view: ClusterView, name: str) -> bool:
-    vpc = view.vpcs.get(name)
-    return vpc is not None and name != DEFAULT_VPC and vpc.vpc_id in view[_NICS_BY_VPC]
-
-
-def _is_free(table: RouteTable, address: IPv4Address) -> bool:
-    """A default route is a blackhole while its gateway is missing."""
-    route = longest(table.routes, address)
-    return route is None or route.via == "natGateway" or (route.via, route.dst.prefixlen) == ("blackhole", 0)

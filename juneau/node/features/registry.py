@@ -6,6 +6,8 @@ from typing import Any, Final
 
 from juneau.node.features import (
     api_server,
+    health_check_ports,
+    in_vpc_node_ports,
     nat_gateways,
     node_addresses,
     node_port_causes,
@@ -38,7 +40,9 @@ FEATURES: Final[tuple[type[Feature[Any]], ...]] = (
     api_server.ApiServer,
     source_ranges.SourceRanges,
     node_ports.NodePorts,
-    node_ports.InVpcNodePorts,
+    in_vpc_node_ports.InVpcNodePorts,
+    in_vpc_node_ports.InVpcBalancers,
+    health_check_ports.HealthCheckPorts,
     private_dns.PrivateNames,
 )
 """Entries are written in this order and removed in reverse, so a packet finds what an entry refers to."""

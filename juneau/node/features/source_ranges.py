@@ -1,4 +1,7 @@
-"""`loadBalancerSourceRanges`, which bpf/lib/lb.h matches. Every entry allows, so a full map fails closed."""
+"""`loadBalancerSourceRanges`, which bpf/lib/lb.h matches. Every entry allows, so a full map fails closed.
+
+The same map has the clients in the cluster, which `externalTrafficPolicy: Local` does not restrict.
+"""
 
 from __future__ import annotations
 
@@ -6,8 +9,9 @@ from collections.abc import Iterator
 from ipaddress import IPv4Network
 from typing import Final
 
+from juneau.model.cluster import DEFAULT_SUBNET, Machine
 from juneau.node.features.lookup import Lookup
-from juneau.node.features.node_ports import Name, PerServiceFeature, served
+from juneau.node.features.node_ports import Name, PerServiceFeature, all_ports, served
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps.map_entries import MapEntry
 
@@ -21,6 +25,8 @@ class SourceRanges(PerServiceFeature):
     def entries(self, cluster: Lookup, key: Name) -> Iterator[MapEntry | None]:
         """A load balancer without ranges has entries too: its connections may be from when it had some."""
         found = served(cluster, key)
+        if found and found.is_local:
+            yield from (_entry(all_ports(found.vpc).packed, cidr) for cidr in _cluster_clients(cluster))
         if not found or not found.exposure.balancers or not found.service.cluster_ip:
             return
         cluster_ip = found.service.cluster_ip.packed
@@ -30,7 +36,19 @@ class SourceRanges(PerServiceFeature):
             except ValueError:  # if it lists only ranges of IPv6, no client of IPv4 is allowed
                 yield None
                 continue
-            at = abi.SourceRangeKey(cidr.prefixlen, cluster_ip, cidr.network_address.packed)
-            yield MapEntry(abi.SOURCE_RANGE_MAP, at.pack(), _ALLOWED)
+            yield _entry(cluster_ip, cidr)
         for port in found.exposure.ports:
             yield MapEntry(abi.BALANCER_MAP, abi.u32(port.node_port), cluster_ip)
+
+
+def _entry(cluster_ip: bytes, cidr: IPv4Network) -> MapEntry:
+    at = abi.SourceRangeKey(cidr.prefixlen, cluster_ip, cidr.network_address.packed)
+    return MapEntry(abi.SOURCE_RANGE_MAP, at.pack(), _ALLOWED)
+
+
+def _cluster_clients(cluster: Lookup) -> Iterator[IPv4Network]:
+    """Yield the CIDRs of this node and of ordinary Pods."""
+    if machine := cluster.find(Machine, cluster.view.node):
+        yield from map(IPv4Network, machine.addresses)
+    if subnet := cluster.subnet(DEFAULT_SUBNET):
+        yield from subnet.ranges

@@ -132,10 +132,11 @@ _ROUTE_KEY: Final = Struct("=II4s")
 _VIRTUAL_SERVICE_KEY: Final = Struct("=I4s2sBx")
 _VIRTUAL_SERVICE_VALUE: Final = Struct("=I6s2xI")
 _ROUTE_VALUE: Final = Struct("=II")
-_PORT_KEY: Final = Struct("=4s2sBx")  # an address, a port and a protocol
+_BALANCER_ROUTE_KEY: Final = Struct("=I4s2sBx")
+_PORT_KEY: Final = Struct("=4s2sBB")
 _ENDPOINT_KEY: Final = Struct("=I4s")
 _SERVICE_VALUE: Final = Struct("=II")
-_SLOT_KEY: Final = Struct("=4s2sBxI")
+_SLOT_KEY: Final = Struct("=4s2sBBI")
 _BACKEND_ADDRESS: Final = Struct("=4s2s2x")
 _BACKEND_VALUE: Final = Struct("=III")
 _PROBE_KEY: Final = Struct("=4s2s2x")
@@ -269,6 +270,17 @@ class RouteType(IntEnum):
     TRANSIT = 6
     VPC = 7
     GATEWAY = 8
+    BALANCER = 9
+
+
+class BalancerRouteKey(NamedTuple):
+    table_id: int
+    ip: bytes
+    port: int
+    proto: int
+
+    def pack(self) -> bytes:
+        return _BALANCER_ROUTE_KEY.pack(self.table_id, self.ip, _port(self.port), self.proto)
 
 
 class RouteValue(NamedTuple):
@@ -324,13 +336,15 @@ class ServiceKey(NamedTuple):
     cluster_ip: bytes
     port: int
     proto: int
+    is_local: bool = False
+    """The backends of `externalTrafficPolicy: Local`."""
 
     def pack(self) -> bytes:
-        return _PORT_KEY.pack(self.cluster_ip, _port(self.port), self.proto)
+        return _PORT_KEY.pack(self.cluster_ip, _port(self.port), self.proto, self.is_local)
 
     def slot(self, number: int) -> bytes:
         """Return the key of a ready backend in `slot_map`."""
-        return _SLOT_KEY.pack(self.cluster_ip, _port(self.port), self.proto, number)
+        return _SLOT_KEY.pack(self.cluster_ip, _port(self.port), self.proto, self.is_local, number)
 
     def backend(self, at: BackendAddress) -> bytes:
         """Return the key of a backend in `backend_map`."""
@@ -620,6 +634,7 @@ NODE_MAP: Final = MapSpec("node_map", _U32.size, _U32.size, 16_384)
 ROUTE_MAP: Final = MapSpec("route_map", _ROUTE_KEY.size, _ROUTE_VALUE.size, 32_768)
 TRANSIT_MAP: Final = MapSpec("transit_map", _ROUTE_KEY.size, _ROUTE_VALUE.size, 32_768)
 GATEWAY_MAP: Final = MapSpec("gateway_map", _ROUTE_KEY.size, _ROUTE_VALUE.size, 65_536)
+BALANCER_ROUTE_MAP: Final = MapSpec("balancer_route_map", _BALANCER_ROUTE_KEY.size, _ROUTE_VALUE.size, 65_536)
 GATEWAY_STATS_MAP: Final = MapSpec("gateway_stats_map", _U32.size, _ENDPOINT_STATS.size, 4_096)
 VIRTUAL_SERVICE_MAP: Final = MapSpec(
     "virtual_service_map", _VIRTUAL_SERVICE_KEY.size, _VIRTUAL_SERVICE_VALUE.size, 131_072
@@ -703,6 +718,7 @@ RECONCILED: Final = (
     ENDPOINT_MAP,
     SOURCE_RANGE_MAP,
     BALANCER_MAP,
+    BALANCER_ROUTE_MAP,
 )
 """The maps whose entries only the node adds, in the order of writing: BPF never finds an entry without the
 entries that it refers to. Entries are deleted in the reverse order."""
@@ -749,6 +765,7 @@ STRUCTS: Final[dict[str, tuple[Struct, tuple[str, ...]]]] = {
     "node_value": (_U32, ("is_known",)),
     "route_key": (_ROUTE_KEY, RouteKey._fields),
     "route_value": (_ROUTE_VALUE, RouteValue._fields),
+    "balancer_route_key": (_BALANCER_ROUTE_KEY, BalancerRouteKey._fields),
     "virtual_service_key": (_VIRTUAL_SERVICE_KEY, VirtualServiceKey._fields),
     "virtual_service_value": (_VIRTUAL_SERVICE_VALUE, VirtualServiceValue._fields),
     "flow_key": (_FLOW_KEY, FlowKey._fields),

@@ -67,6 +67,7 @@ class IdleClientWaker:
         self._backends = pinned.open_map(settings, abi.BACKEND_MAP)
         self._addresses = pinned.open_map(settings, abi.ARP_TABLE)
         self._subnets = pinned.open_map(settings, abi.SUBNET_MAP)
+        self._balancers = pinned.open_map(settings, abi.BALANCER_ROUTE_MAP)
         self._epoch = -1
         """The last epoch in which the flows were checked. Each map change increments the epoch."""
         self._tries: dict[bytes, int] = {}
@@ -85,6 +86,7 @@ class IdleClientWaker:
             self._backends,
             self._addresses,
             self._subnets,
+            self._balancers,
         ):
             opened.close()
 
@@ -126,11 +128,12 @@ class IdleClientWaker:
 
         BPF decides the same at the next packet: see `has_backend` in lb.h.
         """
-        addresses = (abi.EndpointKey(vpc_id, key.endpoint_address) for vpc_id in (flow.vpc_id, 0))
+        address, port = self._node_port_of(key) or (key.endpoint_address, key.endpoint_port)
+        addresses = (abi.EndpointKey(vpc_id, address) for vpc_id in (flow.vpc_id, 0))
         cluster_ip = next(filter(None, (self._endpoints.get(address.pack()) for address in addresses)), None)
         if key.proto != Protocol.TCP or cluster_ip is None:
             return False
-        service = abi.ServiceKey(flow.cluster_ip, key.endpoint_port, key.proto)
+        service = abi.ServiceKey(flow.cluster_ip, port, key.proto)
         backend = abi.BackendAddress(flow.backend_ip, flow.backend_port)
         return (
             cluster_ip != flow.cluster_ip
@@ -138,6 +141,19 @@ class IdleClientWaker:
             or self._location_of(flow) != (flow.backend_ifindex, flow.backend_node)
             or not self._has_source(key, flow)
         )
+
+    def _node_port_of(self, key: abi.EndpointFlowKey) -> tuple[bytes, int] | None:
+        """Return the endpoint's address and port, if a Pod has connected to a load balancer of its VPC."""
+        path = self._paths.get(key.ifindex)
+        subnet = self._subnets.get(abi.u32(path.subnet_id)) if path else None
+        if subnet is None:
+            return None
+        table_id = abi.SubnetValue.unpack(subnet).table_id
+        at = abi.BalancerRouteKey(table_id, key.endpoint_ip, key.endpoint_port, key.proto)
+        if (route := self._balancers.get(at.pack())) is None:
+            return None
+        number = abi.RouteValue.unpack(route).target
+        return (abi.NODE_PORT_BASE + number).to_bytes(4), number
 
     def _has_source(self, key: abi.EndpointFlowKey, flow: abi.EndpointFlowValue) -> bool:
         """Return whether the flow's source address is still valid: the client's, or the node's for SNAT."""

@@ -129,14 +129,16 @@ def of_binding(spec: ServiceSpec) -> MapEntry:
 # Services and VpcEndpoints
 
 
-def of_service(service: ServiceEntry) -> Iterator[MapEntry]:
+def of_service(service: ServiceEntry, *, is_local: bool = False) -> Iterator[MapEntry]:
     """Yield a Service's backends, the slots of the ready ones, the slot count, and the client VPCs.
 
     In this order BPF never finds a slot without a backend, or a client VPC without a Service.
+
+    `is_local`: these are the backends of `externalTrafficPolicy: Local`, for clients in the host network.
     """
     cluster_ip = service.cluster_ip.packed
     for port in service.ports:
-        key, ready = abi.ServiceKey(cluster_ip, port.port, port.proto), []
+        key, ready = abi.ServiceKey(cluster_ip, port.port, port.proto, is_local), []
         for backend in port.backends:
             address = abi.BackendAddress(backend.ip.packed, backend.port)
             value = abi.BackendValue(*backend.tenant, _state(backend))

@@ -124,16 +124,29 @@ class Predictor:
         if mac == subnet.gateway_mac and not self._private[abi.FLOW_MAP].items():
             key = abi.RouteKey(abi.ROUTE_TABLE_BITS + 32, subnet.table_id, probe.dst.packed)
             route = self._maps[abi.ROUTE_MAP].get(key.pack())
+            at = abi.BalancerRouteKey(subnet.table_id, probe.dst.packed, probe.port, probe.proto)
+            route = self._maps[abi.BALANCER_ROUTE_MAP].get(at.pack()) or route
             first = first._replace(route=abi.RouteValue.unpack(route) if route else None)
         if first.cluster_ip is None:
             return first
+        port = (
+            first.route.target if first.route and first.route.type == abi.RouteType.BALANCER else probe.port
+        )
+        service = abi.ServiceKey(first.cluster_ip.packed, port, probe.proto)
         last, verdicts = first, list[Verdict]()
-        for number in self._offer_backends(abi.ServiceKey(first.cluster_ip.packed, probe.port, probe.proto)):
+        for number in self._offer_backends(self._with_local_backends(service) if nic.is_host else service):
             last = self._send(probe, nic, mac, 1 + number)._replace(route=first.route)
             if last.counter.is_drop:
                 return last
             verdicts += last.verdicts
         return last._replace(verdicts=tuple(verdicts))
+
+    def _with_local_backends(self, service: abi.ServiceKey) -> abi.ServiceKey:
+        """Return the key of the local backends, if there are any. If not, BPF decides by the client."""
+        local = service._replace(is_local=True)
+        self._copy(abi.SERVICE_MAP, local.pack(), local.pack())
+        found = self._maps[abi.SERVICE_MAP].get(local.pack())
+        return local if found and abi.ServiceValue.unpack(found).slots else service
 
     def _offer_backends(self, service: abi.ServiceKey) -> Iterator[int]:
         """Yield the slot of each ready backend, while it is the only one of the copy."""

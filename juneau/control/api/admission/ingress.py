@@ -28,7 +28,7 @@ def closed(objects: Objects, service: Service) -> Refusal | None:
     return Refusal(cause, f"set {policy.node_ports_fields(vpc.spec)} in {vpc}", (vpc.key,))
 
 
-def ignored(service: Service) -> Iterator[Refusal]:
+def ignored(service: Service, vpc: Vpc | None = None) -> Iterator[Refusal]:
     """Yield a warning for each field about external traffic that a Vpc ignores or treats differently."""
     spec = service.spec
     if service.vpc == DEFAULT_VPC:
@@ -37,11 +37,9 @@ def ignored(service: Service) -> Iterator[Refusal]:
         yield Refusal("spec.externalIPs are not served in a Vpc", "use type LoadBalancer or NodePort")
     if not service.has_node_ports:
         return
-    if spec.external_traffic_policy == "Local":
-        cause = "externalTrafficPolicy Local works like Cluster in a Vpc: Pods see an address of the node"
-        if spec.type == "LoadBalancer":
-            cause += ", and healthCheckNodePort does not answer, so a load balancer may send nothing"
-        yield Refusal(cause, "use Cluster")
+    if service.has_local_ingress and not (vpc and vpc.spec.preserve_client_ip):
+        cause = "externalTrafficPolicy Local works like Cluster in this Vpc: Pods see an address of the node"
+        yield Refusal(cause, f"set spec.service.provider.preserveClientIP: true in Vpc {service.vpc}")
     if spec.allocate_load_balancer_node_ports is False and not all(port.node_port for port in spec.ports):
         cause = "allocateLoadBalancerNodePorts is false, but a load balancer needs node ports to enter a Vpc"
         yield Refusal(cause, "leave it out, and let the load balancer target nodes, not Pods")
@@ -53,6 +51,9 @@ def of_vpc(new: Vpc) -> Iterator[Refusal]:
     if new.name == DEFAULT_VPC and new.spec.node_ports:
         cause = "spec.service.provider.nodePorts: the cluster network has them anyway"
         yield Refusal(cause, "leave it out")
+    if new.spec.preserve_client_ip and not new.spec.node_ports:
+        cause = "spec.service.provider.preserveClientIP applies only to node ports and load balancers"
+        yield Refusal(cause, "set nodePorts: true too, or leave it out")
 
 
 # Ingress controllers

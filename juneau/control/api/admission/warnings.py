@@ -48,7 +48,7 @@ def find(
             yield from _move(objects, given, made, old) if isinstance(old, Service) else ()
             yield from (problem for _, problem in services.problems(objects, made, installation))
             yield from filter(None, [ingress.closed(objects, made)])
-            yield from ingress.ignored(made)
+            yield from ingress.ignored(made, objects.get(Vpc, made.vpc))
         case _, NetworkPolicy():
             yield from map(Refusal, shortfalls(made))
         case _, Namespace() if made.subnet != (old.subnet if isinstance(old, Namespace) else ""):

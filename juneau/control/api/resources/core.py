@@ -210,6 +210,7 @@ class ServiceSpec(LenientModel):
     session_affinity_config: SessionAffinityConfig = Field(default_factory=SessionAffinityConfig)
     internal_traffic_policy: str = "Cluster"
     external_traffic_policy: str = "Cluster"
+    health_check_node_port: Annotated[int, Field(ge=0, le=65535)] = 0
     external_ips: Annotated[tuple[str, ...], Field(alias="externalIPs")] = ()
     load_balancer_source_ranges: tuple[str, ...] = ()
     allocate_load_balancer_node_ports: bool | None = None
@@ -283,6 +284,14 @@ class Service(BuiltinResource):
     @property
     def has_node_ports(self) -> bool:
         return self.spec.type in ("NodePort", "LoadBalancer")
+
+    @property
+    def has_local_ingress(self) -> bool:
+        return self.has_node_ports and self.spec.external_traffic_policy == "Local"
+
+    @property
+    def needs_health_check(self) -> bool:
+        return self.spec.type == "LoadBalancer" and self.has_local_ingress
 
     @property
     def is_api_server(self) -> bool:

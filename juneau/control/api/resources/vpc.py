@@ -58,6 +58,9 @@ class Provider(StrictModel):
     node_ports: bool = False
     """Allows ingress through Services of type NodePort and LoadBalancer. Anyone who may write a Service of
     the Vpc can then expose it to every client that reaches a node."""
+    preserve_client_ip: Annotated[bool, Field(alias="preserveClientIP")] = False
+    """Honours externalTrafficPolicy Local: each node uses only its own backends, and these Pods and their
+    NetworkPolicies see the client's address instead of one from natSourceSubnet. Needs nodePorts."""
 
 
 class VpcService(StrictModel):
@@ -103,6 +106,10 @@ class VpcSpec(StrictModel):
     @property
     def node_ports(self) -> bool:
         return bool(self.service and self.service.provider and self.service.provider.node_ports)
+
+    @property
+    def preserve_client_ip(self) -> bool:
+        return bool(self.service and self.service.provider and self.service.provider.preserve_client_ip)
 
 
 class VpcStatus(Status):

@@ -1,0 +1,119 @@
+"""Routes from the Pods of a Vpc to its own node ports, at the addresses of nodes and of load balancers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from ipaddress import IPv4Address
+from typing import Final
+
+from juneau.model.cluster import DEFAULT_VPC, ClusterView, Machine, RouteTable
+from juneau.model.index import Groups
+from juneau.node import affected
+from juneau.node.features.base import Feature
+from juneau.node.features.causes.routes import longest
+from juneau.node.features.lookup import Lookup
+from juneau.node.features.node_ports import (
+    Name,
+    NodePortSpec,
+    NodePortVpc,
+    PerServiceFeature,
+    addresses_of,
+    all_ports,
+    endpoint_route,
+    served,
+)
+from juneau.node.features.routes import TABLES_BY_VPC
+from juneau.node.linux import node_port_rules
+from juneau.packetplane import Nic, RouteType
+from juneau.packetplane.bpf import abi
+from juneau.packetplane.maps.map_entries import MapEntry
+
+_NICS_BY_VPC: Final = Groups(Nic, lambda nic: nic.tenant.vpc_id)
+_SPECS_BY_VPC: Final = Groups(NodePortSpec, lambda spec: spec.vpc)
+
+
+class InVpcNodePorts(Feature[tuple[str, str]]):
+    """Pods of a VPC with node ports reach these at any node's address, and nothing else there.
+
+    The key is the names of the Vpc and of the node. Routes are scarce, so only VPCs with Pods here get them.
+    """
+
+    triggers = (NodePortVpc, Machine, Nic)
+    is_preemptible = True
+
+    def keys(self, view: ClusterView, item: NodePortVpc | Machine | Nic) -> Iterable[tuple[str, str]]:
+        if isinstance(item, Machine):
+            return ((vpc, item.name) for vpc in view.all(NodePortVpc) if _has_pods_here(view, vpc))
+        if isinstance(item, NodePortVpc):
+            name, is_concerned = item.name, _has_pods_here(view, item.name)
+        else:
+            name = affected.tenant(view, item)
+            is_concerned = _is_first_or_last(view, item) and name in view.all(NodePortVpc)
+        return [(name, node) for node in view.machines] if is_concerned else ()
+
+    def tenant(self, view: ClusterView, key: tuple[str, str]) -> str:
+        return key[0]
+
+    async def all_keys(self, view: ClusterView) -> Iterable[tuple[str, str]]:
+        return [key for machine in view.machines.values() for key in self.keys(view, machine)]
+
+    def entries(self, cluster: Lookup, key: tuple[str, str]) -> Iterator[MapEntry | None]:
+        """A Subnet or a route of the VPC that covers the address takes precedence."""
+        name, node = key
+        vpc = cluster.vpc(name) if cluster.find(NodePortVpc, name) else None
+        for address in addresses_of(cluster.find(Machine, node)):
+            if vpc is None or not _has_pods_here(cluster.view, name) or cluster.subnet_at(name, address):
+                continue
+            at = abi.EndpointKey(vpc.vpc_id, address.packed).pack()
+            yield MapEntry(abi.ENDPOINT_MAP, at, all_ports(vpc).packed, rank=-1)
+            for table in list(cluster.group(TABLES_BY_VPC, name)):
+                yield from endpoint_route(table.table_id, address) if _is_free(table, address) else [None]
+
+
+class InVpcBalancers(PerServiceFeature):
+    """Pods reach the Services of their VPC at the addresses of their load balancers. See decision 0050."""
+
+    triggers = (NodePortSpec, Nic)
+
+    def keys(self, view: ClusterView, item: NodePortSpec | Nic) -> Iterator[Name]:
+        if isinstance(item, NodePortSpec):
+            yield item.namespace, item.name
+        elif _is_first_or_last(view, item):
+            specs = view[_SPECS_BY_VPC].get(affected.tenant(view, item), {}).values()
+            yield from ((each.namespace, each.name) for each in specs if each.balancers)
+
+    def entries(self, cluster: Lookup, key: Name) -> Iterator[MapEntry | None]:
+        """A Subnet or a route of the VPC that covers the address takes precedence."""
+        found = served(cluster, key)
+        if not found or not found.exposure.balancers or not _has_pods_here(cluster.view, found.vpc.name):
+            return
+        exposure, vpc = found.exposure, found.vpc
+        for port in exposure.ports:
+            at = abi.EndpointKey(vpc.vpc_id, node_port_rules.RANGE[port.node_port].packed)
+            yield MapEntry(abi.ENDPOINT_MAP, at.pack(), all_ports(vpc).packed)
+        own = addresses_of(cluster.find(Machine, cluster.view.node))
+        for address in exposure.served_balancers(own):
+            tables = (
+                [] if cluster.subnet_at(vpc.name, address) else list(cluster.group(TABLES_BY_VPC, vpc.name))
+            )
+            for table in tables:
+                for number, proto, node_port in exposure.ports if _is_free(table, address) else ():
+                    to = abi.BalancerRouteKey(table.table_id, address.packed, number, proto)
+                    route = abi.RouteValue(RouteType.BALANCER, node_port)
+                    yield MapEntry(abi.BALANCER_ROUTE_MAP, to.pack(), route.pack(), rank=-node_port)
+                yield None
+
+
+def _is_first_or_last(view: ClusterView, nic: Nic) -> bool:
+    return len(view[_NICS_BY_VPC].get(nic.tenant.vpc_id, ())) <= 1
+
+
+def _has_pods_here(view: ClusterView, name: str) -> bool:
+    vpc = view.vpcs.get(name)
+    return vpc is not None and name != DEFAULT_VPC and vpc.vpc_id in view[_NICS_BY_VPC]
+
+
+def _is_free(table: RouteTable, address: IPv4Address) -> bool:
+    """A default route is a blackhole while its gateway is missing."""
+    route = longest(table.routes, address)
+    return route is None or route.via == "natGateway" or (route.via, route.dst.prefixlen) == ("blackhole", 0)
