@@ -65,7 +65,9 @@ static __always_inline int route_frame(const struct nic_value *nic, struct iphdr
 	return 0;
 }
 
-/* `route`: the sender's to the destination, if it has sent the frame `to_gateway`. */
+/* Forward a frame to another Pod, if NetworkPolicies allow it. `to_gateway`: the frame is addressed to the
+ * gateway's MAC. Only then is `route` used: the destination's entry in the sender's route table.
+ */
 static __always_inline int to_other_pod(struct __sk_buff *skb, const struct nic_value *nic, struct iphdr *ip,
 					struct packet *packet, int to_gateway, const struct route_value *route,
 					const struct plane_config *config)

@@ -1,4 +1,7 @@
-"""Release 1d0129f had one process, so `/v1/status` at the control socket also described the lab."""
+"""Adds the lab's fields to the node's `/v1/status`, for clients of release 1d0129f.
+
+In that release, the lab and the node daemon were one process with one control socket.
+"""
 
 from __future__ import annotations
 

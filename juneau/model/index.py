@@ -10,7 +10,7 @@ _V = TypeVar("_V")
 
 
 class Named(Protocol):
-    """An object of a view. One of a namespaced kind also has the field `namespace`."""
+    """An object in a ClusterView. Namespaced objects also have the field `namespace`."""
 
     @property
     def name(self) -> str: ...
@@ -23,9 +23,9 @@ def name_of(item: Named) -> Hashable:
 
 
 class Index(Generic[_K, _V]):
-    """Key → object. If two have the same key, it has the newer one: the other one is about to be deleted.
+    """Key → object. Of two objects with the same key, the newer is kept: the older is about to be deleted.
 
-    `view[index]` is its dictionary. Of the index `ClusterView.x`, so is `view.x`.
+    `view[index]` returns the index's dictionary. For an index declared as `ClusterView.x`, `view.x` does too.
     """
 
     def __init__(
@@ -39,7 +39,7 @@ class Index(Generic[_K, _V]):
         self._key: Callable[[Any], _K | None] = key
         self._only: Callable[[Any, Any], bool] | None = only
 
-    if TYPE_CHECKING:  # a view hides each index of its class with the dictionary
+    if TYPE_CHECKING:  # at run time, an instance attribute with the dictionary shadows each index
 
         @overload
         def __get__(self, view: None, owner: type) -> Self: ...

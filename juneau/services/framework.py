@@ -1,4 +1,4 @@
-"""The base class of services. A service is one class; the host binds it in every Subnet that it applies to.
+"""The base class of services. `ServiceHost` (the host) binds a service in every Subnet that it applies to.
 
     class Hello(VirtualService):
         name = "hello"
@@ -69,7 +69,7 @@ class ServiceContext:
 
 
 HANDLER_OFFSET: Final = 3
-"""The offset of handler functions' address. It is free because the VPC of `juneau serve` has no NTP."""
+"""The default offset of a `FunctionService`. NTP uses it too, but not in the VPC of `juneau serve`."""
 
 
 def foreign_service_id(name: str) -> int:
@@ -208,7 +208,7 @@ class VirtualService:
     def handle_udp(self, request: PacketRequest, responder: Responder) -> Awaitable[Answer] | Answer:
         """Handle one datagram to one of `udp_ports`. Return the response, or send it with `responder`.
 
-        The method may be `async`. Any other method blocks the event loop, so it must be quick.
+        The method may be `async`. A synchronous one blocks the event loop, so it must be quick.
         """
         raise NotImplementedError(f"service {self.name}: no handle_udp for its udp_ports")
 

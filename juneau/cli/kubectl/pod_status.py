@@ -17,7 +17,7 @@ _REASONS: Final = (
 
 
 def has_ended(pod: Pod) -> bool:
-    """A Pod that is being deleted has not: it keeps its network until its containers stop."""
+    """Return whether the Pod is in a terminal phase. A terminating Pod keeps its network until then."""
     return pod.status.phase in ("Succeeded", "Failed")
 
 
@@ -34,7 +34,7 @@ def state(pod: Pod) -> str:
 
 
 def containers(pod: Pod) -> list[dict[str, Any]]:
-    """Return those that run as long as the Pod does, sidecars too, as Kubernetes writes them."""
+    """Return the Pod's containers and native sidecars, as dictionaries with the API's field names."""
     spec = pod.spec.model_dump(by_alias=True)
     return [*spec["containers"], *(c for c in spec["initContainers"] if c.get("restartPolicy") == "Always")]
 

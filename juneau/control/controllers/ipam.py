@@ -66,7 +66,7 @@ class ClaimController(Controller[AllocationClaim]):
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
         self._start: dict[str, tuple[str, int]] = {}
-        """Pool → its uid and generation, and a position: all values before it are in use."""
+        """Pool → its uid and generation, and the position at which the search for a free value starts."""
         self._pending: dict[str, dict[Key, None]] = {}
         """Pool → claims that wait for a value of it."""
         self._delays: dict[str, ReuseDelay] = {}

@@ -12,7 +12,7 @@ from juneau.control.store.interface import AlreadyExists, StoreError
 log = logging.getLogger(__name__)
 
 _NOTE: Final = 1024
-"""Characters that the API server allows."""
+"""The maximum length of an Event's `note` that the API server accepts."""
 
 
 async def write_event(
@@ -23,7 +23,7 @@ async def write_event(
     suffix: str,
     reporter: str = f"{GROUP}/controller",
 ) -> None:
-    """`suffix`: of the Event's name. Of several Events with one name, only the first is stored."""
+    """Create an Event for a condition. Its name ends with `suffix`; if that name exists, it is skipped."""
     namespace = resource.namespace or DEFAULT_NAMESPACE
     regarding = {
         "apiVersion": resource.api_version,

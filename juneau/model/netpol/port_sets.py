@@ -38,13 +38,13 @@ def count_prefixes(first: int, last: int) -> int:
 
 @dataclass(frozen=True, slots=True)
 class PortSet:
-    """Comparing and hashing cost the same for any size."""
+    """A set of protocol and port ranges. Equality and hashing use only `number`, a hash of the content."""
 
     number: int
     entries: int = field(compare=False)
     """How many prefixes cover it."""
     packed: tuple[int, ...] = field(default=(), compare=False)
-    """Sorted results of `pack` that do not touch each other."""
+    """The ranges as results of `pack`: sorted, neither overlapping nor adjacent."""
 
     def ranges(self) -> Iterator[tuple[int, int, int]]:
         """Yield protocol, first and last port. ALL_PORTS has no ranges."""

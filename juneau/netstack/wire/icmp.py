@@ -70,7 +70,7 @@ class IcmpVersion(NamedTuple):
     by_type: dict[int, IcmpErrorKind]
     """Errors with any other code."""
     error_types: frozenset[int]
-    """No error is sent about these."""
+    """Message types that must not trigger an ICMP error."""
     max_quote: int
     """Most bytes of a packet that an error quotes."""
 

@@ -72,7 +72,7 @@ class Attachments:
         """
         request.check()
         async with self._lock(request.container):
-            await self._remove(request.container)  # of an attempt that a killed daemon did not finish
+            await self._remove(request.container)  # leftovers of an ADD that a killed daemon did not finish
             try:
                 return await self._add(request, netns)
             except BaseException:
@@ -111,7 +111,7 @@ class Attachments:
                 await self.delete(record.container)
             elif self._endpoint(record) is None and self._has_address(record):
                 await self._publish(record)
-        lost = found - self._ifnames()  # a record is older than its interface
+        lost = found - self._ifnames()  # orphans: a record is written before its veth is created
         await in_thread(partial(veth.remove, lost))
         known = self._ifnames()  # more Pods may have started meanwhile
         for endpoint in self._objects.all(NetworkEndpoint):
@@ -278,7 +278,7 @@ class Attachments:
 
 
 def _exists(ifname: str) -> bool:
-    """Before Linux 6.9, a list of all interfaces may lack one that exists."""
+    """Look up the interface by name: before Linux 6.9, a dump of all interfaces may miss one."""
     try:
         return socket.if_nametoindex(ifname) > 0
     except OSError:

@@ -1,4 +1,4 @@
-"""NetworkPolicies: keeps `model.netpol.rule_sets` up to date, and writes its parts into the maps."""
+"""Compiles NetworkPolicies with `model.netpol.rule_sets`, and writes the result into the BPF maps."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class NamespaceLabels:
 
 
 class _Attaching(NamedTuple):
-    """A key without entries. It fails if the rules of an interface are over quota."""
+    """A key with no map entries. `after_write` raises for it if the interface's rules exceed their quota."""
 
     ifindex: int
 
@@ -64,7 +64,7 @@ _DEFAULT_DENY: Final = policy_of(
         spec=NetworkPolicySpec(policy_types=("Ingress", "Egress")),
     )
 )
-"""Isolates the interfaces of Pods whose labels the node has never had, while there is a policy that might."""
+"""Denies all traffic of Pods whose labels the node has never seen, as long as any NetworkPolicy exists."""
 
 
 def _peer(interface: res.NetworkInterface, objects: Objects, _: ClusterView) -> Peer | None:
@@ -115,7 +115,7 @@ class Policies(Feature[_Key]):
         return policy.entries_of(self.rule_sets, key, vpc_id, audit=self.plane.settings.audit_policies)
 
     def tenant(self, view: ClusterView, key: _Key) -> str:
-        """Isolation is exempt from map quotas. Pods of other Vpcs have a quota apart from a Vpc's own."""
+        """Isolation is exempt from map quotas. Peers in other Vpcs are charged to a separate quota."""
         if isinstance(key, _Attaching) or key.layer is Layer.GUARD:
             return ""
         return f"{key.vpc}/remote" if key.remote else key.vpc
@@ -161,7 +161,7 @@ class Policies(Feature[_Key]):
         return [*changes.parts(), _Attaching(nic.ifindex)]
 
     def _review(self, view: ClusterView) -> Steps[list[_Key]]:
-        """What has not changed is not compiled again."""
+        """Resync the rule sets with the whole view. Unchanged rules are not compiled again."""
         rule_sets, keys = self.rule_sets, list[_Key]()
         for name in rule_sets.namespaces.keys() - view.all(NamespaceLabels).keys():
             rule_sets.set_namespace(name, None)
@@ -246,7 +246,7 @@ def _vpc_of(view: ClusterView, subnet_id: int) -> str:
 
 
 def _member(view: ClusterView, subnet_id: int, address: IPv4Address) -> PolicyPod | None:
-    """Ordinary Pods never match selectors: only a lab has their labels."""
+    """Return the Pod at an address. Ordinary Pods match no selector: only a lab knows their labels."""
     subnet = view.subnet_by_vni.get(subnet_id)
     if subnet is None or subnet.vpc == DEFAULT_VPC:
         return None

@@ -31,7 +31,7 @@ _REQUESTS: Final = {
 }
 """Services that count the requests inside their connections."""
 _PACKETS: Final = ("to_service", "routed", "switched", "to_peer", "to_backend", "to_client")
-"""What BPF does with the IP packets that Pods send, unless it drops them."""
+"""The BPF counters of forwarded IP packets from Pods."""
 _MOST_DENIALS: Final = 200
 _HELP: Final = {"plane": PLANE, "stack": STACK}
 

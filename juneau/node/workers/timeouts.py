@@ -1,6 +1,6 @@
 """Timeouts for workers' responses and heartbeats.
 
-Only the time in which the worker computes or sleeps counts, not that in which it waits for a CPU.
+Only a worker's CPU time and sleep time count towards a timeout, not its time on the run queue.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ _STEP_S: Final = 0.1
 _WITHOUT_CPU_FACTOR: Final = 3
 """How many times longer a process may miss heartbeats if it is starved of CPU."""
 _WANTS_TO_RUN: Final = (b"R", b"D", b"T")
-"""It runs or waits for a CPU; it waits for a disk; a signal has stopped it."""
+"""Process states in /proc/PID/stat: runnable, uninterruptible sleep, stopped by a signal."""
 
 
 class UnstarvedTime:
-    """The time in which a process has computed or slept, from now on."""
+    """Measures a process's CPU time plus sleep time, from the creation of this object."""
 
     def __init__(self, pid: int) -> None:
         self._pid = pid

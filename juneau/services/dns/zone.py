@@ -41,14 +41,14 @@ RFC8482: Final = b"\x07RFC8482\x00"
 RFC8482_TTL: Final = 8482
 
 _MOST_SRV: Final = 2048
-"""So many records fit into no message, so the answer is truncated anyway."""
+"""The limit of SRV records. This many exceed any DNS message, so the answer is truncated anyway."""
 _MOST_GLUE: Final = 64
 """Hosts whose addresses are added to an answer. Clients query the others."""
 _MOST_SHUFFLED: Final = 256
-"""More addresses are shuffled once, and rotated for each answer."""
+"""Up to this many A records are shuffled for each answer. Larger sets are shuffled once, then rotated."""
 
 _SERVICES: Final = Groups(Service, lambda each: "" if each.shared or is_api_server(each) else each.vpc)
-"""By the only VPC that may connect to them; "": those that other VPCs may reach too."""
+"""Services by their VPC. Shared Services and the API server, which other VPCs may reach, have the key ""."""
 
 
 class Endpoint(NamedTuple):
@@ -173,7 +173,7 @@ class Zone:
         return self.node(name, caller, None) is None
 
     def soa(self, owner: bytes) -> Record:
-        """`owner`: the name of a zone, not just any name, because the record is kept."""
+        """Return the SOA record. `owner` must be a zone apex, because the cache by owner is unbounded."""
         found = self._soas.get(owner)
         if found is None:
             found = soa_of(owner, self.serial, self.ttl, server=self._ns_name, contact=self.origin)

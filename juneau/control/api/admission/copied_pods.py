@@ -34,7 +34,7 @@ _SAME_CIDR: Final = 4
 
 
 def traces(objects: Objects, given: Pod, made: Pod, installation: Installation) -> Iterator[Refusal]:
-    """`given`: the Pod as its author wrote it; `made`: after mutation."""
+    """Yield a warning for each setting copied from another Pod. `given`: before mutation; `made`: after."""
     subnet = pod_creation.subnet_of(objects, made)
     causes = [
         *_dns(objects, given, subnet, installation),

@@ -42,13 +42,13 @@ class Rack:
             self.reordering_seen = True
         elapsed = now - rec.at
         if rec.retrans and elapsed < rtt.min_rtt:
-            return  # too early for the retransmission: the original was delivered
+            return  # sooner than min_rtt, so the ACK is for the original, not the retransmission
         self.rtt = elapsed
         if rec.at > self.at or (rec.at == self.at and rec.end > self.end):
             self.at, self.end = rec.at, rec.end
 
     def on_reordering(self) -> None:
-        """A segment counted as lost, but had only been overtaken."""
+        """Record that a segment marked as lost was only reordered."""
         self.reordering_seen = True
 
     def on_dsack(self, snd_nxt: int, una: int) -> None:

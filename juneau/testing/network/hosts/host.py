@@ -1,4 +1,4 @@
-"""A simulated host: a name and addresses, and from each start to the next crash a stack and its tasks."""
+"""A simulated host. Its name and addresses are permanent; each boot has a new TCP/IP stack and new tasks."""
 
 from __future__ import annotations
 
@@ -148,7 +148,7 @@ class Boot:
             self.aio.settle()
 
     def settle_kernel(self) -> None:
-        """Settle without calling code of the program. Like a kernel, the stack acknowledges data and fills
+        """Run the stack without calling application code. Like a kernel, it acknowledges data and fills
         the buffers of sockets; events for asyncio stay in the stack until the event loop continues.
         """
         if not self.alive or self.aio.loop.is_closed():

@@ -98,7 +98,7 @@ class RealServerHost(Host):
         self._relay = self._listen()
 
     def close(self) -> None:
-        """The network closes: reset all connections, and leave the server running for the next one."""
+        """Called when the network closes. Reset all connections; the server stays up for the next network."""
         was_up = self.up
         try:
             if was_up:

@@ -18,7 +18,7 @@ class Killed(BaseException):
 
 
 def is_effect_of_crash(error: BaseException | None, *, on_crashed_host: bool) -> bool:
-    """Return whether the kit has caused `error`, or the exception during which it was raised."""
+    """Return whether `error`, or an exception in its chain, comes from a simulated crash or shutdown."""
     return any(
         isinstance(each, Killed)
         or (on_crashed_host and isinstance(each, asyncio.CancelledError))
@@ -36,7 +36,7 @@ def _chain(error: BaseException | None) -> Iterator[BaseException]:
 
 
 def handle_record(logger: logging.Logger, record: logging.LogRecord, *, on_crashed_host: bool) -> None:
-    """`Logger.handle`, without the errors about the unwinding: a machine without power would not log them."""
+    """Replaces `Logger.handle`. Drops errors caused by a simulated crash: a real host would log none."""
     if record.levelno >= logging.ERROR:
         error = record.exc_info[1] if record.exc_info else sys.exception()
         if is_effect_of_crash(error, on_crashed_host=on_crashed_host):

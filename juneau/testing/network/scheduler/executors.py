@@ -61,7 +61,7 @@ class ExecutorTable:
     def shutdown(self, pool: Executor, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """The pool's creator shuts it down for all hosts; any other host only its own replica."""
         boot = running_boot()
-        if boot is not None and not boot.alive:  # its workers are killed, and its next start needs the pool
+        if boot is not None and not boot.alive:  # the host has crashed, and needs the pool after a restart
             return
         if not self._is_creator(boot, pool):
             _real_shutdown(self._pool_of(boot, pool), wait, cancel_futures=cancel_futures)

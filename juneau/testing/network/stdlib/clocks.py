@@ -55,7 +55,7 @@ def _of_seconds(real: Callable[[float], Any]) -> Callable[..., Any]:
 
 
 def _of_tuple(real: Callable[..., str], arguments: int) -> Callable[..., str]:
-    """The last of the `arguments` of `real` is a time, by default now."""
+    """Wrap `real`, which takes `arguments` arguments. The last, a struct_time, defaults to virtual time."""
     return lambda simulation, *args: (
         real(*args) if len(args) >= arguments else real(*args, _real_localtime(_wall(simulation)))
     )
