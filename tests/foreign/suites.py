@@ -90,9 +90,6 @@ SUITES = {
             version="0.28.3",
             tests="tests",
             needs=("pytest-mock", "async_timeout", "siosocks", "trustme"),
-            exclusions=[
-                (r"\[::1|socks1\]|ipv6_pasv", "IPv6: the stack is IPv4 only"),
-            ],
         ),
     )
 }
