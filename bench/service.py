@@ -5,9 +5,9 @@ from __future__ import annotations
 from bench.handler import PROTOCOL_PORT, STREAMS_PORT, UDP_PORT, Handler, handle
 from juneau.model.ids import Protocol
 from juneau.services import VirtualService
-from juneau.services.datagrams import PacketRequest, Responder
 from juneau.services.framework import Listener
 from juneau.services.limits import TcpLimits
+from juneau.services.udp_handlers import PacketRequest, Responder
 
 
 class Bench(VirtualService):

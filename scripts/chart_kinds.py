@@ -15,7 +15,7 @@ from juneau.control.api.discovery.crds import CUSTOM_KINDS
 from juneau.control.api.graph.references import PROTECTED
 from juneau.control.api.resources import NetworkEndpoint, Resource
 from juneau.control.webhooks.server import KINDS as WEBHOOK_KINDS
-from juneau.node.sync.views import KINDS as NODE_KINDS
+from juneau.node.sync.view_builder import KINDS as NODE_KINDS
 
 TEMPLATES: Final = Path(__file__).parents[1] / "deploy/chart/templates"
 

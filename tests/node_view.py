@@ -5,8 +5,8 @@ from typing import Any
 
 from juneau.control.api.graph.objects import Objects
 from juneau.model.cluster import ClusterView
-from juneau.model.steps import finish
-from juneau.node.sync.views import fill_in_steps
+from juneau.model.interruptible_work import finish
+from juneau.node.sync.view_builder import fill_in_steps
 
 
 def view(

@@ -23,7 +23,7 @@ from juneau.control.store.client import ApiStore
 from juneau.control.store.cluster_connection import ClusterConnection
 from juneau.control.store.connection import JSON_PATCH, MERGE, Connection
 from juneau.control.store.interface import AlreadyExists
-from juneau.node.base.tasks import until
+from juneau.node.base.task_helpers import until
 
 _CHANGES: Final = 10
 """Of each sort."""

@@ -30,8 +30,8 @@ from juneau.control.controllers.events import ConditionEventRecorder
 from juneau.control.controllers.manager import Manager
 from juneau.control.store.client import ApiStore
 from juneau.control.store.cluster_connection import ClusterConnection
-from juneau.node.base import memory
-from juneau.node.base.tasks import until
+from juneau.node.base import garbage_collection
+from juneau.node.base.task_helpers import until
 from juneau.node.node import Node
 from juneau.node.sync.reconciler import NodeReconciler
 from juneau.packetplane.bpf import abi
@@ -148,7 +148,7 @@ async def _main(kubeconfig: str, name: str) -> None:
         with ExitStack() as stack:
             role = _Controllers(store, connection) if name == CONTROLLER else _FullNode(store, name, stack)
             if name != CONTROLLER:
-                stack.enter_context(memory.rare_collections())  # as the node daemon does
+                stack.enter_context(garbage_collection.rare_collections())  # as the node daemon does
             cpu, resident = time.process_time(), _resident_bytes()
             running = group.create_task(role.run())
             while command := await asyncio.to_thread(sys.stdin.readline):

@@ -139,11 +139,11 @@ def wait_for_nodes(
     """Wait until the Pods of a DaemonSet are ready on all healthy nodes. The Helm chart calls this."""
     import asyncio
 
-    from juneau.control import rollout
+    from juneau.control import daemonset_wait
     from juneau.control.store.cluster_connection import ClusterConnection
 
     logs.configure()
-    asyncio.run(rollout.wait_for_nodes(ClusterConnection(kubeconfig), namespace, daemon_set, timeout))
+    asyncio.run(daemonset_wait.wait_for_nodes(ClusterConnection(kubeconfig), namespace, daemon_set, timeout))
 
 
 def _installation(

@@ -133,7 +133,7 @@ def up(
     lab = _lab(settings, paths, namespace, services or (), workers, progress)
 
     async def main(lab: Lab) -> int:
-        from juneau.lab.session import wait_for_signal
+        from juneau.lab.run_in_process import wait_for_signal
 
         progress("")
         status = await lab.status()
@@ -311,10 +311,10 @@ def worker_settings(settings: LabSettings, readable: Sequence[Path] | None, relo
 
 
 def _run(lab: Lab, main: Callable[[Lab], Awaitable[int]]) -> int:
-    from juneau.lab import session
+    from juneau.lab import run_in_process
 
     try:
-        return session.run(lab, main)
+        return run_in_process.run(lab, main)
     finally:
         lab.report("")
 

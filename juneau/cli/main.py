@@ -25,7 +25,7 @@ try:
         logs,
         new_service,
         node,
-        objects,
+        object_commands,
         packetdrill,
         serve,
         status_page,
@@ -47,7 +47,7 @@ app = typer.Typer(
 logs.register(lab.app)
 app.add_typer(lab.app, name="lab")
 app.add_typer(dns.app, name="dns")
-objects.register(app)
+object_commands.register(app)
 validate.register(app)
 new_service.register(app)
 serve.register(app)

@@ -131,7 +131,7 @@ def node(
     if allowed_servers_file:
         servers_file, tenancy_rules = _read_servers(allowed_servers_file, tenancy_rules)
     cluster_ips = with_dns(cidr("--service-cidr", service_cidr)) if service_cidr else None
-    from juneau.node.base.memory import no_collections
+    from juneau.node.base.garbage_collection import no_collections
 
     with no_collections():
         from juneau.node.base.parent_death import exit_with

@@ -52,7 +52,7 @@ def serve(
     --exec, it serves until Ctrl-C.
     """
     need_root("serve")
-    from juneau.lab import session
+    from juneau.lab import run_in_process
     from juneau.lab.lab import Lab
     from juneau.lab.serve import CIDR, POD, POD_ADDRESS, manifests
     from juneau.services.load import ServiceReference, load_package, own_services, packages
@@ -94,6 +94,6 @@ def serve(
             f"{service.name} answers at {where}; from its Pod: juneau lab exec --name {name} {POD} -- CMD",
             flush=True,
         )
-        return await session.wait_for_signal(lab)
+        return await run_in_process.wait_for_signal(lab)
 
-    raise typer.Exit(session.run(lab, main))
+    raise typer.Exit(run_in_process.run(lab, main))

@@ -16,7 +16,13 @@ from juneau.control import yaml_reader
 from juneau.control.api.discovery.unsupported_kinds import READ, mistake
 from juneau.control.api.manifest.cidr_normalization import corrections
 from juneau.control.api.manifest.exports import is_recreated_by_controller
-from juneau.control.api.manifest.problems import Manifest, ManifestError, Problem, did_you_mean, printable
+from juneau.control.api.manifest.source_locations import (
+    Manifest,
+    ManifestError,
+    Problem,
+    did_you_mean,
+    printable,
+)
 from juneau.control.api.resources import CustomResource, Resource
 from juneau.control.yaml_reader import Document, Unreadable
 

@@ -1,7 +1,7 @@
 """Keeps the names and calls of earlier releases working. Each use gives a DeprecationWarning.
 
-`table.py` lists them, `modules.py` lists whole modules, and `former.py` has the code for those that were more
-than renamed. A module that a table names ends with `forward(globals())`. This adds to the module and its
+`table.py` lists them, `modules.py` lists whole modules, and `adapters.py` has the code for those that were
+more than renamed. A module that a table names ends with `forward(globals())`. This adds to the module and its
 classes, and changes nothing that handles packets. Type checkers do not see the old names, so juneau's own
 code cannot use them.
 
@@ -18,8 +18,8 @@ from operator import attrgetter
 from typing import Any, TypeVar
 
 from juneau.deprecated import table
+from juneau.deprecated.forwarding_helpers import find, like, warn
 from juneau.deprecated.modules import MOVED_MODULES, OldNames
-from juneau.deprecated.tools import find, like, warn
 
 _T = TypeVar("_T")
 

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, replace
 from ipaddress import IPv4Address
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from juneau.deprecated.former_plane import NO_TABLE
+from juneau.deprecated.plane_adapters import NO_TABLE
 from juneau.model.ids import Bound, Vip
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps import map_entries

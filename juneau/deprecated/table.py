@@ -5,8 +5,8 @@ from __future__ import annotations
 from operator import attrgetter
 from typing import Any, Final
 
-from juneau.deprecated import former, former_plane
-from juneau.deprecated.tools import Adapter, renamed_argument
+from juneau.deprecated import adapters, plane_adapters
+from juneau.deprecated.forwarding_helpers import Adapter, renamed_argument
 
 MOVED: Final = {
     "juneau.control.api.resources:Core": "juneau.control.api.resources:BuiltinResource",
@@ -45,18 +45,21 @@ RENAMED_MEMBERS: Final = {
 """Attributes and methods of a class, with their names today."""
 
 REPLACED: Final[dict[str, tuple[str, Any]]] = {
-    "juneau.model.cluster:Subnet.dns_mac": ("juneau.model.addressing.service_mac", property(former.dns_mac)),
-    "juneau.model.cluster:Vpc.is_provider": ("Vpc.nat_source_subnet", property(former.is_provider)),
+    "juneau.model.cluster:Subnet.dns_mac": (
+        "juneau.model.addressing.service_mac",
+        property(adapters.dns_mac),
+    ),
+    "juneau.model.cluster:Vpc.is_provider": ("Vpc.nat_source_subnet", property(adapters.is_provider)),
     "juneau.model.cluster:Vpc.service_enabled": (
         "juneau.model.policy.has_service_routing",
-        property(former.service_enabled),
+        property(adapters.service_enabled),
     ),
-    "juneau.model.policy:is_endpoint": ("ClusterView.slices_by_service", former.is_endpoint),
-    "juneau.model.policy:resolvable_from": ("juneau.model.policy.may_call", former.resolvable_from),
-    "juneau.netstack.aio.datagram:UdpTransport.send_train": ("UdpTransport.sendto", former.send_train),
+    "juneau.model.policy:is_endpoint": ("ClusterView.slices_by_service", adapters.is_endpoint),
+    "juneau.model.policy:resolvable_from": ("juneau.model.policy.may_call", adapters.resolvable_from),
+    "juneau.netstack.aio.datagram:UdpTransport.send_train": ("UdpTransport.sendto", adapters.send_train),
     "juneau.netstack.stack:Stack.tap": (
         "Stack.observer, or AsyncStack.observe",
-        property(attrgetter("observer"), former.set_tap),
+        property(attrgetter("observer"), adapters.set_tap),
     ),
     "juneau.netstack.tcp:TcpConnection.bytes_acked": (
         "TcpConnection.info().bytes_acked",
@@ -66,15 +69,15 @@ REPLACED: Final[dict[str, tuple[str, Any]]] = {
         "TcpConnection.info().bytes_received",
         property(attrgetter("rcv.bytes_received")),
     ),
-    "juneau.netstack.tcp:TcpListener.full": ("TcpListener.waiting and backlog", property(former.is_full)),
-    "juneau.netstack.tcp:TcpSettings.limited_transmit": (former.ALWAYS_ON, property(lambda _: True)),
-    "juneau.netstack.tcp:TcpSettings.rack": (former.ALWAYS_ON, property(lambda _: True)),
+    "juneau.netstack.tcp:TcpListener.full": ("TcpListener.waiting and backlog", property(adapters.is_full)),
+    "juneau.netstack.tcp:TcpSettings.limited_transmit": (adapters.ALWAYS_ON, property(lambda _: True)),
+    "juneau.netstack.tcp:TcpSettings.rack": (adapters.ALWAYS_ON, property(lambda _: True)),
     **{
-        f"juneau.packetplane:{name}": (former_plane.NODE_SYNC, f"juneau.deprecated.desired_state:{name}")
+        f"juneau.packetplane:{name}": (plane_adapters.NODE_SYNC, f"juneau.deprecated.desired_state:{name}")
         for name in ("DesiredState", "RouteTableEntry", "TransitTableEntry")
     },
-    "juneau.packetplane.plane:PacketPlane.apply": (former_plane.NODE_SYNC, former_plane.apply),
-    "juneau.services:Metrics.export": ("Metrics.snapshot, or a node's /metrics", former.export),
+    "juneau.packetplane.plane:PacketPlane.apply": (plane_adapters.NODE_SYNC, plane_adapters.apply),
+    "juneau.services:Metrics.export": ("Metrics.snapshot, or a node's /metrics", adapters.export),
     "juneau.services:Registry.lend": (
         "Registry.assign",
         lambda self, vip, borrower: self.assign(vip, borrower),
@@ -83,27 +86,30 @@ REPLACED: Final[dict[str, tuple[str, Any]]] = {
         "Registry.unassign",
         lambda self, vip, borrower: self.unassign(vip, borrower),
     ),
-    "juneau.services:reserved_address": ("juneau.model.addressing.service_address", former.reserved_address),
+    "juneau.services:reserved_address": (
+        "juneau.model.addressing.service_address",
+        adapters.reserved_address,
+    ),
 }
 """Names of a module and members of a class whose successors work differently: the successor, and the code.
 For a name of a module, the code may be given as `module:name`. It is imported when the old name is used."""
 
 CALLS: Final[dict[str, Adapter]] = {
-    "juneau.model.cluster:ClusterView.__init__": former.cluster_view,
-    "juneau.model.cluster:Subnet.__init__": former.subnet,
-    "juneau.netstack.aio.driver:Driver.__init__": former.driver,
+    "juneau.model.cluster:ClusterView.__init__": adapters.cluster_view,
+    "juneau.model.cluster:Subnet.__init__": adapters.subnet,
+    "juneau.netstack.aio.driver:Driver.__init__": adapters.driver,
     "juneau.netstack.limits:Limits.__init__": renamed_argument("Limits", "unsent_bytes", "send_queue_bytes"),
-    "juneau.netstack.tcp:TcpSettings.__init__": former.tcp_settings,
+    "juneau.netstack.tcp:TcpSettings.__init__": adapters.tcp_settings,
     "juneau.netstack.types:Link.__init__": renamed_argument("Link", "max_superframe", "gso_max_size"),
-    "juneau.packetplane:SubnetEntry.__new__": former_plane.subnet_entry,
+    "juneau.packetplane:SubnetEntry.__new__": plane_adapters.subnet_entry,
     "juneau.packetplane.plane:PacketPlane.path_to": renamed_argument("path_to", "tenant_vpc", "vpc_id"),
     "juneau.services:Listener.__init__": renamed_argument("Listener", "handle_train", "handle_batch"),
     "juneau.services:Registry.register_udp_handler": renamed_argument(
         "register_udp_handler", "handle_train", "handle_batch"
     ),
-    "juneau.services:ServiceContext.__init__": former.service_context,
-    "juneau.services.load:load_service": former.load_service,
-    "juneau.services.load:load_services": former.load_services,
+    "juneau.services:ServiceContext.__init__": adapters.service_context,
+    "juneau.services.load:load_service": adapters.load_service,
+    "juneau.services.load:load_services": adapters.load_services,
 }
 """Functions and constructors that took other arguments. Each call costs a wrapper: list none that runs for
 each packet or connection."""

@@ -13,7 +13,7 @@ from aiohttp import web
 
 from juneau.control.api import resources as res
 from juneau.control.api.installation import Installation
-from juneau.control.api.manifest.problems import Manifest
+from juneau.control.api.manifest.source_locations import Manifest
 from juneau.control.apply import apply
 from juneau.control.controllers.bootstrap import CONTROLLERS, bootstrap
 from juneau.control.controllers.manager import Manager
@@ -27,7 +27,7 @@ from juneau.lab.network.uplink import NoUplinkAdmission
 from juneau.lab.preflight import in_order
 from juneau.lab.settings import LabSettings
 from juneau.lab.state import StateDir
-from juneau.node.base.tasks import in_thread, until
+from juneau.node.base.task_helpers import in_thread, until
 
 log = logging.getLogger(__name__)
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from juneau.lab.state import PodRecord
-from juneau.node.base.tasks import finish
+from juneau.node.base.task_helpers import finish
 from juneau.node.linux import podinit
 
 if TYPE_CHECKING:

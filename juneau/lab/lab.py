@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from juneau.control.api import resources as res
-from juneau.control.api.manifest.problems import Manifest
+from juneau.control.api.manifest.source_locations import Manifest
 from juneau.control.api.resources.workloads import Workload
 from juneau.lab import service_placement
 from juneau.lab.kube.core_kinds import NODE
@@ -29,7 +29,7 @@ from juneau.lab.preflight import check, installation
 from juneau.lab.settings import LabSettings
 from juneau.lab.state import LabError, LabRecord, PodRecord, StateDir, started_at
 from juneau.lab.teardown import sweep
-from juneau.node.base.tasks import Report, attempt, in_thread, silent, until
+from juneau.node.base.task_helpers import Report, attempt, in_thread, silent, until
 from juneau.node.observe import client
 from juneau.node.workers.settings import WorkerSettings
 from juneau.services import load

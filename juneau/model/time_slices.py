@@ -22,7 +22,7 @@ from time import perf_counter
 from typing import Final, TypeVar
 from weakref import WeakKeyDictionary
 
-from juneau.model.steps import Steps
+from juneau.model.interruptible_work import Steps
 
 BUDGET_S: Final = 0.002
 _STEPS: Final = 100

@@ -3,3 +3,7 @@
 `juneau.netstack.aio` offers it through asyncio's API. No other module here reads a clock, opens a
 socket or creates random numbers: callers pass in time and randomness.
 """
+
+from juneau.deprecated import forward
+
+forward(globals())

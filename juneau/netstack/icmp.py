@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from juneau.netstack.counters import Counters
-from juneau.netstack.ip_output import IpOutput
+from juneau.netstack.datagram_output import IpOutput
 from juneau.netstack.limits import Limits
 from juneau.netstack.ratelimit import RateLimit
 from juneau.netstack.types import Buffer, FourTuple, Malformed, Micros, Path, is_ipv6

@@ -11,9 +11,9 @@ from typing import Final, Protocol
 
 from juneau.deprecated import forward
 from juneau.netstack.counters import Counters
+from juneau.netstack.datagram_output import IpOutput
 from juneau.netstack.events import Event
 from juneau.netstack.icmp import IcmpLayer
-from juneau.netstack.ip_output import IpOutput
 from juneau.netstack.limits import Limits
 from juneau.netstack.observer import Observer, complete_pieces
 from juneau.netstack.reassembly import Reassembler

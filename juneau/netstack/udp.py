@@ -8,8 +8,8 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from juneau.deprecated import forward
 from juneau.netstack.counters import Counters
+from juneau.netstack.datagram_output import Flow, IpOutput
 from juneau.netstack.events import DatagramError, DatagramReady, Event
-from juneau.netstack.ip_output import Flow, IpOutput
 from juneau.netstack.limits import Limits
 from juneau.netstack.types import (
     ANY_IPV6,

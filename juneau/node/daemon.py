@@ -16,8 +16,8 @@ from juneau.control.store.interface import Store
 from juneau.model.cluster import CLUSTER_DOMAIN
 from juneau.model.ids import Protocol
 from juneau.model.tenancy import TRUSTING, Tenancy
-from juneau.node.base.tasks import attempt, in_thread
-from juneau.node.cni.service import CniService
+from juneau.node.base.task_helpers import attempt, in_thread
+from juneau.node.cni.lifecycle import CniService
 from juneau.node.cni.settings import CniSettings
 from juneau.node.features.health_check_ports import HealthCheckPorts
 from juneau.node.features.node_ports import NodePorts

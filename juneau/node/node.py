@@ -21,9 +21,9 @@ from typing import Any, Final, TypeVar
 from juneau.model.cluster import ClusterView, Item, Subnet, Vpc
 from juneau.model.index import Index, Named, name_of
 from juneau.model.tenancy import Tenancy
-from juneau.node import affected
-from juneau.node.base import memory
-from juneau.node.base.tasks import HandoverLock, attempt, postponed, uninterrupted
+from juneau.node import change_impact
+from juneau.node.base import garbage_collection
+from juneau.node.base.task_helpers import HandoverLock, attempt, postponed, uninterrupted
 from juneau.node.features.base import Feature
 from juneau.node.features.writer import MapWriter
 from juneau.node.linux import host_link
@@ -88,7 +88,7 @@ class Node:
         """By tenant."""
         self.events = self._writer.events
         self.features: Sequence[Feature[Any]] = self._writer.features
-        self._uses = affected.UsedVpcs(self.view)
+        self._uses = change_impact.UsedVpcs(self.view)
         self._host_network = HostNetwork(plane, host, host_netns)
         self.firewall_drops = self._host_network.drops
         plane.on_path_removed = self._path_removed
@@ -113,7 +113,7 @@ class Node:
         async with self._syncing, self._lock:
             is_repair = self.has_synced and view is self.view
             self.view = view
-            self._uses = affected.UsedVpcs(view)
+            self._uses = change_impact.UsedVpcs(view)
             failed: list[PlaneError] = []  # raised at the end: they must not stop the services of all VPCs
             for nic in list(view.all(Nic).values()):
                 view.remove(nic)
@@ -133,7 +133,7 @@ class Node:
             self.stacks.keep(self.view.vpc_by_id.keys())
             await self.workers.sync()
             self.has_synced = True
-            memory.collect_recent()
+            garbage_collection.collect_recent()
             if failed:
                 raise failed[0]
 
@@ -243,7 +243,7 @@ class Node:
 
     def _notify_services(self, versions: Sequence[Named]) -> None:
         """Notify services of a change. `versions`: the object before and after it, if there is one."""
-        if vpcs := affected.vpcs(self.view, versions):
+        if vpcs := change_impact.vpcs(self.view, versions):
             self.host.view_changed(vpcs)
 
     async def _program(self, versions: Sequence[Named], *, is_new: bool = True) -> None:
@@ -252,7 +252,7 @@ class Node:
         uses = self._uses.update(versions)
         gone = await self._writer.write(self.view, versions, uses, failed, is_new=is_new)
         self._start_backlogs()
-        await self._update_services(affected.subnets(self.view, versions, uses))
+        await self._update_services(change_impact.subnets(self.view, versions, uses))
         await self._writer.erase(gone)
         if any(isinstance(item, Vpc) for item in versions):
             self.stacks.keep(self.view.vpc_by_id.keys())

@@ -27,7 +27,7 @@ from juneau.packetplane.bpf import abi, bpffs, loader
 from juneau.packetplane.flows import expiry, idle_clients, wakeup_segment
 from juneau.packetplane.flows.endpoint_flows import EndpointFlowCollector
 from juneau.packetplane.flows.idle_clients import IdleClientWaker
-from juneau.packetplane.flows.policy_flows import PolicyFlowCollector
+from juneau.packetplane.flows.policy_flow_gc import PolicyFlowCollector
 from juneau.packetplane.io.dispatcher import Dispatcher, Receiver
 from juneau.packetplane.io.reader import TapReader
 from juneau.packetplane.io.sender import Sender

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 
 from juneau.deprecated import forward
 from juneau.model.ids import Protocol
-from juneau.services.datagrams import PacketHandler, PacketRequest, Responder
 from juneau.services.framework import (
     FunctionService,
     Listener,
@@ -30,7 +29,8 @@ from juneau.services.runtime.registry import (
     TenantStack,
     VipMaps,
 )
-from juneau.services.streams import StreamHandler
+from juneau.services.tcp_handlers import StreamHandler
+from juneau.services.udp_handlers import PacketHandler, PacketRequest, Responder
 
 if TYPE_CHECKING:
     from juneau.model.settings import ServiceSettings

@@ -27,10 +27,10 @@ from juneau.model import addressing
 from juneau.model.addressing import InstalledService, PodFile
 from juneau.model.cluster import DEFAULT_VPC, ClusterView, Subnet, Vpc
 from juneau.model.ids import Mac, Protocol, TenantId
-from juneau.services.datagrams import Answer, BatchHandler, PacketHandler, PacketRequest, Responder
 from juneau.services.limits import TcpLimits, UdpLimits
 from juneau.services.metrics import Metrics
-from juneau.services.streams import StreamHandler
+from juneau.services.tcp_handlers import StreamHandler
+from juneau.services.udp_handlers import Answer, BatchHandler, PacketHandler, PacketRequest, Responder
 
 if TYPE_CHECKING:
     from juneau.model.settings import ServiceSettings

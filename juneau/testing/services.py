@@ -37,8 +37,8 @@ from juneau.services import (
     VirtualService,
 )
 from juneau.services.runtime import host, registry, serve_tasks
-from juneau.services.runtime.servers import ServiceLoop
-from juneau.testing.handlers import OUTLIVED_S, ServiceDefect, defect, watch
+from juneau.services.runtime.asyncio_servers import ServiceLoop
+from juneau.testing.handler_checks import OUTLIVED_S, ServiceDefect, defect, watch
 from juneau.testing.network import Host, Network
 from juneau.testing.network.aio.loop_methods import NetworkLoop
 from juneau.testing.network.hosts.resolver import Resolver

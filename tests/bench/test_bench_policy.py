@@ -10,8 +10,8 @@ from juneau.control import manifests
 from juneau.control.api.conversion.network_policies import policy_of
 from juneau.control.api.resources import NetworkPolicy
 from juneau.model.ids import Protocol
+from juneau.model.interruptible_work import finish
 from juneau.model.netpol.semantics import Direction, PolicyFlow, PolicyPod
-from juneau.model.steps import finish
 
 
 def test_all_policies_differ_and_only_the_last_allows_the_measured_port():

@@ -19,7 +19,7 @@ import node_view
 from typer.testing import CliRunner
 
 from bench.scale.fake_kernel import DictMap, NoProgram, NoTap, fake_kernel
-from juneau.cli.kubectl import tunnel
+from juneau.cli.kubectl import vxlan_check
 from juneau.cli.kubectl.cluster_client import SYSTEM, Cluster, ClusterError
 from juneau.cli.kubectl.commands import app
 from juneau.control import manifests
@@ -35,7 +35,7 @@ from juneau.lab.kube.core_kinds import EndpointSliceController
 from juneau.model.addressing import InstalledService
 from juneau.node.node import Node
 from juneau.node.observe.trace import Untraceable, trace
-from juneau.node.sync import views
+from juneau.node.sync import view_builder
 from juneau.node.sync.watch_scope import WatchGroup, WatchScope
 from juneau.packetplane import Nic, PlaneSettings
 from juneau.packetplane.plane import PacketPlane
@@ -121,7 +121,7 @@ class SimulatedCluster(Cluster):
 
     def run(self, command: str) -> Report:
         self.objects, self._read = Objects(), set()
-        with patch.object(tunnel, "check", lambda _, *ends: self.tunnels.append(ends) or ()):
+        with patch.object(vxlan_check, "check", lambda _, *ends: self.tunnels.append(ends) or ()):
             done = CliRunner().invoke(app, f"{command} -o json", obj=self, catch_exceptions=False)
         shown = Report(**json.loads(done.output))
         assert done.exit_code == bool(shown.problems)
@@ -221,7 +221,7 @@ class SimulatedCluster(Cluster):
         """A node knows its own Pods, and the interfaces of some Vpcs."""
         objects, everything = Objects(), self.store.objects
         scope = WatchScope(objects, node, carries_default=False)
-        for each in (each for kind in views.KINDS for each in everything.all(kind)):
+        for each in (each for kind in view_builder.KINDS for each in everything.all(kind)):
             is_foreign = isinstance(each, res.Pod) and each.spec.node_name != node
             if not is_foreign and not isinstance(each, res.NetworkInterface):
                 objects.put(each)

@@ -10,7 +10,7 @@ import pytest
 from manifest_text import subnet, vpc
 from typer.testing import CliRunner
 
-from juneau.cli import lab, objects
+from juneau.cli import lab, object_commands
 from juneau.cli.main import app
 from juneau.cli.manifest_files import read_manifests, warn_of_pods_outside_vpcs
 from juneau.control import manifests
@@ -124,8 +124,8 @@ def test_delete_applies_the_option_to_objects_without_a_namespace(
     monkeypatch: pytest.MonkeyPatch, metadata: str, options: list[str], namespace: str
 ):
     deleted = AsyncMock(return_value=True)
-    monkeypatch.setattr(objects, "_delete", deleted)
-    monkeypatch.setattr(objects, "_with_store", lambda lab, what, run: asyncio.run(run(None)))
+    monkeypatch.setattr(object_commands, "_delete", deleted)
+    monkeypatch.setattr(object_commands, "_with_store", lambda lab, what, run: asyncio.run(run(None)))
     Path("f").write_text(pod(metadata))
     assert CliRunner().invoke(app, ["delete", "-f", "f", *options], catch_exceptions=False).exit_code == 0
     assert deleted.call_args.args[1] == [(Pod, "web", namespace)]

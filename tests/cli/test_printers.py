@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from juneau.cli.objects import traffic_of
+from juneau.cli.object_commands import traffic_of
 from juneau.cli.printers import Output, description, show, traffic
 from juneau.control.api.resources import ObjectMeta, Pod, Vpc, VpcEndpoint
 from juneau.control.apply import LAST_APPLIED

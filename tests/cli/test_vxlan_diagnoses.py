@@ -8,7 +8,7 @@ from ipaddress import IPv4Address
 import pytest
 from simulated_cluster import NODES, world
 
-from juneau.cli.kubectl import tunnel
+from juneau.cli.kubectl import vxlan_check
 
 GOOD = {"port": 14789, "address": NODES["two"], "sent": 1450, "received": 1450}
 
@@ -28,9 +28,9 @@ def test_one_cause(second: dict[str, object], cause: str, advice: str, monkeypat
     for each in results.values():
         each["address"] = int(IPv4Address(each["address"]))
     steps = iter([{node: each[step] for node, each in results.items()} for step in GOOD])
-    monkeypatch.setattr(tunnel, "_started", lambda *_: nullcontext())
-    monkeypatch.setattr(tunnel, "_step", lambda _: next(steps))
+    monkeypatch.setattr(vxlan_check, "_started", lambda *_: nullcontext())
+    monkeypatch.setattr(vxlan_check, "_step", lambda _: next(steps))
     with world() as cluster:
-        (found,) = tunnel.check(cluster, "one", "two")
+        (found,) = vxlan_check.check(cluster, "one", "two")
     assert cause in found.cause
     assert advice in found.advice

@@ -26,7 +26,7 @@ from juneau.control.controllers.manager import Manager
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.lab.network import namespaces, node_network
 from juneau.lab.pods.plan import netns_prefix, node_netns
-from juneau.node.base.tasks import in_thread
+from juneau.node.base.task_helpers import in_thread
 from juneau.node.cni.settings import CniSettings
 from juneau.node.daemon import Daemon, DaemonSettings
 from juneau.packetplane.types import PlaneSettings

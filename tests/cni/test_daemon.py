@@ -15,9 +15,9 @@ from waiting import until
 
 from juneau.control.api import resources as res
 from juneau.control.store.interface import Unavailable
-from juneau.node.base.tasks import in_thread
-from juneau.node.cni import attachments
-from juneau.node.cni.records import IFNAME_PREFIX, host_ifname
+from juneau.node.base.task_helpers import in_thread
+from juneau.node.cni import pod_setup
+from juneau.node.cni.container_records import IFNAME_PREFIX, host_ifname
 from juneau.node.observe.client import NodeError
 from juneau.node.process.uninstall import remove
 
@@ -159,7 +159,7 @@ async def test_a_daemon_whose_cache_has_not_synced_removes_nothing(
     node: FakeNode, monkeypatch: pytest.MonkeyPatch
 ):
     """It starts while the API server answers only in part."""
-    monkeypatch.setattr(attachments, "_REPAIR_S", 0.05)
+    monkeypatch.setattr(pod_setup, "_REPAIR_S", 0.05)
     async with cni_harness(node) as world:
         await world.apply(*BLUE, *(pod(name, "blue") for name in "abc"))
         address = await start(world, "a1", "a")

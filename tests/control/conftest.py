@@ -16,7 +16,7 @@ import pytest
 from cluster import Cluster
 from ports import reserved_port
 
-from juneau.control.audit import audit
+from juneau.control.ipam_audit import audit
 
 if TYPE_CHECKING:
     from installed import Installed

@@ -22,7 +22,7 @@ from manifest_text import endpoint, pod, subnet, vpc
 from test_conditions import POOL, backends, with_ip
 
 from juneau.control.api.resources import NetworkInterface, Pod, VpcEndpoint
-from juneau.control.audit import audit
+from juneau.control.ipam_audit import audit
 from juneau.control.store import connection
 
 pytestmark = [pytest.mark.api, pytest.mark.slow]

@@ -10,7 +10,7 @@ from manifest_text import endpoint, pod, subnet, vpc
 from test_conditions import GUEST
 
 from juneau.control.api.resources import Key, Resource
-from juneau.control.audit import audit
+from juneau.control.ipam_audit import audit
 
 CLAIM = "vpc-endpoint-ip-guest--vpcendpoint--e--status-address"
 LEASE = "vpc-endpoint-ip-guest--10.80.255.2"

@@ -9,7 +9,7 @@ from cluster import SERVICES, Cluster, parse
 from manifest_text import ours, pod, service, subnet, vpc
 
 from juneau.control.api.resources import Pod, RouteTable
-from juneau.control.audit import service_ranges
+from juneau.control.ipam_audit import service_ranges
 from juneau.control.store.interface import Refused
 from juneau.services.proxy.service import ProxyService
 

@@ -18,7 +18,7 @@ from juneau.control import manifests
 from juneau.control.api.graph.objects import Objects
 from juneau.control.api.resources import ALL, BY_KIND, AllocationLease, Key, Namespace, Resource, Status
 from juneau.control.apply import LAST_APPLIED
-from juneau.control.audit import audit
+from juneau.control.ipam_audit import audit
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.control.store.interface import StoreError
 

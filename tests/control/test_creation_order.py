@@ -28,7 +28,7 @@ from juneau.control.api.resources import (
     VpcPeering,
     creation_order,
 )
-from juneau.control.audit import audit
+from juneau.control.ipam_audit import audit
 from juneau.control.store.interface import NotFound, Refused
 
 ROUTING = "{service: {consume: true}}"

@@ -16,7 +16,7 @@ from juneau.control.api.resources import EndpointSlice, RouteTable, Service, Vpc
 from juneau.control.api.resources.core import NODE_PORTS
 from juneau.control.controllers.vpc_endpoint import VpcEndpointController
 from juneau.control.store.interface import Refused
-from juneau.control.webhooks import ingresses
+from juneau.control.webhooks import ingress_warnings
 from juneau.lab.kube import node_port_allocator
 
 PROVIDER = "{service: {provider: {natSourceSubnet: a}}}"
@@ -232,7 +232,7 @@ def test_an_ingress_that_names_a_service_of_a_vpc_gets_a_warning(name, warns):
     objects = existing(vpc("blue", PROVIDER), service("web", vpc="blue"), service("ordinary"))
     backend = {"service": {"name": name, "port": {"number": 80}}}
     for spec in ({"defaultBackend": backend}, {"rules": [{"http": {"paths": [{"backend": backend}] * 2}}]}):
-        said = ingresses.warnings(objects, {"namespace": "default", "object": {"spec": spec}})
+        said = ingress_warnings.warnings(objects, {"namespace": "default", "object": {"spec": spec}})
         assert ["name web-juneau" in each.hint for each in said] == [True] * warns
 
 

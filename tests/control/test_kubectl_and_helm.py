@@ -16,7 +16,7 @@ from manifest_text import pod, service, subnet, vpc
 from test_creation_order import CHART, ROUTING, keys, namespace, plain_service
 from test_pod_readmission import PROBE_PORTS, SERVICES
 
-from juneau.control.api.mutation import pod_probes
+from juneau.control.api.mutation import probe_finder
 from juneau.control.api.resources import Pod, RouteTable, Service, Subnet, Vpc
 from juneau.control.store import paths
 from juneau.control.store.cluster_connection import ClusterConnection
@@ -192,7 +192,7 @@ async def test_a_copy_by_kubectl_debug_probes_the_applications_ports(cluster, ku
     assert "Warning" not in said
     original, copy = json.loads(await kubectl("get", "-n=debug", "pod/p", "pod/q", "-o=json"))["items"]
     mapped = probe_ports.read(copy["metadata"]["annotations"][PROBE_PORTS])
-    assert sorted(mapped[port] for _, port in pod_probes.calls(copy["spec"])) == ports
+    assert sorted(mapped[port] for _, port in probe_finder.calls(copy["spec"])) == ports
     assert copy["spec"]["initContainers"][0] == original["spec"]["initContainers"][0], "it writes the files"
     for container in copy["spec"]["containers"]:
         assert [each["name"] for each in container["env"]] == ["http_proxy", "no_proxy"]

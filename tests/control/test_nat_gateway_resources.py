@@ -5,7 +5,7 @@ from cluster import Cluster, parse
 from manifest_text import ours, vpc
 
 from juneau.control.api.resources import AllocationClaim, NATGateway, RouteTable, Vpc
-from juneau.control.audit import audit
+from juneau.control.ipam_audit import audit
 from juneau.control.store.interface import Refused
 from juneau.model.tenancy import Tenancy
 

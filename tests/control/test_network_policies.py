@@ -15,8 +15,8 @@ from juneau.control.controllers import ipam
 from juneau.control.manifests import ManifestError
 from juneau.control.store.client import read
 from juneau.control.store.interface import Refused
+from juneau.model.interruptible_work import finish
 from juneau.model.netpol.semantics import Direction
-from juneau.model.steps import finish
 
 NETWORK = """
 {apiVersion: juneau.loutres.me/v1alpha1, kind: Vpc, metadata: {name: shop}}

@@ -12,7 +12,7 @@ from cluster import Cluster, parse
 from json_api import Client, JsonApi
 from manifest_text import ours, pod, subnet, vpc
 
-from juneau.control import audit
+from juneau.control import ipam_audit
 from juneau.control.api.installation import Installation
 from juneau.control.api.resources import Pod, Subnet
 from juneau.control.controllers.events import ConditionEventRecorder
@@ -75,7 +75,7 @@ async def test_a_pod_outside_is_reported_until_its_cidr_is_added(cluster: Cluste
     await run_pod(cluster, "ended", "192.168.0.6", phase="Succeeded")
     await run_pod(cluster, "tenant", "10.80.0.4", subnet="blue")
     assert cluster.state(Subnet, "default", "PodsInRange").status == "True"
-    assert not list(audit.pod_ranges(cluster.objects))
+    assert not list(ipam_audit.pod_ranges(cluster.objects))
 
     await run_pod(cluster, "a", "100.64.0.5")
     reported = cluster.get(Subnet, "default")
@@ -86,7 +86,7 @@ async def test_a_pod_outside_is_reported_until_its_cidr_is_added(cluster: Cluste
     assert "100.64.0.5 outside 10.244.0.0/16" in state.message
     assert "extraPodCIDRs" in state.message
     assert cluster.state(Subnet, "default").status == "True"
-    (line,) = audit.pod_ranges(cluster.objects)
+    (line,) = ipam_audit.pod_ranges(cluster.objects)
     assert line.startswith("Pod default/a has the address 100.64.0.5 outside 10.244.0.0/16")
     assert line.endswith("1 more")
     await cluster.delete(Pod, "a")
@@ -96,7 +96,7 @@ async def test_a_pod_outside_is_reported_until_its_cidr_is_added(cluster: Cluste
     await install(cluster, FIRST, SECOND)
     assert closed(cluster, "10.244.1.5", "100.64.0.4") == [True, True]
     assert cluster.state(Subnet, "default", "PodsInRange").status == "True"
-    assert not list(audit.pod_ranges(cluster.objects))
+    assert not list(ipam_audit.pod_ranges(cluster.objects))
 
 
 async def test_an_outdated_cidr_is_unblocked_once_no_pod_is_in_it(cluster: Cluster):

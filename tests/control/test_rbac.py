@@ -26,7 +26,7 @@ from juneau.node.cni.install import CONFIGURATION
 from juneau.node.cni.settings import CniSettings
 from juneau.node.cni.startup_taint import admit_pods
 from juneau.node.process.run import check_permissions
-from juneau.node.sync import views, watch_scope
+from juneau.node.sync import view_builder, watch_scope
 
 pytestmark = pytest.mark.api
 
@@ -82,7 +82,7 @@ def test_nobody_may_read_secrets_or_do_everything():
 
 async def test_a_node_reads_what_it_needs(installed: Installed):
     async with ApiStore(ClusterConnection(installed.node), lean=True) as node:
-        for kind in (*views.KINDS, NetworkEndpoint):
+        for kind in (*view_builder.KINDS, NetworkEndpoint):
             for selector in watch_scope.selectors("n1").get(kind, [EVERYTHING]):
                 assert (await node.list(kind, selector)).resource_version
 

@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from juneau.control import rollout
+from juneau.control import daemonset_wait
 from juneau.control.store.interface import StoreError
 
 
@@ -29,14 +29,14 @@ def server(second_node: str) -> Any:
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rollout, "_POLL_S", 0.01)
+    monkeypatch.setattr(daemonset_wait, "_POLL_S", 0.01)
 
 
 async def test_a_node_that_is_down_is_named_and_left_out(caplog: pytest.LogCaptureFixture):
-    await rollout.wait_for_nodes(server("Unknown"), "juneau-system", "task", 10)
+    await daemonset_wait.wait_for_nodes(server("Unknown"), "juneau-system", "task", 10)
     assert "node b is left out" in caplog.text
 
 
 async def test_a_healthy_node_needs_a_ready_pod():
     with pytest.raises(StoreError, match=r"not done after 0\.2 s: its Pod is not ready on b "):
-        await rollout.wait_for_nodes(server("True"), "juneau-system", "task", 0.2)
+        await daemonset_wait.wait_for_nodes(server("True"), "juneau-system", "task", 0.2)

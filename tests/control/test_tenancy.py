@@ -17,7 +17,7 @@ from juneau.control.api.resources import (
     Vpc,
     VpcEndpoint,
 )
-from juneau.control.audit import open_vpcs
+from juneau.control.ipam_audit import open_vpcs
 from juneau.control.store.interface import Refused
 from juneau.model.settings import ServerNotAllowed, read
 from juneau.model.tenancy import Tenancy

@@ -29,8 +29,8 @@ from juneau.lab.kube.core_kinds import LabAdmission
 from juneau.model.ids import Protocol
 from juneau.node.node import Node
 from juneau.node.sync.reconciler import NodeReconciler
-from juneau.services.datagrams import PacketRequest, Responder
 from juneau.services.dns.service import DnsService
+from juneau.services.udp_handlers import PacketRequest, Responder
 
 pytestmark = pytest.mark.interpreted
 

@@ -33,11 +33,11 @@ EXTRA_FD: Final = 3
 _PRELOADED: Final = (
     "juneau.cli.main",
     "juneau.control.apply",
-    "juneau.control.audit",
+    "juneau.control.ipam_audit",
     "juneau.control.manifests",
     "juneau.control.store.client",
     "juneau.lab.control_plane",
-    "juneau.lab.session",
+    "juneau.lab.run_in_process",
     "juneau.packetplane.plane",
     "uvloop",
 )

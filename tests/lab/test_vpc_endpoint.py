@@ -28,7 +28,7 @@ from juneau.control.api.resources import (
     Vpc,
     VpcEndpoint,
 )
-from juneau.control.audit import audit
+from juneau.control.ipam_audit import audit
 
 pytestmark = pytest.mark.root
 

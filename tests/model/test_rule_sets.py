@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from juneau.control.api.conversion.network_policies import policy_of
 from juneau.control.api.resources import NetworkPolicy
 from juneau.model.ids import Protocol
+from juneau.model.interruptible_work import finish
 from juneau.model.netpol.peer_classes import peer_key_of
 from juneau.model.netpol.policy_parts import Layer, PolicyPart
 from juneau.model.netpol.rule_sets import RuleSets
@@ -22,7 +23,6 @@ from juneau.model.netpol.semantics import (
     Selector,
     dns_server,
 )
-from juneau.model.steps import finish
 
 TCP, UDP, ICMP = Protocol.TCP, Protocol.UDP, Protocol.ICMP
 IN, OUT = Direction

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from ip_sim import ME, PEER, Sim
 from scapy.layers.inet import IP, UDP
 
-from juneau.netstack.ip_output import MAX_GSO_SEGMENTS
+from juneau.netstack.datagram_output import MAX_GSO_SEGMENTS
 from juneau.netstack.limits import Limits
 from juneau.netstack.observer import complete_pieces
 from juneau.netstack.types import Endpoint, Link, TxPacket

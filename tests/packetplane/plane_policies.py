@@ -18,7 +18,7 @@ from juneau.control.api.resources.network_interface import NamedPort
 from juneau.model.ids import Protocol
 from juneau.model.netpol.semantics import Policy
 from juneau.node.features.policies import NamespaceLabels, Peer
-from juneau.packetplane.bpf import abi, programs
+from juneau.packetplane.bpf import abi, prog_load
 
 TCP, UDP, ICMP = Protocol.TCP, Protocol.UDP, Protocol.ICMP
 FIN, SYN, RST, ACK = 0x01, 0x02, 0x04, 0x10
@@ -76,7 +76,7 @@ def run(made: PlaneHarness, pod: Pod, frame: bytes) -> tuple[str, bytes]:
     """The same, and the frame as the program leaves it."""
     counters = made.plane.maps.opened[abi.COUNTER_MAP]
     before = counters.items()
-    left = programs.run(made.plane._program.fd, frame, pod.nic.ifindex)
+    left = prog_load.run(made.plane._program.fd, frame, pod.nic.ifindex)
     changed = {_OUTCOMES.get(key) for key, _ in counters.items().items() - before.items()}
     [name] = changed - {None, "ipv6"}  # the Pods' kernels send IPv6 at any time
     return name, left

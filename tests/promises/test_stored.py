@@ -12,11 +12,11 @@ from stored_data import by_name, lost
 from juneau.control.api import resources as res
 from juneau.control.api.admission import Admission
 from juneau.control.api.installation import Installation
-from juneau.control.audit import audit
 from juneau.control.controllers.bootstrap import CONTROLLERS, bootstrap
 from juneau.control.controllers.manager import Manager
+from juneau.control.ipam_audit import audit
 from juneau.control.store.embedded import EmbeddedStore
-from juneau.node.cni.records import Records
+from juneau.node.cni.container_records import Records
 from juneau.services.load import own_services
 
 RELEASES = Path(__file__).with_name("releases")

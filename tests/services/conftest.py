@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from steady_loops import SteadyAsyncio, SteadyUvloop
 
-from juneau.services.runtime.servers import ServiceLoop
+from juneau.services.runtime.asyncio_servers import ServiceLoop
 
 
 class AsyncioLoop(ServiceLoop, SteadyAsyncio):

@@ -6,9 +6,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from ipaddress import IPv4Address
 from typing import Any, Final
 
-from juneau.cli.kubectl import conditions, legacy_messages, pods, services, system_pods
+from juneau.cli.kubectl import conditions, legacy_messages, pod_checks, services, system_pod_checks
 from juneau.cli.kubectl.cluster_client import Cluster
-from juneau.cli.kubectl.report import Finding
+from juneau.cli.kubectl.findings_report import Finding
 from juneau.control.api import resources as res
 from juneau.control.api.resources import Pod, Resource, Service
 from juneau.node.features.causes import Reason
@@ -27,11 +27,11 @@ def check(cluster: Cluster, resource: Resource) -> Iterator[Finding]:
     """Yield all problems of an object, whatever they affect."""
     match resource:
         case Pod():
-            yield from pods.check(cluster, resource)
+            yield from pod_checks.check(cluster, resource)
         case Service():
             yield from services.check(cluster, resource)
         case res.Node():
-            yield from system_pods.daemon(cluster, resource.name)
+            yield from system_pod_checks.daemon(cluster, resource.name)
         case res.VpcEndpoint():
             yield from services.of_endpoint(cluster, resource)
         case res.RouteTable() | res.TransitGatewayRouteTable():
@@ -96,7 +96,7 @@ def root_causes(cluster: Cluster, source: Pod, traced: Mapping[str, Any], target
         case Reason.DENIED, Service() as service:
             return services.closed_by_mistake(cluster, service, cluster.vpc_of(source))
         case Reason.NOT_READY, Pod() as pod:
-            return list(pods.no_address(cluster, pod)) or list(pods.not_started(cluster, pod))
+            return list(pod_checks.no_address(cluster, pod)) or list(pod_checks.not_started(cluster, pod))
         case Reason.NOT_READY, res.Vpc() as vpc:  # the node has no address there
             attachments = cluster.objects.referring(res.ServiceNATAttachment, vpc)
             waiting: list[Resource] = [

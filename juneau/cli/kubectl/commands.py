@@ -16,14 +16,20 @@ import typer
 from juneau.cli.console import FAILED, USAGE, Format, OutputOption, emit_json, fail
 from juneau.cli.dns import VpcOption, type_number
 from juneau.cli.kubectl import describe as objects
-from juneau.cli.kubectl import describe_as_tenant, dns_query, encryption, pods, system_pods
+from juneau.cli.kubectl import (
+    describe_as_tenant,
+    dns_query,
+    encryption_warning,
+    pod_checks,
+    system_pod_checks,
+)
 from juneau.cli.kubectl.cluster_client import SYSTEM, Cluster, ClusterError, Forbidden, for_each
-from juneau.cli.kubectl.report import report
+from juneau.cli.kubectl.findings_report import report
 from juneau.cli.kubectl.sysdump import write
 from juneau.cli.kubectl.trace import Trace, cannot_send
 from juneau.control.api.discovery.kind_names import UnknownKind, find_kind
 from juneau.control.api.resources import Node, Pod, Subnet, Vpc
-from juneau.control.audit import open_vpcs
+from juneau.control.ipam_audit import open_vpcs
 
 _FOR_KUBECTL: Final = ("kubeconfig", "context", "as")
 _HELP: Final = """Find out why the network of a Pod does not work.
@@ -133,7 +139,7 @@ def query(
     cluster: Cluster = context.obj
     number, client = type_number(record_type), cluster.find(Pod, pod)
     facts = [("from", f"{client}, {objects.place(cluster, client)}")]
-    found = cannot_send(cluster, client) or list(pods.other_server(cluster, client))
+    found = cannot_send(cluster, client) or list(pod_checks.other_server(cluster, client))
     if not found:
         answer = dns_query.resolve(cluster, client, name, number)
         facts += answer.facts()
@@ -151,7 +157,7 @@ def audit(context: typer.Context, output: OutputOption = Format.table) -> None:
     found = list(objects.audit(cluster))
     counts = (f"{len(cluster.objects.all(kind))} {kind.plural}" for kind in (Node, Vpc, Subnet, Pod))
     notes = (("note", text) for text in open_vpcs(cluster.objects))
-    report([("checked", ", ".join(counts)), *notes, *encryption.warnings(cluster)], found, output)
+    report([("checked", ", ".join(counts)), *notes, *encryption_warning.warnings(cluster)], found, output)
 
 
 @app.command()
@@ -235,7 +241,7 @@ def _on_nodes(cluster: Cluster, nodes: list[str] | None, output: Format, *comman
     else:
         print("\n".join(f"node {node}\n{text}" for node, text in answers.items()), end="", flush=True)
     errors = [
-        next((each.cause for each in system_pods.daemon(cluster, node)), f"node {node}: {error}")
+        next((each.cause for each in system_pod_checks.daemon(cluster, node)), f"node {node}: {error}")
         for node, error in found.items()
         if node not in answers
     ]

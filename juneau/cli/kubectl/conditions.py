@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final, TypeAlias
 
-from juneau.cli.kubectl import legacy_messages, system_pods
+from juneau.cli.kubectl import legacy_messages, system_pod_checks
 from juneau.cli.kubectl.cluster_client import Cluster, Forbidden
-from juneau.cli.kubectl.report import Finding
+from juneau.cli.kubectl.findings_report import Finding
 from juneau.control.api import resources as res
 from juneau.control.api.resources import Key, Resource
 from juneau.control.api.resources.network_interface import NAMESPACE_ALLOWED
@@ -23,9 +23,11 @@ def not_ready(cluster: Cluster, resource: Resource, what: str = "") -> Iterator[
     """Yield why an object is not ready. `what`: the symptom."""
     what, ready = what or f"{resource} is not ready", _ready(resource)
     if ready is None or is_outdated(resource):  # an older report may not be true any more
-        yield from system_pods.waits_for_controller(cluster, f"the latest change of {resource} has no effect")
+        yield from system_pod_checks.waits_for_controller(
+            cluster, f"the latest change of {resource} has no effect"
+        )
     elif ready.reason == "ReconcileFailed":  # its message is that of any error
-        yield Finding(f"{what}: {ready.message}", system_pods.CONTROLLER_LOG)
+        yield Finding(f"{what}: {ready.message}", system_pod_checks.CONTROLLER_LOG)
     elif ready.status != "True":
         yield followed(cluster, from_message(what, ready.message or ready.reason), _awaited(resource, ready))
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from juneau.cli.kubectl import pods
+from juneau.cli.kubectl import pod_checks
 from juneau.cli.kubectl.cluster_client import Cluster
-from juneau.cli.kubectl.report import Fact
+from juneau.cli.kubectl.findings_report import Fact
 from juneau.control.api.resources import Pod
 from juneau.model.cluster import DEFAULT_SUBNET
 from juneau.model.netpol.denial_reasons import REASONS
@@ -19,6 +19,6 @@ def of_pod(cluster: Cluster, pod: Pod) -> Iterator[Fact]:
     """Yield the latest. They are facts and not problems, because a denial may be intended."""
     if pod.subnet == DEFAULT_SUBNET:
         return
-    events = [each for each in pods.warning_events(cluster, pod) if each.get("reason") in REASONS]
+    events = [each for each in pod_checks.warning_events(cluster, pod) if each.get("reason") in REASONS]
     for event in events[-_LISTED:]:
         yield "event", f"{event['eventTime'][:19]}Z {event['message']}"

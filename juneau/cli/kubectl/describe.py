@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from juneau.cli.kubectl import checks, pods, policies, services, system_pods
+from juneau.cli.kubectl import checks, describe_policies, pod_checks, services, system_pod_checks
 from juneau.cli.kubectl.cluster_client import Cluster, Forbidden
-from juneau.cli.kubectl.pod_status import has_ended, state
-from juneau.cli.kubectl.report import Fact, Finding
-from juneau.control import audit as allocation
+from juneau.cli.kubectl.findings_report import Fact, Finding
+from juneau.cli.kubectl.pod_readiness import has_ended, state
+from juneau.control import ipam_audit as allocation
 from juneau.control.api import generated_names
 from juneau.control.api import resources as res
 from juneau.control.api.admission.tenancy import of_service
@@ -54,10 +54,10 @@ def sections(cluster: Cluster, resource: Resource) -> Iterator[Iterable[Fact]]:
     match resource:
         case Pod():
             yield _pod(cluster, resource)
-            yield policies.of_pod(cluster, resource)
+            yield describe_policies.of_pod(cluster, resource)
             yield _pod_routes(cluster, resource)
         case res.NetworkPolicy():
-            yield policies.of_policy(cluster, resource)
+            yield describe_policies.of_policy(cluster, resource)
         case Service():
             yield _service(resource)
             yield _callers(cluster, resource)
@@ -73,7 +73,7 @@ def sections(cluster: Cluster, resource: Resource) -> Iterator[Iterable[Fact]]:
 
 def notes(cluster: Cluster) -> Iterator[Fact]:
     """Yield problems of the control plane, which need not be the cause of the object's problems."""
-    for each in system_pods.control_plane(cluster):
+    for each in system_pod_checks.control_plane(cluster):
         yield "note", each.cause
 
 
@@ -81,9 +81,9 @@ def problems(cluster: Cluster, resource: Resource) -> Iterator[Finding]:
     found = [finding for each in _with_parts(cluster, resource) for finding in checks.check(cluster, each)]
     yield from found
     if isinstance(resource, Pod) and not has_ended(resource):
-        yield from () if found else pods.not_started(cluster, resource)
-        yield from pods.name_server(cluster, resource)
-        yield from pods.redirected_probe(cluster, resource)
+        yield from () if found else pod_checks.not_started(cluster, resource)
+        yield from pod_checks.name_server(cluster, resource)
+        yield from pod_checks.redirected_probe(cluster, resource)
 
 
 def audit(cluster: Cluster) -> Iterator[Finding]:
@@ -93,7 +93,7 @@ def audit(cluster: Cluster) -> Iterator[Finding]:
     if contradictions:  # a controller may have been between two steps
         cluster.read_all()
         contradictions &= set(allocation.audit(cluster.objects))
-    yield from (absent := list(system_pods.control_plane(cluster)))
+    yield from (absent := list(system_pod_checks.control_plane(cluster)))
     for text in allocation.service_ranges(cluster.objects):
         yield Finding(text, SERVICE_CIDR_HINT)
     for text in allocation.pod_ranges(cluster.objects):
@@ -113,7 +113,7 @@ def _of_objects(cluster: Cluster) -> Iterator[Finding]:
             if not isinstance(each, Service) or _concerns_vpcs(cluster, each):
                 yield from checks.check(cluster, each)
             if isinstance(each, Pod) and not (has_ended(each) or each.is_deleted):
-                yield from pods.name_server(cluster, each)
+                yield from pod_checks.name_server(cluster, each)
 
 
 def _concerns_vpcs(cluster: Cluster, service: Service) -> bool:
@@ -153,7 +153,7 @@ def place(cluster: Cluster, pod: Pod) -> str:
 def _network(cluster: Cluster, pod: Pod) -> str:
     vpc = cluster.vpc_of(pod)
     network = "in the cluster network" if vpc == DEFAULT_VPC else f"in Subnet {pod.subnet} of Vpc {vpc}"
-    has_foreign_address = pod.status.pod_ip and list(pods.no_address(cluster, pod))
+    has_foreign_address = pod.status.pod_ip and list(pod_checks.no_address(cluster, pod))
     return f"of another network, not {network}" if has_foreign_address else network
 
 
@@ -163,7 +163,7 @@ def _pod(cluster: Cluster, pod: Pod) -> Iterator[Fact]:
     yield "dns", ", ".join(pod.spec.dns_config.nameservers) or f"dnsPolicy: {pod.spec.dns_policy}"
     yield (
         "probe ports",
-        ", ".join(f"{probe} stands for {own}" for probe, own in pods.original_ports(pod).items()),
+        ", ".join(f"{probe} stands for {own}" for probe, own in pod_checks.original_ports(pod).items()),
     )
     for service in cluster.all(Service, pod.namespace):
         if service.selects(pod):

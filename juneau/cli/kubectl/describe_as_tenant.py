@@ -11,10 +11,10 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import Any, Final, TypeVar
 
-from juneau.cli.kubectl import conditions, describe, pods, services
+from juneau.cli.kubectl import conditions, describe, pod_checks, services
 from juneau.cli.kubectl.cluster_client import Cluster, Forbidden, full_name
-from juneau.cli.kubectl.pod_status import has_ended
-from juneau.cli.kubectl.report import UNSEEN, Fact, Finding
+from juneau.cli.kubectl.findings_report import UNSEEN, Fact, Finding
+from juneau.cli.kubectl.pod_readiness import has_ended
 from juneau.control.api import resources as res
 from juneau.control.api.resources import ANNOTATION, Pod, R, Resource, Service
 from juneau.control.api.resources.core import NODE_PORTS
@@ -64,7 +64,7 @@ class RestrictedCluster(Cluster):
     def vpc_of(self, pod: Pod) -> str:
         if pod.subnet == DEFAULT_SUBNET:
             return DEFAULT_VPC
-        interface = pods.interface_of(self, pod)
+        interface = pod_checks.interface_of(self, pod)
         if not (label := interface and interface.metadata.labels.get(VPC_LABEL)):
             return super().vpc_of(pod)
         known = (each.vpc for each in self.all(Service, pod.namespace))  # a label may have a part of the name
@@ -127,16 +127,16 @@ def _pod(own: RestrictedCluster, pod: Pod) -> list[Finding]:
         return []
     found = []
     if not pod.is_deleted:
-        found = _allowed(pods.outside(own, pod)) or _allowed(_not_moved_with_namespace(own, pod))
-        found += _allowed(pods.inside(own, pod))
+        found = _allowed(pod_checks.outside(own, pod)) or _allowed(_not_moved_with_namespace(own, pod))
+        found += _allowed(pod_checks.inside(own, pod))
     if not found and not pod.status.pod_ip:
-        found = _allowed(pods.not_started(own, pod)) or _allowed(_no_interface(own, pod))
-        found = found or [pods.kubernetes_reason(own, pod)]
-    return found + _allowed(_name_server(pod), pods.redirected_probe(own, pod))
+        found = _allowed(pod_checks.not_started(own, pod)) or _allowed(_no_interface(own, pod))
+        found = found or [pod_checks.kubernetes_reason(own, pod)]
+    return found + _allowed(_name_server(pod), pod_checks.redirected_probe(own, pod))
 
 
 def _no_interface(own: RestrictedCluster, pod: Pod) -> Iterator[Finding]:
-    if pod.subnet != DEFAULT_SUBNET and pods.interface_of(own, pod) is None:
+    if pod.subnet != DEFAULT_SUBNET and pod_checks.interface_of(own, pod) is None:
         cause = f"{pod} has no address: juneau's controller has given it no NetworkInterface"
         yield Finding(
             cause, f"ask an administrator whether Subnet {pod.subnet} exists, and the controller runs"
@@ -144,19 +144,19 @@ def _no_interface(own: RestrictedCluster, pod: Pod) -> Iterator[Finding]:
 
 
 def _not_moved_with_namespace(own: RestrictedCluster, pod: Pod) -> Iterator[Finding]:
-    if pod.metadata.annotation("subnet") or not pods.may_join(pod):
+    if pod.metadata.annotation("subnet") or not pod_checks.may_join(pod):
         return
     namespace = own.get(res.Namespace, pod.namespace)
     if namespace is not None and namespace.subnet not in ("", DEFAULT_SUBNET):
         cause = f"{pod} is in the cluster network, but its namespace names Subnet {namespace.subnet}"
         annotate = f"annotate its Services with {ANNOTATION}vpc"
-        advice = f"only if it should move: {pods.recreate_advice(pod)}, and {annotate}"
+        advice = f"only if it should move: {pod_checks.recreate_advice(pod)}, and {annotate}"
         yield Finding(cause, advice)
 
 
 def _name_server(pod: Pod) -> Iterator[Finding]:
-    if pod.subnet != DEFAULT_SUBNET and pods.has_no_server(pod):
-        yield pods.wrong_dns_server(pod)
+    if pod.subnet != DEFAULT_SUBNET and pod_checks.has_no_server(pod):
+        yield pod_checks.wrong_dns_server(pod)
 
 
 def _service(own: RestrictedCluster, service: Service) -> list[Finding]:

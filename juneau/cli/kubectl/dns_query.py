@@ -9,9 +9,9 @@ from dnslib import QTYPE, DNSRecord
 
 from juneau.cli.kubectl import checks, conditions, legacy_messages
 from juneau.cli.kubectl.cluster_client import Cluster
-from juneau.cli.kubectl.report import Fact, Finding
+from juneau.cli.kubectl.findings_report import Fact, Finding
 from juneau.control.api import resources as res
-from juneau.control.api.manifest.problems import did_you_mean
+from juneau.control.api.manifest.source_locations import did_you_mean
 from juneau.control.api.resources import Pod
 from juneau.model.dns_origin import DnsOrigin, OriginKind
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Final
 
-from juneau.cli.kubectl import conditions, pods, system_pods
+from juneau.cli.kubectl import conditions, pod_checks, system_pod_checks
 from juneau.cli.kubectl.cluster_client import Cluster
-from juneau.cli.kubectl.pod_status import containers, has_ended, state
-from juneau.cli.kubectl.report import Finding
-from juneau.cli.kubectl.suggestions import SIMILAR, mistakes, similarity
+from juneau.cli.kubectl.findings_report import Finding
+from juneau.cli.kubectl.pod_readiness import containers, has_ended, state
+from juneau.cli.kubectl.typo_hints import SIMILAR, mistakes, similarity
 from juneau.control.api import resources as res
 from juneau.control.api.admission import ingress
-from juneau.control.api.manifest.problems import did_you_mean
+from juneau.control.api.manifest.source_locations import did_you_mean
 from juneau.control.api.resources import ANNOTATION, Pod, Service
 from juneau.model import policy
 from juneau.model.cluster import DEFAULT_VPC
@@ -82,7 +82,7 @@ def _no_owner(cluster: Cluster, service: Service) -> Iterator[Finding]:
         cause = f"{service} waits for Subnet {awaited}, which its namespace names and which does not exist"
         yield Finding(cause, "create it")
     else:
-        yield from system_pods.waits_for_controller(cluster, f"{service} has no Vpc yet")
+        yield from system_pod_checks.waits_for_controller(cluster, f"{service} has no Vpc yet")
 
 
 def _unknown_vpc(cluster: Cluster, service: Service, name: str) -> Iterator[Finding]:
@@ -118,9 +118,9 @@ def backends(cluster: Cluster, service: Service, port: str = "") -> Iterator[Fin
         pod = min(inside, key=lambda each: each.is_deleted)
         cause = f"no Pod of {service} is ready ({pod.name}: {state(pod)})"
         yield Finding(cause, f"kubectl describe -n {pod.namespace} pod/{pod.name}")
-        yield from pods.no_address(cluster, pod)
+        yield from pod_checks.no_address(cluster, pod)
     else:
-        without_address = [list(pods.no_address(cluster, pod)) for pod in serving]
+        without_address = [list(pod_checks.no_address(cluster, pod)) for pod in serving]
         yield from without_address[0] if all(without_address) else _named_ports(service, serving, port)
 
 
@@ -142,7 +142,7 @@ def _elsewhere(cluster: Cluster, service: Service) -> Iterator[Finding]:
     cause = f"{service} belongs to Vpc {service.vpc}, but its Pods are in Vpc {', '.join(vpcs)}"
     command = f"kubectl annotate --overwrite -n {service.namespace} service/{service.name} {ANNOTATION}vpc="
     command += vpcs[0] if len(vpcs) == 1 else "VPC, with one of them"
-    if why := next((found for pod in running for found in pods.outside(cluster, pod)), None):
+    if why := next((found for pod in running for found in pod_checks.outside(cluster, pod)), None):
         yield Finding(f"{cause}; {why.cause}", f"{why.advice}; or else {command}", covers=why)
     else:
         yield Finding(cause, command)

@@ -6,11 +6,11 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
-from juneau.cli.kubectl import checks, dns_query, pods, system_pods, tunnel
+from juneau.cli.kubectl import checks, dns_query, pod_checks, system_pod_checks, vxlan_check
 from juneau.cli.kubectl.cluster_client import Cluster, ClusterError
 from juneau.cli.kubectl.describe import place
-from juneau.cli.kubectl.pod_status import has_ended
-from juneau.cli.kubectl.report import Fact, Finding
+from juneau.cli.kubectl.findings_report import Fact, Finding
+from juneau.cli.kubectl.pod_readiness import has_ended
 from juneau.control.api.resources import ANNOTATION, Pod, Service
 from juneau.model.cluster import DEFAULT_VPC
 from juneau.node.features.causes import BY_SERVICE
@@ -21,19 +21,21 @@ _MOST_TUNNELS: Final = 3
 
 def not_connected(cluster: Cluster, pod: Pod, if_ordinary: Finding) -> list[Finding]:
     """Return why juneau carries no packets of a Pod. `if_ordinary`: for a healthy ordinary Pod."""
-    found = [] if has_ended(pod) else [*pods.outside(cluster, pod), *pods.no_address(cluster, pod)]
-    found = found or list(pods.not_started(cluster, pod))
+    found = (
+        [] if has_ended(pod) else [*pod_checks.outside(cluster, pod), *pod_checks.no_address(cluster, pod)]
+    )
+    found = found or list(pod_checks.not_started(cluster, pod))
     return [if_ordinary] if not found and cluster.vpc_of(pod) == DEFAULT_VPC else found
 
 
 def cannot_send(cluster: Cluster, pod: Pod) -> list[Finding]:
     """Return why the node of a Pod cannot say what happens to its packets."""
     advice = "from there, a VpcEndpoint in Vpc default gives access to a Service of a VPC"
-    if pods.may_join(pod):
+    if pod_checks.may_join(pod):
         advice += f"; to be in a VPC, the Pod or its template needs the annotation {ANNOTATION}subnet"
     cause = f"{pod} is in the cluster network, where juneau can trace neither packets nor names"
     found = not_connected(cluster, pod, Finding(cause, advice))
-    return found or list(system_pods.daemon(cluster, pod.spec.node_name))
+    return found or list(system_pod_checks.daemon(cluster, pod.spec.node_name))
 
 
 class Trace:
@@ -53,7 +55,7 @@ class Trace:
         if pod is not None:
             host = pod.status.pod_ip
         elif not _ADDRESS.fullmatch(host):
-            if found := list(pods.other_server(cluster, source)):
+            if found := list(pod_checks.other_server(cluster, source)):
                 self.facts.append(("result", "not traced: give the address instead of the name"))
                 return found
             answer = dns_query.resolve(cluster, source, host)
@@ -100,9 +102,11 @@ class Trace:
         cluster, here = self._cluster, self._source.spec.node_name
         for node in nodes[:_MOST_TUNNELS]:
             try:
-                if list(system_pods.daemon(cluster, node)):  # the tunnel works without it, but not the test
+                if list(
+                    system_pod_checks.daemon(cluster, node)
+                ):  # the tunnel works without it, but not the test
                     raise ClusterError("juneau's daemon there is not ready")
-                found = list(tunnel.check(cluster, here, node))
+                found = list(vxlan_check.check(cluster, here, node))
             except ClusterError as error:
                 self.facts.append(("not tested", f"the tunnel to {node}: {error}"))
             else:

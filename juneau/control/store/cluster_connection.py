@@ -17,8 +17,8 @@ from kubernetes.aio import config
 from kubernetes.aio.client import ApiClient, Configuration
 
 from juneau.control.store.connection import JSON, Connection
+from juneau.control.store.dead_connections import MonitoredSockets
 from juneau.control.store.interface import StoreError
-from juneau.control.store.liveness import MonitoredSockets
 
 _HEARTBEAT: Final = "/livez", {"exclude": "etcd"}
 """It needs no RBAC permission, and API Priority and Fairness does not queue it."""

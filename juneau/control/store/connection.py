@@ -27,7 +27,7 @@ ONLY_METADATA: Final = f"{JSON};as=PartialObjectMetadataList;g=meta.k8s.io;v=v1,
 _REQUEST: Final = ClientTimeout(total=60)
 _WATCH: Final = ClientTimeout(total=None, sock_connect=10, sock_read=90)
 """Seconds. The server sends a bookmark every 60 to 75 s, so a watch that is silent for longer is stuck.
-A dead connection is found sooner: see liveness.py."""
+A dead connection is found sooner: see dead_connections.py."""
 _FAILURES: Final = (ClientError, OSError, TimeoutError, ValueError)  # ValueError: not JSON
 
 

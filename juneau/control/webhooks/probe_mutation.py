@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from juneau.control.api.mutation.pod_creation import subnet_of
-from juneau.control.api.mutation.pod_probes import calls
+from juneau.control.api.mutation.probe_finder import calls
 from juneau.control.api.resources import ANNOTATION, Key, Pod, Vpc
 from juneau.control.store.client import read
 from juneau.control.store.informer import Informer

@@ -35,7 +35,7 @@ from juneau.control.store.client import read_in_time_slices
 from juneau.control.store.embedded import Admit
 from juneau.control.store.informer import Informer
 from juneau.control.store.interface import StoreError
-from juneau.control.webhooks import ingresses, policies, probe_mutation
+from juneau.control.webhooks import ingress_warnings, policies, probe_mutation
 from juneau.control.webhooks.fairness import Scheduler
 
 TIMEOUT_S: Final = 5
@@ -76,8 +76,8 @@ class Reviewer:
         self, request: Mapping[str, Any], deadline: float, tenant: Hashable, *, mutates: bool
     ) -> dict[str, Any]:
         objects, found, run = self._informer.objects, request["object"], self._scheduler.run
-        if ingresses.is_ingress(request):
-            notes = await run(tenant, lambda: ingresses.warnings(objects, request))
+        if ingress_warnings.is_ingress(request):
+            notes = await run(tenant, lambda: ingress_warnings.warnings(objects, request))
             return {"allowed": True, "warnings": list(map(str, notes))}
         if (
             found

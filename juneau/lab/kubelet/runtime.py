@@ -39,7 +39,7 @@ from juneau.lab.state import PodRecord, StateDir
 from juneau.model import addressing
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 from juneau.model.ids import Mac
-from juneau.node.base.tasks import in_thread
+from juneau.node.base.task_helpers import in_thread
 from juneau.node.linux import podinit, veth
 from juneau.node.linux.veth import PodLink
 

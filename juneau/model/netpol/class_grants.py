@@ -10,6 +10,7 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping
 from typing import Final, TypeAlias
 
+from juneau.model.interruptible_work import Budget, OverQuota, Steps, largest_beyond
 from juneau.model.netpol.peer_classes import (
     ClassChanges,
     LabelsOf,
@@ -31,7 +32,6 @@ from juneau.model.netpol.policy_parts import (
 )
 from juneau.model.netpol.port_sets import PortSet, UnionCache, pack, port_set
 from juneau.model.netpol.semantics import PeerSelector, PolicyPod
-from juneau.model.steps import Budget, OverQuota, Steps, largest_beyond
 
 _Account: TypeAlias = tuple[PeerGroup, str]
 """A quota account: the entries that the rule sets of a namespace need for the classes of a PeerGroup."""

@@ -10,6 +10,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
+from juneau.model.interruptible_work import Budget, Steps
 from juneau.model.netpol.port_sets import ALL_PORTS, PortSet, UnionCache, content_id, cut, pack, port_set
 from juneau.model.netpol.semantics import (
     Block,
@@ -20,7 +21,6 @@ from juneau.model.netpol.semantics import (
     PortName,
     with_port,
 )
-from juneau.model.steps import Budget, Steps
 
 _PREFIX_COST: Final = 2
 _NAME_COST: Final = 4

@@ -16,9 +16,9 @@ from itertools import chain
 from operator import itemgetter
 from typing import Final, NamedTuple, TypeAlias, TypeVar
 
+from juneau.model.interruptible_work import Budget, Steps, batched
 from juneau.model.netpol.port_sets import content_id
 from juneau.model.netpol.semantics import PeerSelector, PolicyPod, Selector
-from juneau.model.steps import Budget, Steps, batched
 
 _PER_STEP: Final = 64
 _PORTS_PER_COMPARISON: Final = 8

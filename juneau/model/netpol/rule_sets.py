@@ -19,13 +19,13 @@ from dataclasses import dataclass, field
 from ipaddress import IPv4Address
 from typing import Final
 
+from juneau.model.interruptible_work import Steps
 from juneau.model.netpol.grants import AddressGrants
 from juneau.model.netpol.peer_classes import PeerGroup, PeerIndex
 from juneau.model.netpol.policy_parts import Layer, PolicyChanges, PolicyPart, RuleSet
 from juneau.model.netpol.port_sets import PortSet, content_id
 from juneau.model.netpol.semantics import NAME_LABEL, Direction, Policy, PolicyFlow, PolicyPod, Selector
 from juneau.model.netpol.vpc_rules import NodeContext, VpcRules
-from juneau.model.steps import Steps
 
 _SYSTEM: Final = {"kube-system": {NAME_LABEL: "kube-system"}}
 """A lab need not have the namespace of `dns_server`."""

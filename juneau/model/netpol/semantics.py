@@ -15,8 +15,8 @@ from ipaddress import IPv4Address
 from typing import Final, NamedTuple
 
 from juneau.model.ids import Protocol
+from juneau.model.interruptible_work import Steps, finish
 from juneau.model.netpol.port_sets import PortSet, content_id, count_prefixes
-from juneau.model.steps import Steps, finish
 
 NAME_LABEL: Final = "kubernetes.io/metadata.name"
 """An API server gives this label to every namespace."""

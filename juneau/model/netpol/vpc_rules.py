@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import NamedTuple
 
+from juneau.model.interruptible_work import Budget, OverQuota, Steps
 from juneau.model.netpol.class_grants import TOO_MANY_ENTRIES, ClassGrants
 from juneau.model.netpol.grants import Grants, compile_grants
 from juneau.model.netpol.peer_classes import LabelsOf, PeerGroup, PeerIndex
@@ -17,7 +18,6 @@ from juneau.model.netpol.policy_parts import (
     RuleSet,
 )
 from juneau.model.netpol.semantics import Policy
-from juneau.model.steps import Budget, OverQuota, Steps
 
 
 class NodeContext(NamedTuple):

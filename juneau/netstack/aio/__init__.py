@@ -8,12 +8,15 @@ The link, which carries the packets, calls `astack.receive` for each one and `as
 docs/asyncio.md has a complete example.
 """
 
+from juneau.deprecated import forward
 from juneau.netstack.aio.scheduler import monotonic_us
 from juneau.netstack.aio.server import Server
-from juneau.netstack.aio.sock import StackSocket
 from juneau.netstack.aio.stack import AsyncStack
 from juneau.netstack.aio.streams import StreamWriter
 from juneau.netstack.aio.tls import start_tls
 from juneau.netstack.aio.transport import TcpTransport
+from juneau.netstack.aio.transport_socket import StackSocket
 
 __all__ = ["AsyncStack", "Server", "StackSocket", "StreamWriter", "TcpTransport", "monotonic_us", "start_tls"]
+
+forward(globals())

@@ -11,15 +11,15 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from juneau.deprecated import forward
-from juneau.netstack.aio.channel import LOST_WRITES, BytesLike
 from juneau.netstack.aio.errors import os_error
-from juneau.netstack.aio.sock import Address, StackSocket, address
+from juneau.netstack.aio.flow_control import LOST_WRITES, BytesLike
+from juneau.netstack.aio.transport_socket import Address, StackSocket, address
 from juneau.netstack.types import Endpoint, Misuse, Path, Refused, is_ipv6, new_tuple, parse_ip, unmap_ipv4
 from juneau.netstack.wire.icmp import IcmpErrorKind
 
 if TYPE_CHECKING:
     from juneau.netstack.aio.driver import Driver
-    from juneau.netstack.ip_output import Flow
+    from juneau.netstack.datagram_output import Flow
     from juneau.netstack.udp import Received, UdpSocket
 
 _log = logging.getLogger(__name__)

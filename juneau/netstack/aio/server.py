@@ -11,9 +11,9 @@ from ssl import SSLContext
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeAlias
 
 from juneau.netstack.aio.errors import os_error
-from juneau.netstack.aio.sock import StackSocket, address
 from juneau.netstack.aio.tls import TlsTimeouts, server_protocol
 from juneau.netstack.aio.transport import TcpTransport
+from juneau.netstack.aio.transport_socket import StackSocket, address
 from juneau.netstack.types import ANY_IPV6, LOOPBACK_IPV6, Endpoint, Misuse, is_wildcard, parse_ip, unmap_ipv4
 
 if TYPE_CHECKING:

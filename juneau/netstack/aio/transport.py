@@ -14,8 +14,8 @@ from asyncio import constants, transports
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from juneau.netstack.aio.channel import BytesLike, Channel
-from juneau.netstack.aio.sock import StackSocket, address
+from juneau.netstack.aio.flow_control import BytesLike, Channel
+from juneau.netstack.aio.transport_socket import StackSocket, address
 from juneau.netstack.types import CloseReason
 
 if TYPE_CHECKING:

@@ -6,10 +6,10 @@ OPEN (3.10.1) is `TcpLayer.connect` and `TcpLayer.listen`.
 
 from __future__ import annotations
 
-from juneau.netstack.tcp.context import LONG_QUEUE_BYTES
 from juneau.netstack.tcp.control_block import IdleTimer
 from juneau.netstack.tcp.info import TcpInfo, gather
 from juneau.netstack.tcp.settings import Keepalive
+from juneau.netstack.tcp.shared_state import LONG_QUEUE_BYTES
 from juneau.netstack.tcp.states import CAN_SEND, CLOSED, FIN_WAIT_2, SYN_SENT, SYNCHRONIZED, TIME_WAIT, Cause
 from juneau.netstack.tcp.timeouts import TcpTimeouts
 from juneau.netstack.types import Buffer, CloseReason, Micros, Misuse

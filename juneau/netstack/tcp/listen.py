@@ -13,11 +13,11 @@ from juneau.netstack.events import Accepted
 from juneau.netstack.seq import extend, low, same
 from juneau.netstack.tcp import cookies
 from juneau.netstack.tcp.connection import TcpConnection
-from juneau.netstack.tcp.context import TableEntry, TcpContext
 from juneau.netstack.tcp.cookies import SynCookies
-from juneau.netstack.tcp.emitter import Emitter
 from juneau.netstack.tcp.handshake import Handshake
+from juneau.netstack.tcp.header_builder import Emitter
 from juneau.netstack.tcp.segment import Segment
+from juneau.netstack.tcp.shared_state import TableEntry, TcpContext
 from juneau.netstack.tcp.states import CLOSED, SYN_RECEIVED
 from juneau.netstack.tcp.timers import NEVER
 from juneau.netstack.types import Endpoint, FourTuple, Micros, Misuse, Path, TxPacket, new_tuple

@@ -11,10 +11,10 @@ from juneau.netstack.events import Event
 from juneau.netstack.limits import Limits
 from juneau.netstack.seq import low
 from juneau.netstack.tcp.connection import TcpConnection
-from juneau.netstack.tcp.context import TableEntry, TcpContext
 from juneau.netstack.tcp.listen import HalfOpenConnection, SynQueue, TcpListener
 from juneau.netstack.tcp.segment import Segment
 from juneau.netstack.tcp.settings import TcpSettings
+from juneau.netstack.tcp.shared_state import TableEntry, TcpContext
 from juneau.netstack.tcp.states import CLOSED, SYNCHRONIZED
 from juneau.netstack.tcp.time_wait import TimeWait
 from juneau.netstack.tcp.timers import NEVER

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from juneau.netstack.seq import extend
-from juneau.netstack.tcp.context import TableEntry, TcpContext
 from juneau.netstack.tcp.control_block import ControlBlock
 from juneau.netstack.tcp.segment import Segment
+from juneau.netstack.tcp.shared_state import TableEntry, TcpContext
 from juneau.netstack.types import Micros, TxPacket
 from juneau.netstack.wire.tcp import ACK, FIN, RST, SYN
 

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from juneau.node.cni import messages
-from juneau.node.cni.attachments import Attachments
 from juneau.node.cni.messages import CniError, Request
+from juneau.node.cni.pod_setup import Attachments
 
 log = logging.getLogger(__name__)
 

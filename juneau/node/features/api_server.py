@@ -9,7 +9,7 @@ from juneau.model.policy import API_SERVER
 from juneau.node.features import flow_metrics
 from juneau.node.features.backends import ports_of
 from juneau.node.features.base import Feature, FeatureContext
-from juneau.node.features.lookup import Lookup
+from juneau.node.features.tracked_lookup import Lookup
 from juneau.packetplane import EndpointEntry, ServiceEntry
 from juneau.packetplane.maps import map_entries
 from juneau.packetplane.maps.map_entries import MapEntry

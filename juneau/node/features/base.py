@@ -14,7 +14,7 @@ from juneau.model.time_slices import paced_by_count
 from juneau.node.base.events import NodeEvents
 from juneau.node.features.causes import Cause
 from juneau.node.features.causes.traced_packet import Step, TracedPacket
-from juneau.node.features.lookup import Lookup
+from juneau.node.features.tracked_lookup import Lookup
 from juneau.packetplane import RouteEntry
 from juneau.packetplane.maps.map_entries import MapEntry
 

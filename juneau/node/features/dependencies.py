@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterable, Set
 from typing import NamedTuple
 
-from juneau.node.features.lookup import Dependency
+from juneau.node.features.tracked_lookup import Dependency
 
 
 class EntryOwner(NamedTuple):

@@ -15,7 +15,7 @@ from juneau.model.cluster import ClusterView
 from juneau.node.base.events import NodeEvents
 from juneau.node.features.base import Feature
 from juneau.node.features.dependencies import Dependencies, EntryOwner
-from juneau.node.features.lookup import Lookup
+from juneau.node.features.tracked_lookup import Lookup
 from juneau.packetplane.maps.map_entries import MapEntry
 from juneau.packetplane.maps.ownership import BATCH, MapFull
 from juneau.packetplane.plane import PacketPlane

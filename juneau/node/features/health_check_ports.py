@@ -20,8 +20,8 @@ from juneau.model.cluster import DEFAULT_VPC, ClusterView
 from juneau.model.policy import subnet_of
 from juneau.model.time_slices import paced
 from juneau.node.features.base import FeatureContext
-from juneau.node.features.lookup import Lookup
 from juneau.node.features.node_ports import Name, NodePortSpec, PerServiceFeature, served
+from juneau.node.features.tracked_lookup import Lookup
 
 CONNECTIONS: Final = 4_096
 """The quota of all Vpcs together, in equal shares."""

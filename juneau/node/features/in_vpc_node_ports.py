@@ -8,10 +8,9 @@ from typing import Final
 
 from juneau.model.cluster import DEFAULT_VPC, ClusterView, Machine, RouteTable
 from juneau.model.index import Groups
-from juneau.node import affected
+from juneau.node import change_impact
 from juneau.node.features.base import Feature
 from juneau.node.features.causes.routes import longest
-from juneau.node.features.lookup import Lookup
 from juneau.node.features.node_ports import (
     Name,
     NodePortSpec,
@@ -23,6 +22,7 @@ from juneau.node.features.node_ports import (
     served,
 )
 from juneau.node.features.routes import TABLES_BY_VPC
+from juneau.node.features.tracked_lookup import Lookup
 from juneau.node.linux import node_port_rules
 from juneau.packetplane import Nic, RouteType
 from juneau.packetplane.bpf import abi
@@ -47,7 +47,7 @@ class InVpcNodePorts(Feature[tuple[str, str]]):
         if isinstance(item, NodePortVpc):
             name, is_concerned = item.name, _has_pods_here(view, item.name)
         else:
-            name = affected.tenant(view, item)
+            name = change_impact.tenant(view, item)
             is_concerned = _is_first_or_last(view, item) and name in view.all(NodePortVpc)
         return [(name, node) for node in view.machines] if is_concerned else ()
 
@@ -79,7 +79,7 @@ class InVpcBalancers(PerServiceFeature):
         if isinstance(item, NodePortSpec):
             yield item.namespace, item.name
         elif _is_first_or_last(view, item):
-            specs = view[_SPECS_BY_VPC].get(affected.tenant(view, item), {}).values()
+            specs = view[_SPECS_BY_VPC].get(change_impact.tenant(view, item), {}).values()
             yield from ((each.namespace, each.name) for each in specs if each.balancers)
 
     def entries(self, cluster: Lookup, key: Name) -> Iterator[MapEntry | None]:

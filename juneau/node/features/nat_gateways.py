@@ -14,14 +14,14 @@ from juneau.model import external_addresses
 from juneau.model.cluster import ClusterView, EndpointSlice, Route, RouteTable, Service, Subnet, Vpc
 from juneau.model.external_addresses import AddressOwner
 from juneau.model.index import Groups, Index, Named
-from juneau.node import affected
+from juneau.node import change_impact
 from juneau.node.features import flow_metrics
 from juneau.node.features.base import Feature, FeatureContext, Kind
 from juneau.node.features.causes import BY_SERVICE, WRONG_MAPS, Cause, Reason
 from juneau.node.features.causes.routes import blackhole
 from juneau.node.features.causes.services import denied
 from juneau.node.features.causes.traced_packet import Stage, Step, TracedPacket
-from juneau.node.features.lookup import Lookup
+from juneau.node.features.tracked_lookup import Lookup
 from juneau.packetplane import RouteEntry, RouteType
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.bpf.abi import PlaneCounter
@@ -76,7 +76,7 @@ class Gateways(Feature[int]):
             yield item.table_id
 
     def tenant(self, view: ClusterView, key: int) -> str:
-        return affected.tenant(view, view[_BY_ID].get(key))
+        return change_impact.tenant(view, view[_BY_ID].get(key))
 
     def entries(self, cluster: Lookup, key: int) -> Iterable[MapEntry]:
         view = cluster.view

@@ -7,7 +7,7 @@ from ipaddress import IPv4Network
 
 from juneau.model.cluster import ClusterView, Machine
 from juneau.node.features.base import Feature
-from juneau.node.features.lookup import Lookup
+from juneau.node.features.tracked_lookup import Lookup
 from juneau.packetplane import RouteEntry, RouteType
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps import map_entries

@@ -13,9 +13,9 @@ from juneau.node.features.base import Feature
 from juneau.node.features.causes import WRONG_MAPS, Cause, Reason
 from juneau.node.features.causes.services import key_of, no_backend
 from juneau.node.features.causes.traced_packet import Stage, Step, TracedPacket
-from juneau.node.features.lookup import Lookup
 from juneau.node.features.node_ports import NodePortSpec, NodePortVpc, node_ports_of, served
 from juneau.node.features.services import missing_backend, missing_source
+from juneau.node.features.tracked_lookup import Lookup
 from juneau.node.linux import node_port_rules
 from juneau.packetplane.bpf.abi import PlaneCounter, RouteType
 

@@ -14,7 +14,7 @@ from itertools import islice
 from typing import Final, TypeAlias, TypeVar
 
 from juneau.model.ids import Protocol
-from juneau.model.steps import batched
+from juneau.model.interruptible_work import batched
 from juneau.model.time_slices import paced
 from juneau.node.features.base import HostNetnsRunner
 from juneau.node.linux import nft_elements, node_port_rules

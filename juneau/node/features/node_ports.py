@@ -22,12 +22,12 @@ from juneau.model.cluster import DEFAULT_VPC, ClusterView, Machine, RouteTable, 
 from juneau.model.ids import DEFAULT_VPC_ID, Protocol
 from juneau.model.index import Named
 from juneau.model.time_slices import paced
-from juneau.node import affected
+from juneau.node import change_impact
 from juneau.node.features import flow_metrics
 from juneau.node.features.backends import ports_in_steps
 from juneau.node.features.base import Feature, FeatureContext, Kind
-from juneau.node.features.lookup import Lookup
 from juneau.node.features.node_port_dnat import NODE, Dnat
+from juneau.node.features.tracked_lookup import Lookup
 from juneau.node.linux import node_port_rules
 from juneau.node.linux.host_network import Repair
 from juneau.node.linux.nft_elements import Element
@@ -182,7 +182,7 @@ class PerServiceFeature(Feature[Name]):
         yield item.namespace, item.name
 
     def tenant(self, view: ClusterView, key: Name) -> str:
-        return affected.tenant(view, view.services.get(key))
+        return change_impact.tenant(view, view.services.get(key))
 
     def subject(self, view: ClusterView, key: Name) -> Key:
         return Key("Service", key[1], key[0])

@@ -15,18 +15,18 @@ from juneau.control.api.resources.network_policy import NetworkPolicySpec
 from juneau.model import cluster as model
 from juneau.model.cluster import DEFAULT_VPC, ClusterView, EndpointSlice, Service, Subnet, VpcEndpoint
 from juneau.model.index import Groups, Named
+from juneau.model.interruptible_work import Steps
 from juneau.model.netpol.peer_classes import peer_key_of, split_peer_key
 from juneau.model.netpol.policy_parts import Layer, PolicyChanges, PolicyPart
 from juneau.model.netpol.rule_sets import RuleSets
 from juneau.model.netpol.semantics import Direction, Policy, PolicyPod, dns_server
-from juneau.model.steps import Steps
 from juneau.model.time_slices import run_paced
 from juneau.node.features.base import Feature, FeatureContext, Kind
 from juneau.node.features.causes import Cause
 from juneau.node.features.causes import policies as words
 from juneau.node.features.causes.traced_packet import Step, TracedPacket
-from juneau.node.features.lookup import Lookup
 from juneau.node.features.policy_peers import ExportedBackends, ReachableVpcs
+from juneau.node.features.tracked_lookup import Lookup
 from juneau.packetplane import Nic, PlaneError
 from juneau.packetplane.maps import policy
 from juneau.packetplane.maps.map_entries import MapEntry
@@ -210,14 +210,14 @@ def _learn(rule_sets: RuleSets, view: ClusterView, item: Named) -> Steps[None]:
             rule_sets.set_policy(*name, view.all(Policy).get(name))
             _learn_default_deny(rule_sets, view)
         case Nic() if _is_there(view, item):
-            _learn_guarded(rule_sets, view, item)
+            _update_local_pod(rule_sets, view, item)
         case Nic():
             rule_sets.set_guarded(item.ifindex, "", None)
         case Peer() if subnet := view.subnet(item.subnet):
-            _learn_place(rule_sets, view, subnet.vni, item.member.address)
+            _update_peer(rule_sets, view, subnet.vni, item.member.address)
         case Subnet():
             for address in filter(None, (item.dns, *view[_PEERS].get(item.name, ()))):
-                _learn_place(rule_sets, view, item.vni, address)
+                _update_peer(rule_sets, view, item.vni, address)
                 yield
 
 
@@ -225,14 +225,14 @@ def _learn_default_deny(rule_sets: RuleSets, view: ClusterView) -> None:
     rule_sets.set_policy("", "", _DEFAULT_DENY if view.all(Policy) else None)
 
 
-def _learn_place(rule_sets: RuleSets, view: ClusterView, subnet_id: int, address: IPv4Address) -> None:
+def _update_peer(rule_sets: RuleSets, view: ClusterView, subnet_id: int, address: IPv4Address) -> None:
     peer_key = peer_key_of(subnet_id, address)
     rule_sets.set_peer(peer_key, _vpc_of(view, subnet_id), _member(view, subnet_id, address))
     for nic in view[_NICS].get(peer_key, {}).values():
-        _learn_guarded(rule_sets, view, nic)
+        _update_local_pod(rule_sets, view, nic)
 
 
-def _learn_guarded(rule_sets: RuleSets, view: ClusterView, nic: Nic) -> None:
+def _update_local_pod(rule_sets: RuleSets, view: ClusterView, nic: Nic) -> None:
     """A Pod may still run when its objects are deleted. Then it keeps the labels that it had."""
     pod = _member(view, nic.tenant.subnet_id, nic.ip)
     if pod is None or pod.labels is None:

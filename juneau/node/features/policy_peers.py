@@ -8,11 +8,11 @@ from typing import Final
 
 from juneau.model.cluster import DEFAULT_VPC, ClusterView, EndpointSlice, Service, TransitTable, VpcEndpoint
 from juneau.model.index import Groups, Named, name_of
+from juneau.model.interruptible_work import Steps
 from juneau.model.netpol.peer_classes import PeerGroup
 from juneau.model.policy import may_call
-from juneau.model.steps import Steps
-from juneau.node.features.lookup import Dependency, Lookup, dependencies_on
 from juneau.node.features.routes import TABLES_BY_VPC
+from juneau.node.features.tracked_lookup import Dependency, Lookup, dependencies_on
 
 _SHARED: Final = Groups(Service, lambda service: service.shared or None)
 

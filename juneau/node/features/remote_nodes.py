@@ -19,12 +19,12 @@ from juneau.model.cluster import (
     Subnet,
 )
 from juneau.model.ids import Mac
-from juneau.node import affected
+from juneau.node import change_impact
 from juneau.node.features.base import Feature, Kind
 from juneau.node.features.causes import WRONG_MAPS, Cause, Reason
 from juneau.node.features.causes.services import key_of
 from juneau.node.features.causes.traced_packet import Stage, Step, TracedPacket
-from juneau.node.features.lookup import Lookup
+from juneau.node.features.tracked_lookup import Lookup
 from juneau.packetplane import (
     Neighbour,
 )
@@ -122,7 +122,7 @@ class Neighbours(Feature[tuple[int, int]]):
         return (key for subnet in view.subnets.values() for key in self.keys(view, subnet))
 
     def tenant(self, view: ClusterView, key: tuple[int, int]) -> str:
-        return affected.tenant(view, view.subnet_by_vni.get(key[0]))
+        return change_impact.tenant(view, view.subnet_by_vni.get(key[0]))
 
     def entries(self, cluster: Lookup, key: tuple[int, int]) -> Iterable[MapEntry]:
         vni, address = key[0], IPv4Address(key[1])

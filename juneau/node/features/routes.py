@@ -17,13 +17,13 @@ from juneau.model.cluster import (
     Vpc,
 )
 from juneau.model.index import Groups
-from juneau.node import affected
+from juneau.node import change_impact
 from juneau.node.features.base import Feature, Kind
 from juneau.node.features.causes import WRONG_MAPS, Cause
 from juneau.node.features.causes.routes import obstacle, service_ranges
 from juneau.node.features.causes.services import denied, key_of
 from juneau.node.features.causes.traced_packet import Stage, Step, TracedPacket
-from juneau.node.features.lookup import Lookup
+from juneau.node.features.tracked_lookup import Lookup
 from juneau.packetplane import (
     RouteEntry,
     RouteType,
@@ -69,7 +69,7 @@ class RouteTables(Feature[int]):
         yield item.table_id
 
     def tenant(self, view: ClusterView, key: int) -> str:
-        return affected.tenant(view, view.route_table_by_id.get(key))
+        return change_impact.tenant(view, view.route_table_by_id.get(key))
 
     def entries(self, cluster: Lookup, key: int) -> Iterable[MapEntry]:
         table = cluster.view.route_table_by_id.get(key)
@@ -122,7 +122,7 @@ class ConnectedRoutes(Feature[tuple[int, int]]):
         return ((each.table_id, item.vni) for each in view[TABLES_BY_VPC].get(item.vpc, {}).values())
 
     def tenant(self, view: ClusterView, key: tuple[int, int]) -> str:
-        return affected.tenant(view, view.subnet_by_vni.get(key[1]))
+        return change_impact.tenant(view, view.subnet_by_vni.get(key[1]))
 
     def entries(self, cluster: Lookup, key: tuple[int, int]) -> Iterable[MapEntry]:
         table_id, vni = key

@@ -22,14 +22,14 @@ from juneau.model.cluster import (
 )
 from juneau.model.ids import Protocol
 from juneau.model.policy import ANY_CONSUMER, may_call
-from juneau.node import affected
+from juneau.node import change_impact
 from juneau.node.features.backends import ports_in_steps, ports_of, slice_of
 from juneau.node.features.base import Feature, FeatureContext, Kind
 from juneau.node.features.causes import WRONG_MAPS, Cause, Reason
 from juneau.node.features.causes.services import key_of, no_backend
 from juneau.node.features.causes.traced_packet import Stage, Step, TracedPacket
-from juneau.node.features.lookup import Lookup
 from juneau.node.features.remote_nodes import not_connected
+from juneau.node.features.tracked_lookup import Lookup
 from juneau.packetplane import (
     Backend,
     RouteEntry,
@@ -68,7 +68,7 @@ class Services(Feature[IPv4Address]):
             yield item.cluster_ip
 
     def tenant(self, view: ClusterView, key: IPv4Address) -> str:
-        return affected.tenant(view, view.service_by_ip.get(key))
+        return change_impact.tenant(view, view.service_by_ip.get(key))
 
     def subject(self, view: ClusterView, key: IPv4Address) -> Key | None:
         service = view.service_by_ip.get(key)

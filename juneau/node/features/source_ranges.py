@@ -10,8 +10,8 @@ from ipaddress import IPv4Network
 from typing import Final
 
 from juneau.model.cluster import DEFAULT_SUBNET, Machine
-from juneau.node.features.lookup import Lookup
 from juneau.node.features.node_ports import Name, PerServiceFeature, all_ports, served
+from juneau.node.features.tracked_lookup import Lookup
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps.map_entries import MapEntry
 

@@ -19,10 +19,10 @@ from juneau.model.cluster import (
 )
 from juneau.model.ids import Vip
 from juneau.model.time_slices import paced_by_count
-from juneau.node import affected
-from juneau.node.base.tasks import postponed
+from juneau.node import change_impact
+from juneau.node.base.task_helpers import postponed
 from juneau.node.features.base import Feature, Kind
-from juneau.node.features.lookup import Lookup
+from juneau.node.features.tracked_lookup import Lookup
 from juneau.packetplane import (
     PlaneError,
     SubnetEntry,
@@ -71,7 +71,7 @@ class Subnets(Feature[int]):
         yield item.vni
 
     def tenant(self, view: ClusterView, key: int) -> str:
-        return affected.tenant(view, view.subnet_by_vni.get(key))
+        return change_impact.tenant(view, view.subnet_by_vni.get(key))
 
     def entries(self, cluster: Lookup, key: int) -> Iterable[MapEntry]:
         subnet = cluster.view.subnet_by_vni.get(key)

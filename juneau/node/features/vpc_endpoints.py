@@ -17,12 +17,12 @@ from juneau.model.cluster import (
     Vpc,
     VpcEndpoint,
 )
-from juneau.node import affected
+from juneau.node import change_impact
 from juneau.node.features.base import Feature, Kind, is_outdated
 from juneau.node.features.causes import WRONG_MAPS, Cause
 from juneau.node.features.causes.services import denied, not_accepted
 from juneau.node.features.causes.traced_packet import Stage, Step, TracedPacket
-from juneau.node.features.lookup import Lookup
+from juneau.node.features.tracked_lookup import Lookup
 from juneau.packetplane import (
     EndpointEntry,
     RouteEntry,
@@ -64,7 +64,7 @@ class Endpoints(Feature[tuple[int, IPv4Address]]):
             yield vpc.vpc_id, item.address
 
     def tenant(self, view: ClusterView, key: tuple[int, IPv4Address]) -> str:
-        return affected.tenant(view, view.vpc_by_id.get(key[0]))
+        return change_impact.tenant(view, view.vpc_by_id.get(key[0]))
 
     def entries(self, cluster: Lookup, key: tuple[int, IPv4Address]) -> Iterable[MapEntry]:
         vpc_id, address = key

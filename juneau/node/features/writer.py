@@ -18,14 +18,14 @@ from typing import Any, Final
 
 from juneau.model.cluster import ClusterView
 from juneau.model.index import Named, name_of
-from juneau.node import affected
+from juneau.node import change_impact
 from juneau.node.base.events import NodeEvents
-from juneau.node.base.tasks import postponed
+from juneau.node.base.task_helpers import postponed
 from juneau.node.features.base import Feature, FeatureContext, HostNetnsRunner
 from juneau.node.features.dependencies import EntryOwner
 from juneau.node.features.entry_owners import EntryOwners, HandOver, LockBudget
-from juneau.node.features.lookup import dependencies_on, use_of
 from juneau.node.features.registry import FEATURES
+from juneau.node.features.tracked_lookup import dependencies_on, use_of
 from juneau.packetplane import Nic, PlaneError
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps.map_entries import MapEntry, OwnedEntries
@@ -204,7 +204,9 @@ class MapWriter:
                     failed.append(shortage)
                     self._failed[changed].append(owner)
                     del again[owner]
-        gone, not_written = await self._write(concerned | again, affected.tenant(view, versions[-1]), failed)
+        gone, not_written = await self._write(
+            concerned | again, change_impact.tenant(view, versions[-1]), failed
+        )
         if not_written:
             self._failed[changed] += not_written
         return gone

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from juneau.model.steps import batched
+from juneau.model.interruptible_work import batched
 from juneau.node.linux import netlink, nfnetlink
 from juneau.node.linux.netlink import attribute
 from juneau.node.linux.nfnetlink import NESTED

@@ -10,14 +10,14 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from juneau.model.steps import batched
-from juneau.node.base.tasks import in_thread
+from juneau.model.interruptible_work import batched
+from juneau.node.base.task_helpers import in_thread
 from juneau.node.linux import conntrack, node_port_rules
 from juneau.node.linux.host_link import GATEWAY_SOURCE
 from juneau.node.linux.netns import run_inside
 from juneau.packetplane import PlaneError
 from juneau.packetplane.bpf.abi import ConntrackKey
-from juneau.packetplane.flows.conntrack import SWEEP_BATCH, ConntrackSweep
+from juneau.packetplane.flows.conntrack_gc import SWEEP_BATCH, ConntrackSweep
 from juneau.packetplane.plane import PacketPlane
 from juneau.packetplane.types import HOST_NAT_SOURCE
 

@@ -15,8 +15,8 @@ from juneau.control.store import paths
 from juneau.control.store.client import ApiStore
 from juneau.control.store.connection import Connection, SocketConnection
 from juneau.control.store.interface import Refused, StoreError
-from juneau.node.base import memory
-from juneau.node.base.tasks import contain_exits
+from juneau.node.base import garbage_collection
+from juneau.node.base.task_helpers import contain_exits
 from juneau.node.cni.startup_taint import admit_pods
 from juneau.node.daemon import Daemon, DaemonSettings
 from juneau.node.process import encryption_check
@@ -84,8 +84,8 @@ async def _main(
 
         try:
             await daemon.start()
-            with memory.rare_collections():
-                await _first(ended.wait(), follow(), memory.trim_regularly())
+            with garbage_collection.rare_collections():
+                await _first(ended.wait(), follow(), garbage_collection.trim_regularly())
                 ended.clear()  # a second signal terminates the process at once
                 await _first(ended.wait(), drain(daemon.node, settings.drain_s))
         finally:

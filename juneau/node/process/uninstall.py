@@ -8,7 +8,7 @@ import socket
 from pathlib import Path
 
 from juneau.node.cni import install
-from juneau.node.cni.records import IFNAME_PREFIX
+from juneau.node.cni.container_records import IFNAME_PREFIX
 from juneau.node.cni.settings import CniSettings
 from juneau.node.linux import host_link, node_port_rules, probe_routes, veth
 from juneau.node.observe.client import NodeError

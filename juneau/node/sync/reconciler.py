@@ -15,7 +15,7 @@ from ipaddress import IPv4Address, IPv4Network
 from typing import Any, Final
 
 from juneau.control.api import resources as res
-from juneau.control.api.mutation import pod_probes
+from juneau.control.api.mutation import probe_finder
 from juneau.control.api.resources import Key, NetworkEndpoint, Resource
 from juneau.control.api.watch_selectors import VPC_LABEL
 from juneau.control.store.informer import Informer, OnChange
@@ -25,11 +25,11 @@ from juneau.model.cluster import CLUSTER_DOMAIN, DEFAULT_SUBNET, ClusterView
 from juneau.model.ids import Mac
 from juneau.model.tenancy import TRUSTING, Tenancy
 from juneau.model.time_slices import checkpoint
-from juneau.node.base.tasks import postponed
+from juneau.node.base.task_helpers import postponed
 from juneau.node.features.base import is_outdated
 from juneau.node.features.registry import KINDS
 from juneau.node.node import Node
-from juneau.node.sync import views, watch_scope
+from juneau.node.sync import view_builder, watch_scope
 from juneau.node.sync.policy_barrier import PolicyBarrier
 from juneau.node.sync.programming_latency import TimedQueue
 from juneau.node.sync.tenancy_changes import TenancyChanges
@@ -69,7 +69,7 @@ class NodeReconciler:
         self._service_cidr, self._only_used, self._domain = service_cidr, only_used, domain
         self.tenancy = tenancy
         selectors = watch_scope.selectors(name) if only_used else None
-        self._informer = Informer(store, (*views.KINDS, NetworkEndpoint), self._on_change, selectors)
+        self._informer = Informer(store, (*view_builder.KINDS, NetworkEndpoint), self._on_change, selectors)
         self._scope = watch_scope.WatchScope(
             self._informer.objects, name, carries_default=service_cidr is not None
         )
@@ -173,7 +173,7 @@ class NodeReconciler:
                 domain=self._domain,
                 tenancy=self.tenancy,
             )
-            await views.fill(view, self._informer.objects)
+            await view_builder.fill(view, self._informer.objects)
             if not self._only_used or not await self._selection.complete():  # a change may have needed more
                 return view
 
@@ -254,7 +254,7 @@ class NodeReconciler:
         if key.kind == res.Pod.__name__:
             await self._reserve(key, resource)
         if key == _NAMESPACES:
-            self._node.set_namespaces(views.namespaces(objects))
+            self._node.set_namespaces(view_builder.namespaces(objects))
         elif self._only_used and resource is not None and await self._selection.must_wait(resource):
             return
         elif key.kind == NetworkEndpoint.__name__:
@@ -367,7 +367,7 @@ def _own_ports(pod: res.Pod) -> set[tuple[IPv4Address, int]]:
         return set()
     containers = *pod.spec.init_containers, *pod.spec.containers
     ports = {port.container_port for each in containers for port in each.ports if port.protocol == "TCP"}
-    ports |= {port for _, port in pod_probes.calls(pod.to_json().get("spec", {}))}
+    ports |= {port for _, port in probe_finder.calls(pod.to_json().get("spec", {}))}
     try:
         return {(IPv4Address(pod.status.pod_ip), port) for port in ports if port in probe_ports.ALL}
     except ValueError:  # it has no address yet, or one of IPv6

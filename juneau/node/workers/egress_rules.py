@@ -10,7 +10,7 @@ from typing import Final
 
 from juneau.model import addressing
 from juneau.node.linux import host_link, nftables
-from juneau.node.workers import kernel_names
+from juneau.node.workers import kernel_object_names
 
 FIRST_UID: Final = 2_000_000_000
 _UIDS: Final = 1 << 20
@@ -57,4 +57,4 @@ def unprotect(tap_name: str) -> None:
 
 
 def _table(tap_name: str) -> nftables.Table:
-    return nftables.Table("inet", f"juneau_{kernel_names.prefix(tap_name)}")
+    return nftables.Table("inet", f"juneau_{kernel_object_names.prefix(tap_name)}")

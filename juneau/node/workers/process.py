@@ -24,8 +24,8 @@ from juneau.model.ids import Mac, ServiceSpec, Vip
 from juneau.model.time_slices import paced_by_count
 from juneau.netstack.observer import Direction
 from juneau.netstack.types import Buffer, Link, Micros, Path
-from juneau.node.base import logs, memory
-from juneau.node.base.tasks import contain_exits
+from juneau.node.base import garbage_collection, logs
+from juneau.node.base.task_helpers import contain_exits
 from juneau.node.observe import connections
 from juneau.node.stacks import Stacks
 from juneau.node.workers import messages, sandbox
@@ -39,9 +39,9 @@ from juneau.packetplane.io.sender import TapSender
 from juneau.packetplane.io.tap import ReceivedTap
 from juneau.services.framework import VirtualService
 from juneau.services.load import LoadError, load_package
+from juneau.services.runtime.asyncio_servers import ServiceLoop, ServiceSocket
 from juneau.services.runtime.host import ServiceError, ServiceHost, check
 from juneau.services.runtime.registry import Registry
-from juneau.services.runtime.servers import ServiceLoop, ServiceSocket
 
 log = logging.getLogger(__name__)
 
@@ -328,8 +328,8 @@ async def _main(
                 return
             await process.handle(message)
 
-    with memory.rare_collections():
-        jobs = follow(), process.replica.run(), memory.trim_regularly(), beat.run(changed)
+    with garbage_collection.rare_collections():
+        jobs = follow(), process.replica.run(), garbage_collection.trim_regularly(), beat.run(changed)
         tasks = [asyncio.create_task(each) for each in jobs]
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         for task in tasks[:-1]:

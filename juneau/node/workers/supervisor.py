@@ -10,14 +10,14 @@ from typing import Any
 
 from juneau.model.cluster import ClusterView, Item, Subnet
 from juneau.model.tenancy import Tenancy
-from juneau.node.base.tasks import attempt, in_thread
+from juneau.node.base.task_helpers import attempt, in_thread
 from juneau.node.linux.nftables import Rules
-from juneau.node.workers import egress_rules, kernel_names, messages
+from juneau.node.workers import egress_rules, kernel_object_names, messages
 from juneau.node.workers.address_assignments import AddressAssignments
+from juneau.node.workers.daemon_channel import CaptureSink, NoAnswer
 from juneau.node.workers.messages import Sandbox, WorkerConfig
-from juneau.node.workers.session import CaptureSink, NoAnswer
 from juneau.node.workers.settings import WorkerSettings
-from juneau.node.workers.worker import Counters, Worker, sum_of
+from juneau.node.workers.worker_lifecycle import Counters, Worker, sum_of
 from juneau.packetplane import PlaneError
 from juneau.packetplane.plane import PacketPlane
 from juneau.services.load import ServicePackage
@@ -57,7 +57,7 @@ class Workers:
             log.error("%s: third-party services have no egress", error)
         all_assignments: list[AddressAssignments] = []
         for package in packages:
-            tap_name = kernel_names.of(name, package.name)
+            tap_name = kernel_object_names.of(name, package.name)
             try:
                 tap = await in_thread(lambda tap_name=tap_name: self._plane.open_worker_tap(tap_name))  # type: ignore[misc]
             except PlaneError as error:

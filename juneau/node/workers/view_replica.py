@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from juneau.model.cluster import ClusterView, Item, Vpc
-from juneau.node import affected
+from juneau.node import change_impact
 from juneau.node.stacks import Stacks
 from juneau.services.runtime.host import ServiceHost
 
@@ -18,7 +18,7 @@ class ViewReplica:
         self.view = host.view
         self._host, self._stacks, self._followed = host, stacks, followed
         self._changes: asyncio.Queue[tuple[str, Any]] = asyncio.Queue()
-        self._uses = affected.UsedVpcs(self.view)
+        self._uses = change_impact.UsedVpcs(self.view)
         self._new: ClusterView | None = None
         """A view that is not complete yet."""
 
@@ -46,7 +46,7 @@ class ViewReplica:
                 assert self._new is not None
                 self._new.synced = True
                 self.view, self._new = self._new, None
-                self._uses = affected.UsedVpcs(self.view)
+                self._uses = change_impact.UsedVpcs(self.view)
                 await self._host.update(self.view)
                 self._stacks.keep(self.view.vpc_by_id.keys())
             case "put":
@@ -64,9 +64,9 @@ class ViewReplica:
                 await self._host.update(self.view)
 
     async def _update(self, versions: list[Item]) -> None:
-        if vpcs := affected.vpcs(self.view, versions):
+        if vpcs := change_impact.vpcs(self.view, versions):
             self._host.view_changed(vpcs)
-        if subnets := affected.subnets(self.view, versions, self._uses.update(versions)):
+        if subnets := change_impact.subnets(self.view, versions, self._uses.update(versions)):
             await self._host.update(self.view, subnets)
         if any(isinstance(item, Vpc) for item in versions):
             self._stacks.keep(self.view.vpc_by_id.keys())

@@ -13,9 +13,18 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
-from juneau.packetplane.bpf import abi, bpffs, cache, compiler, kernel_version, objects, programs, sources
+from juneau.packetplane.bpf import (
+    abi,
+    bpffs,
+    cache,
+    compiler,
+    kernel_version,
+    object_file,
+    prog_load,
+    sources,
+)
 from juneau.packetplane.bpf.maps import MapInfo
-from juneau.packetplane.bpf.objects import (
+from juneau.packetplane.bpf.object_file import (
     CONNTRACK_RELEASE,
     CONNTRACK_SEARCH,
     EGRESS,
@@ -27,7 +36,7 @@ from juneau.packetplane.bpf.objects import (
     WORKER,
     CompiledPrograms,
 )
-from juneau.packetplane.bpf.programs import VerifierStats
+from juneau.packetplane.bpf.prog_load import VerifierStats
 from juneau.packetplane.types import PlaneError, PlaneSettings
 
 SHIPPED: Final = Path(__file__).parent / "compiled" / f"{platform.machine()}.bpf"
@@ -98,7 +107,7 @@ def _load(settings: PlaneSettings, switch: Callable[[LoadedProgram], None]) -> L
     with ExitStack() as closing:
         with bpffs.open_maps(wanted, settings.pin_path, lambda: switch(LoadedProgram(found, fds))) as maps:
             for name in PROGRAMS:
-                fds[name] = programs.load(found, name, maps)
+                fds[name] = prog_load.load(found, name, maps)
                 closing.callback(os.close, fds[name])
         closing.pop_all()
         return LoadedProgram(found, fds)
@@ -108,7 +117,7 @@ def verify(settings: PlaneSettings) -> dict[str, VerifierStats]:
     """Return how much work each program is for the kernel's verifier. Raises PlaneError."""
     found = compiled(settings)
     with bpffs.open_maps(_sized(found.maps, settings)) as fds:
-        return {name: programs.verify(found, name, fds) for name in PROGRAMS}
+        return {name: prog_load.verify(found, name, fds) for name in PROGRAMS}
 
 
 def build(path: Path = SHIPPED) -> None:
@@ -116,7 +125,7 @@ def build(path: Path = SHIPPED) -> None:
     source = source_directory() / _MAIN
     text = _read(source)
     path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_bytes(objects.to_bytes(_compile(source, text), compiler.key(text)))
+    path.write_bytes(object_file.to_bytes(_compile(source, text), compiler.key(text)))
 
 
 def compiled(settings: PlaneSettings) -> CompiledPrograms:
@@ -127,11 +136,11 @@ def compiled(settings: PlaneSettings) -> CompiledPrograms:
         return found
     key = compiler.key(text, compiler.version())
     path = (settings.cache_path or cache.default_directory()) / f"{key}.bpf"
-    if found := objects.from_bytes(cache.read(path), key):
+    if found := object_file.from_bytes(cache.read(path), key):
         return found
     new = _compile(source, text)
     try:
-        cache.write(path, objects.to_bytes(new, key))
+        cache.write(path, object_file.to_bytes(new, key))
     except OSError as err:
         _log.warning("write %s: %s (the next start compiles the BPF programs again)", path, err.strerror)
     return new
@@ -143,7 +152,7 @@ def needs_compiler() -> bool:
 
 
 def _shipped(text: str) -> CompiledPrograms | None:
-    return objects.from_bytes(SHIPPED.read_bytes(), compiler.key(text)) if SHIPPED.exists() else None
+    return object_file.from_bytes(SHIPPED.read_bytes(), compiler.key(text)) if SHIPPED.exists() else None
 
 
 def _read(source: Path) -> str:

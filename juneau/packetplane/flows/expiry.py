@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from juneau.model.ids import Protocol
-from juneau.packetplane.bpf import abi, programs
+from juneau.packetplane.bpf import abi, prog_load
 from juneau.packetplane.bpf.maps import BpfMap, element
 
 SHARE: Final = 0.02
@@ -68,7 +68,7 @@ def remove(removal_fd: int, flows: BpfMap, keys: memoryview, places: list[int]) 
     for start in range(0, len(places), abi.ENDPOINT_REMOVED_AT_ONCE):
         some = places[start : start + abi.ENDPOINT_REMOVED_AT_ONCE]
         frame = [_ETHERNET, *(element(keys, place, flows.spec.key_size) for place in some)]
-        programs.run(removal_fd, b"".join(frame))
+        prog_load.run(removal_fd, b"".join(frame))
         yield some
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from juneau.netstack.tcp.emitter import Emitter
+from juneau.netstack.tcp.header_builder import Emitter
 from juneau.netstack.tcp.timestamps import Timestamps
 from juneau.netstack.types import Endpoint, Link, TxPacket
 from juneau.netstack.wire import ipv4, tcp

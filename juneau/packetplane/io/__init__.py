@@ -1,1 +1,5 @@
 """Packet I/O between Pods and stacks: receive from the TAP, transmit on packet sockets, and offloads."""
+
+from juneau.deprecated import forward
+
+forward(globals())

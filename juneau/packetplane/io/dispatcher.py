@@ -17,7 +17,7 @@ from math import inf
 from struct import Struct
 from typing import Final
 
-from juneau.deprecated import former_plane
+from juneau.deprecated import plane_adapters
 from juneau.netstack.aio.scheduler import monotonic_us
 from juneau.netstack.observer import Observer
 from juneau.netstack.types import COPY_BYTES, Buffer, Micros
@@ -231,7 +231,9 @@ class Dispatcher:
                 try:
                     is_accepted = stack.receive_batch(datagrams, self._ip_at, path, now)
                 except AttributeError as error:
-                    is_accepted = former_plane.receive_train(stack, error)(datagrams, self._ip_at, path, now)
+                    is_accepted = plane_adapters.receive_train(stack, error)(
+                        datagrams, self._ip_at, path, now
+                    )
                 if is_accepted:
                     return len(datagrams)
             packet = frame[self._ip_at :] if size <= COPY_BYTES else memoryview(frame)[self._ip_at :]

@@ -18,12 +18,12 @@ from typing import Final, cast
 
 from juneau.libc import checked, libc
 from juneau.netstack.aio.scheduler import monotonic_us
-from juneau.netstack.native import mypyc_attr
+from juneau.netstack.mypyc_attr import mypyc_attr
 from juneau.netstack.observer import Observer, complete_pieces
 from juneau.netstack.types import Path, TxPacket
 from juneau.netstack.wire import tcp, udp, vnet
 from juneau.packetplane.bpf import abi
-from juneau.packetplane.io.slow_link import FrameSocket, SlowCalls, SlowLink
+from juneau.packetplane.io.slow_pod_sender import FrameSocket, SlowCalls, SlowLink
 from juneau.packetplane.types import PlaneSettings, ReturnPath
 
 _ETHERNET_BYTES: Final = 14

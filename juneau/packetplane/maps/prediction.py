@@ -17,10 +17,10 @@ from typing import Final, NamedTuple
 
 from juneau.model.ids import Protocol, ServiceId
 from juneau.model.netpol.semantics import Direction
-from juneau.packetplane.bpf import abi, abi_policy, programs
+from juneau.packetplane.bpf import abi, abi_policy, prog_load
 from juneau.packetplane.bpf.abi import PlaneCounter
 from juneau.packetplane.bpf.maps import BpfMap, create_map, cut, possible_cpus
-from juneau.packetplane.bpf.objects import EGRESS, CompiledPrograms
+from juneau.packetplane.bpf.object_file import EGRESS, CompiledPrograms
 from juneau.packetplane.types import PlaneError
 
 _CHOSEN: Final = (abi.SERVICE_MAP, abi.SLOT_MAP)
@@ -196,14 +196,14 @@ class Predictor:
                 made = BpfMap(fd, spec, max_entries=entries, per_cpu=cpus)
                 self._private[spec] = opened.enter_context(closing(made))
             fds = {spec.name: each.fd for spec, each in {**self._maps, **self._private}.items()}
-            self._fd = programs.load(self._compiled, EGRESS, fds)
+            self._fd = prog_load.load(self._compiled, EGRESS, fds)
             opened.callback(os.close, self._fd)
             self._closing = opened.pop_all()
 
     def _run(self, ifindex: int, frame: bytes) -> tuple[PlaneCounter, bytes]:
         """Return the counter that the frame increases, and the frame as the program leaves it."""
         counters = self._private[abi.COUNTER_MAP]
-        left = programs.run(self._fd, frame, ifindex)
+        left = prog_load.run(self._fd, frame, ifindex)
         zero = counters.zero()
         [key] = (key for key, value in counters.items().items() if value != zero and key in _OUTCOMES)
         counters.set(key, zero)

@@ -29,7 +29,6 @@ from juneau.services.dns.answer_cache import (
     NxdomainTemplates,
     TenantAnswers,
 )
-from juneau.services.dns.cache import CacheHit, UpstreamConfig
 from juneau.services.dns.forwarder import Count, Forwarder, with_qname
 from juneau.services.dns.message import (
     CLASS_IN,
@@ -58,6 +57,7 @@ from juneau.services.dns.settings import (
     read_resolv_conf,
 )
 from juneau.services.dns.statistics import Statistics
+from juneau.services.dns.upstream_cache import CacheHit, UpstreamConfig
 from juneau.services.dns.zone import Zone, any_answer
 from juneau.services.metrics import Family
 

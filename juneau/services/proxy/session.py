@@ -15,8 +15,8 @@ from juneau.services.framework import VirtualService
 from juneau.services.proxy.buffers import Buffers
 from juneau.services.proxy.errors import Failure, Reason
 from juneau.services.proxy.message import Framing, Request, Response, Target, own_response
-from juneau.services.proxy.peer import CLIENT, Peer
 from juneau.services.proxy.quotas import Client, ProxyQuotas
+from juneau.services.proxy.stream_io import CLIENT, Peer
 from juneau.services.proxy.upstream import Upstream
 
 log = logging.getLogger(__name__)

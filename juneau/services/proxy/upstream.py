@@ -19,9 +19,9 @@ from juneau.services.proxy import policy
 from juneau.services.proxy.buffers import SMALL, Buffers, SizedReads, set_option, unsent
 from juneau.services.proxy.errors import Failure, Reason
 from juneau.services.proxy.message import Target
-from juneau.services.proxy.peer import SERVER, Peer
 from juneau.services.proxy.quotas import Client, ProxyQuotas
 from juneau.services.proxy.settings import Host, ProxySettings
+from juneau.services.proxy.stream_io import SERVER, Peer
 
 CONNECT_S: Final = 10.0
 """For all addresses of a name together."""

@@ -31,9 +31,9 @@ from juneau.services.framework import (
     ServiceContext,
     VirtualService,
 )
+from juneau.services.runtime.asyncio_servers import OpenServers
 from juneau.services.runtime.registry import Binding, Registry, ServerBinding
 from juneau.services.runtime.serve_tasks import ServeTask
-from juneau.services.runtime.servers import OpenServers
 from juneau.services.runtime.settings import SettingsReader
 
 if TYPE_CHECKING:

@@ -19,11 +19,11 @@ from typing import Any, NamedTuple, Protocol, Self, TypeVar
 
 from juneau.model.ids import MAX_VNI, Bound, ServiceId, ServiceSpec, Vip
 from juneau.model.ids import Protocol as IpProtocol
-from juneau.services.datagrams import BatchHandler, DatagramBinding, PacketHandler
 from juneau.services.limits import TcpLimits, UdpLimits
 from juneau.services.log import ErrorReporter
 from juneau.services.metrics import Labels, Metrics
-from juneau.services.streams import ConnectionLimiter, StreamBinding, StreamHandler
+from juneau.services.tcp_handlers import ConnectionLimiter, StreamBinding, StreamHandler
+from juneau.services.udp_handlers import BatchHandler, DatagramBinding, PacketHandler
 
 log = logging.getLogger(__name__)
 

@@ -11,8 +11,8 @@ from typing import Final
 from juneau.model.backoff import RESTARTS
 from juneau.model.cluster import Vpc
 from juneau.services.framework import VirtualService
-from juneau.services.jobs import cancel_and_wait
-from juneau.services.runtime.servers import OpenServers
+from juneau.services.runtime.asyncio_servers import OpenServers
+from juneau.services.udp_jobs import cancel_and_wait
 
 log = logging.getLogger(__name__)
 

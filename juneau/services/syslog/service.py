@@ -10,13 +10,13 @@ from typing import Any, Final
 from juneau.model import addressing
 from juneau.model.cluster import Vpc
 from juneau.model.ids import ServiceId, TenantId
-from juneau.services.datagrams import PacketRequest, Responder
 from juneau.services.framework import VirtualService
 from juneau.services.limits import TcpLimits
 from juneau.services.metrics import Family
 from juneau.services.syslog.forwarder import Forwarder
 from juneau.services.syslog.receiver import READ_BYTES, Receiver
 from juneau.services.syslog.settings import PORT, TLS_PORT, SyslogSettings
+from juneau.services.udp_handlers import PacketRequest, Responder
 
 LINGER_S: Final = 300.0
 """Time to send queued messages when the service leaves a Subnet, for example after the node's last Pod."""

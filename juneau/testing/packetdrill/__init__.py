@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from pathlib import Path
 
+from juneau.deprecated import forward
 from juneau.testing.packetdrill.model import ScriptError
 from juneau.testing.packetdrill.parser import parse
 from juneau.testing.packetdrill.profile import PROFILES, Profile
@@ -73,3 +74,6 @@ def run_text(
         return runner.run(path)
     except ScriptError as error:
         return Result(path, "error", error.line, what=error.message)
+
+
+forward(globals())

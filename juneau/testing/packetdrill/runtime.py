@@ -18,9 +18,8 @@ from juneau.netstack.limits import Limits
 from juneau.netstack.stack import Stack
 from juneau.netstack.types import SECOND, Endpoint, Link, Micros, Misuse, is_ipv6, parse_ip
 from juneau.testing import packets
-from juneau.testing.packetdrill import commands, flow
+from juneau.testing.packetdrill import packet_translation, shell_commands
 from juneau.testing.packetdrill import profile as profiles
-from juneau.testing.packetdrill.info import CONSTANTS, tcp_info
 from juneau.testing.packetdrill.model import (
     CodeEvent,
     CommandEvent,
@@ -39,6 +38,7 @@ from juneau.testing.packetdrill.report import Mismatch, Result
 from juneau.testing.packetdrill.sockets import Blocked, Socket, SocketLayer, SysError
 from juneau.testing.packetdrill.symbols import Unsupported
 from juneau.testing.packetdrill.syscalls import SyscallRunner, agrees, call_text, expected_text, result_text
+from juneau.testing.packetdrill.tcp_info import CONSTANTS, tcp_info
 
 START: Final[Micros] = 1_000 * SECOND
 """The stack's clock at the start of a script. It is not 0, so that code which confuses 0 with None fails."""
@@ -120,7 +120,7 @@ class ScriptRunner:
         self.sent: deque[SentPacket] = deque()
         self.notes: list[str] = []
         self.trace: list[str] = []
-        self.flow: flow.Flow | None = None
+        self.flow: packet_translation.Flow | None = None
         self.pending: BlockedCall | None = None
         self.event: Event | None = None
         self._variables: dict[str, Any] = {}
@@ -277,7 +277,7 @@ class ScriptRunner:
             raw = self._icmp_packet(event.body)
         self.stack.receive(raw, "wire", self.now)
 
-    def _flow_for_inbound(self) -> flow.Flow:
+    def _flow_for_inbound(self) -> packet_translation.Flow:
         """Return the flow under test. The first packet, and the first for a new listener, start a new one."""
         sock = self.calls.under_test
         listening = sock is None or sock.conn is None
@@ -293,13 +293,15 @@ class ScriptRunner:
 
     _flow_listener: Socket | None = None
 
-    def _new_flow(self) -> flow.Flow:
+    def _new_flow(self) -> packet_translation.Flow:
         sock = self.calls.under_test
         self._flow_listener = sock
         port = self._next_port
         self._next_port += 1
         local = sock.local if sock is not None and sock.local.port else self.local
-        return flow.Flow(Endpoint(self.local.ip, local.port), Endpoint(self.remote.ip, port), self.shift)
+        return packet_translation.Flow(
+            Endpoint(self.local.ip, local.port), Endpoint(self.remote.ip, port), self.shift
+        )
 
     def _udp_packet(self, spec: UdpSpec) -> bytes:
         sock = self.calls.under_test
@@ -311,7 +313,7 @@ class ScriptRunner:
 
     def _icmp_packet(self, spec: IcmpSpec) -> bytes:
         live = self.flow or self._new_flow()
-        kind, code = commands.icmp_numbers(spec, self.is_ipv6)
+        kind, code = shell_commands.icmp_numbers(spec, self.is_ipv6)
         header = packets.tcp_segment(
             src=live.local.ip, dst=live.remote.ip, sport=live.local.port, dport=live.remote.port,
             seq=(spec.seq or 0) + (live.local_iss or 0),
@@ -367,7 +369,7 @@ class ScriptRunner:
             if not piece.size:
                 break
         try:
-            whole = flow.aggregate(pieces)
+            whole = packet_translation.aggregate(pieces)
         except Mismatch as mismatch:
             raise Mismatch(mismatch.what, show_tcp(spec), "; ".join(map(show_tcp, pieces))) from None
         return [sent.at for sent in taken], whole, taken[-1].packet.ip.tos, taken[-1].packet.ip.ttl
@@ -394,17 +396,17 @@ class ScriptRunner:
             return False
         return (packet.ip.src, segment.sport) == sock.local and (packet.ip.dst, segment.dport) == sock.remote
 
-    def _flow_for_outbound(self, packet: packets.Packet, spec: TcpSpec) -> flow.Flow:
+    def _flow_for_outbound(self, packet: packets.Packet, spec: TcpSpec) -> packet_translation.Flow:
         if self.flow is None or not self.flow.owns(packet):
             assert self.calls.under_test is not None
             sock = self.calls.under_test
-            self.flow = flow.Flow(sock.local, sock.remote, self.shift)
+            self.flow = packet_translation.Flow(sock.local, sock.remote, self.shift)
         return self.flow
 
     def _skip_packet(self, sent: SentPacket) -> None:
         self.notes.append(f"skipped a packet of another connection at {(sent.at - START) / SECOND:.6f} s")
 
-    def _check_stream(self, packet: packets.Packet, live: flow.Flow) -> None:
+    def _check_stream(self, packet: packets.Packet, live: packet_translation.Flow) -> None:
         """Check that the payload is what the script wrote, also in a retransmission."""
         segment = packet.tcp
         assert segment is not None
@@ -421,7 +423,7 @@ class ScriptRunner:
     def _compare_segment(self, wanted: PacketEvent, got: TcpSpec, tos: int, ttl: int, due: Micros) -> None:
         spec = wanted.body
         assert isinstance(spec, TcpSpec)
-        found = flow.differences(spec, got, self.tick, self.tolerance.of(due - START))
+        found = packet_translation.differences(spec, got, self.tick, self.tolerance.of(due - START))
         ip = wanted.ip
         if ip.ecn is not None and tos & 3 != ip.ecn:
             found.append(f"ecn {tos & 3} instead of {ip.ecn}")
@@ -445,7 +447,7 @@ class ScriptRunner:
     def _take_icmp(self, spec: IcmpSpec, max_wait: Micros) -> Micros:
         sent = self._next_of("icmp", max_wait)
         assert sent.packet.icmp is not None
-        kind, code = commands.icmp_numbers(spec, self.is_ipv6)
+        kind, code = shell_commands.icmp_numbers(spec, self.is_ipv6)
         got = (sent.packet.icmp.type, sent.packet.icmp.code)
         if got != (kind, code):
             raise Mismatch("wrong icmp type or code", f"icmp {kind} {code}", f"icmp {got[0]} {got[1]}")
@@ -520,7 +522,7 @@ class ScriptRunner:
     # --- commands and code ---
 
     def _command(self, text: str) -> None:
-        if commands.inspect(text, self._stack):
+        if shell_commands.inspect(text, self._stack):
             return
         for name, value in profiles.settings(text):
             changed = profiles.apply(self.profile, name, value)

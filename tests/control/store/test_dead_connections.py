@@ -19,7 +19,7 @@ from steady_loops import SteadyAsyncio
 from waiting import until
 
 from juneau.control.api.resources import Vpc
-from juneau.control.store import liveness
+from juneau.control.store import dead_connections
 from juneau.control.store.client import ApiStore
 from juneau.control.store.cluster_connection import ClusterConnection
 from juneau.control.store.informer import Informer
@@ -106,8 +106,10 @@ def test_a_watch_whose_packets_are_lost_is_replaced(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, new_loop: Callable
 ):
     """Only this connection is dead: the heartbeat goes on."""
-    options = liveness._TCP_OPTIONS | effort(test={"TCP_KEEPIDLE": 1, "TCP_USER_TIMEOUT": 2_000}, bench={})
-    monkeypatch.setattr(liveness, "_TCP_OPTIONS", options)
+    options = dead_connections._TCP_OPTIONS | effort(
+        test={"TCP_KEEPIDLE": 1, "TCP_USER_TIMEOUT": 2_000}, bench={}
+    )
+    monkeypatch.setattr(dead_connections, "_TCP_OPTIONS", options)
 
     def lose(port: int) -> None:
         chain = (
@@ -136,7 +138,9 @@ def test_connections_to_a_hung_server_are_replaced(
 ):
     """As behind a load balancer that has lost its server. New connections work."""
     monkeypatch.setattr(
-        liveness, "_HEARTBEAT_INTERVAL_S", effort(test=0.05, bench=liveness._HEARTBEAT_INTERVAL_S)
+        dead_connections,
+        "_HEARTBEAT_INTERVAL_S",
+        effort(test=0.05, bench=dead_connections._HEARTBEAT_INTERVAL_S),
     )
 
     async def main() -> None:
@@ -144,7 +148,9 @@ def test_connections_to_a_hung_server_are_replaced(
             await until(lambda: server.beats > 1)
             assert len(server.watches) == 1, "a refused heartbeat is a sign of life"
             monkeypatch.setattr(
-                liveness, "_HEARTBEAT_TIMEOUT_S", effort(test=0.5, bench=liveness._HEARTBEAT_TIMEOUT_S)
+                dead_connections,
+                "_HEARTBEAT_TIMEOUT_S",
+                effort(test=0.5, bench=dead_connections._HEARTBEAT_TIMEOUT_S),
             )
             beats = server.beats
             await until(lambda: server.beats > beats + 1)
@@ -153,17 +159,17 @@ def test_connections_to_a_hung_server_are_replaced(
                 await until(lambda: informer.objects.get(Vpc, "late") is not None)
 
     run(new_loop, main)
-    assert f"has not answered for {liveness._HEARTBEAT_TIMEOUT_S:g} s: connect again" in caplog.text
+    assert f"has not answered for {dead_connections._HEARTBEAT_TIMEOUT_S:g} s: connect again" in caplog.text
 
 
 def test_the_limits_add_up_to_less_than_20_seconds():
-    with liveness.MonitoredSockets().make((socket.AF_INET, socket.SOCK_STREAM, 0)) as made:
+    with dead_connections.MonitoredSockets().make((socket.AF_INET, socket.SOCK_STREAM, 0)) as made:
         idle, interval, count, limit_ms = (
             made.getsockopt(socket.IPPROTO_TCP, getattr(socket, f"TCP_{name}"))
             for name in ("KEEPIDLE", "KEEPINTVL", "KEEPCNT", "USER_TIMEOUT")
         )
     assert idle + interval * count + limit_ms / 1000 < 20
-    assert liveness._HEARTBEAT_INTERVAL_S + liveness._HEARTBEAT_TIMEOUT_S < 20
+    assert dead_connections._HEARTBEAT_INTERVAL_S + dead_connections._HEARTBEAT_TIMEOUT_S < 20
 
 
 def test_the_view_ages_until_a_watch_is_open_again(tmp_path: Path, caplog: pytest.LogCaptureFixture):

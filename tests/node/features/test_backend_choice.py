@@ -12,9 +12,9 @@ from juneau.control.api import resources as res
 from juneau.control.api.graph.objects import Objects
 from juneau.model.cluster import ServicePort
 from juneau.model.ids import Protocol
-from juneau.node.features.lookup import Lookup
 from juneau.node.features.registry import KINDS
 from juneau.node.features.services import service_entry
+from juneau.node.features.tracked_lookup import Lookup
 
 WEB = service("web", "10.96.0.10")
 READY = {"ready": True, "serving": True, "terminating": False}

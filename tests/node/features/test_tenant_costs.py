@@ -17,10 +17,10 @@ from bench.scale.fake_kernel import new_plane
 from juneau.control.api.resources import Key
 from juneau.model.cluster import EndpointSlice, ServicePort, SliceAddress, SlicePort, Vpc
 from juneau.model.ids import Protocol
-from juneau.node.base.tasks import until
+from juneau.node.base.task_helpers import until
 from juneau.node.features import backends, entry_owners, writer
-from juneau.node.features.lookup import Lookup
 from juneau.node.features.services import Services
+from juneau.node.features.tracked_lookup import Lookup
 from juneau.node.node import Node
 from juneau.packetplane import PlaneError
 from juneau.packetplane.maps import ownership, reconciler

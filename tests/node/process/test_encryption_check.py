@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from juneau.cli.kubectl import encryption
+from juneau.cli.kubectl import encryption_warning
 from juneau.cli.kubectl.cluster_client import Cluster, Forbidden
 from juneau.lab.network import namespaces
 from juneau.node.base.events import NodeEvents
@@ -41,7 +41,7 @@ def test_each_plugin_is_named_once_with_its_nodes(interface, plugin):
             run_inside(namespaces.path(name), lambda node=node: encryption_check.check(events, node))
     finally:
         namespaces.remove(name)
-    found = [(label, text.partition(" encrypts")[0]) for label, text in encryption.warnings(cluster)]
+    found = [(label, text.partition(" encrypts")[0]) for label, text in encryption_warning.warnings(cluster)]
     assert found == ([("warning", f"on a, b, c, d, e and 2 more nodes, {plugin}")] if plugin else [])
 
 
@@ -51,4 +51,4 @@ def test_a_user_who_may_not_read_events_is_told_so():
             raise Forbidden("you lack a permission")
 
     expected = [("not checked", "encryption between nodes: you lack a permission")]
-    assert list(encryption.warnings(Restricted())) == expected
+    assert list(encryption_warning.warnings(Restricted())) == expected

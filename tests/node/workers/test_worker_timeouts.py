@@ -13,13 +13,13 @@ from types import SimpleNamespace
 import pytest
 from waiting import WAIT_TIMEOUT_S, wait_until
 
-from juneau.node.workers import timeouts
+from juneau.node.workers import cpu_aware_timeouts
 
 
 @pytest.fixture
 def short_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(timeouts, "ANSWER_S", 0.05)
-    monkeypatch.setattr(timeouts, "_STEP_S", 0.01)
+    monkeypatch.setattr(cpu_aware_timeouts, "ANSWER_S", 0.05)
+    monkeypatch.setattr(cpu_aware_timeouts, "_STEP_S", 0.01)
 
 
 @pytest.mark.parametrize("blocks", ["import time; time.sleep(600)", "while True: pass"])
@@ -28,7 +28,7 @@ async def test_a_blocked_process_uses_up_its_time(short_steps: None, blocks: str
     with subprocess.Popen([sys.executable, "-IS", "-c", blocks]) as process:  # noqa: ASYNC220
         try:
             assert not await asyncio.wait_for(
-                timeouts.in_time(never, process.pid, float("inf")), WAIT_TIMEOUT_S
+                cpu_aware_timeouts.in_time(never, process.pid, float("inf")), WAIT_TIMEOUT_S
             )
         finally:
             process.kill()
@@ -42,22 +42,22 @@ async def test_a_starved_process_keeps_its_time(short_steps: None, monkeypatch: 
             answer.set_result(None)
         return True, 7.0
 
-    monkeypatch.setattr(timeouts, "_state", starved)
-    assert await timeouts.in_time(answer, 0, WAIT_TIMEOUT_S)
+    monkeypatch.setattr(cpu_aware_timeouts, "_state", starved)
+    assert await cpu_aware_timeouts.in_time(answer, 0, WAIT_TIMEOUT_S)
 
 
 async def test_the_wait_has_a_wall_clock_limit(short_steps: None, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(timeouts, "_state", lambda _: (True, 7.0))
-    assert not await timeouts.in_time(asyncio.get_running_loop().create_future(), 0, 0.1)
+    monkeypatch.setattr(cpu_aware_timeouts, "_state", lambda _: (True, 7.0))
+    assert not await cpu_aware_timeouts.in_time(asyncio.get_running_loop().create_future(), 0, 0.1)
 
 
 def test_a_stopped_process_counts_as_starved():
     with subprocess.Popen(["sleep", "600"]) as process:
         try:
-            wait_until(lambda: not timeouts._state(process.pid)[0])
+            wait_until(lambda: not cpu_aware_timeouts._state(process.pid)[0])
             process.send_signal(signal.SIGSTOP)
             os.waitpid(process.pid, os.WUNTRACED)
-            assert timeouts._state(process.pid)[0]
+            assert cpu_aware_timeouts._state(process.pid)[0]
         finally:
             process.kill()
 
@@ -73,8 +73,8 @@ def test_a_stopped_process_counts_as_starved():
 )
 def test_the_heartbeat_timeout(monkeypatch: pytest.MonkeyPatch, state, seconds):
     now = 0
-    monkeypatch.setattr(timeouts, "time", SimpleNamespace(monotonic=lambda: now))
-    monkeypatch.setattr(timeouts, "_state", lambda _: state(now))
-    silence = timeouts.HeartbeatTimeout(0, allowed_s=10)
+    monkeypatch.setattr(cpu_aware_timeouts, "time", SimpleNamespace(monotonic=lambda: now))
+    monkeypatch.setattr(cpu_aware_timeouts, "_state", lambda _: state(now))
+    silence = cpu_aware_timeouts.HeartbeatTimeout(0, allowed_s=10)
     for now in range(1, seconds + 2):
         assert silence.is_too_long(1) == (now > seconds)

@@ -24,7 +24,7 @@ from juneau.netstack.stack import Stack
 from juneau.packetplane import (
     EndpointFlow,
 )
-from juneau.packetplane.bpf import abi, programs
+from juneau.packetplane.bpf import abi, prog_load
 from juneau.packetplane.bpf.maps import BpfMap
 from juneau.packetplane.flows import expiry
 from juneau.packetplane.maps import pinned
@@ -185,7 +185,7 @@ def test_user_space_and_bpf_agree_on_when_a_flow_expires(scene: Scene) -> None:
         at = abi.EndpointFlowKey.unpack(key)._replace(proto=proto).pack()
         began = time.monotonic()
         scene.flows.set(at, aged(value, limit + more, state))
-        programs.run(scene.world.plane._program.removal_fd, bytes(14) + at)
+        prog_load.run(scene.world.plane._program.removal_fd, bytes(14) + at)
         ages = limit + more, limit + more + time.monotonic() - began
         is_over = scene.flows.get(at) is None
         assert is_over in {expiry.is_expired(proto, state, int(age * 1e9)) for age in ages}, (
@@ -235,8 +235,8 @@ def test_a_flow_that_is_used_again_stays(scene: Scene, monkeypatch: pytest.Monke
         bpf_run(fd, frame)
 
     frames: list[bytes] = []
-    bpf_run = programs.run
-    monkeypatch.setattr(programs, "run", run)
+    bpf_run = prog_load.run
+    monkeypatch.setattr(prog_load, "run", run)
     scene.upkeep()
     assert [frame[14:] for frame in frames] == [key]
     assert scene.ports() == {20_000}

@@ -14,7 +14,7 @@ from juneau.model.ids import Mac, TenantId
 from juneau.netstack.types import TxPacket
 from juneau.packetplane import Nic, PlaneSettings, ReturnPath
 from juneau.packetplane.io.sender import Sender
-from juneau.packetplane.io.slow_link import SlowCalls
+from juneau.packetplane.io.slow_pod_sender import SlowCalls
 
 MS = 10**6
 

@@ -9,10 +9,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from juneau.model.ids import Protocol
+from juneau.model.interruptible_work import Budget, finish
 from juneau.model.netpol.grants import compile_addresses
 from juneau.model.netpol.port_sets import ALL_PORTS, UnionCache, count_prefixes, cut, pack, port_set
 from juneau.model.netpol.semantics import block
-from juneau.model.steps import Budget, finish
 from juneau.packetplane.bpf import abi, abi_policy
 from juneau.packetplane.maps import policy
 

@@ -11,7 +11,7 @@ from dns_cluster import SUFFIX, VIEW, DnsCluster, changed
 from upstream import reply_to, upstream
 
 from juneau.model.cluster import DnsZone, VpcEndpoint
-from juneau.services.dns.inspector import Inspector
+from juneau.services.dns.diagnostic_requests import Inspector
 from juneau.services.framework import QuestionError
 
 ZONE = DnsZone("corp", "alpha", "corp.internal")

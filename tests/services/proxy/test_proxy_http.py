@@ -9,7 +9,7 @@ from asyncio import StreamReader, StreamWriter
 import pytest
 from proxy_network import OK, ProxyNetwork, connect, get, opened
 
-from juneau.services.proxy.peer import Peer
+from juneau.services.proxy.stream_io import Peer
 
 CHUNKED = "Transfer-Encoding: chunked\r\n"
 CHUNKS = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"

@@ -15,8 +15,8 @@ import pytest
 from juneau.model.ids import TenantId
 from juneau.services.proxy.buffers import LARGE, SMALL, Buffers, unsent
 from juneau.services.proxy.errors import Failure
-from juneau.services.proxy.peer import SERVER, Peer
 from juneau.services.proxy.quotas import Client, MemoryQuota
+from juneau.services.proxy.stream_io import SERVER, Peer
 from juneau.services.proxy.upstream import _open_streams
 
 

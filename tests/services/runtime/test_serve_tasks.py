@@ -13,7 +13,7 @@ from waiting import until
 
 from juneau.model.cluster import Vpc
 from juneau.services import VirtualService
-from juneau.services.runtime.servers import ServiceSocket
+from juneau.services.runtime.asyncio_servers import ServiceSocket
 
 
 class Program(VirtualService):

@@ -4,7 +4,6 @@ import pytest
 
 from juneau.netstack.types import Endpoint
 from juneau.testing import packets
-from juneau.testing.packetdrill.flow import Flow, aggregate, differences
 from juneau.testing.packetdrill.model import TcpOption, TcpSpec
 from juneau.testing.packetdrill.notation import (
     flag_bits,
@@ -14,6 +13,7 @@ from juneau.testing.packetdrill.notation import (
     show_tcp,
     stream,
 )
+from juneau.testing.packetdrill.packet_translation import Flow, aggregate, differences
 from juneau.testing.packetdrill.report import Mismatch
 
 LOCAL, REMOTE = Endpoint(0xC0A80001, 8080), Endpoint(0xC0000201, 40_001)

@@ -12,7 +12,7 @@ from juneau.cli.main import app
 from juneau.netstack.types import Endpoint
 from juneau.testing import packets
 from juneau.testing.packetdrill import PROFILES, run_script, run_text, summary, to_json, to_junit
-from juneau.testing.packetdrill.flow import Flow
+from juneau.testing.packetdrill.packet_translation import Flow
 from juneau.testing.packetdrill.parser import parse
 from juneau.testing.packetdrill.report import Mismatch
 from juneau.testing.packetdrill.runtime import ScriptRunner

@@ -18,7 +18,7 @@ from juneau.control.api.admission import tenancy
 from juneau.control.api.admission.refusal import Refusal
 from juneau.control.api.graph.objects import Objects
 from juneau.control.api.installation import Installation
-from juneau.control.api.mutation import pod_config_files, pod_creation, pod_probes
+from juneau.control.api.mutation import pod_config_files, pod_creation, probe_finder
 from juneau.control.api.resources import Pod, Subnet, Vpc
 from juneau.model import probe_ports
 from juneau.model.cluster import DEFAULT_VPC
@@ -93,7 +93,7 @@ def _variables(objects: Objects, pod: Pod, own: Subnet | None, installation: Ins
 def _probes(objects: Objects, pod: Pod) -> Iterator[str]:
     if pod.metadata.annotation(probe_ports.ANNOTATION):  # it maps them to the original ports
         return
-    if not (called := pod_probes.undeclared_probe_ports(pod)):
+    if not (called := probe_finder.undeclared_probe_ports(pod)):
         return
     vpcs = (vpc for vpc in objects.all(Vpc) if vpc.status.vpc_id and vpc.name != DEFAULT_VPC)
     if found := called.intersection(port for vpc in vpcs for port in probe_ports.ports_of(vpc.status.vpc_id)):

@@ -7,12 +7,12 @@ from contextlib import suppress
 from ipaddress import IPv4Network
 from typing import Final
 
-from juneau.control.api.admission import cluster_cidrs, copied_pods, ingress, nat_gateways, services
+from juneau.control.api.admission import cluster_cidrs, copied_pods, ingress, nat_gateways, service_warnings
 from juneau.control.api.admission.refusal import Refusal, existing
 from juneau.control.api.conversion.network_policies import shortfalls
 from juneau.control.api.graph.objects import Objects
 from juneau.control.api.installation import Installation
-from juneau.control.api.mutation import pod_probes
+from juneau.control.api.mutation import probe_finder
 from juneau.control.api.mutation.pod_creation import subnet_of
 from juneau.control.api.resources import (
     ANNOTATION,
@@ -46,7 +46,7 @@ def find(
             yield from _label(made, "vpc", made.vpc)
             yield from _label(made, "subnet", made.vpc, annotation="vpc")
             yield from _move(objects, given, made, old) if isinstance(old, Service) else ()
-            yield from (problem for _, problem in services.problems(objects, made, installation))
+            yield from (problem for _, problem in service_warnings.problems(objects, made, installation))
             yield from filter(None, [ingress.closed(objects, made)])
             yield from ingress.ignored(made, objects.get(Vpc, made.vpc))
         case _, NetworkPolicy():
@@ -85,7 +85,7 @@ def _pod(objects: Objects, given: Pod, made: Pod) -> Iterator[Refusal]:
         yield Refusal(f"dnsConfig.nameservers: {', '.join(lost)} left out, because a Pod can have only three")
     if lost := [s for s in given.spec.dns_config.searches if s not in domains]:
         yield Refusal(f"dnsConfig.searches: {', '.join(lost)} left out, because the list would be too long")
-    for host in pod_probes.hosts(made.to_json().get("spec", {})):
+    for host in probe_finder.hosts(made.to_json().get("spec", {})):
         with suppress(ValueError):  # a name, which the node resolves
             for found in objects.ranges.overlapping(Key("Vpc", subnet.spec.vpc), IPv4Network(host)):
                 cause = f"a probe or hook names host {host}, but the kubelet cannot call addresses of {found}"

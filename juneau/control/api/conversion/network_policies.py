@@ -22,6 +22,7 @@ from juneau.control.api.resources.network_policy import (
     PolicySelector,
 )
 from juneau.model.ids import Protocol
+from juneau.model.interruptible_work import Steps
 from juneau.model.netpol.port_sets import ALL_PORTS, pack, port_set
 from juneau.model.netpol.semantics import (
     ANYWHERE,
@@ -38,7 +39,6 @@ from juneau.model.netpol.semantics import (
     block,
 )
 from juneau.model.policy import is_carried
-from juneau.model.steps import Steps
 
 _NEVER_SERVED: Final = ("selectors", "pairs")
 """Above these limits, a stored policy allows nothing. Above the others, it is served if the quotas allow."""

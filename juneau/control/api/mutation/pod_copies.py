@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from juneau.control.api.graph.objects import Objects
-from juneau.control.api.mutation import pod_probes
+from juneau.control.api.mutation import probe_finder
 from juneau.control.api.resources import ANNOTATION, Container, Pod
 from juneau.model import probe_ports
 
@@ -25,7 +25,7 @@ def with_probe_ports(objects: Objects, pod: Pod) -> Pod:
         return pod
     if any(owner.controller for owner in pod.owners):  # its replicas must not depend on another Pod
         return pod
-    ports = pod_probes.undeclared_probe_ports(pod)
+    ports = probe_finder.undeclared_probe_ports(pod)
     if not 0 < len(ports) <= probe_ports.PER_VPC:
         return pod
     found = list(_originals(objects, pod, ports))

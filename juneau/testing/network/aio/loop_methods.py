@@ -16,8 +16,8 @@ from functools import partial
 from typing import Any, NoReturn
 
 from juneau.netstack.aio import Server, start_tls
-from juneau.netstack.aio.sock import StackSocket
 from juneau.netstack.aio.tls import TlsTimeouts
+from juneau.netstack.aio.transport_socket import StackSocket
 from juneau.netstack.types import Endpoint, format_ip, parse_ip, unmap_ipv4
 from juneau.testing.network.aio import happy_eyeballs, socket_takeover
 from juneau.testing.network.aio.executor_methods import ExecutorLoop

@@ -7,7 +7,7 @@ import socket
 from typing import Any, TypeVar
 
 from juneau.netstack.aio.errors import os_error
-from juneau.netstack.aio.sock import Address, address
+from juneau.netstack.aio.transport_socket import Address, address
 from juneau.netstack.types import Endpoint
 from juneau.testing.network.kernel.base_socket import SocketFile
 from juneau.testing.network.kernel.tcp_socket import TcpSocketFile

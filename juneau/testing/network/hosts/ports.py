@@ -8,7 +8,7 @@ from random import Random
 from typing import Protocol
 
 from juneau.netstack.aio.errors import os_error
-from juneau.netstack.aio.sock import address
+from juneau.netstack.aio.transport_socket import address
 from juneau.netstack.stack import Stack
 from juneau.netstack.types import Endpoint, FourTuple, Misuse, Refused, is_ipv6, is_wildcard
 from juneau.netstack.udp import EPHEMERAL_PORTS

@@ -10,7 +10,7 @@ from typing import Final
 
 from juneau.netstack.aio import TcpTransport
 from juneau.netstack.aio.errors import close_error, os_error
-from juneau.netstack.aio.sock import StackSocket, address
+from juneau.netstack.aio.transport_socket import StackSocket, address
 from juneau.netstack.tcp import TcpConnection, TcpListener
 from juneau.netstack.tcp.states import CLOSED, SYNCHRONIZED, TIME_WAIT
 from juneau.netstack.types import MILLISECOND, CloseReason, Endpoint, Misuse, Refused

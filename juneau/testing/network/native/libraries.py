@@ -16,7 +16,7 @@ from typing import Any, Final
 from juneau.testing.network.errors import refuse
 from juneau.testing.network.native.import_patches import ImportPatches, Patch
 from juneau.testing.network.patching.shims import Shim, method_shim
-from juneau.testing.network.stdlib.isolation import patch_anyio
+from juneau.testing.network.stdlib.per_host_introspection import patch_anyio
 
 _POSTGRESQL_PORT: Final = "5432"
 

@@ -13,8 +13,8 @@ from collections.abc import Sequence
 from typing import Final
 
 from juneau.netstack.types import Misuse
-from juneau.testing.network.real_servers import processes
-from juneau.testing.network.real_servers.processes import ProcessTree
+from juneau.testing.network.real_servers import idle_detection
+from juneau.testing.network.real_servers.idle_detection import ProcessTree
 from juneau.testing.network.real_servers.sock_diag import (
     ESTABLISHED,
     FIN_WAIT2,
@@ -151,7 +151,7 @@ class Upstream:
         listener = None if self._diag is None else self._diag.listener(self._address)
         if listener is None or listener.inode == self._listener_inode:
             return listener is not None
-        owners = processes.owners(listener.inode, listener.uid)
+        owners = idle_detection.owners(listener.inode, listener.uid)
         tree = ProcessTree([*(owners - {os.getpid()} or owners), *self._pids])
         hint = f"pass the server's pids=, or {_USE_QUIET}"
         if os.getpid() in tree.pids:
@@ -160,7 +160,9 @@ class Upstream:
             raise Misuse(f"{self._what}: there is no process {min(missing)}")
         if not tree.pids:
             raise Misuse(f"{self._what}: the process that listens there is not visible in /proc ({hint})")
-        if not self._pids and (forwarders := processes.FORWARDERS & {*map(processes.name_of, owners)}):
+        if not self._pids and (
+            forwarders := idle_detection.FORWARDERS & {*map(idle_detection.name_of, owners)}
+        ):
             raise Misuse(f"{self._what}: {min(forwarders)} only forwards this port ({hint})")
         self._tree, self._listener_inode = tree, listener.inode
         return True

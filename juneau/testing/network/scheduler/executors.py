@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from juneau.testing.network.errors import warn
 from juneau.testing.network.patching.shims import with_shims
-from juneau.testing.network.scheduler.crashes import Killed
+from juneau.testing.network.scheduler.host_crash_cleanup import Killed
 from juneau.testing.network.scheduler.loop import OUTLASTS_RUN, TaskOwner, running_boot
 
 _real_init: Final = ThreadPoolExecutor.__init__

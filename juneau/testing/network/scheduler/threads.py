@@ -21,8 +21,8 @@ from typing import Any, Final, TypeAlias
 
 from juneau.netstack.types import MILLISECOND, SECOND, Micros
 from juneau.testing.network.patching.shims import THIS_THREAD, outside_simulation
-from juneau.testing.network.scheduler.crashes import Killed, discard_loop
 from juneau.testing.network.scheduler.executors import ExecutorTable
+from juneau.testing.network.scheduler.host_crash_cleanup import Killed, discard_loop
 from juneau.testing.network.scheduler.loop import (
     CURRENT_BOOT,
     OUTLASTS_RUN,

@@ -30,12 +30,12 @@ from typing import Any, Final
 
 from juneau.testing.network.errors import refuse
 from juneau.testing.network.hosts.host import current_boot
-from juneau.testing.network.hosts.simulation import Simulation
+from juneau.testing.network.hosts.shared_state import Simulation
 from juneau.testing.network.patching.aliases import AliasFinder
 from juneau.testing.network.patching.shims import SHIMS, THIS_THREAD, Shim, in_simulation, method_shim
-from juneau.testing.network.scheduler import crashes
+from juneau.testing.network.scheduler import host_crash_cleanup
 from juneau.testing.network.scheduler.loop import CURRENT_BOOT, is_on_crashed_host
-from juneau.testing.network.stdlib import clocks, isolation, locks, os_calls, polling, sockets
+from juneau.testing.network.stdlib import clocks, locks, os_calls, per_host_introspection, polling, sockets
 from juneau.testing.network.stdlib.tls import TlsOnSocket
 
 _MISSING: Final = object()
@@ -60,10 +60,10 @@ _SIMULATED: Final[dict[Any, dict[str, Callable[..., Any]]]] = {
     },
     _thread: {"start_new_thread": locks.start_new_thread},
     threading: {
-        "enumerate": isolation.enumerate_threads,
-        "active_count": lambda simulation: len(isolation.enumerate_threads(simulation)),
+        "enumerate": per_host_introspection.enumerate_threads,
+        "active_count": lambda simulation: len(per_host_introspection.enumerate_threads(simulation)),
     },
-    asyncio.tasks: {"all_tasks": isolation.all_tasks},
+    asyncio.tasks: {"all_tasks": per_host_introspection.all_tasks},
 }
 """By module and name. Each function gets the `Simulation` as its first argument."""
 
@@ -107,7 +107,7 @@ def _check_pool(simulation: Simulation, pool: Any) -> None:
 
 
 def _handle_record(simulation: Simulation, logger: logging.Logger, record: logging.LogRecord) -> None:
-    crashes.handle_record(logger, record, on_crashed_host=is_on_crashed_host())
+    host_crash_cleanup.handle_record(logger, record, on_crashed_host=is_on_crashed_host())
 
 
 class _RealSelector(selectors.PollSelector):

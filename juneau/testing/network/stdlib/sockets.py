@@ -18,14 +18,14 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final, TypeVar
 
 from juneau.netstack.aio.errors import os_error
-from juneau.netstack.aio.sock import address
+from juneau.netstack.aio.transport_socket import address
 from juneau.netstack.types import ANY_IPV6, Endpoint, map_ipv4
 from juneau.testing.network.errors import unsupported
 from juneau.testing.network.hosts.address_selection import LOOPBACK_IP
 from juneau.testing.network.hosts.descriptors import FIRST_DESCRIPTOR, READABLE, STALE, WRITABLE
 from juneau.testing.network.hosts.host import current_boot
 from juneau.testing.network.hosts.resolver import MAX_FLOWINFO
-from juneau.testing.network.hosts.simulation import Simulation
+from juneau.testing.network.hosts.shared_state import Simulation
 from juneau.testing.network.kernel import socket_options
 from juneau.testing.network.kernel.base_socket import INADDR_BROADCAST, Received, SocketFile
 from juneau.testing.network.kernel.socket_options import INT

@@ -25,10 +25,10 @@ from juneau.control.api.resources import NetworkEndpoint, NetworkInterface, Subn
 from juneau.control.store.interface import AlreadyExists, Conflict, NotFound, Store, StoreError, Unavailable
 from juneau.model import addressing
 from juneau.model.ids import Mac
-from juneau.node.base.tasks import in_thread
+from juneau.node.base.task_helpers import in_thread
 from juneau.node.cni import messages
+from juneau.node.cni.container_records import IFNAME_PREFIX, Record, Records
 from juneau.node.cni.messages import CniError, PodName, Request
-from juneau.node.cni.records import IFNAME_PREFIX, Record, Records
 from juneau.node.linux import veth
 from juneau.node.linux.veth import POD_IFNAME, PodLink
 from juneau.node.sync.reconciler import NodeReconciler

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from juneau.cli.kubectl.cluster_client import Cluster, Forbidden
-from juneau.cli.kubectl.report import UNSEEN, Fact
+from juneau.cli.kubectl.findings_report import UNSEEN, Fact
 from juneau.control.api.resources import DEFAULT_NAMESPACE
 from juneau.node import TUNNEL_NOT_ENCRYPTED
 

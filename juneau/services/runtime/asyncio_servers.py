@@ -16,7 +16,7 @@ from contextvars import ContextVar
 from typing import Any, Final, TypeAlias
 
 from juneau.model.ids import Protocol
-from juneau.netstack.aio.sock import StackSocket
+from juneau.netstack.aio.transport_socket import StackSocket
 from juneau.services.framework import Listener
 
 _EPHEMERAL: Final = range(49_152, 65_536)

@@ -14,9 +14,9 @@ from typing import Any, Final, TypeAlias
 
 from juneau.model.event_counter import Counts
 from juneau.netstack.aio.streams import StreamProtocol, StreamReader
-from juneau.services.jobs import cancel_and_wait
 from juneau.services.limits import TcpLimits
 from juneau.services.log import ErrorReporter
+from juneau.services.udp_jobs import cancel_and_wait
 
 StreamHandler: TypeAlias = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from juneau.cli.kubectl.cluster_client import Cluster
-from juneau.cli.kubectl.pod_status import has_ended
-from juneau.cli.kubectl.report import Fact
+from juneau.cli.kubectl.findings_report import Fact
+from juneau.cli.kubectl.pod_readiness import has_ended
 from juneau.control.api.conversion.network_policies import policy_of, shortfalls
 from juneau.control.api.resources import NetworkPolicy, Pod
 from juneau.model.cluster import DEFAULT_SUBNET
+from juneau.model.interruptible_work import finish
 from juneau.model.netpol.semantics import Direction
-from juneau.model.steps import finish
 
 
 def of_pod(cluster: Cluster, pod: Pod) -> Iterator[Fact]:

@@ -8,7 +8,7 @@ from typing import Final
 from juneau.control.api import resources as res
 from juneau.control.api.graph.objects import Objects
 from juneau.model.cluster import ClusterView
-from juneau.model.steps import Steps
+from juneau.model.interruptible_work import Steps
 from juneau.model.time_slices import checkpoint
 from juneau.node.features import registry
 

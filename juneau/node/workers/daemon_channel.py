@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 from juneau.model.cluster import ClusterView
 from juneau.netstack.observer import Observer
 from juneau.netstack.types import Path
-from juneau.node.workers import messages, timeouts
+from juneau.node.workers import cpu_aware_timeouts, messages
 from juneau.packetplane import ReturnPath
 
 log = logging.getLogger(__name__)
@@ -62,7 +62,7 @@ class Session:
         """Numbers of changes. `_complete_at`: with this one, the process has the whole view."""
         self._questions: dict[int, tuple[list[Any], asyncio.Future[None]]] = {}
         self._asked, self._pid = 0, pid
-        self._longest_s = timeouts.LONGEST_S
+        self._longest_s = cpu_aware_timeouts.LONGEST_S
         """Shorter after a timeout, because one command sends several requests."""
 
     @property
@@ -132,10 +132,10 @@ class Session:
         self._questions[number] = rows, done
         self.write(("ask", number, what))
         try:
-            has_come = await timeouts.in_time(done, self._pid, self._longest_s)
+            has_come = await cpu_aware_timeouts.in_time(done, self._pid, self._longest_s)
         finally:
             del self._questions[number]
-        self._longest_s = timeouts.LONGEST_S if has_come else timeouts.ANSWER_S
+        self._longest_s = cpu_aware_timeouts.LONGEST_S if has_come else cpu_aware_timeouts.ANSWER_S
         if not has_come:
             raise NoAnswer("its event loop is blocked")
         done.result()

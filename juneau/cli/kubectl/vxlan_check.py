@@ -10,7 +10,7 @@ from ipaddress import IPv4Address
 from threading import Timer
 
 from juneau.cli.kubectl.cluster_client import DAEMON, SYSTEM, TIMEOUT_S, Cluster, ClusterError, last_error
-from juneau.cli.kubectl.report import Finding
+from juneau.cli.kubectl.findings_report import Finding
 from juneau.control.api.resources import Node
 
 

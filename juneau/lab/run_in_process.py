@@ -17,8 +17,8 @@ from juneau.lab.lab import Lab
 from juneau.lab.settings import LabSettings
 from juneau.lab.state import LabBusy, LabError, StateDir, command
 from juneau.lab.teardown import sweep_crashed
-from juneau.node.base import logs, memory
-from juneau.node.base.tasks import contain_exits
+from juneau.node.base import garbage_collection, logs
+from juneau.node.base.task_helpers import contain_exits
 
 _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _BLOCKED_S: Final = 1.0
@@ -86,7 +86,7 @@ async def _session(lab: Lab, main: Callable[[Lab], Awaitable[int]]) -> int:
         signal.signal(number, blocked.on_signal)  # the loop gets the signal by its file descriptor
     try:
         await lab.up()
-        with memory.rare_collections():
+        with garbage_collection.rare_collections():
             return await main(lab)
     except asyncio.CancelledError:
         if not received:

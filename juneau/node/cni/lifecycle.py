@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 
 from juneau.control.store.interface import Store
-from juneau.node.cni.attachments import Attachments
+from juneau.node.cni.container_records import Records
 from juneau.node.cni.install import keep_installed
-from juneau.node.cni.records import Records
+from juneau.node.cni.pod_setup import Attachments
 from juneau.node.cni.server import CniServer
 from juneau.node.cni.settings import CniSettings
 from juneau.node.sync.reconciler import NodeReconciler

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Final, TypeAlias
 
-from juneau.packetplane.bpf import abi, programs
+from juneau.packetplane.bpf import abi, prog_load
 from juneau.packetplane.bpf.loader import LoadedProgram
 from juneau.packetplane.flows import flow_counts
 from juneau.packetplane.maps.reconciler import Reconciler
@@ -69,4 +69,4 @@ class ConntrackSweep:
 
 def _run(fd: int, keys: bytes) -> bytes:
     frame = _ETHERNET + abi.CONNTRACK_BATCH.pack(0, 0) + keys
-    return programs.run(fd, frame, repeat=len(keys) // _KEY_BYTES)
+    return prog_load.run(fd, frame, repeat=len(keys) // _KEY_BYTES)

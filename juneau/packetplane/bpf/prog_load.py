@@ -12,7 +12,7 @@ from struct import Struct
 from typing import Final, NamedTuple
 
 from juneau.packetplane.bpf.maps import NAME_BYTES, bpf
-from juneau.packetplane.bpf.objects import PROGRAMS, CompiledPrograms
+from juneau.packetplane.bpf.object_file import PROGRAMS, CompiledPrograms
 from juneau.packetplane.types import PlaneError
 
 _PROG_LOAD, _PROG_TEST_RUN = 5, 10

@@ -11,9 +11,9 @@ from ipaddress import IPv4Address
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from juneau.model.ids import ServiceSpec, TenantId, VirtualAddr
-from juneau.services.jobs import Job, JobQueue
 from juneau.services.limits import UdpLimits
 from juneau.services.log import ErrorReporter
+from juneau.services.udp_jobs import Job, JobQueue
 
 _tuple: Final = tuple.__new__
 """Creates a NamedTuple twice as fast as its own constructor, which is a Python function."""

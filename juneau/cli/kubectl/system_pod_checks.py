@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from typing import Final
 
 from juneau.cli.kubectl.cluster_client import DAEMON, SYSTEM, Cluster
-from juneau.cli.kubectl.pod_status import state
-from juneau.cli.kubectl.report import Finding
+from juneau.cli.kubectl.findings_report import Finding
+from juneau.cli.kubectl.pod_readiness import state
 
 _CONTROLLER: Final = "juneau-controller"
 _WITHOUT: Final = {

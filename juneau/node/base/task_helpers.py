@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from functools import wraps
 from typing import Any, Final, ParamSpec, TypeAlias, TypeVar
 
-from juneau.services.streams import SERVE_CODE
+from juneau.services.tcp_handlers import SERVE_CODE
 
 log = logging.getLogger(__name__)
 

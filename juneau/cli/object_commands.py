@@ -239,8 +239,8 @@ def audit(lab: Name = "lab") -> None:
     """
     from juneau.control.api.graph.objects import Objects
     from juneau.control.api.resources import ALL
-    from juneau.control.audit import audit as findings
-    from juneau.control.audit import open_vpcs
+    from juneau.control.ipam_audit import audit as findings
+    from juneau.control.ipam_audit import open_vpcs
 
     async def run(store: ApiStore) -> list[str]:
         objects = Objects()
@@ -324,7 +324,7 @@ async def _listed(store: ApiStore, kind: type[Resource], namespace: str) -> list
 
 async def _hint(store: ApiStore, kind: type[Resource], name: str, namespace: str) -> str:
     """Return a hint: the namespace that has an object with this name, or else similar names."""
-    from juneau.control.api.manifest.problems import did_you_mean
+    from juneau.control.api.manifest.source_locations import did_you_mean
 
     elsewhere = [r.namespace for r in await _listed(store, kind, "") if r.name == name]
     if elsewhere:
@@ -352,7 +352,7 @@ async def _wait_condition(store: ApiStore, resource: Resource, wanted: str) -> N
 
 async def _state(store: ApiStore, resource: Resource, wanted: str) -> str:
     """Describe why the condition is not met, or the object is not deleted."""
-    from juneau.control.api.manifest.problems import did_you_mean
+    from juneau.control.api.manifest.source_locations import did_you_mean
 
     current = await store.get(type(resource), resource.name, resource.namespace)
     if not wanted:

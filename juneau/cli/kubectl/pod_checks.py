@@ -7,11 +7,11 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, Final
 
-from juneau.cli.kubectl import conditions, system_pods
+from juneau.cli.kubectl import conditions, system_pod_checks
 from juneau.cli.kubectl.cluster_client import SYSTEM, Cluster, Forbidden
-from juneau.cli.kubectl.pod_status import has_ended, state
-from juneau.cli.kubectl.report import Finding
-from juneau.cli.kubectl.suggestions import mistakes
+from juneau.cli.kubectl.findings_report import Finding
+from juneau.cli.kubectl.pod_readiness import has_ended, state
+from juneau.cli.kubectl.typo_hints import mistakes
 from juneau.control.api import generated_names
 from juneau.control.api import resources as res
 from juneau.control.api.resources import ANNOTATION, Pod, Service
@@ -38,7 +38,7 @@ def inside(cluster: Cluster, pod: Pod) -> Iterator[Finding]:
         yield from conditions.not_allowed(interface, str(pod))
     yield from no_address(cluster, pod)
     if cluster.vpc_of(pod) != DEFAULT_VPC and pod.spec.node_name:
-        yield from system_pods.daemon(cluster, pod.spec.node_name)
+        yield from system_pod_checks.daemon(cluster, pod.spec.node_name)
 
 
 def interface_of(cluster: Cluster, pod: Pod) -> res.NetworkInterface | None:
@@ -103,11 +103,11 @@ def no_address(cluster: Cluster, pod: Pod) -> Iterator[Finding]:
     what = f"{pod} has no address in Subnet {pod.subnet}"
     interface = interface_of(cluster, pod)
     if interface is None:
-        yield from () if pod.status.pod_ip else system_pods.waits_for_controller(cluster, what)
+        yield from () if pod.status.pod_ip else system_pod_checks.waits_for_controller(cluster, what)
     elif interface.status.address and pod.status.pod_ip not in ("", interface.status.address):
         is_there = False
         with suppress(Forbidden):
-            is_there = not list(system_pods.daemon(cluster, pod.spec.node_name))
+            is_there = not list(system_pod_checks.daemon(cluster, pod.spec.node_name))
         advice = (
             recreate_advice(pod)
             if is_there
@@ -125,7 +125,7 @@ def not_started(cluster: Cluster, pod: Pod) -> Iterator[Finding]:
     elif not pod.status.pod_ip:
         found = list(no_address(cluster, pod))
         if not found and cluster.vpc_of(pod) != DEFAULT_VPC and pod.spec.node_name:
-            found = list(system_pods.daemon(cluster, pod.spec.node_name))
+            found = list(system_pod_checks.daemon(cluster, pod.spec.node_name))
         yield from found or [kubernetes_reason(cluster, pod)]
 
 
