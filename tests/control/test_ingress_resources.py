@@ -152,6 +152,26 @@ def test_a_lab_chooses_node_ports_and_keeps_them():
             admit(change)
 
 
+def test_a_lab_allocates_a_health_check_port_while_the_service_needs_one():
+    objects, local = existing(), ", externalTrafficPolicy: Local"
+
+    def admit(*arguments, **options):
+        [new] = existing(exposed(*arguments, **options)).all(Service)
+        objects.put(made := node_port_allocator.assign(objects, new, objects.at(new.key)))
+        return made.spec.health_check_node_port
+
+    assert [admit(local, "LoadBalancer", name=name) for name in ("a", "b", "a")] == [32767, 32766, 32767]
+    assert admit(", healthCheckNodePort: 32767", "LoadBalancer", name="a") == 0
+    for arguments, text in (
+        ((f"{local}, healthCheckNodePort: 32766", "LoadBalancer"), "taken by Service default/b"),
+        (("", "NodePort", "{port: 80, nodePort: 32766}"), "taken by Service default/b"),
+        ((f"{local}, healthCheckNodePort: 80", "LoadBalancer"), "not between"),
+        ((f"{local}, healthCheckNodePort: 32000", "NodePort"), "needs type LoadBalancer"),
+    ):
+        with pytest.raises(ValueError, match=text):
+            admit(*arguments)
+
+
 # Ingress controllers
 
 

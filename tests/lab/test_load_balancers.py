@@ -16,7 +16,7 @@ from endpoint_lab import TIMEOUT_S, EndpointLab, pod, received, service
 from manifest_text import ours, subnet, vpc
 from waiting import wait_until
 
-from juneau.control.api.resources import EndpointSlice, NetworkPolicy, Service, Subnet
+from juneau.control.api.resources import EndpointSlice, NetworkPolicy, Pod, Service, Subnet
 from juneau.control.api.resources.core import BalancerAddress, BalancerStatus
 from juneau.lab.kube.core_kinds import NODE
 from juneau.lab.settings import NODE_ADDRESS
@@ -393,6 +393,14 @@ def test_routes_policies_and_the_permission_apply_to_a_pod_at_its_load_balancer(
         assert lab.ask("blue-client", BALANCER) == "bpf.blackhole"
         lab.apply(table(), tenant("blue", "nodePorts: false"))
         assert lab.ask("blue-client", BALANCER) == "bpf.no_route"
+
+
+def test_the_first_pod_of_a_vpc_on_a_node_reaches_its_load_balancer(lab):
+    lab.delete(Pod, "green", "green-client")
+    lab.apply(web("green", "Cluster"))
+    lab.apply(pod("green", "green", WEB, "green"), pod("green-client", "green", CLIENT))
+    with lab.listen("green"):
+        assert lab.ask("green-client", BALANCER, 81) == "answered"
 
 
 def test_an_idle_pod_is_reset_when_the_backend_of_its_load_balancer_is_gone(lab):

@@ -7,6 +7,7 @@ import secrets
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from ipaddress import IPv4Address, IPv4Network
 from typing import TypeVar
 
@@ -16,8 +17,9 @@ from plane_endpoints import PORT, TARGET, ask, echo, hello
 from plane_harness import PlaneHarness, Pod, run, within, world
 
 from juneau.model import cluster as model
-from juneau.model.ids import TenantId
-from juneau.node.linux import underlay
+from juneau.model.ids import DEFAULT_VPC_ID, Protocol, TenantId
+from juneau.node.features.node_ports import NodePortSpec, NodePortVpc, Port
+from juneau.node.linux import node_port_rules, underlay
 from juneau.node.linux.podinit import set_netns
 from juneau.packetplane import (
     PlaneSettings,
@@ -168,6 +170,25 @@ def test_an_endpoint_forwards_to_a_backend_on_another_node(
         assert hello(pods.client, str(ENDPOINT))[:2] == [name, seen]
         assert ask(pods.client, str(ENDPOINT))[:2] == [name, seen]
         assert ask(pods.client, str(ENDPOINT), 3_000)[-1] == str(3_000 + len(f"{name} {seen} "))
+
+
+def test_a_client_is_snated_if_the_endpoint_slice_names_the_wrong_node(pods: Pods) -> None:
+    """The backend's node has no flow entry for a reply to the client's own address."""
+    first, node_port = pods.cluster.nodes[0], 30_001
+    default = first.world.subnet(TenantId(DEFAULT_VPC_ID, 1), "198.51.100.1/24")
+    host = first.do(lambda: first.world.pod(default, "198.51.100.7"))
+    host.nic = host.nic._replace(is_host=True)
+    local = first.pod(PROVIDER, "10.80.0.12")
+    first.do(first.world.apply)
+    for backend, source in ((local, host.ip), (pods.provider, NAT_SOURCES[0])):
+        found, service = objects.service(PROVIDER, "10.96.0.2", (PORT, TARGET))
+        found = replace(found, addresses=(model.SliceAddress(backend.nic.ip, node=first.machine.name),))
+        ports = (Port(PORT, Protocol.TCP, node_port),)
+        spec = NodePortSpec(service.namespace, service.name, ports, (), (), service.vpc, is_local=True)
+        first.world.put(NodePortVpc(service.vpc, preserves_client_ip=True), found, service, spec)
+        with echo(backend, "web"):
+            assert hello(host, str(node_port_rules.RANGE[node_port]), node_port)[:2] == ["web", source]
+    first.do(lambda: first.world.remove_pod(host))
 
 
 def test_only_known_nodes_may_send(pods: Pods) -> None:
