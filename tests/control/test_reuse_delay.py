@@ -41,9 +41,8 @@ async def start(cluster: Cluster, name: str, namespace: str = "default", pinned:
 async def test_a_pinned_address_is_reused_at_once_only_in_its_namespace(shared: Cluster):
     await shared.delete(Pod, "first")
     assert await start(shared, "early", "other", PINNED) == ""
-    assert f"{PINNED} was in use outside this namespace less than 10 minutes ago" in message(
-        shared, "early", "other"
-    )
+    expected = "was in use outside this namespace less than 10 minutes ago: wait, or ask for another"
+    assert f"{PINNED} {expected}" in message(shared, "early", "other")
     await shared.delete(Pod, "early", "other")
     assert await start(shared, "second", "default", PINNED) == PINNED
 

@@ -37,8 +37,10 @@ that has missed the deletion of a VpcEndpoint of Vpc `default` would send its re
 
 A pinned address skips this delay only in the namespace that had it last.
 """
-_FOREIGN: Final = f"was in use outside this namespace less than {REUSE_DELAY_S / 60:.0f} minutes ago:"
-" wait, or ask for another"
+_FOREIGN: Final = (
+    f"was in use outside this namespace less than {REUSE_DELAY_S / 60:.0f} minutes ago:"
+    " wait, or ask for another"
+)
 
 
 class PoolController(Controller[AllocationPool]):
