@@ -25,13 +25,16 @@
 #define ENDPOINT_NODE_PORTS 18976
 
 /* Idle timeouts, in seconds. A flow holds its source port until then. */
-#define ENDPOINT_CLOSED_S 2 /* for the last ACK, and for a retransmitted FIN */
-#define ENDPOINT_QUERY_S 10 /* UDP: one request and its reply, as in DNS */
-#define ENDPOINT_UNANSWERED_S 60
-/* These three are as on a node with kube-proxy's default settings. */
-#define ENDPOINT_STREAM_S 120 /* UDP: the client has sent again after a reply */
+#define ENDPOINT_CLOSED_S 2 /* TCP: after a RST, or when both FINs are acknowledged */
+#define ENDPOINT_QUERY_S 10 /* a DNS query and its reply */
+/* These are no shorter than the defaults of Linux and of kube-proxy. */
+#define ENDPOINT_REPLIED_S 30 /* UDP and ICMP: nothing has followed the first reply */
+#define ENDPOINT_UNANSWERED_S 60 /* UDP and ICMP */
+#define ENDPOINT_STREAM_S 120 /* UDP and ICMP: FLOW_CONTINUED */
+#define ENDPOINT_HANDSHAKE_S 120 /* TCP: opening, or closed with a FIN that is not acknowledged */
+#define ENDPOINT_OTHER_PROTOCOL_S 600 /* only in policy_flow_map */
 #define ENDPOINT_HALF_CLOSED_S 3600
-#define ENDPOINT_OPEN_S 86400
+#define ENDPOINT_OPEN_S 432000
 
 #define ENDPOINT_REMOVED_AT_ONCE 64 /* flows in a frame for remove_flows and remove_policy_flows */
 #define ENDPOINT_FLOWS 262144 /* the size of endpoint_flow_map, and of policy_flow_map */
@@ -313,10 +316,14 @@ enum flow_state {
 	FLOW_CLIENT_FIN = 2,
 	FLOW_BACKEND_FIN = 4,
 	FLOW_CLOSED = 8, /* RST, or FIN from both */
-	FLOW_CONTINUED = 16, /* UDP: the client has sent again after a reply */
+	FLOW_CONTINUED = 16, /* UDP, ICMP: a packet has followed the first reply; with FLOW_DNS: one of the client */
 	FLOW_ACK_SENT = 32, /* TCP, only in policy_flow_map: ANSWERED is set when both have been seen */
 	FLOW_ACK_RECEIVED = 64,
+	FLOW_DNS = 128, /* UDP to port 53 */
 };
+
+/* In endpoint_flow_map, the bits of a state from this one on are 0 unless a FIN is unacknowledged (`track_fins`). */
+#define ENDPOINT_FIN_SHIFT 8
 
 struct endpoint_flow {
 	__u32 epoch;
@@ -357,8 +364,8 @@ struct endpoint_reply_key {
 	__u8 pad[3];
 };
 
-/* endpoint_load_map: how many flows to endpoints a VPC has. The key is the vpc_id. The node corrects the numbers from
- * time to time.
+/* endpoint_load_map: how many flows to endpoints a quota account has. The key is the client's vpc_id, or for flows from
+ * the cluster network into a VPC, CONNTRACK_INGRESS with the backend's. The node corrects the numbers from time to time.
  */
 struct endpoint_load {
 	__s32 flows;
@@ -533,7 +540,7 @@ struct policy_flow_key {
 struct policy_flow {
 	__u32 epoch; /* in which it was last allowed */
 	__u32 state; /* enum flow_state; the Pod's own FIN counts as the client's */
-	__u32 vpc_id;
+	__u32 vpc_id; /* its quota account: with CONNTRACK_INGRESS if the peer has opened it */
 	__u32 opened; /* enum direction; both: it is not known */
 	__u64 last_seen_ns;
 };

@@ -10,6 +10,9 @@
 
 #define SECOND 1000000000ull
 #define FLOW_FINS (FLOW_CLIENT_FIN | FLOW_BACKEND_FIN)
+#define DNS_PORT 53
+#define FIN_BITS 12
+#define FIN_MASK ((1u << FIN_BITS) - 1)
 
 static __always_inline void set_flow_key(struct endpoint_flow_key *key, const struct __sk_buff *skb,
 					 const struct packet *packet)
@@ -33,19 +36,19 @@ static __always_inline void set_reply_key(struct endpoint_reply_key *reply, cons
 	reply->proto = proto;
 }
 
-/* Flows of a VPC are limited, so that one tenant cannot evict those of others. Closed ones count until they are
- * removed.
+/* The flows of an account are limited, so that one tenant cannot evict those of others. Closed ones count until they
+ * are removed.
  */
-static __always_inline __s32 flow_count_of(__u32 vpc_id)
+static __always_inline __s32 flow_count_of(__u32 account)
 {
-	struct endpoint_load *load = endpoint_load_map.lookup(&vpc_id);
+	struct endpoint_load *load = endpoint_load_map.lookup(&account);
 
 	return load ? load->flows : 0;
 }
 
-static __always_inline int is_at_limit(__u32 vpc_id, const struct plane_config *config)
+static __always_inline int is_at_limit(__u32 account, const struct plane_config *config)
 {
-	__s32 load = flow_count_of(vpc_id);
+	__s32 load = flow_count_of(account);
 
 	return load >= (__s32)config->max_flows || !is_within_quota(LOAD_ENDPOINT, load, ENDPOINT_FLOWS);
 }
@@ -61,26 +64,34 @@ static __always_inline struct endpoint_flow *new_flow(void)
 	return flow;
 }
 
+/* Return the initial state of a flow to `port`. */
+static __always_inline __u32 dns_flag(__u8 proto, __be16 port)
+{
+	return proto == IPPROTO_UDP && port == bpf_htons(DNS_PORT) ? FLOW_DNS : 0;
+}
+
 static __always_inline void add_flow(struct endpoint_flow_key *key, struct endpoint_flow *flow)
 {
-	struct endpoint_load *load = endpoint_load_map.lookup(&flow->vpc_id), first = {.flows = 1};
+	__u32 account = account_of(flow);
+	struct endpoint_load *load = endpoint_load_map.lookup(&account), first = {.flows = 1};
 
+	flow->state = dns_flag(key->proto, key->endpoint_port) | dns_flag(key->proto, flow->backend_port);
 	if (load)
 		__sync_fetch_and_add(&load->flows, 1);
 	else
-		endpoint_load_map.update(&flow->vpc_id, &first);
+		endpoint_load_map.update(&account, &first);
 	add_to_total(LOAD_ENDPOINT, 1);
 	endpoint_flow_map.update(key, flow);
 	count(FLOW_OPENED);
 }
 
-static __always_inline void delete_flow(struct endpoint_flow_key *key, __u32 vpc_id)
+static __always_inline void delete_flow(struct endpoint_flow_key *key, __u32 account)
 {
 	struct endpoint_load *load;
 
 	if (endpoint_flow_map.delete(key))
 		return;
-	load = endpoint_load_map.lookup(&vpc_id);
+	load = endpoint_load_map.lookup(&account);
 	if (load)
 		__sync_fetch_and_add(&load->flows, -1);
 	add_to_total(LOAD_ENDPOINT, -1);
@@ -108,22 +119,68 @@ static __always_inline void remove_flow(struct endpoint_flow_key *key, struct en
 	set_reply_key(&reply, flow, key->proto);
 	if (has_port(key, flow))
 		endpoint_reply_map.delete(&reply);
-	delete_flow(key, flow->vpc_id);
+	delete_flow(key, account_of(flow));
+}
+
+static __always_inline __s64 idle_timeout_s(__u32 state, __u8 proto)
+{
+	if (proto == IPPROTO_TCP) {
+		if (state & FLOW_CLOSED)
+			return state >> ENDPOINT_FIN_SHIFT ? ENDPOINT_HANDSHAKE_S : ENDPOINT_CLOSED_S;
+		if (!(state & FLOW_ANSWERED))
+			return ENDPOINT_HANDSHAKE_S;
+		return state & FLOW_FINS ? ENDPOINT_HALF_CLOSED_S : ENDPOINT_OPEN_S;
+	}
+	if (proto != IPPROTO_UDP && proto != IPPROTO_ICMP)
+		return ENDPOINT_OTHER_PROTOCOL_S;
+	if (!(state & FLOW_ANSWERED))
+		return ENDPOINT_UNANSWERED_S;
+	if (state & FLOW_CONTINUED)
+		return ENDPOINT_STREAM_S;
+	return state & FLOW_DNS ? ENDPOINT_QUERY_S : ENDPOINT_REPLIED_S;
 }
 
 /* Whether a flow has exceeded its idle timeout. Its source port may then be reused. */
 static __always_inline int is_expired(__u32 state, __u8 proto, __u64 last_seen_ns, __u64 now)
 {
 	__s64 idle_ns = now - last_seen_ns; /* negative if another CPU has just seen a packet */
-	__s64 limit_ns = ENDPOINT_UNANSWERED_S * SECOND;
 
-	if (state & FLOW_CLOSED)
-		limit_ns = ENDPOINT_CLOSED_S * SECOND;
-	else if (proto == IPPROTO_TCP && (state & FLOW_ANSWERED))
-		limit_ns = (state & FLOW_FINS ? ENDPOINT_HALF_CLOSED_S : ENDPOINT_OPEN_S) * SECOND;
-	else if (state & FLOW_ANSWERED)
-		limit_ns = (state & FLOW_CONTINUED ? ENDPOINT_STREAM_S : ENDPOINT_QUERY_S) * SECOND;
-	return idle_ns > limit_ns;
+	return idle_ns > idle_timeout_s(state, proto) * (__s64)SECOND;
+}
+
+/* Return the flag that a reply adds to the state of a flow other than TCP. A resolver sends two queries at once, so the
+ * second reply does not make a DNS flow a stream.
+ */
+static __always_inline __u32 reply_flag(__u32 state)
+{
+	return (state & (FLOW_ANSWERED | FLOW_DNS)) == FLOW_ANSWERED ? FLOW_CONTINUED : FLOW_ANSWERED;
+}
+
+/* Return the low bits of a sequence number, never 0. */
+static __always_inline __u32 fin_mark(__u32 sequence)
+{
+	return (sequence << 1 | 1) & FIN_MASK;
+}
+
+/* Record the sequence number that will acknowledge a FIN, and clear it when that ACK passes. Until then data may be
+ * retransmitted, after pauses longer than ENDPOINT_CLOSED_S. Each side has FIN_BITS of the state.
+ */
+static __always_inline void track_fins(struct endpoint_flow *flow, struct __sk_buff *skb, const struct packet *packet,
+				       __u32 fin)
+{
+	__u32 own = ENDPOINT_FIN_SHIFT + (fin == FLOW_CLIENT_FIN ? 0 : FIN_BITS);
+	__u32 other = ENDPOINT_FIN_SHIFT + (fin == FLOW_CLIENT_FIN ? FIN_BITS : 0);
+	struct {
+		__be32 seq, ack;
+		__u8 offset;
+	} tcp;
+
+	if (bpf_skb_load_bytes(skb, L4_AT + offsetof(struct tcphdr, seq), &tcp, sizeof(tcp)))
+		return;
+	if ((packet->tcp_flags & TCP_ACK) && (flow->state >> other & FIN_MASK) == fin_mark(bpf_ntohl(tcp.ack)))
+		flow->state &= ~(FIN_MASK << other);
+	if ((packet->tcp_flags & TCP_FIN) && !(flow->state & fin))
+		flow->state |= fin | fin_mark(bpf_ntohl(tcp.seq) + skb->len - L4_AT - (tcp.offset >> 4) * 4 + 1) << own;
 }
 
 /* Update the TCP state of a flow from a packet.
@@ -131,18 +188,19 @@ static __always_inline int is_expired(__u32 state, __u8 proto, __u64 last_seen_n
  * A client in SYN-SENT resets a stale connection with the same ports on the backend. Then it retransmits its SYN, which
  * must reach the same backend: so that RST does not close the flow.
  */
-static __always_inline void track_tcp_state(struct endpoint_flow *flow, const struct packet *packet, __u32 fin)
+static __always_inline void track_tcp_state(struct endpoint_flow *flow, struct __sk_buff *skb, const struct packet *packet,
+					    __u32 fin)
 {
-	if (!(packet->tcp_flags & (TCP_FIN | TCP_RST)))
+	if (!(packet->tcp_flags & (TCP_FIN | TCP_RST)) && !(flow->state >> ENDPOINT_FIN_SHIFT))
 		return;
-	if (packet->tcp_flags & TCP_FIN)
-		flow->state |= fin;
-	if (((packet->tcp_flags & TCP_RST) && (fin == FLOW_BACKEND_FIN || (flow->state & FLOW_ANSWERED))) ||
-	    (flow->state & FLOW_FINS) == FLOW_FINS)
+	track_fins(flow, skb, packet, fin);
+	if ((packet->tcp_flags & TCP_RST) && (fin == FLOW_BACKEND_FIN || (flow->state & FLOW_ANSWERED)))
+		flow->state = (flow->state & ((1 << ENDPOINT_FIN_SHIFT) - 1)) | FLOW_CLOSED;
+	else if ((flow->state & FLOW_FINS) == FLOW_FINS)
 		flow->state |= FLOW_CLOSED;
 }
 
-static __always_inline void track_request(struct endpoint_flow *flow, const struct __sk_buff *skb,
+static __always_inline void track_request(struct endpoint_flow *flow, struct __sk_buff *skb,
 					   const struct packet *packet, __u64 now)
 {
 	/* Half-open connections are not ANSWERED: otherwise a SYN flood would hold all ports for hours. */
@@ -150,18 +208,18 @@ static __always_inline void track_request(struct endpoint_flow *flow, const stru
 		flow->state |= FLOW_ANSWERED;
 	else if (packet->proto != IPPROTO_TCP && (flow->state & FLOW_ANSWERED))
 		flow->state |= FLOW_CONTINUED;
-	track_tcp_state(flow, packet, FLOW_CLIENT_FIN);
+	track_tcp_state(flow, skb, packet, FLOW_CLIENT_FIN);
 	flow->packets += packets_in(skb);
 	flow->bytes += bytes_in(skb);
 	flow->last_seen_ns = now;
 }
 
-static __always_inline void track_reply(struct endpoint_flow *flow, const struct __sk_buff *skb,
+static __always_inline void track_reply(struct endpoint_flow *flow, struct __sk_buff *skb,
 					  const struct packet *packet)
 {
-	if (packet->proto != IPPROTO_TCP && !(flow->state & FLOW_ANSWERED))
-		flow->state |= FLOW_ANSWERED;
-	track_tcp_state(flow, packet, FLOW_BACKEND_FIN);
+	if (packet->proto != IPPROTO_TCP)
+		flow->state |= reply_flag(flow->state);
+	track_tcp_state(flow, skb, packet, FLOW_BACKEND_FIN);
 	flow->reply_packets += packets_in(skb);
 	flow->reply_bytes += bytes_in(skb);
 	flow->last_seen_ns = bpf_ktime_get_ns();

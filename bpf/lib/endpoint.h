@@ -87,8 +87,6 @@ static __always_inline int target_service(const struct nic_value *nic, const str
 		return DROP_LOST_FRAGMENT;
 	if (!service->slots)
 		return REFUSED;
-	if (is_at_limit(nic->vpc_id, config))
-		return DROP_TOO_MANY_FLOWS;
 	return choose_backend(nic, key, flow, &at, service, flow->first_seen_ns);
 }
 
@@ -112,6 +110,8 @@ static __always_inline int open_flow(const struct nic_value *nic, const struct s
 	if (problem)
 		return problem;
 	flow = barrier_ptr(flow);
+	if (is_at_limit(account_of(flow), config))
+		return DROP_TOO_MANY_FLOWS;
 	if (!resolve_backend(flow, config))
 		return DROP_NO_BACKEND_LINK;
 	problem = check_service_egress(key, barrier_ptr(flow));

@@ -12,7 +12,6 @@
 #ifndef JUNEAU_GATEWAY_H
 #define JUNEAU_GATEWAY_H
 
-#include "conntrack.h"
 #include "maps.h"
 #include "packet.h"
 
@@ -54,8 +53,6 @@ static __always_inline int target_gateway(const struct packet *packet, struct en
 		return REFUSED;
 	if (!packet->has_ports)
 		return DROP_LOST_FRAGMENT;
-	if (is_at_limit(flow->vpc_id, config))
-		return DROP_TOO_MANY_FLOWS;
 	host = nic_map.lookup(&link);
 	if (!host)
 		return DROP_GATEWAY_NOT_READY;

@@ -11,7 +11,7 @@
 
 #define PORT_TRIES 16
 
-/* The flow count of the VPC that holds the source port `reply->nat_port`; 0 if the port is free, -1 if it cannot be
+/* The flow count of the account that holds the source port `reply->nat_port`; 0 if the port is free, -1 if it cannot be
  * allocated now.
  */
 static __always_inline __s32 flow_count_of_holder(struct endpoint_reply_key *reply, __u64 now)
@@ -25,16 +25,16 @@ static __always_inline __s32 flow_count_of_holder(struct endpoint_reply_key *rep
 	flow = endpoint_flow_map.lookup(&key);
 	if (!flow || flow->nat_port != reply->nat_port || is_expired(flow->state, reply->proto, flow->last_seen_ns, now))
 		return 0;
-	return flow_count_of(flow->vpc_id) | 1; /* not 0, even if the count has drifted */
+	return flow_count_of(account_of(flow)) | 1; /* not 0, even if the count has drifted */
 }
 
 /* Allocate a source port towards the flow's backend; returns 0 if none was found. All VPCs share these ports. So if
- * none is free, take that of a VPC with more than twice as many flows: no tenant can lock out the others.
+ * none is free, take that of an account with more than twice as many flows: no tenant can lock out the others.
  */
 static __always_inline int allocate_port(struct endpoint_flow_key *key, struct endpoint_flow *flow, __u32 first, __u32 ports,
 				     __u64 now)
 {
-	__s32 load, most = 2 * flow_count_of(flow->vpc_id);
+	__s32 load, most = 2 * flow_count_of(account_of(flow));
 	struct endpoint_reply_key reply = {};
 	struct endpoint_flow_key *holder, old;
 	struct endpoint_flow *other;
@@ -58,7 +58,7 @@ static __always_inline int allocate_port(struct endpoint_flow_key *key, struct e
 		old = *holder;
 		other = endpoint_flow_map.lookup(&old);
 		if (other && other->nat_port == reply.nat_port)
-			delete_flow(&old, other->vpc_id);
+			delete_flow(&old, account_of(other));
 		endpoint_reply_map.delete(&reply);
 	}
 	return !endpoint_reply_map.insert(&reply, key); /* it fails if another CPU has just taken the port */

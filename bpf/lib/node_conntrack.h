@@ -21,12 +21,6 @@ static __always_inline int is_charged(const struct nic_value *client, const stru
 	return config->max_conntrack && (client->is_host || !is_ingress(flow));
 }
 
-/* Ingress has an account of its own, so that clients outside cannot use up a VPC's egress. */
-static __always_inline __u32 account_of(const struct endpoint_flow *flow)
-{
-	return is_ingress(flow) ? CONNTRACK_INGRESS | flow->backend_vpc_id : flow->vpc_id;
-}
-
 static __always_inline int has_conntrack_quota(const struct endpoint_flow *flow, const struct plane_config *config)
 {
 	__u32 account = account_of(flow);

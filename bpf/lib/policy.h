@@ -67,13 +67,13 @@ static __always_inline int check_new_flow(const struct policy_nic *isolation, co
 	return opened & EGRESS ? check_direction(isolation, key, peer_class, proto, EGRESS) : 0;
 }
 
-static __always_inline void remove_policy_flow(struct policy_flow_key *key, __u32 vpc_id)
+static __always_inline void remove_policy_flow(struct policy_flow_key *key, __u32 account)
 {
 	struct endpoint_load *load;
 
 	if (policy_flow_map.delete(key))
 		return;
-	load = policy_load_map.lookup(&vpc_id);
+	load = policy_load_map.lookup(&account);
 	if (load)
 		__sync_fetch_and_add(&load->flows, -1);
 	add_to_total(LOAD_POLICY, -1);
@@ -118,7 +118,7 @@ static __always_inline int track_policy_flow(struct policy_flow *flow, const str
 
 	if (packet->proto != IPPROTO_TCP) {
 		if (flow->opened != direction)
-			state |= FLOW_ANSWERED;
+			state |= reply_flag(state);
 		else if (state & FLOW_ANSWERED)
 			state |= FLOW_CONTINUED;
 	} else if (packet->tcp_flags & TCP_RST) {
@@ -171,20 +171,26 @@ static __always_inline int check_policy(const struct policy_nic *isolation, __u3
 		opened = is_known ? flow->opened : packet->error ? direction : guess_direction(&key, packet, direction);
 		problem = check_new_flow(isolation, nic, &key, packet->error && !is_known ? IPPROTO_ICMP : key.proto, opened);
 		if (problem) {
-			if (is_known) /* keep it for a minute, or its next reply would count as a request */
+			if (is_known) /* keep it for a while, or its next reply would count as a request */
 				flow->state = 0;
 			return problem;
 		}
 		if (!is_known) {
-			struct policy_flow fresh = {.epoch = epoch, .vpc_id = nic->vpc_id, .opened = opened, .last_seen_ns = now};
+			struct policy_flow fresh = {.epoch = epoch,
+						    .state = dns_flag(key.proto, packet->dst_port),
+						    .vpc_id = nic->vpc_id | (opened == INGRESS ? CONNTRACK_INGRESS : 0),
+						    .opened = opened,
+						    .last_seen_ns = now};
 
 			if (!starts_flow(packet, direction, opened))
 				return 0;
 			track_policy_flow(&fresh, packet, direction);
-			if (flow)
+			if (flow) {
+				fresh.vpc_id = flow->vpc_id; /* it is counted there */
 				*flow = fresh;
-			else
+			} else {
 				add_policy_flow(&key, &fresh, config);
+			}
 			return 0;
 		}
 		flow->epoch = epoch;

@@ -7,6 +7,16 @@
 
 #define GUARANTEED_SHARES 512
 
+/* Return the quota account of an endpoint flow. Ingress from the cluster network counts for the backend's VPC, and
+ * apart from its Pods' flows: so external clients can use up neither its egress nor the quota of another VPC.
+ */
+static __always_inline __u32 account_of(const struct endpoint_flow *flow)
+{
+	if (flow->vpc_id == JUNEAU_DEFAULT_VPC && flow->backend_vpc_id != JUNEAU_DEFAULT_VPC)
+		return CONNTRACK_INGRESS | flow->backend_vpc_id;
+	return flow->vpc_id;
+}
+
 /* `table`: enum load_table. */
 static __always_inline void add_to_total(__u32 table, __s32 change)
 {

@@ -6,12 +6,14 @@ import os
 import signal
 import socket
 import struct
+import time
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
+from ipaddress import IPv4Address
 from pathlib import Path
 
 import pytest
-from endpoint_lab import BACKEND_PORT, TIMEOUT_S, EndpointLab, pod, service
+from endpoint_lab import BACKEND_PORT, TIMEOUT_S, EndpointLab, pod, received, service
 from gateway_lab import PUBLIC, gateway, routes
 from manifest_text import subnet, vpc
 from waiting import wait_until, wait_until_gone
@@ -23,11 +25,14 @@ from juneau.node.linux import conntrack, conntrack_quota
 from juneau.node.linux.netns import run_inside
 from juneau.node.observe import client
 from juneau.packetplane.bpf import abi
+from juneau.packetplane.flows import expiry
 from juneau.packetplane.maps import pinned
+from juneau.packetplane.maps.prediction import TracePacket
 
 pytestmark = pytest.mark.root
 
 NODE, NODE_PORT, API = str(NODE_ADDRESS), 30_001, "10.96.0.1"
+UDP_NODE_PORT = 30_002
 TENANTS = "blue", "green", "red"
 ISOLATION = """{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: closed},
   spec: {podSelector: {matchLabels: {app: blue}}, policyTypes: [Egress]}}"""
@@ -41,6 +46,8 @@ def objects():
         yield from (subnet(name, name), gateway(name), routes(name, "0.0.0.0/0"), pod(name, name, app=name))
     port = f"[{{port: 80, targetPort: {BACKEND_PORT}, nodePort: {NODE_PORT}}}]"
     yield service("blue", "blue", ports=port, more=", type: NodePort")
+    port = f"[{{port: 80, protocol: UDP, targetPort: {BACKEND_PORT}, nodePort: {UDP_NODE_PORT}}}]"
+    yield service("green", "green", ports=port, more=", type: NodePort")
     yield from (pod("ordinary"), pod("node", on_node=True))
 
 
@@ -62,16 +69,26 @@ class ConntrackLab:
         with self.map(abi.CONNTRACK_MAP) as charged:
             return charged.items()
 
-    def age(self, spec, struct_name, field):
-        """Set a time to the boot of the machine, in all entries that have one."""
+    def age(self, spec, struct_name, field, seconds=10**7):
+        """Set a time to `seconds` ago, in all entries that have one."""
+        earlier = struct.pack("=q", time.monotonic_ns() - seconds * 10**9)
         start, size = abi.place(struct_name, field)
         with self.map(spec) as opened:
             for key, value in opened.items().items():
                 if any(value[start : start + size]):
-                    opened.set(key, value[:start] + struct.pack("=q", -(10**15)) + value[start + size :])
+                    opened.set(key, value[:start] + earlier + value[start + size :])
 
-    def expire_flows(self):
-        self.age(abi.ENDPOINT_FLOW_MAP, "endpoint_flow", "last_seen_ns")
+    def expire_flows(self, seconds=10**7):
+        self.age(abi.ENDPOINT_FLOW_MAP, "endpoint_flow", "last_seen_ns", seconds)
+
+    def flows(self):
+        with self.map(abi.ENDPOINT_FLOW_MAP) as flows:
+            return [abi.EndpointFlowValue.unpack(value) for value in flows.items().values()]
+
+    def udp_server(self, port):
+        made = run_inside(self.netns, partial(socket.socket, type=socket.SOCK_DGRAM))
+        made.bind((PUBLIC, port))
+        return made
 
     def wait_until_free(self):
         wait_until_gone(lambda: self.entries() or self.charged())
@@ -161,6 +178,55 @@ def test_expired_flows_lose_their_entries(scene):
             scene.wait_until_free()
 
 
+def exchange(client, server, to, replies=1):
+    """Send a request and its replies. Return the source that the server sees."""
+    for end in (client, server):
+        end.settimeout(TIMEOUT_S)
+    client.sendto(b"?", to)
+    source = server.recvfrom(1)[1]
+    for _ in range(replies):
+        server.sendto(b"!", source)
+        assert client.recv(1) == b"!"
+    return source
+
+
+@pytest.mark.parametrize(("replies", "idle_s"), [(1, 11), (2, 61)], ids=["one reply", "a stream of replies"])
+@pytest.mark.parametrize("path", ["gateway", "node port"])
+def test_an_idle_udp_flow_outlasts_a_dns_query(scene, path, replies, idle_s):
+    """TURN, SIP and WireGuard need their source port, and what the server sends between two keepalives."""
+    lab, is_egress = scene.lab, path == "gateway"
+    to = (PUBLIC, 3_478) if is_egress else (NODE, UDP_NODE_PORT)
+    with (
+        scene.udp_server(53) as dns,
+        lab.receive("blue") as resolver,
+        scene.udp_server(to[1]) if is_egress else lab.receive("green", BACKEND_PORT) as server,
+        lab.receive("blue" if is_egress else "ordinary") as client,
+    ):
+        exchange(resolver, dns, (PUBLIC, 53), replies)
+        source = exchange(client, server, to, replies)
+        scene.expire_flows(idle_s)
+        wait_until(lambda: 53 not in [flow.backend_port for flow in scene.flows()])
+        assert lab.fate(lambda: server.sendto(b"x", source), lambda: received(client)) == "x"
+        assert exchange(client, server, to) == source
+
+
+def test_a_closed_connection_lasts_until_its_last_data_is_acknowledged(scene):
+    lose = "add table ip loss; add chain ip loss inbound { type filter hook input priority 0; policy drop; }"
+    with scene.connections("blue", 1) as [(client, server)]:
+        client.shutdown(socket.SHUT_WR)
+        assert server.recv(1) == b""
+        scene.lab.run("blue", "nft", lose).check_returncode()
+        try:
+            server.sendall(b"last")
+            server.shutdown(socket.SHUT_WR)
+            wait_until(lambda: scene.flows()[0].state & abi.FlowState.CLOSED)
+            assert not expiry.is_expired(socket.IPPROTO_TCP, scene.flows()[0].state, 119 * 10**9)
+        finally:
+            scene.lab.run("blue", "nft", "delete table ip loss").check_returncode()
+        assert client.recv(4) == b"last"
+        scene.wait_until_free()
+
+
 def test_evicted_flows_lose_their_entries(scene):
     with scene.connections("blue", 5), scene.map(abi.ENDPOINT_FLOW_MAP) as flows:
         for key in flows.items():
@@ -227,6 +293,30 @@ def test_tenants_cannot_fill_the_table_or_lock_each_other_out(scene):
         assert lab.send(*pairs[0]) == "x"
     scene.expire_flows()
     wait_until(lambda: lab.ask("blue", API) == "answered")
+
+
+def test_a_flood_on_a_node_port_locks_out_neither_other_vpcs_nor_the_pods_of_its_own(scene):
+    lab, plane = scene.lab, scene.lab.lab.node.plane
+    maps = plane.maps
+    share = maps.config.max_flows
+    maps.configure(max_flows=50)
+    try:
+        with lab.listen("blue"), lab.receive("green", BACKEND_PORT) as backend, ExitStack() as clients:
+            for _ in range(60):
+                clients.enter_context(lab.receive("ordinary")).sendto(b"x", (NODE, UDP_NODE_PORT))
+            assert [received(backend) for _ in range(51)] == ["x"] * 50 + [""]
+            for _ in plane._upkeep.run():  # it corrects the counts
+                pass
+            assert lab.ask_udp("ordinary", NODE, UDP_NODE_PORT, backend) == "bpf.too_many_flows"
+            addresses = IPv4Address(PUBLIC), IPv4Address(abi.NODE_PORT_BASE + UDP_NODE_PORT)
+            traced = TracePacket(maps.config.host_ifindex, *addresses, UDP_NODE_PORT, socket.IPPROTO_UDP)
+            assert plane.predict(traced).counter is abi.PlaneCounter.DROP_TOO_MANY_FLOWS
+            assert lab.ask("ordinary", NODE, NODE_PORT) == "answered"
+            assert lab.ask("green", API) == "answered"
+    finally:
+        maps.configure(max_flows=share)
+        # Dropped packets have opened no flow, so their entries are left to the kernel's timeout.
+        lab.inside("node", lambda: conntrack.delete(conntrack.entries(socket.IPPROTO_UDP, UDP_NODE_PORT)))
 
 
 def test_a_new_daemon_deletes_stale_entries_and_those_of_an_earlier_version(tmp_path):

@@ -23,12 +23,16 @@ ROUTE_TABLE_BITS: Final = 32
 
 ENDPOINT_CLOSED_S: Final = 2
 ENDPOINT_QUERY_S: Final = 10
+ENDPOINT_REPLIED_S: Final = 30
 ENDPOINT_UNANSWERED_S: Final = 60
 ENDPOINT_STREAM_S: Final = 120
+ENDPOINT_HANDSHAKE_S: Final = 120
+ENDPOINT_OTHER_PROTOCOL_S: Final = 600
 ENDPOINT_HALF_CLOSED_S: Final = 3_600
-ENDPOINT_OPEN_S: Final = 86_400
-"""Idle timeouts of a flow to an endpoint, in this order: closed; UDP with one request and its reply;
-unreplied; other UDP; half-closed TCP; established TCP. The flow holds its source port until then."""
+ENDPOINT_OPEN_S: Final = 432_000
+"""Idle timeouts of flows: see juneau_abi.h. A flow holds its source port until then."""
+ENDPOINT_FIN_SHIFT: Final = 8
+"""The bits of a flow's state from this one on are 0 unless a FIN is unacknowledged."""
 ENDPOINT_REMOVED_AT_ONCE: Final = 64
 """Maximum number of flow keys in one input frame of `remove_flows` and `remove_policy_flows`."""
 ENDPOINT_FLOWS: Final = 262_144
@@ -437,6 +441,7 @@ class FlowState(IntFlag):
     CONTINUED = 16
     ACK_SENT = 32
     ACK_RECEIVED = 64
+    DNS = 128
 
 
 class EndpointFlowKey(NamedTuple):

@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping
 from ipaddress import IPv4Address
 from typing import Final, NamedTuple, TypeAlias
 
+from juneau.model.ids import DEFAULT_VPC_ID
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.bpf.maps import cut
 from juneau.packetplane.flows import expiry, flow_counts
@@ -23,11 +24,11 @@ _IFINDEX, _ENDPOINT = (
     abi.column("endpoint_flow_key", "ifindex"),
     abi.column("endpoint_flow_key", "endpoint_ip"),
 )
-_VPC = abi.column("endpoint_flow", "vpc_id")
+_VPC, _BACKEND_VPC = abi.column("endpoint_flow", "vpc_id"), abi.column("endpoint_flow", "backend_vpc_id")
 _OVER: Final = expiry.finder("endpoint_flow_key", "endpoint_flow")
 
-_Group: TypeAlias = tuple[int, int, int]
-"""What flows are counted by: interface, VPC and address of the endpoint."""
+_Group: TypeAlias = tuple[int, int, int, int]
+"""What flows are counted by: interface, VPC, address of the endpoint, and the backend's VPC."""
 
 
 class EndpointFlowCollector(expiry.FlowCollector):
@@ -63,7 +64,7 @@ class EndpointFlowCollector(expiry.FlowCollector):
         yield
         for keys, values in self._flows.batches(expiry.BATCH_ENTRIES):
             yield
-            groups = [*zip(_IFINDEX(keys), _VPC(values), _ENDPOINT(keys), strict=True)]
+            groups = [*zip(_IFINDEX(keys), _VPC(values), _ENDPOINT(keys), _BACKEND_VPC(values), strict=True)]
             found.update(groups)
             for places in expiry.remove(self._removal_fd, self._flows, keys, _OVER(keys, values, self._gone)):
                 removed.update(groups[place] for place in places)
@@ -91,20 +92,26 @@ class EndpointFlowCollector(expiry.FlowCollector):
     def _publish(
         self, found: Counter[_Group], removed: Counter[_Group], loaded: Mapping[int, int]
     ) -> Iterator[None]:
-        """`loaded`: BPF's flow count of each VPC at the start of the pass."""
+        """`loaded`: BPF's flow count of each account at the start of the pass."""
         ports: Counter[tuple[int, int]] = Counter()
         flows: Counter[int] = Counter()
         gone = set()
         for group, count in found.items():
-            ifindex, vpc_id, endpoint = group
+            ifindex, vpc_id, endpoint, backend_vpc_id = group
             ports[vpc_id, endpoint] += count - removed[group]
-            flows[vpc_id] += count
+            flows[_account(vpc_id, backend_vpc_id)] += count
             if self._nics.get(abi.u32(ifindex)) is None:
                 gone.add(ifindex)
             yield
         self._source_ports, self._gone = ports, gone
         yield from flow_counts.correct(self._loads, loaded, flows)
         flow_counts.correct_total(self._total_loads, abi.LoadTable.ENDPOINT, self._loads)
+
+
+def _account(vpc_id: int, backend_vpc_id: int) -> int:
+    """As `account_of` in quota.h."""
+    is_ingress = vpc_id == DEFAULT_VPC_ID != backend_vpc_id
+    return abi.CONNTRACK_INGRESS | backend_vpc_id if is_ingress else vpc_id
 
 
 class _Totals(NamedTuple):

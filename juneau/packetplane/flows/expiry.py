@@ -20,7 +20,8 @@ _SECOND_NS: Final = 1_000_000_000
 _ETHERNET: Final = bytes(14)
 _CLOSED, _ANSWERED, _TCP = int(abi.FlowState.CLOSED), int(abi.FlowState.ANSWERED), int(Protocol.TCP)
 _FINS: Final = int(abi.FlowState.CLIENT_FIN | abi.FlowState.BACKEND_FIN)
-_CONTINUED: Final = int(abi.FlowState.CONTINUED)
+_CONTINUED, _DNS = int(abi.FlowState.CONTINUED), int(abi.FlowState.DNS)
+_DATAGRAMS: Final = int(Protocol.UDP), int(Protocol.ICMP)
 """Plain numbers: `&` with an enum takes a microsecond, and this is done for each flow."""
 
 
@@ -74,12 +75,19 @@ def remove(removal_fd: int, flows: BpfMap, keys: memoryview, places: list[int]) 
 
 def is_expired(proto: int, state: int, idle_ns: int) -> bool:
     """Return whether a flow has exceeded its idle timeout, as `is_expired` in conntrack.h does."""
-    if state & _CLOSED:
-        limit_s = abi.ENDPOINT_CLOSED_S
-    elif proto == _TCP and state & _ANSWERED:
-        limit_s = abi.ENDPOINT_HALF_CLOSED_S if state & _FINS else abi.ENDPOINT_OPEN_S
-    elif state & _ANSWERED:
-        limit_s = abi.ENDPOINT_STREAM_S if state & _CONTINUED else abi.ENDPOINT_QUERY_S
-    else:
+    if proto == _TCP:
+        if state & _CLOSED:
+            limit_s = abi.ENDPOINT_HANDSHAKE_S if state >> abi.ENDPOINT_FIN_SHIFT else abi.ENDPOINT_CLOSED_S
+        elif state & _ANSWERED:
+            limit_s = abi.ENDPOINT_HALF_CLOSED_S if state & _FINS else abi.ENDPOINT_OPEN_S
+        else:
+            limit_s = abi.ENDPOINT_HANDSHAKE_S
+    elif proto not in _DATAGRAMS:
+        limit_s = abi.ENDPOINT_OTHER_PROTOCOL_S
+    elif not state & _ANSWERED:
         limit_s = abi.ENDPOINT_UNANSWERED_S
+    elif state & _CONTINUED:
+        limit_s = abi.ENDPOINT_STREAM_S
+    else:
+        limit_s = abi.ENDPOINT_QUERY_S if state & _DNS else abi.ENDPOINT_REPLIED_S
     return idle_ns > limit_s * _SECOND_NS

@@ -1,4 +1,4 @@
-"""Per-VPC flow counts. BPF maintains them, and a periodic scan of the flow map corrects drift."""
+"""Flow counts by quota account. BPF maintains them, and a periodic scan of the flow map corrects drift."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ def correct(loads: BpfMap, before: Mapping[int, int], counted: Mapping[int, int]
     BPF has changed them since. The scan's result corrects a count only if it lies outside the interval
     between the old and the current value.
     """
-    for vpc_id in before.keys() | counted.keys():
-        key, found = abi.u32(vpc_id), counted.get(vpc_id, 0)
+    for account in before.keys() | counted.keys():
+        key, found = abi.u32(account), counted.get(account, 0)
         now = _signed(loads.get(key) or bytes(4))
-        low, high = sorted((before.get(vpc_id, 0), now))
+        low, high = sorted((before.get(account, 0), now))
         right = max(0, now + found - min(max(found, low), high))
         if not right and not found:
             loads.delete(key)
@@ -32,7 +32,7 @@ def correct(loads: BpfMap, before: Mapping[int, int], counted: Mapping[int, int]
 
 
 def correct_total(totals: BpfMap, table: abi.LoadTable, loads: BpfMap) -> None:
-    """Set the total of a table to the sum of its per-VPC counts, `loads`."""
+    """Set the total of a table to the sum of its accounts, `loads`."""
     totals.set(abi.u32(table), abi.u32(sum(max(0, load) for load in read(loads).values())))
 
 

@@ -154,7 +154,17 @@ class Predictor:
         self._private[abi.SERVICE_MAP].set(service.pack(), abi.ServiceValue(slots=1).pack())
         for number in range(abi.ServiceValue.unpack(found).slots if found else 0):
             self._copy(abi.SLOT_MAP, service.slot(number), service.slot(0))
+            self._copy_ingress_account(service)
             yield number
+
+    def _copy_ingress_account(self, service: abi.ServiceKey) -> None:
+        """Flows from the cluster network count for the VPC of the offered backend."""
+        address = self._private[abi.SLOT_MAP].get(service.slot(0))
+        if address and (backend := self._maps[abi.BACKEND_MAP].get(service.pack() + address)):
+            [vpc_id] = abi.column("backend_value", "vpc_id")(memoryview(backend))
+            account = abi.u32(abi.CONNTRACK_INGRESS | vpc_id)
+            for spec in (abi.ENDPOINT_LOAD_MAP, abi.CONNTRACK_LOAD_MAP):
+                self._copy(spec, account, account)
 
     def _send(self, probe: TracePacket, nic: abi.NicValue, mac: bytes, number: int) -> Prediction:
         """`number`: selects the source port, so that each packet of a probe has its own flow."""

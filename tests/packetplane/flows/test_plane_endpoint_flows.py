@@ -181,7 +181,8 @@ def test_user_space_and_bpf_agree_on_when_a_flow_expires(scene: Scene) -> None:
         value for name, value in vars(abi).items() if name.startswith("ENDPOINT_") and name.endswith("_S")
     ]
     results = set()
-    for proto, state, limit, more in product((6, 17), range(32), limits, (-2, 0.5)):
+    states = [*range(32), 129, 145, 15 | 1 << abi.ENDPOINT_FIN_SHIFT]
+    for proto, state, limit, more in product((1, 6, 17, 132), states, set(limits), (-2, 0.5)):
         at = abi.EndpointFlowKey.unpack(key)._replace(proto=proto).pack()
         began = time.monotonic()
         scene.flows.set(at, aged(value, limit + more, state))
@@ -200,18 +201,24 @@ def test_user_space_and_bpf_agree_on_when_a_flow_expires(scene: Scene) -> None:
 @pytest.mark.parametrize(
     ("proto", "state", "seconds"),
     [
-        (6, abi.FlowState.ANSWERED, 24 * 3600),
+        (6, 0, 120),
+        (6, abi.FlowState.ANSWERED, 5 * 24 * 3600),
         (6, abi.FlowState.ANSWERED | abi.FlowState.BACKEND_FIN, 3600),
         (17, abi.FlowState.ANSWERED | abi.FlowState.CONTINUED, 120),
+        (17, abi.FlowState.ANSWERED, 30),
+        (17, 0, 60),
+        (1, abi.FlowState.ANSWERED, 30),
+        (132, abi.FlowState.ANSWERED, 600),
     ],
 )
-def test_idle_flows_last_as_long_as_with_kube_proxy(proto: int, state: int, seconds: int) -> None:
+def test_idle_flows_last_as_long_as_on_linux_and_with_kube_proxy(
+    proto: int, state: int, seconds: int
+) -> None:
     assert not expiry.is_expired(proto, state, (seconds - 1) * 10**9)
     assert expiry.is_expired(proto, state, (seconds + 1) * 10**9)
 
 
-def test_a_request_and_its_reply_keep_the_port_for_a_short_time(scene: Scene) -> None:
-    """Otherwise a few hundred DNS queries a second would take all source ports."""
+def test_a_request_after_a_reply_makes_a_flow_a_stream(scene: Scene) -> None:
     with running(scene.backend, ECHO):
         for requests in (1, 2):
             scene.client.python(ASK % (20_000 + requests, requests))

@@ -421,7 +421,8 @@ def test_a_closed_connection_leaves_nothing(scene: Scene, ending: tuple[int, ...
         assert len(scene.tracked()) == 1
         assert side(flags) == "switched"
     assert not scene.tracked()
-    assert scene.world.plane.maps.opened[abi.POLICY_LOAD_MAP].get(abi.u32(OWN.vpc_id)) == bytes(4)
+    ingress = abi.u32(abi.CONNTRACK_INGRESS | OWN.vpc_id)
+    assert scene.world.plane.maps.opened[abi.POLICY_LOAD_MAP].get(ingress) == bytes(4)
 
 
 def test_idle_flows_admit_nothing_and_are_removed(scene: Scene) -> None:
@@ -461,6 +462,41 @@ def test_a_vpc_above_its_flow_quota_gets_no_more_permissions(scene: Scene) -> No
         assert [of_other_vpc.open(), of_other_vpc.answer()] == ["to_peer"] * 2
     finally:
         maps.configure(max_flows=share)
+
+
+def test_a_flood_of_clients_leaves_a_pod_the_quota_for_its_own_flows(scene: Scene) -> None:
+    maps = scene.world.plane.maps
+    scene.policies.put(ADMITS)
+    share, before = maps.config.max_flows, scene.world.counts()
+    maps.configure(max_flows=2)
+    try:
+        assert {scene.flow(scene.client, scene.server, 80).open() for _ in range(3)} == {"switched"}
+        assert (scene.world.counts() - before)["untracked"] == 1
+        own = scene.flow(scene.server, scene.other, 53, UDP)
+        assert [own.open(), own.answer()] == ["switched"] * 2
+    finally:
+        maps.configure(max_flows=share)
+
+
+@pytest.mark.parametrize(
+    ("port", "replies", "seconds"), [(3_478, 1, 30), (3_478, 2, 120), (53, 1, 10), (53, 2, 10)]
+)
+def test_udp_replies_are_admitted_as_long_as_on_linux_except_for_dns(
+    scene: Scene, port: int, replies: int, seconds: int
+) -> None:
+    def answer_after(idle_s: int) -> str:
+        [(key, value)] = scene.tracked().items()
+        earlier = (time.monotonic_ns() - idle_s * 10**9) % 2**64
+        flows.set(key, abi_policy.FLOW.pack(*abi_policy.FLOW.unpack(value)[:-1], earlier))
+        return flow.answer()
+
+    scene.policies.put(ADMITS)
+    flows = scene.world.plane.maps.opened[abi.POLICY_FLOW_MAP]
+    flow = scene.flow(scene.server, scene.other, port, UDP)
+    assert {flow.open(), *(flow.answer() for _ in range(replies))} == {"switched"}
+    assert answer_after(seconds + 1) == "policy_ingress"
+    began = time.monotonic()
+    assert answer_after(seconds - 5) == "switched" or time.monotonic() - began > 5
 
 
 def test_a_denied_peer_cannot_use_up_flows(scene: Scene) -> None:
