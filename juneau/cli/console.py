@@ -23,6 +23,8 @@ FAILED: Final = 1
 """Exit status: the command was tried and failed."""
 USAGE: Final = 2
 """Exit status: the command was not tried, because options, manifests or permissions are wrong."""
+PARTLY_TRACED: Final = "allowed as far as traced"
+"""What `trace` prints instead of `passes` if it has seen only a part of the path."""
 
 P = ParamSpec("P")
 R = TypeVar("R")

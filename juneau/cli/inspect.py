@@ -11,6 +11,7 @@ import typer
 from juneau.cli import completion
 from juneau.cli.console import (
     FAILED,
+    PARTLY_TRACED,
     Format,
     OutputOption,
     aligned,
@@ -286,7 +287,9 @@ def trace(
     source: Annotated[
         str,
         typer.Option(
-            "--from", autocompletion=completion.pods, help="The Pod that sends: NAME or NAMESPACE/NAME."
+            "--from",
+            autocompletion=completion.pods,
+            help="The client: a Pod as NAME or NAMESPACE/NAME, or an external address.",
         ),
     ],
     target: Annotated[
@@ -305,10 +308,13 @@ def trace(
     if output is Format.json:
         emit_json(found)
     else:
-        result = f"{found['result']} ({found['counter']})" if found["counter"] else found["result"]
+        rest = [*found.get("not_traced", ()), *(f"the tunnel to {node}" for node in found.get("nodes", ()))]
+        rest = rest if found["result"] == "passes" else []
+        result = PARTLY_TRACED if rest else found["result"]
+        result += f" ({found['counter']})" if found["counter"] else ""
         rows = [("from", found["from"]), ("to", found["to"]), *(("through", step) for step in found["path"])]
         rows += [("result", result), ("cause", found["cause"]), ("try", found["advice"])]
-        rows += [("note", found.get("note", ""))]
+        rows += [*(("note", f"not traced: {part}") for part in rest), ("note", found.get("note", ""))]
         print("\n".join(f"{label:8} {text}" for label, text in rows if text))
     if found["result"] != "passes":
         raise typer.Exit(1)

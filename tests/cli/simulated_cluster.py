@@ -33,6 +33,8 @@ from juneau.control.controllers.manager import Manager
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.lab.kube.core_kinds import EndpointSliceController
 from juneau.model.addressing import InstalledService
+from juneau.model.ids import Mac
+from juneau.node.linux.host_network import HOST_LINK_ADDRESS, HostNetwork
 from juneau.node.node import Node
 from juneau.node.observe.trace import Untraceable, trace
 from juneau.node.sync import view_builder
@@ -104,6 +106,8 @@ class SimulatedCluster(Cluster):
         self.down: set[str] = set()
         """Our own Pods that are not ready: `controller`, `webhook`, and the names of nodes."""
         self.view_age_s = 0
+        self.has_host_link = False
+        """Nodes have `juneau0`, the interface between the packet plane and the host network."""
         self.events: list[str] = []
         self.tunnels: list[tuple[str, str]] = []
         """Those that were tested."""
@@ -118,6 +122,10 @@ class SimulatedCluster(Cluster):
     def delete(self, kind: type[res.Resource], name: str, namespace: str = "") -> None:
         self._runner.run(self.store.delete(kind, name, namespace))
         self.apply()
+
+    def set_status(self, resource: res.Service, status: Item) -> None:
+        changed = resource.model_copy(update={"status": type(resource.status).model_validate(status)})
+        self._runner.run(self.store.update_status(changed))
 
     def run(self, command: str) -> Report:
         self.objects, self._read = Objects(), set()
@@ -203,9 +211,12 @@ class SimulatedCluster(Cluster):
             for number, (key, each) in enumerate(view.pods.items(), 100)
             if each.node == name and key in started
         ]
+        tenant, mac = view.tenant(view.subnets["default"]), Mac("02:00:00:00:00:90")
+        host = Nic(90, "juneau0", tenant, HOST_LINK_ADDRESS.ip, mac, is_host=True)
+        host_link = patch.object(HostNetwork, "nic", return_value=host if self.has_host_link else None)
         link = patch("juneau.packetplane.tunnel.open_tunnel", return_value=_TUNNEL)
         predict = staticmethod(partial(bpf_prediction.predict, self._maps))
-        with patch.object(PacketPlane, "predict", predict), link:
+        with patch.object(PacketPlane, "predict", predict), link, host_link:
             self._maps.clear()
             settings = PlaneSettings(pin_path="/nonexistent/juneau", tunnel_name="juneau-none")
             node = Node(PacketPlane(settings, _Program(), NoTap()), [DnsService(upstreams=[])])

@@ -218,8 +218,8 @@ SERVICES = {
     "a Pod in the node's network is not to be deleted": Case(
         "web:80",
         [LABELLED, pod("web", spec={"hostNetwork": True}), service("web")],
-        "belongs to Vpc blue, but its Pods are in Vpc default",
-        "kubectl annotate",
+        "belongs to Vpc blue, but its Pods have hostNetwork",
+        "remove hostNetwork; or else set",
     ),
     "its Pods are older than the label": Case(
         "web:80",

@@ -83,10 +83,12 @@ def _about(cluster: Cluster, traced: Mapping[str, Any]) -> Resource | None:
     return cluster.get(res.BY_KIND[kind], *name) if kind else None
 
 
-def root_causes(cluster: Cluster, source: Pod, traced: Mapping[str, Any], target: str = "") -> list[Finding]:
+def root_causes(
+    cluster: Cluster, vpc: str, node: str, traced: Mapping[str, Any], target: str = ""
+) -> list[Finding]:
     """Return the problems that explain a node's cause. Other problems of the same objects are left out.
 
-    `target`: ADDRESS:PORT/PROTOCOL, if the node has traced a packet.
+    `vpc`: the client's. `node`: the one that has traced. `target`: ADDRESS:PORT/PROTOCOL, for a packet.
     """
     about = _about(cluster, traced)
     address, _, port = target.partition(":")
@@ -94,19 +96,17 @@ def root_causes(cluster: Cluster, source: Pod, traced: Mapping[str, Any], target
         case Reason.NO_BACKEND, Service() as service:
             return list(services.backends(cluster, service, port))
         case Reason.DENIED, Service() as service:
-            return services.closed_by_mistake(cluster, service, cluster.vpc_of(source))
+            return services.closed_by_mistake(cluster, service, vpc)
         case Reason.NOT_READY, Pod() as pod:
             return list(pod_checks.no_address(cluster, pod)) or list(pod_checks.not_started(cluster, pod))
-        case Reason.NOT_READY, res.Vpc() as vpc:  # the node has no address there
-            attachments = cluster.objects.referring(res.ServiceNATAttachment, vpc)
-            waiting: list[Resource] = [
-                each for each in attachments if each.spec.node_name == source.spec.node_name
-            ]
-            return _not_ready(cluster, [vpc]) or _not_ready(cluster, waiting)
+        case Reason.NOT_READY, res.Vpc() as provider:  # the node has no address there
+            attachments = cluster.objects.referring(res.ServiceNATAttachment, provider)
+            waiting: list[Resource] = [each for each in attachments if each.spec.node_name == node]
+            return _not_ready(cluster, [provider]) or _not_ready(cluster, waiting)
         case Reason.NOT_READY, Resource() as other:
             return _not_ready(cluster, [other])
-        case Reason.NO_ATTACHMENT, res.Vpc() as vpc:
-            return _not_ready(cluster, [*cluster.objects.referring(res.TransitGatewayAttachment, vpc)])
+        case Reason.NO_ATTACHMENT, res.Vpc() as peer:
+            return _not_ready(cluster, [*cluster.objects.referring(res.TransitGatewayAttachment, peer)])
         case Reason.NO_SUBNET, _:
             return _not_ready(
                 cluster, [s for s in cluster.all(res.Subnet) if IPv4Address(address) in s.spec.cidr]

@@ -106,7 +106,10 @@ def describe(
 @app.command()
 def trace(
     context: typer.Context,
-    source: Annotated[str, typer.Option("--from", help="The Pod that sends: NAME or NAMESPACE/NAME.")],
+    source: Annotated[
+        str,
+        typer.Option("--from", help="The client: a Pod as NAME or NAMESPACE/NAME, or an external address."),
+    ],
     target: Annotated[
         str,
         typer.Option(
@@ -114,6 +117,7 @@ def trace(
         ),
     ],
     output: OutputOption = Format.table,
+    node: Annotated[str, typer.Option(help="The node at which an external client's packet arrives.")] = "",
 ) -> None:
     """Say which rule, route or missing backend stops a packet.
 
@@ -122,7 +126,7 @@ def trace(
     cluster: Cluster = context.obj
     if "://" in target:
         fail(f"--to {target}: write the host and the port, such as web:80, instead of a URL", USAGE)
-    path = Trace(cluster, cluster.find(Pod, source))
+    path = Trace(cluster, source, node)
     found = path.to(target)
     report([*path.facts, *objects.notes(cluster)], found, output)
 

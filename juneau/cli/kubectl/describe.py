@@ -5,7 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from juneau.cli.kubectl import checks, describe_policies, pod_checks, services, system_pod_checks
+from juneau.cli.kubectl import (
+    checks,
+    describe_policies,
+    pod_checks,
+    service_exposure,
+    services,
+    system_pod_checks,
+)
 from juneau.cli.kubectl.cluster_client import Cluster, Forbidden
 from juneau.cli.kubectl.findings_report import Fact, Finding
 from juneau.cli.kubectl.pod_readiness import has_ended, state
@@ -60,7 +67,10 @@ def sections(cluster: Cluster, resource: Resource) -> Iterator[Iterable[Fact]]:
             yield describe_policies.of_policy(cluster, resource)
         case Service():
             yield _service(resource)
+            yield service_exposure.facts(resource)
             yield _callers(cluster, resource)
+            yield service_exposure.client_addresses(cluster, resource)
+            yield service_exposure.isolation(cluster, resource)
             yield _selected(cluster, resource)
         case Subnet():
             yield _subnet(cluster, resource)
@@ -151,6 +161,8 @@ def place(cluster: Cluster, pod: Pod) -> str:
 
 
 def _network(cluster: Cluster, pod: Pod) -> str:
+    if pod.spec.host_network:
+        return "in the node's network (hostNetwork)"
     vpc = cluster.vpc_of(pod)
     network = "in the cluster network" if vpc == DEFAULT_VPC else f"in Subnet {pod.subnet} of Vpc {vpc}"
     has_foreign_address = pod.status.pod_ip and list(pod_checks.no_address(cluster, pod))
@@ -178,9 +190,15 @@ def _pod_routes(cluster: Cluster, pod: Pod) -> Iterator[Fact]:
 
 def _service(service: Service) -> Iterator[Fact]:
     yield "vpc", service.vpc
+    yield "type", service.spec.type
     yield "address", service.spec.external_name or service.spec.cluster_ip
     for port in service.spec.ports:
         yield "port", f"{port.port}/{port.protocol.lower()} to {port.target_port or port.port}"
+    for port in service.spec.ports:
+        yield (
+            "node port",
+            f"{port.node_port}/{port.protocol.lower()} for port {port.port}" * bool(port.node_port),
+        )
 
 
 def _callers(cluster: Cluster, service: Service) -> Iterator[Fact]:

@@ -151,7 +151,9 @@ def _of_service(cluster: Cluster, pod: Pod, answer: DnsResult) -> Iterator[Findi
         return
     traced = cluster.ask(pod.spec.node_name, "trace", source=f"{pod.namespace}/{pod.name}", target=name)
     if traced["result"] == "unknown name":
-        yield from checks.root_causes(cluster, pod, traced) or [checks.of_node(cluster, traced)]
+        yield from checks.root_causes(cluster, cluster.vpc_of(pod), pod.spec.node_name, traced) or [
+            checks.of_node(cluster, traced)
+        ]
     elif not is_local:  # the node has used the usual search list
         searches = " ".join(pod.spec.dns_config.searches) or "empty"
         cause = f"the search list of {pod} ({searches}) does not expand {name} to the Service's name"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Final
 
-from juneau.cli.kubectl import conditions, pod_checks, system_pod_checks
+from juneau.cli.kubectl import conditions, pod_checks, service_exposure, system_pod_checks
 from juneau.cli.kubectl.cluster_client import Cluster
 from juneau.cli.kubectl.findings_report import Finding
 from juneau.cli.kubectl.pod_readiness import containers, has_ended, state
@@ -36,6 +36,7 @@ def check(cluster: Cluster, service: Service) -> Iterator[Finding]:
     if closed := ingress.closed(cluster.objects, service):
         yield Finding(f"{service}: {closed.cause}", closed.hint)
     yield from backends(cluster, service)
+    yield from service_exposure.denied_clients(cluster, service)
 
 
 def misspelt_annotations(service: Service) -> Iterator[Finding]:
@@ -138,6 +139,13 @@ def _elsewhere(cluster: Cluster, service: Service) -> Iterator[Finding]:
     running = _running(cluster, service) if service.spec.type != "ExternalName" else []
     vpcs = sorted({cluster.vpc_of(pod) for pod in running})
     if not vpcs or service.vpc in vpcs:
+        return
+    if all(pod.spec.host_network for pod in running):
+        cause = (
+            f"{service} belongs to Vpc {service.vpc}, but its Pods have hostNetwork, so they are in no Subnet"
+        )
+        advice = f"remove hostNetwork; or else set {ANNOTATION}vpc={DEFAULT_VPC} on the Service"
+        yield Finding(cause, f"{advice}, and create a VpcEndpoint for it in Vpc {service.vpc}")
         return
     cause = f"{service} belongs to Vpc {service.vpc}, but its Pods are in Vpc {', '.join(vpcs)}"
     command = f"kubectl annotate --overwrite -n {service.namespace} service/{service.name} {ANNOTATION}vpc="

@@ -6,17 +6,19 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
-from juneau.cli.kubectl import checks, dns_query, pod_checks, system_pod_checks, vxlan_check
+from juneau.cli.console import PARTLY_TRACED
+from juneau.cli.kubectl import checks, dns_query, pod_checks, system_pod_checks, trace_targets, vxlan_check
 from juneau.cli.kubectl.cluster_client import Cluster, ClusterError
 from juneau.cli.kubectl.describe import place
 from juneau.cli.kubectl.findings_report import Fact, Finding
 from juneau.cli.kubectl.pod_readiness import has_ended
-from juneau.control.api.resources import ANNOTATION, Pod, Service
+from juneau.control.api.resources import ANNOTATION, Node, Pod, Service
 from juneau.model.cluster import DEFAULT_VPC
 from juneau.node.features.causes import BY_SERVICE
 
 _ADDRESS: Final = re.compile(r"[\d.]+")
 _MOST_TUNNELS: Final = 3
+_NOT_TRACED: Final = "not traced"
 
 
 def not_connected(cluster: Cluster, pod: Pod, if_ordinary: Finding) -> list[Finding]:
@@ -33,25 +35,38 @@ def cannot_send(cluster: Cluster, pod: Pod) -> list[Finding]:
     advice = "from there, a VpcEndpoint in Vpc default gives access to a Service of a VPC"
     if pod_checks.may_join(pod):
         advice += f"; to be in a VPC, the Pod or its template needs the annotation {ANNOTATION}subnet"
-    cause = f"{pod} is in the cluster network, where juneau can trace neither packets nor names"
+    cause = f"{pod} is in the cluster network, where juneau resolves no names"
     found = not_connected(cluster, pod, Finding(cause, advice))
     return found or list(system_pod_checks.daemon(cluster, pod.spec.node_name))
 
 
 class Trace:
-    def __init__(self, cluster: Cluster, source: Pod) -> None:
-        self._cluster, self._source = cluster, source
-        self.facts: list[Fact] = [("from", f"{source}, {place(cluster, source)}")]
+    def __init__(self, cluster: Cluster, source: str, node: str = "") -> None:
+        """`source`: a Pod, or an external address, whose packets arrive at `node`. Raises ClusterError."""
+        self._cluster, self._node = cluster, cluster.find(Node, node).name if node else ""
+        is_address = _ADDRESS.fullmatch(source) and not cluster.get(Pod, source, cluster.namespace)
+        self._sender = pod = None if is_address else cluster.find(Pod, source)
+        if pod and node:
+            raise ClusterError(f"--node is only for an external address, and {pod} is in the cluster")
+        self._address, self._vpc = (pod.status.pod_ip, cluster.vpc_of(pod)) if pod else (source, DEFAULT_VPC)
+        self._namespace = pod.namespace if pod else cluster.namespace
+        self.facts: list[Fact] = [
+            ("from", f"{pod}, {place(cluster, pod)}" if pod else f"{source}, an external client")
+        ]
 
     def to(self, target: str) -> list[Finding]:
         """Add the path to `facts`, and return what stops the packet."""
-        cluster, source = self._cluster, self._source
-        host, colon, port = target.partition(":")
+        host, _, port = target.partition(":")
         pod = self._pod(host)
-        self.facts.append(("to", f"{pod}, {place(cluster, pod)}" if pod else target))
+        self.facts.append(("to", f"{pod}, {place(self._cluster, pod)}" if pod else target))
+        if self._sender is None or self._vpc == DEFAULT_VPC:
+            return self._from_host_network(host, port, pod)
+        return self._from_vpc(self._sender, host, port, pod)
+
+    def _from_vpc(self, source: Pod, host: str, port: str, pod: Pod | None) -> list[Finding]:
+        cluster, self._node = self._cluster, source.spec.node_name
         if found := cannot_send(cluster, source) or (self._cannot_receive(pod) if pod else []):
-            self.facts.append(("result", "not traced"))
-            return found
+            return self._untraced(found)
         if pod is not None:
             host = pod.status.pod_ip
         elif not _ADDRESS.fullmatch(host):
@@ -63,16 +78,53 @@ class Trace:
                 self.facts.append(("result", "the name has no address"))
                 return dns_query.why_not(cluster, source, answer)
             self.facts.append(("dns", f"{answer.name} is {host}"))
-        query = {"source": f"{source.namespace}/{source.name}", "target": host + colon + port}
-        query |= {"vpc": cluster.vpc_of(pod)} if pod else {}
-        traced = cluster.ask(source.spec.node_name, "trace", **query)
-        return self._explain(traced, f"{host}:{port}{'' if '/' in port else '/tcp'}" if port else host)
+        query = {"vpc": cluster.vpc_of(pod)} if pod else {}
+        return self._ask(f"{source.namespace}/{source.name}", host, port, **query)
+
+    def _from_host_network(self, host: str, port: str, pod: Pod | None) -> list[Finding]:
+        cluster, source, service = self._cluster, self._sender, None
+        if source and (has_ended(source) or not source.status.pod_ip):
+            return self._untraced(self._misplaced() or list(pod_checks.not_started(cluster, source)))
+        if pod is not None:
+            return self._untraced(self._misplaced() or [self._no_route(pod)])
+        if not _ADDRESS.fullmatch(host):
+            if (service := trace_targets.find_service(cluster, host, self._namespace)) is None:
+                cause = f"no Pod or Service has the name {host}, and other names are resolved only in a Vpc"
+                return self._untraced(self._misplaced() or [Finding(cause, "give the address")])
+            if source:
+                host = trace_targets.from_pod(cluster, service)
+            else:
+                host, port = trace_targets.from_outside(cluster, service, port, self._node)
+            self.facts.append(("address", f"{service} is at {host}:{port}".rstrip(":")))
+        self._node = self._node or self._entry_node(host, service)
+        self.facts.append(("enters at", f"node {self._node}"))
+        if found := list(system_pod_checks.daemon(cluster, self._node)):
+            return self._untraced(found)
+        return self._ask(self._address, host, port)
+
+    def _entry_node(self, address: str, service: Service | None) -> str:
+        """Return the node that DNATs the packet: the one with this address, or else the first on the path."""
+        cluster, source = self._cluster, self._sender
+        if node := trace_targets.node_with(cluster, address) or (source.spec.node_name if source else ""):
+            return node
+        if len(cluster.all(Node)) > 1:
+            self.facts.append((_NOT_TRACED, "arrival at other nodes (--node chooses one)"))
+        return trace_targets.default_node(cluster, service or trace_targets.balanced_at(cluster, address))
+
+    def _misplaced(self) -> list[Finding]:
+        """Return why the sender is an ordinary Pod, if it seems to be meant for a Subnet."""
+        source = self._sender
+        return list(pod_checks.outside(self._cluster, source)) if source and not has_ended(source) else []
+
+    def _untraced(self, found: list[Finding]) -> list[Finding]:
+        self.facts.append(("result", "not traced"))
+        return found
 
     def _pod(self, host: str) -> Pod | None:
         """Return the Pod that the user means; None: it is an address, or a name for DNS."""
         if "/" in host:
             return self._cluster.find(Pod, host)
-        place = host, self._source.namespace
+        place = host, self._namespace
         return None if self._cluster.get(Service, *place) else self._cluster.get(Pod, *place)
 
     def _cannot_receive(self, pod: Pod) -> list[Finding]:
@@ -80,31 +132,50 @@ class Trace:
         cause = f"{pod} is in the cluster network, to which a Vpc has no route"
         return not_connected(self._cluster, pod, Finding(cause, BY_SERVICE))
 
-    def _explain(self, traced: dict[str, Any], target: str) -> list[Finding]:
+    def _no_route(self, pod: Pod) -> Finding:
+        """Return why a client outside all Vpcs cannot be traced to a Pod."""
+        if (vpc := self._cluster.vpc_of(pod)) == DEFAULT_VPC:
+            return Finding(f"neither the client nor {pod} is in a Vpc, so juneau does not carry this packet")
+        cause = f"{pod} is in Vpc {vpc}, to which the cluster network has no route"
+        return Finding(
+            cause, BY_SERVICE if self._sender else "put it behind a NodePort or LoadBalancer Service"
+        )
+
+    def _ask(self, source: str, host: str, port: str, **query: str) -> list[Finding]:
+        traced = self._cluster.ask(
+            self._node, "trace", source=source, target=f"{host}:{port}".rstrip(":"), **query
+        )
         self.facts += [("through", step) for step in traced["path"]]
         self.facts.append(("note", traced.get("note", "")))
         if not traced["cause"]:
-            found = list(self._between_nodes(traced.get("nodes", ())))
-            hint = "; if the connection still fails, check that a process listens on the target's port"
-            self.facts.append(
-                ("result", "leaves the sender's node" if found else "passes" + hint * (":" in target))
-            )
-            return found
+            return self._not_dropped(traced, has_port=bool(port))
+        return self._explain(traced, f"{host}:{port}{'' if '/' in port else '/tcp'}" if port else host)
+
+    def _not_dropped(self, traced: dict[str, Any], *, has_port: bool) -> list[Finding]:
+        found = list(self._between_nodes(traced.get("nodes", ())))
+        parts = traced.get("not_traced", ["any part outside juneau: the node's daemon is too old to list it"])
+        self.facts += [(_NOT_TRACED, part) for part in parts]
+        is_partial = any(label in (_NOT_TRACED, "not tested") for label, _ in self.facts)
+        hint = "; if the connection still fails, check that a process listens on the target's port"
+        result = PARTLY_TRACED if is_partial else "passes" + hint * has_port
+        self.facts.append(("result", "leaves the sender's node" if found else result))
+        return found
+
+    def _explain(self, traced: dict[str, Any], target: str) -> list[Finding]:
         result = "reaches another target" if traced["result"] == "passes" else traced["result"]
         self.facts.append(("result", result))
         self.facts.append(("counter", traced["counter"] if result == "dropped" else ""))
-        if deeper := checks.root_causes(self._cluster, self._source, traced, target):
+        deeper = self._misplaced() if result == "not carried by juneau" else []
+        if deeper := deeper or checks.root_causes(self._cluster, self._vpc, self._node, traced, target):
             self.facts.append(("because", traced["cause"]))
-        addresses = target.partition(":")[0], self._source.status.pod_ip
+        addresses = target.partition(":")[0], self._address
         return deeper or [checks.of_node(self._cluster, traced, addresses)]
 
     def _between_nodes(self, nodes: Sequence[str]) -> Iterator[Finding]:
-        cluster, here = self._cluster, self._source.spec.node_name
+        cluster, here = self._cluster, self._node
         for node in nodes[:_MOST_TUNNELS]:
             try:
-                if list(
-                    system_pod_checks.daemon(cluster, node)
-                ):  # the tunnel works without it, but not the test
+                if list(system_pod_checks.daemon(cluster, node)):  # only the test needs it, not the tunnel
                     raise ClusterError("juneau's daemon there is not ready")
                 found = list(vxlan_check.check(cluster, here, node))
             except ClusterError as error:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from juneau.control.api.admission import Denied, Refusal, size_limits
+from itertools import chain
+
+from juneau.control.api.admission import Denied, Refusal, size_limits, snat_policies
 from juneau.control.api.admission.refusal import first_of
 from juneau.control.api.conversion.network_policies import shortfalls
 from juneau.control.api.graph.objects import Objects
@@ -13,4 +15,4 @@ def review(objects: Objects, new: NetworkPolicy, old: Resource | None) -> list[R
     """Return the warnings. Raises Denied."""
     if refusals := first_of(size_limits.quotas(objects, new, old)):
         raise Denied(new, refusals)
-    return first_of(map(Refusal, shortfalls(new)))
+    return first_of(chain(map(Refusal, shortfalls(new)), snat_policies.unmatched_clients(objects, new)))

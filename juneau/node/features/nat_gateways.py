@@ -123,7 +123,7 @@ class Gateways(Feature[int]):
     def cause(self, packet: TracedPacket) -> Cause | None:
         gateway, address = _on_route(packet), packet.probe.dst
         if gateway is None:
-            return _not_routed(packet)
+            return None if packet.is_at_node_ports else _not_routed(packet)
         if packet.vpc:
             text = f"the target is in Vpc {packet.vpc}, but the route to {address} points to {gateway.key}"
             return Cause(text, f"add a route by a VpcPeering or a TransitGateway, or {BY_SERVICE}")

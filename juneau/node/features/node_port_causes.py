@@ -17,6 +17,7 @@ from juneau.node.features.node_ports import NodePortSpec, NodePortVpc, node_port
 from juneau.node.features.services import missing_backend, missing_source
 from juneau.node.features.tracked_lookup import Lookup
 from juneau.node.linux import node_port_rules
+from juneau.packetplane import Backend
 from juneau.packetplane.bpf.abi import PlaneCounter, RouteType
 
 
@@ -25,12 +26,13 @@ class NodePortCauses(Feature[None]):
 
     def path(self, packet: TracedPacket) -> Iterator[Step]:
         found = _destination(packet)
-        if found is None or not _arrives(packet):
+        if found is None or not packet.is_at_node_ports:
             return
         key = key_of(found.service)
         yield Step(Stage.SERVICE, f"node port {found.node_port} of {key} of Vpc {found.service.vpc}", key)
         if packet.predicted.counter is PlaneCounter.PASS_TO_BACKEND:
-            yield Step(Stage.RECEIVER, f"one of these backends: {', '.join(_backends(packet, found))}")
+            backends = ", ".join(f"{each.ip}:{each.port}" for each in _backends(packet, found))
+            yield Step(Stage.RECEIVER, f"one of these backends: {backends}")
 
     def cause(self, packet: TracedPacket) -> Cause | None:
         view, predicted, vpc, found = packet.view, packet.predicted, packet.pod.vpc, _destination(packet)
@@ -40,7 +42,7 @@ class NodePortCauses(Feature[None]):
             key = key_of(found.service)
             text = f"this is a node port of {key} of Vpc {found.service.vpc}; Pods reach only their own"
             return Cause(text, f"create a VpcEndpoint for {key} in Vpc {vpc}")
-        if not _arrives(packet):
+        if not packet.is_at_node_ports:
             return _closed(view, found.service) or _not_in_range(packet, found) if found else None
         if found is None:
             text = f"at a node, Pods reach only the node ports of their Vpc, and {vpc} does not have this one"
@@ -87,10 +89,10 @@ def _destination(packet: TracedPacket) -> _NodePortTarget | None:
     return _with_node_port(view, probe.port, probe.proto) if is_node else None
 
 
-def _arrives(packet: TracedPacket) -> bool:
-    """Return whether the maps forward the packet to the node ports of a VPC."""
-    at = packet.predicted.cluster_ip
-    return at is not None and int(at) in packet.view.vpc_by_id
+def node_port_backends(packet: TracedPacket) -> tuple[Service, list[Backend]] | None:
+    """Return the Service whose node port the packet reaches, and the backends that may get it."""
+    found = _destination(packet) if packet.is_at_node_ports else None
+    return (found.service, _backends(packet, found)) if found else None
 
 
 def _is_local(packet: TracedPacket, found: _NodePortTarget) -> bool:
@@ -103,15 +105,15 @@ def _only_elsewhere(view: ClusterView, found: _NodePortTarget) -> bool:
     return not _ready(view, found, is_local=True) and bool(_ready(view, found, is_local=False))
 
 
-def _backends(packet: TracedPacket, found: _NodePortTarget) -> list[str]:
+def _backends(packet: TracedPacket, found: _NodePortTarget) -> list[Backend]:
     local = _ready(packet.view, found, is_local=True) if _is_local(packet, found) else []
     return local or _ready(packet.view, found, is_local=False)
 
 
-def _ready(view: ClusterView, found: _NodePortTarget, *, is_local: bool) -> list[str]:
+def _ready(view: ClusterView, found: _NodePortTarget, *, is_local: bool) -> list[Backend]:
     ports = filter(None, node_ports_of(Lookup(view), found.exposure, found.service, is_local=is_local))
     wanted = (each for each in ports if (each.port, each.proto) == (found.node_port, found.port.proto))
-    return [f"{each.ip}:{each.port}" for port in wanted for each in port.backends if each.ready]
+    return [each for port in wanted for each in port.backends if each.ready]
 
 
 def _closed(view: ClusterView, service: Service) -> Cause | None:

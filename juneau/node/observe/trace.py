@@ -1,4 +1,4 @@
-"""Predicts what happens to a packet from a Pod, and explains it: for `juneau trace`.
+"""Predicts what happens to a packet from a Pod or an external client, and explains it: for `juneau trace`.
 
 What happens follows from the BPF maps of this node (`juneau.packetplane.maps.prediction`). Each feature
 explains it, from the objects of the cluster. If these would let the packet pass, the maps are wrong.
@@ -7,27 +7,31 @@ explains it, from the objects of the cluster. If these would let the packet pass
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from ipaddress import AddressValueError, IPv4Address
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from juneau.control.api.manifest.source_locations import did_you_mean
 from juneau.control.api.resources import Key
-from juneau.model.cluster import DEFAULT_VPC, ClusterView, Pod
+from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC, ClusterView, Pod
+from juneau.model.ids import Mac
 from juneau.model.ids import Protocol as IpProtocol
 from juneau.node.features.base import Feature
 from juneau.node.features.causes import BY_SERVICE, Cause, Reason
 from juneau.node.features.causes.dns import NameResolver
-from juneau.node.features.causes.traced_packet import TracedPacket
+from juneau.node.features.causes.receivers import receivers_of
+from juneau.node.features.causes.services import key_of
+from juneau.node.features.causes.traced_packet import Stage, Step, TracedPacket
 from juneau.node.features.node_port_causes import dnat_target
-from juneau.node.features.services import ready_backends
+from juneau.node.features.node_ports import NodePortSpec
 from juneau.node.node import Node
 from juneau.node.observe.counter_help import PLANE, explain
 from juneau.packetplane.bpf.abi import PlaneCounter
 from juneau.packetplane.maps.prediction import TracePacket
 
 _TARGET: Final = re.compile(r"(?P<host>[\w.-]+)(:(?P<port>\d{1,5})(/(?P<proto>tcp|udp))?)?")
+_ADDRESS: Final = re.compile(r"\d+(\.\d+){3}")
 _OLD_VIEW_S: Final = 2
 """It is usual that a watch ends, and is opened again at once."""
 
@@ -47,7 +51,10 @@ class Target(NamedTuple):
 
 
 def trace(node: Node, source: str, target: str, vpc: str = "", *, view_age_s: float = 0) -> dict[str, Any]:
-    """Return the result of `juneau trace`, ready for JSON. `source`: NAMESPACE/NAME of a Pod.
+    """Return the result of `juneau trace`, ready for JSON. `source`: NAMESPACE/NAME of a Pod, or
+    the address of a client whose packets arrive in this node's host network.
+
+    The result `passes` is about this node: `nodes` and `not_traced` list the rest of the path.
 
     `vpc`: the target is a Pod of this Vpc; "": whatever has its address. `view_age_s`: for how long no
     changes have reached the node. Raises Untraceable.
@@ -58,11 +65,14 @@ def trace(node: Node, source: str, target: str, vpc: str = "", *, view_age_s: fl
     old = f"no changes have reached node {view.node} for {view_age_s:.0f} s, so it may use outdated objects"
     pod, to = _pod(view, source), _parse(target)
     answer: dict[str, Any] = {
-        "from": f"Pod {source}, {pod.ip} in Subnet {pod.subnet} of Vpc {pod.vpc}",
+        "from": f"Pod {source}, {pod.ip} in Subnet {pod.subnet} of Vpc {pod.vpc}"
+        if pod.name
+        else f"{pod.ip}, through the host network of node {view.node}",
         "to": to.at(to.host),
         "path": [],
         "objects": [],
         "nodes": [],
+        "not_traced": [],
         "counter": "",
         "note": old if view_age_s >= _OLD_VIEW_S else "",
     }
@@ -74,25 +84,27 @@ def trace(node: Node, source: str, target: str, vpc: str = "", *, view_age_s: fl
             return answer | _result("unknown name", found)
         address = found
         answer["to"] = f"{to.at(address)}, the address of {to.host}"
-    if address.is_loopback or address == pod.ip:
+    if address.is_loopback or (
+        address == pod.ip and not (pod.vpc == DEFAULT_VPC and address in view.node_addresses)
+    ):
         answer["path"] = ["the loopback interface of the sender"]
         itself = Key("Pod", pod.name, pod.namespace)
         return answer | _result("passes", _mistaken(pod, address, vpc, itself, pod.vpc))
+    dialled = address
     inside = dnat_target(view, address, to.port, to.proto) if pod.vpc == DEFAULT_VPC else None
     if isinstance(inside, Cause):
         return answer | _result("refused", inside)
     if inside is not None:
         address, to = inside[0], to._replace(port=inside[1])
     elif _is_on_node(view, pod, address):
-        text = "Pods of Vpc default are in the host network, which carries this packet without juneau"
-        return answer | _result("not carried by juneau", Cause(text, ""))
+        return answer | _result("not carried by juneau", _not_carried(view, address))
     path = plane.path_to(view.vpcs[pod.vpc].vpc_id, pod.ip)
     ifindex = plane.host_ifindex if pod.vpc == DEFAULT_VPC else path.ifindex if path else 0
     is_local = pod.vpc != DEFAULT_VPC and address in view.subnets[pod.subnet].cidr
     probe = TracePacket(ifindex, pod.ip, address, to.port, to.proto, is_local)
     predicted = plane.predict(probe)
     packet = TracedPacket(view, pod, probe, predicted, vpc)
-    steps = sorted((step for each in node.features for step in each.path(packet)), key=attrgetter("stage"))
+    steps = _steps(packet, node.features)
     cause = _cause(packet, node.features)
     counter = (
         PlaneCounter.DROP_POLICY_INGRESS if cause and cause.reason is Reason.ISOLATED else predicted.counter
@@ -105,6 +117,7 @@ def trace(node: Node, source: str, target: str, vpc: str = "", *, view_age_s: fl
             "path": [step.text for step in steps],
             "objects": [step.to for step in steps if step.to],
             "nodes": sorted(_nodes(packet) - {view.node, ""}),
+            "not_traced": [] if cause else list(_not_traced(packet, dialled)),
             "counter": f"bpf.{counter.label}",
         }
     )
@@ -118,6 +131,8 @@ def _result(result: str, cause: Cause | None) -> dict[str, Any]:
 def _pod(view: ClusterView, source: str) -> Pod:
     namespace, _, name = source.rpartition("/")
     pod = view.pods.get((namespace or "default", name))
+    if pod is None and _ADDRESS.fullmatch(name):
+        return _host_client(view, name)
     if pod is None or pod.vpc not in view.vpcs or pod.subnet not in view.subnets:
         known = sorted("/".join(key) for key, each in view.pods.items() if not view.is_elsewhere(each))
         where = f"on node {view.node}" if view.only_used else "of its own"
@@ -125,6 +140,19 @@ def _pod(view: ClusterView, source: str) -> Pod:
     if view.is_elsewhere(pod):
         raise Untraceable(f"Pod {source} runs on node {pod.node} (trace there, or with kubectl juneau trace)")
     return pod
+
+
+def _host_client(view: ClusterView, text: str) -> Pod:
+    """Return a nameless Pod of Vpc default: the packet plane treats all clients in the host network alike."""
+    try:
+        address = IPv4Address(text)
+    except AddressValueError as error:
+        raise Untraceable(f"not an address: {error}") from None
+    if address.is_loopback or address.is_multicast or address.is_reserved or address.is_unspecified:
+        raise Untraceable(f"{address} cannot be the source address of a client")
+    if DEFAULT_VPC not in view.vpcs or DEFAULT_SUBNET not in view.subnets:
+        raise Untraceable(f"Subnet {DEFAULT_SUBNET} is not ready, so no client can enter a Vpc")
+    return Pod("default", "", DEFAULT_VPC, DEFAULT_SUBNET, address, Mac(bytes(6)), node=view.node)
 
 
 def _parse(target: str) -> Target:
@@ -142,6 +170,20 @@ def _is_on_node(view: ClusterView, pod: Pod, address: IPv4Address) -> bool:
     """Return whether the node's kernel carries the packet: it has no route into the packet plane for it."""
     ranges = (*view.vpcs[pod.vpc].endpoint_pool, *([view.service_cidr] if view.service_cidr else []))
     return pod.vpc == DEFAULT_VPC and not any(address in cidr for cidr in ranges)
+
+
+def _not_carried(view: ClusterView, address: IPv4Address) -> Cause:
+    """Explain a destination for which the host network has no route into the packet plane."""
+    if (service := view.service_by_ip.get(address)) and service.vpc != DEFAULT_VPC:
+        text = f"{key_of(service)} belongs to Vpc {service.vpc}: its ClusterIP is not served outside Vpcs"
+        return Cause(text, f"create a VpcEndpoint for it in Vpc {DEFAULT_VPC}, and connect to that")
+    if address in view.node_addresses or any(
+        address in each.balancers for each in view.all(NodePortSpec).values()
+    ):
+        text = f"no Service of a Vpc has this port at {address}, so the node handles it without juneau"
+        return Cause(text, "juneau get services -A -o yaml shows ports and node ports")
+    text = "Pods of Vpc default are in the host network, which carries this packet without juneau"
+    return Cause(text, f"if the target is in a Vpc, {BY_SERVICE}" if address in view.vpc_addresses else "")
 
 
 def _resolve(view: ClusterView, pod: Pod, name: str) -> IPv4Address | Cause:
@@ -183,9 +225,27 @@ def _other_target(packet: TracedPacket) -> Cause | None:
     return None
 
 
+def _steps(packet: TracedPacket, features: Sequence[Feature[Any]]) -> list[Step]:
+    """An egress policy applies after a Service's DNAT, but before any gateway."""
+    steps = sorted((step for each in features for step in each.path(packet)), key=attrgetter("stage"))
+    if packet.predicted.counter is PlaneCounter.DROP_POLICY_EGRESS:
+        return [step for step in steps if step.stage not in (Stage.GATEWAY, Stage.RECEIVER)]
+    return steps
+
+
 def _nodes(packet: TracedPacket) -> set[str]:
     """Return the nodes of the Pods that may get the packet. Ordinary Pods do not use the tunnel."""
-    service, pods = packet.service, [packet.receiver]
-    if service is not None and service.vpc != DEFAULT_VPC:
-        pods = [packet.view.pods_by_vpc_ip.get((service.vpc, each.ip)) for each in ready_backends(packet)]
-    return {pod.node for pod in pods if pod}
+    return {pod.node for pod, _ in receivers_of(packet).pods if pod.vpc != DEFAULT_VPC}
+
+
+def _not_traced(packet: TracedPacket, dialled: IPv4Address) -> Iterator[str]:
+    """Yield the parts of the path outside the packet plane. `dialled`: the destination before DNAT."""
+    view, pod, service = packet.view, packet.pod, receivers_of(packet).service
+    if pod.vpc == DEFAULT_VPC:
+        yield f"the network from {pod.ip} to juneau on node {view.node}, with its firewalls and policies"
+        if (machine := view.machine_by_address.get(dialled)) and machine.name != view.node:
+            yield f"the DNAT on node {machine.name}, which has the address {dialled} (trace there)"
+    if packet.route and packet.route.via == "natGateway":
+        yield f"the firewall of node {view.node}, and the network from there to {dialled}"
+    if service and service.vpc == DEFAULT_VPC:
+        yield f"the cluster network from node {view.node} to the backends, with its firewalls and policies"

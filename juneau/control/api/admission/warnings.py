@@ -7,7 +7,14 @@ from contextlib import suppress
 from ipaddress import IPv4Network
 from typing import Final
 
-from juneau.control.api.admission import cluster_cidrs, copied_pods, ingress, nat_gateways, service_warnings
+from juneau.control.api.admission import (
+    cluster_cidrs,
+    copied_pods,
+    ingress,
+    nat_gateways,
+    service_warnings,
+    snat_policies,
+)
 from juneau.control.api.admission.refusal import Refusal, existing
 from juneau.control.api.conversion.network_policies import shortfalls
 from juneau.control.api.graph.objects import Objects
@@ -51,6 +58,7 @@ def find(
             yield from ingress.ignored(made, objects.get(Vpc, made.vpc))
         case _, NetworkPolicy():
             yield from map(Refusal, shortfalls(made))
+            yield from snat_policies.unmatched_clients(objects, made)
         case _, Namespace() if made.subnet != (old.subnet if isinstance(old, Namespace) else ""):
             yield from _namespace(objects, made)
         case _, Subnet() if old is None and made.name != DEFAULT_SUBNET:

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from ipaddress import IPv4Address
 from typing import Final, NamedTuple
 
 from juneau.control.api.resources import Key
+from juneau.model.ids import Protocol
 from juneau.model.netpol.peer_classes import peer_key_of
 from juneau.model.netpol.rule_sets import RuleSets
+from juneau.model.netpol.rule_text import ingress_rule
 from juneau.model.netpol.semantics import Direction, Policy, PolicyFlow, PolicyPod
 from juneau.node.features.causes import WRONG_MAPS, Cause, Reason
+from juneau.node.features.causes.receivers import receivers_of
 from juneau.node.features.causes.traced_packet import Stage, Step, TracedPacket
-from juneau.node.features.services import ready_backends
 
 _LISTED: Final = 5
 
@@ -65,6 +68,14 @@ def cause(rule_sets: RuleSets, packet: TracedPacket) -> Cause | None:
         return Cause(
             text, f"wait until juneau's controller has copied the labels of {_key(call.peer)}", reason
         )
+    service = receivers_of(packet).service
+    is_snat = direction is Direction.INGRESS and call.address == _snat_address(packet)
+    if is_snat and service and (subnet := packet.view.subnet_at(service.vpc, call.address)):
+        rule = ingress_rule(subnet.cidr, [{"port": call.port, "protocol": Protocol(call.protocol).name}])
+        advice = (
+            f"add the ingress rule {rule}: the client is SNATed into natSourceSubnet, and matches no selector"
+        )
+        return Cause(text, advice, reason)
     peer = f"{'to' if direction is Direction.EGRESS else 'from'} {call.address}"
     wanted = f"{peer} with port {call.port}" if call.port else f"{peer} without ports"
     return Cause(text, f"add an {direction} rule that allows packets {wanted}", reason)
@@ -83,22 +94,26 @@ def _verdicts(rule_sets: RuleSets, packet: TracedPacket) -> Iterator[_Verdict]:
 
 
 def _elsewhere(rule_sets: RuleSets, packet: TracedPacket) -> Iterator[_Verdict]:
-    view, sender, probe, service = packet.view, packet.pod, packet.probe, packet.service
-    source, receivers = sender.ip, [(packet.receiver, probe.port)]
-    if service is not None:
-        backends = ready_backends(packet)
-        receivers = [(view.pods_by_vpc_ip.get((service.vpc, each.ip)), each.port) for each in backends]
-        if service.vpc != sender.vpc and (nat := view.nat_source_by_vpc.get(service.vpc)):
-            source = nat.address
+    view, sender, probe = packet.view, packet.pod, packet.probe
+    source = _snat_address(packet) or sender.ip
     caller = rule_sets.peer(peer_key_of(packet.subnet.vni, sender.ip)) if source == sender.ip else None
-    for receiver, port in receivers:
-        subnet = view.subnet(receiver.subnet) if receiver and view.is_elsewhere(receiver) else None
-        pod = rule_sets.peer(peer_key_of(subnet.vni, receiver.ip)) if subnet and receiver else None
+    for receiver, port in receivers_of(packet).pods:
+        subnet = view.subnet(receiver.subnet) if view.is_elsewhere(receiver) else None
+        pod = rule_sets.peer(peer_key_of(subnet.vni, receiver.ip)) if subnet else None
         if pod is not None and rule_sets.isolating(pod, Direction.INGRESS):
             call = PolicyFlow(source, caller, probe.proto, port, port)
             yield _Verdict(
                 Direction.INGRESS, pod, call, bool(rule_sets.allowing(pod, Direction.INGRESS, call))
             )
+
+
+def _snat_address(packet: TracedPacket) -> IPv4Address | None:
+    """Return this node's SNAT address in the Vpc of the target Service, if the sender is outside that Vpc."""
+    service = receivers_of(packet).service
+    nat = (
+        packet.view.nat_source_by_vpc.get(service.vpc) if service and service.vpc != packet.pod.vpc else None
+    )
+    return nat.address if nat else None
 
 
 def _key(pod: PolicyPod) -> Key:

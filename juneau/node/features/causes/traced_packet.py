@@ -37,7 +37,9 @@ class TracedPacket:
         self.vpc = vpc
         """The target is meant to be a Pod of this Vpc; "": whatever has its address."""
         self.subnet = view.subnets[pod.subnet]
-        self.route = routes.route_to(view, self.subnet, probe.dst)
+        self.is_at_node_ports = int(predicted.cluster_ip or 0) in view.vpc_by_id
+        """The maps forward it to the node ports of a VPC, so no route of a RouteTable applies."""
+        self.route = None if self.is_at_node_ports else routes.route_to(view, self.subnet, probe.dst)
         """The route according to the cluster's objects, like the next two fields."""
         self.far = routes.destination(view, self.subnet, probe.dst)
         """The Subnet that the routes select."""

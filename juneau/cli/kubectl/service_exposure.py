@@ -1,0 +1,170 @@
+"""How a Service is exposed outside its Vpc, and whether NetworkPolicies allow those clients."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from ipaddress import IPv4Address
+from typing import Final
+
+from juneau.cli.kubectl.cluster_client import Cluster, Forbidden
+from juneau.cli.kubectl.findings_report import Fact, Finding
+from juneau.cli.kubectl.pod_readiness import has_ended
+from juneau.control.api import resources as res
+from juneau.control.api.admission.ingress import SERVICE_SUFFIX
+from juneau.control.api.conversion.network_policies import member_of, policy_of
+from juneau.control.api.resources import NetworkPolicy, Pod, Service, Subnet, Vpc
+from juneau.control.api.resources.core import NODE_PORTS, ServicePort
+from juneau.model.cluster import DEFAULT_VPC
+from juneau.model.ids import Protocol
+from juneau.model.interruptible_work import finish
+from juneau.model.netpol.rule_text import ingress_rule
+from juneau.model.netpol.semantics import Block, Direction, Policy, PolicyFlow
+from juneau.model.policy import is_carried
+
+_CONTROLLER: Final = "an ingress controller"
+
+
+def balancer_addresses(service: Service) -> list[str]:
+    """Return the addresses or host names in the status of a LoadBalancer Service."""
+    status = service.status.load_balancer if service.spec.type == "LoadBalancer" else None
+    found = (
+        each.ip or (each.model_extra or {}).get("hostname") for each in (status.ingress if status else ())
+    )
+    return [each for each in found if each]
+
+
+def facts(service: Service) -> Iterator[Fact]:
+    """They need only the Service."""
+    spec = service.spec
+    if spec.type == "LoadBalancer":
+        yield "load balancer", ", ".join(balancer_addresses(service)) or "pending: its status has no address"
+        yield "source ranges", ", ".join(spec.load_balancer_source_ranges)
+    if service.has_node_ports:
+        yield "traffic policy", f"externalTrafficPolicy: {spec.external_traffic_policy}"
+    if service.has_cluster_ip:
+        yield "traffic policy", f"internalTrafficPolicy: {spec.internal_traffic_policy}"
+    if spec.health_check_node_port:
+        yield "health check", f"node port {spec.health_check_node_port}"
+    if service.affinity_s:
+        yield "affinity", f"ClientIP, for {service.affinity_s} s"
+    for each in service.status.conditions:
+        if each.status == "False":
+            yield "condition", ": ".join(filter(None, (f"{each.type} is False", each.reason, each.message)))
+        elif each.type == NODE_PORTS:
+            yield "note", each.message
+
+
+def client_addresses(cluster: Cluster, service: Service) -> Iterator[Fact]:
+    """Yield the source address that backends and their policies see."""
+    if clients := _snat_clients(cluster, service):
+        subnet = _snat_subnet(cluster, service)
+        yield "snat", f"{', '.join(clients)}: into {subnet.spec.cidr}" if subnet else ""
+    if _keeps_client_address(cluster, service):
+        yield "snat", "none for external clients of node ports, unless their address is also used in the Vpc"
+
+
+def isolation(cluster: Cluster, service: Service) -> Iterator[Fact]:
+    backends = _backends(cluster, service)
+    if names := sorted({each.name for policies in _isolating(cluster, backends) for each in policies}):
+        yield "ingress", f"isolated by NetworkPolicy {', '.join(names)}"
+
+
+def denied_clients(cluster: Cluster, service: Service) -> Iterator[Finding]:
+    """Yield a finding if a backend denies SNATed clients at every port. One may be closed on purpose."""
+    backends = _backends(cluster, service)
+    isolated = [pair for pair in zip(backends, _isolating(cluster, backends), strict=True) if pair[1]]
+    ports = [port for port in service.spec.ports if is_carried(port.protocol)]
+    if not isolated or not ports:
+        return
+    try:
+        clients, subnet = _snat_clients(cluster, service), _snat_subnet(cluster, service)
+        if not clients or subnet is None:
+            return
+        sources = _snat_addresses(cluster, subnet)
+    except Forbidden:
+        yield from _without_ip_block(cluster, service, isolated)
+        return
+    for pod, policies in isolated:
+        if not any(all(_allows(policies, pod, port, source) for source in sources) for port in ports):
+            wanted = ({"port": each.target_port or each.port, "protocol": each.protocol} for each in ports)
+            rule = ingress_rule(subnet.spec.cidr, wanted)
+            yield _finding(service, policies, clients, str(subnet.spec.cidr), f"the rule {rule}")
+            return
+
+
+def _without_ip_block(
+    cluster: Cluster, service: Service, isolated: Sequence[tuple[Pod, list[Policy]]]
+) -> Iterator[Finding]:
+    """For a user who may not read the Vpc: without any ipBlock, its CIDR does not matter."""
+    clients = [_CONTROLLER] if cluster.get(Service, service.name + SERVICE_SUFFIX, service.namespace) else []
+    state = service.condition(NODE_PORTS)
+    clients += ["clients of node ports"] if state and state.status == "True" else []
+    for _, policies in isolated if clients else ():
+        rules = (rule for each in policies for rule in finish(each.body.rules(Direction.INGRESS)))
+        if not any(isinstance(peer, Block) for rule in rules for peer in rule.peers):
+            where = f"the natSourceSubnet of Vpc {service.vpc}"
+            yield _finding(service, policies, clients, where, "a rule with an ipBlock for that Subnet")
+            return
+
+
+def _finding(service: Service, policies: list[Policy], clients: list[str], where: str, rule: str) -> Finding:
+    cause = (
+        f"NetworkPolicy {', '.join(each.name for each in policies)} denies {' and '.join(clients)} at"
+        f" {service}: connections from outside the Vpc are SNATed into {where}, and match no selector"
+    )
+    return Finding(cause, f"add to spec.ingress of NetworkPolicy {policies[0].name} {rule}")
+
+
+def _backends(cluster: Cluster, service: Service) -> list[Pod]:
+    running = (pod for pod in cluster.selected(service) if pod.status.pod_ip and not has_ended(pod))
+    return [pod for pod in running if cluster.vpc_of(pod) == service.vpc != DEFAULT_VPC]
+
+
+def _isolating(cluster: Cluster, pods: Sequence[Pod]) -> list[list[Policy]]:
+    """Return the policies that isolate each of these Pods of one namespace for ingress."""
+    given = cluster.all(NetworkPolicy, pods[0].namespace) if pods else []
+    converted = map(policy_of, sorted(given, key=lambda each: each.name))
+    policies = [each for each in converted if Direction.INGRESS in each.directions]
+    return [[each for each in policies if each.selector.matches(pod.metadata.labels)] for pod in pods]
+
+
+def _allows(policies: list[Policy], pod: Pod, port: ServicePort, source: IPv4Address) -> bool:
+    member = member_of(pod.namespace, IPv4Address(0), pod.metadata.labels, pod.named_ports)
+    target = port.target_port or port.port
+    named = (each.port for each in pod.named_ports if (each.name, each.protocol) == (target, port.protocol))
+    number = target if isinstance(target, int) else next(named, 0)
+    flow = PolicyFlow(source, None, Protocol[port.protocol], number, number)
+    return any(each.allows(Direction.INGRESS, member, flow, None) for each in policies)
+
+
+def _snat_clients(cluster: Cluster, service: Service) -> list[str]:
+    """Return the kinds of clients outside its Vpc for which the Service is published."""
+    if service.vpc == DEFAULT_VPC or (vpc := cluster.get(Vpc, service.vpc)) is None:
+        return []
+    cluster.all(res.VpcEndpoint)
+    endpoints = [
+        e.spec for e in cluster.objects.referring(res.VpcEndpoint, service) if e.spec.vpc != vpc.name
+    ]
+    has_node_ports = service.has_node_ports and vpc.spec.node_ports
+    kinds = {
+        _CONTROLLER: any(each.ingress for each in endpoints),
+        "clients of node ports": has_node_ports and not _keeps_client_address(cluster, service),
+        "clients in other Vpcs": service.shared or any(not each.ingress for each in endpoints),
+    }
+    return [name for name, is_published in kinds.items() if is_published]
+
+
+def _keeps_client_address(cluster: Cluster, service: Service) -> bool:
+    vpc = cluster.get(Vpc, service.vpc) if service.has_local_ingress else None
+    return vpc is not None and vpc.spec.preserve_client_ip
+
+
+def _snat_subnet(cluster: Cluster, service: Service) -> Subnet | None:
+    vpc = cluster.get(Vpc, service.vpc)
+    return cluster.get(Subnet, vpc.spec.nat_source_subnet) if vpc else None
+
+
+def _snat_addresses(cluster: Cluster, subnet: Subnet) -> list[IPv4Address]:
+    """Return the address of each node."""
+    own = (each for each in cluster.all(res.ServiceNATAttachment) if each.spec.vpc == subnet.spec.vpc)
+    return [IPv4Address(each.status.assigned_ip) for each in own if each.status.assigned_ip]

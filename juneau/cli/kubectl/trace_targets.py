@@ -1,0 +1,70 @@
+"""Resolves the target of a trace whose client is in the cluster network, or outside the cluster."""
+
+from __future__ import annotations
+
+from juneau.cli.kubectl.cluster_client import Cluster, ClusterError
+from juneau.cli.kubectl.service_exposure import balancer_addresses
+from juneau.control.api.resources import EndpointSlice, Node, Service
+
+
+def find_service(cluster: Cluster, host: str, namespace: str) -> Service | None:
+    """`host`: NAME, NAME.NAMESPACE, or that with `.svc` and the cluster's domain."""
+    name, *rest = host.rstrip(".").split(".")
+    return cluster.get(Service, name, rest[0] if rest else namespace) if rest[1:2] in ([], ["svc"]) else None
+
+
+def from_pod(cluster: Cluster, service: Service) -> str:
+    """Return the address that the cluster DNS has for a Service. Raises ClusterError."""
+    if service.has_cluster_ip:
+        return service.spec.cluster_ip
+    for found in cluster.all(EndpointSlice, service.namespace):
+        for each in (
+            (found.endpoints or ()) if (found.service, found.address_type) == (service.name, "IPv4") else ()
+        ):
+            if each.is_ready and each.addresses:
+                return each.addresses[0]
+    raise ClusterError(f"{service} has no ClusterIP and no ready endpoint (describe it)")
+
+
+def from_outside(cluster: Cluster, service: Service, port: str, node: str) -> tuple[str, str]:
+    """Return address and port of its load balancer, or else of a node. Raises ClusterError."""
+    if not service.has_node_ports:
+        raise ClusterError(f"{service} has no node ports (it needs type NodePort or LoadBalancer)")
+    status = service.status.load_balancer if balancer_addresses(service) else None
+    for each in status.ingress if status else ():
+        if "." in each.ip and each.ip_mode != "Proxy":
+            return each.ip, port
+    number, _, protocol = port.partition("/")
+    ports = {
+        f"{each.port}/{each.protocol.lower()}": each.node_port
+        for each in service.spec.ports
+        if each.node_port
+    }
+    if (node_port := ports.get(f"{number}/{protocol or 'tcp'}")) is None:
+        raise ClusterError(
+            f"{service} has node ports only for {', '.join(ports) or 'no port'} (write NAME:PORT)"
+        )
+    address = cluster.find(Node, node or default_node(cluster, service)).internal_ip
+    return address, f"{node_port}/{protocol or 'tcp'}"
+
+
+def node_with(cluster: Cluster, address: str) -> str:
+    """Return the node that has an address; "": none has it."""
+    found = (
+        node for node in cluster.all(Node) if any(each.address == address for each in node.status.addresses)
+    )
+    return next((node.name for node in found), "")
+
+
+def balanced_at(cluster: Cluster, address: str) -> Service | None:
+    """Return a Service whose load balancer has this address."""
+    cluster.read_all()
+    return next((each for each in cluster.objects.all(Service) if address in balancer_addresses(each)), None)
+
+
+def default_node(cluster: Cluster, service: Service | None) -> str:
+    """Prefer a node with a ready backend: with externalTrafficPolicy Local, a load balancer uses no other."""
+    backends = (pod.spec.node_name for pod in (cluster.selected(service) if service else ()) if pod.is_ready)
+    if name := min(backends, default="") or min((node.name for node in cluster.all(Node)), default=""):
+        return name
+    raise ClusterError("the cluster has no node")

@@ -1,0 +1,15 @@
+"""Formats the NetworkPolicy rule that warnings and diagnoses suggest."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from ipaddress import IPv4Network
+
+
+def ingress_rule(cidr: IPv4Network, ports: Iterable[Mapping[str, object]] = ()) -> str:
+    """Return an element of `spec.ingress` in YAML's flow style. `ports`: as in a rule; none: all."""
+    listed = ", ".join(
+        "{" + ", ".join(f"{key}: {value}" for key, value in port.items() if value not in (None, "TCP")) + "}"
+        for port in ports
+    )
+    return f"{{from: [{{ipBlock: {{cidr: {cidr}}}}}]" + (f", ports: [{listed}]}}" if listed else "}")

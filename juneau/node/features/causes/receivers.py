@@ -1,0 +1,24 @@
+"""The Pods that may receive a traced packet: its target, or the backends of a Service or a node port."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from juneau.model.cluster import Pod, Service
+from juneau.node.features.causes.traced_packet import TracedPacket
+from juneau.node.features.node_port_causes import node_port_backends
+from juneau.node.features.services import ready_backends
+
+
+class Receivers(NamedTuple):
+    service: Service | None
+    pods: list[tuple[Pod, int]]
+    """Each with its destination port after DNAT. Backends that are not in the view are left out."""
+
+
+def receivers_of(packet: TracedPacket) -> Receivers:
+    service, backends = node_port_backends(packet) or (packet.service, ready_backends(packet))
+    if service is None:
+        return Receivers(None, [(packet.receiver, packet.probe.port)] if packet.receiver else [])
+    found = ((packet.view.pods_by_vpc_ip.get((service.vpc, each.ip)), each.port) for each in backends)
+    return Receivers(service, [(pod, port) for pod, port in found if pod])
