@@ -211,6 +211,17 @@ def drops(
     _on_nodes(context.obj, nodes, output, "drops", *(["--all"] if everything else []))
 
 
+@app.command()
+def denials(
+    context: typer.Context,
+    vpc: Annotated[str, typer.Option(help="Show only the Pods of this Vpc.")] = "",
+    nodes: Nodes = None,
+    output: OutputOption = Format.table,
+) -> None:
+    """List what NetworkPolicies have denied on each node, the latest first."""
+    _on_nodes(context.obj, nodes, output, "denials", f"--vpc={vpc}")
+
+
 @dns.command()
 def cache(
     context: typer.Context,

@@ -7,6 +7,7 @@ from typing import Final
 
 from juneau.cli.kubectl import (
     checks,
+    denials,
     describe_policies,
     pod_checks,
     service_exposure,
@@ -62,6 +63,7 @@ def sections(cluster: Cluster, resource: Resource) -> Iterator[Iterable[Fact]]:
         case Pod():
             yield _pod(cluster, resource)
             yield describe_policies.of_pod(cluster, resource)
+            yield denials.of_pod(cluster, resource)
             yield _pod_routes(cluster, resource)
         case res.NetworkPolicy():
             yield describe_policies.of_policy(cluster, resource)
