@@ -101,17 +101,53 @@ static __always_inline __u64 block_of(const struct policy_verdict *verdict)
 	return found ? *found : 0;
 }
 
+#define DENIAL_BURST 512ULL
+#define DENIAL_INTERVAL_NS (1000000000ULL / 16)
+
+/* Take a token for a new record from the bucket of the Pod's VPC, so that a port scan cannot evict the records of other
+ * VPCs before the node daemon has read them. The bucket is a record with ifindex 0 and the vpc_id as its peer_ip, and
+ * last_seen_ns is when it is full again. CPUs that race may share a token. `key` is overwritten.
+ */
+static __always_inline int may_record(struct policy_denial_key *key, struct policy_denial *empty, __u64 now)
+{
+	struct nic_value *nic = nic_map.lookup(&key->ifindex);
+	struct policy_denial *bucket;
+	__u64 full_at;
+
+	*key = (struct policy_denial_key){.peer_ip = nic ? nic->vpc_id : 0, .direction = INGRESS};
+	bucket = policy_denial_map.lookup(key);
+	if (!bucket) {
+		policy_denial_map.insert(key, empty);
+		bucket = policy_denial_map.lookup(key);
+	}
+	if (!bucket)
+		return 0;
+	full_at = (bucket->last_seen_ns > now ? bucket->last_seen_ns : now) + DENIAL_INTERVAL_NS;
+	if (full_at > now + DENIAL_BURST * DENIAL_INTERVAL_NS)
+		return 0;
+	bucket->last_seen_ns = full_at;
+	return 1;
+}
+
+static __always_inline void set_denial_key(struct policy_denial_key *key, const struct policy_verdict *verdict)
+{
+	key->ifindex = verdict->ifindex;
+	key->peer_ip = verdict->peer_ip;
+	key->port = verdict->proto == IPPROTO_ICMP ? 0 : verdict->port;
+	key->proto = verdict->proto;
+	key->direction = verdict->direction;
+}
+
 /* Record a denial. Returns the drop reason, or 0 if denials are only counted. */
 static __always_inline int deny(const struct policy_verdict *verdict)
 {
-	struct policy_denial_key key = {.ifindex = verdict->ifindex,
-					.peer_ip = verdict->peer_ip,
-					.port = verdict->proto == IPPROTO_ICMP ? 0 : verdict->port,
-					.proto = verdict->proto,
-					.direction = verdict->direction};
-	struct policy_denial *denial = policy_denial_map.lookup(&key), first = {};
+	struct policy_denial_key key;
+	struct policy_denial *denial, first = {};
 
-	if (!denial) {
+	set_denial_key(&key, verdict);
+	denial = policy_denial_map.lookup(&key);
+	if (!denial && may_record(&key, &first, bpf_ktime_get_ns())) {
+		set_denial_key(&key, verdict);
 		policy_denial_map.insert(&key, &first);
 		denial = policy_denial_map.lookup(&key);
 	}

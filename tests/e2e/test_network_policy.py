@@ -55,4 +55,6 @@ def test_only_the_labelled_pod_of_the_own_vpc_reaches_another_node(vpcs):
     wait_reached(vpcs, f"{BLUE}1", address(2), f"{BLUE}2")
     wait_until(lambda: "allowed by NetworkPolicy trusted" in trace(BLUE))
     assert f"Pod {NAMESPACE}/{GREEN}2 is isolated for ingress by NetworkPolicy trusted" in trace(GREEN)
+    events = "get", "events", f"-n={NAMESPACE}", f"--field-selector=involvedObject.name={GREEN}2"
+    wait_until(lambda: f"8080/tcp from {address(1)} (Pod {GREEN}1)" in vpcs.kubectl(*events))
     assert "8080/tcp" not in on_node(vpcs, 0, "denials"), "the kubelet's probes are not judged"

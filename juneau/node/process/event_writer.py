@@ -38,6 +38,7 @@ class EventWriter:
             for reason, message in self._waiting.pop(key, {}).items():
                 if resource := self._objects.at(key):
                     what = f"{key} {resource.metadata.uid} {reason} {time.time() // REPEAT_S}"
+                    what += message if key.kind == "Pod" else ""  # only its own node reports on a Pod
                     suffix = hashlib.sha256(what.encode()).hexdigest()[:16]
                     state = Condition(type="Ready", status="False", reason=reason, message=message)
                     await write_event(self._connection, resource, state, self._node, suffix, f"{GROUP}/node")

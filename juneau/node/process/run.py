@@ -21,6 +21,7 @@ from juneau.node.cni.startup_taint import admit_pods
 from juneau.node.daemon import Daemon, DaemonSettings
 from juneau.node.process import encryption_check
 from juneau.node.process.allowed_servers import AllowedServersFile
+from juneau.node.process.denial_events import DenialEvents
 from juneau.node.process.drain import drain
 from juneau.node.process.event_writer import EventWriter
 from juneau.packetplane.plane import PacketPlane
@@ -74,6 +75,7 @@ async def _main(
                 daemon.node.events.sink = events.add
                 await check_permissions(connection, settings.name)
                 others += events.run(), encryption_check.run(daemon.node.events, settings.name)
+                others.append(DenialEvents(daemon.node, events.add).run())
             if settings.cni:
                 others.append(
                     admit_pods(connection, settings.name, settings.cni, labels=settings.tenancy.strict)

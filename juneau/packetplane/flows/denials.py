@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Iterator
 from contextlib import closing
 from ipaddress import IPv4Address
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from juneau.model.netpol.semantics import Direction
 from juneau.packetplane.bpf import abi, abi_policy
 from juneau.packetplane.maps import pinned
 from juneau.packetplane.types import PlaneSettings
+
+_TOKEN_BUCKET: Final = 0
+"""The ifindex of the records that limit how fast a Vpc adds others. See `may_record` in rules.h."""
 
 
 class Denial(NamedTuple):
@@ -30,10 +34,15 @@ class Denial(NamedTuple):
 
 def read_denials(settings: PlaneSettings) -> list[Denial]:
     """Return the latest first. The map evicts the oldest ones when it is full. Raises PlaneError."""
+    return sorted(denial_records(settings), key=lambda denial: denial.idle_s)
+
+
+def denial_records(settings: PlaneSettings) -> Iterator[Denial]:
+    """Read the map at once, and decode each record on demand. Raises PlaneError."""
     with closing(pinned.open_map(settings, abi.POLICY_DENIAL_MAP)) as opened:
         entries = opened.items()
     now = time.monotonic_ns()
-    return sorted((_denial(*entry, now) for entry in entries.items()), key=lambda denial: denial.idle_s)
+    return (each for entry in entries.items() if (each := _denial(*entry, now)).ifindex != _TOKEN_BUCKET)
 
 
 def _denial(key: bytes, value: bytes, now: int) -> Denial:

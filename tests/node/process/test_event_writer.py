@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from juneau.control.api.graph.objects import Objects
-from juneau.control.api.resources import Key, ObjectMeta, Service
+from juneau.control.api.resources import Key, ObjectMeta, Pod, Service
 from juneau.control.store.interface import AlreadyExists
 from juneau.node.base.events import REPEAT_S, NodeEvents
 from juneau.node.process.event_writer import EventWriter
@@ -45,3 +45,21 @@ def test_a_lasting_problem_of_all_nodes_is_one_event_in_each_period():
     event = next(iter(api.events.values()))
     assert (event["type"], event["reason"], event["note"]) == ("Warning", "MapQuotaExceeded", "full")
     assert (event["regarding"]["uid"], event["reportingInstance"]) == ("7", "one")
+
+
+def test_each_new_message_about_a_pod_is_an_event():
+    api, objects = Api(), Objects()
+    pod = Pod(metadata=ObjectMeta(name="web", namespace="shop", uid="7"))
+    objects.put(pod)
+
+    async def main():
+        writer = EventWriter(api, objects, "one")
+        task = asyncio.create_task(writer.run())
+        for message in ("port 80", "port 81", "port 80"):
+            writer.add(pod.key, "IngressDenied", message)
+            await asyncio.sleep(1)
+        task.cancel()
+
+    with Network(0) as network:
+        network.run(main())
+    assert [event["note"] for event in api.events.values()] == ["port 80", "port 81"]

@@ -1,0 +1,147 @@
+"""Summarizes what NetworkPolicies have denied as Events on the isolated Pods, which their tenant can read.
+
+An Event names only objects of the Pod's namespace. Any other peer is an address or a CIDR.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable
+from ipaddress import IPv4Address
+from typing import Final, NamedTuple
+
+from juneau.control.api.resources import Key
+from juneau.model.cluster import ClusterView, Subnet
+from juneau.model.ids import protocol_name
+from juneau.model.netpol.denial_reasons import reason_of
+from juneau.model.netpol.semantics import Direction
+from juneau.model.time_slices import paced
+from juneau.node.base.events import REPEAT_S
+from juneau.node.features.policies import Policies
+from juneau.node.node import Node
+from juneau.packetplane import Nic, PlaneError
+from juneau.packetplane.flows.denials import Denial, denial_records
+
+log = logging.getLogger(__name__)
+
+POLL_S: Final = 10
+RECENT_S: Final = 300
+"""An older denial is no longer reported."""
+POD_INTERVAL_S: Final = 60
+"""Between two Events for one Pod and direction."""
+NAMESPACE_BURST: Final = 10
+NAMESPACE_INTERVAL_S: Final = 60
+"""After its burst, a namespace gets one Event in this time from each node."""
+_LISTED: Final = 3
+"""Flows, and policies, in one Event."""
+_NAME: Final = 63
+"""Longer names are cut, so that the message fits into an Event."""
+
+
+class _IsolatedSide(NamedTuple):
+    ifindex: int
+    direction: Direction
+
+
+class DenialEvents:
+    def __init__(self, node: Node, sink: Callable[[Key, str, str], None]) -> None:
+        """`sink` gets the Pod, the reason and the message of each Event."""
+        self._node, self._sink = node, sink
+        self._reported: dict[_IsolatedSide, dict[str, float]] = {}
+        """When each flow was last listed."""
+        self._refilled_at: dict[str, float] = {}
+        """Namespace → when its token bucket is full again."""
+
+    async def run(self) -> None:
+        """Report until cancelled."""
+        while True:
+            await asyncio.sleep(POLL_S)
+            try:
+                await self.poll()
+            except (PlaneError, OSError) as error:
+                log.warning("read the denials of NetworkPolicies: %s", error)
+
+    async def poll(self) -> None:
+        records: Iterable[Denial] = ()
+        if self._node.feature(Policies).rule_sets.has_rules:
+            records = await asyncio.to_thread(denial_records, self._node.plane.settings)
+        await self.report(records, time.monotonic())
+
+    async def report(self, records: Iterable[Denial], now: float) -> None:
+        self._expire(now)
+        sides: dict[_IsolatedSide, list[Denial]] = {}
+        async for each in paced(records):
+            if each.idle_s < RECENT_S:
+                sides.setdefault(_IsolatedSide(each.ifindex, each.direction), []).append(each)
+        nics = {nic.ifindex: nic for nic in self._node.view.all(Nic).values()} if sides else {}
+        # The longest wait first, so that one Pod cannot use up its namespace's quota.
+        async for side in paced(sorted(sides, key=self._last_event)):
+            if side.ifindex in nics and now - self._last_event(side) >= POD_INTERVAL_S:
+                await self._report(side, nics[side.ifindex], sides[side], now)
+
+    async def _report(self, side: _IsolatedSide, nic: Nic, denials: list[Denial], now: float) -> None:
+        view, rule_sets = self._node.view, self._node.feature(Policies).rule_sets
+        pod, subnet = rule_sets.guarded(side.ifindex), view.subnet_by_vni.get(nic.tenant.subnet_id)
+        if pod is None or not pod.name or subnet is None:
+            return
+        refilled_at = max(now, self._refilled_at.get(pod.namespace, now)) + NAMESPACE_INTERVAL_S
+        if refilled_at > now + NAMESPACE_BURST * NAMESPACE_INTERVAL_S:
+            return
+        flows: Counter[str] = Counter()
+        async for each in paced(denials):
+            flows[_flow(view, subnet, pod.namespace, each)] += each.packets + each.audited
+        reported = self._reported.get(side, {})
+        new = [flow for flow, _ in flows.most_common() if flow not in reported]
+        policies = [each.name[:_NAME] for each in rule_sets.isolating(pod, side.direction)] if new else []
+        if not policies:
+            return
+        self._refilled_at[pod.namespace] = refilled_at
+        self._reported[side] = reported | dict.fromkeys(new[:_LISTED], now)
+        audit = self._node.plane.settings.audit_policies
+        verb = "would be denied, but the node only audits" if audit else "denied"
+        cause = f"no rule of NetworkPolicy {_listed(policies, ', ')} allows it"
+        if rule_sets.problem(side.ifindex, side.direction, remote=True):
+            cause += ", or enforcement fails closed (see the Event PolicyQuotaExceeded)"
+        message = f"{side.direction} {verb}: {_listed(new, '; ')}: {cause}"
+        self._sink(Key("Pod", pod.name, pod.namespace), reason_of(side.direction, audit=audit), message)
+
+    def _last_event(self, side: _IsolatedSide) -> float:
+        return max(self._reported.get(side, {}).values(), default=float("-inf"))
+
+    def _expire(self, now: float) -> None:
+        self._refilled_at = {namespace: at for namespace, at in self._refilled_at.items() if at > now}
+        self._reported = {
+            side: recent
+            for side, flows in self._reported.items()
+            if (recent := {flow: at for flow, at in flows.items() if now - at < REPEAT_S})
+        }
+
+
+def _listed(texts: list[str], separator: str) -> str:
+    more = f" and {len(texts) - _LISTED} more" if len(texts) > _LISTED else ""
+    return separator.join(texts[:_LISTED]) + more
+
+
+def _flow(view: ClusterView, subnet: Subnet, namespace: str, denial: Denial) -> str:
+    port = f"{denial.port}/{protocol_name(denial.proto)}".removeprefix("0/")
+    preposition = "from" if denial.direction is Direction.INGRESS else "to"
+    return f"{port} {preposition} {_peer(view, subnet, namespace, denial.peer)}"
+
+
+def _peer(view: ClusterView, subnet: Subnet, namespace: str, address: IPv4Address) -> str:
+    if pod := view.pods_by_vpc_ip.get((subnet.vpc, address)):
+        who = f"Pod {pod.name[:_NAME]}" if pod.namespace == namespace else "a Pod of another namespace"
+        return f"{address} ({who})"
+    own = view.nat_source_by_vpc.get(subnet.vpc)
+    is_snat = (own is not None and own.address == address) or address in view.sources_elsewhere.get(
+        subnet.vpc, {}
+    )
+    if is_snat and (source := view.subnet_at(subnet.vpc, address)):  # each node has another address in it
+        return f"{source.cidr} (SNAT of node ports, ingress controllers and other Vpcs: needs this ipBlock)"
+    if address == subnet.dns:
+        return f"{address} (DNS: needs the rule for k8s-app: kube-dns in kube-system, or an ipBlock)"
+    service = next((name for name, at in subnet.services if at == address), "")
+    return f"{address} (service {service}: needs an ipBlock)" if service else str(address)
