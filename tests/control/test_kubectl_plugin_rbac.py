@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -19,7 +20,12 @@ from waiting import wait_until
 
 from juneau.cli.kubectl.cluster_client import Cluster, ClusterError, Forbidden
 from juneau.cli.kubectl.commands import app
-from juneau.control.api.resources import BY_KIND, NetworkInterface, Resource
+from juneau.cli.kubectl.describe_as_tenant import RestrictedCluster
+from juneau.cli.kubectl.pod_checks import warning_events
+from juneau.control.api.graph.objects import Objects
+from juneau.control.api.resources import BY_KIND, NetworkInterface, Pod, Resource
+from juneau.control.store.cluster_connection import ClusterConnection
+from juneau.node.process.event_writer import EventWriter
 
 pytestmark = [pytest.mark.api, pytest.mark.asyncio(loop_scope="module")]
 
@@ -129,6 +135,24 @@ async def test_describe_helps_from_the_objects_of_the_namespace(
     assert [each for each in mistaken if each in shown] == []
 
 
+async def test_a_tenant_sees_the_denials_that_a_node_writes(tenant: User, installed: Installed):
+    cluster = tenant.cluster()
+    pod = await asyncio.to_thread(RestrictedCluster(cluster).find, Pod, "web")
+    messages = [f"ingress denied: {port}/tcp from 10.80.0.9" for port in (80, 81)]
+    objects = Objects()
+    objects.put(pod)
+    login = await asyncio.to_thread(installed.plane.service_account, "juneau-node")
+    async with ClusterConnection(login) as connection:
+        writer = EventWriter(connection, objects, "n1")
+        running = asyncio.create_task(writer.run())
+        for count, message in enumerate(messages, 1):
+            writer.add(pod.key, "IngressDenied", message)
+            await asyncio.to_thread(wait_until, lambda n=count: len(warning_events(cluster, pod)) == n)
+        running.cancel()
+    shown = await tenant.run("describe pod web")
+    assert re.findall(r"event [-0-9]{10}T[:0-9]{8}Z (ingress \S+ \S+ from \S+)", shown) == messages
+
+
 async def test_a_missing_object_of_the_namespace_is_missing(tenant: User):
     with pytest.raises(ClusterError, match=r"Pod viewers/wep: not found .*did you mean web"):
         await tenant.run("describe pod wep")
@@ -143,6 +167,7 @@ async def test_a_missing_object_of_the_namespace_is_missing(tenant: User):
         ("trace --from web --to web:80", "list .*subnets.* in the whole cluster"),
         ("dns query web --pod web", "list .*subnets.* in the whole cluster"),
         ("drops", "list .*nodes.* in the whole cluster"),
+        ("denials", "list .*nodes.* in the whole cluster"),
         ("sysdump", "list .*pods.* in namespace juneau-system"),
     ],
 )
