@@ -211,7 +211,7 @@ class PacketPlane:
             found = self._get(abi.PROBE_MAP, abi.ProbeKey(nic.ip.packed, port).pack())
             other = self.path_of(abi.PodPort.unpack(found).ifindex) if found else None
             if other is not None and other.ifindex != nic.ifindex:
-                cause = f"{other.nic.ifname} of VPC {other.vpc_id} has the same address and probe port"
+                cause = "a Pod of another VPC has the same address and probe port"  # its tenant reads this
                 raise PlaneError(f"program {nic.ip}: {cause} {port} (run one of the Pods on another node)")
 
     def remove_nic(self, ifindex: int) -> None:

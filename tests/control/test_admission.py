@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from ipaddress import IPv4Network
 from itertools import combinations
@@ -910,6 +911,8 @@ def test_settings_that_were_valid_in_an_earlier_version_of_the_service_do_not_pr
 def test_a_rule_refuses_one_change_and_allows_a_similar_one(case: Case):
     """An object other than a Pod may come before one that it needs. Then it gets a warning instead."""
     objects, (new,) = existing(*case.given), parse(case.refused)
+    if new.namespaced:  # its author may be a tenant, and this namespace has no Vpc of its own
+        case = case._replace(why=re.sub(r", or name another: [^)]*", "", case.why))
     if "there is no" in case.why and not isinstance(new, Pod):
         warning = case.why.replace(" (create it first", ", so it waits (create it")
         found = []

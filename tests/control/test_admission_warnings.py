@@ -125,7 +125,7 @@ CASES = {
     "host of a probe": (
         BLUE,
         pod("p", "a", spec=PROBE % "10.80.0.10"),
-        "the kubelet cannot call addresses of Subnet a",
+        "the kubelet cannot call addresses of Vpc blue",
         pod("p", "a", spec=PROBE % "127.0.0.1"),
     ),
     "bandwidth": (

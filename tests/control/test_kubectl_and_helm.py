@@ -152,7 +152,7 @@ async def test_a_pod_can_be_applied_again(cluster, kubectl, side):
 @pytest.mark.parametrize(
     ("spec", "warning"),
     [
-        (SPEC, "10.80.0.2 answers only in Subnet a"),
+        (SPEC, "10.80.0.2 answers only in another Subnet"),
         (
             "{dnsPolicy: Default, containers: [{name: web, image: none, livenessProbe: {grpc: {port: 80}}}]}",
             "juneau chose for another Pod",

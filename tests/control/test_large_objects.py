@@ -175,15 +175,9 @@ def test_a_pod_costs_the_same_beside_many_subnets_and_names_none_of_another_tena
             objects.put(each)
         return admit(objects, new, Installation(INSTALLED, tenancy=Tenancy(strict)))
 
-    assert "10.128.3.2 answers only in Subnet green3" in review(10, False)[1]
-    assert "10.128.3.2 answers only in a Subnet of another tenant" in review(10, True)[1]
+    for strict in (False, True):
+        assert "10.128.3.2 answers only in another Subnet" in review(10, strict)[1]
     assert review(500, False)[0] <= review(10, False)[0]
-
-
-def test_under_strict_tenancy_a_missing_subnet_lists_no_others():
-    objects, (new,) = having(*subnets(2, "green")), parse(pod("p", "typo"))
-    assert "name another: green0, green1" in admit(objects, new)[1]
-    assert "green" not in admit(objects, new, Installation(tenancy=Tenancy(strict=True)))[1]
 
 
 def test_only_the_first_problems_are_computed():

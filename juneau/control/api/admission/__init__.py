@@ -11,7 +11,7 @@ from itertools import tee
 from pkgutil import resolve_name
 from typing import Any, Final
 
-from juneau.control.api.admission import size_limits
+from juneau.control.api.admission import size_limits, tenancy
 from juneau.control.api.admission import warnings as admission_warnings
 from juneau.control.api.admission.network_policies import network_policy
 from juneau.control.api.admission.refusal import (
@@ -118,7 +118,7 @@ def check(manifests: Sequence[Manifest], installation: Installation, objects: Ob
             found.append(manifest.problem(cause, "rename or remove one of the two"))
             continue
         first[new.key] = manifest.where
-        for missing, refusal in _review(objects, new, objects.at(new.key), installation):
+        for missing, refusal in _review(objects, new, objects.at(new.key), installation, reads_all=True):
             if missing not in reported:
                 found.append(manifest.problem(refusal.cause, refusal.hint))
             if missing is not None:
@@ -135,11 +135,17 @@ def check(manifests: Sequence[Manifest], installation: Installation, objects: Ob
 
 
 def _review(
-    objects: Objects, new: Resource, old: Resource | None, installation: Installation
+    objects: Objects,
+    new: Resource,
+    old: Resource | None,
+    installation: Installation,
+    *,
+    reads_all: bool = False,
 ) -> Iterator[tuple[Key | None, Refusal]]:
     """Yield the reasons against creating `new`, or against changing `old` into it.
 
-    If an object is missing, its key comes with the reason.
+    If an object is missing, its key comes with the reason. `reads_all`: the author can read all `objects`.
+    Otherwise the reasons against a namespaced object name none of another tenant.
     """
     if too_large := next(size_limits.growth(objects, new, old), None) or next(
         size_limits.quotas(objects, new, old), None
@@ -154,7 +160,11 @@ def _review(
     yield from ((None, refusal) for refusal in unknown(new, old))
     if old is not None and _is_same(new, old):
         return
-    yield from unusable(objects, new, old, strict=installation.tenancy.strict)
+
+    def own(kind: str) -> Iterator[Key]:
+        return tenancy.own_networks(objects, tenancy.namespace_of(objects, new), kind, installation.tenancy)
+
+    yield from unusable(objects, new, old, own if new.namespaced and not reads_all else None)
     if old is not None and isinstance(new, CustomResource):
         yield from ((None, refusal) for refusal in changed(new, old))
     if rule is not None:

@@ -14,7 +14,6 @@ from ipaddress import IPv4Address
 from itertools import islice
 from typing import Final
 
-from juneau.control.api.admission import tenancy
 from juneau.control.api.admission.refusal import Refusal
 from juneau.control.api.graph.objects import Objects
 from juneau.control.api.installation import Installation
@@ -66,11 +65,8 @@ def _dns(objects: Objects, pod: Pod, own: Subnet | None, installation: Installat
     source = next((each for each in subnets if pod_creation.dns_server(each) == server), None)
     if source is None:
         return
-    if source is not own:
-        home = tenancy.namespace_of(objects, pod)
-        is_foreign = tenancy.into_subnet(objects, home, source.name, installation.tenancy)
-        place = "a Subnet of another tenant" if is_foreign else source
-        yield f"dnsConfig.nameservers: {server} answers only in {place}, and the Pod is not there"
+    if source is not own:  # not by name, because it may be another tenant's
+        yield f"dnsConfig.nameservers: {server} answers only in another Subnet than the Pod's"
     namespace = next(iter(config.searches), "").partition(".")[0]
     if namespace != pod.namespace and config.searches[:3] == pod_creation.searches(namespace, domain):
         yield f"dnsConfig.searches: short names resolve in namespace {namespace}, not to {pod.namespace}"

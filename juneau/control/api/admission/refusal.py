@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Any, Final, NamedTuple, TypeAlias
 
@@ -56,6 +56,8 @@ class Refusal(NamedTuple):
 
 Warnings: TypeAlias = list[Refusal] | None
 """Collects the warnings of admission. None: the caller discards warnings, so they are not computed."""
+Choices: TypeAlias = Callable[[str], Iterable[Key]] | None
+"""Returns the objects of a kind that a hint may suggest instead of a missing one. None: all."""
 
 
 def first_of(refusals: Iterable[Refusal]) -> list[Refusal]:
@@ -73,32 +75,28 @@ class Denied(ValueError):
 
 
 def unusable(
-    objects: Objects, new: Resource, old: Resource | None, *, strict: bool = False
+    objects: Objects, new: Resource, old: Resource | None, choices: Choices = None
 ) -> Iterator[tuple[Key, Refusal]]:
-    """Yield the objects that `new` needs and that are missing or being deleted.
-
-    `strict`: tenancy.strict. The author of a namespaced object then learns no names of other tenants.
-    """
-    suggests = not (strict and new.namespaced)
+    """Yield the objects that `new` needs and that are missing or being deleted."""
     before = {key for _, key in targets(old)} if old else set()
     needed = [(reference.field, key) for reference, key in targets(new) if reference.required]
     if isinstance(new, Pod) and old is None and (subnet := objects.get(Subnet, new.subnet)):
-        needed.append((f"spec.vpc of {subnet}", Key("Vpc", subnet.spec.vpc)))
+        vpc = Key("Vpc", subnet.spec.vpc)
+        if (found := objects.at(vpc)) is None:
+            needed.append((f"spec.vpc of {subnet}", vpc))
+        elif found.is_deleted and not subnet.is_deleted:  # not by name, because it may be another tenant's
+            yield vpc, Refusal(f"the Vpc of {subnet} is being deleted", "choose another Subnet", (vpc,))
     for field, key in needed:
-        if (
-            key not in before
-            and key not in _ALWAYS
-            and (refusal := existing(objects, field, key, suggests=suggests))
-        ):
+        if key not in before and key not in _ALWAYS and (refusal := existing(objects, field, key, choices)):
             # A Pod's spec is immutable, so the mutation for its Subnet cannot be applied later.
             yield key, refusal._replace(waits=False) if isinstance(new, Pod) else refusal
 
 
-def existing(objects: Objects, field: str, key: Key, *, suggests: bool = True) -> Refusal | None:
-    """`suggests`: the hint lists other objects of the kind."""
+def existing(objects: Objects, field: str, key: Key, choices: Choices = None) -> Refusal | None:
     found = objects.at(key)
     if found is None:
-        names = heapq.nsmallest(_LISTED + 1, objects.keys(BY_KIND[key.kind])) if suggests else []
+        keys = choices(key.kind) if choices else objects.keys(BY_KIND[key.kind])
+        names = heapq.nsmallest(_LISTED + 1, keys)
         others = f", or name another: {', '.join(each.name for each in names[:_LISTED])}" if names else ""
         others += ", …" * (len(names) > _LISTED)
         cause = f"{field}: there is no {key}"

@@ -28,8 +28,13 @@ _FIELD: Final = "spec.allowedNamespaces"
 # The rules
 
 
-def into_vpc(objects: Objects, namespace: Namespace, name: str, tenancy: Tenancy) -> Refusal | None:
-    """Return why `namespace` may not use a Vpc. A missing Vpc is left to the rule for all kinds."""
+def into_vpc(
+    objects: Objects, namespace: Namespace, name: str, tenancy: Tenancy, *, called: str = ""
+) -> Refusal | None:
+    """Return why `namespace` may not use a Vpc. A missing Vpc is left to the rule for all kinds.
+
+    `called`: the words for the Vpc, unless the tenant has written its name or it is the namespace's own.
+    """
     home = namespace.subnet if namespace.subnet != DEFAULT_SUBNET else ""
     if name == DEFAULT_VPC:
         if not (tenancy.strict and home):
@@ -42,29 +47,53 @@ def into_vpc(objects: Objects, namespace: Namespace, name: str, tenancy: Tenancy
         return None
     is_open = vpc.spec.allowed_namespaces is None
     subnet = objects.get(Subnet, home)
-    if not is_open or not tenancy.strict or (subnet is not None and subnet.spec.vpc == name):
-        return _not_selected(namespace, vpc, str(vpc))
+    is_own = subnet is not None and subnet.spec.vpc == name
+    what = called if called and not is_own else str(vpc)
+    if not is_open or not tenancy.strict or is_own:
+        return _not_selected(namespace, vpc, what, what)
     because = (namespace.key, vpc.key, *([Key("Subnet", home)] if home else []))
-    hint = f"select it in {_FIELD} of {vpc}, or give it the label {ANNOTATION}subnet"
-    return Refusal(f"{namespace} may not use {vpc}", hint, because, waits=bool(home) and subnet is None)
+    hint = f"select it in {_FIELD} of {what}, or give it the label {ANNOTATION}subnet"
+    return Refusal(f"{namespace} may not use {what}", hint, because, waits=bool(home) and subnet is None)
 
 
-def into_subnet(objects: Objects, namespace: Namespace, name: str, tenancy: Tenancy) -> Refusal | None:
-    """Return why Pods of `namespace` may not be in a Subnet."""
+def into_subnet(
+    objects: Objects, namespace: Namespace, name: str, tenancy: Tenancy, *, called: str = ""
+) -> Refusal | None:
+    """Return why Pods of `namespace` may not be in a Subnet.
+
+    `called`: the words for the Subnet, if the tenant has not written its name.
+    """
     if name == DEFAULT_SUBNET:
         return into_vpc(objects, namespace, DEFAULT_VPC, tenancy)
     subnet = objects.get(Subnet, name)
     if subnet is None:
         return None
-    refusal = into_vpc(objects, namespace, subnet.spec.vpc, tenancy)
-    return refusal or _not_selected(namespace, subnet, f"{subnet} of Vpc {subnet.spec.vpc}")
+    vpc, short = subnet.spec.vpc, called or str(subnet)
+    is_written = vpc == name and not called
+    refusal = into_vpc(objects, namespace, vpc, tenancy, called="" if is_written else f"the Vpc of {short}")
+    return refusal or _not_selected(namespace, subnet, called or f"{subnet} of Vpc {vpc}", short)
 
 
-def _not_selected(namespace: Namespace, place: Vpc | Subnet, what: str) -> Refusal | None:
+def own_networks(objects: Objects, namespace: Namespace, kind: str, tenancy: Tenancy) -> Iterator[Key]:
+    """Yield the Vpc of the namespace's label, or those of its Subnets that the namespace may use."""
+    home = objects.get(Subnet, namespace.subnet)
+    if home is None or into_vpc(objects, namespace, home.spec.vpc, tenancy):
+        return
+    vpc = Key("Vpc", home.spec.vpc)
+    if kind == "Vpc" and objects.at(vpc):
+        yield vpc
+    elif kind == "Subnet":
+        for each in objects.referring(Subnet, vpc):
+            selector = each.spec.allowed_namespaces
+            if selector is None or selector.matches(namespace.labels):
+                yield each.key
+
+
+def _not_selected(namespace: Namespace, place: Vpc | Subnet, what: str, short: str) -> Refusal | None:
     selector = place.spec.allowed_namespaces
     if selector is None or selector.matches(namespace.labels):
         return None
-    hint = f"select it in {_FIELD} of {place}"
+    hint = f"select it in {_FIELD} of {short}"
     return Refusal(f"{namespace} may not use {what}", hint, (namespace.key, place.key))
 
 
@@ -96,7 +125,8 @@ def of_backend(objects: Objects, service: Service, backend: Endpoint, tenancy: T
         return None
     for found in objects.ranges.overlapping(Key("Vpc", service.vpc), address):
         if not found.is_pool:
-            return into_subnet(objects, namespace_of(objects, service), found.owner.name, tenancy)
+            home = namespace_of(objects, service)
+            return into_subnet(objects, home, found.owner.name, tenancy, called="the Subnet of this address")
     return None
 
 

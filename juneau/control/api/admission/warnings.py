@@ -96,7 +96,8 @@ def _pod(objects: Objects, given: Pod, made: Pod) -> Iterator[Refusal]:
     for host in probe_finder.hosts(made.to_json().get("spec", {})):
         with suppress(ValueError):  # a name, which the node resolves
             for found in objects.ranges.overlapping(Key("Vpc", subnet.spec.vpc), IPv4Network(host)):
-                cause = f"a probe or hook names host {host}, but the kubelet cannot call addresses of {found}"
+                vpc = Key("Vpc", found.vpc)  # the Subnet may be another tenant's
+                cause = f"a probe or hook names host {host}, but the kubelet cannot call addresses of {vpc}"
                 yield Refusal(cause, "leave host out to call the Pod itself, or use exec")
     completed = _containers(made)
     for name, container in _containers(given).items():
