@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import multiprocessing.pool
 import socket
 import subprocess
@@ -11,6 +12,7 @@ import threading
 import time
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 
+import anyio.to_thread
 import pytest
 
 from juneau.testing.network import Deadlock, Network
@@ -50,6 +52,12 @@ def test_a_job_of_an_older_pool_cannot_reach_a_kernel_socket(net, older_pool):
         with pytest.raises(BlockingIOError):
             real.accept()
     assert isinstance(error, ConnectionRefusedError)
+
+
+def test_a_stored_submit_of_an_older_pool_is_refused(net, older_pool):
+    submit = older_pool.submit
+    with net.entered(net.host("app")), pytest.raises(NotImplementedError, match=r"call pool\.submit"):
+        submit(nap)
 
 
 def test_each_host_has_its_own_workers_of_an_older_pool(net, older_pool):
@@ -173,10 +181,31 @@ def test_jobs_of_a_process_pool_run_in_threads_of_the_host(net):
     with (
         net.entered(net.hosts["app"]),
         ProcessPoolExecutor(1, initializer=print) as pool,
-        pytest.warns(RuntimeWarning, match="initializer of a ProcessPoolExecutor"),
+        pytest.warns(RuntimeWarning, match="initializer of ProcessPoolExecutor"),
     ):
         job = pool.submit(nap)
     assert job.result(0) == ("app", 3)
+
+
+def test_jobs_of_an_interpreter_pool_run_in_threads_of_the_host(net):
+    """Before Python 3.14, a process pool takes its place."""
+    kind = getattr(concurrent.futures, "InterpreterPoolExecutor", ProcessPoolExecutor)
+    with kind(1, initializer=print) as pool, pytest.warns(RuntimeWarning, match=kind.__name__):
+        assert net.run(naps(pool, 2), on=net.host("app")) == [("app", 1), ("app", 2)]
+
+
+def test_anyio_gives_no_host_the_worker_threads_of_another(net):
+    async def main():
+        await asyncio.sleep(2)
+        net.loop.call_later(0.5, crashing.crash)
+        return await anyio.to_thread.run_sync(nap)
+
+    async def boot():
+        await anyio.to_thread.run_sync(nap)
+        await asyncio.sleep(100)
+
+    crashing = net.host("crashing", boot=boot)
+    assert net.run(main(), on=net.host("app")) == ("app", 3)
 
 
 def test_an_older_pool_of_multiprocessing_is_refused(net):

@@ -81,6 +81,24 @@ class Shim:
         return (self.real,)
 
 
+class AttributeShim:
+    """Placed in a class, it returns `read(instance, stored)` for an attribute that instances store."""
+
+    def __init__(self, name: str, read: Callable[[Any, Any], Any]) -> None:
+        self._name, self._read = name, read
+
+    def __get__(self, instance: Any, cls: type | None = None) -> Any:
+        if instance is None or self._name not in vars(instance):
+            raise AttributeError(self._name)
+        return self._read(instance, vars(instance)[self._name])
+
+    def __set__(self, instance: Any, value: Any) -> None:
+        vars(instance)[self._name] = value
+
+    def __delete__(self, instance: Any) -> None:
+        del vars(instance)[self._name]
+
+
 def with_shims(value: Any) -> Any:
     """Return the shim for a real function, also inside a `partial`; any other value is returned as it is.
 

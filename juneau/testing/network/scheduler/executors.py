@@ -83,6 +83,9 @@ class ExecutorTable:
         self._creators.clear()
         self._replicas.clear()
 
+    def is_of_running_host(self, pool: Executor) -> bool:
+        return self._is_creator(running_boot(), pool)
+
     def _is_creator(self, boot: TaskOwner | None, pool: Executor) -> bool:
         return pool in self._creators and self._creators[pool] is boot
 
@@ -92,6 +95,7 @@ class ExecutorTable:
         replicas = self._replicas.setdefault(pool, {})
         if boot not in replicas:
             replicas[boot] = _replicate(pool)
+            self._creators[replicas[boot]] = boot
         return replicas[boot]
 
 
@@ -121,10 +125,11 @@ def _replicate(pool: Any) -> ThreadPoolExecutor:
         vars(replica).update(vars(pool))
         _reset_workers(replica)
         return replica
-    if getattr(pool, "_initializer", None) is not None:
-        warn(
-            f"the initializer of a {type(pool).__name__}", "its jobs run in threads: use a ThreadPoolExecutor"
-        )
+    is_of_processes = isinstance(pool, ProcessPoolExecutor)
+    if (
+        vars(pool)["_initializer"] if is_of_processes else pool._create_worker_context().initdata
+    ) is not None:
+        warn(f"the initializer of {type(pool).__name__}", "its jobs run in threads: use a ThreadPoolExecutor")
     _real_init(replica, pool._max_workers, type(pool).__name__)
     return replica
 

@@ -21,6 +21,7 @@ import signal
 import socket
 import ssl
 import subprocess
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -32,7 +33,14 @@ from juneau.testing.network.errors import refuse
 from juneau.testing.network.hosts.host import current_boot
 from juneau.testing.network.hosts.shared_state import Simulation
 from juneau.testing.network.patching.aliases import AliasFinder
-from juneau.testing.network.patching.shims import SHIMS, THIS_THREAD, Shim, in_simulation, method_shim
+from juneau.testing.network.patching.shims import (
+    SHIMS,
+    THIS_THREAD,
+    AttributeShim,
+    Shim,
+    in_simulation,
+    method_shim,
+)
 from juneau.testing.network.scheduler import host_crash_cleanup
 from juneau.testing.network.scheduler.loop import CURRENT_BOOT, is_on_crashed_host
 from juneau.testing.network.stdlib import clocks, locks, os_calls, per_host_introspection, polling, sockets
@@ -91,6 +99,18 @@ def _of_executors(real: Callable[..., Any], name: str) -> Callable[..., Any]:
     )
 
 
+def _check_submit(pool: ThreadPoolExecutor, broken: object) -> object:
+    """Refuse a job that has bypassed the shim of `submit`. Each `submit` reads `_broken` before it queues."""
+    simulation = THIS_THREAD.simulation
+    is_submit = simulation is not None and sys._getframe(2).f_code.co_name == "submit"
+    if is_submit and not simulation.threads.executors.is_of_running_host(pool):
+        refuse(
+            "a stored or reimplemented `submit` of an older ThreadPoolExecutor",
+            "call pool.submit, or create the pool on the host",
+        )
+    return broken
+
+
 def _init_process_pool(simulation: Simulation, pool: Any, /, *args: Any, **kwargs: Any) -> None:
     _real_init_process_pool(pool, *args, **kwargs)
     simulation.threads.executors.add(pool)
@@ -137,7 +157,8 @@ _REPLACED: Final[dict[tuple[Any, str], Any]] = {
     (threading.Thread, "join"): method_shim(threading.Thread.join, locks.join),
     (threading.Thread, "is_alive"): method_shim(threading.Thread.is_alive, locks.is_alive),
     (threading.Condition, "wait"): method_shim(threading.Condition.wait, locks.wait),
-    (threading.Condition, "acquire"): locks.BoundAcquire(),
+    (threading.Condition, "acquire"): AttributeShim("acquire", lambda _, method: locks.rebound(method)),
+    (ThreadPoolExecutor, "_broken"): AttributeShim("_broken", _check_submit),
     (ThreadPoolExecutor, "__init__"): _of_executors(ThreadPoolExecutor.__init__, "init"),
     (ProcessPoolExecutor, "__init__"): method_shim(_real_init_process_pool, _init_process_pool),
     **{

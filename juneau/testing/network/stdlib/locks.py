@@ -141,27 +141,12 @@ OF_C_TYPES: Final[dict[tuple[type, str], Callable[..., Any]]] = {
 """The shims, by type and name of the method."""
 
 
-def _rebound(method: Any) -> Any:
+def rebound(method: Any) -> Any:
     """Return the shim for a method of a lock that was bound while there were no shims."""
     is_of_lock = isinstance(method, BuiltinMethodType) and isinstance(
         method.__self__, _thread.LockType | _RLock
     )
     return getattr(method.__self__, method.__name__) if is_of_lock else method
-
-
-class BoundAcquire:
-    """Replaces the attribute `acquire`, in which a Condition stores the method of its lock."""
-
-    def __get__(self, condition: Any, cls: type | None = None) -> Any:
-        if condition is None or "acquire" not in vars(condition):
-            raise AttributeError("acquire")
-        return _rebound(vars(condition)["acquire"])
-
-    def __set__(self, condition: Any, method: Any) -> None:
-        vars(condition)["acquire"] = method
-
-    def __delete__(self, condition: Any) -> None:
-        del vars(condition)["acquire"]
 
 
 class _Waiter:
@@ -187,7 +172,7 @@ def wait(simulation: Simulation, condition: Any, timeout: float | None = None) -
             return waiter.notified
         return simulation.threads.block(lambda: waiter.notified, timeout, "a threading primitive")
     finally:
-        _rebound(condition._acquire_restore)(saved)
+        rebound(condition._acquire_restore)(saved)
         if not waiter.notified:
             with contextlib.suppress(ValueError):
                 condition._waiters.remove(waiter)
