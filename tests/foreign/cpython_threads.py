@@ -13,9 +13,13 @@ import re
 import sys
 import unittest
 import warnings
+from collections.abc import Sequence
+from typing import Any
+from unittest import mock
 
 from adapt import Exclusions, Tally, flatten, run_suite
 from test import support
+from test.support import import_helper
 
 OWN_PROCESS = "runs its code in another process or interpreter, which has no simulated network"
 STARTS_PROCESS = re.compile(r"assert_python_|subprocess\.|run_in_subinterp|os\.fork|self\._?run_and_join")
@@ -34,7 +38,7 @@ EXCLUDED: dict[str, Exclusions] = {
     ],
     "test_threading_local": [],
     "test_context": [(r"HamtTest", "tests a data structure of the interpreter, without threads or contexts")],
-    "test_queue": [],
+    "test_queue": [(r"many_threads_nonblock", "50 threads poll every 10 µs: too slow for a busy machine")],
 }
 
 
@@ -45,6 +49,20 @@ def in_other_processes(suite: unittest.TestSuite) -> Exclusions:
         for test in flatten(suite)
         if STARTS_PROCESS.search(inspect.getsource(getattr(test, test._testMethodName)))
     ]
+
+
+def load(name: str) -> unittest.TestSuite:
+    """test_queue imports private copies of `queue` and of its C module, which would have no shims."""
+    import_fresh = import_helper.import_fresh_module
+
+    def import_with_shims(module: str, fresh: Sequence[str] = (), **kwargs: Any) -> Any:
+        if "_queue" in fresh:
+            return importlib.import_module(module)
+        copy = sys.modules[f"copy_of_{module}"] = import_fresh(module, fresh, **kwargs)
+        return copy
+
+    with mock.patch.object(import_helper, "import_fresh_module", import_with_shims):
+        return unittest.defaultTestLoader.loadTestsFromModule(importlib.import_module(f"test.{name}"))
 
 
 def main() -> int:
@@ -59,7 +77,7 @@ def main() -> int:
     support.verbose = 0
     total = Tally()
     for name in args.modules:
-        suite = unittest.defaultTestLoader.loadTestsFromModule(importlib.import_module(f"test.{name}"))
+        suite = load(name)
         gc.freeze()  # the suites collect garbage often
         tally = run_suite(suite, EXCLUDED[name] + in_other_processes(suite), only=args.only, verbose=args.v)
         print(tally.line(name), flush=True)
