@@ -38,7 +38,7 @@ class Events(list):
         self.append((what, round(time.monotonic() - self._start, 2)))
 
     def attempt(self, call, *args, **kwargs):
-        """Note the class of the error that the call raises."""
+        """Record the class of the error that the call raises."""
         try:
             call(*args, **kwargs)
         except Exception as error:  # noqa: BLE001 (whichever it is, it is compared)
@@ -58,7 +58,7 @@ def serving(server):
 
 @contextlib.contextmanager
 def overloaded():
-    """Yield a port whose accept queue is full, so that a SYN gets no answer."""
+    """Yield a port whose accept queue is full, so that a SYN gets no reply."""
     with (
         socket.create_server((HERE, 0), backlog=0) as listener,
         socket.create_connection(listener.getsockname()),

@@ -26,22 +26,24 @@ PATIENCE = 900
 
 
 def fetch(suite: Suite) -> Path:
-    """Download the library once; return the folder of its source.
+    """Download the library once; return the directory of its source.
 
-    The library and the packages that its tests need are installed in the folder `lib` beside it.
+    The library and the packages that its tests need are installed in the directory `lib` beside it.
     """
-    folder = CACHE / f"{suite.name}-{suite.version}"
-    done = folder / ".complete"
-    source = folder / f"{suite.name}-{suite.version}"
+    directory = CACHE / f"{suite.name}-{suite.version}"
+    done = directory / ".complete"
+    source = directory / f"{suite.name}-{suite.version}"
     if done.exists():
         return source
-    folder.mkdir(parents=True, exist_ok=True)
+    directory.mkdir(parents=True, exist_ok=True)
     pip = [sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check"]
     wanted = f"{suite.name}=={suite.version}"
-    subprocess.run([*pip, "download", "--no-deps", "--no-binary", ":all:", "-d", folder, wanted], check=True)
-    with tarfile.open(next(folder.glob("*.tar.gz"))) as archive:
-        archive.extractall(folder)
-    subprocess.run([*pip, "install", "--target", folder / "lib", wanted, *suite.needs], check=True)
+    subprocess.run(
+        [*pip, "download", "--no-deps", "--no-binary", ":all:", "-d", directory, wanted], check=True
+    )
+    with tarfile.open(next(directory.glob("*.tar.gz"))) as archive:
+        archive.extractall(directory)
+    subprocess.run([*pip, "install", "--target", directory / "lib", wanted, *suite.needs], check=True)
     done.touch()
     return source
 

@@ -15,7 +15,7 @@ MOST_FAULTS = 3
 
 
 class Hasty(example.Log):
-    """As the leader, it takes a command for replicated before any follower has it."""
+    """As the leader, it considers a command replicated before any follower has it."""
 
     def _onTick(self, wait):
         matched = self._SyncObj__raftMatchIndex

@@ -1,4 +1,4 @@
-"""Third-party clients do on a simulated host what `clients.py` sees them do on the kernel."""
+"""Third-party clients behave on a simulated host as on the kernel; `clients.py` has the programs."""
 
 import pytest
 from clients import PROGRAMS, simulate

@@ -1,4 +1,4 @@
-"""The search for aliases is cached, and notices each module that is new, replaced or has new globals."""
+"""The search for aliases is cached, and detects each module that is new, replaced or has new globals."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def module(**names: object) -> ModuleType:
     return made
 
 
-def test_the_search_follows_changes_of_modules(monkeypatch: pytest.MonkeyPatch):
+def test_the_search_detects_changes_of_modules(monkeypatch: pytest.MonkeyPatch):
     def real() -> None: ...
 
     aliases = AliasFinder({real: print})

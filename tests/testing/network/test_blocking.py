@@ -82,7 +82,7 @@ def test_waitall_waits_for_all_of_it(pair):
     assert ours.recv(10, socket.MSG_WAITALL) == b"def"
 
 
-def test_a_blocking_send_takes_everything(pair):
+def test_a_blocking_send_sends_all_data(pair):
     ours, theirs = pair
     size = 3_000_000
     with ThreadPoolExecutor() as pool:
@@ -102,7 +102,7 @@ def test_the_timeout_of_sendall_is_for_all_of_it(net, pair):
     assert net.now - began == pytest.approx(2)
 
 
-def test_connect_is_in_progress_until_the_answer_arrives(net):
+def test_connect_is_in_progress_until_the_reply_arrives(net):
     with socket.socket() as sock:
         sock.setblocking(False)
         assert [sock.connect_ex(("server", 9)) for _ in range(2)] == [errno.EINPROGRESS, errno.EALREADY]
@@ -217,12 +217,12 @@ def test_only_one_thread_has_a_lock(net, kind):
     assert seen == pytest.approx([0, 1, 2, 3], abs=0.001)
 
 
-def test_no_way_to_make_a_socket_leads_to_the_kernel(net):
-    class Own(imported_socket):
+def test_no_socket_constructor_creates_a_kernel_socket(net):
+    class Subclass(imported_socket):
         def __init__(self):
             imported_socket.__init__(self)
 
-    for make in (imported_socket, Own):
+    for make in (imported_socket, Subclass):
         with make() as sock:
             sock.bind((net.hosts["client"].ip, 80))
             assert isinstance(sock, make)
@@ -262,7 +262,7 @@ def test_what_is_not_simulated_names_an_alternative(net, call, words):
         call()
 
 
-def test_calls_of_a_socket_that_are_not_simulated_say_so(pair):
+def test_calls_of_a_socket_that_are_not_simulated_are_reported(pair):
     ours, _ = pair
     with pytest.raises(OSError, match="does not support urgent data"):
         ours.send(b"x", socket.MSG_OOB)
@@ -277,7 +277,7 @@ def test_calls_of_a_socket_that_are_not_simulated_say_so(pair):
         udp.sendto(b"x", ("224.0.0.1", 9))
 
 
-def test_waiting_for_what_happens_outside_is_refused():
+def test_waiting_for_an_older_pipe_is_refused():
     out, into = os.pipe()
     with Network() as net, net.entered(net.host("here")):
         assert select.select([out], [], [], 0) == ([], [], [])
@@ -287,7 +287,7 @@ def test_waiting_for_what_happens_outside_is_refused():
     os.close(into)
 
 
-def test_sockets_have_the_same_numbers_in_each_run():
+def test_sockets_have_the_same_descriptors_in_each_run():
     """Programs keep descriptors in sets, whose order depends on them."""
 
     def number():

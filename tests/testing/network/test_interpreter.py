@@ -29,7 +29,7 @@ def test_a_patch_release_of_the_newest_python_gets_none(monkeypatch):
     assert caught == []
 
 
-def test_the_package_lists_each_version_that_the_kit_knows():
+def test_the_package_lists_each_version_that_the_kit_supports():
     project = tomllib.loads((Path(__file__).parents[3] / "pyproject.toml").read_text())["project"]
     listed = [each.rpartition(" ")[2] for each in project["classifiers"] if ":: Python :: 3." in each]
     assert listed == [f"3.{minor}" for minor in range(11, MINOR + 1)]

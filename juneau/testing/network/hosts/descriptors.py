@@ -46,7 +46,7 @@ class File:
         """Raise Misuse if virtual time cannot wait for this file."""
 
     def release(self) -> None:
-        """Close the file: it has no user any more."""
+        """Close the file: its last reference was dropped."""
 
     def version(self) -> int:
         """Return a number that grows with each event, for edge-triggered epoll."""
@@ -110,7 +110,7 @@ class KernelFile(File):
         return next((events for _, events in self._poll.poll(0)), 0)
 
     def check_waitable(self) -> None:
-        if not self._descriptors.is_inner(self._number) and not self.events() & (
+        if not self._descriptors.is_own_pipe(self._number) and not self.events() & (
             POLLHUP | POLLERR | POLLNVAL
         ):
             raise Misuse(
@@ -124,8 +124,8 @@ class DescriptorTable:
     def __init__(self) -> None:
         self._files: dict[int, File] = {}
         self._numbers = itertools.count(FIRST_DESCRIPTOR)
-        self._inner: dict[int, tuple[int, int]] = {}
-        """For each end of a pipe that the program made: the other end, and the inode of both."""
+        self._own_pipes: dict[int, tuple[int, int]] = {}
+        """For each end of a pipe that the program created: the other end, and the inode of both."""
         self.inheritable: set[int] = set()
 
     def __contains__(self, number: object) -> bool:
@@ -157,20 +157,20 @@ class DescriptorTable:
         del self._files[number]
         file.drop()
 
-    def add_inner(self, one: int, other: int) -> None:
+    def add_own_pipe(self, one: int, other: int) -> None:
         """Record the ends of a new pipe. An eventfd is both of its ends."""
         inode = os.fstat(one).st_ino
-        self._inner |= {one: (other, inode), other: (one, inode)}
+        self._own_pipes |= {one: (other, inode), other: (one, inode)}
 
-    def copy_inner(self, number: int, duplicate: int) -> None:
-        if number in self._inner:
-            self._inner[duplicate] = self._inner[number]
+    def copy_own_pipe(self, number: int, duplicate: int) -> None:
+        if number in self._own_pipes:
+            self._own_pipes[duplicate] = self._own_pipes[number]
 
-    def is_inner(self, number: int) -> bool:
-        """Return whether this process still has both ends of a pipe that the program made."""
-        if number not in self._inner:
+    def is_own_pipe(self, number: int) -> bool:
+        """Return whether this process still has both ends of a pipe that the program created."""
+        if number not in self._own_pipes:
             return False
-        other, inode = self._inner[number]
+        other, inode = self._own_pipes[number]
         try:
             return os.fstat(number).st_ino == os.fstat(other).st_ino == inode
         except OSError:

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 
 UNPATCHED_PACKAGES: Final = frozenset(
     {
-        # The functions' own homes, and what the simulation is built on.
+        # The modules that define the functions, and those that the simulation is built on.
         *("_socket", "_thread", "posix", "threading", "importlib", "_frozen_importlib"),
         # These wait for real processes.
         *("subprocess", "multiprocessing"),
@@ -24,7 +24,7 @@ UNPATCHED_PACKAGES: Final = frozenset(
     }
 )
 """Packages that keep the real functions."""
-_OURS: Final = "juneau.testing.network"
+_KIT: Final = "juneau.testing.network"
 _KINDS: Final = frozenset({BuiltinFunctionType, FunctionType, type})
 """Types of the values that can have a shim. Others may run code when they are hashed."""
 
@@ -79,17 +79,17 @@ class AliasFinder:
             if not issubclass(type(module), ModuleType):
                 continue
             names = object.__getattribute__(module, "__dict__")  # `vars` would load a lazy module
-            known = self._searched.get(name)
-            if known is None or known[0] is not module or known[1] != len(names):
-                is_ours = name.partition(".")[0] in UNPATCHED_PACKAGES or name.startswith(_OURS)
-                known = self._searched[name] = (
+            cached = self._searched.get(name)
+            if cached is None or cached[0] is not module or cached[1] != len(names):
+                is_skipped = name.partition(".")[0] in UNPATCHED_PACKAGES or name.startswith(_KIT)
+                cached = self._searched[name] = (
                     module,
                     len(names),
-                    [] if is_ours else list(self._in_module(names)),
+                    [] if is_skipped else list(self._in_module(names)),
                 )
             found.globals.append(names)
-            found.sizes.append(known[1])
-            found.places.extend(known[2])
+            found.sizes.append(cached[1])
+            found.places.extend(cached[2])
         return found
 
     def _has_shim(self, value: Any) -> bool:

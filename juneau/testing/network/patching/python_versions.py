@@ -1,4 +1,4 @@
-"""The versions of Python whose private parts of `asyncio`, `threading` and `datetime` the kit knows."""
+"""The versions of Python whose private parts of `asyncio`, `threading` and `datetime` the kit supports."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Functions of `os`, `fcntl` and `signal` that take or make a descriptor."""
+"""Functions of `os`, `fcntl` and `signal` that take or create a descriptor."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def dup(simulation: Simulation, number: int) -> int:
     if number in simulation.descriptors:
         return simulation.descriptors.add(simulation.descriptors.get(number))
     duplicate: int = _real["dup"](number)
-    simulation.descriptors.copy_inner(number, duplicate)
+    simulation.descriptors.copy_own_pipe(number, duplicate)
     return duplicate
 
 
@@ -62,19 +62,19 @@ def _socket_file(simulation: Simulation, number: int) -> SocketFile:
 
 def _pipe(simulation: Simulation, *flags: int) -> tuple[int, int]:
     ends: tuple[int, int] = _real["pipe2"](*flags) if flags else _real["pipe"]()
-    simulation.descriptors.add_inner(*ends)
+    simulation.descriptors.add_own_pipe(*ends)
     return ends
 
 
 def _eventfd(simulation: Simulation, *args: int, **kwargs: int) -> int:
     number: int = _real["eventfd"](*args, **kwargs)
-    simulation.descriptors.add_inner(number, number)
+    simulation.descriptors.add_own_pipe(number, number)
     return number
 
 
 def _wait_for_pipe(simulation: Simulation, number: int, events: int) -> bool:
     """Wait in virtual time if `number` is a blocking pipe of the program; return whether it is one."""
-    if not simulation.descriptors.is_inner(number) or not _real["get_blocking"](number):
+    if not simulation.descriptors.is_own_pipe(number) or not _real["get_blocking"](number):
         return False
     pipe = simulation.descriptors.any(number)
     simulation.threads.block(lambda: bool(pipe.events() & (events | select.POLLNVAL)), None, "a pipe")
@@ -102,7 +102,7 @@ def _write(simulation: Simulation, number: int, data: Any, /) -> int:
         return file.call(lambda: file.send(view, 0))
     sent = 0
     while len(view) > sent and _wait_for_pipe(simulation, number, WRITABLE):
-        sent += _real["write"](number, view[sent : sent + select.PIPE_BUF])  # so much never blocks
+        sent += _real["write"](number, view[sent : sent + select.PIPE_BUF])  # PIPE_BUF bytes never block
     return sent or int(_real["write"](number, view))
 
 
@@ -153,14 +153,14 @@ def _ioctl(simulation: Simulation, number: int, request: int, argument: Any = 0,
     if request != termios.FIONREAD:
         refuse(f"ioctl {request:#x} on a socket", "use the socket's methods")
     file = _socket_file(simulation, number)
-    answer = INT.pack(file.call(file.unread))
+    result = INT.pack(file.call(file.unread))
     if not mutate or memoryview(argument).readonly:
-        return answer + bytes(argument)[INT.size :]
-    sockets.writable(argument)[: INT.size] = answer
+        return result + bytes(argument)[INT.size :]
+    sockets.writable(argument)[: INT.size] = result
     return 0
 
 
-def _no_file(name: str) -> Callable[..., Any]:
+def _unsupported(name: str) -> Callable[..., Any]:
     return lambda *args, **kwargs: refuse(
         f"os.{name} on a socket", "use the socket's methods, such as makefile"
     )
@@ -174,7 +174,7 @@ _OF_SOCKETS: Final[dict[str, Callable[..., Any]]] = {
     "set_blocking": _set_blocking,
     "get_inheritable": _get_inheritable,
     "set_inheritable": _set_inheritable,
-    **{name: _no_file(name) for name in ("fdopen", "fstat", "readv", "writev")},
+    **{name: _unsupported(name) for name in ("fdopen", "fstat", "readv", "writev")},
 }
 OS: Final[dict[str, Callable[..., Any]]] = {
     **{name: by_descriptor(_real[name], call) for name, call in _OF_SOCKETS.items()},

@@ -22,7 +22,7 @@ from juneau.testing.network.stdlib.sockets import seconds
 
 _ALWAYS: Final = POLLERR | POLLHUP | POLLNVAL
 """Events that are reported without being asked for."""
-_USUAL: Final = POLLIN | POLLPRI | POLLOUT
+_DEFAULT_EVENTS: Final = POLLIN | POLLPRI | POLLOUT
 _OF_SELECT: Final = READABLE, POLLOUT | POLLERR, POLLPRI
 _real_poll: Final = select.poll
 _real_epoll: Final = select.epoll
@@ -48,7 +48,7 @@ def _wait(
     for file in files:
         file.refresh()
     if timeout != 0 and simulation.threads.is_killed():
-        simulation.threads.block(lambda: False, None, what)  # raises; its sockets would be ready for ever
+        simulation.threads.block(lambda: False, None, what)  # raises; its sockets would stay ready
     if timeout == 0 or ready():
         return
     for file in files:
@@ -97,7 +97,7 @@ class Poll:
         self._checker = _real_poll()  # raises CPython's errors for bad arguments; it never polls
         self._polling = False
 
-    def register(self, fd: Any, eventmask: int = _USUAL, /) -> None:
+    def register(self, fd: Any, eventmask: int = _DEFAULT_EVENTS, /) -> None:
         self._checker.register(fd, eventmask)
         self._wanted[fileno_of(fd)] = eventmask | _ALWAYS
 
@@ -119,14 +119,14 @@ class Poll:
         wanted = list(self._wanted.items())
         self._polling = True
         try:
-            _wait_for_any(self._simulation, wanted, _whole(milliseconds), "poll")
+            _wait_for_any(self._simulation, wanted, _rounded_up(milliseconds), "poll")
         finally:
             self._polling = False
         found = [(n, self._simulation.descriptors.any(n).events() & events) for n, events in wanted]
         return [pair for pair in found if pair[1]]
 
 
-def _whole(milliseconds: float) -> float | None:
+def _rounded_up(milliseconds: float) -> float | None:
     """Return a timeout in seconds, rounded up to whole milliseconds as CPython does."""
     return None if milliseconds < 0 else math.ceil(round(milliseconds, 6)) / 1000
 
@@ -139,7 +139,7 @@ class _Interest:
     """The file's version at the last report."""
 
     def events(self) -> int:
-        if not self.file.users:  # a closed file leaves the set
+        if not self.file.users:  # a closed file is removed from the set
             return 0
         if self.reported is not None and self.wanted & select.EPOLLONESHOT:
             return 0
@@ -181,17 +181,17 @@ class Epoll(File):
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def register(self, fd: Any, eventmask: int = _USUAL) -> None:
-        self._set(fd, eventmask, is_known=False)
+    def register(self, fd: Any, eventmask: int = _DEFAULT_EVENTS) -> None:
+        self._set(fd, eventmask, is_registered=False)
 
     def modify(self, fd: Any, eventmask: int) -> None:
-        self._set(fd, eventmask, is_known=True)
+        self._set(fd, eventmask, is_registered=True)
 
     def unregister(self, fd: Any) -> None:
-        self._set(fd, 0, is_known=True)
+        self._set(fd, 0, is_registered=True)
         del self._interests[fileno_of(fd)]
 
-    def _set(self, fd: Any, eventmask: int, *, is_known: bool) -> None:
+    def _set(self, fd: Any, eventmask: int, *, is_registered: bool) -> None:
         self.fileno()
         file = self._simulation.descriptors.any(number := fileno_of(fd))
         if isinstance(file, KernelFile):
@@ -199,8 +199,8 @@ class Epoll(File):
                 raise os_error(errno.EPERM)
             if eventmask & select.EPOLLET:
                 refuse("EPOLLET for pipes", "leave the flag out, or use socketpair")
-        if (number in self._interests) != is_known:
-            raise os_error(errno.ENOENT if is_known else errno.EEXIST)
+        if (number in self._interests) != is_registered:
+            raise os_error(errno.ENOENT if is_registered else errno.EEXIST)
         self._interests[number] = _Interest(file, operator.index(eventmask))
 
     def events(self) -> int:
@@ -222,7 +222,7 @@ class Epoll(File):
             self._simulation,
             [self],
             self.events,
-            None if timeout is None else _whole(seconds(timeout) * 1000),
+            None if timeout is None else _rounded_up(seconds(timeout) * 1000),
             "epoll",
         )
         found = [(n, events) for n, interest in self._interests.items() if (events := interest.events())]
