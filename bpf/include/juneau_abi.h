@@ -312,7 +312,7 @@ struct endpoint_flow_key {
 };
 
 enum flow_state {
-	FLOW_ANSWERED = 1, /* the backend has sent something; TCP: and then the client has */
+	FLOW_ANSWERED = 1, /* the backend has replied; TCP: and the client has sent again after that */
 	FLOW_CLIENT_FIN = 2,
 	FLOW_BACKEND_FIN = 4,
 	FLOW_CLOSED = 8, /* RST, or FIN from both */
@@ -437,8 +437,8 @@ struct pod_port {
 	__u16 pad;
 };
 
-/* packet_map, per CPU: the packet that a program is working on. On the stack, the verifier would follow the rest of
- * the program once for each kind of packet.
+/* packet_map, per CPU: the packet that a program is working on. If it were on the BPF stack instead, the verifier would
+ * have to follow the rest of the program once for each kind of packet.
  *
  * An ICMP error about a packet has the addresses of a reply to that packet: so the same lookup finds the flow of a
  * reply and that of an error.
@@ -538,7 +538,7 @@ struct policy_flow_key {
 };
 
 struct policy_flow {
-	__u32 epoch; /* in which it was last allowed */
+	__u32 epoch; /* the config epoch in which the flow was last allowed */
 	__u32 state; /* enum flow_state; the Pod's own FIN counts as the client's */
 	__u32 vpc_id; /* its quota account: with CONNTRACK_INGRESS if the peer has opened it */
 	__u32 opened; /* enum direction; both: it is not known */

@@ -75,7 +75,7 @@ static __always_inline int has_ended(struct conntrack_key *tuple, const struct p
 	__u32 client = key.ifindex;
 
 	if (flow && !is_expired(flow->state, key.proto, flow->last_seen_ns, now) && nic_map.lookup(&client)) {
-		if (!entry) { /* a version without the quota has opened it */
+		if (!entry) { /* the flow was opened by a juneau version without this quota */
 			charge_conntrack(&key, flow);
 			return 0;
 		}

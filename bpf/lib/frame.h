@@ -56,7 +56,9 @@ static __always_inline int drop(__u32 reason)
 	return TC_ACT_SHOT;
 }
 
-/* The helper's own result is the same. With a constant, the verifier can prove that it is not NEXT. */
+/* Returns TC_ACT_REDIRECT as a constant, not as the equal result of bpf_redirect, so that the verifier can
+ * prove that it is not NEXT.
+ */
 static __always_inline int redirect(__u32 ifindex, __u32 counter)
 {
 	count(counter);

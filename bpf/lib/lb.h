@@ -80,7 +80,7 @@ static __always_inline struct service_value *find_service(const struct nic_value
 	return service_map.lookup(port);
 }
 
-/* Whether an address means nothing else to the Pods of a Subnet: it is not that of a Pod, a Service, an endpoint or a
+/* Whether an address is external for the Pods of a Subnet: not that of a Pod, a Service, an endpoint or a
  * node that they can reach. So no selector matches it (`class_of_peer`).
  */
 static __always_inline int is_external(__u32 subnet_id, const struct subnet_value *subnet, __be32 ip)
@@ -94,7 +94,9 @@ static __always_inline int is_external(__u32 subnet_id, const struct subnet_valu
 	return !type || type == ROUTE_GATEWAY || type == ROUTE_BLACKHOLE;
 }
 
-/* An EndpointSlice may name the wrong node, and only this node could reverse the DNAT of the replies. */
+/* Whether the backend is local according to arp_table, because an EndpointSlice may name the wrong node. Only
+ * this node can reverse the DNAT of the replies.
+ */
 static __always_inline int is_on_this_node(const struct endpoint_flow *flow)
 {
 	struct arp_key at = {.subnet_id = flow->backend_subnet_id, .ip = flow->backend_ip};
@@ -204,7 +206,7 @@ static __always_inline int has_backend(const struct nic_value *nic, const struct
 		return 0;
 	if (flow->nat_ip == backend_subnet->nat_ip)
 		return 1;
-	if (nic->is_host) /* so may the address of an external client */
+	if (nic->is_host) /* an external client's address may also belong to a Pod by now */
 		return keeps_client_address(key, flow) && is_external(flow->backend_subnet_id, backend_subnet, key->client_ip);
 	return flow->nat_ip == key->client_ip || flow->nat_ip == key->endpoint_ip;
 }

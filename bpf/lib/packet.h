@@ -93,8 +93,8 @@ static __always_inline int has_valid_checksum(const struct iphdr *ip)
 
 /* Later fragments have no ports: store those of the first one. Returns 0, or the drop reason.
  *
- * The receiver discards a damaged first fragment, and could then reassemble later ones with the first fragment of
- * another client.
+ * A first fragment with a bad header checksum is dropped here. The receiver would discard it, and could then reassemble
+ * the later fragments with the first fragment of another client.
  */
 static __always_inline int read_fragment(__u32 sender, const struct iphdr *ip, struct packet *packet)
 {

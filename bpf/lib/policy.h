@@ -99,8 +99,8 @@ static __always_inline void add_policy_flow(struct policy_flow_key *key, struct 
 	add_to_total(LOAD_POLICY, 1);
 }
 
-/* Whether an allowed packet without a flow gets one. Only what the rules allow as a request does, and what the Pod
- * itself sends: so no other sender can exhaust the flow quota of its VPC.
+/* Whether an allowed packet without a flow entry creates one. Only packets that the ingress rules allow as a request
+ * do, and those that the Pod itself sends: so no other sender can exhaust the flow quota of its VPC.
  */
 static __always_inline int starts_flow(const struct packet *packet, __u32 direction, __u32 opened)
 {

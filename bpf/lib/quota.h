@@ -30,8 +30,9 @@ static __always_inline void add_to_total(__u32 table, __s32 change)
 
 /* Whether a VPC with `own` entries gets another one.
  *
- * Of three quarters of the table, it may hold as many entries as are still free (a dynamic threshold, as in the buffers
- * of switches), so the largest VPC is refused first. The last quarter is for VPCs below their guaranteed share.
+ * Within the first three quarters of the table, a VPC may hold as many entries as remain free there (a dynamic
+ * threshold, as in the shared buffers of switches), so the largest VPC is refused first. The last quarter is for VPCs
+ * below their guaranteed share.
  */
 static __always_inline int is_within_quota(__u32 table, __s32 own, __u32 capacity)
 {

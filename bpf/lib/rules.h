@@ -52,7 +52,9 @@ static __always_inline __u64 class_seen_from(__u32 vpc_id, __u32 subnet_id, __be
 	return found ? *found : class_at(subnet_id, ip);
 }
 
-/* An address means the Pod that `nic` reaches at it. So a Pod of another VPC counts only if there is a route to it. */
+/* Return the class of the Pod that `nic` reaches at `ip`. So a Pod of another VPC matches selectors only if
+ * there is a route to it.
+ */
 static __always_inline __u64 class_of_peer(const struct nic_value *nic, __be32 ip)
 {
 	__u64 neighbour = class_at(nic->subnet_id, ip);

@@ -120,7 +120,8 @@ static __always_inline int from_worker(struct __sk_buff *skb, const struct stamp
 	if (!service || service->tap_ifindex != ifindex_of(skb))
 		return drop(DROP_FOREIGN_SERVICE);
 	set_ether(skb, nic->mac, service->service_mac);
-	return redirect(ifindex, PASS_FROM_WORKER); /* as the node daemon sends: traffic control applies */
+	/* Through the egress qdisc, like the node daemon's packets. */
+	return redirect(ifindex, PASS_FROM_WORKER);
 }
 
 #endif

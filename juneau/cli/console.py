@@ -41,7 +41,7 @@ OutputOption = Annotated[
 
 
 def _choose_level(text: str) -> str:
-    """Put it into the environment, for this process and for those that it starts."""
+    """Validate the log level, and export it as an environment variable for this process and its children."""
     try:
         logs.levels(text)
     except ValueError as error:

@@ -37,7 +37,7 @@ Namespace = Annotated[str, typer.Option(help="The namespace where juneau is inst
 
 
 def _domain(text: str) -> str:
-    if text == CLUSTER_DOMAIN:  # a node daemon loads its BPF programs before it imports the resources
+    if text == CLUSTER_DOMAIN:  # skips a slow import, which would delay a node daemon's BPF loading
         return text
     from juneau.control.api.resources.meta import DNS_NAME
 

@@ -79,7 +79,7 @@ def logs(
         return lines
 
     def rest() -> Iterable[bytes]:
-        return chain(new_lines(), new_lines())  # the second one has an unfinished line
+        return chain(new_lines(), new_lines())  # the second read returns a last line without a newline
 
     _write(rest() if tail is None else deque(rest(), tail))
     while follow and record.alive:
@@ -125,7 +125,7 @@ def _worker(settings: LabSettings, log: Path, wanted: str) -> str:
     except NodeError:  # the lab starts, or has crashed
         pass
     services = {service: package.name for package in packages() for service in package.names}
-    workers_of = {part: name for name in known for part in (*name.split("+"), name)}  # they may share one
+    workers_of = {part: name for name in known for part in (*name.split("+"), name)}  # "a+b": a shared worker
     if found := workers_of.get(wanted) or workers_of.get(services.get(wanted, "")):
         return found
     files = [name for part, name in workers_of.items() if wanted in (Path(part).name, Path(part).stem)]

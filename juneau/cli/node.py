@@ -195,7 +195,7 @@ def node(
 
 
 def _respawn(api: Path | None, kubeconfig: Path | None) -> None:
-    """Import what a daemon needs, once for all of them, and return in the process of each."""
+    """Import the daemon's modules once, then fork a daemon for each (re)start. Returns only in the child."""
     import juneau.node.process.run  # noqa: F401
     from juneau.node.process.respawn import continue_in_child
     from juneau.services.load import own_services

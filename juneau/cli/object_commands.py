@@ -373,7 +373,7 @@ def _in_manifests(files: Iterable[Path], namespace: str) -> list[tuple[type[Reso
     """Return the objects in the manifests, those that refer to others first."""
     from juneau.control.api.resources import creation_order
 
-    # Unlike with kubectl, an object may name another namespace than -n: releases have accepted that.
+    # Unlike with kubectl, an object's namespace may differ from -n, because earlier releases accepted that.
     found = [manifest.resource for manifest in read_manifests(files, namespace, others_ok=True)]
     found.sort(key=creation_order, reverse=True)
     return [(type(r), r.name, r.namespace) for r in found]

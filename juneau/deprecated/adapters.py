@@ -86,7 +86,10 @@ def driver(init: Function) -> Function:
 
 
 def set_tap(stack: Any, observer: Any) -> None:
-    """A driver keeps `stack.receive`, which an observer replaces. Untold, it would hide arriving packets."""
+    """Set the observer on the stack and on its drivers.
+
+    A driver caches `stack.receive`, which an observer replaces, so received packets would bypass it.
+    """
     stack.observer = observer
     for each in list(_drivers):
         if each.stack is stack:

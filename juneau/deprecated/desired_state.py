@@ -123,7 +123,10 @@ def _implied_bound(plane: PacketPlane, desired: DesiredState) -> Callable[[], Bo
 
 
 def _remembered(plane: PacketPlane, add_name: str, remove_name: str) -> dict[Any, None]:
-    """Return what was given to one method of this plane and not to the other, since the first old `apply`."""
+    """Return the items that the method `add_name` has added and `remove_name` has not removed.
+
+    Recording starts with the first call of the deprecated `apply`.
+    """
     add_today, remove_today = getattr(plane, add_name), getattr(plane, remove_name)
     remembered: dict[Any, None] = getattr(add_today, "remembered", {})
     if hasattr(add_today, "remembered"):

@@ -19,7 +19,8 @@ Adapter: TypeAlias = Callable[[Function], Function]
 def warn(old: str, successor: str) -> None:
     """Call it directly in the function that the user's code has called, so that it names the user's line."""
     frame, level = sys._getframe(1).f_back, 3
-    while frame is not None and frame.f_globals.get("__name__") == "dataclasses":  # `replace`, for the user
+    # Skip the frames of `dataclasses.replace`, which the user's code has called.
+    while frame is not None and frame.f_globals.get("__name__") == "dataclasses":
         frame, level = frame.f_back, level + 1
     warnings.warn(f"{old} is deprecated (use {successor})", DeprecationWarning, stacklevel=level)
 
@@ -34,7 +35,8 @@ def like(function: Function, **defaults: Any) -> Callable[[Function], Function]:
     """Decorate a wrapper of `function`. Its signature has these further parameters, or defaults for them."""
 
     def decorate(wrapper: Function) -> Function:
-        wraps(function, updated=())(wrapper)  # without attributes: those of Hypothesis would add a rule
+        # `__dict__` is not copied: Hypothesis' attributes would register the wrapper as a further rule.
+        wraps(function, updated=())(wrapper)
         with suppress(ValueError):  # a compiled function may have no signature
             signature = inspect.signature(function)
             parameters = dict(signature.parameters)

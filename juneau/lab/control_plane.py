@@ -78,7 +78,7 @@ class ControlPlane:
 
     async def settled(self) -> None:
         """Wait until the controllers have nothing left to do."""
-        for _ in range(2):  # each may give work to the others
+        for _ in range(2):  # twice, because one controller's writes may trigger another
             await until(lambda: self._workloads.is_idle)
             for manager in self._managers:
                 await manager.settled(self.store.latest)

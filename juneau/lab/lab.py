@@ -45,7 +45,7 @@ log = logging.getLogger(__name__)
 
 _POLL_S = 0.01
 _SLOW_POLL_S = 0.05
-"""While init containers or probes run."""
+"""The polling interval while init containers or probes run."""
 _NODE_START_S = 300.0
 """For the node daemon to load its programs and its services, and to apply the manifests."""
 _NODE_TIMEOUT_S = 3.0
@@ -117,7 +117,7 @@ class Lab:
         await in_thread(self._make_node_network)
         if self._process is not None:
             await self._process.start()
-        await self._start_cluster()  # after the node daemon, because both take their time to load
+        await self._start_cluster()  # after the node daemon was spawned, so that both load in parallel
         if self._process is None:
             await self._start_daemon()
         await self.cluster.create(self.manifests)

@@ -14,10 +14,10 @@ from juneau.services.load import NODE_DAEMON, ServicePackage, load_package, own_
 
 class ServicePlacement(NamedTuple):
     places: dict[str, int]
-    """As `load.placed` takes them."""
+    """Package name → the number of its process, for `load.placed`."""
     warnings: list[str]
     clashes: list[str]
-    """What the warnings begin with."""
+    """The offset conflicts: each warning's text without the consequence for the lab."""
 
 
 def of_packages(
@@ -71,7 +71,7 @@ def _offsets(services: Sequence[VirtualService]) -> set[int]:
 
 
 def _has_only_handlers(service: VirtualService) -> bool:
-    """Servers that a service opens itself get its virtual address in a worker only."""
+    """Return whether the service has listeners and no `serve`. Servers from `serve` need a worker."""
     return bool(service.listeners()) and type(service).serve is VirtualService.serve
 
 

@@ -117,11 +117,11 @@ class StateDir:
         self.path = path
         self.log = path / "lab.log"
         self.node_log = path / "node.log"
-        """Of the node daemon, and so of the services."""
+        """The log of the node daemon, which includes that of the services."""
         self.control = path / "control.sock"
-        """Of the node daemon."""
+        """The node daemon's control socket."""
         self.api = path / "api.sock"
-        """Of the lab: its objects, and its status."""
+        """The lab's API socket, which serves its objects and its status."""
 
     @contextmanager
     def locked(self) -> Iterator[None]:

@@ -231,7 +231,7 @@ class RouteTable:
     vpc: str
     table_id: int
     routes: tuple[Route, ...] = ()
-    """Without those to Subnets of the VPC. So it stays the same when a Subnet is added."""
+    """Without the routes to the VPC's own Subnets, so that adding a Subnet does not change this object."""
 
 
 class TransitRoute(NamedTuple):

@@ -47,7 +47,10 @@ class Budget:
 
 
 def largest_beyond(loads: Mapping[_K, int], quota: int) -> set[_K]:
-    """Return the largest users, without which the others fit the quota. An equal share always fits."""
+    """Return the keys to reject, largest load first, until the remaining loads fit into `quota`.
+
+    A key whose load is at most an equal share of the quota is never returned.
+    """
     excess, found = sum(loads.values()) - quota, set()
     for key in sorted(loads, key=lambda key: (loads[key], key), reverse=True) if excess > 0 else ():
         found.add(key)

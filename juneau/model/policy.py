@@ -121,7 +121,7 @@ class Places(Protocol):
 
 
 def subnet_of(cluster: Places, vpc: str, address: SliceAddress) -> Subnet | None:
-    """Return the Subnet of `vpc` that has this address of a Service; None: another Pod may have it.
+    """Return the Subnet of `vpc` with this backend address; None: the address may belong to another Pod.
 
     EndpointSlices list all Pods that the Service selects, whatever their VPC, and also those that were
     deleted a moment ago.

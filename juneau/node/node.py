@@ -99,7 +99,7 @@ class Node:
 
     @property
     def is_idle(self) -> bool:
-        """No tenant has entries left to write that a change of another tenant concerned."""
+        """No tenant has a backlog of map entries that other tenants' changes have deferred."""
         return not self._catching_up
 
     # The cluster
@@ -218,7 +218,7 @@ class Node:
         if not await self._missing():
             return self._host_network.take_restored()
         async with self._lock:
-            repairs = await self._missing()  # the first check may have seen a change of our own
+            repairs = await self._missing()  # the unlocked check may have raced with our own write
             failed: list[PlaneError] = []
             for repair in repairs:
                 with postponed(PlaneError, failed):

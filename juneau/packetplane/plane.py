@@ -54,7 +54,7 @@ _NO_MAC: Final = b"\x02\x4a\0\0\0\0"
 VPC_SHARE: Final = 0.25
 """The fraction of `endpoint_flow_map` that one VPC may fill, so that it cannot evict flows of others."""
 _WOKEN_PER_S: Final = 800
-"""Clients. A stack sends at most 1,000 RSTs a second."""
+"""Wakeup segments per second. Each causes an RST, and a stack sends at most 1,000 RSTs a second."""
 
 
 class PacketPlane:
@@ -256,7 +256,8 @@ class PacketPlane:
 
         Blocking. Raises PlaneError.
         """
-        tc_filters.remove_link(name)  # a process that a killed daemon has left would share the new one
+        # An orphaned worker of a killed daemon may still hold queues of this TAP.
+        tc_filters.remove_link(name)
         tap = Tap.open(replace(self.settings, tap_name=name), persistent=False)
         try:
             tap.steer(self._program.steering_fd)

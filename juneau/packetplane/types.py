@@ -54,7 +54,7 @@ class PlaneSettings:
     send_buffer_bytes: int = 8 << 20
     """Bytes that may be queued for one Pod before further packets are dropped (`tx.would_block`)."""
     slow_send_us: int = 200
-    """If packets to a Pod keep taking longer, a thread sends them (`slow_link`). Most take 5 to 50."""
+    """If packets to a Pod keep taking longer, a thread sends them (`slow_pod_sender`). Most take 5 to 50."""
     tunnel_name: str = ""
     """Name of the VXLAN interface to other nodes, up to 15 characters. Empty: there are no other nodes."""
     tunnel_port: int = 14_789

@@ -20,7 +20,7 @@ _IN_A_CLUSTER: Final = {
     "juneau drops": "kubectl juneau drops",
     "juneau services": "juneau services, in the Pod of the node's daemon,",
 }
-"""The advice of a node names the commands of a lab."""
+"""A node's advice names the commands of a lab. This maps them to their equivalents on a cluster."""
 
 
 def check(cluster: Cluster, resource: Resource) -> Iterator[Finding]:
@@ -99,7 +99,7 @@ def root_causes(
             return services.closed_by_mistake(cluster, service, vpc)
         case Reason.NOT_READY, Pod() as pod:
             return list(pod_checks.no_address(cluster, pod)) or list(pod_checks.not_started(cluster, pod))
-        case Reason.NOT_READY, res.Vpc() as provider:  # the node has no address there
+        case Reason.NOT_READY, res.Vpc() as provider:  # the node has no SNAT address in this provider Vpc
             attachments = cluster.objects.referring(res.ServiceNATAttachment, provider)
             waiting: list[Resource] = [each for each in attachments if each.spec.node_name == node]
             return _not_ready(cluster, [provider]) or _not_ready(cluster, waiting)

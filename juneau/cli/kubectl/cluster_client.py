@@ -90,7 +90,7 @@ class Cluster:
         return list(json.loads(self.kubectl("get", *arguments, "-o=json"))["items"])
 
     def read(self, namespace: str = "") -> None:
-        """Read the objects of a namespace, unless they are known; "": the objects that have none."""
+        """Read the objects of a namespace, unless they are cached; "": the cluster-scoped objects."""
         if namespace not in self._read and "*" not in self._read:
             kinds = (k for k in res.ALL if k.namespaced == bool(namespace) and k not in _NUMEROUS)
             self._put(self.items(",".join(map(full_name, kinds)), f"--namespace={namespace}"))
@@ -176,7 +176,7 @@ def last_error(printed: str) -> str:
 
 
 def _missing_permissions(refusals: Iterable[tuple[str, str, str]]) -> str:
-    """`refusals`: verb, resource and namespace."""
+    """Describe the missing RBAC permissions. `refusals`: verb, resource and namespace of each denial."""
     resources: dict[tuple[str, str], list[str]] = {}
     for verb, resource, namespace in dict.fromkeys(refusals):
         resources.setdefault((verb, namespace), []).append(resource)

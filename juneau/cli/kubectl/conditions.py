@@ -33,7 +33,10 @@ def not_ready(cluster: Cluster, resource: Resource, what: str = "") -> Iterator[
 
 
 def is_outdated(resource: Resource) -> bool:
-    """Kubernetes counts a deletion as a change, but controllers may not report about it."""
+    """Return whether the Ready condition is for an older generation.
+
+    Never for a terminating object: deletion increments the generation, but controllers may not observe it.
+    """
     ready = _ready(resource)
     is_older = ready is not None and ready.observed_generation < resource.metadata.generation
     return is_older and not resource.is_deleted

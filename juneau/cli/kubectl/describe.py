@@ -102,7 +102,7 @@ def audit(cluster: Cluster) -> Iterator[Finding]:
     """Yield the problems of the whole cluster, those of juneau itself first."""
     cluster.read_all()
     contradictions = set(allocation.audit(cluster.objects))
-    if contradictions:  # a controller may have been between two steps
+    if contradictions:  # read again, because a controller may have been between two writes
         cluster.read_all()
         contradictions &= set(allocation.audit(cluster.objects))
     yield from (absent := list(system_pod_checks.control_plane(cluster)))
@@ -139,7 +139,7 @@ def _concerns_vpcs(cluster: Cluster, service: Service) -> bool:
 
 
 def _with_parts(cluster: Cluster, resource: Resource) -> Iterator[Resource]:
-    """Yield the object, and those whose problems are its own too."""
+    """Yield the object, and the dependent objects whose problems are reported with it."""
     yield resource
     match resource:
         case Vpc():
@@ -205,7 +205,7 @@ def _service(service: Service) -> Iterator[Fact]:
 
 def _callers(cluster: Cluster, service: Service) -> Iterator[Fact]:
     for kind in (Vpc, Subnet, VpcEndpoint):
-        cluster.all(kind)  # unread ones would look like none
+        cluster.all(kind)  # loads them: a kind that was not read would look empty
     if (found := service_of(service)) and not of_service(cluster.objects, service, TRUSTING):
         vpcs = {vpc.name: vpc for vpc in map(vpc_of, cluster.all(Vpc)) if vpc}
         callers = sorted(vpc.name for vpc in policy.callers_of(found, vpcs))

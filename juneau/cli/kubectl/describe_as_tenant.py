@@ -39,7 +39,7 @@ class RestrictedCluster(Cluster):
         self._answers: dict[tuple[str, ...], Forbidden | None] = {}
 
     def read(self, namespace: str = "") -> None:
-        """`get` and `all` read what they need."""
+        """Do nothing: `get` and `all` read objects on demand."""
 
     def items(self, *arguments: str) -> list[dict[str, Any]]:
         try:
@@ -67,7 +67,7 @@ class RestrictedCluster(Cluster):
         interface = pod_checks.interface_of(self, pod)
         if not (label := interface and interface.metadata.labels.get(VPC_LABEL)):
             return super().vpc_of(pod)
-        known = (each.vpc for each in self.all(Service, pod.namespace))  # a label may have a part of the name
+        known = (each.vpc for each in self.all(Service, pod.namespace))  # the label may be truncated
         return next((vpc for vpc in known if label_of(vpc) == label), label)
 
     def _ask(self, kind: type[Resource], namespace: str, *name: str) -> Forbidden | None:
@@ -111,7 +111,7 @@ def _allowed(*checks: Iterable[_T]) -> list[_T]:
 
 
 def _reported(own: RestrictedCluster, resource: Resource) -> Iterator[Fact]:
-    """What nodes and Kubernetes have written into the namespace."""
+    """Yield facts from the namespace's own objects, such as NetworkEndpoints and EndpointSlices."""
     if isinstance(resource, Pod):
         for endpoint in own.all(res.NetworkEndpoint, resource.namespace):
             if endpoint.spec.pod_ref.uid == resource.metadata.uid:

@@ -64,7 +64,10 @@ def resolve(cluster: Cluster, pod: Pod, name: str, qtype: int = QTYPE.A) -> DnsR
 
 
 def _is_namespace(answer: DnsResult) -> bool:
-    """Its name exists without records. So `shop` is found, although the Service of this name is missing."""
+    """Return whether the answer is for a namespace's domain, which exists but has no records.
+
+    So a query for `shop` can get NOERROR although there is no Service of this name.
+    """
     return answer.origin.kind == OriginKind.CLUSTER_ZONE and "svc" in answer.name.split(".")[:2]
 
 
@@ -141,7 +144,7 @@ def _of_service(cluster: Cluster, pod: Pod, answer: DnsResult) -> Iterator[Findi
     places = list(_places(short, pod.namespace if short == name else ""))
     known = [(ns, each) for ns, each in places if cluster.get(res.Namespace, ns)]
     if not any(cluster.get(res.Service, each, ns) for ns, each in known):
-        # web.dev may be a name outside, although there is a namespace dev
+        # web.dev may be an external name, even if there is a namespace dev
         is_certain = short != name or "." not in name or answer.rcode == "NXDOMAIN"
         if is_certain and places and places[0] in known and short.count(".") < 2:
             namespace, wanted = places[0]

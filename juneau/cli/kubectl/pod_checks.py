@@ -86,7 +86,10 @@ def outside(cluster: Cluster, pod: Pod) -> Iterator[Finding]:
 
 
 def _move(cluster: Cluster, pod: Pod, subnet: res.Subnet) -> str:
-    """The Pod works where it is. Its Services would lose it, and a Subnet that is not ready takes no Pod."""
+    """Return advice on moving a working Pod from the cluster network into `subnet`.
+
+    The Subnet must be ready, and the Pod's Services must move too, or they would lose this backend.
+    """
     if not subnet.status.is_true("Ready"):
         return f"leave it there, because {subnet} is not ready"
     advice = f"only if it should move into {subnet}: {recreate_advice(pod)}"

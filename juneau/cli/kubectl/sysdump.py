@@ -96,7 +96,7 @@ def _each(fields: dict[str, Any], key: str, names: str) -> dict[str, Any]:
 
 
 def _events(cluster: Cluster) -> list[dict[str, Any]]:
-    """Return those about juneau and the networks of Pods. Others quote the output of probes and hooks."""
+    """Return the Events about juneau and Pod networking. Others may quote the output of probes and hooks."""
     return [
         _only(event, "involvedObject type reason message count lastTimestamp eventTime")
         for event in cluster.items("events", "--all-namespaces")

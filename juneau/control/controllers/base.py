@@ -50,7 +50,7 @@ class Controller(Generic[R]):
         self.store, self.installation = store, installation
         self._informer = informer
         self._refused: dict[Key, frozenset[Key]] = {}
-        """Objects that break a rule of admission → themselves, and the objects that cause it."""
+        """Each object that violates an admission rule → its own key, and those of the objects involved."""
         self._stopping: dict[Key, dict[Key, None]] = {}
         """The reverse index of `_refused`."""
 
@@ -142,8 +142,8 @@ class Controller(Generic[R]):
     async def own(self, owner: Resource, wanted: C, keepers: tuple[OwnerReference, ...] = ()) -> C | None:
         """Create or update `wanted`, owned by `owner`. None: it still has another owner.
 
-        Fields that the spec of `wanted` does not set are left to others. `keepers`: further owners. It stays
-        while one of them exists, and then belongs to the next `owner`.
+        Fields that the spec of `wanted` does not set are left to others. `keepers`: additional owners. The
+        object is kept while one of them exists, and the next `owner` adopts it.
         """
         owners = () if owner.namespaced and not wanted.namespaced else (owner.owner_reference(), *keepers)
         found = self.objects.get(type(wanted), wanted.name, wanted.namespace)

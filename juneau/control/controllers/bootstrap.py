@@ -70,7 +70,7 @@ async def bootstrap(store: Store, installation: Installation) -> None:
 
 
 def _as_subnet(cidr: IPv4Network) -> IPv4Network:
-    """A Pod CIDR may be larger or smaller than any Subnet. `status.podCIDRs` has it as it is."""
+    """Clamp a Pod CIDR's prefix length to what a Subnet allows. `status.podCIDRs` has the original CIDR."""
     prefix = min(max(cidr.prefixlen, SUBNET_PREFIX[0]), SUBNET_PREFIX[-1])
     return IPv4Network((cidr.network_address, prefix), strict=False)
 

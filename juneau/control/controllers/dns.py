@@ -77,7 +77,8 @@ class DNSRecordController(Controller[DNSRecord]):
             raise private_dns.UnusableRecord(
                 "ZoneNotReady", f"DNSZone {name} is not ready: see its conditions"
             )
-        for refusal in full_name(self.objects, record, self.installation):  # its zone may be younger
+        # Admission skips this check if the record was created before its zone.
+        for refusal in full_name(self.objects, record, self.installation):
             raise private_dns.UnusableRecord("InvalidName", refusal.message)
         if older := private_dns.older_record(self.objects, record):
             text = f"{older} has the name {record.spec.name} too and is older: delete one of the two"

@@ -17,7 +17,7 @@ from juneau.model.backoff import Backoff
 
 _RETRIES: Final = Backoff(0.01, 30.0)
 _LONGEST_WAIT_S: Final = 1.0
-"""The longest that the kinds that come last wait for other kinds."""
+"""The longest time that an object of a low-priority kind waits for objects of other kinds."""
 _COOLDOWN_FACTOR: Final = 20
 """An object of these kinds is reconciled again only after this multiple of the CPU time of its last
 reconcile. So a table with thousands of routes is not computed again for each new one.
@@ -40,7 +40,7 @@ class _TenantQueue:
         return *self.waiting, *self.last, *self.running
 
     def due(self, last_kinds: Collection[str]) -> OrderedDict[Key, float]:
-        """Return the objects of which the first may be taken now."""
+        """Return the FIFO to dequeue from next: `waiting`, or the low-priority `last`."""
         if not self.last:
             return self.waiting
         is_overdue = next(iter(self.last.values())) < time.monotonic() - _LONGEST_WAIT_S
@@ -57,7 +57,7 @@ class WorkQueue:
         per_tenant: int | None = None,
         in_order: int = 0,
     ) -> None:
-        """`last`: the kinds that come last. `per_tenant`: how many objects of one may be taken at once.
+        """`last`: the low-priority kinds. `per_tenant`: how many objects of a tenant may run at once.
 
         `in_order`: up to so many objects of each tenant without a backlog share one FIFO, which is served
         like another tenant.
@@ -134,7 +134,7 @@ class WorkQueue:
         """Requeue the object with exponential backoff, after at least `least` seconds."""
         count = self._failures[key] = self._failures.get(key, 0) + 1
         self._delay(key, max(least, _RETRIES.nth(count)))
-        if count >= _MAX_QUICK_RETRIES:  # perhaps only the report of the failure has changed it
+        if count >= _MAX_QUICK_RETRIES:  # our own status update may have requeued it: keep the backoff
             self._again.discard(key)
         self._finish(key)
 

@@ -32,7 +32,7 @@ from juneau.model.cluster import DEFAULT_VPC
 
 REUSE_DELAY_S: Final = 600.0
 """How long a free address is not reused, unless no other is free. A node that has missed the deletion of a
-Pod would give the next Pod with this address what NetworkPolicies allowed the first. An ingress controller
+Pod would apply its NetworkPolicy permissions to the next Pod with this address. An ingress controller
 that has missed the deletion of a VpcEndpoint of Vpc `default` would send its requests to another tenant.
 
 A pinned address skips this delay only in the namespace that had it last.

@@ -25,7 +25,7 @@ log = logging.getLogger(__name__)
 
 _WORKERS: Final = 12
 _PER_TENANT: Final = 8
-"""So slow writes of one tenant never occupy all workers."""
+"""Concurrent reconciles per tenant, so that one tenant's slow writes never occupy all workers."""
 _IN_ORDER: Final = 32
 """Without a backlog, ids and addresses are allocated in the order of creation, so a lab is reproducible."""
 _BATCH: Final = 64

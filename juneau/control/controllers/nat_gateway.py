@@ -57,6 +57,9 @@ class NATGatewayController(Controller[NATGateway]):
 
 
 def _written_routes(table: RouteTable) -> Iterator[Via]:
-    """In the status, those of `spec.routes` come after the automatic ones, which may be thousands."""
+    """Yield the targets of `spec.routes`, read from the end of `status.routes`.
+
+    They follow the automatic routes there, which may be thousands.
+    """
     vias = (route.via for route in reversed(table.status.routes))
     return takewhile(lambda via: via.type not in AUTOMATIC, vias)

@@ -82,7 +82,10 @@ def _is_for_another(found: NetworkInterface, new: NetworkInterfaceSpec, label: s
 
 
 def _is_about_to_get(new: NetworkInterface | ServiceNATAttachment, claim: AllocationClaim | None) -> bool:
-    """Return whether both are new. To report that they wait would send one more event to many nodes."""
+    """Return whether the object and its claim are both new, so that an address is about to be allocated.
+
+    A pending status is not written then, because it would send one more watch event to many nodes.
+    """
     return claim is not None and not claim.status.conditions and not new.status.conditions
 
 
@@ -133,7 +136,8 @@ class NetworkInterfaceController(Controller[NetworkInterface]):
         state = ready(True, "ReconcileSucceeded")
         if not address:
             state = ready(False, "AddressPending", pending(claim))
-        elif pod is not None and pod.status.pod_ip not in ("", address):  # juneau's CNI plugin was not there
+        # The Pod was started without juneau's CNI plugin.
+        elif pod is not None and pod.status.pod_ip not in ("", address):
             text = f"{pod} has {pod.status.pod_ip} of another network, and is not in Subnet {name}"
             state = ready(False, "PodNotInSubnet", f"{text}: delete it, and the next one will be")
         mac = str(addressing.pod_mac(IPv4Address(address))) if address else ""
@@ -143,7 +147,7 @@ class NetworkInterfaceController(Controller[NetworkInterface]):
         await self.report(interface, state, *_allowed(interface, refusal), **fields)
 
     def _has_address(self, interface: NetworkInterface) -> bool:
-        """Return whether it has one of the Subnet that it names now."""
+        """Return whether the interface has an address of the Subnet that its spec names now."""
         name = generated_names.claim(
             generated_names.subnet_pool(interface.spec.subnet), interface.key, "status.address"
         )

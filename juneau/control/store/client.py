@@ -123,7 +123,8 @@ class ApiStore:
         } | selector.query()
         async for event in self._connection.watch(paths.collection(kind), query):
             type_, found = event["type"], event["object"]
-            if type_ == "ERROR":  # usually 410; the server would repeat any other
+            # Usually 410 Gone; relist for others too, as the same watch would fail again.
+            if type_ == "ERROR":
                 raise Expired(str(to_error(found)))
             if type_ == "BOOKMARK":
                 yield Event(type_, _version(found))

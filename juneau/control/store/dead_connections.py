@@ -21,7 +21,7 @@ _TCP_OPTIONS: Final = {
     "TCP_KEEPIDLE": 5,
     "TCP_KEEPINTVL": 1,
     "TCP_KEEPCNT": 4,
-    "TCP_USER_TIMEOUT": 9_000,  # ms. A request that is sent just before the keepalive ends starts it again.
+    "TCP_USER_TIMEOUT": 9_000,  # ms. A request sent just before keepalive expires restarts this timeout.
 }
 """By name, because only Linux has all of them."""
 _HEARTBEAT_INTERVAL_S: Final = 8.0

@@ -21,7 +21,7 @@ from juneau.model.time_slices import checkpoint
 
 _BYTES_PER_STEP: Final = 64 << 10
 _MODELS_PER_STEP: Final = 200
-"""Either takes about half a millisecond."""
+"""A step of either size takes about half a millisecond."""
 _HOLD_S, _RELEASE_S = 0.000_3, 0.000_02
 """How long the parser's thread holds the GIL, and then releases it. Python's own interval is 5 ms, and the
 loop would wait that long after each system call."""

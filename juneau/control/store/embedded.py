@@ -72,7 +72,7 @@ class EmbeddedStore:
         self._history = {kind: _History(history, self.version) for kind in LAB_KINDS}
         self._uids: set[str] = set()
         self._gone: set[str] = set()
-        """The uids of deleted objects of the kinds that only a lab keeps here."""
+        """The uids of deleted objects whose kinds are not in `BY_KIND`. Only a lab stores those here."""
         self.on_change: Callable[[Resource], None] = lambda resource: None
         """Called with each object that was added, changed or removed. It must not write."""
 
@@ -257,7 +257,8 @@ class EmbeddedStore:
             if not resource.namespaced and any(is_namespaced(owner.kind) for owner in owners):
                 continue
             found = tuple(filter(self._exists, owners))
-            if found == owners or self.objects.at(resource.key) is not resource:  # gone with another one
+            # Unchanged, or already deleted by a cascade.
+            if found == owners or self.objects.at(resource.key) is not resource:
                 continue
             if found:
                 self._record("MODIFIED", _with(resource, {"owner_references": found}))
@@ -265,7 +266,7 @@ class EmbeddedStore:
                 self._delete(resource)
 
     def _exists(self, owner: OwnerReference) -> bool:
-        """An owner that Kubernetes would keep, such as a StatefulSet, exists unless it was deleted here."""
+        """An owner of a kind outside `BY_KIND`, such as StatefulSet, exists unless it was deleted here."""
         return owner.uid in self._uids if owner.kind in BY_KIND else owner.uid not in self._gone
 
 

@@ -95,7 +95,7 @@ class Informer:
                 self._start(watch)
 
     async def select(self, labels: Mapping[type[Resource], frozenset[str]]) -> None:
-        """Give `labels` to each kind's selector that has some, and wait until the cache has their objects.
+        """Set the label values of each kind's label selector, and wait until their objects are cached.
 
         Only the objects of new labels are listed. Call it after `wait_synced`, from one task.
         """

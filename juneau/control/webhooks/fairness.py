@@ -15,8 +15,9 @@ from juneau.control.api.resources import Key
 
 _LONG_S: Final = 0.01
 _LONGEST_PAUSE_S: Final = 0.05
-"""After a step of more than `_LONG_S`, its tenant pauses as long, up to this. A review needs several
-iterations of the loop, and would otherwise wait for a long step in each."""
+"""After a step that took more than `_LONG_S`, its tenant is paused for the same time, up to this limit.
+Another tenant's review needs several event loop iterations, and would otherwise wait for a long step in
+each."""
 _HEAD: Final = 4096
 _SENDER: Final = re.compile(rb'"namespace":"([-a-z0-9]+)","operation":|"username":"([^"]+)"')
 """The API server writes these fields in this order, before the object."""

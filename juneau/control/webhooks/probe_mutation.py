@@ -25,7 +25,7 @@ async def choose(informer: Informer, pod: Pod, deadline: float) -> Pod:
     subnet = subnet_of(informer.objects, pod)
     own = probe_ports.read(
         pod.metadata.annotation(probe_ports.ANNOTATION)
-    )  # of a Pod that the manifest is a copy of
+    )  # set if the manifest is a copy of a mutated Pod
     if subnet is None and not own:
         return pod
     found = pod.to_json()

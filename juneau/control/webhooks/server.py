@@ -77,7 +77,7 @@ async def serving(
         if not informer.has_synced:
             return web.Response(status=503, text="the objects are still being read")
         mutates, body = request.path == "/mutate", await request.read()
-        is_pod = quotas.of(request.remote or "") is quotas.pods  # it could name any namespace
+        is_pod = quotas.of(request.remote or "") is quotas.pods  # a Pod could forge the namespace
         tenant = quotas.pods if is_pod else tenant_of_review(informer.objects, body)
         review = await scheduler.run(tenant, lambda: _read(body))
         found = await reviewer.review(review, mutates=mutates, timeout_s=_timeout(request), tenant=tenant)

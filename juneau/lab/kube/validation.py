@@ -20,7 +20,7 @@ from juneau.lab.pods.pod_spec import Container, LabPodSpec, is_inside
 _KEY: Final = re.compile(r"(?!\.\.|\.$)[-._a-zA-Z0-9]{1,253}")
 _MOST_REPLICAS: Final = 1_000
 _LONGEST_NAME: Final = 240
-"""Of a workload, so that those of its Pods are valid."""
+"""The maximum length of a workload's name. It leaves room for the suffix in its Pods' names."""
 
 
 def refusals(resource: Resource, *, in_lab: bool = True) -> Iterator[Refusal]:

@@ -78,7 +78,7 @@ class WorkloadController:
         self._backoffs: dict[Key, tuple[int, float]] = {}
         """For Jobs: how many Pods have failed, and when the next one may start."""
         self._wanted: dict[Key, tuple[tuple[str, int] | None, dict[str, Pod]]] = {}
-        """The Pods of each workload, for its uid and generation: each change of one Pod needs them."""
+        """The desired Pods of each workload, cached by uid and generation: every Pod event needs them."""
         store.on_change = self._on_change
 
     @property
@@ -220,7 +220,7 @@ class WorkloadController:
         try:
             if (
                 found is not None and _REVISION in found.metadata.labels and not found.owners
-            ):  # from an export
+            ):  # a Pod from an exported manifest, which has lost its owner
                 await self._store.delete(Pod, pod.name, pod.namespace)
                 self._later(workload.key, _RETRY_S)
             elif found is None or not found.is_deleted:

@@ -45,7 +45,7 @@ class PodContainers:
         """The init containers have exited, and the commands of the others were started."""
         self.restarts: Counter[str] = Counter()
         self.changed = asyncio.Event()
-        """Set when one of these two changes, or `unready`."""
+        """Set when `has_started`, `restarts` or `unready` changes."""
         self._folder = directory
         self._processes: dict[str, Process] = {}
         self._unready = {c.name: "it starts" for c in self._lasting() if c.argv}
@@ -200,7 +200,7 @@ async def stop(pods: Collection[PodContainers], *, grace_s: float) -> None:
     running = [process for pod in pods for process in pod.running()]
     _signal(running, signal.SIGTERM)
     await asyncio.to_thread(namespaces.end_processes, partial(_processes, pods), grace_s=grace_s)
-    _signal(running, signal.SIGKILL)  # those without the Pod's network namespace and environment
+    _signal(running, signal.SIGKILL)  # those that left the Pod's netns and cleared their environment
     await asyncio.gather(*(process.wait() for process in running))
 
 

@@ -32,7 +32,7 @@ Attempt: TypeAlias = Callable[[Probe, float], Awaitable[str]]
 async def watch(
     container: ContainerPlan, attempt: Attempt, report: Callable[[str], None], on_started: Callable[[], None]
 ) -> str:
-    """Probe a running container. Return why it must be killed; if there is no such probe, never.
+    """Probe a running container. Return only when its startup or liveness probe fails, with the reason.
 
     `report` gets why the container is not ready; "": it is. `on_started` is called after the startup probe.
     """

@@ -78,7 +78,7 @@ class PodRuntime(Controller[Pod]):
             sandbox = self._sandboxes.get(pod.metadata.uid)
             if sandbox is None:
                 if any(state.reason == _NOT_CONFIGURED for state in pod.status.conditions):
-                    await self._report(pod, "Pending")  # after each change, `reconcile` is called
+                    await self._report(pod, "Pending")  # this status write triggers `reconcile`
             elif pod.spec.volumes:
                 with suppress(
                     InvalidReference, FileNotFoundError
@@ -190,7 +190,7 @@ class PodRuntime(Controller[Pod]):
         return state is not None and state.status == "True"
 
     async def _disconnect(self, pod: Pod, plan: PodPlan) -> None:
-        """Afterwards another Pod may get the address."""
+        """Disconnect the Pod from its network. Afterwards another Pod may get its address."""
         for endpoint in self.objects.referring(NetworkEndpoint, pod):
             await self.disown(endpoint)
         if plan.host_netns:  # no node daemon disconnects it

@@ -54,7 +54,7 @@ def expand(text: str, variables: Mapping[str, str]) -> str:
     def replace(found: re.Match[str]) -> str:
         if found[2] is not None:
             return variables.get(found[2], found[0])
-        return found[1] or found[0].replace("$$", "$")  # no ) follows
+        return found[1] or found[0].replace("$$", "$")  # a `$(` without a closing parenthesis
 
     return _REFERENCE.sub(replace, text)
 
@@ -99,7 +99,10 @@ class PodConfiguration:
         return {os.path.normpath(path): file for path, file in found.items()}
 
     def _service_links(self) -> Iterator[tuple[str, str]]:
-        """Not for the API server: its clients would assume a real cluster, with TLS and tokens."""
+        """Yield the environment variables of `enableServiceLinks`.
+
+        The Service `kubernetes` is left out: its clients would assume a real cluster, with TLS and tokens.
+        """
         for service in self._objects.all(Service):
             is_near = service.namespace == self._pod.namespace and service.name != "kubernetes"
             if is_near and service.has_cluster_ip and service.spec.ports:

@@ -116,7 +116,7 @@ def netns_prefix(lab: str) -> str:
 
 
 def node_netns(lab: str) -> str:
-    """Return the name of the node's network namespace. Those of Pods have a part more, or a hash."""
+    """Return the name of the node's network namespace. Pods' names have one more component, or a hash."""
     return f"{netns_prefix(lab)}node"
 
 

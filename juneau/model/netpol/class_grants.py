@@ -67,7 +67,7 @@ class ClassGrants:
         self._own_loads: dict[_Account, int] = {}
         self._remote_loads: dict[_Account, int] = {}
         self._too_large: set[_Account] = set()
-        """Above the quota of a namespace. The others are in the loads."""
+        """The accounts above NAMESPACE_ENTRIES. The others are in `_own_loads` or `_remote_loads`."""
         self._denied: set[_Account] = set()
         self._flipped: set[_Account] = set()
 
@@ -180,9 +180,9 @@ class ClassGrants:
         return any(scope.classes.moves.peer_keys for scope in self._scopes.values())
 
     def count(self, address_entries: Mapping[str, int], namespaces: Collection[str]) -> Steps[bool]:
-        """Check the quotas before any entry is made. Return whether another account exceeds them.
+        """Check the quotas before any entry is made. Return whether an account newly exceeds them.
 
-        `address_entries`: what each namespace needs besides; it may have changed for `namespaces`.
+        `address_entries`: each namespace's entries for address rules; they may have changed for `namespaces`.
         """
         for scope in self._scopes.values():
             classes = scope.classes
@@ -234,7 +234,10 @@ class ClassGrants:
             scope.classes.is_new = True
 
     def _update(self) -> Steps[bool]:
-        """Return False if a group has gone over quota. Of other Vpcs, the largest ones do."""
+        """Return False if a group has gone over quota.
+
+        The groups of other Vpcs share one quota; above it, those with the most matches fail closed.
+        """
         fresh, self._fresh = self._fresh, []
         own, remote = Budget(COMPARISONS, ""), Budget(COMPARISONS, "")
         over: set[PeerGroup] = set()

@@ -1,6 +1,6 @@
 """Compiles the rules of some policies into what they grant to addresses and to Pods. Pure.
 
-The cost is linear in the rules and in the result, and is charged to a budget before it arises.
+The cost is linear in the rules and in the result, and is charged to a budget before the work is done.
 """
 
 from __future__ import annotations

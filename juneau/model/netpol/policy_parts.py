@@ -20,7 +20,8 @@ VPC_ENTRIES: Final = 131_072
 REMOTE_ENTRIES: Final = 32_768
 """For classes of the Pods of all other Vpcs."""
 COMPARISONS: Final = 262_144
-"""Of a selector and a Pod: in one change, and those that match. Once for own Pods, once for all others."""
+"""Limits both the comparisons of a selector with a Pod in one change, and the pairs that match. It applies
+separately to the Vpc's own Pods and to those of all other Vpcs together."""
 
 
 class Layer(IntEnum):

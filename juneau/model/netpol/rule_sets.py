@@ -227,7 +227,7 @@ class RuleSets:
         )
 
     def example(self, ifindex: int, peer_class: int) -> PolicyPod | None:
-        """Return one of the members of a class, as the Vpc of an interface has it."""
+        """Return one Pod of a peer class, as classified by the Vpc of the interface `ifindex`."""
         rules = self._vpcs.get(self._guarded[ifindex].vpc) if ifindex in self._guarded else None
         return rules.classes.example(peer_class) if rules else None
 

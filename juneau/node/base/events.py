@@ -13,7 +13,7 @@ from juneau.control.api.resources import Key
 log = logging.getLogger(__name__)
 
 REPEAT_S: Final = 1800
-"""Kubernetes keeps an Event for an hour, so one about a lasting problem is always there."""
+"""Shorter than the Event TTL of one hour, so a persistent problem always has an Event."""
 
 
 class NodeEvents:

@@ -53,7 +53,10 @@ def slice_of(found: res.EndpointSlice, objects: Objects, view: ClusterView) -> E
 
 
 def _allowed_part(objects: Objects, found: res.EndpointSlice, tenancy: Tenancy) -> res.EndpointSlice:
-    """Anybody who may write EndpointSlices can list addresses of a Subnet that is not for its namespace."""
+    """Return the slice without the endpoints in Subnets that the Service's namespace may not use.
+
+    Anybody who may write EndpointSlices can list such addresses.
+    """
     service = objects.get(res.Service, found.service, found.namespace)
     if service is None:
         return found
@@ -100,7 +103,7 @@ def ports_of(cluster: Lookup, service: Service) -> Iterator[ServicePortEntry]:
 def ports_in_steps(
     cluster: Lookup, service: Service, warn: Callable[[str, str], None] = lambda reason, message: None
 ) -> Iterator[ServicePortEntry | None]:
-    """As `ports_of`, with None for each step between. The view may change between the steps.
+    """As `ports_of`, but also yield None where the caller may pause. The view may change meanwhile.
 
     The work is linear in the size of the objects, plus at most MAX_BACKENDS.
     """

@@ -18,7 +18,7 @@ from juneau.node.features.tracked_lookup import Lookup
 from juneau.packetplane import RouteEntry
 from juneau.packetplane.maps.map_entries import MapEntry
 
-if TYPE_CHECKING:  # commands that only make a view start faster without them
+if TYPE_CHECKING:  # commands that only build a view start faster without these imports
     from juneau.node.linux.host_network import Repair
     from juneau.packetplane.plane import PacketPlane
     from juneau.services.runtime.registry import Registry
@@ -33,8 +33,8 @@ _T = TypeVar("_T", bound=Named)
 class Kind(Generic[_R, _T]):
     """A kind of resources that nodes watch, and the objects that stand for them in a node's view.
 
-    An object has the `name` of its resource, and its `namespace` if that has one. That of a NetworkInterface
-    is named after the Pod, and is also rebuilt when the Pod changes.
+    An object has the `name` of its resource, and its `namespace` if that has one. The object for a
+    NetworkInterface is named after the Pod, and is also rebuilt when the Pod changes.
     """
 
     resource: type[_R]
@@ -95,7 +95,7 @@ class Feature(Generic[_K]):
     # Maps
 
     def keys(self, view: ClusterView, item: Any) -> Iterable[_K]:
-        """Return the keys that stand for an object. It may be an earlier version, or have left the view."""
+        """Return the keys to recompute when `item` changes. It may be an earlier version, or deleted."""
         return ()
 
     async def all_keys(self, view: ClusterView) -> Iterable[_K]:
@@ -104,15 +104,16 @@ class Feature(Generic[_K]):
         return [key async for item in paced_by_count(items) for key in self.keys(view, item)]
 
     def entries(self, cluster: Lookup, key: _K) -> Iterable[MapEntry | None]:
-        """Return the entries of a key, in the order in which to write them. None at all: it is removed.
+        """Return the entries of a key, in the order in which to write them. No entries: the key is removed.
 
-        It is called again after a change of an object that `keys` names it for, or that it has read through
-        `cluster`. Long work yields None for each step without an entry, so that it can be paused.
+        It is called again when an object changes for which `keys` returns this key, or which this call has
+        read through `cluster`. Long work yields None for each step without an entry, so that it can be
+        paused.
         """
         return ()
 
     def tenant(self, view: ClusterView, key: _K) -> str:
-        """Return the tenant whose map quota the entries of a key use, as `affected.tenant` names it.
+        """Return the tenant whose map quota the entries of a key use, see `change_impact.tenant`.
 
         "": the node's own entries, which take priority over those of all tenants.
         """

@@ -64,7 +64,7 @@ class EntryOwners:
         return self._plane.maps.is_large(owner) or (shortage is not None and shortage.growth >= BATCH)
 
     def lasting_shortage(self, owner: EntryOwner) -> MapFull | None:
-        """Return why another attempt to write an unchanged owner would be in vain."""
+        """Return the owner's last MapFull error if the map still has no room, so that a retry would fail."""
         shortage = self.shortages.get(owner)
         return shortage.copy() if shortage and not self._plane.maps.has_room(owner, shortage) else None
 
@@ -117,7 +117,7 @@ class EntryOwners:
             raise
 
     def note_shortage(self, owner: EntryOwner, error: MapFull) -> None:
-        self.shortages[owner] = error.copy()  # its traceback would keep all entries
+        self.shortages[owner] = error.copy()  # the original's traceback references all entries
         if subject := self._features[owner.feature].subject(self.view, owner.key):
             text = (
                 f"{error.spec.name} is full on node {self.view.node}, and this tenant needs more than its"

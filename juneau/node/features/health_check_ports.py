@@ -117,7 +117,7 @@ class HealthCheckPorts(PerServiceFeature):
             quota.connections = share
 
     async def _listen(self, key: Name) -> None:
-        """Listen at all addresses: some load balancers send the check to their own."""
+        """Bind the wildcard address: some load balancers send the health check to their own IP address."""
         health = self._health.get(key)
         if health is None or self.in_host_netns is None:
             return

@@ -58,7 +58,10 @@ def _gateway(gateway: res.NATGateway, _: Objects, view: ClusterView) -> Gateway 
 
 
 class Gateways(Feature[int]):
-    """The key is the id of a table in gateway_map: a gateway's, or GATEWAY_NEVER, without the nodes."""
+    """The key is the id of a table in gateway_map: a gateway's, or GATEWAY_NEVER.
+
+    `NodeAddresses` writes the entries of GATEWAY_NEVER for the nodes' addresses.
+    """
 
     kinds = (Kind(res.NATGateway, Gateway, _gateway),)
     triggers = (Gateway, Vpc, Subnet, RouteTable, Service, EndpointSlice)

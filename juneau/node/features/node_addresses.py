@@ -15,9 +15,10 @@ from juneau.packetplane.maps.map_entries import MapEntry
 
 
 class NodeAddresses(Feature[str]):
-    """The key is the name of a node, so a new one costs the same however many there are.
+    """The key is the name of a node, so adding a node takes constant time.
 
-    The entries exist without a gateway too: a tenant's first one must not cost work for each node.
+    The entries are written even if no NATGateway exists, so that a tenant that creates the first gateway does
+    not cause a write for each node.
     """
 
     triggers = (Machine,)

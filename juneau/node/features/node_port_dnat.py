@@ -46,7 +46,8 @@ class Dnat:
         """If two Services claim one address and port, the first by name gets it."""
         self._written: dict[Element, bytes] = {}
         self._is_known = False
-        """The kernel has exactly `_written`, and rules unless that is empty. False at the start."""
+        """Whether the kernel is known to be in sync: its elements equal `_written`, and the rules exist
+        unless `_written` is empty. False at the start."""
         self._samples: dict[str, dict[Element, None]] = {}
         """`_written` by set, the oldest first."""
         self._lock = asyncio.Lock()
@@ -135,7 +136,8 @@ class Dnat:
             with failing("write the nftables rules for node ports"):
                 await (self._write_table(only) if self._is_needed else self._remove_table())
             self._is_known = True
-            # Elements that were removed while no daemon ran, or before it could flush, have left no trace.
+            # Flush all UDP ports: elements that were removed while no daemon ran, or before it could flush
+            # their conntrack entries, are not recorded anywhere.
             self._flush_ports({node_port_rules.ALL_UDP})
 
     async def _write_table(self, only: Sequence[Element] | None) -> None:
@@ -156,7 +158,7 @@ class Dnat:
             self._flush(some)
 
     def _flush(self, elements: Iterable[Element]) -> None:
-        """Delete the conntrack entries that these have outdated, in the background."""
+        """Delete the conntrack entries that a change of these elements made stale, in the background."""
         ports = set(filter(None, map(node_port_rules.port_to_flush, elements)))
         self._to_repeat.update(port for port in ports if port[0] == Protocol.UDP)
         self._flush_ports(ports)

@@ -132,7 +132,7 @@ def _balancers(service: res.Service) -> Iterator[IPv4Address]:
 
 
 def all_ports(vpc: Vpc) -> IPv4Address:
-    """Return what stands in the maps for the ClusterIP of all node ports of a VPC. No Service has it."""
+    """Return the synthetic ClusterIP under which the maps hold a VPC's node ports. No Service has it."""
     return IPv4Address(vpc.vpc_id)
 
 

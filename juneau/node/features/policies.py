@@ -175,7 +175,8 @@ class Policies(Feature[_Key]):
             if _member(view, *split_peer_key(peer_key)) is None:
                 rule_sets.set_peer(peer_key, "", None)
             yield
-        kinds: tuple[type[Named], ...] = NamespaceLabels, Policy, Nic, Subnet  # Subnets bring their Peers
+        # `_learn` also updates the Peers of each Subnet.
+        kinds: tuple[type[Named], ...] = NamespaceLabels, Policy, Nic, Subnet
         for item in chain.from_iterable(view.all(kind).values() for kind in kinds):
             yield from _learn(rule_sets, view, item)
             yield

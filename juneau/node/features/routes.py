@@ -41,7 +41,8 @@ _NO_ROUTE: Final = (
     PlaneCounter.DROP_NO_WAY_BACK,
     PlaneCounter.DROP_UNKNOWN_SUBNET,
 )
-"""A node leaves out Vpcs without a route to another one, so all of these can mean "no return route"."""
+"""Each of these can also mean that the destination Vpc has no return route, because a node does not program
+Vpcs that have no route to another Vpc."""
 
 
 def _route_table(table: res.RouteTable, *_: object) -> RouteTable | None:

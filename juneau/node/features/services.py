@@ -41,7 +41,7 @@ from juneau.packetplane.maps import map_entries
 from juneau.packetplane.maps.map_entries import MapEntry
 
 _SHOWN: Final = 1024
-"""Diagnostics get the first ports of a Service, until these have so many backends."""
+"""Diagnostics show a Service's ports in order, until their backends add up to this number."""
 
 
 def _service(service: res.Service, objects: Objects, view: ClusterView) -> Service | None:

@@ -20,10 +20,11 @@ _ALLOWED: Final = abi.u32(1)
 
 
 class SourceRanges(PerServiceFeature):
-    """It is apart from `NodePorts`, so a change of backends reads no range."""
+    """Separate from `NodePorts`, so that a change of backends does not parse the source ranges again."""
 
     def entries(self, cluster: Lookup, key: Name) -> Iterator[MapEntry | None]:
-        """A load balancer without ranges has entries too: its connections may be from when it had some."""
+        """A load balancer without source ranges gets an entry that allows all clients, because it may have
+        connections that were opened while it had ranges."""
         found = served(cluster, key)
         if found and found.is_local:
             yield from (_entry(all_ports(found.vpc).packed, cidr) for cidr in _cluster_clients(cluster))

@@ -28,7 +28,7 @@ class Lookup:
         self.warnings: list[tuple[Key, str, str]] = []
         """A result of `Feature.entries` besides the entries: object, reason and message of Events."""
         self.summary: object = None
-        """Another one, for `Feature.record`."""
+        """A further result of `Feature.entries`, which is passed to `Feature.record`."""
 
     def warn(self, key: Key, reason: str, message: str) -> None:
         self.warnings.append((key, reason, message))

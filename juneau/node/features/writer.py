@@ -1,8 +1,9 @@
 """Writes the entries of all features into the BPF maps.
 
 The entries of a key are made from several objects. `MapWriter` tracks which, so after a change of one
-object it recomputes only the entries that depend on it. A change pays for the entries of its own tenant.
-Those of other tenants cannot fail it, and if they are many, they go into the `backlog` of those tenants.
+object it recomputes only the entries that depend on it. A change writes its own tenant's entries before it
+completes. An error in other tenants' entries does not fail the change, and if they are many, they are
+deferred to the `backlog` of those tenants.
 """
 
 from __future__ import annotations
@@ -72,10 +73,11 @@ class MapWriter:
         self._touched: set[EntryOwner] | None = None
         """During `resync`: the owners that changes have written since it began."""
         self._failed: defaultdict[tuple[type, Hashable], list[EntryOwner]] = defaultdict(list)
-        """By the kind and name of an object: those that its change could not write since the last `resync`.
-        Only its own next attempt tries them again, so one that never fits does not fail other changes."""
+        """By the kind and name of an object: the owners that its change failed to write since the last
+        `resync`. They are retried only with that object, so an owner that never fits does not fail other
+        changes."""
         self._lost: list[tuple[Hashable, MapFull]] = []
-        """From the packet plane, in any thread."""
+        """Owners whose entries were evicted or did not fit. The packet plane appends from any thread."""
         plane.maps.on_shortage = lambda owner, error: self._lost.append((owner, error.copy()))
 
     # Everything
@@ -118,7 +120,7 @@ class MapWriter:
     async def _make_first(self, every: Iterable[EntryOwner]) -> dict[EntryOwner, Sequence[MapEntry]]:
         """Once a map is overfull, the large owners of its large tenants are left to their backlogs.
 
-        So the time until a node serves is bounded by the size of the maps, whatever tenants ask for.
+        So the node's startup time is bounded by the size of the maps, however many entries tenants need.
         """
         budget, made = LockBudget(partial(asyncio.sleep, 0)), {}
         counts: Counter[tuple[abi.MapSpec, str | None]] = Counter()
@@ -145,7 +147,10 @@ class MapWriter:
     async def _make_again(
         self, every: Iterable[EntryOwner], touched: set[EntryOwner]
     ) -> dict[EntryOwner, Sequence[MapEntry]]:
-        """Large owners are made only when a change concerns them: their tenant may have caused none."""
+        """Recompute the owners for a periodic resync, except the large ones.
+
+        Those are recomputed only when a change affects them, so that an idle tenant does not cause that work.
+        """
         budget = LockBudget(self._hand_over)
         made: dict[EntryOwner, Sequence[MapEntry]] = {}
         for owner in every:
@@ -222,7 +227,7 @@ class MapWriter:
             await budget.spend(0)
 
     async def catch_up(self, tenant: str) -> None:
-        """Write what changes of others have left in a tenant's backlog so far."""
+        """Write the tenant's current backlog: the owners that other tenants' changes have deferred."""
         failed: list[PlaneError] = []
         gone, _ = await self._write(self.backlog.pop(tenant), "", failed)
         await self.erase(gone)
@@ -232,7 +237,10 @@ class MapWriter:
     async def _write(
         self, owners: Iterable[EntryOwner], payer: str, failed: list[PlaneError]
     ) -> tuple[list[EntryOwner], list[EntryOwner]]:
-        """Return the owners without entries, and those with an error. `payer` "": it pays for all."""
+        """Return the owners without entries, and those with an error.
+
+        `payer`: the tenant whose change this is. Owners of other tenants may be deferred; with "", none is.
+        """
         view, budget, for_others = self._owners.view, LockBudget(self._hand_over), 0
         written: dict[EntryOwner, bool] = {}
         """Owner → whether it is the payer's."""

@@ -62,7 +62,10 @@ class ConntrackQuota:
 
 
 def _tuples_in_kernel() -> Iterator[ConntrackKey]:
-    """Yield the tuples of Vpcs. An earlier version has neither charged nor deleted them."""
+    """Yield the tuples of the kernel's conntrack entries that belong to Vpcs.
+
+    An earlier juneau version neither charged such entries to a quota nor deleted them.
+    """
     for original, reply, _ in conntrack.entries():
         if original.src in _SOURCES:
             yield ConntrackKey(*original, is_reply=0)

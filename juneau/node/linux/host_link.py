@@ -59,10 +59,11 @@ _SETTINGS: Final = {"rp_filter": "2", "forwarding": "1"}
 there (1) does not apply."""
 _SYSCTL_DIR: Final = Path("/proc/sys/net/ipv4/conf", IFNAME)
 _OWN: Final = (HOST_LINK_ADDRESS.network, IPv4Network(GATEWAY_SOURCE))
-"""The link's own addresses. A wider HOST_LINK_ADDRESS would have to replace that of a running node."""
+"""The link's own addresses. GATEWAY_SOURCE is listed separately, because a shorter prefix for
+HOST_LINK_ADDRESS would require replacing the address of `juneau0` on running nodes."""
 _SOURCES: Final = (IPv4Network(HOST_NAT_SOURCE), IPv4Network(GATEWAY_SOURCE))
-"""Those of them that get a routing rule. One for the node's end would hide that the address is local, because
-Cilium moves the rule for local addresses behind ours."""
+"""The addresses in `_OWN` that get an ip rule. The address of `juneau0` gets none: Cilium moves the rule for
+the `local` table behind ours, so ours would match first and the address would not be routed as local."""
 _LINK: Final = 253
 """The scope of addresses and routes that are valid on this link only (rtnetlink(7))."""
 _KERNEL, _STATIC = 2, 4

@@ -59,7 +59,7 @@ class HostNetwork:
         self._blocked: frozenset[IPv4Network] = frozenset()
         """The other CIDRs to which NATGateway egress is blocked."""
         self._has_rules = False
-        """The nftables rules are written, with the current contents of both."""
+        """The nftables rules are written, with the current `_nodes` and `_blocked`."""
         self._probed: set[Target] = set()
         self._deleted: set[Target] = set()
         """The subset of `_probed` whose Pods were already deleted at the last resync."""

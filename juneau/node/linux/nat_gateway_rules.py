@@ -38,7 +38,7 @@ _CHAINS: Final = (
             _drop(f"{_LEAVING} ip daddr @gateway_never", "never"),
             _drop(f"{_LEAVING} ip daddr @{NODES}", "never"),
             _drop(f"{_LEAVING} oifname {IFNAME}", "never"),
-            _drop(f"{_LEAVING} ct state invalid,untracked", "invalid"),  # it would keep its source
+            _drop(f"{_LEAVING} ct state invalid,untracked", "invalid"),  # it would not be SNATed
             _drop(f"ip daddr {GATEWAY_SOURCE} ct state new,invalid,untracked", "unasked"),
         ],
     ),

@@ -111,7 +111,7 @@ def flush_outdated(
 
     Conntrack keeps the NAT decision of a flow's first packet for as long as packets arrive. So a UDP client
     that sent before the rule existed would never be DNATed, and one whose load balancer was deleted would
-    stay. UDP entries are deleted whoever has made them; TCP connections stay with their earlier server.
+    still be DNATed. UDP entries are deleted whichever rule created them; TCP connections keep their server.
 
     `admits(node port, client)`: whether the source ranges of that Service allow the client.
     """
@@ -150,7 +150,8 @@ def _is_outdated(
         return proto == Protocol.UDP and (target is not None or _is_from_former_server(entry, elements))
     if target is None or target[4:6] != entry.reply.src_port:
         return True
-    # BPF checks the clients that reach RESTRICTED. Others are older than the ranges, or than this version.
+    # BPF checks the source ranges only for flows that were DNATed to RESTRICTED. Other entries predate the
+    # Service's source ranges, or this version of juneau.
     is_unchecked = target.startswith(_RESTRICTED) and reached != _RESTRICTED
     return is_unchecked and not admits(int.from_bytes(entry.reply.src_port), client)
 

@@ -35,7 +35,8 @@ _SUMS: Final = {
 }
 """Metrics that add up events of services: help text and events.
 
-They are by Subnet, because a sum for a VPC would fall when a Subnet is deleted: for Prometheus, a restart.
+They are labelled by Subnet, because a sum for a VPC would decrease when a Subnet is deleted, which Prometheus
+would treat as a counter reset.
 """
 
 

@@ -33,7 +33,7 @@ from juneau.packetplane.maps.prediction import TracePacket
 _TARGET: Final = re.compile(r"(?P<host>[\w.-]+)(:(?P<port>\d{1,5})(/(?P<proto>tcp|udp))?)?")
 _ADDRESS: Final = re.compile(r"\d+(\.\d+){3}")
 _OLD_VIEW_S: Final = 2
-"""It is usual that a watch ends, and is opened again at once."""
+"""The view counts as stale only after this time, because watches routinely end and reconnect at once."""
 
 
 class Untraceable(Exception):
@@ -196,7 +196,10 @@ def _resolve(view: ClusterView, pod: Pod, name: str) -> IPv4Address | Cause:
 
 
 def _mistaken(pod: Pod, address: IPv4Address, wanted: str, instead: object, of: str) -> Cause | None:
-    """Return a cause if the address of a Pod in Vpc `wanted` means something of the Vpc `of` to `pod`."""
+    """Return a cause if the target is in Vpc `wanted`, but `pod` reaches `instead` at that address.
+
+    `of`: the Vpc that `instead` belongs to.
+    """
     if wanted in ("", of):
         return None
     text = f"the target is in Vpc {wanted}; in Vpc {pod.vpc}, its address {address} overlaps with {instead}"
@@ -213,7 +216,7 @@ def _cause(packet: TracedPacket, features: Sequence[Feature[Any]]) -> Cause | No
 
 
 def _other_target(packet: TracedPacket) -> Cause | None:
-    """Return a cause if the address of the wanted Pod has another meaning for the sender."""
+    """Return a cause if the sender's routes lead the target Pod's address to an overlapping CIDR instead."""
     pod, address, far, route = packet.pod, packet.probe.dst, packet.far, packet.route
     if far is not None:
         found = packet.receiver

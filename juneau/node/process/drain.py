@@ -33,7 +33,7 @@ async def drain(node: Node, seconds: float) -> None:
 
 
 async def _open(node: Node, known: set[tuple[str, ...]]) -> set[tuple[str, ...]]:
-    """Return the open connections. A worker that is too busy to respond may have all of `known`."""
+    """Return the open connections. If a worker does not respond in time, all of `known` count as open."""
     rows = [row async for row in connections.established(node)]
     rows += await node.workers.ask("conns", (dict(zip(_ENDS, each, strict=True)) for each in known))
     return {tuple(str(row.get(key)) for key in _ENDS) for row in rows if isinstance(row, dict)}

@@ -38,14 +38,17 @@ class TimedQueue(WorkQueue):
         self._by_service_kind: defaultdict[tuple[str], Histogram] = defaultdict(_new_histogram)
 
     def _flow_of(self, key: Key) -> Hashable:
-        """A backlog in a tenant's namespaces must not delay what an operator revokes in its Vpc."""
+        """Queue a tenant's cluster-scoped objects separately from its Namespaces and namespaced objects.
+
+        So a backlog of the latter does not delay an operator's revocation of access in the Vpc.
+        """
         return tenant_of(self._objects, key), bool(key.namespace) or key.kind == "Namespace"
 
     async def drained(self, tenants: Collection[Hashable] | None = None) -> None:
         await super().drained(None if tenants is None else list(product(tenants, (False, True))))
 
     def ignore_past(self) -> None:
-        """The node begins to watch more EndpointSlices. Their earlier changes are no delay."""
+        """Call it when the node watches more EndpointSlices: their earlier changes are not measured."""
         self._began = time.time()
 
     def add(self, key: Key) -> None:

@@ -75,7 +75,7 @@ class NodeReconciler:
         )
         self._queue = TimedQueue(self._informer.objects)
         self._is_queueing = False
-        """Earlier changes are part of the first view."""
+        """Whether changes are queued. Those before that are included in the initial view."""
         self._selection = WatchUpdater(self._informer, self._scope, self._queue)
         self._tenancy_changes = TenancyChanges(self._informer.objects, tenancy, self._queue.add)
         self.policy_barrier = PolicyBarrier(self._informer, self._queue.add)
@@ -174,7 +174,8 @@ class NodeReconciler:
                 tenancy=self.tenancy,
             )
             await view_builder.fill(view, self._informer.objects)
-            if not self._only_used or not await self._selection.complete():  # a change may have needed more
+            # A change during `fill` may have required more watches.
+            if not self._only_used or not await self._selection.complete():
                 return view
 
     async def _sync(self) -> None:

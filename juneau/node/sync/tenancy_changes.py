@@ -46,11 +46,11 @@ class TenancyChanges:
                     self._enqueue(each)
 
     def _with_backends(self, service: res.Service) -> Iterator[Key]:
-        """Backends come first, so that a Service never has one for a moment that it may not have."""
+        """EndpointSlices come first, so that the Service is never programmed with a forbidden backend."""
         return (each.key for each in (*self._objects.referring(res.EndpointSlice, service), service))
 
     def _differs(self, versions: Sequence[Resource | None], vpc: str) -> bool:
-        """Return whether the versions may give different permissions in a Vpc. Most labels give none."""
+        """Return whether the versions may differ in their access to a Vpc. Most labels do not affect it."""
         namespaces = [each for each in versions if isinstance(each, res.Namespace)]
         return len(namespaces) < len(versions) or len({self._allowed(each, vpc) for each in namespaces}) > 1
 

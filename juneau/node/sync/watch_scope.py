@@ -14,7 +14,7 @@ from juneau.model.cluster import DEFAULT_VPC, TO_OTHER_VPCS
 from juneau.model.time_slices import paced
 
 _REASONS: Final = (res.Pod, res.Vpc, res.RouteTable, res.Service)
-"""What objects of other kinds need, one of these needs too."""
+"""The kinds that `all_needs` scans. Objects of other kinds need no WatchGroup beyond what these need."""
 
 
 class WatchGroup(NamedTuple):

@@ -17,9 +17,9 @@ class WatchUpdater:
         self._informer, self._scope, self._queue = informer, needs, queue
         self._wanted = set(watch_scope.ALWAYS)
         self._listed: set[WatchGroup] = set()
-        """Those of them whose objects the informer has."""
+        """The groups in `_wanted` whose objects are in the informer cache."""
         self._applied: set[WatchGroup] = set()
-        """Those of them whose objects are in the view."""
+        """The groups in `_listed` whose objects are in the view."""
         self._asked: set[WatchGroup] = set()
         """What objects have needed since `review` began."""
         self._waiting: dict[Key, set[WatchGroup]] = {}
@@ -59,7 +59,10 @@ class WatchUpdater:
         return bool(missing)
 
     async def review(self) -> None:
-        """Drop what is no longer needed. Not sooner: a VPC's next Pod often comes soon after the last one."""
+        """Stop watching the groups that are no longer needed.
+
+        They are not dropped at once, because a VPC's next Pod often starts soon after its last one has left.
+        """
         self._asked = set()
         needed = await self._scope.all_needs() | self._asked
         if self._waiting or not self._queue.is_idle:  # the view has earlier versions, which may need others

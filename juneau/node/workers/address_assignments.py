@@ -142,7 +142,7 @@ class AddressAssignments:
 
     def _pass_on(self, key: _SubnetAddress) -> None:
         for peer in sorted((p for p in self._peers if key in p._waiting), key=lambda p: p._worker):
-            with suppress(BindError):  # it may be about to lose its reservation too
+            with suppress(BindError):  # the address may no longer be reserved for this worker either
                 peer._check(peer._waiting[key].vip)
                 peer._take(key, peer._waiting[key])
 

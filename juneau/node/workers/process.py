@@ -146,7 +146,8 @@ class WorkerProcess:
 
     async def handle(self, message: tuple[Any, ...]) -> None:
         match message:
-            # before, BPF may drop replies: during a worker's outage, its addresses point to the daemon
+            # Read the TAP only after this message. Until then BPF may drop our replies, because during a
+            # worker's outage its addresses point to the daemon.
             case ("serve",):
                 self._reader.start(asyncio.get_running_loop())
             case "gone", ifindex:
@@ -243,7 +244,7 @@ class _Heartbeat:
         self._fd, self._armed_at = fd, 0.0
 
     async def run(self, changed: Callable[[], bool]) -> None:
-        """Return when `changed` does."""
+        """Send heartbeats until `changed` returns True."""
         while not changed():
             self.beat()
             await asyncio.sleep(messages.BEAT_S)

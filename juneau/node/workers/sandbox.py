@@ -127,8 +127,8 @@ def _show(root: Path, path: Path) -> None:
 def _drop_privileges(uid: int) -> None:
     """Become an ordinary user, who can read all that `_build` shows, and change none of it.
 
-    The directory of a service is often unreadable for other users. So one capability stays; it also permits
-    open_by_handle_at, which `seccomp` refuses.
+    The directory of a service is often unreadable for other users. So the process keeps CAP_DAC_READ_SEARCH.
+    That also permits open_by_handle_at, which `seccomp` refuses.
     """
     os.setgroups([])
     os.setresgid(uid, uid, uid)

@@ -9,7 +9,7 @@ from pathlib import Path
 @dataclass(frozen=True, slots=True)
 class WorkerSettings:
     place: Path
-    """A directory of the node daemon, with nothing for workers."""
+    """The mount point of each worker's root file system: a directory whose content workers do not need."""
     memory_bytes: int = 1 << 30
     """What each worker may allocate."""
     kill_after_s: float = 10.0

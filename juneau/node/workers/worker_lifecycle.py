@@ -42,7 +42,7 @@ _MOST_NAMES: Final = 256
 _MOST_COUNTERS: Final = 100_000
 
 Source: TypeAlias = tuple[str, int, int, str]
-"""Who counts: `plane`, `stack` or `service`; VPC id, Subnet id, and name of the service."""
+"""The origin of counters: `plane`, `stack` or `service`; VPC id, Subnet id, and name of the service."""
 Counters: TypeAlias = Mapping[Source, Counter[str]]
 
 
@@ -295,7 +295,7 @@ class Worker:
 
 
 def _counters_of(rows: list[Any]) -> Counters:
-    """Raises what is usual for values of a wrong type."""
+    """Parse a worker's counter rows. Malformed rows raise built-in errors such as TypeError or ValueError."""
     found = {}
     count = 0
     for source, vpc_id, subnet_id, service, events in rows:

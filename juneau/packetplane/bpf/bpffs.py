@@ -105,7 +105,7 @@ def _take_over(directory: str, old: dict[str, int], new: dict[str, int], switch:
             migration.catch_up()
         log.info("converted to the layout of this version: %s", ", ".join(migrations))
     for pin in _pins(directory):
-        if pin.name not in old:  # of another version: stale after a rollback to it
+        if pin.name not in old:  # a map that only another version uses: it would be stale after a rollback
             pin.unlink()
     for name, fd in new.items():
         maps.pin(fd, f"{directory}/{_UNFINISHED}")

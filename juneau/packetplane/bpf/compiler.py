@@ -49,7 +49,8 @@ def find_bcc() -> ModuleSpec | None:
     """Find bcc without importing it: in this environment, or else among the packages of the system."""
     for directory in (*sys.path, *(found for pattern in _SYSTEM for found in sorted(glob(pattern)))):
         spec = PathFinder.find_spec("bcc", [directory])
-        if spec and spec.origin and Path(spec.origin).with_name("libbcc.py").exists():  # PyPI's bcc has none
+        # The unrelated `bcc` on PyPI has no libbcc.py.
+        if spec and spec.origin and Path(spec.origin).with_name("libbcc.py").exists():
             return spec
     return None
 

@@ -128,7 +128,7 @@ class _Evictions:
     """
 
     def __init__(self, max_entries: int) -> None:
-        self._nearly_full = max_entries * 3 // 4  # each CPU keeps some free entries for itself
+        self._nearly_full = max_entries * 3 // 4  # an LRU map evicts early: it has per-CPU free lists
         self._missing = math.inf
         self._last_opened = self._last_found = 0
 

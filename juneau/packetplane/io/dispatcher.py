@@ -76,7 +76,8 @@ class Dispatcher:
         self._gro_protocol = PROTO_UDP if vnet_header else -1
         """The protocol that `gro` batches; none without a vnet header, as each checksum must be verified."""
         self._had_more = False
-        """The last batch had several frames. Otherwise GRO starts at the second frame: there may be none."""
+        """The last batch had several frames. If not, the next one may be a single frame too, so GRO starts
+        only at its second frame."""
         self._frame_limits: dict[Callable[[], bytes | None], float] = {}
         """By queue, if its last batch had many datagrams: how many frames would have taken `turn_us`."""
         self._quick_us = quick_us

@@ -22,8 +22,8 @@ from juneau.netstack.types import Buffer
 from juneau.packetplane.types import PlaneSettings
 
 _DECAY_FACTOR: Final = 20
-"""A slow call counts for this multiple of its duration (a leaky bucket). So a Pod that paces its slow calls
-can take 5 % of the loop's time."""
+"""A slow call drains from the leaky bucket in this multiple of its duration. So a Pod that paces its slow
+calls can take 5 % of the loop's time."""
 _LONGEST_NS: Final = 10 * 10**9
 _TOLERATED_NS: Final = 5 * 10**6
 """Total time of recent slow calls that is ignored: interrupts or a hypervisor can make any call slow."""
@@ -108,7 +108,7 @@ class SlowLink:
             self._on_queued()
 
     def close(self) -> None:
-        """The thread closes the link, if there is one: it may be using the descriptor."""
+        """If a sender thread runs, it closes the link, because it may still be using the descriptor."""
         self._is_closed = True
         if self._frames is None:
             self._link.close()
@@ -158,7 +158,7 @@ class SlowLink:
 
 
 def _extend(until: int, took_ns: int, now: int) -> int:
-    """Return when a slow call stops counting, if the earlier ones do so at `until`."""
+    """Add a slow call to a leaky bucket that would be empty at `until`. Return when it is empty now."""
     return min(max(until, now) + _DECAY_FACTOR * took_ns, now + _LONGEST_NS)
 
 

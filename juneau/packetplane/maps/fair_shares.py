@@ -7,7 +7,7 @@ from collections.abc import Hashable
 
 
 class FairShares:
-    """In a full map, a tenant may evict entries of those that have more than it will have itself.
+    """In a full map, a tenant may evict entries of tenants that hold more than it will after the write.
 
     So each of n tenants is guaranteed an n-th of the map, and no limit applies until the map is full. The
     tenant None is the node itself: its entries evict those of any tenant, and are never evicted.
@@ -50,14 +50,14 @@ class FairShares:
         return self._owners.get((map_name, self._tenants.get(owner)), {}).get(owner, 0)
 
     def evictable(self, map_name: str, owner: Hashable, growth: int) -> int:
-        """Return how many entries of other tenants an owner may evict to grow by so many."""
+        """Return how many entries of other tenants an owner may evict to add `growth` entries."""
         level = self._level(map_name, owner, growth)
         return sum(
             max(0, count - level) for tenant, count in self._used[map_name].items() if tenant is not None
         )
 
     def victim(self, map_name: str, owner: Hashable) -> tuple[Hashable, int] | None:
-        """Return the newest owner of the largest tenant, and by how much that exceeds the one of `owner`.
+        """Return the newest owner of the largest tenant, and that tenant's excess over `owner`'s tenant.
 
         None: no tenant can be evicted for one more entry of `owner`.
         """

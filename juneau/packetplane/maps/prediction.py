@@ -77,7 +77,7 @@ class Prediction(NamedTuple):
     cluster_ip: IPv4Address | None = None
     """The Service that the packet reaches."""
     backend: IPv4Address | None = None
-    """The backend to which the packet would be dropped."""
+    """If the packet to a Service is dropped: the backend that was selected for it."""
     verdicts: tuple[Verdict, ...] = ()
     """Of the sender, then of the receiver, if they are isolated; for each backend if nothing is dropped."""
 
@@ -142,7 +142,10 @@ class Predictor:
         return last._replace(verdicts=tuple(verdicts))
 
     def _with_local_backends(self, service: abi.ServiceKey) -> abi.ServiceKey:
-        """Return the key of the local backends, if there are any. If not, BPF decides by the client."""
+        """Return the key of the local backends, if there are any. Otherwise that of all backends.
+
+        Without local backends, BPF's verdict depends on the client's address.
+        """
         local = service._replace(is_local=True)
         self._copy(abi.SERVICE_MAP, local.pack(), local.pack())
         found = self._maps[abi.SERVICE_MAP].get(local.pack())

@@ -148,7 +148,8 @@ class Reconciler:
             gone = dict.fromkeys(self._claims.owners() - wanted.keys(), ())
             self._claim(gone)
             too_large = self._claim(wanted)
-            too_large = self._claim({each: wanted[each] for each in too_large})  # later ones may have shrunk
+            # Retry: owners that were claimed later may have shrunk and freed entries.
+            too_large = self._claim({each: wanted[each] for each in too_large})
             for owner in (*gone, *too_large):
                 self._claims.release(owner)
             for owner, error in too_large.items():

@@ -23,7 +23,7 @@ from juneau.services.metrics import Family
 
 PREFETCH_ASKED: Final = 3
 PREFETCH_SHARE: Final = 0.1
-"""A reply with so many hits is prefetched in this last fraction of its lifetime."""
+"""A reply with PREFETCH_ASKED hits is prefetched in this last fraction of its lifetime."""
 PREFETCH_LIFETIME_S: Final = 10
 """Replies that expire sooner are not prefetched."""
 STALE_WAIT_S: Final = 1.8

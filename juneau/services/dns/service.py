@@ -37,7 +37,7 @@ class DnsService(VirtualService):
     def __init__(self, **settings: Any) -> None:
         """Takes the fields of ResolverSettings."""
         self.settings = ResolverSettings(**settings)
-        # With fewer handlers at a time, queries that may be forwarded would be queued.
+        # With fewer concurrent handlers, queries within the VPC's in-flight limit would wait in the queue.
         self.udp_limits = UdpLimits(workers=self.settings.in_flight_per_vpc)
         self._resolver: Resolver | None = None
 

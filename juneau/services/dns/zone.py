@@ -119,7 +119,10 @@ class Zone:
         self._pointers.pop(vpc, None)
 
     def contains(self, name: bytes) -> bool:
-        """Return whether `name` is in this zone. A label may contain the bytes of its domain."""
+        """Return whether `name` is in this zone.
+
+        A suffix match is not enough, because the bytes of the zone's domain may begin inside a label.
+        """
         at, start = 0, len(name) - len(self.origin)
         if not name.endswith(self.origin):
             return False

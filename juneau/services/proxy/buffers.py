@@ -49,7 +49,7 @@ class BufferSizes(NamedTuple):
     piece: int
     """Bytes that are forwarded in one step."""
     read: int
-    """From a transport at once. A StreamReader stops the transport when it has half as many."""
+    """Bytes per read from a transport. A StreamReader pauses reading when it has buffered half as many."""
     high_water: int
     to_client: int
     to_server: int
@@ -142,7 +142,7 @@ class DirectionBuffers:
 
     def _shrink_if_idle(self) -> None:
         carried, self._carried = self._carried, 0
-        # While the reader is empty, it takes all that the kernel has.
+        # An empty reader is not paused, so it has drained the socket's receive buffer.
         is_empty = not self._unread and not self._reader._buffer and not (self._sink and unsent(self._sink))
         if carried >= BUSY_BYTES or self._stays_large or not is_empty:
             self._check_later()
@@ -178,7 +178,7 @@ class DirectionBuffers:
 
 
 class SizedReads(asyncio.BufferedProtocol):
-    """A StreamReaderProtocol whose reads are limited by its DirectionBuffers. Loops read 256 KiB."""
+    """A StreamReaderProtocol whose DirectionBuffers limit each read, instead of the event loop's 256 KiB."""
 
     def __init__(self, reader: asyncio.StreamReader) -> None:
         self._reader: Any = reader

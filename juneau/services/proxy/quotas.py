@@ -73,7 +73,8 @@ class FairScheduler:
 class SocketQuota:
     """Counts the connections to servers.
 
-    A VPC may have as many as it leaves to other VPCs, and a Pod as many as its VPC may still get.
+    A dynamic threshold: a Pod gets another socket only while its own count plus its VPC's is below the number
+    of free sockets. So a VPC leaves at least as many free as it holds.
     """
 
     def __init__(self) -> None:

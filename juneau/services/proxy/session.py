@@ -253,7 +253,7 @@ async def _run(needed: Sequence[_Work], *helpers: _Work) -> None:
         except Failure as failure:
             results.put_nowait((failure.reason, str(failure)))  # the exception would make a reference cycle
         except asyncio.CancelledError:
-            pass  # since Python 3.12, so would this one: the task keeps it, and its traceback keeps the task
+            pass  # Since Python 3.12, raising it would make a cycle too: task → exception → traceback → task.
         else:
             if work in needed:
                 results.put_nowait(None)

@@ -45,7 +45,8 @@ _START_S: Final = 30.0
 _RETRIES: Final = RESTARTS._replace(first_s=1.0)
 """Backoff between the attempts to start a service."""
 _RETRIED_AT_ONCE: Final = 4
-"""Subnets. A tenant with thousands of failed bindings must not slow down each change of the others."""
+"""Subnets with failed bindings that each update retries. A tenant with thousands of failed bindings must not
+slow down the changes of other tenants."""
 
 
 class ListenerId(NamedTuple):
@@ -179,7 +180,7 @@ class _Hosted:
         return next((li for li in self.listeners(vpc) if (li.proto, li.port) == (proto, port)), None)
 
     def move(self, subnet: str, vpc: str) -> str:
-        """The service has its address in `subnet` in this VPC now, or in none. Return the VPC before."""
+        """Record the VPC of `subnet`; "": the service has no address there. Return the previous VPC."""
         before = self.vpcs.pop(subnet, "")
         if before:
             self.subnets[before].discard(subnet)
@@ -253,7 +254,7 @@ class ServiceHost:
         """Closed listeners that still have connections."""
         self._closed = False
         self._context: Context | None = None
-        """That of the owner. Code of services may have another one."""
+        """The contextvars context of the first `update`, for our tasks. Services' code may run in another."""
         self._again: asyncio.TimerHandle | None = None
         self._delay = _RETRIES.first_s
         self.on_settled: Callable[[], None] = lambda: None

@@ -16,7 +16,7 @@ _HEAD_BYTES: Final = 8192
 
 _PRIORITY: Final = rb"<(?:1[0-8]\d|19[01]|[1-9]?\d)>"
 _DATE: Final = rb"(?:19|20)\d\d-(?:0[1-9]|1[0-2])-(?:0[1-9]|[12]\d|3[01])"
-"""After a later year, rsyslog reads no structured data, and so no origin."""
+"""Years up to 2099: with a later one, rsyslog does not parse the structured data, which holds the origin."""
 _MINUTE: Final = rb"(?:[01]\d|2[0-3]):[0-5]\d"
 _TIME: Final = rb"%bT%b:[0-5]\d(?:\.\d{1,6})?(?:Z|[+-]%b)" % (_DATE, _MINUTE, _MINUTE)
 _NAME: Final = rb"[!#-<>-\[^-~]{1,32}"

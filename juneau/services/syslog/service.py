@@ -28,7 +28,8 @@ class SyslogService(VirtualService):
     name = "syslog"
     service_id = ServiceId.SYSLOG
     offset = addressing.NTP
-    """Reserved anyway. Unlike a free address, it is known for Pods that are created with their Subnet."""
+    """NTP's address, which every Subnet reserves. Unlike one that IPAM allocates, it is already known for
+    Pods that are created together with their Subnet."""
     udp_ports = (PORT,)
     tcp_ports = (PORT, TLS_PORT)
     tcp_limits = TcpLimits(connections_per_client=64, idle_s=3600)

@@ -57,7 +57,7 @@ def _with_certificate(context: ssl.SSLContext, directory: Path) -> ssl.SSLContex
     try:
         context.load_cert_chain(
             directory / "tls.crt", directory / "tls.key", password=""
-        )  # None would prompt
+        )  # with None, OpenSSL would prompt for the password of an encrypted key
     except OSError as error:
         raise NoCertificate(directory, error) from None
     return context

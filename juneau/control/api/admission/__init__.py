@@ -101,7 +101,8 @@ def _enforce(changed: Resource, refusals: Iterable[Refusal], warnings: Warnings)
 def check(manifests: Sequence[Manifest], installation: Installation, objects: Objects) -> list[Problem]:
     """Dry-run the creation or update of these objects. Raises ManifestError with all problems.
 
-    `objects` are the existing ones, and are modified. No others follow, so a missing one is an error too.
+    `objects` are the existing ones, and are modified. No further objects will be applied, so a reference to a
+    missing object is an error too.
     Return the warnings.
     """
     problems: dict[int, list[Problem]] = {}
@@ -125,7 +126,8 @@ def check(manifests: Sequence[Manifest], installation: Installation, objects: Ob
                 reported.add(missing)
         if not found:
             notes: list[Refusal] = []
-            with suppress(Denied):  # about what mutation adds, which a lab validates separately
+            # A denial here concerns what mutation adds; a lab validates that separately.
+            with suppress(Denied):
                 Admission(installation)(objects, new, objects.at(new.key), notes)
             warnings += (manifest.problem(note.cause, note.hint) for note in notes)
         objects.put(new)  # even if it is refused: otherwise all objects that refer to it would be, too
@@ -172,7 +174,7 @@ def _review(
 
 
 def _is_same(new: Resource, old: Resource) -> bool:
-    """A Namespace has no spec that matters, but a label."""
+    """Return whether an update needs no validation. For a Namespace, labels matter instead of the spec."""
     if isinstance(new, Namespace) and new.metadata.labels != old.metadata.labels:
         return False
     has_same_spec = getattr(new, "spec", None) == getattr(old, "spec", None)

@@ -128,7 +128,8 @@ def _cidr(objects: Objects, new: Subnet, installation: Installation) -> Iterator
     yield from cidr_overlaps.unicast("spec.cidr", cidr)
     found = OwnedCidr(new.key, new.spec.vpc, cidr)
     yield from cidr_overlaps.with_others(objects, "spec.cidr", found)
-    # Both may name the Service CIDR, and the operator can allow only the second overlap.
+    # Both checks can report an overlap with the Service CIDR. The first takes precedence, because the
+    # operator can allow only the overlap that `cluster_cidrs` reports.
     hidden_services = list(cidr_overlaps.with_services(objects, found, installation))
     yield from hidden_services or cluster_cidrs.of_subnet(objects, new, installation)
     yield from api_server.of_subnet(objects, new, installation)

@@ -71,7 +71,10 @@ def find(
 
 
 def _label(made: Pod | Service, key: str, place: str, annotation: str = "") -> Iterator[Refusal]:
-    """The label has an effect only on a namespace. Beside the annotation, it may be meant for selectors."""
+    """Warn of a label on a Pod or Service that has an effect only on a Namespace.
+
+    There is no warning if the annotation has placed the object: then the label may be meant for selectors.
+    """
     value = made.metadata.labels.get(ANNOTATION + key)
     is_placed = place != DEFAULT_VPC if annotation else value == place
     if value is not None and not is_placed:
@@ -113,7 +116,7 @@ def _containers(pod: Pod) -> dict[str, Container]:
 
 
 def _move(objects: Objects, given: Service, made: Service, old: Service) -> Iterator[Refusal]:
-    """A manifest that is applied again lacks the annotation that juneau has added."""
+    """Warn if an update omits the Vpc annotation that juneau added, as a reapplied manifest does."""
     if given.metadata.annotation("vpc") or old.vpc == DEFAULT_VPC or old.awaited_subnet:
         return
     hint = f"to choose its Vpc, write the annotation {ANNOTATION}vpc"

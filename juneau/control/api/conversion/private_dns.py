@@ -62,7 +62,7 @@ def older_endpoints(objects: Objects, endpoint: VpcEndpoint) -> dict[str, VpcEnd
 
 
 async def addresses(objects: Objects, record: DNSRecord, vpc: str) -> list[IPv4Address]:
-    """Return the addresses of a record in a zone of `vpc`, sorted. Raises Unusable.
+    """Return the addresses of a record in a zone of `vpc`, sorted. Raises UnusableRecord.
 
     One invalid source invalidates the whole record, so that missing addresses do not go unnoticed.
     """

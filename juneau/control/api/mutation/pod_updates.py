@@ -35,7 +35,7 @@ def keep_additions(objects: Objects, pod: Pod, old: Pod, installation: Installat
     before = {each.name: each for each in (*old.spec.init_containers, *old.spec.containers)}
 
     def restored(container: Container) -> Container:
-        earlier = before.pop(container.name, container)  # once: nothing has refused duplicate names yet
+        earlier = before.pop(container.name, container)  # `pop`: duplicate names are not validated yet
         env = _kept(container.env, earlier.env, lambda each: (each.name, each.value) in ours)
         mounts = _kept(container.volume_mounts, earlier.volume_mounts, pod_config_files.is_ours)
         return _with(container, env=env, volume_mounts=mounts)

@@ -18,7 +18,7 @@ def calls(spec: Mapping[str, Any]) -> Iterator[tuple[dict[str, Any], int]]:
     for container, call in _all(spec):
         named = {port.get("name"): port["containerPort"] for port in container.get("ports", ())}
         port = named.get(str(call.get("port")), call.get("port"))  # a lab does not check probes
-        if isinstance(port, int) and not call.get("host"):  # a name that the container lacks stays
+        if isinstance(port, int) and not call.get("host"):  # an undeclared port name is skipped
             yield call, port
 
 

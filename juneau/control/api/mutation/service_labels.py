@@ -28,7 +28,7 @@ def mutate_service(
     service = with_vpc(objects, _annotated(service, _unwritten_vpc(objects, service, before)))
     labels = service.metadata.labels
     if service.vpc != DEFAULT_VPC:
-        # Another proxy would serve it in the cluster network.
+        # Strict tenancy overrides the author's proxy name: that proxy would serve it in the cluster network.
         wanted = labels | {PROXY_NAME: _OURS} if tenancy.strict else {PROXY_NAME: _OURS, **labels}
         if service.awaited_subnet:
             wanted.pop(VPC_LABEL, None)

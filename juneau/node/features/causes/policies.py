@@ -29,7 +29,7 @@ class _Verdict(NamedTuple):
 
 
 def listed(policies: Sequence[Policy]) -> str:
-    """They are of one namespace."""
+    """Format the policies' names for a message. All must be in one namespace."""
     more = f" and {len(policies) - _LISTED} more" if len(policies) > _LISTED else ""
     return f"NetworkPolicy {', '.join(policy.name for policy in policies[:_LISTED])}{more}"
 

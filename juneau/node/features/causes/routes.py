@@ -202,7 +202,7 @@ def _add_route(
 
 
 def _propagate(view: ClusterView, missing: _Missing, targets: list[Subnet]) -> Cause:
-    """A Vpc can join a table of a gateway if it overlaps none of those that are there."""
+    """A Vpc can propagate into a TransitGateway's table only if it overlaps no Vpc in that table."""
     assert missing.transit is not None
     name, refusal = missing.transit.name, ""
     there = {route.vpc for route in missing.transit.routes if route.vpc}
