@@ -13,6 +13,7 @@ from typing import Final
 import greeting_service
 import node_state
 import pytest
+import shop_example
 import tenants
 from doc_commands import follow
 
@@ -69,6 +70,12 @@ def juneau(
     follow(cluster, "install")
     _say(request, f"juneau installed in {time.monotonic() - began:.0f} s")
     return cluster
+
+
+@pytest.fixture(scope="session")
+def shop_image(cluster: Client, tmp_path_factory: pytest.TempPathFactory) -> None:
+    """All nodes have imported the image of examples/shop."""
+    cluster.load(shop_example.image(tmp_path_factory.mktemp("shop")))
 
 
 @pytest.fixture(scope="module")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 
 import pytest
+import shop_example
 from doc_commands import follow
 from objects import pod
 
@@ -12,6 +13,17 @@ pytestmark = pytest.mark.cluster
 
 PAGE = "docs/tenants.md"
 LABEL = "juneau.loutres.me/ready"
+
+
+def test_the_real_application_runs_under_strict_tenancy(juneau, shop_image, tmp_path):
+    follow(juneau, "strict", shop_example.PAGE)
+    with (
+        shop_example.outside(juneau, tmp_path),
+        shop_example.traefik(juneau) as ingress,
+        shop_example.running(juneau, ingress),
+    ):
+        assert juneau.kubectl("get", "vpc/north", "-o=jsonpath={.status.restricted}") == "true"
+        shop_example.check_requests(juneau)
 
 
 def test_two_tenants_stay_apart(juneau):
