@@ -164,7 +164,7 @@ def compare(pairs: Mapping[int, Pair], rounds: int, seconds: float) -> None:
 
 
 def wait_for(pair: Pair, port: int, *, passes: bool) -> float:
-    """Return when datagrams began to pass, or when they stopped: 50 in a row are lost."""
+    """Return when the first datagram passed or, with `passes` False, the last one before 50 losses in a row."""
     give_up, last, lost = time.monotonic() + _WAIT_S, time.monotonic(), 0
     while time.monotonic() < give_up:
         if pair.gets_through(port):
@@ -205,7 +205,7 @@ def running_lab(settings: Settings) -> Iterator[LabSettings]:
 def measure(up: LabSettings, options: argparse.Namespace) -> None:
     with ExitStack() as closing:
         pairs = {count: Pair(up, count, closing) for count in COUNTS}
-        for count, pair in pairs.items():  # figures count only if the policies are in force
+        for count, pair in pairs.items():  # results are valid only if the policies are enforced
             wait_for(pair, CLOSED_PORT, passes=not count)
         compare(pairs, options.rounds, options.seconds)
         for count in COUNTS[1:]:

@@ -39,7 +39,8 @@ class RunResults:
         self.samples.setdefault(metric.name, {}).setdefault(peer, []).append(value)
 
     def add_best(self, name: str) -> None:
-        """Add a peer with, for each metric, the samples of the "NAME, SET-UP" whose median is the best."""
+        """Add the peer `name`. For each metric, it gets the samples of the "NAME, SET-UP" peer with the best
+        median."""
         for metric, peers in self.samples.items():
             medians = {
                 peer: statistics.median(known)

@@ -44,7 +44,7 @@ _AUDIT: Final = {
         {"level": "None"},
     ],
 }
-"""What juneau's own identities do."""
+"""Audit policy: log only the requests of juneau's ServiceAccounts."""
 
 
 class ControlPlane:
@@ -60,7 +60,7 @@ class ControlPlane:
     ) -> None:
         """`folder`: for all files. `binaries`: where the programs are. `address`: of the API server.
 
-        `enter`: in front of each command, to run it in another network. `options`: more for some programs.
+        `enter`: a command prefix, to run in another network namespace. `options`: extra flags, by program.
         """
         self.folder = folder
         self.audit_log = folder / "audit.log"
@@ -117,7 +117,7 @@ class ControlPlane:
         until(lambda: self.kubectl("get", "serviceaccount", "default", check=False).returncode == 0)
 
     def start_api_server(self) -> None:
-        """Start it, perhaps again. It ends with the thread that starts it."""
+        """Start or restart the API server. It is killed when the calling thread exits."""
         self.run(
             "kube-apiserver",
             f"--etcd-servers=https://127.0.0.1:{self.etcd_port}",
@@ -137,7 +137,7 @@ class ControlPlane:
             "--authorization-mode=Node,RBAC",
             "--enable-admission-plugins=NodeRestriction",
             f"--bind-address={self._address}",
-            "--advertise-address=192.0.2.1",  # nobody connects to it
+            "--advertise-address=192.0.2.1",  # a placeholder that no client uses
             "--endpoint-reconciler-type=none",
             f"--secure-port={self.port}",
             f"--service-cluster-ip-range={SERVICE_CIDR}",
@@ -205,7 +205,7 @@ class ControlPlane:
         return self.kubectl("get", "--raw", "/readyz", check=False).returncode == 0
 
     def run(self, name: str, *arguments: str) -> None:
-        """Start a program that ends with this thread at the latest."""
+        """Start a program. It is killed when the calling thread exits (PR_SET_PDEATHSIG)."""
         with (self.folder / f"{name}.log").open("ab") as log:
             self._processes[name] = subprocess.Popen(
                 ["setpriv", "--pdeathsig", "KILL", *self._enter]

@@ -10,13 +10,13 @@ from typing import Final
 
 _TIMEOUT_S: Final = 240.0
 RARE_GC: Final = {"GOGC": "300"}
-"""For programs in Go: twice the memory, and a third of the garbage collections."""
+"""GOGC setting for Go programs: twice the memory, and a third of the garbage collections."""
 
 
 def kubectl(
     program: Sequence[str], kubeconfig: Path, arguments: Sequence[str], *, text: str = "", check: bool = True
 ) -> subprocess.CompletedProcess[str]:
-    """Run kubectl with `text` on its standard input. Its output goes to `stdout`, errors too."""
+    """Run kubectl with `text` on its standard input. The result's `stdout` includes stderr."""
     done = subprocess.run(
         [*program, f"--kubeconfig={kubeconfig}", *arguments],
         input=text,

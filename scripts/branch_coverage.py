@@ -22,7 +22,7 @@ _DISTURBED: Final = (
     "--deselect=tests/guard/test_guard.py::test_the_cost_is_within_the_limits",
     "--deselect=tests/cli/test_errors.py::test_help_imports_little",
 )
-"""They count allocations and imports, and coverage.py adds its own."""
+"""Deselects tests that count allocations or imports, because coverage.py adds its own."""
 _COVERAGE: Final = (sys.executable, "-m", "coverage")
 
 

@@ -34,7 +34,7 @@ class CompileHook(BuildHookInterface):
         return ["mypy>=2.4", "setuptools>=66"] if _compiles_stack() else []
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
-        if version == "editable":  # stays what its sources say
+        if version == "editable":  # an editable install runs the sources, so nothing is compiled
             return
         self._folder = tempfile.TemporaryDirectory(prefix="juneau-compile-")
         build_data["force_include"].update(self._programs())
@@ -51,7 +51,7 @@ class CompileHook(BuildHookInterface):
             self._folder.cleanup()
 
     def _programs(self) -> dict[str, str]:
-        """Compile the BPF programs. Return, by the path of the result, where it belongs in the wheel."""
+        """Compile the BPF programs. Return a map from each built file to its path in the wheel."""
         built = Path(self._folder.name, f"{platform.machine()}.bpf")
         paths = os.pathsep.join(filter(None, (self.root, os.environ.get("PYTHONPATH"))))
         env = os.environ | {"PYTHONPATH": paths, "PYTHONDONTWRITEBYTECODE": "1"}
@@ -85,12 +85,12 @@ def _compiles_stack() -> bool:
 
 
 def _compiled(root: Path, modules: list[str], folder: Path) -> dict[str, str]:
-    """By the path of what was built, where it belongs in the wheel."""
+    """Compile the modules with mypyc. Return a map from each built file to its path in the wheel."""
     from mypyc.build import mypycify
     from setuptools import Distribution
 
     before = Path.cwd()
-    os.chdir(root)  # names of modules are their paths from here
+    os.chdir(root)  # mypyc derives module names from paths relative to the working directory
     try:
         extensions = mypycify(
             ["--config-file=pyproject.toml", f"--cache-dir={folder / 'mypy'}", *modules],

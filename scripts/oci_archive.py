@@ -70,7 +70,7 @@ def write(out: Path, name: str, layers: Iterable[Path], config: dict[str, Any]) 
 
 
 class _Blobs:
-    """The files of an archive that are named after their content."""
+    """The content-addressed blobs of an OCI archive."""
 
     def __init__(self, tar: tarfile.TarFile) -> None:
         self._tar = tar
@@ -131,7 +131,7 @@ def main() -> None:
     image.add_argument("layers", type=Path, nargs="+", help="its layers, the lowest first")
     image.add_argument("--config", type=json.loads, default={}, help='OCI\'s, such as {"Cmd": ["sh"]}')
     given = parser.parse_args()
-    new = given.out.with_name(f"{given.out.name}.{os.getpid()}")  # nobody reads half a file
+    new = given.out.with_name(f"{given.out.name}.{os.getpid()}")  # for an atomic rename
     if given.command == "layer":
         pack(given.folder, new)
     else:

@@ -111,7 +111,7 @@ def _plane(node: Node, others: Sequence[Node]) -> Iterator[None]:
 
 
 async def _program(plane: PacketPlane, node: Node, others: Sequence[Node]) -> None:
-    """Write the maps with a node's features. No stack answers at the gateway."""
+    """Fill the BPF maps by running the node daemon's features. No stack serves the gateway address."""
     mac, name = addressing.pod_mac, "bench"
     view = ClusterView(node=node.netns)
     view.put(Vpc(name, _TENANT.vpc_id))

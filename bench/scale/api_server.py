@@ -32,7 +32,7 @@ def started(binaries: Path, objects: Objects) -> Iterator[ControlPlane]:
         plane = ControlPlane(Path(directory), binaries)
         try:
             plane.start()
-            plane.kill("kube-controller-manager")  # it would take CPU time, and the load does its work
+            plane.kill("kube-controller-manager")  # it would use CPU time; `load` does its job instead
             _restore(plane, objects)
             plane.kubectl("create", "--validate=false", "-f", "-", text="---\n".join(crds.files().values()))
             plane.kubectl("wait", "--for=condition=Established", "--timeout=100s", "crd", "--all")

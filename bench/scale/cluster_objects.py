@@ -29,7 +29,7 @@ UNUSED: Final = "unused"
 EXPOSED: Final = tuple(f"exposed-{n}" for n in range(4))
 """Vpcs with a Subnet, a node port and a NATGateway. The first has a Pod on each full node."""
 NAMESPACE: Final = "default"
-"""Of these Vpcs. Each Vpc of a block has a namespace with its own name."""
+"""The namespace of the Vpcs above. Each Vpc of a block has a namespace named after it."""
 INSTALLATION: Final = Installation(
     [addressing.InstalledService("dns", addressing.DNS), addressing.InstalledService("ntp", addressing.NTP)]
 )

@@ -13,7 +13,7 @@ from bench.model import BenchError
 from bench.scale import cluster_objects
 
 KINDS: Final = ("pods", "networkinterfaces", "networkendpoints", "endpointslices", "nodes")
-"""Those that change when a Pod starts or a kubelet reports. Light nodes leave out the other watches."""
+"""The kinds that change when a Pod starts or a kubelet updates its status. Light nodes watch only these."""
 
 
 class LightNodes:

@@ -26,14 +26,14 @@ from juneau.control.store.interface import AlreadyExists
 from juneau.node.base.task_helpers import until
 
 _CHANGES: Final = 10
-"""Of each sort."""
+"""How often each type of change is made."""
 _QUIET_S: Final = 1.2
 """The controllers delay some writes by up to a second."""
 _TIMEOUT_S: Final = 3000.0
 
 
 async def measure(binaries: Path, nodes: int, full: int) -> dict[str, float]:
-    """Return figures with names such as `pod.controller.calls`: the change, who pays for it, and with what.
+    """Return figures with names such as `pod.controller.calls`: type of change, component, and resource used.
 
     `full`: how many of the nodes run juneau's code.
     """
@@ -155,7 +155,7 @@ class _Load:
     # Measuring
 
     async def _delay(self, number: int) -> float:
-        """Return the seconds from creating a Pod that all nodes can reach until the last one has it."""
+        """Create a Pod that all nodes can reach; return the seconds until the last node knows its address."""
         pod = cluster_objects.pod(
             f"timed-{number}", cluster_objects.PROVIDER, self._nodes
         )  # on a node that has just joined

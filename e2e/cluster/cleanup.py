@@ -1,4 +1,4 @@
-"""Removes what a cluster leaves: its processes, control groups and folder.
+"""Removes a cluster's leftover processes, cgroups and directory.
 
 A cluster starts this as a program, and keeps its standard input open. So all is removed even if the process
 that uses the cluster is killed. It needs the standard library only.

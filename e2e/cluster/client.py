@@ -1,4 +1,4 @@
-"""What tests do with a cluster and its nodes, wherever they run."""
+"""The tests' interface to a cluster and its nodes, for both `e2e.cluster` and kind."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ _WAITING: Final = frozenset({"delete", "drain", "rollout", "wait"})
 
 
 class Host:
-    """Something that runs commands, and containers of Kubernetes."""
+    """A node or the router: runs commands and, on a node, Kubernetes containers."""
 
     address: IPv4Address
     """Only a node has one."""
 
     def __init__(self, name: str, enter: Sequence[str]) -> None:
-        """`enter`: in front of a command, this runs it there."""
+        """`enter`: the command prefix that runs a command on this host."""
         self.name, self.enter = name, enter
 
     def run(self, *command: str, check: bool = True, **options: Any) -> subprocess.CompletedProcess[str]:
-        """Run a command to its end. Its output goes to `stdout`, errors too.
+        """Run a command and wait for it. The result's `stdout` includes stderr.
 
         `options`: of `subprocess.run`.
         """
@@ -55,19 +55,19 @@ class Host:
 
 
 class Client:
-    """A cluster with an administrator's rights."""
+    """A client with administrator access to a cluster."""
 
     programs: Path
     """The folder of kubectl and the other programs."""
     kubeconfig: Path
     enter: Sequence[str] = ()
-    """In front of a command, this runs it where the API server can be reached."""
+    """Command prefix that runs a command in a network namespace from which the API server is reachable."""
     nodes: Sequence[Host]
     router: Host
-    """The next hop of the nodes' default route. It leads nowhere, and runs this machine's programs."""
+    """The next hop of the nodes' default route. It has no upstream route, and runs the host's binaries."""
 
     def kubectl(self, *arguments: str, text: str = "", check: bool = True) -> str:
-        """Run kubectl with `text` on its standard input, and return its output, errors too.
+        """Run kubectl with `text` on its standard input, and return its stdout and stderr.
 
         A command that waits gets its `--timeout` here.
         """
@@ -103,5 +103,5 @@ def prepare() -> tuple[Path, list[Path]]:
 
 
 def made_by(script: str, *arguments: str) -> Path:
-    """Run one of the project's scripts that make something, and return the path that it prints."""
+    """Run one of the project's build scripts, and return the path that it prints."""
     return ROOT / subprocess.check_output([ROOT / script, *arguments], text=True).strip()

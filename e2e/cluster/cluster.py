@@ -1,4 +1,4 @@
-"""A cluster: the control plane, the nodes and DNS. It ends with the thread that started it."""
+"""A cluster: the control plane, the nodes and DNS. It is killed when the thread that started it exits."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ class Cluster(Client):
         self._write_commands()
 
     def _watch(self) -> subprocess.Popen[bytes]:
-        """Start a process that removes all remains when its standard input is closed."""
+        """Start the `cleanup` process, which removes the cluster's leftovers when its stdin is closed."""
         command = [sys.executable, "-I", cleanup.__file__, *map(str, (self.folder, *cgroups.hierarchies()))]
         return subprocess.Popen(command, stdin=subprocess.PIPE, start_new_session=True)
 
@@ -98,7 +98,7 @@ class Cluster(Client):
             f"--advertise-address={network.CONTROL_PLANE}",
             "--endpoint-reconciler-type=lease",
             "--kubelet-preferred-address-types=InternalIP",
-            "--enable-aggregator-routing",  # finds the Pods of webhooks without kube-proxy
+            "--enable-aggregator-routing",  # calls webhooks at their Pod IPs, so it needs no kube-proxy
             *client,
         )
         options = {"kube-apiserver": api_server, "kube-controller-manager": ("--controllers=*",)}

@@ -1,4 +1,4 @@
-"""A machine for tests: processes that have a network, folders, ids and control groups of their own."""
+"""A machine for tests: processes in their own namespaces (network, mount, PID, UTS, IPC) and cgroups."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _NEW: Final = ("--mount", "--net", "--pid", "--uts", "--ipc", "--cgroup")
 
 class Machine(Host):
     def __init__(self, name: str, folder: Path, programs: Path) -> None:
-        """`folder`: for its files, in `root`, and logs. `programs`: a folder that is on its PATH."""
+        """`folder` holds the machine's logs and, in `root`, its files. `programs`: a directory on its PATH."""
         self.folder = folder
         self.root = folder / "root"
         self.root.mkdir(parents=True)
@@ -56,5 +56,5 @@ class Machine(Host):
 
 
 def _joining(made: Iterable[Path]) -> list[str]:
-    """Return what, in front of a command, runs it in these control groups."""
+    """Return the command prefix that runs a command in these cgroups."""
     return ["sh", "-c", _JOIN, "sh", *map(str, made), "--"]

@@ -1,6 +1,6 @@
-"""The network between the machines of a cluster. It is in a namespace, so several clusters can have the same.
+"""The network between a cluster's machines. It has its own namespace, so clusters can use the same addresses.
 
-The control plane is in the namespace of the switch, at the address to which the nodes' default route leads.
+The control plane is in the namespace of the switch, at the address of the nodes' default gateway.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ def address(number: int) -> IPv4Address:
 
 
 def pods(number: int) -> IPv4Network:
-    """Return the range for the Pods of a node."""
+    """Return a node's Pod CIDR."""
     return IPv4Network((PODS[256 * number], 24))
 
 
@@ -41,7 +41,7 @@ class Network:
         assert self._holder.stdout is not None
         self._holder.stdout.readline()
         self.enter = _enter(self._holder.pid)
-        """In front of a command, this runs it in the control plane's network."""
+        """Command prefix that runs a command in the control plane's network namespace."""
         _ip(
             self.enter,
             "link set lo up",

@@ -29,8 +29,8 @@ class Node(Machine):
         shutil.copy(_CONTAINERD_CONFIG, self.root / "etc")
         self.write("/etc/cni/net.d/10-bridge.conflist", _cni(self.number))
         self.write("/etc/hosts", f"127.0.0.1 localhost\n{self.address} {self.name}\n")
-        self.write("/etc/resolv.conf", "")  # nobody asks DNS servers outside the cluster
-        # Images have thousands of files. In memory they are unpacked and removed in no time.
+        self.write("/etc/resolv.conf", "")  # no upstream DNS servers
+        # Images have thousands of files. On a tmpfs, unpacking and removing them is fast.
         self.run("mkdir", "-p", "/var/lib/containerd")
         self.run("mount", "-t", "tmpfs", "images", "/var/lib/containerd")
         self.start("containerd", "--config=/etc/containerd.toml")
@@ -43,7 +43,7 @@ class Node(Machine):
             self.load(image)
 
     def join(self, kubelet: Path, proxy: Path, authority: Path) -> None:
-        """Start the programs of Kubernetes. `kubelet`, `proxy`: their kubeconfigs."""
+        """Start kubelet and kube-proxy. `kubelet`, `proxy`: their kubeconfigs."""
         for source in (kubelet, proxy, authority):
             self.write(f"/etc/kubernetes/{source.name}", source.read_text())
         self.write("/etc/kubernetes/kubelet.json", _kubelet(f"/etc/kubernetes/{authority.name}"))
@@ -88,7 +88,7 @@ def _proxy(kubeconfig: str) -> dict[str, Any]:
         "mode": "nftables",
         "clientConnection": {"kubeconfig": kubeconfig},
         "clusterCIDR": str(network.PODS),
-        # These settings are the whole kernel's.
+        # 0: kube-proxy must not change these sysctls, which apply to the whole kernel.
         "conntrack": {"maxPerCore": 0, "min": 0, "tcpEstablishedTimeout": "0s", "tcpCloseWaitTimeout": "0s"},
     }
 

@@ -48,7 +48,7 @@ class KindCluster(Client):
             for name in ("ginkgo", "conformance.test"):
                 (self.programs / name).symlink_to(self._built / name)
             self.kubeconfig = self.programs / "kubeconfig"
-            self._delete()  # of a run that was killed
+            self._delete()  # leftovers of a run that was killed
             stack.callback(self._delete)
             self._start()
             self._open = stack.pop_all()
@@ -89,7 +89,7 @@ class KindCluster(Client):
         self.kubectl("rollout", "status", "-n=kube-system", "deployment/coredns")
 
     def _add_router(self) -> None:
-        """Tests play the world outside, so nothing that they send may reach the real one."""
+        """Add a router without a default route: tests simulate external hosts and must not reach real ones."""
         image = self._engine("inspect", "--format={{.Config.Image}}", self.nodes[0].name)
         options = ("--detach", f"--name={_ROUTER}", "--network=kind", "--entrypoint=sleep")
         self._engine("run", *options, image, "infinity")
@@ -98,7 +98,7 @@ class KindCluster(Client):
         self.router.run("ip", "route", "delete", "default")
         for number, node in enumerate(self.nodes, 1):
             node.run("ip", "route", "replace", "default", "via", router)
-            # On the engine's bridge, its firewall would replace the node's address.
+            # A separate veth: on the container engine's bridge, its firewall would SNAT the node's address.
             pid, address = self._inspect(node.name)
             node.address, link = IPv4Address(address), f"node{number}"
             self.router.run("ip", "link", "add", link, "up", "type", "veth", "peer", "outside", "netns", pid)
@@ -109,7 +109,7 @@ class KindCluster(Client):
             )
 
     def _inspect(self, container: str) -> list[str]:
-        """Return its first process and its address."""
+        """Return the PID of the container's init process, and its IP address."""
         fields = "--format={{.State.Pid}} {{.NetworkSettings.Networks.kind.IPAddress}}"
         return self._engine("inspect", fields, container).split()
 

@@ -1,4 +1,4 @@
-"""The program kind, and the engine that runs its nodes as containers."""
+"""Wraps the `kind` CLI and the container engine (Docker or Podman) that runs its nodes."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _PROVIDER: Final = "KIND_EXPERIMENTAL_PROVIDER"
 
 
 class Failed(Exception):
-    """Its text says what to do."""
+    """An error whose message tells the user how to fix it."""
 
 
 class Kind:
@@ -32,7 +32,7 @@ class Kind:
         )
 
     def create(self, *options: str, networking: Mapping[str, Any] | None = None) -> None:
-        """`options`: of `kind create cluster`. `networking`: changes of that part of cluster.yaml."""
+        """`options`: flags of `kind create cluster`. `networking`: overrides that section of cluster.yaml."""
         configuration = yaml.safe_load((_HERE / "cluster.yaml").read_text())
         configuration["networking"] |= networking or {}
         image = os.environ.get("KIND_IMAGE") or self._own_image()
@@ -41,7 +41,7 @@ class Kind:
         )
 
     def nodes(self) -> list[Host]:
-        """Return the control plane first; none if there is no such cluster."""
+        """Return the nodes, the control plane first; an empty list if the cluster does not exist."""
         names = sorted(self.run("get", "nodes").split())
         return [Host(name, [self.engine, "exec", "--interactive", name]) for name in names]
 
@@ -51,7 +51,7 @@ class Kind:
             env=os.environ | {_PROVIDER: self.engine},
             input=text,
             stdout=subprocess.PIPE,
-            stderr=None if arguments[0] == "create" else subprocess.PIPE,  # that shows its progress
+            stderr=None if arguments[0] == "create" else subprocess.PIPE,  # show the progress of `create`
             text=True,
             check=False,
         )

@@ -1,4 +1,4 @@
-"""juneau's image with an author's package of services in it. Older clusters cannot mount an image."""
+"""juneau's image with a third-party package of services added: older clusters have no image volumes."""
 
 from __future__ import annotations
 

@@ -162,7 +162,7 @@ class IpOutput:
         return True
 
     def _build_packet(self, batch: _GsoBatch, size: int) -> TxPacket:
-        """`size`: of all payloads together."""
+        """`size`: the total length of the batch's payloads, bytes."""
         path, src, dst, src_port, dst_port = batch.flow
         payloads = batch.payloads
         ident = self._take_idents(len(payloads))

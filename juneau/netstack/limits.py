@@ -33,9 +33,10 @@ class Limits:
     """Received TCP bytes that all connections together hold: unread by the application, or out of order.
     Out-of-order data is dropped once three quarters are in use."""
     send_queue_bytes: int = 256 * MIB
-    """Bytes that services wrote and peers have not acknowledged, all connections together. One client may
-    hold as many as are still free: half of them if it is alone. Above that, its connection with the most such
-    bytes is reset. A service that awaits `drain` has little more than 1 MiB per connection."""
+    """Bytes that services wrote and peers have not acknowledged, all connections together. One client's
+    share may not exceed the unused part of this limit, so a single client can use half of it. Above that, its
+    connection with the longest send queue is reset. A service that awaits `drain` queues little more than
+    1 MiB per connection."""
 
     # UDP
     udp_sockets: int = 1_024

@@ -140,7 +140,7 @@ class Stack:
         self.tcp.remove_address(ip, now)
 
     def remove_path(self, path: Path) -> None:
-        """End the connections over a removed interface: a new Pod may get the addresses of the old."""
+        """End the connections over a removed interface: a new Pod may reuse the old Pod's addresses."""
         self.tcp.remove_path(path)
 
     # Packets in

@@ -38,7 +38,7 @@ def defect(what: str) -> ServiceDefect:
 class _Writer(StreamWriter):
     _undrained = 0
     _undrained_before = 0
-    """Those of earlier iterations of the event loop."""
+    """Undrained bytes that were written in earlier iterations of the event loop."""
     _iteration = -1
 
     def write(self, data: Any) -> None:

@@ -57,7 +57,7 @@ class LabFailed(Exception):
 
 
 def obstacle() -> str:
-    """Return why this machine cannot run a lab; "": it can."""
+    """Return why this machine cannot run a lab, or "" if it can."""
     if os.geteuid():
         return "needs root"
     return ", ".join(each["what"] for each in _printed("doctor") if each["needed"] and not each["ok"])

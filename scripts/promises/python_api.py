@@ -28,9 +28,10 @@ MODULES: Final = (
     *(f"juneau.testing.{name}" for name in ("clock", "conversation", "machine", "match", "oracle")),
     *(f"juneau.testing.{name}" for name in ("packets", "services", "sim", "strategies", "wire")),
 )
-"""The documents name these as a whole. Other public names are in an `__all__`, or a document imports them."""
+"""Modules that the docs declare public as a whole. Other public names are in an `__all__`, or are imported
+in the docs."""
 _RETURNED: Final = ("juneau.netstack.udp.UdpSocket", "juneau.netstack.counters.Counters")
-"""A `Stack` hands these to its user."""
+"""Classes that are public because a `Stack` returns their instances."""
 _PROTOCOLS: Final = {f"__{name}__" for name in ("enter", "aenter", "call", "iter", "len", "getitem")}
 _IMPORT: Final = re.compile(r"^from (juneau[\w.]*) import ([\w, ]+)", re.MULTILINE)
 _MISSING: Final = object()

@@ -18,15 +18,15 @@ from scripts.promises import ROOT, Entries
 
 _CHART: Final = ROOT / "deploy/chart"
 _CHOICES: Final = ("type", "enum")
-"""Lists that may grow. Without the keyword, everything is allowed."""
+"""Keywords whose lists may grow compatibly. If the keyword is absent, every value is allowed."""
 _DEMANDS: Final = ("required", "rules")
-"""Lists that may shrink."""
+"""Keywords whose lists may shrink compatibly."""
 _OFFERS: Final = ("shortNames", "categories", "selectableFields", "subresources", "envvar")
-"""Lists that may grow. Without the keyword, nothing is offered."""
+"""Keywords whose lists may grow compatibly. If the keyword is absent, the list is empty."""
 _PERMISSIONS: Final = ("nullable", "multiple", "x-kubernetes-preserve-unknown-fields")
-"""They may be added."""
+"""Keywords that relax a schema, so adding one is compatible."""
 _RESTRICTIONS: Final = ("pattern", "format", "const", "anyOf", "oneOf", "allOf", "not", "propertyNames")
-"""They may be removed."""
+"""Keywords that restrict a schema, so removing one is compatible."""
 _TEXTS: Final = ("description", "title", "$schema", "definitions", "$defs")
 
 
@@ -42,7 +42,7 @@ def breaks(promised: Entries, today: Entries) -> Iterator[str]:
 
 
 def _narrowed(key: str, old: Any, new: Any) -> str:
-    """Return why what fitted the old value of a keyword may not fit the new one; "": it does."""
+    """Return why the new value of a keyword may reject data that the old one accepted, or "" if it cannot."""
     if key in _DEMANDS:
         added = [each for each in new or () if each not in (old or ())]
         return f"{key} now has {', '.join(added)}" if added else ""
@@ -80,7 +80,7 @@ def _at(values: Any, path: list[str]) -> Any:
 
 
 def resources() -> Entries:
-    """The definitions, and what they leave open: annotations, and the settings of the built-in services."""
+    """Return the CRD schemas, and what they do not cover: annotations and the built-in services' settings."""
     found: Entries = {
         f"annotation {key} of a {kind}": {} for kind in ANNOTATIONS for key in ANNOTATIONS[kind]
     }
@@ -106,7 +106,7 @@ def _read(path: Path) -> Any:
 
 
 def _fields(name: str, schema: Entries, definitions: Entries) -> Iterator[tuple[str, Entries]]:
-    """Yield a schema without its parts, and then each part. `[]` is an item of a list, `.*` any key."""
+    """Yield a schema without its subschemas, then each subschema. `[]` is a list item, `.*` any key."""
     entry = {key: value for key, value in schema.items() if key not in _TEXTS}
     if reference := entry.pop("$ref", None):
         yield from _fields(name, definitions[reference.rpartition("/")[2]] | entry, definitions)

@@ -1,4 +1,4 @@
-"""Public names that are texts in the source: each must still be there.
+"""Public names that are string literals in the source: checks that each is still present.
 
 This is all that can be checked of JSON output, metrics and routes without root. It also covers what a lab
 does not show: the webhook, `kubectl juneau`, counters, labels of objects and environment variables.
@@ -30,12 +30,12 @@ _SHOWN: Final = {
 
 
 def observe(shown: dict[str, Entries]) -> Entries:
-    """Return the text for each name. `shown`: the lists of a lab."""
+    """Return the string literal for each name. `shown`: the lists recorded from a running lab."""
     source = _source()
     found = {f"{kind} {text}": text for kind, each in _PATTERNS.items() for text in re.findall(each, source)}
     for kind, (key, pattern) in _SHOWN.items():
         for text in re.findall(pattern, "\n".join(shown[key]), re.MULTILINE):
-            if f'"{text}"' in source:  # other names are put together, or are those of attributes
+            if f'"{text}"' in source:  # other names are built at run time, or are attribute names
                 found[f"{kind} {text}"] = text
     return found
 

@@ -130,7 +130,7 @@ class UdpTransport(asyncio.DatagramTransport):
 
     def _set_batch_handler(self) -> None:
         if self._started and self._connected is None and not self._closing:
-            former = getattr(self._protocol, "on_train", None)  # its name in earlier releases
+            former = getattr(self._protocol, "on_train", None)  # former name of `on_batch`
             self._socket.on_batch = getattr(self._protocol, "on_batch", former)
 
     def get_protocol(self) -> asyncio.BaseProtocol:

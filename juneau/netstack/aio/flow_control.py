@@ -29,7 +29,7 @@ HIGH_WATER: Final = 64 * 1024
 LOW_WATER: Final = HIGH_WATER // 4
 """Limits of the write buffer, bytes: asyncio's defaults."""
 LOST_WRITES: Final = 5
-"""Writes to a closed connection are logged from this one on (asyncio's value)."""
+"""From this many writes to a closed connection on, each logs a warning (asyncio's value)."""
 
 
 class Channel:

@@ -107,7 +107,10 @@ class Scheduler:
         self._expected += 1
 
     def on_write(self) -> None:
-        """As `wake`, but the only expected response is sent now (docs/decisions/0006-when-acks-leave.md)."""
+        """As `wake`, but transmit immediately if only one connection is expected to respond.
+
+        See docs/decisions/0006-when-acks-leave.md.
+        """
         if self._expected == 1 and not self._settling and not self.stack.events:
             self._settle(self.clock())
         elif not self._scheduled:

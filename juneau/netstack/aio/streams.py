@@ -111,7 +111,7 @@ class StreamReader(asyncio.StreamReader):
         if not self._pieces and not self._gathered and not self._eof:
             if self._paused or self._waiter is not None:
                 await self._wait_for_data("read")
-            else:  # what that does in the usual case, without a second coroutine
+            else:  # `_wait_for_data` inlined for the usual case, to save a coroutine
                 self._waiter = self._loop.create_future()
                 try:
                     await self._waiter

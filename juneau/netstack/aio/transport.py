@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 _BYTES_LIKE: Final = (bytes, bytearray, memoryview)
 
 SMALL_PIECE: Final = 4096
-"""`writelines` joins its pieces if their average is smaller: a piece takes as long as copying 4 KiB."""
+"""`writelines` joins its pieces if their average size is below this: each costs as much as a 4 KiB copy."""
 _NO_EXTRA: Final[dict[str, object]] = {}
 _AFTER_EOF: Final = "Cannot call write() after write_eof()"
 

@@ -3,9 +3,9 @@
 Each module imports only those above it in this list; the modules of one line do not import each other:
 
     settings, states, segment, timestamps, handshake, isn, cookies, timers, rtt, receive_queue, sendqueue
-    emitter, assembler, congestion, recovery
+    header_builder, assembler, congestion, recovery
     sender, receiver    the two halves of a connection; only they change their fields
-    context             what all connections of a stack share
+    shared_state        what all connections of a stack share
     control_block       a connection's state and its transitions        RFC 9293 3.3
     input               arriving segments                               3.10.7.3, 3.10.7.4
     output              segments to send                                3.7, 3.8

@@ -15,7 +15,7 @@ from juneau.netstack.types import Buffer
 _FEW = 64
 """Ranges that are always allowed."""
 _RANGE_BYTES = 256
-"""What a further range costs, besides its bytes."""
+"""Beyond `_FEW`, one more range is allowed for each this many queued bytes: a range's memory overhead."""
 
 
 class Assembler:

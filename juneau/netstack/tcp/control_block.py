@@ -46,7 +46,7 @@ RST_UNSENT: Final = frozenset({CLOSED, LISTEN, SYN_SENT, TIME_WAIT})
 """States in which abort sends no RST (RFC 9293 3.10.5). The RFC sends none in CLOSING and LAST-ACK either;
 here the peer gets one, so that it does not wait for retransmissions."""
 _NO_CLIENT: Final = ClientUsage()
-"""The client of all connections that have ended."""
+"""Placeholder for the `ClientUsage` of all connections that have ended."""
 _NO_CHALLENGES: Final = (0, 0)
 
 
@@ -205,7 +205,7 @@ class ControlBlock(AccountedConnection):
             self.watch(IdleTimer.FIN_WAIT_2, now + self.env.settings.fin_wait_2)
 
     def _enter_time_wait(self, now: Micros) -> None:
-        """Leave the rest to a small record; the application gets Closed."""
+        """Replace this connection by a small `TimeWait` record; the application gets Closed."""
         self.env.enter_time_wait(self, now)
         self._end(CloseReason.NORMAL)
 

@@ -209,7 +209,10 @@ class TcpInput(ControlBlock):
         return False
 
     def _is_duplicate(self, seg: Segment) -> bool:
-        """Return whether the peer sent `seg` before: it is as hard to forge as an acceptable segment."""
+        """Return whether `seg` looks like a retransmission: SEG.SEQ in the last window, and a valid SEG.ACK.
+
+        Such a segment is as hard to forge as an acceptable one.
+        """
         snd = self.snd
         return self.rcv.is_recent(seg.seq) and snd.una - snd.max_wnd <= seg.ack <= snd.nxt
 

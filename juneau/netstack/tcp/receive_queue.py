@@ -7,7 +7,7 @@ from typing import Final
 from juneau.netstack.types import Buffer
 
 CHUNK_BYTES: Final = 65_536
-"""Size from which a chunk of copied payloads takes no more."""
+"""Once a chunk of copied payloads has this size, nothing more is appended to it."""
 _SMALL: Final = 1_024
 """A view of a payload below this size would take much more memory than the payload."""
 _NONE: Final[list[Buffer | bytearray]] = []

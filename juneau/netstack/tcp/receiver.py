@@ -159,7 +159,8 @@ class Receiver:
     def take(self, limit: int) -> list[Buffer]:
         """Remove and return up to `limit` bytes of data in order. Request an ACK if this opens the window.
 
-        Not while a delayed ACK is pending and the window allows the segments that trigger it.
+        No ACK is requested while a delayed ACK is pending and the advertised window is still large enough
+        for the peer to send the segments that trigger an immediate ACK.
         """
         chunks, rules = self.chunks, self.rules
         memory, before = rules.memory, chunks.size

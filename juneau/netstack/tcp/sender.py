@@ -112,7 +112,7 @@ class Sender:
         self.probe = NO_TIMER
         """The probe to send next: TLP, PERSIST or NONE."""
         self.stalled_since: Micros = NEVER
-        """Since when data has waited for an ACK or for window without progress; NEVER if none waits."""
+        """Since when data has waited, without progress, for an ACK or an open window; NEVER if none waits."""
         self.timer = NO_TIMER
         self.timer_at: Micros = NEVER
         self.cwr_pending = False
@@ -478,8 +478,9 @@ class Sender:
             elif rec.at > resent_at:
                 resent_at = rec.at
         if resent_at >= 0:
-            # Records sent once were acknowledged only after the retransmission: their age is no RTT. An echo
-            # older than the last retransmission belongs to an earlier transmission: no RTT either.
+            # Records sent once were acknowledged only after the retransmission, so their age is not an RTT
+            # sample. Nor is there one if the echoed timestamp is older than the last retransmission: it
+            # belongs to an earlier transmission.
             sample = now - resent_at if 0 <= echo <= now - resent_at + MILLISECOND else -1
         if sample >= 0:
             self.rtt.sample(sample, now)
@@ -691,8 +692,9 @@ class Sender:
     def _undo_by_echo(self, echo: Micros, now: Micros) -> None:
         """End recovery and restore cwnd if the retransmission was spurious (RFC 3522, RFC 4015).
 
-        Each record marked lost changes its state again. There may be few of them, or as many as segments were
-        acknowledged since the last time; otherwise each ACK of a hostile peer could change all records.
+        The undo visits each record that is marked lost. So it is skipped if there are more of them than
+        `_FEW_RECORDS` plus the segments acknowledged since the last undo; otherwise a hostile peer could
+        force a walk over all records with each ACK.
         """
         undo = self._undo
         if undo is None or not undo.echo_is_older(echo, now) or self.mode is OPEN:

@@ -88,7 +88,7 @@ class ClientUsage:
         self.queued = 0
         """Bytes that services wrote to this client and that it has not acknowledged."""
         self.long = _NONE_LONG
-        """Its connections whose send queue was above LONG."""
+        """Its connections whose send queue has exceeded `LONG_QUEUE_BYTES`."""
 
 
 class TcpContext:
@@ -178,7 +178,7 @@ class TcpContext:
     def update(
         self, conn: AccountedConnection, queued: int, ready: bool = False, urgent: bool = False
     ) -> None:
-        """Account for a step of `conn`. `queued`: the bytes by which its send queue grew.
+        """Update the send queue totals. `queued`: the bytes by which the send queue of `conn` grew.
 
         `ready`: queue it for output. `urgent`: see `has_urgent_ack`.
         """

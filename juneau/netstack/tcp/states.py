@@ -36,7 +36,7 @@ CLOSE_WAIT: Final = State.CLOSE_WAIT
 CLOSING: Final = State.CLOSING
 LAST_ACK: Final = State.LAST_ACK
 TIME_WAIT: Final = State.TIME_WAIT
-"""The same by their names in the RFC: Python takes five times as long to read a member of an enumeration."""
+"""Aliases of the `State` members, with their RFC names: reading an enum member takes five times as long."""
 
 
 class Cause(Enum):

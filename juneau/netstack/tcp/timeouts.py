@@ -46,7 +46,7 @@ class TcpTimeouts(TcpOutput):
             return
         limit = settings.orphan_retries if self.detached else settings.data_retries
         counted = snd.timer is RTO or snd.timer is PERSIST
-        # A peer that announces a closed window is alive. It must still not keep a closed connection for ever.
+        # A peer that advertises a zero window is alive, but must not keep an orphaned connection for ever.
         unanswered = max(snd.retries, snd.probes, snd.rtt.backoff) if self.detached else snd.retries
         if counted and unanswered >= limit:
             self._give_up(now)

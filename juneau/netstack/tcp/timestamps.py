@@ -42,7 +42,7 @@ class Timestamps:
         self.recent, self._recent_at = val, now
 
     def accepts_next(self, val: int, update: bool, now: Micros) -> bool:
-        """Check the timestamp of the next expected segment, and use it if `update` says so."""
+        """Apply PAWS to the next expected segment. With `update`, a valid timestamp becomes TS.Recent."""
         if val < 0 or (val - self.recent) & MASK >= HALF:
             return False
         if update:

@@ -59,7 +59,7 @@ def fault_schedules(
 
     `families`: each fault of a link affects one of these: "ipv4", "ipv6", or None for both.
     """
-    from hypothesis import strategies as st  # the import takes longer than many a test without it
+    from hypothesis import strategies as st  # lazy: the import takes longer than many tests do
 
     names = tuple(dict.fromkeys(names_of(hosts)))
     crashable = names if crash is None else names_of(crash)

@@ -26,7 +26,7 @@ class Prr:
             send = -(-self.delivered * ssthresh // self.recover_flight) - self.out
         else:
             limit = max(self.delivered - self.out, delivered)
-            if advanced:  # one MSS per ACK; the ACK of a GSO packet stands for one per two segments
+            if advanced:  # one extra MSS per ACK; a GSO packet's ACK counts as one ACK per two segments
                 limit += max(mss, delivered // 2)
             send = min(ssthresh - pipe, limit)
         if not self.out:

@@ -32,7 +32,7 @@ class ExecutorLoop(SocketLoop):
 
     @property
     def _default_executor(self) -> Executor | None:
-        """One that was set outside of all hosts applies to each that has none."""
+        """The running host's default executor; if it has none, the one that was set outside any host."""
         return self._default_executors.get(running_boot()) or self._default_executors.get(None)
 
     @_default_executor.setter
@@ -58,8 +58,8 @@ class ExecutorLoop(SocketLoop):
             self._default_executor = ThreadPoolExecutor(DEFAULT_WORKERS, "asyncio")
         return super().run_in_executor(executor, func, *args)
 
-    # Lookups run in the default executor, as in asyncio, so a full one delays them. A host that has none
-    # yet needs no thread for that.
+    # Lookups run in the default executor, as in asyncio, so a saturated executor delays them. On a host
+    # without a default executor so far, they run without a thread.
 
     async def getaddrinfo(
         self, host: Any, port: Any, *, family: int = 0, type: int = 0, proto: int = 0, flags: int = 0
@@ -86,7 +86,7 @@ class ExecutorLoop(SocketLoop):
 
     def close(self) -> None:
         if not self.is_running():
-            self._default_executors.clear()  # asyncio would shut one down, also if it is a module's
+            self._default_executors.clear()  # asyncio would shut one down, even a module-level executor
         super().close()
 
 

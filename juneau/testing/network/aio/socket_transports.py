@@ -48,7 +48,7 @@ async def adopt_connection(
 
 
 class _DatagramTransport(selector_events._SelectorDatagramTransport):  # type: ignore[name-defined,misc]
-    """asyncio's own transport. That of the stack has one address family, and an AF_INET6 socket has both."""
+    """asyncio's own transport, for dual-stack AF_INET6 sockets: the stack's has only one address family."""
 
     def __init__(self, sock: SimSocket, *args: Any, **kwargs: Any) -> None:
         self._aio = sock.open_file().boot.aio

@@ -63,7 +63,8 @@ class TcpSocketFile(SocketFile):
         """One for each of `endpoints`. They share one accept queue."""
         self._connect_state = _ConnectState.UNCONNECTED
         self._bind_address = self.local
-        """The argument of `bind`. An address or port that it left open is released with the connection."""
+        """The argument of `bind`. If it is a wildcard or port 0, the address or port chosen later is
+        released with the connection."""
         self._accepted = 0
         self._resets_on_data = False
         """Both directions are shut down, so that more data resets the connection."""

@@ -140,7 +140,8 @@ class KernelSocketMonitor:
         with outside_simulation():
             for number, inode in _open_sockets():
                 if inode not in self._known:
-                    # OSError: another thread has closed it. `report` has passed the others to `fail`.
+                    # OSError: another thread has closed the socket. `report` has already passed the other
+                    # exceptions to `fail`.
                     with contextlib.suppress(OSError, KernelSocketError, KernelSocketWarning):
                         self._inspect(number, inode)
 

@@ -1,7 +1,7 @@
 """Shims for functions of the standard library: simulated in a network's threads, real in all others.
 
-A shim belongs to no network. So a module that is imported while one network runs, and keeps what it
-finds, works in the next network and outside of all.
+A shim belongs to no network. So a module that is imported while one network runs, and keeps references to
+the shims, also works in the next network and outside any network.
 """
 
 from __future__ import annotations

@@ -68,8 +68,8 @@ class ProcessTree:
 def owners(inode: int, uid: int) -> frozenset[int]:
     """Return the processes that have this socket open.
 
-    Only root can read the descriptors of another user. Others get all processes of the socket's user, unless
-    that is root.
+    Only root can read the descriptors of another user. Without that access, return all processes of the
+    socket's user, unless that user is root.
     """
     link, pids = f"socket:[{inode}]", _all_pids()
     found = frozenset(pid for pid in pids if link in _descriptors(pid))

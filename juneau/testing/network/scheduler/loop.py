@@ -261,7 +261,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
     def _assign_host(self, context: contextvars.Context | None) -> None:
         """Store the running host in a context (None: the current one) that the program has created, or has
-        kept from another network. A host is a process, which no context can leave.
+        kept from another network. A host models a process, so switching contexts must not change the host.
         """
         boot = CURRENT_BOOT.get() if context is None else context.get(CURRENT_BOOT)
         if boot is not None and (boot.alive or boot.host.network.loop is self):

@@ -41,7 +41,7 @@ SPIN_CALLS: Final = 5_000
 """Calls at one virtual instant after which code counts as busy waiting; see `ThreadScheduler.spin`."""
 SPIN_AGAIN: Final = 100
 SPIN_PAUSE: Final = MILLISECOND
-"""From then on, each SPIN_AGAIN calls take this time."""
+"""After SPIN_CALLS calls, virtual time advances by this much for every SPIN_AGAIN further calls."""
 
 REAL_START: Final = threading.Thread.start
 REAL_JOIN: Final = threading.Thread.join
@@ -206,7 +206,7 @@ class ThreadScheduler:
         self._run_slice(self._of_thread[thread])
 
     def _run(self, state: _SimulatedThread, simulation: Any, body: Callable[[], object]) -> None:
-        """Of the starter's context variables, the thread gets only the kit's: the others are CPython's."""
+        """Run the thread. It gets the test kit's context variables here; all others are left to CPython."""
         thread = state.thread()
         CURRENT_BOOT.set(state.boot)
         OUTLASTS_RUN.set(state.outlasts_run)
@@ -235,7 +235,7 @@ class ThreadScheduler:
         """Give a time slice to each runnable thread; return whether there was one."""
         ran = False
         for state in tuple(self._threads.values()):
-            if state.is_runnable(self._clock.now):  # only now: the thread before it may have taken the lock
+            if state.is_runnable(self._clock.now):  # checked late: an earlier thread may take the lock
                 self._run_slice(state)
                 ran = True
         return ran

@@ -228,6 +228,6 @@ class Epoll(File):
         found = [(n, events) for n, interest in self._interests.items() if (events := interest.events())]
         found = found if maxevents == -1 else found[:maxevents]
         for number, _ in found:
-            interest = self._interests[number] = self._interests.pop(number)  # others come first next time
+            interest = self._interests[number] = self._interests.pop(number)  # round robin: move to the end
             interest.reported = interest.file.version()
         return found
