@@ -164,7 +164,7 @@ def compare(pairs: Mapping[int, Pair], rounds: int, seconds: float) -> None:
 
 
 def wait_for(pair: Pair, port: int, *, passes: bool) -> float:
-    """Return when the first datagram passed or, with `passes` False, the last one before 50 losses in a row."""
+    """Return when the first datagram passed or, with `passes` False, the last before 50 losses in a row."""
     give_up, last, lost = time.monotonic() + _WAIT_S, time.monotonic(), 0
     while time.monotonic() < give_up:
         if pair.gets_through(port):

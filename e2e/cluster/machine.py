@@ -18,7 +18,7 @@ _NEW: Final = ("--mount", "--net", "--pid", "--uts", "--ipc", "--cgroup")
 
 class Machine(Host):
     def __init__(self, name: str, folder: Path, programs: Path) -> None:
-        """`folder` holds the machine's logs and, in `root`, its files. `programs`: a directory on its PATH."""
+        """`folder` holds the machine's logs, and its files in `root`. `programs`: a directory on its PATH."""
         self.folder = folder
         self.root = folder / "root"
         self.root.mkdir(parents=True)

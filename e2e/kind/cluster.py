@@ -89,7 +89,7 @@ class KindCluster(Client):
         self.kubectl("rollout", "status", "-n=kube-system", "deployment/coredns")
 
     def _add_router(self) -> None:
-        """Add a router without a default route: tests simulate external hosts and must not reach real ones."""
+        """Add a router without a default route: tests must reach only simulated external hosts."""
         image = self._engine("inspect", "--format={{.Config.Image}}", self.nodes[0].name)
         options = ("--detach", f"--name={_ROUTER}", "--network=kind", "--entrypoint=sleep")
         self._engine("run", *options, image, "infinity")

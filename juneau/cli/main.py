@@ -20,7 +20,6 @@ try:
         crds,
         dns,
         doctor,
-        inspect,
         lab,
         logs,
         new_service,
@@ -29,6 +28,7 @@ try:
         packetdrill,
         serve,
         status_page,
+        traffic_commands,
         validate,
     )
 except ModuleNotFoundError as missing:
@@ -51,7 +51,7 @@ object_commands.register(app)
 validate.register(app)
 new_service.register(app)
 serve.register(app)
-inspect.register(app)
+traffic_commands.register(app)
 status_page.register(app)
 capture.register(app)
 doctor.register(app)

@@ -25,7 +25,7 @@ from juneau.packetplane import tc_filters, tunnel
 from juneau.packetplane.background import BackgroundJob
 from juneau.packetplane.bpf import abi, bpffs, loader
 from juneau.packetplane.flows import expiry, idle_clients, wakeup_segment
-from juneau.packetplane.flows.endpoint_flows import EndpointFlowCollector
+from juneau.packetplane.flows.endpoint_flow_gc import EndpointFlowCollector
 from juneau.packetplane.flows.idle_clients import IdleClientWaker
 from juneau.packetplane.flows.policy_flow_gc import PolicyFlowCollector
 from juneau.packetplane.io.dispatcher import Dispatcher, Receiver
@@ -33,8 +33,8 @@ from juneau.packetplane.io.reader import TapReader
 from juneau.packetplane.io.sender import Sender
 from juneau.packetplane.io.tap import Tap
 from juneau.packetplane.maps import map_entries, pinned
+from juneau.packetplane.maps.dry_run import Prediction, Predictor, TracePacket
 from juneau.packetplane.maps.map_entries import MapEntry, OwnedEntries
-from juneau.packetplane.maps.prediction import Prediction, Predictor, TracePacket
 from juneau.packetplane.maps.reconciler import Reconciler
 from juneau.packetplane.types import (
     EndpointFlow,

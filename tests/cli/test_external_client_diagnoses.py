@@ -12,7 +12,7 @@ from juneau.cli.kubectl.cluster_client import ClusterError, Forbidden
 from juneau.cli.kubectl.service_exposure import denied_clients
 from juneau.control.api import resources as res
 from juneau.control.api.resources.core import NODE_PORTS, SERVICE_READY
-from juneau.control.webhooks import policies
+from juneau.control.webhooks import network_policy_review
 
 BALANCER, CLIENT = "203.0.113.7", "198.51.100.2"
 RULE = "{from: [{ipBlock: {cidr: 10.80.1.0/24}}], ports: [{port: 8080}]}"
@@ -75,7 +75,12 @@ def balance(cluster, **spec):
 def warnings(cluster, given):
     given["metadata"]["namespace"] = "default"
     return list(
-        map(str, policies.review(cluster.store.objects, res.NetworkPolicy.model_validate(given), None))
+        map(
+            str,
+            network_policy_review.review(
+                cluster.store.objects, res.NetworkPolicy.model_validate(given), None
+            ),
+        )
     )
 
 

@@ -27,7 +27,7 @@ from juneau.node.observe import client
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.flows import expiry
 from juneau.packetplane.maps import pinned
-from juneau.packetplane.maps.prediction import TracePacket
+from juneau.packetplane.maps.dry_run import TracePacket
 
 pytestmark = pytest.mark.root
 

@@ -6,12 +6,12 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from juneau.cli.kubectl import (
-    checks,
     denials,
     describe_policies,
+    object_checks,
     pod_checks,
+    service_checks,
     service_exposure,
-    services,
     system_pod_checks,
 )
 from juneau.cli.kubectl.cluster_client import Cluster, Forbidden
@@ -90,7 +90,9 @@ def notes(cluster: Cluster) -> Iterator[Fact]:
 
 
 def problems(cluster: Cluster, resource: Resource) -> Iterator[Finding]:
-    found = [finding for each in _with_parts(cluster, resource) for finding in checks.check(cluster, each)]
+    found = [
+        finding for each in _with_parts(cluster, resource) for finding in object_checks.check(cluster, each)
+    ]
     yield from found
     if isinstance(resource, Pod) and not has_ended(resource):
         yield from () if found else pod_checks.not_started(cluster, resource)
@@ -123,14 +125,14 @@ def _of_objects(cluster: Cluster) -> Iterator[Finding]:
     for kind in _AUDITED:
         for each in cluster.objects.all(kind):
             if not isinstance(each, Service) or _concerns_vpcs(cluster, each):
-                yield from checks.check(cluster, each)
+                yield from object_checks.check(cluster, each)
             if isinstance(each, Pod) and not (has_ended(each) or each.is_deleted):
                 yield from pod_checks.name_server(cluster, each)
 
 
 def _concerns_vpcs(cluster: Cluster, service: Service) -> bool:
     is_marked = any("juneau" in key for key in service.metadata.annotations)
-    is_refused = service.problem is not None and service.problem.reason in services.NOT_ALLOWED
+    is_refused = service.problem is not None and service.problem.reason in service_checks.NOT_ALLOWED
     return (
         is_marked
         or is_refused
@@ -214,7 +216,7 @@ def _callers(cluster: Cluster, service: Service) -> Iterator[Fact]:
 
 
 def _selected(cluster: Cluster, service: Service) -> Iterator[Fact]:
-    yield "selector", services.pairs(service.spec.selector)
+    yield "selector", service_checks.pairs(service.spec.selector)
     for pod in cluster.selected(service):
         yield "pod", f"{pod.name}, {place(cluster, pod)}: {state(pod)}"
 

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import Any, Final, TypeVar
 
-from juneau.cli.kubectl import conditions, describe, pod_checks, service_exposure, services
+from juneau.cli.kubectl import conditions, describe, pod_checks, service_checks, service_exposure
 from juneau.cli.kubectl.cluster_client import Cluster, Forbidden, full_name
 from juneau.cli.kubectl.findings_report import UNSEEN, Fact, Finding
 from juneau.cli.kubectl.pod_readiness import has_ended
@@ -160,11 +160,15 @@ def _name_server(pod: Pod) -> Iterator[Finding]:
 
 
 def _service(own: RestrictedCluster, service: Service) -> list[Finding]:
-    found = _allowed(services.misspelt_annotations(service), services.unknown_consumers(own, service))
+    found = _allowed(
+        service_checks.misspelt_annotations(service), service_checks.unknown_consumers(own, service)
+    )
     if problem := service.problem:
         found.append(conditions.of_service(service, problem))
     elif (node_ports := service.condition(NODE_PORTS)) and node_ports.status == "False":
         found.append(conditions.of_service(service, node_ports))
     if problem is None or problem.reason not in _WITHOUT_VPC:
-        found += _allowed(services.backends(own, service), service_exposure.denied_clients(own, service))
+        found += _allowed(
+            service_checks.backends(own, service), service_exposure.denied_clients(own, service)
+        )
     return found

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from dnslib import QTYPE, DNSRecord
 
-from juneau.cli.kubectl import checks, conditions, legacy_messages
+from juneau.cli.kubectl import conditions, legacy_messages, object_checks
 from juneau.cli.kubectl.cluster_client import Cluster
 from juneau.cli.kubectl.findings_report import Fact, Finding
 from juneau.control.api import resources as res
@@ -154,8 +154,8 @@ def _of_service(cluster: Cluster, pod: Pod, answer: DnsResult) -> Iterator[Findi
         return
     traced = cluster.ask(pod.spec.node_name, "trace", source=f"{pod.namespace}/{pod.name}", target=name)
     if traced["result"] == "unknown name":
-        yield from checks.root_causes(cluster, cluster.vpc_of(pod), pod.spec.node_name, traced) or [
-            checks.of_node(cluster, traced)
+        yield from object_checks.root_causes(cluster, cluster.vpc_of(pod), pod.spec.node_name, traced) or [
+            object_checks.of_node(cluster, traced)
         ]
     elif not is_local:  # the node has used the usual search list
         searches = " ".join(pod.spec.dns_config.searches) or "empty"

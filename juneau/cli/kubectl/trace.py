@@ -7,7 +7,14 @@ from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 from juneau.cli.console import PARTLY_TRACED
-from juneau.cli.kubectl import checks, dns_query, pod_checks, system_pod_checks, trace_targets, vxlan_check
+from juneau.cli.kubectl import (
+    dns_query,
+    object_checks,
+    pod_checks,
+    system_pod_checks,
+    trace_targets,
+    vxlan_check,
+)
 from juneau.cli.kubectl.cluster_client import Cluster, ClusterError
 from juneau.cli.kubectl.describe import place
 from juneau.cli.kubectl.findings_report import Fact, Finding
@@ -166,10 +173,12 @@ class Trace:
         self.facts.append(("result", result))
         self.facts.append(("counter", traced["counter"] if result == "dropped" else ""))
         deeper = self._misplaced() if result == "not carried by juneau" else []
-        if deeper := deeper or checks.root_causes(self._cluster, self._vpc, self._node, traced, target):
+        if deeper := deeper or object_checks.root_causes(
+            self._cluster, self._vpc, self._node, traced, target
+        ):
             self.facts.append(("because", traced["cause"]))
         addresses = target.partition(":")[0], self._address
-        return deeper or [checks.of_node(self._cluster, traced, addresses)]
+        return deeper or [object_checks.of_node(self._cluster, traced, addresses)]
 
     def _between_nodes(self, nodes: Sequence[str]) -> Iterator[Finding]:
         cluster, here = self._cluster, self._node

@@ -35,7 +35,7 @@ from juneau.control.store.client import read_in_time_slices
 from juneau.control.store.embedded import Admit
 from juneau.control.store.informer import Informer
 from juneau.control.store.interface import StoreError
-from juneau.control.webhooks import ingress_warnings, policies, probe_mutation
+from juneau.control.webhooks import ingress_warnings, network_policy_review, probe_mutation
 from juneau.control.webhooks.fairness import Scheduler
 
 TIMEOUT_S: Final = 5
@@ -108,7 +108,7 @@ class Reviewer:
         """Return the admitted object, and the warnings. Raises ValueError or StoreError."""
         if isinstance(new, NetworkPolicy):
             return new, await self._scheduler.run(
-                tenant, partial(policies.review, self._informer.objects, new, old)
+                tenant, partial(network_policy_review.review, self._informer.objects, new, old)
             )
         if mutates and isinstance(new, Pod) and isinstance(old, Pod):
             new = await self._scheduler.run(tenant, partial(probe_mutation.keep, new, old))

@@ -19,7 +19,7 @@ from juneau.testing.network.native.kernel_sockets import Policy
 from juneau.testing.network.native.libraries import LIBRARY_PATCHES
 from juneau.testing.network.patching.python_versions import warn_if_untested
 from juneau.testing.network.scheduler.loop import CURRENT_BOOT, real_loop
-from juneau.testing.network.stdlib.install import Environment
+from juneau.testing.network.stdlib.install_shims import Environment
 from juneau.testing.network.topology import Topology
 
 T = TypeVar("T")

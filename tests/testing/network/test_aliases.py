@@ -7,7 +7,7 @@ from types import ModuleType
 
 import pytest
 
-from juneau.testing.network.patching.aliases import AliasFinder
+from juneau.testing.network.patching.imported_aliases import AliasFinder
 
 
 def module(**names: object) -> ModuleType:

@@ -9,7 +9,7 @@ from typing import Final
 
 from juneau.control.api.admission import (
     cluster_cidrs,
-    copied_pods,
+    copied_pod_warnings,
     ingress,
     nat_gateways,
     service_warnings,
@@ -48,7 +48,7 @@ def find(
         case Pod(), Pod() if old is None:
             yield from _label(made, "subnet", made.subnet)
             yield from _pod(objects, given, made)
-            yield from copied_pods.traces(objects, given, made, installation)
+            yield from copied_pod_warnings.traces(objects, given, made, installation)
         case Service(), Service():
             yield from _label(made, "vpc", made.vpc)
             yield from _label(made, "subnet", made.vpc, annotation="vpc")

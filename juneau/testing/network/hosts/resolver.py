@@ -74,7 +74,7 @@ class Resolver:
     def __init__(self, impairments: list[LookupImpairment] | None = None) -> None:
         """`impairments`: the list of another resolver, to share it."""
         self.impairments = [] if impairments is None else impairments
-        """If several apply, their delays add up, and the last error and the last addresses take precedence."""
+        """If several apply, their delays add up, and the last error and the last addresses win."""
         self._ips: dict[str, tuple[int, ...]] = {"localhost": (LOOPBACK_IPV6, LOOPBACK_IP)}
         self._rotating: set[str] = set()
 

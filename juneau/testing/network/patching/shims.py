@@ -23,7 +23,7 @@ class _ThreadState(threading.local):
 
 THIS_THREAD: Final = _ThreadState()
 SHIMS: Final[dict[Any, Any]] = {}
-"""By the real function. `stdlib.install` fills it."""
+"""By the real function. `stdlib.install_shims` fills it."""
 
 
 @contextlib.contextmanager

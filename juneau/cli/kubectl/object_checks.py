@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from ipaddress import IPv4Address
 from typing import Any, Final
 
-from juneau.cli.kubectl import conditions, legacy_messages, pod_checks, services, system_pod_checks
+from juneau.cli.kubectl import conditions, legacy_messages, pod_checks, service_checks, system_pod_checks
 from juneau.cli.kubectl.cluster_client import Cluster
 from juneau.cli.kubectl.findings_report import Finding
 from juneau.control.api import resources as res
@@ -29,11 +29,11 @@ def check(cluster: Cluster, resource: Resource) -> Iterator[Finding]:
         case Pod():
             yield from pod_checks.check(cluster, resource)
         case Service():
-            yield from services.check(cluster, resource)
+            yield from service_checks.check(cluster, resource)
         case res.Node():
             yield from system_pod_checks.daemon(cluster, resource.name)
         case res.VpcEndpoint():
-            yield from services.of_endpoint(cluster, resource)
+            yield from service_checks.of_endpoint(cluster, resource)
         case res.RouteTable() | res.TransitGatewayRouteTable():
             yield from conditions.not_ready(cluster, resource)
             for route in () if conditions.is_outdated(resource) else resource.status.routes:
@@ -94,9 +94,9 @@ def root_causes(
     address, _, port = target.partition(":")
     match traced.get("reason"), about:
         case Reason.NO_BACKEND, Service() as service:
-            return list(services.backends(cluster, service, port))
+            return list(service_checks.backends(cluster, service, port))
         case Reason.DENIED, Service() as service:
-            return services.closed_by_mistake(cluster, service, vpc)
+            return service_checks.closed_by_mistake(cluster, service, vpc)
         case Reason.NOT_READY, Pod() as pod:
             return list(pod_checks.no_address(cluster, pod)) or list(pod_checks.not_started(cluster, pod))
         case Reason.NOT_READY, res.Vpc() as provider:  # the node has no SNAT address in this provider Vpc
