@@ -47,10 +47,12 @@ class _GsoBatch:
 
 class IpOutput:
     def __init__(
-        self, link: Link, limits: Limits, counters: Counters, rng: Rng, path_mtus: PathMtuCache
+        self, link: Link, limits: Limits, counters: Counters, rng: Rng, tcp_path_mtus: PathMtuCache
     ) -> None:
         self._rng = rng
-        self._path_mtus = path_mtus
+        self._tcp_path_mtus = tcp_path_mtus
+        self.path_mtus = PathMtuCache(link.mtu)
+        """From errors that quote a datagram. Any peer can forge those, so TCP ignores them (RFC 5927)."""
         self._link = link
         self._max_packets = limits.output_packets
         self._max_bytes = limits.output_bytes
@@ -84,7 +86,7 @@ class IpOutput:
         """
         # IPv4 packets are sent without DF, so routers fragment them further. In IPv6 only the source does.
         if is_ipv6(dst):
-            mtu, ident = self._path_mtus.get(dst, self.now), 0
+            mtu, ident = min(self.path_mtus.get(dst, self.now), self._tcp_path_mtus.get(dst, self.now)), 0
         else:
             mtu, ident = self._link.mtu, self._take_idents(1)
         size = len(header) + len(payload)

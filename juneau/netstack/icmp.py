@@ -71,9 +71,9 @@ class IcmpLayer:
             self._tcp.receive_icmp_error(flow, error.kind, error.mtu, error.seq, now)
         elif error.proto == PROTO_UDP:
             if self._udp.receive_icmp_error(error) and is_too_big:
-                self._tcp.on_packet_too_big(error.dst, error.mtu, now)
-        elif error.proto == PROTO_ICMPV6 and is_too_big:
-            self._tcp.on_packet_too_big(error.dst, error.mtu, now)
+                self._output.path_mtus.lower(error.dst, error.mtu, now)
+        elif error.proto == PROTO_ICMPV6 and is_too_big and error.quoted_type == wire.ICMPV6.echo_reply:
+            self._output.path_mtus.lower(error.dst, error.mtu, now)
         else:
             self._counters.drop("icmp.not_our_packet")
 

@@ -52,7 +52,7 @@ class Limits:
     fragment_datagrams: int = 256
     """Incomplete datagrams held at the same time."""
     fragment_timeout: Micros = 30 * SECOND
-    """As in Linux and gVisor. RFC 1122 3.3.2 asks for 60..120 s, but the delays here are microseconds."""
+    """As for IPv4 in Linux. RFC 1122 3.3.2 asks for 60..120 s, but the delays here are microseconds."""
 
     # ICMP, separately for each path
     icmp_errors_per_second: int = 100

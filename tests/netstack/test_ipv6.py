@@ -413,6 +413,7 @@ class TestPathMtu:
         ("message", "reason"),
         [
             (too_big(udp(sport=53, **FROM_US), 1279), "icmp.bad_mtu"),
+            (too_big(echo(b"", **FROM_US), 1280), "icmp.not_our_packet"),  # the stack sends no requests
             (too_big(udp(sport=54, **FROM_US), 1280), "udp.icmp_error_unknown"),
             (too_big(udp(sport=53, src="2001:db8::9", dst=CLIENT6), 1280), "icmp.not_our_packet"),
             (too_big(udp(sport=53, src=SERVER, dst=CLIENT) + bytes(20), 1280), "icmp.bad_quoted_header"),
@@ -429,16 +430,29 @@ class TestPathMtu:
         sim.receive_all(
             [too_big(udp(sport=53, src=ME6, dst=PEER6 + n), 1280) for n in range(MAX_ENTRIES + 9)]
         )
-        assert len(sim.stack.tcp.path_mtus.entries) == MAX_ENTRIES
+        assert len(sim.stack._output.path_mtus.entries) == MAX_ENTRIES
 
-    @pytest.mark.parametrize("quoted", ["tcp", "udp"])
-    def test_a_connection_retransmits_in_smaller_segments(self, quoted: str):
+    def test_a_connection_retransmits_in_smaller_segments(self):
         sim = DualStack()
         accept(sim, packets.mss(1440)).send(bytes(1440))
         (segment,) = sim.sent()
         assert len(segment) == 1500
-        again = sim.receive(too_big(segment if quoted == "tcp" else udp(sport=53, **FROM_US), 1280))
+        again = sim.receive(too_big(segment, 1280))
         assert len(again[0]) == 1280
+        assert len(sim.send(bytes(1452))) == 2, "datagrams use what TCP has validated"
+
+    @pytest.mark.parametrize(
+        "quoted", [udp(sport=53, **FROM_US), icmp(type=129, **FROM_US)], ids=["udp", "echo"]
+    )
+    def test_a_message_that_anybody_can_forge_does_not_affect_tcp(self, quoted: bytes):
+        sim = DualStack()
+        connection = accept(sim, packets.mss(1440))
+        connection.send(bytes(1440))
+        sim.sent()
+        assert sim.receive(too_big(quoted, 1280)) == []
+        connection.send(bytes(1440))
+        assert [*map(len, sim.sent())] == [1500]
+        assert len(sim.send(bytes(1452))) == 2
 
 
 def accept(sim: DualStack, options: bytes):

@@ -151,15 +151,15 @@ class TcpLayer(TcpContext):
         if not (snd.flight and low(seq - snd.una) < snd.flight):
             self.counters.drop("tcp.drop.icmp_not_in_flight")
         elif kind is IcmpErrorKind.FRAG_NEEDED:
-            self.on_packet_too_big(flow.remote_ip, mtu, now)
+            self._on_packet_too_big(flow.remote_ip, mtu, now)
         elif conn.state < SYNCHRONIZED and kind in _HARD_ERRORS:
             # a hard error ends a handshake, but not an established connection (RFC 5927 5.2)
             conn.finish(CloseReason.REFUSED if kind is IcmpErrorKind.PORT else CloseReason.UNREACHABLE)
         else:
             conn.on_soft_error(CloseReason.UNREACHABLE)
 
-    def on_packet_too_big(self, ip: int, mtu: int, now: Micros) -> None:
-        """Lower the path MTU to `ip`, for all its connections (RFC 8201 5.2). The ICMP error is validated."""
+    def _on_packet_too_big(self, ip: int, mtu: int, now: Micros) -> None:
+        """Lower the path MTU to `ip`, for all its connections (RFC 8201 5.2)."""
         self.now = now
         if self.lower_mtu(ip, mtu) and ip in self._clients:
             for conn in self.connections():

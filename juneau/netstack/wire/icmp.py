@@ -148,6 +148,8 @@ class IcmpError(NamedTuple):
     dst_port: int
     seq: int
     """The TCP sequence number; for UDP, length and checksum."""
+    quoted_type: int = 0
+    """The type of a quoted ICMPv6 message."""
 
 
 def parse(data: Buffer, src: int = 0, dst: int = 0) -> IcmpMessage:
@@ -220,7 +222,8 @@ def parse_error(kind: IcmpErrorKind, message: IcmpMessage, version: IcmpVersion 
         mtu = message.rest if version is ICMPV6 else message.rest & 0xFFFF
         if version is ICMPV6 and mtu < ipv6.MIN_MTU:  # must be discarded (RFC 8201 section 4)
             raise Malformed("icmp.mtu", mtu, low=ipv6.MIN_MTU)
-    return IcmpError(kind, mtu, proto, header.src, header.dst, src_port, dst_port, seq)
+    quoted_type = quoted[at] if proto == ipv6.PROTO_ICMPV6 else 0
+    return IcmpError(kind, mtu, proto, header.src, header.dst, src_port, dst_port, seq, quoted_type)
 
 
 def _quoted_ipv4(quoted: memoryview) -> tuple[IpHeader, int, int]:

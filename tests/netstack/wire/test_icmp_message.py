@@ -51,7 +51,7 @@ def test_quoted_segment_from_scapy_cut_after_eight_bytes():
     message = icmp.parse(bytes(ICMP(type=3, code=4, nexthopmtu=1400) / quoted))
     error = icmp.parse_error(IcmpErrorKind.FRAG_NEEDED, message)
     ends = (parse_ip(OURS), parse_ip(THEIRS), 80, 40_000)
-    assert error == (IcmpErrorKind.FRAG_NEEDED, 1400, 6, *ends, 0xFFFF_FFFE)
+    assert error == (IcmpErrorKind.FRAG_NEEDED, 1400, 6, *ends, 0xFFFF_FFFE, 0)
 
 
 def test_only_frag_needed_has_an_mtu():
