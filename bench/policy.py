@@ -25,10 +25,10 @@ from typing import Any, Final, NamedTuple
 
 from bench.model import BenchError, Settings
 from bench.peers.juneau import lab
-from juneau.control import manifests
+from juneau.control import manifest_reader
 from juneau.control.api import resources as res
+from juneau.control.store.api_requests import SocketConnection
 from juneau.control.store.client import ApiStore
-from juneau.control.store.connection import SocketConnection
 from juneau.lab.settings import LabSettings
 from juneau.lab.state import StateDir, find_pod
 from juneau.node.linux.podinit import set_netns
@@ -179,7 +179,7 @@ def wait_for(pair: Pair, port: int, *, passes: bool) -> float:
 
 async def time_changes(up: LabSettings, count: int, pair: Pair, changes: int) -> None:
     """Print the time from the request to the store until a running flow gets or loses its permission."""
-    [manifest] = manifests.parse(json.dumps(policy(count, "switch", SWITCHED_PORT)))
+    [manifest] = manifest_reader.parse(json.dumps(policy(count, "switch", SWITCHED_PORT)))
     switch, times = manifest.resource, dict[str, list[float]](allow=[], revoke=[])
     async with ApiStore(SocketConnection(StateDir(up.state_dir).api, print)) as store:
         for passes in (True, False) * changes:

@@ -7,7 +7,7 @@ from juneau.model.ids import Protocol
 from juneau.services import VirtualService
 from juneau.services.framework import Listener
 from juneau.services.limits import TcpLimits
-from juneau.services.udp_handlers import PacketRequest, Responder
+from juneau.services.udp_handler_runner import PacketRequest, Responder
 
 
 class Bench(VirtualService):

@@ -12,7 +12,7 @@ from unittest.mock import patch
 
 from juneau.packetplane import PlaneSettings, tc_filters
 from juneau.packetplane.bpf import abi
-from juneau.packetplane.maps import pinned
+from juneau.packetplane.maps import pinned_map_readers
 from juneau.packetplane.plane import PacketPlane
 
 
@@ -86,7 +86,7 @@ def fake_kernel() -> Iterator[dict[str, DictMap]]:
         return opened.setdefault(spec.name, DictMap(spec))
 
     with (
-        patch.object(pinned, "open_map", open_map),
+        patch.object(pinned_map_readers, "open_map", open_map),
         patch.multiple(tc_filters, attached=lambda _: set(), attach=lambda *_: {}, detach=lambda _: None),
     ):
         yield opened

@@ -19,11 +19,11 @@ from bench.scale.light_nodes import LightNodes
 from juneau.control.api import generated_names
 from juneau.control.api import resources as res
 from juneau.control.store import paths
+from juneau.control.store.api_requests import JSON_PATCH, MERGE, Connection
 from juneau.control.store.client import ApiStore
 from juneau.control.store.cluster_connection import ClusterConnection
-from juneau.control.store.connection import JSON_PATCH, MERGE, Connection
 from juneau.control.store.interface import AlreadyExists
-from juneau.node.base.task_helpers import until
+from juneau.node.base.long_operation_steps import until
 
 _CHANGES: Final = 10
 """How often each type of change is made."""

@@ -31,7 +31,7 @@ from juneau.control.controllers.manager import Manager
 from juneau.control.store.client import ApiStore
 from juneau.control.store.cluster_connection import ClusterConnection
 from juneau.node.base import garbage_collection
-from juneau.node.base.task_helpers import until
+from juneau.node.base.long_operation_steps import until
 from juneau.node.node import Node
 from juneau.node.sync.reconciler import NodeReconciler
 from juneau.packetplane.bpf import abi

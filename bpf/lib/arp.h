@@ -3,7 +3,7 @@
 #ifndef JUNEAU_ARP_H
 #define JUNEAU_ARP_H
 
-#include "frame.h"
+#include "frame_actions.h"
 #include "maps.h"
 
 #define ARP_HARDWARE_ETHERNET 1

@@ -3,7 +3,7 @@
 #ifndef JUNEAU_CONNTRACK_H
 #define JUNEAU_CONNTRACK_H
 
-#include "frame.h"
+#include "frame_actions.h"
 #include "maps.h"
 #include "packet.h"
 #include "quota.h"

@@ -4,9 +4,9 @@
 #define JUNEAU_NAT_H
 
 #include "conntrack.h"
-#include "frame.h"
+#include "frame_actions.h"
 #include "maps.h"
-#include "node_conntrack.h"
+#include "kernel_conntrack_quota.h"
 #include "packet.h"
 
 #define PORT_TRIES 16

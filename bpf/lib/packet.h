@@ -3,7 +3,7 @@
 #ifndef JUNEAU_PACKET_H
 #define JUNEAU_PACKET_H
 
-#include "frame.h"
+#include "frame_actions.h"
 #include "maps.h"
 
 #define IP_MORE_FRAGMENTS 0x2000

@@ -3,7 +3,7 @@
 #ifndef JUNEAU_PODS_H
 #define JUNEAU_PODS_H
 
-#include "frame.h"
+#include "frame_actions.h"
 #include "maps.h"
 #include "policy.h"
 #include "routes.h"

@@ -8,11 +8,11 @@
 #define JUNEAU_POLICY_H
 
 #include "conntrack.h"
-#include "frame.h"
+#include "frame_actions.h"
 #include "maps.h"
 #include "packet.h"
 #include "quota.h"
-#include "rules.h"
+#include "network_policy_rules.h"
 
 #define EPHEMERAL_PORT 32768 /* start of Linux's default ip_local_port_range */
 

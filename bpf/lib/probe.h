@@ -9,7 +9,7 @@
 #ifndef JUNEAU_PROBE_H
 #define JUNEAU_PROBE_H
 
-#include "frame.h"
+#include "frame_actions.h"
 #include "maps.h"
 #include "nat.h"
 #include "packet.h"

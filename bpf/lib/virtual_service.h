@@ -3,7 +3,7 @@
 #ifndef JUNEAU_VIRTUAL_SERVICE_H
 #define JUNEAU_VIRTUAL_SERVICE_H
 
-#include "frame.h"
+#include "frame_actions.h"
 #include "maps.h"
 #include "packet.h"
 #include "policy.h"

@@ -9,7 +9,7 @@ from pathlib import Path
 import typer
 
 import juneau
-from juneau.cli.console import USAGE, fail
+from juneau.cli.terminal_output import USAGE, fail
 
 _PASS_ON = {"ignore_unknown_options": True, "allow_extra_args": True, "help_option_names": []}
 

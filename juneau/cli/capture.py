@@ -9,8 +9,8 @@ from typing import Annotated
 import typer
 
 from juneau.cli import completion
-from juneau.cli.console import handled, need_root
 from juneau.cli.lab import Name, control_socket, named
+from juneau.cli.terminal_output import handled, need_root
 
 
 def register(app: typer.Typer) -> None:

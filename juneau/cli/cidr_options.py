@@ -7,7 +7,7 @@ from typing import Annotated, Final
 
 import typer
 
-from juneau.cli.console import USAGE, fail
+from juneau.cli.terminal_output import USAGE, fail
 
 SERVICE_CIDR: Final = "10.96.0.0/12"
 _LONGEST_PREFIX: Final = 28

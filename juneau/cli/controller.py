@@ -20,9 +20,9 @@ from juneau.cli.cidr_options import (
     extra_pod_cidrs,
     service_cidrs,
 )
-from juneau.cli.console import FAILED, LogLevel, fail, handled
 from juneau.cli.lab import Services
 from juneau.cli.tenancy_options import AllowedServers, AllowSubnetOverlap, Strict, tenancy
+from juneau.cli.terminal_output import FAILED, LogLevel, fail, handled
 from juneau.model.cluster import CLUSTER_DOMAIN
 from juneau.node.base import logs
 

@@ -9,8 +9,8 @@ from typing import Annotated
 import typer
 
 from juneau.cli import completion
-from juneau.cli.console import FAILED, USAGE, fail, handled
 from juneau.cli.lab import Name, Services, named
+from juneau.cli.terminal_output import FAILED, USAGE, fail, handled
 
 
 def register(app: typer.Typer) -> None:

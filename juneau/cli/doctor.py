@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import typer
 
-from juneau.cli.console import FAILED, Format, OutputOption, emit_json, handled
+from juneau.cli.terminal_output import FAILED, Format, OutputOption, emit_json, handled
 
 
 def register(app: typer.Typer) -> None:

@@ -18,7 +18,15 @@ import typer
 
 from juneau.cli import completion
 from juneau.cli.cidr_options import ExtraPodCidrs, extra_pod_cidrs
-from juneau.cli.console import (
+from juneau.cli.manifest_files import (
+    Files,
+    ManifestNamespace,
+    MoreFiles,
+    read_manifests,
+    warn_of_pods_outside_vpcs,
+)
+from juneau.cli.tenancy_options import AllowedServers, AllowSubnetOverlap, Strict, tenancy
+from juneau.cli.terminal_output import (
     FAILED,
     USAGE,
     Format,
@@ -34,14 +42,6 @@ from juneau.cli.console import (
     warn,
     warnings_to_stderr,
 )
-from juneau.cli.manifest_files import (
-    Files,
-    ManifestNamespace,
-    MoreFiles,
-    read_manifests,
-    warn_of_pods_outside_vpcs,
-)
-from juneau.cli.tenancy_options import AllowedServers, AllowSubnetOverlap, Strict, tenancy
 
 if TYPE_CHECKING:
     from juneau.lab.lab import Lab
@@ -182,7 +182,7 @@ def run(
     lab = _lab(settings, files, namespace, services or (), workers, progress)
 
     async def main(lab: Lab) -> int:
-        from juneau.lab.foreground import run_on_host
+        from juneau.lab.foreground_commands import run_on_host
 
         progress("")
         return await run_on_host(argv, lab)

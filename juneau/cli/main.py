@@ -18,10 +18,10 @@ try:
         capture,
         controller,
         crds,
-        dns,
+        dns_debug_commands,
         doctor,
         lab,
-        logs,
+        lab_logs,
         new_service,
         node,
         object_commands,
@@ -44,9 +44,9 @@ app = typer.Typer(
     pretty_exceptions_enable=False,
     rich_markup_mode=None,
 )
-logs.register(lab.app)
+lab_logs.register(lab.app)
 app.add_typer(lab.app, name="lab")
-app.add_typer(dns.app, name="dns")
+app.add_typer(dns_debug_commands.app, name="dns")
 object_commands.register(app)
 validate.register(app)
 new_service.register(app)

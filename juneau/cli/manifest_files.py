@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from juneau.cli.console import USAGE, fail, warn
+from juneau.cli.terminal_output import USAGE, fail, warn
 
 if TYPE_CHECKING:
     from juneau.control.api.manifest.source_locations import Manifest
@@ -34,7 +34,7 @@ def read_manifests(files: Iterable[Path], namespace: str = "", *, others_ok: boo
     """Raises ManifestError. Warnings go to stderr. Arguments as for `manifests.load`."""
     from pydantic import TypeAdapter, ValidationError
 
-    from juneau.control import manifests
+    from juneau.control import manifest_reader
     from juneau.control.api.resources.meta import Label
 
     if namespace:
@@ -42,7 +42,7 @@ def read_manifests(files: Iterable[Path], namespace: str = "", *, others_ok: boo
             TypeAdapter(Label).validate_python(namespace)
         except ValidationError:
             fail(f"--namespace {namespace!r}: not a DNS label (at most 63 of a-z, 0-9 and -)", USAGE)
-    found = manifests.load(files, warn, namespace, others_ok=others_ok)
+    found = manifest_reader.load(files, warn, namespace, others_ok=others_ok)
     for manifest in found:
         for warning in manifest.warnings:
             warn(warning)

@@ -10,7 +10,7 @@ from typing import Annotated, Final
 
 import typer
 
-from juneau.cli.console import FAILED, USAGE, fail, handled
+from juneau.cli.terminal_output import FAILED, USAGE, fail, handled
 
 _NAME: Final = re.compile(r"[a-z][a-z0-9]*(-[a-z0-9]+)*")
 _PLACES: Final = Path(__file__).with_name("template"), Path(__file__).parents[2] / "examples" / "tally"

@@ -12,18 +12,18 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from juneau.cli.cidr_options import cidr, with_dns
-from juneau.cli.console import USAGE, LogLevel, fail, handled, need_root
 from juneau.cli.controller import ClusterDomain, Kubeconfig
 from juneau.cli.lab import AuditPolicies, NoOffload, Readable, Reload, Services
 from juneau.cli.tenancy_options import AllowedServers, Strict, tenancy
+from juneau.cli.terminal_output import USAGE, LogLevel, fail, handled, need_root
 from juneau.model.cluster import CLUSTER_DOMAIN
 from juneau.node import CONTROL, TUNNEL
 from juneau.node.base import logs
 
 if TYPE_CHECKING:
-    from juneau.control.store.connection import Connection
-    from juneau.model.tenancy import Tenancy
-    from juneau.node.process.allowed_servers import AllowedServersFile
+    from juneau.control.store.api_requests import Connection
+    from juneau.model.tenant_trust import Tenancy
+    from juneau.node.process.allowed_servers_reload import AllowedServersFile
 
 
 def register(app: typer.Typer) -> None:
@@ -206,7 +206,7 @@ def _respawn(api: Path | None, kubeconfig: Path | None) -> None:
 
 
 def _read_servers(path: Path, flags: Tenancy) -> tuple[AllowedServersFile, Tenancy]:
-    from juneau.node.process.allowed_servers import AllowedServersFile
+    from juneau.node.process.allowed_servers_reload import AllowedServersFile
 
     if not flags.strict:
         fail("--allowed-servers-file: has no effect without --strict-tenancy", USAGE)
@@ -240,7 +240,7 @@ def _mtu(address: str) -> int:
 
 def _connection(api: Path | None, kubeconfig: Path | None) -> Connection:
     if api is not None:
-        from juneau.control.store.connection import SocketConnection
+        from juneau.control.store.api_requests import SocketConnection
 
         return SocketConnection(api)
     from juneau.control.store.cluster_connection import ClusterConnection

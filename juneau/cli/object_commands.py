@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeAlias, TypeVar
 import typer
 
 from juneau.cli import completion
-from juneau.cli.console import FAILED, USAGE, fail, handled, need_root, seconds, warn
 from juneau.cli.lab import Name, named
 from juneau.cli.manifest_files import (
     FILES_HELP,
@@ -21,6 +20,7 @@ from juneau.cli.manifest_files import (
     warn_of_pods_outside_vpcs,
 )
 from juneau.cli.printers import Output, description, short, show, traffic
+from juneau.cli.terminal_output import FAILED, USAGE, fail, handled, need_root, seconds, warn
 
 if TYPE_CHECKING:
     from juneau.control.api.resources import Resource
@@ -58,7 +58,7 @@ def apply(files: Files, lab: Name = "lab", namespace: ManifestNamespace = "") ->
     from juneau.control.apply import apply as apply_one
     from juneau.control.store.interface import StoreError, Unavailable
     from juneau.lab.kube.validation import limits
-    from juneau.lab.preflight import in_order
+    from juneau.lab.manifest_validation import in_order
 
     found = read_manifests(files, namespace)
 
@@ -260,8 +260,8 @@ def audit(lab: Name = "lab") -> None:
 def _with_store(lab: str, what: str, run: Callable[[ApiStore], Awaitable[T]]) -> T:
     import asyncio
 
+    from juneau.control.store.api_requests import SocketConnection
     from juneau.control.store.client import ApiStore
-    from juneau.control.store.connection import SocketConnection
     from juneau.lab.state import StateDir, find
 
     need_root(what)

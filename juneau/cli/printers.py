@@ -8,7 +8,7 @@ from enum import StrEnum
 from itertools import groupby
 from typing import TYPE_CHECKING, Any, Final
 
-from juneau.cli.console import aligned
+from juneau.cli.terminal_output import aligned
 
 if TYPE_CHECKING:
     from juneau.control.api.resources import Resource

@@ -7,8 +7,8 @@ from typing import Annotated
 
 import typer
 
-from juneau.cli.console import LogLevel, Progress, handled, need_root, warn, warnings_to_stderr
 from juneau.cli.lab import NoOffload, Readable, Reload, named, worker_settings
+from juneau.cli.terminal_output import LogLevel, Progress, handled, need_root, warn, warnings_to_stderr
 
 Ports = Annotated[
     list[int] | None, typer.Option(min=1, max=65535, help="Listen on this port. May be repeated.")
@@ -54,9 +54,9 @@ def serve(
     need_root("serve")
     from juneau.lab import run_in_process
     from juneau.lab.lab import Lab
-    from juneau.lab.serve import CIDR, POD, POD_ADDRESS, manifests
+    from juneau.lab.serve_command_manifests import CIDR, POD, POD_ADDRESS, manifests
     from juneau.services.load import ServiceReference, load_package, own_services, packages
-    from juneau.services.runtime.host import check
+    from juneau.services.runtime.service_host import check
 
     vip = CIDR.network_address + vip_offset
     if vip == POD_ADDRESS:
@@ -82,7 +82,7 @@ def serve(
         warn(warning)
 
     async def main(lab: Lab) -> int:
-        from juneau.lab.foreground import run_in_pod
+        from juneau.lab.foreground_commands import run_in_pod
         from juneau.lab.state import find_pod
 
         progress("")

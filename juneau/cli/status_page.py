@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from juneau.cli.console import FAILED, fail, handled, need_root
 from juneau.cli.lab import Name, control_socket
+from juneau.cli.terminal_output import FAILED, fail, handled, need_root
 
 if TYPE_CHECKING:
     from aiohttp import web

@@ -6,8 +6,8 @@ from typing import Annotated
 
 import typer
 
-from juneau.cli.console import USAGE, fail
-from juneau.model.tenancy import Tenancy
+from juneau.cli.terminal_output import USAGE, fail
+from juneau.model.tenant_trust import Tenancy
 
 Strict = Annotated[
     bool,

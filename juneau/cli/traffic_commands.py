@@ -9,7 +9,8 @@ from typing import Annotated, Any, Final
 import typer
 
 from juneau.cli import completion
-from juneau.cli.console import (
+from juneau.cli.lab import Name, control_socket
+from juneau.cli.terminal_output import (
     FAILED,
     PARTLY_TRACED,
     Format,
@@ -21,7 +22,6 @@ from juneau.cli.console import (
     handled,
     need_root,
 )
-from juneau.cli.lab import Name, control_socket
 from juneau.node.observe.counter_help import PLANE, SERVICE, STACK, CounterHelp, meaning
 
 _NO_THRESHOLD: Final = 1 << 30

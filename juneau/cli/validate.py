@@ -17,7 +17,6 @@ from juneau.cli.cidr_options import (
     service_cidrs,
     with_dns,
 )
-from juneau.cli.console import USAGE, fail, handled, warn
 from juneau.cli.lab import Services
 from juneau.cli.manifest_files import (
     Files,
@@ -27,6 +26,7 @@ from juneau.cli.manifest_files import (
     warn_of_pods_outside_vpcs,
 )
 from juneau.cli.tenancy_options import AllowedServers, AllowSubnetOverlap, Strict, tenancy
+from juneau.cli.terminal_output import USAGE, fail, handled, warn
 
 
 def register(app: typer.Typer) -> None:
@@ -56,8 +56,8 @@ def validate(
 
     The files must contain every object that they refer to. The exit status is 2 if any would be rejected.
     """
-    from juneau.lab.preflight import check, installation
-    from juneau.lab.service_placement import of_packages
+    from juneau.lab.manifest_validation import check, installation
+    from juneau.lab.service_process_assignment import of_packages
     from juneau.services.load import ServiceReference, load_services, packages
 
     first, *others = service_cidrs(service_cidr, extra_service_cidr)

@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import groupby
 from typing import TYPE_CHECKING, Final
 
-from juneau.cli.console import aligned
 from juneau.cli.printers import Output, show
+from juneau.cli.terminal_output import aligned
 from juneau.control.api.discovery.printer_columns import rows
 from juneau.control.store.informer import Informer
 

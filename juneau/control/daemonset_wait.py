@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from juneau.control.api.resources import Node, Pod
 from juneau.control.store import paths
-from juneau.control.store.connection import Connection
+from juneau.control.store.api_requests import Connection
 from juneau.control.store.interface import StoreError
 
 log = logging.getLogger(__name__)

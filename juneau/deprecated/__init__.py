@@ -18,7 +18,7 @@ from operator import attrgetter
 from typing import Any, TypeVar
 
 from juneau.deprecated import table
-from juneau.deprecated.forwarding_helpers import find, like, warn
+from juneau.deprecated.alias_helpers import find, like, warn
 from juneau.deprecated.modules import MOVED_MODULES, OldNames
 
 _T = TypeVar("_T")

@@ -8,7 +8,7 @@ from ipaddress import IPv4Address
 from typing import Any, Final, TypeAlias
 from weakref import WeakSet
 
-from juneau.deprecated.forwarding_helpers import Function, find, like, warn
+from juneau.deprecated.alias_helpers import Function, find, like, warn
 
 ALWAYS_ON: Final = "nothing: RACK and limited transmit are always on"
 

@@ -9,7 +9,7 @@ import asyncio
 from pathlib import Path
 from typing import Any, Final
 
-from juneau.deprecated.forwarding_helpers import find
+from juneau.deprecated.alias_helpers import find
 
 _TIMEOUT_S: Final = 5.0
 

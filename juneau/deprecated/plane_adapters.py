@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from juneau.deprecated.forwarding_helpers import Function, find, like, warn
+from juneau.deprecated.alias_helpers import Function, find, like, warn
 
 NODE_SYNC: Final = "Node.sync, with a ClusterView"
 NO_TABLE: Final = -1

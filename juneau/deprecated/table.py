@@ -6,7 +6,7 @@ from operator import attrgetter
 from typing import Any, Final
 
 from juneau.deprecated import adapters, plane_adapters
-from juneau.deprecated.forwarding_helpers import Adapter, renamed_argument
+from juneau.deprecated.alias_helpers import Adapter, renamed_argument
 
 MOVED: Final = {
     "juneau.control.api.resources:Core": "juneau.control.api.resources:BuiltinResource",

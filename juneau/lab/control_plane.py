@@ -19,15 +19,21 @@ from juneau.control.controllers.bootstrap import CONTROLLERS, bootstrap
 from juneau.control.controllers.manager import Manager
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.control.store.server import ApiServer
-from juneau.lab.kube.core_kinds import API_PORT, NODE, EndpointSliceController, LabAdmission, api_service
+from juneau.lab.kube.pod_service_emulation import (
+    API_PORT,
+    NODE,
+    EndpointSliceController,
+    LabAdmission,
+    api_service,
+)
 from juneau.lab.kube.workloads import WorkloadController
 from juneau.lab.kubelet.runtime import PodRuntime
-from juneau.lab.network import node_network
-from juneau.lab.network.uplink import NoUplinkAdmission
-from juneau.lab.preflight import in_order
+from juneau.lab.manifest_validation import in_order
+from juneau.lab.network import node_host_network
+from juneau.lab.network.slirp_egress import NoUplinkAdmission
 from juneau.lab.settings import LabSettings
 from juneau.lab.state import StateDir
-from juneau.node.base.task_helpers import in_thread, until
+from juneau.node.base.long_operation_steps import in_thread, until
 
 log = logging.getLogger(__name__)
 
@@ -55,7 +61,7 @@ class ControlPlane:
     async def start(self, path: Path, routes: Sequence[web.RouteDef] = ()) -> None:
         """Start the controllers, and the API server: on the socket `path`, and read-only on the node."""
         await bootstrap(self.store, self._installation)
-        address = res.NodeAddress(type="InternalIP", address=str(node_network.ADDRESS))
+        address = res.NodeAddress(type="InternalIP", address=str(node_host_network.ADDRESS))
         node = await self.store.create(res.Node(metadata=res.ObjectMeta(name=NODE)))
         await self.store.update_status(
             node.model_copy(update={"status": res.NodeStatus(addresses=[address])})
@@ -66,7 +72,9 @@ class ControlPlane:
         self._running.append(asyncio.create_task(self._workloads.run()))
         self._servers = [ApiServer(self.store, routes), ApiServer(self.store, read_only=True)]
         await self._servers[0].start(path)
-        await self._servers[1].start_on(await in_thread(partial(node_network.listen, self._lab, API_PORT)))
+        await self._servers[1].start_on(
+            await in_thread(partial(node_host_network.listen, self._lab, API_PORT))
+        )
 
     async def create(self, manifests: Sequence[Manifest]) -> None:
         for manifest in in_order(manifests):

@@ -19,17 +19,17 @@ from typing import TYPE_CHECKING, Any
 from juneau.control.api import resources as res
 from juneau.control.api.manifest.source_locations import Manifest
 from juneau.control.api.resources.workloads import Workload
-from juneau.lab import service_placement
-from juneau.lab.kube.core_kinds import NODE
+from juneau.lab import service_process_assignment
+from juneau.lab.kube.pod_service_emulation import NODE
 from juneau.lab.kube.workloads import numbers
-from juneau.lab.network import namespaces, node_network, uplink
+from juneau.lab.manifest_validation import check, installation
+from juneau.lab.network import namespaces, node_host_network, slirp_egress
 from juneau.lab.node_process import NodeProcess, follows
 from juneau.lab.pods.plan import node_netns
-from juneau.lab.preflight import check, installation
 from juneau.lab.settings import LabSettings
 from juneau.lab.state import LabError, LabRecord, PodRecord, StateDir, started_at
 from juneau.lab.teardown import sweep
-from juneau.node.base.task_helpers import Report, attempt, in_thread, silent, until
+from juneau.node.base.long_operation_steps import Report, attempt, in_thread, silent, until
 from juneau.node.observe import client
 from juneau.node.workers.settings import WorkerSettings
 from juneau.services import load
@@ -84,10 +84,10 @@ class Lab:
         self.warnings = [str(each) for each in check(manifests, self._installation)]
         """Warnings for the user: what is allowed, but perhaps not intended."""
         others = packages if references is None else load.packages([*map(ServiceReference, references)])
-        places, warnings, _ = service_placement.of_packages(others, self._installation, manifests)
+        places, warnings, _ = service_process_assignment.of_packages(others, self._installation, manifests)
         self.warnings += warnings
-        self.warnings += () if settings.uplink else uplink.unconnected(manifests)
-        self._uplink = uplink.Uplink()
+        self.warnings += () if settings.uplink else slirp_egress.unconnected(manifests)
+        self._uplink = slirp_egress.Uplink()
         self._packages, inside = load.placed(packages, places)
         self._services = [*services, *(service for each in inside for service in load.load_package(each))]
         self._worker_settings = workers
@@ -132,7 +132,7 @@ class Lab:
         from pyroute2.netlink.exceptions import NetlinkError
 
         try:
-            node_network.make(self.settings.name, self._installation.pod_cidr)
+            node_host_network.make(self.settings.name, self._installation.pod_cidr)
         except (OSError, NetlinkError) as error:
             raise LabError(f"create the network of the node: {error} (try: juneau doctor)") from error
         if self.settings.uplink:

@@ -18,7 +18,7 @@ from juneau.lab.settings import LabSettings
 from juneau.lab.state import LabBusy, LabError, StateDir, command
 from juneau.lab.teardown import sweep_crashed
 from juneau.node.base import garbage_collection, logs
-from juneau.node.base.task_helpers import contain_exits
+from juneau.node.base.long_operation_steps import contain_exits
 
 _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _BLOCKED_S: Final = 1.0

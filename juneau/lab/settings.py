@@ -11,7 +11,7 @@ from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 from typing import Final
 
-from juneau.model.tenancy import TRUSTING, Tenancy
+from juneau.model.tenant_trust import TRUSTING, Tenancy
 from juneau.node.base import logs
 from juneau.packetplane.types import PlaneSettings
 

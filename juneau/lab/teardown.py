@@ -11,7 +11,7 @@ from juneau.lab.network import namespaces
 from juneau.lab.pods.plan import netns_prefix
 from juneau.lab.settings import LabSettings
 from juneau.lab.state import LabBusy, LabError, StateDir
-from juneau.node.base.task_helpers import Report, silent
+from juneau.node.base.long_operation_steps import Report, silent
 from juneau.node.linux import host_link, veth
 from juneau.node.workers import cleanup as workers
 

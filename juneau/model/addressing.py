@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from juneau.model.ids import Mac
 
 if TYPE_CHECKING:
-    from juneau.model.settings import ServiceSettings
+    from juneau.model.virtual_service_settings import ServiceSettings
 
 GATEWAY: Final = 1
 DNS: Final = 2

@@ -13,7 +13,7 @@ from juneau.deprecated import forward
 from juneau.model.ids import Mac, Protocol, TenantId
 from juneau.model.index import Groups, Index, Named, name_of
 from juneau.model.ip_ranges import AddressRanges
-from juneau.model.tenancy import TRUSTING, Tenancy
+from juneau.model.tenant_trust import TRUSTING, Tenancy
 
 CLUSTER_DOMAIN: Final = "cluster.local"
 DEFAULT_VPC: Final = "default"

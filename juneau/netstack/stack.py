@@ -40,7 +40,7 @@ from juneau.netstack.types import (
 from juneau.netstack.udp import UdpLayer, UdpSocket
 from juneau.netstack.wire import ipv4, ipv6
 from juneau.netstack.wire.checksum import ones_sum
-from juneau.netstack.wire.fields import IS_COMPILED, ipv4_header
+from juneau.netstack.wire.compiled_header_reader import IS_COMPILED, ipv4_header
 from juneau.netstack.wire.icmp import IcmpErrorKind
 from juneau.netstack.wire.ip import IpHeader, icmp_protocol, is_ipv6_packet, parse_header
 from juneau.netstack.wire.ipv4 import FRAGMENT_MASK, HEADER_BYTES, PROTO_TCP, PROTO_UDP
@@ -340,7 +340,7 @@ class Stack:
     # For applications
     #
     # `user` is the object that gets the events of the new listener, connection or socket. The stack only
-    # stores it; the driver calls its methods, such as `on_readable()` (see `aio.scheduler.deliver`).
+    # stores it; the driver calls its methods, such as `on_readable()` (see `aio.io_scheduler.deliver`).
     # As `local.ip`, 0 means every IPv4 address of the stack, and `ANY_IPV6` every IPv6 address.
 
     def tcp_listen(self, local: Endpoint, *, backlog: int = 128, user: object = None) -> TcpListener:

@@ -15,9 +15,9 @@ from juneau.control.api.graph.objects import Objects
 from juneau.control.store.interface import Store
 from juneau.model.cluster import CLUSTER_DOMAIN
 from juneau.model.ids import Protocol
-from juneau.model.tenancy import TRUSTING, Tenancy
-from juneau.node.base.task_helpers import attempt, in_thread
-from juneau.node.cni.lifecycle import CniService
+from juneau.model.tenant_trust import TRUSTING, Tenancy
+from juneau.node.base.long_operation_steps import attempt, in_thread
+from juneau.node.cni.serve_and_install import CniService
 from juneau.node.cni.settings import CniSettings
 from juneau.node.features.health_check_ports import HealthCheckPorts
 from juneau.node.features.node_ports import NodePorts

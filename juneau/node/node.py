@@ -20,10 +20,10 @@ from typing import Any, Final, TypeVar
 
 from juneau.model.cluster import ClusterView, Item, Subnet, Vpc
 from juneau.model.index import Index, Named, name_of
-from juneau.model.tenancy import Tenancy
+from juneau.model.tenant_trust import Tenancy
 from juneau.node import change_impact
 from juneau.node.base import garbage_collection
-from juneau.node.base.task_helpers import HandoverLock, attempt, postponed, uninterrupted
+from juneau.node.base.long_operation_steps import HandoverLock, attempt, postponed, uninterrupted
 from juneau.node.features.base import Feature
 from juneau.node.features.writer import MapWriter
 from juneau.node.linux import host_link
@@ -36,8 +36,8 @@ from juneau.node.workers.supervisor import Workers
 from juneau.packetplane import Nic, PlaneError, ReturnPath, StackInput
 from juneau.packetplane.plane import PacketPlane
 from juneau.services.framework import VirtualService
-from juneau.services.runtime.host import ServiceHost
 from juneau.services.runtime.registry import Registry
+from juneau.services.runtime.service_host import ServiceHost
 
 log = logging.getLogger(__name__)
 

@@ -17,24 +17,24 @@ from ipaddress import IPv4Address
 from typing import Final
 
 from juneau.deprecated import forward
-from juneau.model.event_counter import Counts
 from juneau.model.ids import Bound, ServiceSpec, Vip
+from juneau.model.packet_event_counter import Counts
 from juneau.netstack.observer import Observer
 from juneau.netstack.types import Endpoint, Link, TxPacket
 from juneau.packetplane import tc_filters, tunnel
 from juneau.packetplane.background import BackgroundJob
 from juneau.packetplane.bpf import abi, bpffs, loader
-from juneau.packetplane.flows import expiry, idle_clients, wakeup_segment
+from juneau.packetplane.flows import expired_flow_gc, idle_connection_reset, wakeup_segment
 from juneau.packetplane.flows.endpoint_flow_gc import EndpointFlowCollector
-from juneau.packetplane.flows.idle_clients import IdleClientWaker
+from juneau.packetplane.flows.idle_connection_reset import IdleClientWaker
 from juneau.packetplane.flows.policy_flow_gc import PolicyFlowCollector
 from juneau.packetplane.io.dispatcher import Dispatcher, Receiver
 from juneau.packetplane.io.reader import TapReader
 from juneau.packetplane.io.sender import Sender
 from juneau.packetplane.io.tap import Tap
-from juneau.packetplane.maps import map_entries, pinned
-from juneau.packetplane.maps.dry_run import Prediction, Predictor, TracePacket
+from juneau.packetplane.maps import map_entries, pinned_map_readers
 from juneau.packetplane.maps.map_entries import MapEntry, OwnedEntries
+from juneau.packetplane.maps.packet_dry_run import Prediction, Predictor, TracePacket
 from juneau.packetplane.maps.reconciler import Reconciler
 from juneau.packetplane.types import (
     EndpointFlow,
@@ -94,9 +94,9 @@ class PacketPlane:
         self._predictor = Predictor(self.maps.opened, program.compiled)
         self._wakeups = IdleClientWaker(settings, self.counters, self._paths, self.send)
         self._background = (
-            BackgroundJob(self._upkeep.begin, expiry.SHARE),
-            BackgroundJob(self._policy_upkeep.begin, expiry.SHARE),
-            BackgroundJob(self._wakeups.begin, idle_clients.SHARE),
+            BackgroundJob(self._upkeep.begin, expired_flow_gc.SHARE),
+            BackgroundJob(self._policy_upkeep.begin, expired_flow_gc.SHARE),
+            BackgroundJob(self._wakeups.begin, idle_connection_reset.SHARE),
         )
         self._reader = TapReader(tap, self._dispatcher, settings, self.counters, self._use_tap)
         self._use_tap(tap)
@@ -269,7 +269,9 @@ class PacketPlane:
 
     async def wake_clients(self, services: Collection[ServiceSpec]) -> None:
         """Send a wakeup segment on each former connection to these TCP `services`, so that it is reset."""
-        for flows in pinned.clients_of(self.maps.opened[abi.FLOW_MAP], services) if services else ():
+        for flows in (
+            pinned_map_readers.clients_of(self.maps.opened[abi.FLOW_MAP], services) if services else ()
+        ):
             segments = [
                 wakeup_segment.segment(path, *ends, random.getrandbits(32))
                 for flow in flows
@@ -335,7 +337,7 @@ class PacketPlane:
 
     def flows(self, limit: int | None = None) -> list[FlowRecord]:
         """Return the latest records first, at most `limit`. Use a thread: a full map takes a second."""
-        return pinned.flows_of(self.maps.opened[abi.FLOW_MAP], limit)
+        return pinned_map_readers.flows_of(self.maps.opened[abi.FLOW_MAP], limit)
 
     def predict(self, probe: TracePacket) -> Prediction:
         """Return what BPF does with a packet, without sending one."""
@@ -355,7 +357,7 @@ class PacketPlane:
 
         `endpoint`: only those to this address of a VPC.
         """
-        return pinned.endpoint_flows_of(self.maps.opened[abi.ENDPOINT_FLOW_MAP], endpoint, limit)
+        return pinned_map_readers.endpoint_flows_of(self.maps.opened[abi.ENDPOINT_FLOW_MAP], endpoint, limit)
 
     def endpoint_status(self, vpc_id: int, ip: IPv4Address) -> EndpointStatus | None:
         """Return the counters of a VpcEndpoint, without its Service. None: it is not permitted."""
@@ -448,7 +450,7 @@ class PacketPlane:
         return self.maps.opened[spec].get(key)
 
     def _bpf_counters(self) -> dict[abi.PlaneCounter, int]:
-        return pinned.counters_of(self.maps.opened[abi.COUNTER_MAP])
+        return pinned_map_readers.counters_of(self.maps.opened[abi.COUNTER_MAP])
 
 
 _NOT_DROPS: Final = frozenset(

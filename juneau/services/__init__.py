@@ -17,7 +17,6 @@ from juneau.services.framework import (
 from juneau.services.limits import TcpLimits, UdpLimits
 from juneau.services.load import LoadError, load_service, load_services
 from juneau.services.metrics import Metrics
-from juneau.services.runtime.host import ServiceError, ServiceHost, Status
 from juneau.services.runtime.registry import (
     AlreadyBound,
     BindError,
@@ -29,11 +28,12 @@ from juneau.services.runtime.registry import (
     TenantStack,
     VipMaps,
 )
-from juneau.services.tcp_handlers import StreamHandler
-from juneau.services.udp_handlers import PacketHandler, PacketRequest, Responder
+from juneau.services.runtime.service_host import ServiceError, ServiceHost, Status
+from juneau.services.tcp_handler_runner import StreamHandler
+from juneau.services.udp_handler_runner import PacketHandler, PacketRequest, Responder
 
 if TYPE_CHECKING:
-    from juneau.model.settings import ServiceSettings
+    from juneau.model.virtual_service_settings import ServiceSettings
 
 __all__ = [
     "AlreadyBound",
@@ -69,7 +69,7 @@ __all__ = [
 
 def __getattr__(name: str) -> Any:
     if name == "ServiceSettings":  # only services that have settings need pydantic
-        from juneau.model.settings import ServiceSettings
+        from juneau.model.virtual_service_settings import ServiceSettings
 
         return ServiceSettings
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -29,11 +29,11 @@ from juneau.model.cluster import DEFAULT_VPC, ClusterView, Subnet, Vpc
 from juneau.model.ids import Mac, Protocol, TenantId
 from juneau.services.limits import TcpLimits, UdpLimits
 from juneau.services.metrics import Metrics
-from juneau.services.tcp_handlers import StreamHandler
-from juneau.services.udp_handlers import Answer, BatchHandler, PacketHandler, PacketRequest, Responder
+from juneau.services.tcp_handler_runner import StreamHandler
+from juneau.services.udp_handler_runner import Answer, BatchHandler, PacketHandler, PacketRequest, Responder
 
 if TYPE_CHECKING:
-    from juneau.model.settings import ServiceSettings
+    from juneau.model.virtual_service_settings import ServiceSettings
 
 FIRST_FOREIGN_ID: Final = 1000
 """Smaller ids belong to the built-in services, see `juneau.model.ids.ServiceId`."""

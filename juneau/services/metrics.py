@@ -10,8 +10,8 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from juneau.model.event_counter import Counts
 from juneau.model.ids import TenantId
+from juneau.model.packet_event_counter import Counts
 
 MAX_LABELS: Final = 8192
 """Pairs of tenant and service with counters of their own. Further pairs are counted under `OVERFLOW`."""

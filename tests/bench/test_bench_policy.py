@@ -6,7 +6,7 @@ import json
 from ipaddress import IPv4Address
 
 from bench.policy import PORT, objects
-from juneau.control import manifests
+from juneau.control import manifest_reader
 from juneau.control.api.conversion.network_policies import policy_of
 from juneau.control.api.resources import NetworkPolicy
 from juneau.model.ids import Protocol
@@ -15,7 +15,7 @@ from juneau.model.netpol.semantics import Direction, PolicyFlow, PolicyPod
 
 
 def test_all_policies_differ_and_only_the_last_allows_the_measured_port():
-    read = manifests.parse("\n---\n".join(map(json.dumps, objects(10))))
+    read = manifest_reader.parse("\n---\n".join(map(json.dumps, objects(10))))
     policies = [policy_of(each.resource) for each in read if isinstance(each.resource, NetworkPolicy)]
     pod = PolicyPod("with-10", IPv4Address("10.80.0.10"), {})
     call = PolicyFlow(pod.address, pod, Protocol.TCP, PORT, PORT)

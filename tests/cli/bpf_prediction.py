@@ -15,7 +15,7 @@ from juneau.node.linux import podinit
 from juneau.packetplane import PlaneSettings
 from juneau.packetplane.bpf import abi, compiler, loader
 from juneau.packetplane.bpf.maps import BpfMap, create_map
-from juneau.packetplane.maps.dry_run import Prediction, Predictor, TracePacket
+from juneau.packetplane.maps.packet_dry_run import Prediction, Predictor, TracePacket
 
 _LOADS = abi.ENDPOINT_LOAD_MAP, abi.CONNTRACK_LOAD_MAP, abi.TOTAL_LOAD_MAP
 _READ = [spec for spec in (abi.CONFIG_MAP, *abi.RECONCILED, *_LOADS) if spec not in abi.PER_CPU]

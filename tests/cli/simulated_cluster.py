@@ -22,7 +22,7 @@ from bench.scale.fake_kernel import DictMap, NoProgram, NoTap, fake_kernel
 from juneau.cli.kubectl import vxlan_check
 from juneau.cli.kubectl.cluster_client import SYSTEM, Cluster, ClusterError
 from juneau.cli.kubectl.commands import app
-from juneau.control import manifests
+from juneau.control import manifest_reader
 from juneau.control.api import resources as res
 from juneau.control.api.admission import Admission
 from juneau.control.api.graph.objects import Objects
@@ -31,7 +31,7 @@ from juneau.control.apply import apply
 from juneau.control.controllers.bootstrap import CONTROLLERS, bootstrap
 from juneau.control.controllers.manager import Manager
 from juneau.control.store.embedded import EmbeddedStore
-from juneau.lab.kube.core_kinds import EndpointSliceController
+from juneau.lab.kube.pod_service_emulation import EndpointSliceController
 from juneau.model.addressing import InstalledService
 from juneau.model.ids import Mac
 from juneau.node.linux.host_network import HOST_LINK_ADDRESS, HostNetwork
@@ -146,7 +146,9 @@ class SimulatedCluster(Cluster):
         running = asyncio.create_task(manager.run()) if "controller" not in self.down else None
         try:
             for item in items:
-                (manifest,) = manifests.parse(json.dumps({k: v for k, v in item.items() if k != "status"}))
+                (manifest,) = manifest_reader.parse(
+                    json.dumps({k: v for k, v in item.items() if k != "status"})
+                )
                 await apply(self.store, manifest.resource)
                 if "status" in item:
                     self._statuses[manifest.resource.key] = item["status"]

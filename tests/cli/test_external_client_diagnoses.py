@@ -6,10 +6,10 @@ import pytest
 import yaml
 from simulated_cluster import NODES, core, network, ours, pod, service, world
 
-from juneau.cli.console import PARTLY_TRACED
 from juneau.cli.kubectl import describe_as_tenant
 from juneau.cli.kubectl.cluster_client import ClusterError, Forbidden
 from juneau.cli.kubectl.service_exposure import denied_clients
+from juneau.cli.terminal_output import PARTLY_TRACED
 from juneau.control.api import resources as res
 from juneau.control.api.resources.core import NODE_PORTS, SERVICE_READY
 from juneau.control.webhooks import network_policy_review

@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 from juneau.cli import lab, object_commands
 from juneau.cli.main import app
 from juneau.cli.manifest_files import read_manifests, warn_of_pods_outside_vpcs
-from juneau.control import manifests
+from juneau.control import manifest_reader
 from juneau.control.api.resources import Pod
 
 SHOP = (
@@ -98,8 +98,8 @@ def test_an_explicit_choice_gets_no_warning(metadata: str, options: list[str]):
 
 
 def test_apply_also_considers_the_namespaces_of_the_lab(capsys: pytest.CaptureFixture[str]):
-    existing = [each.resource for each in manifests.parse(SHOP)]
-    warn_of_pods_outside_vpcs(manifests.parse(pod(), "f"), "", existing)
+    existing = [each.resource for each in manifest_reader.parse(SHOP)]
+    warn_of_pods_outside_vpcs(manifest_reader.parse(pod(), "f"), "", existing)
     assert capsys.readouterr().err == WARNING + "\n"
 
 

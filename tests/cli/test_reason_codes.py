@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from simulated_cluster import core, network, ours, pod, world
 
-from juneau.cli.kubectl import legacy_messages
+from juneau.cli.kubectl import legacy_status_parser
 from juneau.control.api import resources as res
-from juneau.model.dns_origin import OriginKind
+from juneau.model.dns_answer_source import OriginKind
 
 ROUTES = [
     {"dst": "10.7.0.0/16", "via": {"type": "blackhole"}},
@@ -64,7 +64,9 @@ def test_a_condition_is_followed_by_its_reason():
 
 @pytest.mark.parametrize("cause", ["has no number yet", "is not ready (it has no VNI yet)"])
 def test_a_route_without_a_reason_names_its_subnet_in_either_wording(cause):
-    assert legacy_messages.awaited_by_route(f"Subnet a {cause}: see its conditions") == res.Key("Subnet", "a")
+    assert legacy_status_parser.awaited_by_route(f"Subnet a {cause}: see its conditions") == res.Key(
+        "Subnet", "a"
+    )
 
 
 def without_codes(cluster):
@@ -111,4 +113,4 @@ def test_an_older_node_gives_the_same_report(command, cause):
     ],
 )
 def test_the_dns_sources_of_129327f(source, origins):
-    assert [(each.kind, each.zone) for each in legacy_messages.dns_origins(source)] == origins
+    assert [(each.kind, each.zone) for each in legacy_status_parser.dns_origins(source)] == origins

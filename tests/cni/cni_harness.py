@@ -16,7 +16,7 @@ from typing import Any, Final
 from fake_node import FakeNode
 from waiting import WAIT_TIMEOUT_S, until
 
-from juneau.control import manifests
+from juneau.control import manifest_reader
 from juneau.control.api import resources as res
 from juneau.control.api.admission import Admission
 from juneau.control.api.installation import Installation
@@ -24,9 +24,9 @@ from juneau.control.apply import apply
 from juneau.control.controllers.bootstrap import CONTROLLERS, bootstrap
 from juneau.control.controllers.manager import Manager
 from juneau.control.store.embedded import EmbeddedStore
-from juneau.lab.network import namespaces, node_network
+from juneau.lab.network import namespaces, node_host_network
 from juneau.lab.pods.plan import netns_prefix, node_netns
-from juneau.node.base.task_helpers import in_thread
+from juneau.node.base.long_operation_steps import in_thread
 from juneau.node.cni.settings import CniSettings
 from juneau.node.daemon import Daemon, DaemonSettings
 from juneau.packetplane.types import PlaneSettings
@@ -66,7 +66,7 @@ class CniHarness:
             await daemon.close(keep_kernel_state=keep)
 
     async def apply(self, *documents: str) -> None:
-        for manifest in manifests.parse("---\n".join(documents)):
+        for manifest in manifest_reader.parse("---\n".join(documents)):
             await apply(self.store, manifest.resource)
 
     def start_controllers(self) -> None:
@@ -136,7 +136,7 @@ async def cni_harness(node: FakeNode, timeout_s: float = 60) -> AsyncIterator[Cn
     try:
         # One at a time: a daemon removes the interfaces of Pods for which it has no record.
         await asyncio.to_thread(fcntl.flock, lock, fcntl.LOCK_EX)
-        await in_thread(partial(node_network.make, world.name, world.installation.pod_cidr))
+        await in_thread(partial(node_host_network.make, world.name, world.installation.pod_cidr))
         await bootstrap(world.store, world.installation)
         world.start_controllers()
         await world.start()

@@ -14,7 +14,7 @@ from manifest_text import pod, subnet, vpc
 from null_plane import NullPlane
 from waiting import WAIT_TIMEOUT_S, until
 
-from juneau.control import manifests
+from juneau.control import manifest_reader
 from juneau.control.api import resources as res
 from juneau.control.api.admission import Admission
 from juneau.control.api.installation import Installation
@@ -70,7 +70,7 @@ class AttachmentHarness:
         )
 
     async def apply(self, *documents: str) -> None:
-        for manifest in manifests.parse("---\n".join(documents)):
+        for manifest in manifest_reader.parse("---\n".join(documents)):
             await self.store.create(manifest.resource)
 
     async def start(self, name: str) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 
 from waiting import WAIT_TIMEOUT_S
 
-from juneau.control import manifests
+from juneau.control import manifest_reader
 from juneau.control.api.admission import Admission, Refusal, Warnings
 from juneau.control.api.graph.objects import Objects
 from juneau.control.api.installation import Installation
@@ -123,7 +123,7 @@ class Cluster:
 
 
 def parse(given: str | Resource) -> list[Resource]:
-    return [m.resource for m in manifests.parse(given)] if isinstance(given, str) else [given]
+    return [m.resource for m in manifest_reader.parse(given)] if isinstance(given, str) else [given]
 
 
 def node(name: str, address: str) -> Node:

@@ -6,7 +6,7 @@ import asyncio
 from copy import deepcopy
 from typing import Any, Literal, TypeAlias
 
-from juneau.control.store.connection import Connection
+from juneau.control.store.api_requests import Connection
 from juneau.control.store.interface import AlreadyExists, Conflict, NotFound, Unavailable
 
 Trouble: TypeAlias = Literal["", "refused", "silent", "answer lost"]

@@ -28,9 +28,9 @@ from juneau.control.api.resources import (
     is_namespaced,
 )
 from juneau.control.store import paths
+from juneau.control.store.api_requests import MERGE
 from juneau.control.store.client import ApiStore
 from juneau.control.store.cluster_connection import ClusterConnection
-from juneau.control.store.connection import MERGE
 from juneau.control.store.informer import Informer
 from juneau.control.store.interface import AlreadyExists, NotFound, StoreError
 from juneau.control.webhooks.certificate_rotation import CertificateRotation

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from manifest_text import endpoint, ours, pod, service, subnet, vpc
 from pydantic import Field, model_validator
 
-from juneau.control import manifests
+from juneau.control import manifest_reader
 from juneau.control.api import admission
 from juneau.control.api.admission import Admission
 from juneau.control.api.graph.cidr_index import CidrIndex, OwnedCidr
@@ -38,7 +38,7 @@ from juneau.control.api.resources import (
 from juneau.control.controllers.bootstrap import resources
 from juneau.control.store.interface import Refused
 from juneau.model.addressing import InstalledService
-from juneau.model.settings import ServiceSettings
+from juneau.model.virtual_service_settings import ServiceSettings
 
 
 class GreetSettings(ServiceSettings):
@@ -925,11 +925,11 @@ def test_a_rule_refuses_one_change_and_allows_a_similar_one(case: Case):
 
 @pytest.mark.parametrize("case", CASES.values(), ids=CASES.keys())
 def test_a_mistake_in_manifests_is_one_problem(case: Case):
-    found = manifests.parse(case.refused, "f.yaml")
+    found = manifest_reader.parse(case.refused, "f.yaml")
     with pytest.raises(ManifestError) as caught:
         admission.check(found, INSTALLATION, existing(*case.given))
     assert str(caught.value) == f"f.yaml:1: {case.why}"
-    admission.check(manifests.parse(case.allowed), INSTALLATION, existing(*case.given))
+    admission.check(manifest_reader.parse(case.allowed), INSTALLATION, existing(*case.given))
 
 
 def test_a_misspelt_annotation_from_before_does_not_stop_other_changes():
@@ -940,7 +940,7 @@ def test_a_misspelt_annotation_from_before_does_not_stop_other_changes():
 
 def check(*documents: str) -> list[str]:
     try:
-        admission.check(manifests.parse("---\n".join(documents), "f"), INSTALLATION, existing())
+        admission.check(manifest_reader.parse("---\n".join(documents), "f"), INSTALLATION, existing())
     except ManifestError as error:
         return [str(problem) for problem in error.problems]
     return []

@@ -7,11 +7,11 @@ from manifest_text import pod, service, subnet, vpc
 from test_admission import INSTALLATION, existing, parse, refusal
 from test_creation_order import ROUTING, namespace, plain_service
 
-from juneau.control import manifests
+from juneau.control import manifest_reader
 from juneau.control.api import admission
 from juneau.control.api.admission import Admission
+from juneau.control.store.api_requests import SocketConnection
 from juneau.control.store.client import ApiStore
-from juneau.control.store.connection import SocketConnection
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.control.store.server import ApiServer
 
@@ -160,7 +160,7 @@ def test_a_host_port_is_refused_only_in_a_subnet(field):
 
 
 def test_a_check_of_files_names_the_line_of_a_warning():
-    found = manifests.parse("---\n".join((vpc("bare"), service("s", vpc="bare"))), "f")
+    found = manifest_reader.parse("---\n".join((vpc("bare"), service("s", vpc="bare"))), "f")
     (warning,) = admission.check(found, INSTALLATION, existing())
     assert str(warning).startswith("f:6: Service default/s: Vpc bare has no Service routing")
 

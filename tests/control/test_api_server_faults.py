@@ -23,7 +23,7 @@ from test_conditions import POOL, backends, with_ip
 
 from juneau.control.api.resources import NetworkInterface, Pod, VpcEndpoint
 from juneau.control.ipam_audit import audit
-from juneau.control.store import connection
+from juneau.control.store import api_requests
 
 pytestmark = [pytest.mark.api, pytest.mark.slow]
 
@@ -52,7 +52,7 @@ async def cluster(
 ) -> AsyncIterator[KubernetesCluster]:
     """Its controllers use the proxy."""
     silence = ClientTimeout(total=None, sock_read=6)  # a watch that lives for 5 s counts as healthy
-    monkeypatch.setattr(connection, "_WATCH", silence)
+    monkeypatch.setattr(api_requests, "_WATCH", silence)
     kubeconfig = installed.plane.service_account("juneau-controller", port=proxy.port)
     async with KubernetesCluster(installed, kubeconfig) as cluster:
         yield cluster

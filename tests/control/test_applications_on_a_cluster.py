@@ -13,8 +13,8 @@ from manifest_variants import FORMS, SCALARS
 from processes import Processes
 from waiting import wait_until
 
-from juneau.control import manifests
-from juneau.lab.preflight import check, installation
+from juneau.control import manifest_reader
+from juneau.lab.manifest_validation import check, installation
 
 pytestmark = [pytest.mark.api, pytest.mark.slow]
 
@@ -38,7 +38,7 @@ def running(installed: Installed) -> Iterator[Processes]:
 def test_kubectl_reads_the_forms_as_we_do(running: Processes, tmp_path: Path, content: bytes, expected: dict):
     (tmp_path / "f.yaml").write_bytes(content)
     shown = running.kubectl("create", "--dry-run=server", "-f", str(tmp_path / "f.yaml"), "-o", "json")
-    found = [each.resource for each in manifests.parse(shown)]
+    found = [each.resource for each in manifest_reader.parse(shown)]
     assert {each.name: each.data for each in found} == expected
 
 
@@ -65,7 +65,7 @@ def test_the_chart_is_admitted_and_its_export_fits_a_lab(running: Processes, tmp
         ]
         for kinds in ("all", "pods,services"):
             text = "---\n".join([*exports, running.kubectl("get", kinds, "-n", tenant, "-o", "yaml")])
-            found = manifests.parse(text)
+            found = manifest_reader.parse(text)
             assert sum(each.resource.kind == "Pod" for each in found) == (0 if kinds == "all" else DEPLOYED)
             warnings = {each.cause for each in check(found, installation([], found))}
             assert {

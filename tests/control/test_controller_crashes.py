@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from manifest_text import endpoint, pod, subnet, vpc
 from test_conditions import GATEWAY, POOL, PROVIDER, attachment, backends, ours, with_ip
 
-from juneau.control import manifests
+from juneau.control import manifest_reader
 from juneau.control.api.graph.objects import Objects
 from juneau.control.api.resources import ALL, BY_KIND, AllocationLease, Key, Namespace, Resource, Status
 from juneau.control.apply import LAST_APPLIED
@@ -64,7 +64,7 @@ CONNECTED = [name for name in CONNECTIONS if name != "red with one address"]
 
 
 def _keys(changes: dict[str, str | Key]) -> dict[Key, None]:
-    return dict.fromkeys(manifests.parse(str(text))[0].resource.key for text in changes.values())
+    return dict.fromkeys(manifest_reader.parse(str(text))[0].resource.key for text in changes.values())
 
 
 KEYS = _keys(CHANGES)
@@ -193,7 +193,7 @@ async def live(cluster: Cluster, life: ProcessLifetime, expected: set[Key]) -> N
         with suppress(StoreError):  # refused, or there is nothing to delete
             if isinstance(change, str):
                 await cluster.unless_ended(cluster.write(change))
-                (manifest,) = manifests.parse(change)
+                (manifest,) = manifest_reader.parse(change)
                 found = cluster.store.objects.at(manifest.resource.key)
                 if found is not None and not found.is_deleted:
                     expected.add(found.key)

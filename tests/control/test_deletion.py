@@ -13,7 +13,7 @@ from cluster import Cluster
 from manifest_text import OURS, endpoint, ours, pod, service, subnet, vpc
 from test_conditions import GUEST, with_ip
 
-from juneau.control import manifests
+from juneau.control import manifest_reader
 from juneau.control.api.graph.deletion_protection import FINALIZER, live_root_owner
 from juneau.control.api.graph.references import REFERENCES, Reference
 from juneau.control.api.resources import (
@@ -182,7 +182,7 @@ def keys(cluster: Cluster) -> set[Key]:
 async def create(cluster: Cluster, made: ReferenceCase) -> None:
     await cluster.apply(*made.documents)
     if made.owned:
-        (manifest,) = manifests.parse(made.owned)
+        (manifest,) = manifest_reader.parse(made.owned)
         owner = cluster.objects.at(made.target)
         assert owner is not None
         metadata = manifest.resource.metadata.model_copy(
@@ -200,7 +200,7 @@ async def delete(cluster: Cluster, *found: Key) -> None:
 
 
 async def delete_all(cluster: Cluster, documents: tuple[str, ...]) -> None:
-    found = [manifest.resource for manifest in manifests.parse("---\n".join(documents))]
+    found = [manifest.resource for manifest in manifest_reader.parse("---\n".join(documents))]
     for resource in sorted(found, key=lambda r: ALL.index(type(r)), reverse=True):
         if cluster.objects.at(resource.key) is not None:
             await delete(cluster, resource.key)

@@ -8,7 +8,7 @@ import pytest
 from manifest_text import service, vpc
 
 from juneau.control import apply as applying
-from juneau.control import manifests
+from juneau.control import manifest_reader
 from juneau.control.api.manifest.exports import LAST_APPLIED, as_written
 from juneau.control.api.resources import Service, Vpc
 from juneau.control.apply import apply
@@ -19,7 +19,7 @@ STORED = {"uid": "u", "resourceVersion": "5", "generation": 3, "creationTimestam
 
 
 def one(text: str):
-    (found,) = manifests.parse(text)
+    (found,) = manifest_reader.parse(text)
     return found.resource
 
 
@@ -71,7 +71,7 @@ def test_objects_that_controllers_create_are_skipped():
         exported("Node", "worker", {}),
     ]
     warnings = []
-    found = manifests.parse("\n".join(texts), warn=warnings.append)
+    found = manifest_reader.parse("\n".join(texts), warn=warnings.append)
     assert [each.resource.name for each in found] == ["web", "api-5d4f-x"]
     assert warnings == ["skipped what controllers make: 1 Node, 1 Pod, 1 Service"]
 

@@ -17,7 +17,7 @@ from juneau.control.api.graph.objects import Objects
 from juneau.control.api.graph.references import PROTECTED
 from juneau.control.api.installation import Installation
 from juneau.control.api.resources import Namespace
-from juneau.model.tenancy import Tenancy
+from juneau.model.tenant_trust import Tenancy
 
 ONLY = "allowedNamespaces: {matchLabels: {team: other}}"
 DELETED = "metadata: {deletionTimestamp: '2020-01-01T00:00:00Z', "

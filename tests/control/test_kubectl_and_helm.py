@@ -19,8 +19,8 @@ from test_pod_readmission import PROBE_PORTS, SERVICES
 from juneau.control.api.mutation import probe_finder
 from juneau.control.api.resources import Pod, RouteTable, Service, Subnet, Vpc
 from juneau.control.store import paths
+from juneau.control.store.api_requests import MERGE
 from juneau.control.store.cluster_connection import ClusterConnection
-from juneau.control.store.connection import MERGE
 from juneau.control.store.interface import Refused
 from juneau.model import probe_ports
 

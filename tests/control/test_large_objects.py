@@ -31,7 +31,7 @@ from juneau.control.api.resources import (
     Subnet,
     TransitGatewayRouteTable,
 )
-from juneau.control.controllers import transit
+from juneau.control.controllers import peering_and_transit
 from juneau.control.controllers.base import ready
 from juneau.control.controllers.routes import RouteTableController
 from juneau.control.controllers.subnet import SubnetController
@@ -39,7 +39,7 @@ from juneau.control.store.embedded import EmbeddedStore
 from juneau.control.store.informer import Informer
 from juneau.control.webhooks.review import Reviewer
 from juneau.model.addressing import InstalledService
-from juneau.model.tenancy import Tenancy
+from juneau.model.tenant_trust import Tenancy
 from juneau.services.dns.settings import DnsSettings
 from juneau.services.proxy.settings import ProxySettings
 
@@ -293,7 +293,7 @@ def test_a_change_of_a_pod_evaluates_few_selectors():
 
 
 async def test_a_full_transit_table_cuts_only_the_largest_vpc(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(transit, "MAX_RESOLVED_ROUTES", 5)
+    monkeypatch.setattr(peering_and_transit, "MAX_RESOLVED_ROUTES", 5)
     cluster = Cluster()
     await cluster.start()
     await cluster.apply(

@@ -10,9 +10,9 @@ import yaml
 from hypothesis import given
 from hypothesis import strategies as st
 
-from juneau.control import manifests
+from juneau.control import manifest_reader
 from juneau.control.api.resources import Pod, Service, Subnet, Vpc
-from juneau.control.manifests import ManifestError
+from juneau.control.manifest_reader import ManifestError
 
 OURS = "apiVersion: juneau.loutres.me/v1alpha1\n"
 SUBNET = OURS + "kind: Subnet\nmetadata: {name: a}\nspec:\n  vpc: blue\n"
@@ -20,14 +20,14 @@ SUBNET = OURS + "kind: Subnet\nmetadata: {name: a}\nspec:\n  vpc: blue\n"
 
 def refused(text: str) -> list[str]:
     with pytest.raises(ManifestError) as caught:
-        manifests.parse(text, "f.yaml")
+        manifest_reader.parse(text, "f.yaml")
     assert str(caught.value).splitlines() == [str(p) for p in caught.value.problems]
     return [str(problem) for problem in caught.value.problems]
 
 
 def test_several_documents_in_one_file():
     text = f"{OURS}kind: Vpc\nmetadata: {{name: blue}}\n---\n---\n{SUBNET}  cidr: 10.80.0.9/24\n"
-    vpc, subnet = manifests.parse(text, "f.yaml")
+    vpc, subnet = manifest_reader.parse(text, "f.yaml")
     assert isinstance(vpc.resource, Vpc)
     assert isinstance(subnet.resource, Subnet)
     assert subnet.resource.spec.cidr == IPv4Network("10.80.0.0/24"), "the host bits are cleared"
@@ -39,7 +39,7 @@ def test_several_documents_in_one_file():
 
 def test_a_list_gives_its_items():
     text = "apiVersion: v1\nkind: List\nitems:\n- apiVersion: v1\n  kind: Pod\n  metadata: {name: a}\n"
-    (pod,) = manifests.parse(text, "f.yaml")
+    (pod,) = manifest_reader.parse(text, "f.yaml")
     assert isinstance(pod.resource, Pod)
     assert pod.where == "f.yaml:4"
 
@@ -55,7 +55,7 @@ spec:
   - {name: c, image: busybox, resources: {limits: {cpu: 1}}, command: [sleep, inf]}
 status: {phase: Running}
 """
-    (pod,) = manifests.parse(text)
+    (pod,) = manifest_reader.parse(text)
     assert isinstance(pod.resource, Pod)
     assert pod.resource.spec.containers[0].command == ["sleep", "inf"]
 
@@ -72,7 +72,7 @@ metadata:
     juneau.loutres.me/shared-service-allowed-consumer-vpcs: " green, ,red "
 spec: {ports: [{port: 80, targetPort: http}]}
 """
-    (service,) = (m.resource for m in manifests.parse(text))
+    (service,) = (m.resource for m in manifest_reader.parse(text))
     assert isinstance(service, Service)
     assert (service.vpc, service.shared) == ("blue", True)
     assert service.allowed_consumers == {"green", "red"}
@@ -151,7 +151,7 @@ def test_load_reads_the_manifests_of_a_directory_in_order_and_no_other_files(tmp
     for name in ("b.yml", "a.yaml"):
         (tmp_path / name).write_text(f"{OURS}kind: Vpc\nmetadata: {{name: {name[0]}}}\n")
     (tmp_path / "check.sh").write_text("echo")
-    assert [m.resource.name for m in manifests.load([tmp_path])] == ["a", "b"]
+    assert [m.resource.name for m in manifest_reader.load([tmp_path])] == ["a", "b"]
 
 
 @pytest.mark.parametrize("content", [None, "", "# nothing\n---\n"])
@@ -160,14 +160,14 @@ def test_a_missing_or_empty_file_is_one_problem(tmp_path: Path, content: str | N
     if content is not None:
         path.write_text(content)
     with pytest.raises(ManifestError) as caught:
-        manifests.load([path])
+        manifest_reader.load([path])
     assert len(caught.value.problems) == 1
     assert str(caught.value).startswith(str(path))
 
 
 def test_an_endless_device_is_one_problem():
     with pytest.raises(ManifestError, match="/dev/zero: more than"):
-        manifests.load([Path("/dev/zero")])
+        manifest_reader.load([Path("/dev/zero")])
 
 
 def aliases_of_aliases(item: str, levels: int = 30) -> str:
@@ -204,7 +204,7 @@ apiVersion: v1
 kind: Pod
 metadata: {{name: a, labels: &shared {{team: red, tier: web}}, annotations: {{<<: *shared, tier: db}}}}
 """
-    subnet, pod = (manifest.resource for manifest in manifests.parse(text))
+    subnet, pod = (manifest.resource for manifest in manifest_reader.parse(text))
     assert isinstance(subnet, Subnet)
     assert (subnet.spec.vpc, subnet.metadata.labels) == ("blue", {"team": "blue"})
     assert pod.metadata.annotations == {"team": "red", "tier": "db"}
@@ -213,14 +213,14 @@ metadata: {{name: a, labels: &shared {{team: red, tier: web}}, annotations: {{<<
 def test_control_characters_in_names_are_escaped():
     text = 'apiVersion: juneau.loutres.me/v1alpha1\nkind: Vpc\nmetadata: {name: "a\\e[31m\\0\\r"}'
     with pytest.raises(ManifestError) as caught:
-        manifests.parse(text)
+        manifest_reader.parse(text)
     assert str(caught.value).isprintable()
 
 
 def test_a_binary_file_is_one_problem(tmp_path: Path):
     (tmp_path / "x.yaml").write_bytes(b"\xff\xfe\x00")
     with pytest.raises(ManifestError, match="not UTF-8 text"):
-        manifests.load([tmp_path])
+        manifest_reader.load([tmp_path])
 
 
 KEYS = st.sampled_from(["apiVersion", "kind", "metadata", "spec", "name", "items", "cidr", "vpc"])
@@ -238,7 +238,7 @@ VALUES = st.recursive(
 def lines(text: str) -> list[str]:
     """Return the lines of the ManifestError for `text`, if there is one. Other exceptions fail the test."""
     try:
-        manifests.parse(text, "f.yaml")
+        manifest_reader.parse(text, "f.yaml")
     except ManifestError as error:
         return str(error).split("\n")
     return []

@@ -12,7 +12,7 @@ from juneau.control.api.graph.objects import Objects
 from juneau.control.api.installation import Installation
 from juneau.control.api.resources import NetworkInterface, NetworkPolicy, Pod
 from juneau.control.controllers import ipam
-from juneau.control.manifests import ManifestError
+from juneau.control.manifest_reader import ManifestError
 from juneau.control.store.client import read
 from juneau.control.store.interface import Refused
 from juneau.model.interruptible_work import finish

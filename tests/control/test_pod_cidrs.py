@@ -16,7 +16,7 @@ from juneau.control import ipam_audit
 from juneau.control.api.installation import Installation
 from juneau.control.api.resources import Pod, Subnet
 from juneau.control.controllers.events import ConditionEventRecorder
-from juneau.model import external_addresses
+from juneau.model import egress_destinations
 from juneau.testing.network import Network
 
 FIRST, SECOND = IPv4Network("10.244.0.0/16"), IPv4Network("100.64.0.0/10")
@@ -60,7 +60,7 @@ def closed(cluster: Cluster, *addresses: str) -> list[bool]:
     """Return whether a node keeps gateways and the proxy away from each address."""
     view = node_view.view(cluster.objects)
     found = [
-        external_addresses.owner_of(view, IPv4Address(each)) == external_addresses.AddressOwner.PODS
+        egress_destinations.owner_of(view, IPv4Address(each)) == egress_destinations.AddressOwner.PODS
         for each in addresses
     ]
     assert found == [IPv4Address(each) in view.vpc_addresses for each in addresses]

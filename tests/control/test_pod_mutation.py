@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from manifest_text import pod, subnet, vpc
 
-from juneau.control import manifests
+from juneau.control import manifest_reader
 from juneau.control.api.graph.objects import Objects
 from juneau.control.api.installation import Installation
 from juneau.control.api.mutation.pod_creation import mutate_pod, resolv_conf
@@ -25,7 +25,7 @@ CONTAINERS = "containers: [{name: web, image: nginx}, {name: log}], initContaine
 
 def created(document: str, *services: InstalledService, settings: str = "{}") -> Pod:
     """Return the Pod as it is created. Its Subnet is new: controllers have not seen it yet."""
-    parsed = manifests.parse(
+    parsed = manifest_reader.parse(
         "---\n".join(
             [
                 vpc("blue", f"{{virtualServices: {settings}}}"),

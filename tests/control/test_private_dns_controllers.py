@@ -8,7 +8,7 @@ from manifest_text import endpoint, pod, subnet, vpc
 from test_admission import existing
 from test_conditions import GUEST, ONE_IP, ZONE, backends, ours, record, with_ip
 
-from juneau.control.api.conversion.private_dns import UnusableRecord, addresses
+from juneau.control.api.conversion.dns_name_conflicts import UnusableRecord, addresses
 from juneau.control.api.resources import (
     CoreCondition,
     DNSRecord,

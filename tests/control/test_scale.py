@@ -18,7 +18,7 @@ from cluster import Cluster, CountingStore
 from manifest_text import endpoint, subnet, vpc
 from test_conditions import POOL, backends, with_ip
 
-from juneau.control import manifests
+from juneau.control import manifest_reader
 from juneau.control.api.resources import Resource, VpcEndpoint
 from juneau.node.base.garbage_collection import rare_collections
 
@@ -54,7 +54,7 @@ async def converge(resources: list[Resource]) -> CountingStore:
 
 def subnets_and_endpoints(count: int, per_vpc: int) -> list[Resource]:
     """Return `count` Subnets and as many VpcEndpoints of one Service."""
-    return [manifest.resource for text in _texts(count, per_vpc) for manifest in manifests.parse(text)]
+    return [manifest.resource for text in _texts(count, per_vpc) for manifest in manifest_reader.parse(text)]
 
 
 def _texts(count: int, per_vpc: int) -> Iterator[str]:

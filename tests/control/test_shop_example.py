@@ -15,7 +15,7 @@ from test_tenancy_matrix import with_policy
 from waiting import until
 
 from juneau.control.api.resources import NATGateway, Pod, RouteTable, Subnet
-from juneau.model.tenancy import Tenancy
+from juneau.model.tenant_trust import Tenancy
 
 pytestmark = pytest.mark.api
 

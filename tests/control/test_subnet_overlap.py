@@ -11,7 +11,7 @@ from manifest_text import subnet, vpc
 
 from juneau.control.api.resources import Node, Subnet
 from juneau.control.store.interface import Refused
-from juneau.model.tenancy import Tenancy
+from juneau.model.tenant_trust import Tenancy
 
 OVERLAPS = {
     "10.244.7.0/24": "Pod range 10.244.0.0/16",

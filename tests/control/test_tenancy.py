@@ -19,8 +19,8 @@ from juneau.control.api.resources import (
 )
 from juneau.control.ipam_audit import open_vpcs
 from juneau.control.store.interface import Refused
-from juneau.model.settings import ServerNotAllowed, read
-from juneau.model.tenancy import Tenancy
+from juneau.model.tenant_trust import Tenancy
+from juneau.model.virtual_service_settings import ServerNotAllowed, read
 from juneau.services.dns.settings import DnsSettings
 from juneau.services.ntp.settings import NtpSettings
 from juneau.services.syslog.settings import SyslogSettings

@@ -20,9 +20,9 @@ from waiting import wait_until
 
 from juneau.control.api.resources import BY_KIND, NetworkInterface, Pod, Service
 from juneau.control.store.interface import Refused
-from juneau.model.settings import ServerNotAllowed
-from juneau.model.tenancy import Tenancy
-from juneau.services.runtime.settings import SettingsReader
+from juneau.model.tenant_trust import Tenancy
+from juneau.model.virtual_service_settings import ServerNotAllowed
+from juneau.services.runtime.per_subnet_settings import SettingsReader
 from juneau.services.syslog.service import SyslogService
 from juneau.services.syslog.settings import SyslogSettings
 

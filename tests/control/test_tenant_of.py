@@ -7,7 +7,7 @@ from cluster import Cluster
 from manifest_text import pod, service, subnet, vpc
 
 from juneau.control.api import resources as res
-from juneau.control.api.graph.tenant import CLUSTER, tenant_of
+from juneau.control.api.graph.tenant_attribution import CLUSTER, tenant_of
 from juneau.control.api.resources import Key
 from juneau.model import time_slices
 

@@ -20,7 +20,7 @@ from manifest_text import endpoint, pod, service, subnet, vpc
 from scraped_metrics import total
 from waiting import until
 
-from juneau.control import manifests
+from juneau.control import manifest_reader
 from juneau.control.api.admission import RULES, Admission
 from juneau.control.api.graph.references import PROTECTED
 from juneau.control.api.installation import Installation
@@ -63,7 +63,7 @@ class Webhooks:
 
     async def create(self, *documents: str) -> None:
         for document in documents:
-            for manifest in manifests.parse(document):
+            for manifest in manifest_reader.parse(document):
                 await self.store.create(manifest.resource)
 
     async def ask(self, new: str = "", old: Any = None, *, mutates: bool = False) -> Any:

@@ -10,7 +10,7 @@ import pytest
 from manifest_text import OURS, vpc
 from manifest_variants import FORMS, SCALARS
 
-from juneau.control import manifests, yaml_reader
+from juneau.control import manifest_reader, yaml_reader
 from juneau.control.api.manifest.source_locations import ManifestError
 
 CONFIG = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: a}\n"
@@ -20,13 +20,13 @@ def load(folder: Path, content: bytes | str) -> tuple[list[dict], list[str]]:
     """Return the objects and the warnings."""
     path, warnings = folder / "f.yaml", []
     path.write_bytes(content.encode() if isinstance(content, str) else content)
-    found = manifests.load([path], warnings.append)
+    found = manifest_reader.load([path], warnings.append)
     return [m.resource.to_json() for m in found], [text.replace(f"{folder}/", "") for text in warnings]
 
 
 def refused(text: str) -> str:
     with pytest.raises(ManifestError) as caught:
-        manifests.parse(text, "f")
+        manifest_reader.parse(text, "f")
     return str(caught.value)
 
 

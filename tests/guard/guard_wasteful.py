@@ -8,7 +8,7 @@ from typing import Any
 
 from guard_workloads import Handlers
 
-from juneau.netstack.aio.scheduler import Scheduler
+from juneau.netstack.aio.io_scheduler import Scheduler
 from juneau.netstack.types import TxPacket
 from juneau.packetplane.io.dispatcher import Dispatcher
 from juneau.packetplane.io.sender import Sender

@@ -19,18 +19,18 @@ from guard_workloads import STREAMS, Client, Handlers
 from null_plane import NullPlane
 from waiting import until
 
-from juneau.control import manifests
+from juneau.control import manifest_reader
 from juneau.control.api.installation import Installation
 from juneau.control.apply import apply
 from juneau.control.controllers.bootstrap import CONTROLLERS, bootstrap
 from juneau.control.controllers.manager import Manager
 from juneau.control.store.embedded import EmbeddedStore
-from juneau.lab.kube.core_kinds import LabAdmission
+from juneau.lab.kube.pod_service_emulation import LabAdmission
 from juneau.model.ids import Protocol
 from juneau.node.node import Node
 from juneau.node.sync.reconciler import NodeReconciler
 from juneau.services.dns.service import DnsService
-from juneau.services.udp_handlers import PacketRequest, Responder
+from juneau.services.udp_handler_runner import PacketRequest, Responder
 
 pytestmark = pytest.mark.interpreted
 
@@ -96,7 +96,7 @@ async def test_from_a_service_in_yaml_to_the_answer_for_its_name(tmp_path: Path)
     running = [asyncio.create_task(each.run()) for each in (manager, follower)]
     await until(lambda: bool(follower.progress()["idle"]))
     with recorded() as order:
-        for manifest in manifests.load([tmp_path]):
+        for manifest in manifest_reader.load([tmp_path]):
             await apply(store, manifest.resource)
         await manager.settled(store.latest)
         await until(lambda: len(list(node.registry.bindings())) == 2 and bool(node.view.services))

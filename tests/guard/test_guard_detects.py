@@ -13,7 +13,7 @@ from guard_counts import measure
 from guard_workloads import WORKLOADS
 from test_guard import exceeded
 
-from juneau.netstack.aio.scheduler import Scheduler
+from juneau.netstack.aio.io_scheduler import Scheduler
 from juneau.netstack.types import TxPacket
 from juneau.packetplane.io.dispatcher import Dispatcher
 from juneau.packetplane.io.sender import Sender

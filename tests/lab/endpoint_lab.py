@@ -28,7 +28,7 @@ from labcli import LabCli
 from manifest_text import ours
 from waiting import wait_until
 
-from juneau.control import manifests
+from juneau.control import manifest_reader
 from juneau.control.api.graph.objects import Objects
 from juneau.control.api.manifest.source_locations import Manifest
 from juneau.control.api.resources import R, Resource, VpcEndpoint
@@ -305,7 +305,7 @@ class EndpointLab:
 
 
 def _parsed(documents: Sequence[str]) -> list[Manifest]:
-    return manifests.parse("\n---\n".join(documents))
+    return manifest_reader.parse("\n---\n".join(documents))
 
 
 def _state(connecting: socket.socket) -> str:

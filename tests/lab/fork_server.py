@@ -34,7 +34,7 @@ _PRELOADED: Final = (
     "juneau.cli.main",
     "juneau.control.apply",
     "juneau.control.ipam_audit",
-    "juneau.control.manifests",
+    "juneau.control.manifest_reader",
     "juneau.control.store.client",
     "juneau.lab.control_plane",
     "juneau.lab.run_in_process",

@@ -41,7 +41,7 @@ from juneau.control.api.resources import (
 )
 from juneau.node.observe import client
 from juneau.packetplane.bpf.abi import ENDPOINT_MAP, EndpointKey
-from juneau.packetplane.maps import pinned
+from juneau.packetplane.maps import pinned_map_readers
 
 pytestmark = pytest.mark.root
 
@@ -239,7 +239,7 @@ def damage(lab: EndpointLab) -> None:
     """Remove the permission of `consumer` for shop-listed from the map."""
     vpc_id = lab.get(Vpc, "consumer").status.vpc_id
     key = EndpointKey(vpc_id, IPv4Address(cluster_ip(lab, "shop-listed")).packed).pack()
-    opened = pinned.open_map(lab.cli.settings.plane, ENDPOINT_MAP)
+    opened = pinned_map_readers.open_map(lab.cli.settings.plane, ENDPOINT_MAP)
     assert opened.delete(key)
     opened.close()
 

@@ -13,7 +13,7 @@ import pytest
 from labcli import TWO_VPCS, pod
 from waiting import until
 
-from juneau.control import manifests
+from juneau.control import manifest_reader
 from juneau.lab.lab import Lab
 from juneau.lab.settings import lab_settings
 from juneau.lab.state import find_pod
@@ -40,7 +40,7 @@ PODS = pod("blue", "blue", "10.80.0.10", COMMAND) + pod("green", "green", "10.80
 
 @pytest.fixture
 async def lab(tmp_path: Path) -> AsyncIterator[Lab]:
-    found = manifests.parse(TWO_VPCS + PODS)
+    found = manifest_reader.parse(TWO_VPCS + PODS)
     settings = lab_settings(f"t{secrets.token_hex(4)}", {"JUNEAU_STATE_DIR": str(tmp_path)})
     services: list[VirtualService] = load_services(
         [f"{HANDLERS}:{name}" for name in ("Handlers", "Blue", "Green")]

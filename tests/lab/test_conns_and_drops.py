@@ -14,7 +14,7 @@ import pytest
 from labcli import TWO_VPCS, LabCli, pod
 from waiting import until, wait_until
 
-from juneau.control import manifests
+from juneau.control import manifest_reader
 from juneau.lab.lab import Lab
 from juneau.lab.settings import lab_settings
 from juneau.node.observe.client import capture
@@ -136,7 +136,7 @@ def test_drops_all_shows_every_counter(shared: LabCli):
 
 
 async def test_stacks_have_an_observer_only_during_a_capture(tmp_path: Path):
-    found = manifests.parse(TWO_VPCS + PODS)
+    found = manifest_reader.parse(TWO_VPCS + PODS)
     settings = lab_settings(f"t{secrets.token_hex(4)}", {"JUNEAU_STATE_DIR": str(tmp_path)})
     lab = Lab(settings, found, load_services([f"{HANDLERS}:Handlers"]))
     with lab.state.locked():

@@ -25,9 +25,9 @@ from juneau.node.linux import conntrack, conntrack_quota
 from juneau.node.linux.netns import run_inside
 from juneau.node.observe import client
 from juneau.packetplane.bpf import abi
-from juneau.packetplane.flows import expiry
-from juneau.packetplane.maps import pinned
-from juneau.packetplane.maps.dry_run import TracePacket
+from juneau.packetplane.flows import expired_flow_gc
+from juneau.packetplane.maps import pinned_map_readers
+from juneau.packetplane.maps.packet_dry_run import TracePacket
 
 pytestmark = pytest.mark.root
 
@@ -63,7 +63,7 @@ class ConntrackLab:
         return [line for line in lines if "src=169.254.77." in line or "src=0.77." in line]
 
     def map(self, spec):
-        return closing(pinned.open_map(self.lab.cli.settings.plane, spec))
+        return closing(pinned_map_readers.open_map(self.lab.cli.settings.plane, spec))
 
     def charged(self):
         with self.map(abi.CONNTRACK_MAP) as charged:
@@ -220,7 +220,7 @@ def test_a_closed_connection_lasts_until_its_last_data_is_acknowledged(scene):
             server.sendall(b"last")
             server.shutdown(socket.SHUT_WR)
             wait_until(lambda: scene.flows()[0].state & abi.FlowState.CLOSED)
-            assert not expiry.is_expired(socket.IPPROTO_TCP, scene.flows()[0].state, 119 * 10**9)
+            assert not expired_flow_gc.is_expired(socket.IPPROTO_TCP, scene.flows()[0].state, 119 * 10**9)
         finally:
             scene.lab.run("blue", "nft", "delete table ip loss").check_returncode()
         assert client.recv(4) == b"last"

@@ -17,10 +17,10 @@ from manifest_text import ours, service, subnet, vpc
 from measurements import effort, measure
 from waiting import wait_until
 
-from juneau.control import manifests
+from juneau.control import manifest_reader
 from juneau.control.apply import apply
+from juneau.control.store.api_requests import SocketConnection
 from juneau.control.store.client import ApiStore
-from juneau.control.store.connection import SocketConnection
 
 pytestmark = pytest.mark.root
 
@@ -149,7 +149,7 @@ async def test_changes_become_visible(shared: LabCli):
                 for name, changes in CHANGES.items():
                     for text, expected in changes:
                         began = time.monotonic()
-                        for manifest in manifests.parse(text):
+                        for manifest in manifest_reader.parse(text):
                             await apply(store, manifest.resource)
                         async with asyncio.timeout(60):
                             line = await asyncio.to_thread(next, lines)

@@ -13,7 +13,7 @@ from manifest_text import subnet, vpc
 
 from juneau.control.api.resources import Service, Vpc
 from juneau.packetplane.bpf import abi
-from juneau.packetplane.maps import pinned
+from juneau.packetplane.maps import pinned_map_readers
 
 pytestmark = pytest.mark.root
 
@@ -44,7 +44,7 @@ def lab(tmp_path_factory):
 
 
 def opened(lab, spec):
-    return closing(pinned.open_map(lab.cli.settings.plane, spec))
+    return closing(pinned_map_readers.open_map(lab.cli.settings.plane, spec))
 
 
 def flood(to, sockets):

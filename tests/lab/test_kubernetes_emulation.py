@@ -9,7 +9,7 @@ import node_view as node_cluster
 import pytest
 from manifest_text import pod, service, subnet, vpc
 
-from juneau.control import manifests
+from juneau.control import manifest_reader
 from juneau.control.api import resources as res
 from juneau.control.api.installation import Installation
 from juneau.control.api.manifest.source_locations import ManifestError
@@ -19,8 +19,8 @@ from juneau.control.controllers.manager import Manager
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.control.store.interface import Refused
 from juneau.lab.control_plane import keep_running
-from juneau.lab.kube.core_kinds import RUNTIME_FINALIZER, EndpointSliceController, LabAdmission
-from juneau.lab.preflight import check, installation
+from juneau.lab.kube.pod_service_emulation import RUNTIME_FINALIZER, EndpointSliceController, LabAdmission
+from juneau.lab.manifest_validation import check, installation
 
 
 class Objects:
@@ -35,7 +35,7 @@ class Objects:
         ]
 
     async def create(self, *documents: str) -> None:
-        for manifest in manifests.parse("---\n".join(documents)):
+        for manifest in manifest_reader.parse("---\n".join(documents)):
             await self.store.create(manifest.resource)
         await self.settled()
 
@@ -200,13 +200,13 @@ BAD = {
 
 @pytest.mark.parametrize(("document", "cause"), BAD.values(), ids=BAD.keys())
 async def test_bad_services_and_pods_are_refused(objects: Objects, document: str, cause: str):
-    (found,) = manifests.parse(document)
+    (found,) = manifest_reader.parse(document)
     with pytest.raises(Refused, match=cause.split(" (")[0].replace("(", r"\(")):
         await objects.store.create(found.resource)
 
 
 def test_all_problems_of_the_manifests_are_found_at_once():
-    found = manifests.parse("---\n".join([vpc("blue"), subnet("a", "red"), service("s", "{}")]))
+    found = manifest_reader.parse("---\n".join([vpc("blue"), subnet("a", "red"), service("s", "{}")]))
     with pytest.raises(ManifestError) as caught:
         check(found, installation([], found))
     assert len(caught.value.problems) == 2

@@ -18,7 +18,7 @@ from waiting import wait_until
 
 from juneau.control.api.resources import EndpointSlice, NetworkPolicy, Pod, Service, Subnet
 from juneau.control.api.resources.core import BalancerAddress, BalancerStatus
-from juneau.lab.kube.core_kinds import NODE
+from juneau.lab.kube.pod_service_emulation import NODE
 from juneau.lab.settings import NODE_ADDRESS
 from juneau.node.features.health_check_ports import VPC_CONNECTIONS
 from juneau.node.observe import client

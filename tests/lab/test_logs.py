@@ -11,7 +11,7 @@ import pytest
 from labcli import TWO_VPCS, LabCli, pod
 from waiting import wait_until
 
-from juneau.lab.logs import LogFile, of_worker, since, workers
+from juneau.lab.log_reader import LogFile, of_worker, since, workers
 from juneau.node.base import logs
 
 TRACE = b"Traceback (most recent call last):\n  File x\n\nRuntimeError: on purpose\n"

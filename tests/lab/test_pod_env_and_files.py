@@ -7,7 +7,7 @@ from ipaddress import IPv4Address
 import pytest
 from workload_text import manifest, pod_spec
 
-from juneau.control import manifests
+from juneau.control import manifest_reader
 from juneau.control.api.graph.objects import Objects
 from juneau.lab.pods.env_and_files import InvalidReference, VolumeFile, expand
 from juneau.lab.pods.plan import PodPlan, make_plan
@@ -22,7 +22,9 @@ SOURCES = (
 
 def plan(spec: dict) -> PodPlan:
     objects = Objects()
-    *sources, pod = (each.resource for each in manifests.parse(SOURCES + manifest("Pod", "p", spec=spec)))
+    *sources, pod = (
+        each.resource for each in manifest_reader.parse(SOURCES + manifest("Pod", "p", spec=spec))
+    )
     for source in sources:
         objects.put(source)
     return make_plan(

@@ -8,13 +8,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 from manifest_text import pod
 
-from juneau.control import manifests
+from juneau.control import manifest_reader
 from juneau.control.api.resources import Pod
 from juneau.lab.pods.plan import PodPlan, make_plan, netns_prefix
 
 
 def plan(document: str, lab: str = "t") -> PodPlan:
-    (found,) = manifests.parse(document)
+    (found,) = manifest_reader.parse(document)
     assert isinstance(found.resource, Pod)
     return make_plan(found.resource, lab, IPv4Address("10.96.0.10"))
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from labcli import TWO_VPCS, LabCli, pod
 
-from juneau.lab.service_placement import share
+from juneau.lab.service_process_assignment import share
 from juneau.services import VirtualService
 from juneau.services.load import NODE_DAEMON, ServicePackage, ServiceReference, placed
 

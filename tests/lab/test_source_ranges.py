@@ -14,7 +14,7 @@ from juneau.control.api.resources import Pod, Service
 from juneau.control.api.resources.core import BalancerAddress, BalancerStatus
 from juneau.lab.settings import NODE_ADDRESS
 from juneau.packetplane.bpf import abi
-from juneau.packetplane.maps import pinned
+from juneau.packetplane.maps import pinned_map_readers
 
 pytestmark = pytest.mark.root
 
@@ -87,7 +87,7 @@ def test_a_list_without_a_matching_range_allows_nobody(lab, ranges):
 @pytest.mark.parametrize("spec", [abi.SOURCE_RANGE_MAP, abi.BALANCER_MAP], ids=lambda spec: spec.name)
 def test_a_missing_entry_fails_closed(lab, spec):
     allow(lab, only(lab, "inside"))
-    opened = pinned.open_map(lab.cli.settings.plane, spec)
+    opened = pinned_map_readers.open_map(lab.cli.settings.plane, spec)
     with lab.listen("web"):
         [(key, value)] = opened.items().items()
         opened.delete(key)

@@ -8,9 +8,9 @@ from gateway_lab import MANIFESTS, PUBLIC, WAIT_TIMEOUT_S
 from isolated_host import isolated_host
 from labcli import read_if_there
 
-from juneau.control import manifests
+from juneau.control import manifest_reader
 from juneau.lab.lab import Lab
-from juneau.lab.network import namespaces, uplink
+from juneau.lab.network import namespaces, slirp_egress
 from juneau.lab.settings import LabSettings
 from juneau.lab.state import LabError, find_pod
 from juneau.node.linux.netns import run_inside
@@ -18,17 +18,17 @@ from juneau.node.linux.netns import run_inside
 
 @pytest.mark.parametrize("is_open", [False, True])
 def test_a_gateway_without_an_uplink_gets_a_warning(is_open):
-    lab = Lab(LabSettings(uplink=is_open), manifests.parse(MANIFESTS), [])
+    lab = Lab(LabSettings(uplink=is_open), manifest_reader.parse(MANIFESTS), [])
     assert sum("--uplink" in line for line in lab.warnings) == (0 if is_open else 2)
 
 
 def test_a_missing_or_failing_program_is_named(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(LabError, match="apt install slirp4netns"):
-        uplink.Uplink().connect(tmp_path)
+        slirp_egress.Uplink().connect(tmp_path)
     (tmp_path / "slirp4netns").write_text("#!/bin/sh\necho no tun >&2\n")
     (tmp_path / "slirp4netns").chmod(0o755)
-    failing = uplink.Uplink()
+    failing = slirp_egress.Uplink()
     with pytest.raises(LabError, match="slirp4netns: no tun"):
         failing.connect(tmp_path)
     failing.close()

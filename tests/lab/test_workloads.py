@@ -9,7 +9,7 @@ import pytest
 from waiting import until
 from workload_text import pod_spec, workload
 
-from juneau.control import manifests
+from juneau.control import manifest_reader
 from juneau.control.api import resources as res
 from juneau.control.apply import apply
 from juneau.control.store.embedded import EmbeddedStore
@@ -32,7 +32,7 @@ class WorkloadCluster:
         return set(self.pods)
 
     async def apply(self, text: str) -> set[str]:
-        for each in manifests.parse(text):
+        for each in manifest_reader.parse(text):
             await apply(self.store, each.resource)
         return await self.settled()
 

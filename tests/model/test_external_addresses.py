@@ -4,7 +4,7 @@ from ipaddress import IPv4Address, IPv4Network
 
 import pytest
 
-from juneau.model import external_addresses
+from juneau.model import egress_destinations
 from juneau.model.addressing import gateway_mac
 from juneau.model.cluster import (
     ClusterView,
@@ -17,7 +17,7 @@ from juneau.model.cluster import (
     Subnet,
     Vpc,
 )
-from juneau.model.external_addresses import AddressOwner
+from juneau.model.egress_destinations import AddressOwner
 from juneau.model.policy import API_SERVER
 
 A, N = IPv4Address, IPv4Network
@@ -66,19 +66,19 @@ def view_of(items):
 )
 def test_the_list_and_the_lookup_agree(address, owner):
     view = view_of(ITEMS)
-    assert external_addresses.owner_of(view, A(address)) == owner
-    listed = next((each.owner for each in external_addresses.ranges(view) if A(address) in each.cidr), None)
+    assert egress_destinations.owner_of(view, A(address)) == owner
+    listed = next((each.owner for each in egress_destinations.ranges(view) if A(address) in each.cidr), None)
     assert listed == (None if owner is AddressOwner.NODE else owner)
 
 
 def test_the_list_is_incomplete_without_the_api_server_or_the_pod_cidr():
-    assert external_addresses.is_known(view_of(ITEMS))
+    assert egress_destinations.is_known(view_of(ITEMS))
     for kind in (Service, Subnet):
-        assert not external_addresses.is_known(view_of(item for item in ITEMS if not isinstance(item, kind)))
+        assert not egress_destinations.is_known(view_of(item for item in ITEMS if not isinstance(item, kind)))
 
 
 def test_whatever_python_does_not_call_global_is_blocked():
     constants = IPv4Address._constants
     for cidr in (*constants._private_networks, constants._public_network):
-        assert any(map(cidr.subnet_of, (*external_addresses.PRIVATE, *external_addresses.SPECIAL))), cidr
-    assert not any(cidr[1].is_global for cidr in external_addresses.PRIVATE)
+        assert any(map(cidr.subnet_of, (*egress_destinations.PRIVATE, *egress_destinations.SPECIAL))), cidr
+    assert not any(cidr[1].is_global for cidr in egress_destinations.PRIVATE)

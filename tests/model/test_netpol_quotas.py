@@ -15,8 +15,8 @@ from juneau.control.api.conversion.policy_size import size_of
 from juneau.model.ids import Protocol
 from juneau.model.interruptible_work import finish
 from juneau.model.netpol import class_grants, vpc_rules
+from juneau.model.netpol.compiled_policy_parts import Layer
 from juneau.model.netpol.peer_classes import peer_key_of
-from juneau.model.netpol.policy_parts import Layer
 from juneau.model.netpol.rule_sets import RuleSets
 from juneau.model.netpol.semantics import NAME_LABEL, Direction, PolicyPod, PortName
 from juneau.packetplane.maps.policy import entries_of

@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager, contextmanager
 from plane_harness import PYTHON, PlaneHarness, Pod, within
 
 from juneau.packetplane.bpf import abi
-from juneau.packetplane.maps import pinned
+from juneau.packetplane.maps import pinned_map_readers
 
 PORT, TARGET = 7000, 7070
 """Of the Services in these tests, and of their backends."""
@@ -97,7 +97,7 @@ def ask(client: Pod, ip: str, size: int = 1) -> list[str]:
 
 
 def flows(found: PlaneHarness) -> list[tuple[abi.EndpointFlowKey, abi.EndpointFlowValue]]:
-    opened = pinned.open_map(found.settings, abi.ENDPOINT_FLOW_MAP)
+    opened = pinned_map_readers.open_map(found.settings, abi.ENDPOINT_FLOW_MAP)
     try:
         raw = opened.items()
     finally:

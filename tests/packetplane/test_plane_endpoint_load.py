@@ -15,7 +15,7 @@ from plane_raw_sockets import ACK, RST, SYN, Wire, settle
 from waiting import wait_until
 
 from juneau.packetplane.bpf import abi
-from juneau.packetplane.maps import pinned
+from juneau.packetplane.maps import pinned_map_readers
 
 pytestmark = pytest.mark.root
 
@@ -98,7 +98,8 @@ def take_all_ports(scene: Tenants) -> None:
     specs = abi.ENDPOINT_FLOW_MAP, abi.ENDPOINT_REPLY_MAP, abi.ENDPOINT_LOAD_MAP
     with ExitStack() as stack:
         opened, replies, loads = (
-            stack.enter_context(closing(pinned.open_map(scene.world.settings, spec))) for spec in specs
+            stack.enter_context(closing(pinned_map_readers.open_map(scene.world.settings, spec)))
+            for spec in specs
         )
         [(key, value)] = opened.items().items()
         for port in NODE_PORTS:

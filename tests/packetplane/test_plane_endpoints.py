@@ -17,7 +17,7 @@ from plane_harness import GATEWAY_MAC, PlaneHarness, Pod, world
 from juneau.model.cluster import Subnet
 from juneau.model.ids import TenantId
 from juneau.packetplane.bpf import abi
-from juneau.packetplane.maps import pinned
+from juneau.packetplane.maps import pinned_map_readers
 
 pytestmark = pytest.mark.root
 
@@ -354,7 +354,7 @@ def test_when_no_source_port_is_free_it_is_counted_and_ends_by_itself(scene: Sce
     flood(scene.client, TO_PROVIDER, range(500, 20_500))
     after = scene.world.counts()
     assert after["no_source_port"] > before["no_source_port"]
-    opened = pinned.open_map(scene.world.settings, abi.ENDPOINT_FLOW_MAP)
+    opened = pinned_map_readers.open_map(scene.world.settings, abi.ENDPOINT_FLOW_MAP)
     for key, value in opened.items().items():  # as if a minute had passed
         opened.set(key, value[:-8] + bytes(8))
     opened.close()

@@ -24,7 +24,7 @@ from juneau.packetplane import Nic, PlaneError, PlaneSettings, tc_filters
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.bpf.maps import open_pin
 from juneau.packetplane.io.tap import claim
-from juneau.packetplane.maps import pinned
+from juneau.packetplane.maps import pinned_map_readers
 from juneau.packetplane.plane import PacketPlane, cleanup
 
 pytestmark = pytest.mark.root
@@ -62,7 +62,7 @@ def kernel_objects(made: PlaneHarness) -> list[str]:
 
 
 def map_keys(settings: PlaneSettings, spec: abi.MapSpec) -> set[bytes]:
-    opened = pinned.open_map(settings, spec)
+    opened = pinned_map_readers.open_map(settings, spec)
     try:
         return set(opened.keys())
     finally:
@@ -114,7 +114,7 @@ def test_maps_of_another_layout_are_replaced() -> None:
         made.plane.close(keep_pins=True)
         larger = replace(made.settings, flow_entries=128)
         plane = PacketPlane.open(larger)
-        flows = pinned.open_map(larger, abi.FLOW_MAP)
+        flows = pinned_map_readers.open_map(larger, abi.FLOW_MAP)
         assert flows.max_entries == 128
         flows.close()
         plane.close()
@@ -282,7 +282,7 @@ def test_counters_and_flows_are_readable_from_the_pinned_maps(shared: PlaneHarne
 
 def test_opening_a_map_without_a_plane_raises_an_error() -> None:
     with pytest.raises(PlaneError, match="is the plane up"):
-        pinned.open_map(new_settings(), abi.FLOW_MAP)
+        pinned_map_readers.open_map(new_settings(), abi.FLOW_MAP)
 
 
 def test_descriptors_of_pinned_maps_are_closed_on_exec(shared: PlaneHarness) -> None:
@@ -302,7 +302,7 @@ def test_a_missing_interface_is_reported_and_the_others_work(shared: PlaneHarnes
 def test_apply_repairs_maps_and_filters_that_others_changed(shared: PlaneHarness) -> None:
     shared.bind(SPEC)
     wanted = map_keys(shared.settings, abi.VIRTUAL_SERVICE_MAP)
-    services = pinned.open_map(shared.settings, abi.VIRTUAL_SERVICE_MAP)
+    services = pinned_map_readers.open_map(shared.settings, abi.VIRTUAL_SERVICE_MAP)
     for key in wanted:
         services.delete(key)
     services.set(abi.VirtualServiceKey(9, bytes(4), 1, 6).pack(), bytes(abi.VIRTUAL_SERVICE_MAP.value_size))

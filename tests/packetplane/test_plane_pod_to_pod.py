@@ -13,7 +13,7 @@ from plane_two_vpcs import ONE, OTHER, TwoVpcs
 
 from juneau.packetplane import RouteType
 from juneau.packetplane.bpf import abi
-from juneau.packetplane.maps import pinned
+from juneau.packetplane.maps import pinned_map_readers
 
 pytestmark = pytest.mark.root
 
@@ -48,7 +48,7 @@ def counter_changes(vpcs: TwoVpcs, *frames: bytes) -> dict[str, int]:
 @contextmanager
 def changed_entry(vpcs: TwoVpcs, spec: abi.MapSpec, key: bytes, value: bytes | None) -> Iterator[None]:
     """Replace or delete a map entry temporarily, as only a bug or a race could do."""
-    opened = pinned.open_map(vpcs.world.settings, spec)
+    opened = pinned_map_readers.open_map(vpcs.world.settings, spec)
     before = opened.get(key)
     try:
         opened.delete(key) if value is None else opened.set(key, value)

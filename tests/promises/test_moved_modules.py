@@ -38,9 +38,9 @@ def test_an_old_name_is_the_same_module_and_warns(old, new):
 def test_the_warning_names_the_line_of_the_user(program):
     command = [sys.executable, "-c", f"{program}; print(it.__module__)"]
     done = subprocess.run(command, capture_output=True, text=True, check=True)
-    assert done.stdout == "juneau.services.runtime.host\n"
+    assert done.stdout == "juneau.services.runtime.service_host\n"
     assert done.stderr.startswith("<string>:1: DeprecationWarning: juneau.services.host is deprecated")
 
 
 def test_a_log_level_for_an_old_name_reaches_the_module():
-    assert logs.levels("juneau.services.host=debug")["juneau.services.runtime.host"] == logging.DEBUG
+    assert logs.levels("juneau.services.host=debug")["juneau.services.runtime.service_host"] == logging.DEBUG

@@ -18,10 +18,10 @@ from manifest_text import pod, service, subnet, vpc
 from measurements import measure
 from scraped_metrics import scrape, total
 
-from juneau.control import manifests
+from juneau.control import manifest_reader
 from juneau.control.api.resources import Pod
+from juneau.control.store.api_requests import SocketConnection
 from juneau.control.store.client import ApiStore
-from juneau.control.store.connection import SocketConnection
 from juneau.lab.network import namespaces
 from juneau.lab.pods.plan import _netns_name
 from juneau.node.linux.netns import run_inside
@@ -49,7 +49,7 @@ class Tenants:
 
     async def create(self, texts: Iterable[str]) -> None:
         for text in texts:
-            await self.store.create(manifests.parse(text)[0].resource)
+            await self.store.create(manifest_reader.parse(text)[0].resource)
 
     async def add(self, vpcs: range) -> range:
         """Add VPCs with the same addresses. Return their Subnets once all services are bound there."""
@@ -115,7 +115,7 @@ async def time_changes(tenants: Tenants) -> list[float]:
     """Return the milliseconds from the request for a new Service until a Pod gets its address."""
     found = []
     for number in range(CHANGES):
-        (manifest,) = manifests.parse(service(f"new{number}", vpc="v0"))
+        (manifest,) = manifest_reader.parse(service(f"new{number}", vpc="v0"))
         ask = partial(tenants.inside, "s0", partial(tenants.resolves, "s0", f"new{number}.default.svc"))
         assert not ask()
         began = time.monotonic()

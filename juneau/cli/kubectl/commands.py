@@ -13,8 +13,7 @@ from typing import Annotated, Final
 
 import typer
 
-from juneau.cli.console import FAILED, USAGE, Format, OutputOption, emit_json, fail
-from juneau.cli.dns import VpcOption, type_number
+from juneau.cli.dns_debug_commands import VpcOption, type_number
 from juneau.cli.kubectl import describe as objects
 from juneau.cli.kubectl import (
     describe_as_tenant,
@@ -27,6 +26,7 @@ from juneau.cli.kubectl.cluster_client import SYSTEM, Cluster, ClusterError, For
 from juneau.cli.kubectl.findings_report import report
 from juneau.cli.kubectl.sysdump import write
 from juneau.cli.kubectl.trace import Trace, cannot_send
+from juneau.cli.terminal_output import FAILED, USAGE, Format, OutputOption, emit_json, fail
 from juneau.control.api.discovery.kind_names import UnknownKind, find_kind
 from juneau.control.api.resources import Node, Pod, Subnet, Vpc
 from juneau.control.ipam_audit import open_vpcs

@@ -10,7 +10,7 @@ from juneau.cli.kubectl.cluster_client import Cluster
 from juneau.cli.kubectl.findings_report import Fact
 from juneau.control.api.resources import Pod
 from juneau.model.cluster import DEFAULT_SUBNET
-from juneau.model.netpol.denial_reasons import REASONS
+from juneau.model.netpol.denial_event_reasons import REASONS
 
 _LISTED: Final = 5
 

@@ -25,11 +25,11 @@ from juneau.control.api.conversion.service_access import service_of, vpc_of
 from juneau.control.api.discovery.printer_columns import rows
 from juneau.control.api.graph.references import REFERENCES
 from juneau.control.api.installation import SERVICE_CIDR_HINT
-from juneau.control.api.ipam.pod_cidrs import POD_CIDR_HINT
+from juneau.control.api.ipam.pod_cidr_coverage import POD_CIDR_HINT
 from juneau.control.api.resources import Pod, Resource, Service, Subnet, Vpc, VpcEndpoint
 from juneau.model import policy
 from juneau.model.cluster import DEFAULT_VPC
-from juneau.model.tenancy import TRUSTING
+from juneau.model.tenant_trust import TRUSTING
 
 _AUDITED: Final[tuple[type[Resource], ...]] = (
     res.Node,

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import Any, Final, TypeVar
 
-from juneau.cli.kubectl import conditions, describe, pod_checks, service_checks, service_exposure
+from juneau.cli.kubectl import condition_findings, describe, pod_checks, service_checks, service_exposure
 from juneau.cli.kubectl.cluster_client import Cluster, Forbidden, full_name
 from juneau.cli.kubectl.findings_report import UNSEEN, Fact, Finding
 from juneau.cli.kubectl.pod_readiness import has_ended
@@ -164,9 +164,9 @@ def _service(own: RestrictedCluster, service: Service) -> list[Finding]:
         service_checks.misspelt_annotations(service), service_checks.unknown_consumers(own, service)
     )
     if problem := service.problem:
-        found.append(conditions.of_service(service, problem))
+        found.append(condition_findings.of_service(service, problem))
     elif (node_ports := service.condition(NODE_PORTS)) and node_ports.status == "False":
-        found.append(conditions.of_service(service, node_ports))
+        found.append(condition_findings.of_service(service, node_ports))
     if problem is None or problem.reason not in _WITHOUT_VPC:
         found += _allowed(
             service_checks.backends(own, service), service_exposure.denied_clients(own, service)

@@ -7,13 +7,13 @@ from typing import Any, NamedTuple
 
 from dnslib import QTYPE, DNSRecord
 
-from juneau.cli.kubectl import conditions, legacy_messages, object_checks
+from juneau.cli.kubectl import condition_findings, legacy_status_parser, object_checks
 from juneau.cli.kubectl.cluster_client import Cluster
 from juneau.cli.kubectl.findings_report import Fact, Finding
 from juneau.control.api import resources as res
 from juneau.control.api.manifest.source_locations import did_you_mean
 from juneau.control.api.resources import Pod
-from juneau.model.dns_origin import DnsOrigin, OriginKind
+from juneau.model.dns_answer_source import DnsOrigin, OriginKind
 
 
 class DnsResult(NamedTuple):
@@ -55,7 +55,7 @@ def resolve(cluster: Cluster, pod: Pod, name: str, qtype: int = QTYPE.A) -> DnsR
         for full, found in zip(group, replies, strict=True):
             records = DNSRecord.parse(bytes.fromhex(found["message"])).rr
             origins = [DnsOrigin(o["kind"], o["text"], o["zone"]) for o in found.get("origins", ())]
-            origins = origins or legacy_messages.dns_origins(found["source"])
+            origins = origins or legacy_status_parser.dns_origins(found["source"])
             answers[full] = DnsResult(full, found["rcode"], found["source"], records, origins)
             if answers[full].has(qtype):
                 return answers[full]
@@ -125,12 +125,12 @@ def _private(cluster: Cluster, pod: Pod, answer: DnsResult) -> Iterator[Finding]
     name, objects = answer.name.lower().rstrip("."), cluster.objects
     for endpoint in objects.named(res.VpcEndpoint, cluster.vpc_of(pod), name):
         if not (endpoint.status.address and endpoint.status.is_true("ServiceAccepted")):
-            yield from conditions.not_ready(cluster, endpoint)
+            yield from condition_findings.not_ready(cluster, endpoint)
     if answer.origin.zone and (zone := cluster.get(res.DNSZone, answer.origin.zone)):
         host = name.removesuffix(zone.spec.domain).rstrip(".") or res.APEX
         records = objects.named(res.DNSRecord, zone.name, host)
         oldest = [each for each in records if not any(other.is_older_than(each) for other in records)]
-        problems = (list(conditions.not_ready(cluster, each)) for each in (zone, *oldest))
+        problems = (list(condition_findings.not_ready(cluster, each)) for each in (zone, *oldest))
         yield from next(filter(None, problems), ())
 
 

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 import typer
 
-from juneau.cli.console import FAILED, Format, aligned, emit_json
+from juneau.cli.terminal_output import FAILED, Format, aligned, emit_json
 from juneau.control.api.manifest.source_locations import printable
 
 Fact: TypeAlias = tuple[str, str]

@@ -6,7 +6,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from ipaddress import IPv4Address
 from typing import Any, Final
 
-from juneau.cli.kubectl import conditions, legacy_messages, pod_checks, service_checks, system_pod_checks
+from juneau.cli.kubectl import (
+    condition_findings,
+    legacy_status_parser,
+    pod_checks,
+    service_checks,
+    system_pod_checks,
+)
 from juneau.cli.kubectl.cluster_client import Cluster
 from juneau.cli.kubectl.findings_report import Finding
 from juneau.control.api import resources as res
@@ -35,20 +41,20 @@ def check(cluster: Cluster, resource: Resource) -> Iterator[Finding]:
         case res.VpcEndpoint():
             yield from service_checks.of_endpoint(cluster, resource)
         case res.RouteTable() | res.TransitGatewayRouteTable():
-            yield from conditions.not_ready(cluster, resource)
-            for route in () if conditions.is_outdated(resource) else resource.status.routes:
-                if route.state != "Active" and not conditions.drops_on_request(resource, route):
-                    yield conditions.of_route(cluster, resource, route)
+            yield from condition_findings.not_ready(cluster, resource)
+            for route in () if condition_findings.is_outdated(resource) else resource.status.routes:
+                if route.state != "Active" and not condition_findings.drops_on_request(resource, route):
+                    yield condition_findings.of_route(cluster, resource, route)
         case res.AllocationPool():
             ready = resource.status.condition("Ready")
             owner = resource.owners[0] if resource.owners and ready and ready.reason == "Exhausted" else None
             what = f"{owner.kind} {owner.name} has no free address" if owner else ""
-            yield from conditions.not_ready(cluster, resource, what)
+            yield from condition_findings.not_ready(cluster, resource, what)
         case res.NetworkInterface():
-            yield from conditions.not_ready(cluster, resource)
-            yield from conditions.not_allowed(resource, str(resource))
+            yield from condition_findings.not_ready(cluster, resource)
+            yield from condition_findings.not_allowed(resource, str(resource))
         case res.CustomResource():
-            yield from conditions.not_ready(cluster, resource)
+            yield from condition_findings.not_ready(cluster, resource)
 
 
 def of_node(cluster: Cluster, traced: Mapping[str, Any], addresses: Sequence[str] = ()) -> Finding:
@@ -57,7 +63,7 @@ def of_node(cluster: Cluster, traced: Mapping[str, Any], addresses: Sequence[str
     for in_lab, here in _IN_A_CLUSTER.items():
         advice = advice.replace(in_lab, here)
     awaited = _awaited_by_blackhole(cluster, traced, addresses)
-    return conditions.followed(cluster, Finding(traced["cause"], advice), awaited)
+    return condition_findings.followed(cluster, Finding(traced["cause"], advice), awaited)
 
 
 def _awaited_by_blackhole(
@@ -65,16 +71,16 @@ def _awaited_by_blackhole(
 ) -> res.Key | None:
     """Return the object that a route waits for, if that route drops the traced packet or its reply."""
     if not traced.get("reason"):
-        return legacy_messages.awaited_by_route(f"{traced['cause']}: {traced['advice']}")
+        return legacy_status_parser.awaited_by_route(f"{traced['cause']}: {traced['advice']}")
     table = _about(cluster, traced) if traced["reason"] == Reason.BLACKHOLE else None
-    if isinstance(table, conditions.AnyTable):
+    if isinstance(table, condition_findings.AnyTable):
         for address in map(IPv4Address, addresses):
-            matching: list[conditions.AnyRoute] = [
+            matching: list[condition_findings.AnyRoute] = [
                 each for each in table.status.routes if address in each.dst
             ]
             route = max(matching, key=lambda each: each.dst.prefixlen, default=None)
             if route is not None and route.state != "Active":
-                return conditions.awaited_by_route(cluster, table, route)
+                return condition_findings.awaited_by_route(cluster, table, route)
     return None
 
 
@@ -115,4 +121,4 @@ def root_causes(
 
 
 def _not_ready(cluster: Cluster, resources: list[Resource]) -> list[Finding]:
-    return [finding for each in resources for finding in conditions.not_ready(cluster, each)]
+    return [finding for each in resources for finding in condition_findings.not_ready(cluster, each)]

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, Final
 
-from juneau.cli.kubectl import conditions, system_pod_checks
+from juneau.cli.kubectl import condition_findings, system_pod_checks
 from juneau.cli.kubectl.cluster_client import SYSTEM, Cluster, Forbidden
 from juneau.cli.kubectl.findings_report import Finding
 from juneau.cli.kubectl.pod_readiness import has_ended, state
@@ -35,7 +35,7 @@ def check(cluster: Cluster, pod: Pod) -> Iterator[Finding]:
 def inside(cluster: Cluster, pod: Pod) -> Iterator[Finding]:
     """Yield the problems of a Pod that is meant for a Subnet."""
     if interface := interface_of(cluster, pod):
-        yield from conditions.not_allowed(interface, str(pod))
+        yield from condition_findings.not_allowed(interface, str(pod))
     yield from no_address(cluster, pod)
     if cluster.vpc_of(pod) != DEFAULT_VPC and pod.spec.node_name:
         yield from system_pod_checks.daemon(cluster, pod.spec.node_name)
@@ -118,7 +118,7 @@ def no_address(cluster: Cluster, pod: Pod) -> Iterator[Finding]:
         )
         yield Finding(f"{what}: it has got {pod.status.pod_ip} from another network", advice)
     elif not pod.status.pod_ip:
-        yield from conditions.not_ready(cluster, interface, what)
+        yield from condition_findings.not_ready(cluster, interface, what)
 
 
 def not_started(cluster: Cluster, pod: Pod) -> Iterator[Finding]:

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Final
 
-from juneau.cli.kubectl import conditions, pod_checks, service_exposure, system_pod_checks
+from juneau.cli.kubectl import condition_findings, pod_checks, service_exposure, system_pod_checks
 from juneau.cli.kubectl.cluster_client import Cluster
 from juneau.cli.kubectl.findings_report import Finding
 from juneau.cli.kubectl.pod_readiness import containers, has_ended, state
 from juneau.cli.kubectl.typo_hints import SIMILAR, mistakes, similarity
 from juneau.control.api import resources as res
-from juneau.control.api.admission import ingress
+from juneau.control.api.admission import vpc_ingress
 from juneau.control.api.manifest.source_locations import did_you_mean
 from juneau.control.api.resources import ANNOTATION, Pod, Service
 from juneau.model import policy
@@ -29,11 +29,11 @@ def check(cluster: Cluster, service: Service) -> Iterator[Finding]:
         yield from _no_owner(cluster, service)
         return
     if (problem := service.problem) and problem.reason in ("OutsideServiceCIDR", *NOT_ALLOWED):
-        yield conditions.of_service(service, problem)
+        yield condition_findings.of_service(service, problem)
     if not policy.has_service_routing(owner.spec) and (owner.name != DEFAULT_VPC or service.shared):
         cause = f"{service} belongs to {owner}, which has no Service routing"
         yield Finding(cause, f"set spec.service.consume: true in {owner}")
-    if closed := ingress.closed(cluster.objects, service):
+    if closed := vpc_ingress.closed(cluster.objects, service):
         yield Finding(f"{service}: {closed.cause}", closed.hint)
     yield from backends(cluster, service)
     yield from service_exposure.denied_clients(cluster, service)
@@ -99,7 +99,7 @@ def of_endpoint(cluster: Cluster, endpoint: res.VpcEndpoint) -> Iterator[Finding
     service = cluster.get(Service, wanted.name, wanted.namespace) if lacks_backend else None
     is_carried = service is not None and any(policy.is_carried(port.protocol) for port in service.spec.ports)
     deeper = list(backends(cluster, service)) if service and is_carried else []
-    yield from deeper or conditions.not_ready(cluster, endpoint)
+    yield from deeper or condition_findings.not_ready(cluster, endpoint)
 
 
 # Backends

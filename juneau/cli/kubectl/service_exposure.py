@@ -10,15 +10,15 @@ from juneau.cli.kubectl.cluster_client import Cluster, Forbidden
 from juneau.cli.kubectl.findings_report import Fact, Finding
 from juneau.cli.kubectl.pod_readiness import has_ended
 from juneau.control.api import resources as res
-from juneau.control.api.admission.ingress import SERVICE_SUFFIX
+from juneau.control.api.admission.vpc_ingress import SERVICE_SUFFIX
 from juneau.control.api.conversion.network_policies import member_of, policy_of
 from juneau.control.api.resources import NetworkPolicy, Pod, Service, Subnet, Vpc
 from juneau.control.api.resources.core import NODE_PORTS, ServicePort
 from juneau.model.cluster import DEFAULT_VPC
 from juneau.model.ids import Protocol
 from juneau.model.interruptible_work import finish
-from juneau.model.netpol.rule_text import ingress_rule
 from juneau.model.netpol.semantics import Block, Direction, Policy, PolicyFlow
+from juneau.model.netpol.suggested_rule import ingress_rule
 from juneau.model.policy import is_carried
 
 _CONTROLLER: Final = "an ingress controller"

@@ -6,7 +6,6 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
-from juneau.cli.console import PARTLY_TRACED
 from juneau.cli.kubectl import (
     dns_query,
     object_checks,
@@ -19,6 +18,7 @@ from juneau.cli.kubectl.cluster_client import Cluster, ClusterError
 from juneau.cli.kubectl.describe import place
 from juneau.cli.kubectl.findings_report import Fact, Finding
 from juneau.cli.kubectl.pod_readiness import has_ended
+from juneau.cli.terminal_output import PARTLY_TRACED
 from juneau.control.api.resources import ANNOTATION, Node, Pod, Service
 from juneau.model.cluster import DEFAULT_VPC
 from juneau.node.features.causes import BY_SERVICE

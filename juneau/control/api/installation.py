@@ -10,8 +10,8 @@ from typing import Any, Final
 
 from juneau.model.addressing import InstalledService
 from juneau.model.cluster import CLUSTER_DOMAIN
-from juneau.model.settings import InvalidSettings, ServerNotAllowed, ServiceSettings, read
-from juneau.model.tenancy import TRUSTING, Tenancy
+from juneau.model.tenant_trust import TRUSTING, Tenancy
+from juneau.model.virtual_service_settings import InvalidSettings, ServerNotAllowed, ServiceSettings, read
 
 log = logging.getLogger(__name__)
 

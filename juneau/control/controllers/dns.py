@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from juneau.control.api.admission.private_dns import full_name
-from juneau.control.api.conversion import private_dns
+from juneau.control.api.conversion import dns_name_conflicts
 from juneau.control.api.resources import (
     Condition,
     DNSRecord,
@@ -36,7 +36,7 @@ class DNSZoneController(Controller[DNSZone]):
     def _state(self, zone: DNSZone) -> Condition:
         if missing := self.missing(Key("Vpc", zone.spec.vpc)):
             return missing
-        if older := private_dns.older_zone(self.objects, zone):
+        if older := dns_name_conflicts.older_zone(self.objects, zone):
             text = f"{older} has the domain {zone.spec.domain} too and is older: delete one of the two"
             return ready(False, "DuplicateZone", text)
         return ready(True, "Ready")
@@ -61,8 +61,8 @@ class DNSRecordController(Controller[DNSRecord]):
 
     async def reconcile(self, record: DNSRecord) -> None:
         try:
-            found = await private_dns.addresses(self.objects, record, self._vpc(record))
-        except private_dns.UnusableRecord as error:
+            found = await dns_name_conflicts.addresses(self.objects, record, self._vpc(record))
+        except dns_name_conflicts.UnusableRecord as error:
             await self.report(record, ready(False, error.reason, str(error)), addresses=())
         else:
             await self.report(record, ready(True, "Ready"), addresses=tuple(map(str, found)))
@@ -72,15 +72,17 @@ class DNSRecordController(Controller[DNSRecord]):
         name = record.spec.zone
         zone = self.objects.get(DNSZone, name)
         if zone is None:
-            raise private_dns.UnusableRecord("ZoneNotFound", f"DNSZone {name} does not exist: create it")
+            raise dns_name_conflicts.UnusableRecord(
+                "ZoneNotFound", f"DNSZone {name} does not exist: create it"
+            )
         if zone.is_deleted or not zone.status.is_true("Ready"):
-            raise private_dns.UnusableRecord(
+            raise dns_name_conflicts.UnusableRecord(
                 "ZoneNotReady", f"DNSZone {name} is not ready: see its conditions"
             )
         # Admission skips this check if the record was created before its zone.
         for refusal in full_name(self.objects, record, self.installation):
-            raise private_dns.UnusableRecord("InvalidName", refusal.message)
-        if older := private_dns.older_record(self.objects, record):
+            raise dns_name_conflicts.UnusableRecord("InvalidName", refusal.message)
+        if older := dns_name_conflicts.older_record(self.objects, record):
             text = f"{older} has the name {record.spec.name} too and is older: delete one of the two"
-            raise private_dns.UnusableRecord("DuplicateRecord", text)
+            raise dns_name_conflicts.UnusableRecord("DuplicateRecord", text)
         return zone.spec.vpc

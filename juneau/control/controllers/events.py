@@ -9,7 +9,7 @@ import asyncio
 from typing import Any, Final
 from uuid import uuid4
 
-from juneau.control.api.ipam.pod_cidrs import PODS_IN_RANGE
+from juneau.control.api.ipam.pod_cidr_coverage import PODS_IN_RANGE
 from juneau.control.api.resources import (
     USER_KINDS,
     Condition,
@@ -20,7 +20,7 @@ from juneau.control.api.resources import (
 )
 from juneau.control.api.resources.core import NODE_PORTS
 from juneau.control.api.resources.network_interface import NAMESPACE_ALLOWED
-from juneau.control.store.connection import Connection
+from juneau.control.store.api_requests import Connection
 from juneau.control.store.events import write_event
 
 _PAUSE_S: Final = 1.0

@@ -14,7 +14,7 @@ from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any, Final
 
-from juneau.control.store.connection import Connection, timestamp
+from juneau.control.store.api_requests import Connection, timestamp
 from juneau.control.store.interface import AlreadyExists, Conflict, NotFound, StoreError
 
 log = logging.getLogger(__name__)

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from juneau.control.api.graph.objects import only_status_differs
 from juneau.control.api.graph.references import targets
-from juneau.control.api.graph.tenant import tenant_of
+from juneau.control.api.graph.tenant_attribution import tenant_of
 from juneau.control.api.installation import Installation
 from juneau.control.api.resources import ALL, CustomResource, Key, NetworkPolicy, Resource, is_namespaced
 from juneau.control.controllers.base import Controller, TryAgain, ready

@@ -13,13 +13,13 @@ from uuid import uuid4
 from aiohttp import web
 
 from juneau.control.api.installation import Installation
-from juneau.control.connection_quota import RUNNER_OPTIONS, ConnectionQuota, QuotaListener
 from juneau.control.controllers.bootstrap import CONTROLLERS, bootstrap
 from juneau.control.controllers.events import ConditionEventRecorder
 from juneau.control.controllers.leader_election import ElectionTimings, LeaderElection
 from juneau.control.controllers.manager import Manager
+from juneau.control.http_connection_limits import RUNNER_OPTIONS, ConnectionQuota, QuotaListener
+from juneau.control.store.api_requests import Connection
 from juneau.control.store.client import ApiStore
-from juneau.control.store.connection import Connection
 from juneau.control.store.interface import StoreError
 
 log = logging.getLogger(__name__)

@@ -7,7 +7,7 @@ from ipaddress import IPv4Address
 from typing import Any
 
 from juneau.control.api import generated_names
-from juneau.control.api.admission import cidr_overlaps, cluster_cidrs, networks, service_settings
+from juneau.control.api.admission import cidr_overlaps, cluster_cidrs, networks, virtual_service_settings
 from juneau.control.api.graph.cidr_index import OwnedCidr
 from juneau.control.api.resources import (
     AllocationClaim,
@@ -28,7 +28,7 @@ from juneau.control.api.resources import (
     Vpc,
 )
 from juneau.control.controllers.base import Controller, claimed_id, pending, ready
-from juneau.control.controllers.pod_cidrs import PodCidrTracker
+from juneau.control.controllers.pod_cidr_status import PodCidrTracker
 from juneau.model import addressing
 from juneau.model.addressing import InstalledService
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC, Settings
@@ -180,7 +180,7 @@ class SubnetController(Controller[Subnet]):
             or self.refusal(
                 subnet,
                 "InvalidSettings",
-                service_settings.of_subnet(objects, subnet, None, self.installation),
+                virtual_service_settings.of_subnet(objects, subnet, None, self.installation),
             )
         )
 

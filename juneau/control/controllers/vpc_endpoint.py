@@ -7,8 +7,8 @@ from typing import Final
 
 from juneau.control.api import generated_names
 from juneau.control.api.admission import tenancy
-from juneau.control.api.admission.ingress import SERVICE_SUFFIX, ingress_service_key
-from juneau.control.api.conversion import private_dns
+from juneau.control.api.admission.vpc_ingress import SERVICE_SUFFIX, ingress_service_key
+from juneau.control.api.conversion import dns_name_conflicts
 from juneau.control.api.resources import (
     ANNOTATION,
     Condition,
@@ -142,7 +142,7 @@ class VpcEndpointController(Controller[VpcEndpoint]):
 
         Nodes compute `dnsNames` again when this message changes.
         """
-        found = private_dns.older_endpoints(self.objects, endpoint)
+        found = dns_name_conflicts.older_endpoints(self.objects, endpoint)
         texts = (
             f"{name} resolves to the address of {other}, which is older" for name, other in found.items()
         )

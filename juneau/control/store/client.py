@@ -11,9 +11,9 @@ from pydantic import ValidationError
 
 from juneau.control.api.resources import BuiltinResource, R, Resource
 from juneau.control.api.watch_selectors import EVERYTHING, Selector
-from juneau.control.store import decoding, paths
+from juneau.control.store import nonblocking_decoding, paths
 from juneau.control.store.api_errors import to_error
-from juneau.control.store.connection import APPLY, JSON, MERGE, ONLY_METADATA, Connection
+from juneau.control.store.api_requests import APPLY, JSON, MERGE, ONLY_METADATA, Connection
 from juneau.control.store.interface import Event, Expired, Listing, StoreError, Versions
 
 log = logging.getLogger(__name__)
@@ -186,7 +186,7 @@ def read(kind: type[R], found: dict[str, Any], *, lean: bool = False) -> R:
 async def read_in_time_slices(kind: type[R], found: dict[str, Any], *, lean: bool = False) -> R:
     """Like `read`, but a large object does not block the event loop."""
     try:
-        return await decoding.validate(kind, found, _extra(kind, lean=lean))
+        return await nonblocking_decoding.validate(kind, found, _extra(kind, lean=lean))
     except ValidationError as error:
         raise _unreadable(kind, found, error) from error
 

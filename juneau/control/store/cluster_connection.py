@@ -16,7 +16,7 @@ from aiohttp import ClientResponse, ClientSession, ClientSSLError, ClientTimeout
 from kubernetes.aio import config
 from kubernetes.aio.client import ApiClient, Configuration
 
-from juneau.control.store.connection import JSON, Connection
+from juneau.control.store.api_requests import JSON, Connection
 from juneau.control.store.dead_connections import MonitoredSockets
 from juneau.control.store.interface import StoreError
 

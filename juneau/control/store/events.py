@@ -6,7 +6,7 @@ import logging
 from typing import Final
 
 from juneau.control.api.resources import DEFAULT_NAMESPACE, GROUP, Condition, NetworkInterface, Resource
-from juneau.control.store.connection import Connection, timestamp
+from juneau.control.store.api_requests import Connection, timestamp
 from juneau.control.store.interface import AlreadyExists, StoreError
 
 log = logging.getLogger(__name__)

@@ -17,7 +17,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final
 
-from juneau.control.store.connection import JSON_PATCH, Connection
+from juneau.control.store.api_requests import JSON_PATCH, Connection
 from juneau.control.store.interface import Conflict, NotFound, StoreError
 from juneau.control.webhooks.certificates import (
     Certificate,

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from juneau.control.api.resources import Key, Pod, Resource
-from juneau.control.connection_quota import ConnectionQuota
+from juneau.control.http_connection_limits import ConnectionQuota
 from juneau.model.cluster import DEFAULT_SUBNET
 
 POD_CONNECTIONS: Final = 256

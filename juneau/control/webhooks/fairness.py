@@ -10,7 +10,7 @@ from typing import Final, TypeVar
 from weakref import WeakValueDictionary
 
 from juneau.control.api.graph.objects import Objects
-from juneau.control.api.graph.tenant import tenant_of
+from juneau.control.api.graph.tenant_attribution import tenant_of
 from juneau.control.api.resources import Key
 
 _LONG_S: Final = 0.01

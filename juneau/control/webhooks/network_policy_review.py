@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from itertools import chain
 
-from juneau.control.api.admission import Denied, Refusal, size_limits, snat_policies
+from juneau.control.api.admission import Denied, Refusal, size_limits, snat_selector_warnings
 from juneau.control.api.admission.refusal import first_of
 from juneau.control.api.conversion.network_policies import shortfalls
 from juneau.control.api.graph.objects import Objects
@@ -15,4 +15,6 @@ def review(objects: Objects, new: NetworkPolicy, old: Resource | None) -> list[R
     """Return the warnings. Raises Denied."""
     if refusals := first_of(size_limits.quotas(objects, new, old)):
         raise Denied(new, refusals)
-    return first_of(chain(map(Refusal, shortfalls(new)), snat_policies.unmatched_clients(objects, new)))
+    return first_of(
+        chain(map(Refusal, shortfalls(new)), snat_selector_warnings.unmatched_clients(objects, new))
+    )

@@ -16,7 +16,7 @@ from typing import Any, Final
 from juneau.control.api.admission import Denied, Refusal, size_limits
 from juneau.control.api.graph.objects import Objects
 from juneau.control.api.manifest.cidr_normalization import corrections
-from juneau.control.api.mutation import pod_copies
+from juneau.control.api.mutation import copied_pod_probe_ports
 from juneau.control.api.resources import (
     KINDS,
     CustomResource,
@@ -113,7 +113,7 @@ class Reviewer:
         if mutates and isinstance(new, Pod) and isinstance(old, Pod):
             new = await self._scheduler.run(tenant, partial(probe_mutation.keep, new, old))
         elif mutates and isinstance(new, Pod):
-            restore = partial(pod_copies.with_probe_ports, self._informer.objects, new)
+            restore = partial(copied_pod_probe_ports.with_probe_ports, self._informer.objects, new)
             new = await self._scheduler.run(tenant, restore)
         admitted, notes = await self._decide(new, old, deadline, tenant)
         if mutates and isinstance(admitted, Pod) and old is None:

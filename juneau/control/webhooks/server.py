@@ -16,9 +16,9 @@ from aiohttp import web
 from juneau.control.api.admission import Admission
 from juneau.control.api.installation import Installation
 from juneau.control.api.resources import ALL, EndpointSlice, ServiceNATAttachment
-from juneau.control.connection_quota import RUNNER_OPTIONS, QuotaListener
+from juneau.control.http_connection_limits import RUNNER_OPTIONS, QuotaListener
+from juneau.control.store.api_requests import Connection
 from juneau.control.store.client import ApiStore
-from juneau.control.store.connection import Connection
 from juneau.control.store.embedded import Admit
 from juneau.control.store.informer import Informer
 from juneau.control.webhooks.certificate_rotation import CertificateRotation

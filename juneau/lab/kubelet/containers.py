@@ -23,7 +23,7 @@ from juneau.lab.pods.plan import ContainerPlan, PodPlan
 from juneau.lab.pods.pod_spec import Probe
 from juneau.lab.state import POD_VARIABLE, pod_mark
 from juneau.model.backoff import RESTARTS
-from juneau.node.base.task_helpers import finish
+from juneau.node.base.long_operation_steps import finish
 from juneau.node.linux import podinit
 
 log = logging.getLogger(__name__)

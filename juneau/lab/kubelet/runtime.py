@@ -28,10 +28,10 @@ from juneau.control.api.resources import (
 )
 from juneau.control.controllers.base import Controller
 from juneau.control.store.interface import Conflict, StoreError
-from juneau.lab.kube.core_kinds import NODE, RUNTIME_FINALIZER
+from juneau.lab.kube.pod_service_emulation import NODE, RUNTIME_FINALIZER
 from juneau.lab.kubelet import volumes
 from juneau.lab.kubelet.containers import PodContainers, mounts, stop
-from juneau.lab.network import namespaces, node_network
+from juneau.lab.network import namespaces, node_host_network
 from juneau.lab.pods.env_and_files import InvalidReference
 from juneau.lab.pods.plan import PodPlan, make_plan
 from juneau.lab.settings import LabSettings
@@ -39,7 +39,7 @@ from juneau.lab.state import PodRecord, StateDir
 from juneau.model import addressing
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 from juneau.model.ids import Mac
-from juneau.node.base.task_helpers import in_thread
+from juneau.node.base.long_operation_steps import in_thread
 from juneau.node.linux import podinit, veth
 from juneau.node.linux.veth import PodLink
 
@@ -147,8 +147,10 @@ class PodRuntime(Controller[Pod]):
         return await self._make(pod, plan, record, self._link(plan, interface, subnet))
 
     async def _make_on_node(self, pod: Pod) -> _Sandbox:
-        plan = self._plan(pod, str(node_network.ADDRESS))
-        return await self._make(pod, plan, self._record(plan, DEFAULT_VPC, "", str(node_network.ADDRESS)))
+        plan = self._plan(pod, str(node_host_network.ADDRESS))
+        return await self._make(
+            pod, plan, self._record(plan, DEFAULT_VPC, "", str(node_host_network.ADDRESS))
+        )
 
     def _plan(self, pod: Pod, address: str) -> PodPlan:
         dns = addressing.cluster_dns(self.installation.service_cidr)
@@ -212,9 +214,9 @@ class PodRuntime(Controller[Pod]):
             prefix_len=cidr.prefixlen,
             mac=Mac(interface.status.mac_address),
             gateway=cidr[addressing.GATEWAY],
-            mtu=node_network.MTU if plan.host_netns else self._settings.plane.mtu,
+            mtu=node_host_network.MTU if plan.host_netns else self._settings.plane.mtu,
             host_netns=_netns(plan.host_netns),
-            bridge=node_network.BRIDGE if plan.host_netns else "",
+            bridge=node_host_network.BRIDGE if plan.host_netns else "",
         )
 
     def _record(self, plan: PodPlan, vpc: str, subnet: str, ip: str, mac: str = "") -> PodRecord:

@@ -11,15 +11,7 @@ from collections.abc import Collection, Iterator, Mapping
 from typing import Final, TypeAlias
 
 from juneau.model.interruptible_work import Budget, OverQuota, Steps, largest_beyond
-from juneau.model.netpol.peer_classes import (
-    ClassChanges,
-    LabelsOf,
-    PeerClasses,
-    PeerGroup,
-    PeerIndex,
-    PeerSelectorIndex,
-)
-from juneau.model.netpol.policy_parts import (
+from juneau.model.netpol.compiled_policy_parts import (
     COMPARISONS,
     NAMESPACE_ENTRIES,
     REMOTE_ENTRIES,
@@ -29,6 +21,14 @@ from juneau.model.netpol.policy_parts import (
     PolicyChanges,
     PolicyPart,
     RuleSet,
+)
+from juneau.model.netpol.peer_classes import (
+    ClassChanges,
+    LabelsOf,
+    PeerClasses,
+    PeerGroup,
+    PeerIndex,
+    PeerSelectorIndex,
 )
 from juneau.model.netpol.port_sets import PortSet, UnionCache, pack, port_set
 from juneau.model.netpol.semantics import PeerSelector, PolicyPod

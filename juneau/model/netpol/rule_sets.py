@@ -20,9 +20,9 @@ from ipaddress import IPv4Address
 from typing import Final
 
 from juneau.model.interruptible_work import Steps
+from juneau.model.netpol.compiled_policy_parts import Layer, PolicyChanges, PolicyPart, RuleSet
 from juneau.model.netpol.grants import AddressGrants
 from juneau.model.netpol.peer_classes import PeerGroup, PeerIndex
-from juneau.model.netpol.policy_parts import Layer, PolicyChanges, PolicyPart, RuleSet
 from juneau.model.netpol.port_sets import PortSet, content_id
 from juneau.model.netpol.semantics import NAME_LABEL, Direction, Policy, PolicyFlow, PolicyPod, Selector
 from juneau.model.netpol.vpc_rules import NodeContext, VpcRules

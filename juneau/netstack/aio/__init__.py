@@ -9,7 +9,7 @@ docs/asyncio.md has a complete example.
 """
 
 from juneau.deprecated import forward
-from juneau.netstack.aio.scheduler import monotonic_us
+from juneau.netstack.aio.io_scheduler import monotonic_us
 from juneau.netstack.aio.server import Server
 from juneau.netstack.aio.stack import AsyncStack
 from juneau.netstack.aio.streams import StreamWriter

@@ -11,8 +11,8 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from juneau.deprecated import forward
+from juneau.netstack.aio.connection_data_pump import LOST_WRITES, BytesLike
 from juneau.netstack.aio.errors import os_error
-from juneau.netstack.aio.flow_control import LOST_WRITES, BytesLike
 from juneau.netstack.aio.transport_socket import Address, StackSocket, address
 from juneau.netstack.types import Endpoint, Misuse, Path, Refused, is_ipv6, new_tuple, parse_ip, unmap_ipv4
 from juneau.netstack.wire.icmp import IcmpErrorKind

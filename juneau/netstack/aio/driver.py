@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from juneau.deprecated import forward
 from juneau.netstack.aio.errors import os_error
-from juneau.netstack.aio.scheduler import Scheduler, monotonic_us
+from juneau.netstack.aio.io_scheduler import Scheduler, monotonic_us
 from juneau.netstack.types import LOOPBACK_IPV6, Buffer, Micros, Path, TxPacket, is_ipv6
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ from asyncio import constants, transports
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from juneau.netstack.aio.flow_control import BytesLike, Channel
+from juneau.netstack.aio.connection_data_pump import BytesLike, Channel
 from juneau.netstack.aio.transport_socket import StackSocket, address
 from juneau.netstack.types import CloseReason
 

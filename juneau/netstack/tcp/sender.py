@@ -13,7 +13,7 @@ from typing import Final
 from juneau.netstack.tcp.congestion import ALGORITHMS, CongestionControl, Reno
 from juneau.netstack.tcp.recovery.prr import Prr
 from juneau.netstack.tcp.recovery.rack import DUP_THRESH, Rack
-from juneau.netstack.tcp.recovery.sack import read_blocks
+from juneau.netstack.tcp.recovery.sack_blocks import read_blocks
 from juneau.netstack.tcp.recovery.scoreboard import SACKED, Scoreboard, SentSegment
 from juneau.netstack.tcp.recovery.undo import CwndUndo
 from juneau.netstack.tcp.rtt import RttEstimator

@@ -1,8 +1,8 @@
 """Settings of TCP. Protocol constants are defined where they are used; quotas are in `limits`.
 
 The defaults suit a virtual link with a latency of microseconds. Test suites written for Linux or FreeBSD
-run with other values (see `juneau/testing/packetdrill/profile.py`), which make the stack behave like that
-system.
+run with other values (see `juneau/testing/packetdrill/platform_profiles.py`), which make the stack behave
+like that system.
 """
 
 from __future__ import annotations

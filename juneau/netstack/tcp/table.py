@@ -37,7 +37,7 @@ from juneau.netstack.types import (
 )
 from juneau.netstack.wire import tcp
 from juneau.netstack.wire.checksum import ones_sum
-from juneau.netstack.wire.fields import IS_COMPILED, tcp_header, timestamp_words
+from juneau.netstack.wire.compiled_header_reader import IS_COMPILED, tcp_header, timestamp_words
 from juneau.netstack.wire.icmp import IcmpErrorKind
 from juneau.netstack.wire.tcp import ACK, FIN, PSH, RST, SYN
 

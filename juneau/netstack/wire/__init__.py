@@ -1,0 +1,3 @@
+from juneau.deprecated import forward
+
+forward(globals())

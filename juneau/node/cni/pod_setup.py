@@ -25,7 +25,7 @@ from juneau.control.api.resources import NetworkEndpoint, NetworkInterface, Subn
 from juneau.control.store.interface import AlreadyExists, Conflict, NotFound, Store, StoreError, Unavailable
 from juneau.model import addressing
 from juneau.model.ids import Mac
-from juneau.node.base.task_helpers import in_thread
+from juneau.node.base.long_operation_steps import in_thread
 from juneau.node.cni import messages
 from juneau.node.cni.container_records import IFNAME_PREFIX, Record, Records
 from juneau.node.cni.messages import CniError, PodName, Request

@@ -13,7 +13,7 @@ from typing import Final
 from juneau.control.api.resources import GROUP, Node
 from juneau.control.api.resources.core import NODE_READY
 from juneau.control.store import paths
-from juneau.control.store.connection import JSON_PATCH, MERGE, Connection
+from juneau.control.store.api_requests import JSON_PATCH, MERGE, Connection
 from juneau.control.store.interface import StoreError
 from juneau.node.cni.install import CONFIGURATION
 from juneau.node.cni.settings import CniSettings

@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator
 
 from juneau.model.cluster import ClusterView, Service, Vpc
 from juneau.model.policy import API_SERVER
-from juneau.node.features import flow_metrics
+from juneau.node.features import nat_flow_metrics
 from juneau.node.features.backends import ports_of
 from juneau.node.features.base import Feature, FeatureContext
 from juneau.node.features.tracked_lookup import Lookup
@@ -25,7 +25,7 @@ class ApiServer(Feature[str]):
 
     def __init__(self, context: FeatureContext) -> None:
         super().__init__(context)
-        self._traffic = flow_metrics.FlowMetrics(self.plane, "api_server", "the API server", ("vpc",))
+        self._traffic = nat_flow_metrics.FlowMetrics(self.plane, "api_server", "the API server", ("vpc",))
         self.registry.metrics.collectors["api server"] = self._traffic.families
 
     def keys(self, view: ClusterView, item: Vpc) -> Iterator[str]:

@@ -21,7 +21,7 @@ from juneau.model.cluster import (
 )
 from juneau.model.ids import Protocol, TenantId
 from juneau.model.policy import is_carried, subnet_of
-from juneau.model.tenancy import Tenancy
+from juneau.model.tenant_trust import Tenancy
 from juneau.node.features.tracked_lookup import Lookup
 from juneau.packetplane import (
     Backend,

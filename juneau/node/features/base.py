@@ -11,7 +11,7 @@ from juneau.control.api.resources import Key, Resource
 from juneau.model.cluster import ClusterView, Route, Vpc
 from juneau.model.index import Named
 from juneau.model.time_slices import paced_by_count
-from juneau.node.base.events import NodeEvents
+from juneau.node.base.object_warnings import NodeEvents
 from juneau.node.features.causes import Cause
 from juneau.node.features.causes.traced_packet import Step, TracedPacket
 from juneau.node.features.tracked_lookup import Lookup

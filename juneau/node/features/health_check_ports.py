@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 from aiohttp import web
 
 from juneau.control.api.resources import Key
-from juneau.control.connection_quota import RUNNER_OPTIONS, ConnectionQuota, QuotaListener
+from juneau.control.http_connection_limits import RUNNER_OPTIONS, ConnectionQuota, QuotaListener
 from juneau.model.cluster import DEFAULT_VPC, ClusterView
 from juneau.model.policy import subnet_of
 from juneau.model.time_slices import paced

@@ -1,4 +1,4 @@
-"""NATGateways: the external addresses to which each allows egress. bpf/lib/gateway.h reads the entries."""
+"""NATGateways: the external addresses to which each allows egress. See bpf/lib/nat_gateway.h."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from typing import Final
 from juneau.control.api import resources as res
 from juneau.control.api.graph.objects import Objects
 from juneau.control.api.resources import Key
-from juneau.model import external_addresses
+from juneau.model import egress_destinations
 from juneau.model.cluster import ClusterView, EndpointSlice, Route, RouteTable, Service, Subnet, Vpc
-from juneau.model.external_addresses import AddressOwner
+from juneau.model.egress_destinations import AddressOwner
 from juneau.model.index import Groups, Index, Named
 from juneau.node import change_impact
-from juneau.node.features import flow_metrics
+from juneau.node.features import nat_flow_metrics
 from juneau.node.features.base import Feature, FeatureContext, Kind
 from juneau.node.features.causes import BY_SERVICE, WRONG_MAPS, Cause, Reason
 from juneau.node.features.causes.routes import blackhole
@@ -73,7 +73,7 @@ class Gateways(Feature[int]):
         self.registry.metrics.collectors["gateways"] = self._families
 
     def keys(self, view: ClusterView, item: Named) -> Iterator[int]:
-        if isinstance(item, Gateway) or external_addresses.depends_on(item):
+        if isinstance(item, Gateway) or egress_destinations.depends_on(item):
             yield abi.GATEWAY_NEVER
         if isinstance(item, Gateway):
             yield item.table_id
@@ -84,15 +84,15 @@ class Gateways(Feature[int]):
     def entries(self, cluster: Lookup, key: int) -> Iterable[MapEntry]:
         view = cluster.view
         if key == abi.GATEWAY_NEVER:
-            is_needed = view.all(Gateway) and external_addresses.is_known(view)
+            is_needed = view.all(Gateway) and egress_destinations.is_known(view)
             return (
-                _table(key, [], [each.cidr for each in external_addresses.ranges(view)]) if is_needed else ()
+                _table(key, [], [each.cidr for each in egress_destinations.ranges(view)]) if is_needed else ()
             )
         gateway = view[_BY_ID].get(key)
         if gateway is None or not cluster.used_vpc(gateway.vpc):
             return ()
         closed = [
-            cidr for cidr in external_addresses.PRIVATE if not any(map(cidr.subnet_of, gateway.private))
+            cidr for cidr in egress_destinations.PRIVATE if not any(map(cidr.subnet_of, gateway.private))
         ]
         return MapEntry(abi.GATEWAY_STATS_MAP, abi.u32(key), COUNTERS), *_table(key, gateway.private, closed)
 
@@ -113,7 +113,7 @@ class Gateways(Feature[int]):
         stats: dict[tuple[str, ...], abi.EndpointStats] = {
             place: abi.EndpointStats.sum(raw) for place, raw in found.items() if raw
         }
-        return flow_metrics.families("gateway", "external servers", ("vpc", "gateway"), stats)
+        return nat_flow_metrics.families("gateway", "external servers", ("vpc", "gateway"), stats)
 
     # juneau trace
 
@@ -135,7 +135,7 @@ class Gateways(Feature[int]):
                 return _forbidden(packet)
             case PlaneCounter.DROP_GATEWAY_PRIVATE:
                 return _private(packet, gateway)
-            case PlaneCounter.DROP_GATEWAY_NOT_READY if not external_addresses.is_known(packet.view):
+            case PlaneCounter.DROP_GATEWAY_NOT_READY if not egress_destinations.is_known(packet.view):
                 text = "the node has not synced the cluster's addresses, so NATGateway egress fails closed"
                 return Cause(text, "it needs Service default/kubernetes, and a ready Subnet default")
             case PlaneCounter.DROP_GATEWAY_NOT_READY:
@@ -162,7 +162,7 @@ def _on_route(packet: TracedPacket) -> Gateway | None:
 def _not_routed(packet: TracedPacket) -> Cause | None:
     """Return a cause if the destination is external, and the Vpc has a gateway but no active route to it."""
     view, address, route = packet.view, packet.probe.dst, packet.route
-    if packet.vpc or external_addresses.owner_of(view, address) or address in view.vpc_addresses:
+    if packet.vpc or egress_destinations.owner_of(view, address) or address in view.vpc_addresses:
         return None
     table = Key("RouteTable", packet.subnet.route_table)
     if route and route.declared_via == "natGateway":
@@ -181,7 +181,7 @@ def _not_routed(packet: TracedPacket) -> Cause | None:
 
 def _forbidden(packet: TracedPacket) -> Cause:
     view, vpc, address = packet.view, packet.pod.vpc, packet.probe.dst
-    owner = external_addresses.owner_of(view, address)
+    owner = egress_destinations.owner_of(view, address)
     if owner is None:
         return WRONG_MAPS
     text = f"no NATGateway forwards to {address}, because it is {owner.value}"

@@ -23,7 +23,7 @@ from juneau.model.ids import DEFAULT_VPC_ID, Protocol
 from juneau.model.index import Named
 from juneau.model.time_slices import paced
 from juneau.node import change_impact
-from juneau.node.features import flow_metrics
+from juneau.node.features import nat_flow_metrics
 from juneau.node.features.backends import ports_in_steps
 from juneau.node.features.base import Feature, FeatureContext, Kind
 from juneau.node.features.node_port_dnat import NODE, Dnat
@@ -199,7 +199,7 @@ class NodePorts(PerServiceFeature):
         self._own: tuple[IPv4Address, ...] = ()
         self._dnat = Dnat(self.in_host_netns, self._admits) if self.in_host_netns else None
         labels = ("vpc", "namespace", "service", "node_port")
-        self._traffic = flow_metrics.FlowMetrics(self.plane, "node_port", "a node port of a Vpc", labels)
+        self._traffic = nat_flow_metrics.FlowMetrics(self.plane, "node_port", "a node port of a Vpc", labels)
         self.registry.metrics.collectors["node ports"] = self._traffic.families
 
     def entries(self, cluster: Lookup, key: Name) -> Iterator[MapEntry | None]:

@@ -16,8 +16,8 @@ from juneau.model import cluster as model
 from juneau.model.cluster import DEFAULT_VPC, ClusterView, EndpointSlice, Service, Subnet, VpcEndpoint
 from juneau.model.index import Groups, Named
 from juneau.model.interruptible_work import Steps
+from juneau.model.netpol.compiled_policy_parts import Layer, PolicyChanges, PolicyPart
 from juneau.model.netpol.peer_classes import peer_key_of, split_peer_key
-from juneau.model.netpol.policy_parts import Layer, PolicyChanges, PolicyPart
 from juneau.model.netpol.rule_sets import RuleSets
 from juneau.model.netpol.semantics import Direction, Policy, PolicyPod, dns_server
 from juneau.model.time_slices import run_paced
@@ -25,7 +25,7 @@ from juneau.node.features.base import Feature, FeatureContext, Kind
 from juneau.node.features.causes import Cause
 from juneau.node.features.causes import policies as words
 from juneau.node.features.causes.traced_packet import Step, TracedPacket
-from juneau.node.features.policy_peers import ExportedBackends, ReachableVpcs
+from juneau.node.features.cross_vpc_policy_peers import ExportedBackends, ReachableVpcs
 from juneau.node.features.tracked_lookup import Lookup
 from juneau.packetplane import Nic, PlaneError
 from juneau.packetplane.maps import policy

@@ -6,10 +6,10 @@ from typing import Any, Final
 
 from juneau.node.features import (
     api_server,
+    block_egress_to_nodes,
     health_check_ports,
     in_vpc_node_ports,
     nat_gateways,
-    node_addresses,
     node_port_causes,
     node_ports,
     policies,
@@ -28,7 +28,7 @@ FEATURES: Final[tuple[type[Feature[Any]], ...]] = (
     node_port_causes.NodePortCauses,
     policies.Policies,
     remote_nodes.Nodes,
-    node_addresses.NodeAddresses,
+    block_egress_to_nodes.NodeAddresses,
     nat_gateways.Gateways,
     transit.TransitTables,
     routes.ConnectedRoutes,

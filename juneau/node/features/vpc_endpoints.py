@@ -7,7 +7,7 @@ from ipaddress import IPv4Address
 from typing import Final
 
 from juneau.control.api import resources as res
-from juneau.control.api.conversion import private_dns
+from juneau.control.api.conversion import dns_name_conflicts
 from juneau.control.api.graph.objects import Objects
 from juneau.control.api.resources import Key
 from juneau.model.cluster import (
@@ -39,7 +39,7 @@ def _endpoint(endpoint: res.VpcEndpoint, objects: Objects, _: ClusterView) -> Vp
     if endpoint.is_deleted or not endpoint.status.address:
         return None
     service = endpoint.spec.service
-    taken = private_dns.older_endpoints(objects, endpoint)
+    taken = dns_name_conflicts.older_endpoints(objects, endpoint)
     return VpcEndpoint(
         name=endpoint.name,
         vpc=endpoint.spec.vpc,

@@ -20,12 +20,12 @@ from typing import Any, Final
 from juneau.model.cluster import ClusterView
 from juneau.model.index import Named, name_of
 from juneau.node import change_impact
-from juneau.node.base.events import NodeEvents
-from juneau.node.base.task_helpers import postponed
+from juneau.node.base.long_operation_steps import postponed
+from juneau.node.base.object_warnings import NodeEvents
 from juneau.node.features.base import Feature, FeatureContext, HostNetnsRunner
 from juneau.node.features.dependencies import EntryOwner
-from juneau.node.features.entry_owners import EntryOwners, HandOver, LockBudget
 from juneau.node.features.registry import FEATURES
+from juneau.node.features.stepwise_entry_updates import EntryOwners, HandOver, LockBudget
 from juneau.node.features.tracked_lookup import dependencies_on, use_of
 from juneau.packetplane import Nic, PlaneError
 from juneau.packetplane.bpf import abi
@@ -54,7 +54,7 @@ class MapWriter:
         in_host_netns: HostNetnsRunner | None,
         hand_over: HandOver = lambda: asyncio.sleep(0),
     ) -> None:
-        """`hand_over`: lets other changes run, see `entry_owners.py`."""
+        """`hand_over`: lets other changes run, see `stepwise_entry_updates.py`."""
         self._plane, self._registry, self._hand_over = plane, registry, hand_over
         self.events = NodeEvents()
         self.features: list[Feature[Any]] = []

@@ -10,7 +10,7 @@ from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Final, NamedTuple, TypeVar
 
-from juneau.model import external_addresses
+from juneau.model import egress_destinations
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC, ClusterView, Item, Machine
 from juneau.node.linux import (
     host_link,
@@ -80,7 +80,7 @@ class HostNetwork:
     @staticmethod
     def depends_on(item: Item) -> bool:
         """Return whether `update` must be called after a change of `item`."""
-        return external_addresses.depends_on(item)  # nodes, and Vpc and Subnet `default` are among these
+        return egress_destinations.depends_on(item)  # nodes, and Vpc and Subnet `default` are among these
 
     async def update(
         self, view: ClusterView, *, changed: Iterable[object] | None = None, is_resync: bool = False
@@ -118,7 +118,7 @@ class HostNetwork:
             self._routed = routes
 
     async def _update_firewall(self, view: ClusterView, changed: Iterable[object] | None) -> None:
-        blocked = frozenset(each.cidr for each in external_addresses.ranges(view))
+        blocked = frozenset(each.cidr for each in egress_destinations.ranges(view))
         is_current, self._has_rules = self._has_rules and blocked == self._blocked, False
         self._blocked = blocked
         if changed is None or self._nodes is None:

@@ -48,5 +48,5 @@ _CHAINS: Final = (
 
 
 def rules(never: Iterable[IPv4Network], nodes: Iterable[IPv4Address] = ()) -> Rules:
-    """`never`: the CIDRs that `juneau.model.external_addresses` blocks. `nodes`: all node addresses."""
+    """`never`: the CIDRs that `juneau.model.egress_destinations` blocks. `nodes`: all node addresses."""
     return Rules(TABLE, _CHAINS, {NODES: frozenset(nodes)}, {"gateway_never": frozenset(never)}, COUNTERS)

@@ -16,12 +16,12 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aiohttp import web
 
-from juneau.netstack.aio.scheduler import monotonic_us
+from juneau.netstack.aio.io_scheduler import monotonic_us
 from juneau.netstack.capture import Capture
 from juneau.netstack.observer import Direction, Observer
 from juneau.netstack.types import Buffer, Micros, Path
 from juneau.netstack.wire.pcapng import LINKTYPE_ETHERNET, LINKTYPE_RAW
-from juneau.node.workers.daemon_channel import CaptureSink
+from juneau.node.workers.channel_to_worker import CaptureSink
 
 if TYPE_CHECKING:
     from juneau.netstack.aio import AsyncStack

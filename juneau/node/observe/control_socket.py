@@ -13,14 +13,14 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from juneau.control.connection_quota import RUNNER_OPTIONS, QuotaListener
-from juneau.control.store.unix_sockets import listen
+from juneau.control.http_connection_limits import RUNNER_OPTIONS, QuotaListener
+from juneau.control.store.root_only_listener import listen
 from juneau.deprecated.lab_fields_in_status import with_lab
 from juneau.model.ids import protocol_name
 from juneau.model.time_slices import paced_by_count
 from juneau.node.base import garbage_collection
 from juneau.node.node import Node
-from juneau.node.observe import connections, denials, endpoint_traffic, metrics, summary_stats
+from juneau.node.observe import aggregated_node_stats, connections, denials, endpoint_traffic, metrics
 from juneau.node.observe.capture import Captures
 from juneau.node.observe.counters import count
 from juneau.node.observe.endpoint_traffic import UnknownEndpoint
@@ -105,7 +105,7 @@ class ControlSocket:
         return {
             "node": self._node.status,
             "services": self.services,
-            "overview": lambda: summary_stats.page(self._node, self._health),
+            "overview": lambda: aggregated_node_stats.page(self._node, self._health),
             "progress": self._progress,
             "drops": self.drops,
             "denials": lambda: denials.rows(self._node),
@@ -144,7 +144,7 @@ class ControlSocket:
         }
 
     async def services(self) -> list[dict[str, Any]]:
-        return await summary_stats.services(self._node, await count(self._node))
+        return await aggregated_node_stats.services(self._node, await count(self._node))
 
     async def flows(self, endpoint: str = "") -> list[dict[str, Any]]:
         """The latest flows to services, or to a VpcEndpoint. Reads the map in a thread: a Pod can fill it,
@@ -204,5 +204,5 @@ async def _array(elements: deque[bytes]) -> AsyncIterator[bytes]:
 
 
 def _names(node: Node, subnet_id: int) -> dict[str, str]:
-    vpc, subnet = summary_stats.names(node.view, subnet_id)
+    vpc, subnet = aggregated_node_stats.names(node.view, subnet_id)
     return {"vpc": vpc, "subnet": subnet}

@@ -11,7 +11,7 @@ from juneau.control.api.manifest.source_locations import did_you_mean
 from juneau.model.cluster import ClusterView, VpcEndpoint
 from juneau.model.ids import Protocol
 from juneau.model.time_slices import paced_by_count
-from juneau.node.features.flow_metrics import DROPS
+from juneau.node.features.nat_flow_metrics import DROPS
 from juneau.node.features.services import Services
 from juneau.node.node import Node
 from juneau.packetplane import Backend, EndpointFlow, EndpointStatus

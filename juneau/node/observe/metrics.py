@@ -16,7 +16,7 @@ from juneau import __version__
 from juneau.model.cluster import ClusterView
 from juneau.model.time_slices import paced_by_count
 from juneau.node.node import Node
-from juneau.node.observe import endpoint_traffic, summary_stats
+from juneau.node.observe import aggregated_node_stats, endpoint_traffic
 from juneau.node.observe.counters import NodeCounters, count
 from juneau.node.observe.health import Health
 from juneau.services.metrics import Family, Histogram
@@ -75,24 +75,26 @@ async def _of_events(view: ClusterView, counted: NodeCounters) -> AsyncIterator[
     yield Family("stack_events_total", "Packets and events of a VPC's stack.", ("vpc", "event"), stacks)
     services: Counter[tuple[str, ...]] = Counter()
     async for (tenant, service), events in paced_by_count(counted.services.items()):
-        place = summary_stats.names(view, tenant.subnet_id)
+        place = aggregated_node_stats.names(view, tenant.subnet_id)
         for event, number in events.items():
             services[*place, service, event] += number
     yield Family(
         "service_events_total", "Events of services.", ("vpc", "subnet", "service", "event"), services
     )
-    failures = await summary_stats.failures(view, counted)
-    yield Family("failures_total", "Drops, refusals and errors.", summary_stats.Failure._fields, failures)
+    failures = await aggregated_node_stats.failures(view, counted)
+    yield Family(
+        "failures_total", "Drops, refusals and errors.", aggregated_node_stats.Failure._fields, failures
+    )
 
 
 async def _sums(view: ClusterView, counted: NodeCounters) -> AsyncIterator[Family]:
     sums = {name: dict[tuple[str, ...], int]() for name in _SUMS}
     requests, labels = {}, ("vpc", "subnet", "service")
     async for (tenant, service), events in paced_by_count(counted.services.items()):
-        vpc, subnet = summary_stats.names(view, tenant.subnet_id)
-        if not subnet or events.keys().isdisjoint(summary_stats.ARRIVALS):
+        vpc, subnet = aggregated_node_stats.names(view, tenant.subnet_id)
+        if not subnet or events.keys().isdisjoint(aggregated_node_stats.ARRIVALS):
             continue  # most Subnets have no Pod on this node
-        requests[vpc, subnet, service] = summary_stats.requests(service, events)
+        requests[vpc, subnet, service] = aggregated_node_stats.requests(service, events)
         for name, (_, parts) in _SUMS.items():
             if service == "dns" or not name.startswith("dns_"):
                 sums[name][vpc, subnet, service] = sum(events.get(part, 0) for part in parts)
@@ -103,7 +105,7 @@ async def _sums(view: ClusterView, counted: NodeCounters) -> AsyncIterator[Famil
 
 async def _of_services(node: Node, counted: NodeCounters) -> AsyncIterator[Family]:
     subnets, opened = Counter[tuple[str, ...]](), Counter[tuple[str, ...]]()
-    async for row in paced_by_count(await summary_stats.services(node, counted)):
+    async for row in paced_by_count(await aggregated_node_stats.services(node, counted)):
         subnets[row["service"], "bound"] += not row["error"]
         subnets[row["service"], "failed"] += bool(row["error"])
         opened[row["vpc"], row["service"]] += row["connections"]

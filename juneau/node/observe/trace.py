@@ -1,6 +1,6 @@
 """Predicts what happens to a packet from a Pod or an external client, and explains it: for `juneau trace`.
 
-What happens follows from the BPF maps of this node (`juneau.packetplane.maps.dry_run`). Each feature
+What happens follows from the BPF maps of this node (`juneau.packetplane.maps.packet_dry_run`). Each feature
 explains it, from the objects of the cluster. If these would let the packet pass, the maps are wrong.
 """
 
@@ -28,7 +28,7 @@ from juneau.node.features.node_ports import NodePortSpec
 from juneau.node.node import Node
 from juneau.node.observe.counter_help import PLANE, explain
 from juneau.packetplane.bpf.abi import PlaneCounter
-from juneau.packetplane.maps.dry_run import TracePacket
+from juneau.packetplane.maps.packet_dry_run import TracePacket
 
 _TARGET: Final = re.compile(r"(?P<host>[\w.-]+)(:(?P<port>\d{1,5})(/(?P<proto>tcp|udp))?)?")
 _ADDRESS: Final = re.compile(r"\d+(\.\d+){3}")

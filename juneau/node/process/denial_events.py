@@ -16,10 +16,10 @@ from typing import Final, NamedTuple
 from juneau.control.api.resources import Key
 from juneau.model.cluster import ClusterView, Subnet
 from juneau.model.ids import protocol_name
-from juneau.model.netpol.denial_reasons import reason_of
+from juneau.model.netpol.denial_event_reasons import reason_of
 from juneau.model.netpol.semantics import Direction
 from juneau.model.time_slices import paced
-from juneau.node.base.events import REPEAT_S
+from juneau.node.base.object_warnings import REPEAT_S
 from juneau.node.features.policies import Policies
 from juneau.node.node import Node
 from juneau.packetplane import Nic, PlaneError

@@ -9,12 +9,12 @@ from functools import partial
 from typing import Final
 
 from juneau.control.api.graph.objects import Objects
-from juneau.control.api.graph.tenant import tenant_of
+from juneau.control.api.graph.tenant_attribution import tenant_of
 from juneau.control.api.resources import GROUP, Condition, Key
 from juneau.control.controllers.fair_queue import WorkQueue
-from juneau.control.store.connection import Connection
+from juneau.control.store.api_requests import Connection
 from juneau.control.store.events import write_event
-from juneau.node.base.events import REPEAT_S
+from juneau.node.base.object_warnings import REPEAT_S
 
 _PAUSE_S: Final = 0.2
 """After each Event, because all nodes may have the same ones to write."""

@@ -12,15 +12,15 @@ from typing import Final
 
 from juneau.control.api.resources import NetworkEndpoint, NetworkEndpointSpec, ObjectMeta, PodReference
 from juneau.control.store import paths
+from juneau.control.store.api_requests import Connection, SocketConnection
 from juneau.control.store.client import ApiStore
-from juneau.control.store.connection import Connection, SocketConnection
 from juneau.control.store.interface import Refused, StoreError
 from juneau.node.base import garbage_collection
-from juneau.node.base.task_helpers import contain_exits
+from juneau.node.base.long_operation_steps import contain_exits
 from juneau.node.cni.startup_taint import admit_pods
 from juneau.node.daemon import Daemon, DaemonSettings
-from juneau.node.process import encryption_check
-from juneau.node.process.allowed_servers import AllowedServersFile
+from juneau.node.process import wireguard_bypass_warning
+from juneau.node.process.allowed_servers_reload import AllowedServersFile
 from juneau.node.process.denial_events import DenialEvents
 from juneau.node.process.drain import drain
 from juneau.node.process.event_writer import EventWriter
@@ -74,7 +74,7 @@ async def _main(
                 events = EventWriter(connection, daemon.objects, settings.name)
                 daemon.node.events.sink = events.add
                 await check_permissions(connection, settings.name)
-                others += events.run(), encryption_check.run(daemon.node.events, settings.name)
+                others += events.run(), wireguard_bypass_warning.run(daemon.node.events, settings.name)
                 others.append(DenialEvents(daemon.node, events.add).run())
             if settings.cni:
                 others.append(

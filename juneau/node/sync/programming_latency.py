@@ -11,7 +11,7 @@ from itertools import product
 from typing import Final
 
 from juneau.control.api.graph.objects import Objects
-from juneau.control.api.graph.tenant import tenant_of
+from juneau.control.api.graph.tenant_attribution import tenant_of
 from juneau.control.api.resources import EndpointSlice, Key, Service
 from juneau.control.controllers.fair_queue import WorkQueue
 from juneau.services.metrics import Family, Histogram

@@ -23,17 +23,17 @@ from juneau.control.store.interface import NotFound, Store, StoreError
 from juneau.model import probe_ports
 from juneau.model.cluster import CLUSTER_DOMAIN, DEFAULT_SUBNET, ClusterView
 from juneau.model.ids import Mac
-from juneau.model.tenancy import TRUSTING, Tenancy
+from juneau.model.tenant_trust import TRUSTING, Tenancy
 from juneau.model.time_slices import checkpoint
-from juneau.node.base.task_helpers import postponed
+from juneau.node.base.long_operation_steps import postponed
 from juneau.node.features.base import is_outdated
 from juneau.node.features.registry import KINDS
 from juneau.node.node import Node
 from juneau.node.sync import view_builder, watch_scope
 from juneau.node.sync.policy_barrier import PolicyBarrier
 from juneau.node.sync.programming_latency import TimedQueue
-from juneau.node.sync.tenancy_changes import TenancyChanges
-from juneau.node.sync.watch_updates import WatchUpdater
+from juneau.node.sync.tenancy_service_recheck import TenancyChanges
+from juneau.node.sync.watch_scope_updater import WatchUpdater
 from juneau.packetplane import Nic, PlaneError
 from juneau.services.metrics import Family
 

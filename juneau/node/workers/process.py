@@ -19,13 +19,13 @@ from ipaddress import IPv4Address
 from typing import Any, Final
 
 from juneau.model.cluster import ClusterView
-from juneau.model.event_counter import Counts
 from juneau.model.ids import Mac, ServiceSpec, Vip
+from juneau.model.packet_event_counter import Counts
 from juneau.model.time_slices import paced_by_count
 from juneau.netstack.observer import Direction
 from juneau.netstack.types import Buffer, Link, Micros, Path
 from juneau.node.base import garbage_collection, logs
-from juneau.node.base.task_helpers import contain_exits
+from juneau.node.base.long_operation_steps import contain_exits
 from juneau.node.observe import connections
 from juneau.node.stacks import Stacks
 from juneau.node.workers import messages, sandbox
@@ -40,8 +40,8 @@ from juneau.packetplane.io.tap import ReceivedTap
 from juneau.services.framework import VirtualService
 from juneau.services.load import LoadError, load_package
 from juneau.services.runtime.asyncio_servers import ServiceLoop, ServiceSocket
-from juneau.services.runtime.host import ServiceError, ServiceHost, check
 from juneau.services.runtime.registry import Registry
+from juneau.services.runtime.service_host import ServiceError, ServiceHost, check
 
 log = logging.getLogger(__name__)
 

@@ -9,12 +9,12 @@ from dataclasses import asdict
 from typing import Any
 
 from juneau.model.cluster import ClusterView, Item, Subnet
-from juneau.model.tenancy import Tenancy
-from juneau.node.base.task_helpers import attempt, in_thread
+from juneau.model.tenant_trust import Tenancy
+from juneau.node.base.long_operation_steps import attempt, in_thread
 from juneau.node.linux.nftables import Rules
 from juneau.node.workers import egress_rules, kernel_object_names, messages
 from juneau.node.workers.address_assignments import AddressAssignments
-from juneau.node.workers.daemon_channel import CaptureSink, NoAnswer
+from juneau.node.workers.channel_to_worker import CaptureSink, NoAnswer
 from juneau.node.workers.messages import Sandbox, WorkerConfig
 from juneau.node.workers.settings import WorkerSettings
 from juneau.node.workers.worker_lifecycle import Counters, Worker, sum_of

@@ -9,7 +9,7 @@ from typing import Any
 from juneau.model.cluster import ClusterView, Item, Vpc
 from juneau.node import change_impact
 from juneau.node.stacks import Stacks
-from juneau.services.runtime.host import ServiceHost
+from juneau.services.runtime.service_host import ServiceHost
 
 
 class ViewReplica:

@@ -19,9 +19,9 @@ from juneau.model.ids import Protocol, ServiceSpec, Vip
 from juneau.node.workers import messages
 from juneau.node.workers.address_assignments import AddressAssignments
 from juneau.node.workers.cgroup import ControlGroup
+from juneau.node.workers.channel_to_worker import CaptureSink, NoAnswer, Session
 from juneau.node.workers.child_process import ChildProcess
 from juneau.node.workers.cpu_aware_timeouts import HeartbeatTimeout
-from juneau.node.workers.daemon_channel import CaptureSink, NoAnswer, Session
 from juneau.node.workers.messages import BEAT_S, BLOCKED_S, PAUSED, WorkerConfig
 from juneau.packetplane.io.tap import Tap
 from juneau.packetplane.plane import PacketPlane

@@ -18,16 +18,16 @@ from importlib.util import module_from_spec
 from pathlib import Path
 from typing import Any, Final
 
-from juneau.packetplane.bpf import kernel_headers, object_file
+from juneau.packetplane.bpf import compiled_program_format, kernel_headers
+from juneau.packetplane.bpf.compiled_program_format import PROGRAMS, CompiledPrograms, Program
 from juneau.packetplane.bpf.maps import map_info
-from juneau.packetplane.bpf.object_file import PROGRAMS, CompiledPrograms, Program
 from juneau.packetplane.bpf.prog_load import tail
 from juneau.packetplane.types import PlaneError
 
 INSTALL: Final = "apt install python3-bpfcc, or install a wheel of a release; PyPI's bcc is another package"
 
 _FORMAT: Final = 1
-"""Increase it when this module or `object_file` makes another result of the same source."""
+"""Increase it when this module or `compiled_program_format` makes another result of the same source."""
 _FLAGS: Final = ("-Wno-macro-redefined",)  # bcc's headers redefine macros of the kernel headers
 _LOAD_64_BITS, _MAP_FD = 0x18, 1
 """Opcode and source register of an instruction that loads a map's address, given as its file descriptor."""
@@ -71,7 +71,7 @@ def compile_source(text: str) -> CompiledPrograms:
     program = f"import sys; sys.path.append(sys.argv[1]); from {__name__} import main; sys.exit(main())"
     command = [sys.executable, "-P", "-c", program, str(Path(__file__).parents[3])]
     done = subprocess.run(command, input=text.encode(), capture_output=True, check=False)
-    compiled = object_file.from_bytes(done.stdout, "") if done.returncode == 0 else None
+    compiled = compiled_program_format.from_bytes(done.stdout, "") if done.returncode == 0 else None
     if compiled is None:
         cause = done.stdout.decode() or f"the compiler exited with {done.returncode}"
         raise PlaneError(f"{cause}{tail(done.stderr)}")
@@ -86,7 +86,7 @@ def main() -> int:
     except PlaneError as err:
         print(err, end="")
         return 1
-    sys.stdout.buffer.write(object_file.to_bytes(compiled, ""))
+    sys.stdout.buffer.write(compiled_program_format.to_bytes(compiled, ""))
     return 0
 
 

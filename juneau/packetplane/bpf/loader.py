@@ -17,14 +17,13 @@ from juneau.packetplane.bpf import (
     abi,
     bpffs,
     cache,
+    compiled_program_format,
     compiler,
     kernel_version,
-    object_file,
     prog_load,
-    sources,
+    source_inliner,
 )
-from juneau.packetplane.bpf.maps import MapInfo
-from juneau.packetplane.bpf.object_file import (
+from juneau.packetplane.bpf.compiled_program_format import (
     CONNTRACK_RELEASE,
     CONNTRACK_SEARCH,
     EGRESS,
@@ -36,6 +35,7 @@ from juneau.packetplane.bpf.object_file import (
     WORKER,
     CompiledPrograms,
 )
+from juneau.packetplane.bpf.maps import MapInfo
 from juneau.packetplane.bpf.prog_load import VerifierStats
 from juneau.packetplane.types import PlaneError, PlaneSettings
 
@@ -125,7 +125,7 @@ def build(path: Path = SHIPPED) -> None:
     source = source_directory() / _MAIN
     text = _read(source)
     path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_bytes(object_file.to_bytes(_compile(source, text), compiler.key(text)))
+    path.write_bytes(compiled_program_format.to_bytes(_compile(source, text), compiler.key(text)))
 
 
 def compiled(settings: PlaneSettings) -> CompiledPrograms:
@@ -136,11 +136,11 @@ def compiled(settings: PlaneSettings) -> CompiledPrograms:
         return found
     key = compiler.key(text, compiler.version())
     path = (settings.cache_path or cache.default_directory()) / f"{key}.bpf"
-    if found := object_file.from_bytes(cache.read(path), key):
+    if found := compiled_program_format.from_bytes(cache.read(path), key):
         return found
     new = _compile(source, text)
     try:
-        cache.write(path, object_file.to_bytes(new, key))
+        cache.write(path, compiled_program_format.to_bytes(new, key))
     except OSError as err:
         _log.warning("write %s: %s (the next start compiles the BPF programs again)", path, err.strerror)
     return new
@@ -152,12 +152,16 @@ def needs_compiler() -> bool:
 
 
 def _shipped(text: str) -> CompiledPrograms | None:
-    return object_file.from_bytes(SHIPPED.read_bytes(), compiler.key(text)) if SHIPPED.exists() else None
+    return (
+        compiled_program_format.from_bytes(SHIPPED.read_bytes(), compiler.key(text))
+        if SHIPPED.exists()
+        else None
+    )
 
 
 def _read(source: Path) -> str:
     try:
-        return sources.inlined(source)
+        return source_inliner.inlined(source)
     except OSError as err:
         raise PlaneError(f"read {err.filename}: {err.strerror} (is the installation complete?)") from err
 

@@ -11,8 +11,8 @@ from contextlib import suppress
 from struct import Struct
 from typing import Final, NamedTuple
 
+from juneau.packetplane.bpf.compiled_program_format import PROGRAMS, CompiledPrograms
 from juneau.packetplane.bpf.maps import NAME_BYTES, bpf
-from juneau.packetplane.bpf.object_file import PROGRAMS, CompiledPrograms
 from juneau.packetplane.types import PlaneError
 
 _PROG_LOAD, _PROG_TEST_RUN = 5, 10

@@ -10,11 +10,11 @@ from typing import Final, NamedTuple
 
 from juneau.model.netpol.semantics import Direction
 from juneau.packetplane.bpf import abi, abi_policy
-from juneau.packetplane.maps import pinned
+from juneau.packetplane.maps import pinned_map_readers
 from juneau.packetplane.types import PlaneSettings
 
 _TOKEN_BUCKET: Final = 0
-"""The ifindex of the records that limit how fast a Vpc adds others. See `may_record` in rules.h."""
+"""The ifindex of each Vpc's rate limit record. See `may_record` in network_policy_rules.h."""
 
 
 class Denial(NamedTuple):
@@ -39,7 +39,7 @@ def read_denials(settings: PlaneSettings) -> list[Denial]:
 
 def denial_records(settings: PlaneSettings) -> Iterator[Denial]:
     """Read the map at once, and decode each record on demand. Raises PlaneError."""
-    with closing(pinned.open_map(settings, abi.POLICY_DENIAL_MAP)) as opened:
+    with closing(pinned_map_readers.open_map(settings, abi.POLICY_DENIAL_MAP)) as opened:
         entries = opened.items()
     now = time.monotonic_ns()
     return (each for entry in entries.items() if (each := _denial(*entry, now)).ifindex != _TOKEN_BUCKET)

@@ -15,8 +15,8 @@ from typing import Final, NamedTuple, TypeAlias
 from juneau.model.ids import DEFAULT_VPC_ID
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.bpf.maps import cut
-from juneau.packetplane.flows import expiry, flow_counts
-from juneau.packetplane.maps import pinned
+from juneau.packetplane.flows import expired_flow_gc, flow_counts
+from juneau.packetplane.maps import pinned_map_readers
 from juneau.packetplane.types import PlaneSettings
 
 _KEY_BYTES: Final = abi.ENDPOINT_FLOW_MAP.key_size
@@ -25,22 +25,22 @@ _IFINDEX, _ENDPOINT = (
     abi.column("endpoint_flow_key", "endpoint_ip"),
 )
 _VPC, _BACKEND_VPC = abi.column("endpoint_flow", "vpc_id"), abi.column("endpoint_flow", "backend_vpc_id")
-_OVER: Final = expiry.finder("endpoint_flow_key", "endpoint_flow")
+_OVER: Final = expired_flow_gc.finder("endpoint_flow_key", "endpoint_flow")
 
 _Group: TypeAlias = tuple[int, int, int, int]
 """What flows are counted by: interface, VPC, address of the endpoint, and the backend's VPC."""
 
 
-class EndpointFlowCollector(expiry.FlowCollector):
+class EndpointFlowCollector(expired_flow_gc.FlowCollector):
     def __init__(self, settings: PlaneSettings, removal_fd: int, counters: Counter[str]) -> None:
         """`removal_fd`: the program `remove_flows`."""
         self._removal_fd, self._counters = removal_fd, counters
-        self._flows = pinned.open_map(settings, abi.ENDPOINT_FLOW_MAP)
-        self._replies = pinned.open_map(settings, abi.ENDPOINT_REPLY_MAP)
-        self._loads = pinned.open_map(settings, abi.ENDPOINT_LOAD_MAP)
-        self._total_loads = pinned.open_map(settings, abi.TOTAL_LOAD_MAP)
-        self._nics = pinned.open_map(settings, abi.NIC_MAP)
-        self._totals = pinned.open_map(settings, abi.COUNTER_MAP)
+        self._flows = pinned_map_readers.open_map(settings, abi.ENDPOINT_FLOW_MAP)
+        self._replies = pinned_map_readers.open_map(settings, abi.ENDPOINT_REPLY_MAP)
+        self._loads = pinned_map_readers.open_map(settings, abi.ENDPOINT_LOAD_MAP)
+        self._total_loads = pinned_map_readers.open_map(settings, abi.TOTAL_LOAD_MAP)
+        self._nics = pinned_map_readers.open_map(settings, abi.NIC_MAP)
+        self._totals = pinned_map_readers.open_map(settings, abi.COUNTER_MAP)
         self._evictions = _Evictions(self._flows.max_entries)
         self._source_ports: Mapping[tuple[int, int], int] = {}
         """By VPC and address of the endpoint."""
@@ -62,11 +62,13 @@ class EndpointFlowCollector(expiry.FlowCollector):
         found: Counter[_Group] = Counter()
         removed: Counter[_Group] = Counter()
         yield
-        for keys, values in self._flows.batches(expiry.BATCH_ENTRIES):
+        for keys, values in self._flows.batches(expired_flow_gc.BATCH_ENTRIES):
             yield
             groups = [*zip(_IFINDEX(keys), _VPC(values), _ENDPOINT(keys), _BACKEND_VPC(values), strict=True)]
             found.update(groups)
-            for places in expiry.remove(self._removal_fd, self._flows, keys, _OVER(keys, values, self._gone)):
+            for places in expired_flow_gc.remove(
+                self._removal_fd, self._flows, keys, _OVER(keys, values, self._gone)
+            ):
                 removed.update(groups[place] for place in places)
                 yield
         evicted = self._evictions.since(before, self._read_totals(), found.total(), removed.total())
@@ -77,11 +79,11 @@ class EndpointFlowCollector(expiry.FlowCollector):
 
     def _read_totals(self) -> _Totals:
         wanted = abi.PlaneCounter.FLOW_OPENED, abi.PlaneCounter.FLOW_REMOVED
-        return _Totals._make(pinned.counter_of(self._totals, which) for which in wanted)
+        return _Totals._make(pinned_map_readers.counter_of(self._totals, which) for which in wanted)
 
     def _remove_orphans(self) -> Iterator[None]:
         """Free the source ports of flows that the full map has evicted."""
-        for keys, values in self._replies.batches(expiry.BATCH_ENTRIES):
+        for keys, values in self._replies.batches(expired_flow_gc.BATCH_ENTRIES):
             yield
             for port, key in zip(cut(keys, _KEY_BYTES), cut(values, _KEY_BYTES), strict=True):
                 flow, proto = self._flows.get(key), abi.EndpointFlowKey.unpack(key).proto

@@ -11,23 +11,23 @@ from collections.abc import Iterator
 from typing import Final
 
 from juneau.packetplane.bpf import abi
-from juneau.packetplane.flows import expiry, flow_counts
-from juneau.packetplane.maps import pinned
+from juneau.packetplane.flows import expired_flow_gc, flow_counts
+from juneau.packetplane.maps import pinned_map_readers
 from juneau.packetplane.types import PlaneSettings
 
 _IFINDEX: Final = abi.column("policy_flow_key", "ifindex")
 _VPC: Final = abi.column("policy_flow", "vpc_id")
-_OVER: Final = expiry.finder("policy_flow_key", "policy_flow")
+_OVER: Final = expired_flow_gc.finder("policy_flow_key", "policy_flow")
 
 
-class PolicyFlowCollector(expiry.FlowCollector):
+class PolicyFlowCollector(expired_flow_gc.FlowCollector):
     def __init__(self, settings: PlaneSettings, removal_fd: int) -> None:
         """`removal_fd`: the program `remove_policy_flows`."""
         self._removal_fd = removal_fd
-        self._flows = pinned.open_map(settings, abi.POLICY_FLOW_MAP)
-        self._loads = pinned.open_map(settings, abi.POLICY_LOAD_MAP)
-        self._total_loads = pinned.open_map(settings, abi.TOTAL_LOAD_MAP)
-        self._isolated = pinned.open_map(settings, abi.POLICY_NIC_MAP)
+        self._flows = pinned_map_readers.open_map(settings, abi.POLICY_FLOW_MAP)
+        self._loads = pinned_map_readers.open_map(settings, abi.POLICY_LOAD_MAP)
+        self._total_loads = pinned_map_readers.open_map(settings, abi.TOTAL_LOAD_MAP)
+        self._isolated = pinned_map_readers.open_map(settings, abi.POLICY_NIC_MAP)
 
     def close(self) -> None:
         for opened in (self._flows, self._loads, self._total_loads, self._isolated):
@@ -42,13 +42,13 @@ class PolicyFlowCollector(expiry.FlowCollector):
         seen: set[int] = set()
         gone: set[int] = set()
         yield
-        for keys, values in self._flows.batches(expiry.BATCH_ENTRIES):
+        for keys, values in self._flows.batches(expired_flow_gc.BATCH_ENTRIES):
             yield
             found.update(_VPC(values))
             new = set(_IFINDEX(keys)) - seen
             seen |= new
             gone |= {ifindex for ifindex in new if self._isolated.get(abi.u32(ifindex)) is None}
-            for _ in expiry.remove(self._removal_fd, self._flows, keys, _OVER(keys, values, gone)):
+            for _ in expired_flow_gc.remove(self._removal_fd, self._flows, keys, _OVER(keys, values, gone)):
                 yield
         yield from flow_counts.correct(self._loads, before, found)
         flow_counts.correct_total(self._total_loads, abi.LoadTable.POLICY, self._loads)

@@ -18,13 +18,13 @@ from struct import Struct
 from typing import Final
 
 from juneau.deprecated import plane_adapters
-from juneau.netstack.aio.scheduler import monotonic_us
+from juneau.netstack.aio.io_scheduler import monotonic_us
 from juneau.netstack.observer import Observer
 from juneau.netstack.types import COPY_BYTES, Buffer, Micros
 from juneau.netstack.wire import vnet
 from juneau.netstack.wire.ipv4 import PROTO_UDP
 from juneau.packetplane.bpf.abi import STAMP_TAG
-from juneau.packetplane.io import gro, uso
+from juneau.packetplane.io import udp_gro, uso
 from juneau.packetplane.types import ReturnPath, StackInput
 
 _log = logging.getLogger(__name__)
@@ -74,7 +74,7 @@ class Dispatcher:
         self._counters = counters
         self._vnet_header = vnet_header
         self._gro_protocol = PROTO_UDP if vnet_header else -1
-        """The protocol that `gro` batches; none without a vnet header, as each checksum must be verified."""
+        """The protocol that `udp_gro` batches; none without a vnet header, as checksums must be verified."""
         self._had_more = False
         """The last batch had several frames. If not, the next one may be a single frame too, so GRO starts
         only at its second frame."""
@@ -111,7 +111,7 @@ class Dispatcher:
         """
         now = monotonic_us()
         touched: dict[int, StackInput] = {}
-        flows: gro.BatchesByFlow = {}
+        flows: udp_gro.BatchesByFlow = {}
         spare = (PROLONGED - 1) * budget
         if read in self._frame_limits:
             budget, spare = self._shortened(read, budget)
@@ -123,10 +123,10 @@ class Dispatcher:
                 self.last_bytes = size = len(frame)
                 if (
                     (taken or self._had_more)
-                    and size > gro.PROTOCOL_AT
-                    and frame[gro.PROTOCOL_AT] == self._gro_protocol
+                    and size > udp_gro.PROTOCOL_AT
+                    and frame[udp_gro.PROTOCOL_AT] == self._gro_protocol
                 ):
-                    count, frame = gro.gather(flows, chain((frame,), islice(iter(read, None), left - 1)))
+                    count, frame = udp_gro.gather(flows, chain((frame,), islice(iter(read, None), left - 1)))
                     taken, gathered, left = taken + count, gathered + count, left - count
                     if frame is not None:
                         self.last_bytes = size = len(frame)
@@ -161,7 +161,9 @@ class Dispatcher:
         most = int(min(max(self._frame_limits.pop(read), _MIN_TIMED_FRAMES + 1.0), float(PROLONGED * budget)))
         return min(budget, most), most - budget
 
-    def _deliver_flows(self, flows: gro.BatchesByFlow, now: Micros, touched: dict[int, StackInput]) -> None:
+    def _deliver_flows(
+        self, flows: udp_gro.BatchesByFlow, now: Micros, touched: dict[int, StackInput]
+    ) -> None:
         """Deliver and clear `flows`. If a stack rejects a flow's batch, it gets the frames one by one."""
         path: ReturnPath | None = None
         front = b""

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Final
 
 from juneau.model.backoff import Backoff
-from juneau.netstack.aio.scheduler import monotonic_us
+from juneau.netstack.aio.io_scheduler import monotonic_us
 from juneau.netstack.types import Micros
 from juneau.packetplane.io.dispatcher import Dispatcher
 from juneau.packetplane.io.tap import Tap

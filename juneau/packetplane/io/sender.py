@@ -17,7 +17,7 @@ from struct import Struct
 from typing import Final, cast
 
 from juneau.libc import checked, libc
-from juneau.netstack.aio.scheduler import monotonic_us
+from juneau.netstack.aio.io_scheduler import monotonic_us
 from juneau.netstack.mypyc_attr import mypyc_attr
 from juneau.netstack.observer import Observer, complete_pieces
 from juneau.netstack.types import Path, TxPacket

@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Final
 
+from juneau.model.netpol.compiled_policy_parts import Layer, PolicyPart
 from juneau.model.netpol.grants import AddressGrants
 from juneau.model.netpol.peer_classes import split_peer_key
-from juneau.model.netpol.policy_parts import Layer, PolicyPart
 from juneau.model.netpol.port_sets import ALL_PORTS, PortSet, cut
 from juneau.model.netpol.rule_sets import RuleSets
 from juneau.model.netpol.semantics import Direction

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.bpf.maps import BpfMap, cut
-from juneau.packetplane.maps import pinned
+from juneau.packetplane.maps import pinned_map_readers
 from juneau.packetplane.maps.map_entries import COUNTERS, MapEntry, OwnedEntries
 from juneau.packetplane.maps.ownership import BATCH, EntryKey, MapClaims, MapFull, place_of
 from juneau.packetplane.types import PlaneError, PlaneSettings
@@ -43,7 +43,9 @@ UNCHANGED: Final = _Unchanged()
 
 class Reconciler:
     def __init__(self, settings: PlaneSettings, counters: Counter[str]) -> None:
-        self.opened: dict[abi.MapSpec, BpfMap] = {spec: pinned.open_map(settings, spec) for spec in abi.MAPS}
+        self.opened: dict[abi.MapSpec, BpfMap] = {
+            spec: pinned_map_readers.open_map(settings, spec) for spec in abi.MAPS
+        }
         """All maps, for reading."""
         found = self.opened[abi.CONFIG_MAP].get(abi.u32(0))
         self.config = abi.PlaneConfig.unpack(found) if found else abi.PlaneConfig()

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final
 
 from juneau.model.cluster import ClusterView, Subnet, Vpc
-from juneau.model.dns_origin import DnsOrigin, OriginKind
+from juneau.model.dns_answer_source import DnsOrigin, OriginKind
 from juneau.services.dns import names
 from juneau.services.dns.message import Query, Rcode, build_query, parse_query, type_text
 from juneau.services.dns.resolver import RCODE_EVENTS, QuerySender, Resolver

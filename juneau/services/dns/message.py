@@ -1,6 +1,6 @@
 """Parsing of DNS queries, and building of answers from records. RFC 1035, 2308, 6891, 8482, 9619.
 
-Of a query, only the header, the question and the OPT record are used. For upstream replies see `reply`.
+Of a query, only the header, the question and the OPT record are used. See also `upstream_replies`.
 """
 
 from __future__ import annotations

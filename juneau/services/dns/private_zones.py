@@ -14,7 +14,7 @@ from operator import attrgetter
 from typing import Final, NamedTuple
 
 from juneau.model.cluster import ClusterView, DnsRecord, DnsZone, Vpc, VpcEndpoint
-from juneau.model.dns_origin import DnsOrigin, OriginKind
+from juneau.model.dns_answer_source import DnsOrigin, OriginKind
 from juneau.services.dns import names
 from juneau.services.dns.message import Answer, Rcode, Record, Type
 from juneau.services.dns.zone import Node, answer_from, soa_of

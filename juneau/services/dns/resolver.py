@@ -17,7 +17,7 @@ from functools import partial
 from typing import Final, NamedTuple, TypeAlias
 
 from juneau.model.cluster import CLUSTER_DOMAIN, ClusterView, Subnet, Vpc
-from juneau.model.dns_origin import DnsOrigin, OriginKind
+from juneau.model.dns_answer_source import DnsOrigin, OriginKind
 from juneau.model.ids import TenantId
 from juneau.netstack.types import Malformed
 from juneau.services.dns import names
@@ -47,7 +47,6 @@ from juneau.services.dns.message import (
 )
 from juneau.services.dns.private_zones import PrivateNames
 from juneau.services.dns.querylog import QueryLog
-from juneau.services.dns.reply import Reply, build_from_reply, records_of
 from juneau.services.dns.reverse import answer_reverse
 from juneau.services.dns.settings import (
     DnsSettings,
@@ -58,6 +57,7 @@ from juneau.services.dns.settings import (
 )
 from juneau.services.dns.statistics import Statistics
 from juneau.services.dns.upstream_cache import CacheHit, UpstreamConfig
+from juneau.services.dns.upstream_replies import Reply, build_from_reply, records_of
 from juneau.services.dns.zone import Zone, any_answer
 from juneau.services.metrics import Family
 

@@ -16,12 +16,12 @@ from juneau.model.ids import Protocol, ServiceId, TenantId
 from juneau.services.dns import names
 from juneau.services.dns.diagnostic_requests import Inspector
 from juneau.services.dns.message import HEADER, U16, Type, build_query
-from juneau.services.dns.reply import records_of
 from juneau.services.dns.resolver import MAX_CHAIN, Outcome, Pending, Resolver
 from juneau.services.dns.settings import DnsSettings, ResolverSettings
+from juneau.services.dns.upstream_replies import records_of
 from juneau.services.framework import Listener, VirtualService
 from juneau.services.limits import UdpLimits
-from juneau.services.udp_handlers import PacketRequest, Responder
+from juneau.services.udp_handler_runner import PacketRequest, Responder
 
 
 class DnsService(VirtualService):

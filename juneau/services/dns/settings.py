@@ -14,7 +14,7 @@ from pydantic import BeforeValidator, Field, PlainValidator, WithJsonSchema
 
 from juneau.model.cluster import CLUSTER_DOMAIN
 from juneau.model.list_limits import DNS_UPSTREAMS
-from juneau.model.settings import ServiceSettings, SettingsPart
+from juneau.model.virtual_service_settings import ServiceSettings, SettingsPart
 from juneau.services.dns import names
 
 DNS_PORT = 53

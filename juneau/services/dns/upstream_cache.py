@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from juneau.services.dns.reply import Reply
 from juneau.services.dns.settings import Upstream
+from juneau.services.dns.upstream_replies import Reply
 
 MAX_VPCS: Final = 4096
 MAX_BODY: Final = 4096

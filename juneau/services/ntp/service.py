@@ -28,7 +28,7 @@ from juneau.services.ntp.message import (
 from juneau.services.ntp.reference_clocks import ClockReading, agreeing, node_clock, steady_ns
 from juneau.services.ntp.settings import NtpSettings
 from juneau.services.ntp.upstream import PORT, REPLY_S, Upstream, Upstreams
-from juneau.services.udp_handlers import PacketRequest, Responder
+from juneau.services.udp_handler_runner import PacketRequest, Responder
 
 REFERENCE_ID: Final = bytes((127, 127, 1, 1))
 """Not the address of our own server: a Pod may have the same one, and would see a loop."""

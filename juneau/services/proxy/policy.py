@@ -8,9 +8,9 @@ from __future__ import annotations
 from ipaddress import IPv4Address, IPv4Network
 from typing import Final
 
-from juneau.model import external_addresses
+from juneau.model import egress_destinations
 from juneau.model.cluster import ClusterView
-from juneau.model.external_addresses import AddressOwner
+from juneau.model.egress_destinations import AddressOwner
 from juneau.services.proxy.errors import Failure, Reason
 from juneau.services.proxy.settings import Host, ProxySettings, Rule
 
@@ -34,14 +34,14 @@ def check_host(settings: ProxySettings, host: Host, port: int) -> None:
 
 def check_address(settings: ProxySettings, view: ClusterView, address: IPv4Address, port: int) -> None:
     """Check the address of an allowed host."""
-    if not external_addresses.is_known(view):
+    if not egress_destinations.is_known(view):
         raise Failure(Reason.NOT_READY, "the node has not synced the cluster's addresses (try again)")
     if reason := _never(view, address):
         raise forbidden(reason, address)
     if _is_denied(settings, address, port):
         raise forbidden(Reason.NOT_ALLOWED, address)
     listed = (rule for rule in settings.allow if isinstance(rule.hosts, IPv4Network))
-    if external_addresses.is_private(address) and not any(_allows(rule, address, port) for rule in listed):
+    if egress_destinations.is_private(address) and not any(_allows(rule, address, port) for rule in listed):
         raise forbidden(Reason.PRIVATE, address)
 
 
@@ -57,7 +57,7 @@ def _never(view: ClusterView, address: IPv4Address) -> Reason | None:
     A request for an address of a VPC comes from a Pod that lacks `no_proxy`: it does not mean an external
     host.
     """
-    if owner := external_addresses.owner_of(view, address):
+    if owner := egress_destinations.owner_of(view, address):
         return _REASONS.get(owner, Reason.TENANT)
     return Reason.TENANT if address in view.service_by_ip or address in view.vpc_addresses else None
 

@@ -12,7 +12,7 @@ from ipaddress import IPv4Address
 from typing import Final, TypeAlias
 
 from juneau.services.framework import VirtualService
-from juneau.services.proxy.buffers import Buffers
+from juneau.services.proxy.buffer_sizing import Buffers
 from juneau.services.proxy.errors import Failure, Reason
 from juneau.services.proxy.message import Framing, Request, Response, Target, own_response
 from juneau.services.proxy.quotas import Client, ProxyQuotas

@@ -9,7 +9,7 @@ from typing import Annotated, ClassVar, Final, NamedTuple, TypeAlias
 
 from pydantic import Field, PlainValidator, WithJsonSchema
 
-from juneau.model.settings import ServiceSettings
+from juneau.model.virtual_service_settings import ServiceSettings
 
 Host: TypeAlias = str | IPv4Address
 """A name is in lower case, without a final dot."""

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple, TypeAlias, TypeVar
 
 from juneau.services.proxy import message
-from juneau.services.proxy.buffers import LARGE, Buffers, unsent
+from juneau.services.proxy.buffer_sizing import LARGE, Buffers, unsent
 from juneau.services.proxy.errors import Failure, Reason
 from juneau.services.proxy.message import MAX_FIELDS, MAX_HEADER, Fields, Framing, Length
 

@@ -22,8 +22,8 @@ from juneau.model.ids import Protocol as IpProtocol
 from juneau.services.limits import TcpLimits, UdpLimits
 from juneau.services.log import ErrorReporter
 from juneau.services.metrics import Labels, Metrics
-from juneau.services.tcp_handlers import ConnectionLimiter, StreamBinding, StreamHandler
-from juneau.services.udp_handlers import BatchHandler, DatagramBinding, PacketHandler
+from juneau.services.tcp_handler_runner import ConnectionLimiter, StreamBinding, StreamHandler
+from juneau.services.udp_handler_runner import BatchHandler, DatagramBinding, PacketHandler
 
 log = logging.getLogger(__name__)
 

@@ -16,7 +16,7 @@ from juneau.model.cluster import ClusterView
 from juneau.services.syslog import tls
 from juneau.services.syslog.forwarder import Forwarder
 from juneau.services.syslog.framing import FrameSplitter, escaped
-from juneau.services.syslog.message import Origin, with_origin
+from juneau.services.syslog.message_normalization import Origin, with_origin
 from juneau.services.syslog.settings import MAX_MESSAGE_BYTES, TLS_PORT
 
 log = logging.getLogger(__name__)

@@ -16,7 +16,7 @@ from juneau.services.metrics import Family
 from juneau.services.syslog.forwarder import Forwarder
 from juneau.services.syslog.receiver import READ_BYTES, Receiver
 from juneau.services.syslog.settings import PORT, TLS_PORT, SyslogSettings
-from juneau.services.udp_handlers import PacketRequest, Responder
+from juneau.services.udp_handler_runner import PacketRequest, Responder
 
 LINGER_S: Final = 300.0
 """Time to send queued messages when the service leaves a Subnet, for example after the node's last Pod."""

@@ -10,7 +10,7 @@ from typing import Annotated, Final, Literal, NamedTuple, Self, TypeAlias
 
 from pydantic import AfterValidator, Field, model_validator
 
-from juneau.model.settings import ServiceSettings
+from juneau.model.virtual_service_settings import ServiceSettings
 
 PORT: Final = 514
 TLS_PORT: Final = 6514

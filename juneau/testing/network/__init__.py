@@ -21,10 +21,10 @@ from juneau.testing.network.faults import (
     Schedule,
 )
 from juneau.testing.network.hosts.host import Host
+from juneau.testing.network.hypothesis_fault_schedules import fault_schedules
 from juneau.testing.network.native.kernel_sockets import KernelSocketError, KernelSocketWarning
 from juneau.testing.network.network import Network
 from juneau.testing.network.real_servers.upstream import RealServerError
-from juneau.testing.network.schedules import fault_schedules
 
 __all__ = [
     "Crash",

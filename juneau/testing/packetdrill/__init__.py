@@ -14,7 +14,7 @@ from pathlib import Path
 from juneau.deprecated import forward
 from juneau.testing.packetdrill.model import ScriptError
 from juneau.testing.packetdrill.parser import parse
-from juneau.testing.packetdrill.profile import PROFILES, Profile
+from juneau.testing.packetdrill.platform_profiles import PROFILES, Profile
 from juneau.testing.packetdrill.report import Result, summary, to_json, to_junit
 from juneau.testing.packetdrill.runtime import ScriptRunner
 

@@ -19,7 +19,7 @@ from juneau.netstack.stack import Stack
 from juneau.netstack.types import SECOND, Endpoint, Link, Micros, Misuse, is_ipv6, parse_ip
 from juneau.testing import packets
 from juneau.testing.packetdrill import packet_translation, shell_commands
-from juneau.testing.packetdrill import profile as profiles
+from juneau.testing.packetdrill import platform_profiles as profiles
 from juneau.testing.packetdrill.model import (
     CodeEvent,
     CommandEvent,

@@ -15,7 +15,7 @@ from juneau.testing.packetdrill.sockets import Blocked, Socket, SocketLayer, Sys
 from juneau.testing.packetdrill.symbols import SYMBOLS, Unsupported, errno_name, number, show
 
 if TYPE_CHECKING:
-    from juneau.testing.packetdrill.profile import Profile
+    from juneau.testing.packetdrill.platform_profiles import Profile
 
 POLLIN, POLLOUT, POLLERR, POLLHUP, POLLRDHUP = 1, 4, 8, 16, 8192
 EPOLLONESHOT, EPOLLET = 1 << 30, 1 << 31

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from juneau.control.api.resources import Vpc
+from juneau.control.store.api_requests import SocketConnection
 from juneau.control.store.client import ApiStore
-from juneau.control.store.connection import SocketConnection
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.control.store.interface import Store
 from juneau.control.store.server import ApiServer

@@ -24,9 +24,9 @@ from juneau.control.api.resources import (
     VpcEndpointSpec,
     VpcEndpointStatus,
 )
-from juneau.control.store import connection as connection_module
+from juneau.control.store import api_requests as connection_module
+from juneau.control.store.api_requests import SocketConnection
 from juneau.control.store.client import ApiStore
-from juneau.control.store.connection import SocketConnection
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.control.store.interface import (
     AlreadyExists,

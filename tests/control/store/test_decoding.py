@@ -8,7 +8,7 @@ import pytest
 from pydantic import BaseModel
 
 from juneau.control.api import resources as res
-from juneau.control.store import decoding
+from juneau.control.store import nonblocking_decoding
 from juneau.control.store.client import read, read_in_time_slices
 from juneau.control.store.interface import StoreError
 from juneau.model import time_slices
@@ -68,9 +68,9 @@ async def test_an_error_in_a_large_object_has_its_full_path():
 
 async def test_long_json_is_parsed_by_a_thread_that_pauses(monkeypatch):
     pausing = set()
-    monkeypatch.setattr(decoding.time, "sleep", lambda _: pausing.add(threading.current_thread()))
+    monkeypatch.setattr(nonblocking_decoding.time, "sleep", lambda _: pausing.add(threading.current_thread()))
     text = json.dumps(RULES * 10).encode()
-    assert await decoding.loads(text) == RULES * 10
+    assert await nonblocking_decoding.loads(text) == RULES * 10
     assert len(pausing - {threading.current_thread()}) == len(pausing) == 1
     with pytest.raises(ValueError, match="Expecting"):
-        await decoding.loads(text[:-1])
+        await nonblocking_decoding.loads(text[:-1])

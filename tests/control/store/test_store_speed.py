@@ -8,8 +8,8 @@ import sys
 import pytest
 
 from juneau.control.api.resources import ObjectMeta, Subnet, SubnetSpec
+from juneau.control.store.api_requests import SocketConnection
 from juneau.control.store.client import ApiStore
-from juneau.control.store.connection import SocketConnection
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.control.store.informer import Informer
 from juneau.control.store.server import ApiServer

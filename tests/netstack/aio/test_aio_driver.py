@@ -13,7 +13,7 @@ from aio_backends import SERVER, Pair
 from virtual_loop import VirtualLoop, run
 
 from juneau.netstack.aio.driver import Driver
-from juneau.netstack.aio.scheduler import LATE
+from juneau.netstack.aio.io_scheduler import LATE
 from juneau.netstack.aio.streams import StreamWriter
 from juneau.netstack.events import Readable
 from juneau.netstack.types import SECOND, Link, Micros, TxPacket

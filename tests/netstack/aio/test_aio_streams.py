@@ -15,7 +15,7 @@ import pytest
 from aio_backends import Backend, Pair, addr_of, is_reset
 from waiting import until
 
-from juneau.netstack.aio.flow_control import QUICK_US, READ_CHUNK
+from juneau.netstack.aio.connection_data_pump import QUICK_US, READ_CHUNK
 
 Reader, Writer = asyncio.StreamReader, asyncio.StreamWriter
 TOTAL = 4 * 1024 * 1024

@@ -7,7 +7,7 @@ from test_policies import VNI, node_with, peer, policy
 
 from juneau.model.cluster import NatSource
 from juneau.model.netpol.semantics import Direction
-from juneau.node.base.events import REPEAT_S
+from juneau.node.base.object_warnings import REPEAT_S
 from juneau.node.process.denial_events import (
     NAMESPACE_BURST,
     NAMESPACE_INTERVAL_S,

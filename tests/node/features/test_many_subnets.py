@@ -31,7 +31,7 @@ from juneau.packetplane import (
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.plane import PacketPlane
 from juneau.services import BindError
-from juneau.services.runtime.host import desired_bindings
+from juneau.services.runtime.service_host import desired_bindings
 from juneau.testing import packets
 
 CLUSTER_IP = IPv4Address("10.96.0.10")

@@ -20,7 +20,7 @@ from juneau.model.cluster import (
     Vpc,
 )
 from juneau.model.policy import API_SERVER
-from juneau.model.tenancy import Tenancy
+from juneau.model.tenant_trust import Tenancy
 from juneau.node.features.causes.routes import longest
 from juneau.node.features.nat_gateways import Gateway, Gateways
 from juneau.node.node import Node

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from juneau.lab.network import namespaces
-from juneau.model.external_addresses import SPECIAL
+from juneau.model.egress_destinations import SPECIAL
 from juneau.node.linux import host_link, nat_gateway_rules, nft_elements, node_port_rules, underlay
 from juneau.node.linux.netns import run_inside
 from juneau.node.workers import egress_rules

@@ -12,7 +12,7 @@ import pytest
 from ports import reserved_port
 from waiting import WAIT_TIMEOUT_S
 
-from juneau.control.connection_quota import CONNECTIONS
+from juneau.control.http_connection_limits import CONNECTIONS
 from juneau.node.observe.control_socket import ControlSocket
 
 

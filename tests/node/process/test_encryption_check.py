@@ -8,9 +8,9 @@ import pytest
 from juneau.cli.kubectl import encryption_warning
 from juneau.cli.kubectl.cluster_client import Cluster, Forbidden
 from juneau.lab.network import namespaces
-from juneau.node.base.events import NodeEvents
+from juneau.node.base.object_warnings import NodeEvents
 from juneau.node.linux.netns import run_inside
-from juneau.node.process import encryption_check
+from juneau.node.process import wireguard_bypass_warning
 
 
 class ClusterWithEvents(Cluster):
@@ -38,7 +38,7 @@ def test_each_plugin_is_named_once_with_its_nodes(interface, plugin):
     try:
         subprocess.run(["ip", "-n", name, "link", "add", interface, "type", "veth"], check=True)
         for node in "abcdefgg":
-            run_inside(namespaces.path(name), lambda node=node: encryption_check.check(events, node))
+            run_inside(namespaces.path(name), lambda node=node: wireguard_bypass_warning.check(events, node))
     finally:
         namespaces.remove(name)
     found = [(label, text.partition(" encrypts")[0]) for label, text in encryption_warning.warnings(cluster)]

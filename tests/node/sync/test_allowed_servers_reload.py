@@ -11,11 +11,11 @@ from waiting import until
 
 from juneau.control.api.installation import Installation
 from juneau.control.controllers.bootstrap import bootstrap
-from juneau.model.tenancy import Tenancy
+from juneau.model.tenant_trust import Tenancy
 from juneau.node.features.nat_gateways import Gateway
 from juneau.node.node import Node
-from juneau.node.process import allowed_servers
-from juneau.node.process.allowed_servers import AllowedServersFile
+from juneau.node.process import allowed_servers_reload
+from juneau.node.process.allowed_servers_reload import AllowedServersFile
 from juneau.node.sync.reconciler import NodeReconciler
 from juneau.node.workers.view_replica import ViewReplica
 from juneau.services.dns.service import DnsService
@@ -26,7 +26,7 @@ BOTH = "192.0.2.53:53\n192.168.7.0/24\n"
 
 @pytest.fixture
 def file(tmp_path, monkeypatch):
-    monkeypatch.setattr(allowed_servers, "_POLL_S", 0.01)
+    monkeypatch.setattr(allowed_servers_reload, "_POLL_S", 0.01)
     made = AllowedServersFile(tmp_path / "servers", STRICT)
     write(made, "")
     return made

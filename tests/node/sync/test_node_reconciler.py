@@ -14,7 +14,7 @@ from manifest_text import endpoint, ours, pod, service, subnet, vpc
 from recording_plane import RecordingPlane
 from waiting import WAIT_TIMEOUT_S, until
 
-from juneau.control import manifests
+from juneau.control import manifest_reader
 from juneau.control.api import resources as res
 from juneau.control.api.admission import Admission
 from juneau.control.api.installation import Installation
@@ -74,7 +74,7 @@ class ControlPlane:
         self.controllers = asyncio.create_task(asyncio.sleep(0))
 
     async def apply(self, *documents: str) -> None:
-        for manifest in manifests.parse("---\n".join(documents)):
+        for manifest in manifest_reader.parse("---\n".join(documents)):
             await apply(self.store, manifest.resource)
 
     def start_controllers(self) -> None:
@@ -181,7 +181,7 @@ async def test_an_object_with_an_error_does_not_stop_the_node(caplog: pytest.Log
     """It is there when the node daemon starts."""
     store = EmbeddedStore()
     for text in (BROKEN, V6, WEB):
-        await store.create(manifests.parse(text)[0].resource)
+        await store.create(manifest_reader.parse(text)[0].resource)
     async with started(store) as (node, _):
         assert list(node.view.services) == [("default", "web")]
     (error,) = [record.getMessage() for record in caplog.records if record.exc_info]
@@ -270,7 +270,7 @@ async def test_of_two_objects_with_one_name_the_view_has_the_older() -> None:
             private("db.internal").replace("{name: e}", f"{{name: e{name}}}"),
         ]
     await bootstrap(store, Installation())
-    for manifest in manifests.parse("---\n".join(documents)):
+    for manifest in manifest_reader.parse("---\n".join(documents)):
         await apply(store, manifest.resource)
     manager = Manager(store, CONTROLLERS, Installation())
     running = asyncio.create_task(manager.run())

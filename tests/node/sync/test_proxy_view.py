@@ -11,7 +11,7 @@ from manifest_text import service, subnet, vpc
 from recording_plane import RecordingPlane
 from waiting import until
 
-from juneau.control import manifests
+from juneau.control import manifest_reader
 from juneau.control.api import resources as res
 from juneau.control.api.admission import Admission
 from juneau.control.api.installation import Installation
@@ -19,7 +19,7 @@ from juneau.control.apply import apply
 from juneau.control.controllers.bootstrap import CONTROLLERS, bootstrap
 from juneau.control.controllers.manager import Manager
 from juneau.control.store.embedded import EmbeddedStore
-from juneau.model.settings import read
+from juneau.model.virtual_service_settings import read
 from juneau.node.node import Node
 from juneau.node.sync.reconciler import NodeReconciler
 from juneau.services.proxy.errors import Failure, Reason
@@ -62,7 +62,7 @@ async def test_a_node_without_pods_has_all_addresses_that_the_proxy_blocks() -> 
     parts = Manager(store, CONTROLLERS, installation), NodeReconciler(store, node, "here", only_used=True)
     tasks = [asyncio.create_task(part.run()) for part in parts]
     try:
-        for manifest in manifests.parse("---\n".join(OBJECTS)):
+        for manifest in manifest_reader.parse("---\n".join(OBJECTS)):
             await apply(store, manifest.resource)
         other = await store.create(res.Node(metadata=res.ObjectMeta(name="other")))
         addresses = [res.NodeAddress(type=kind, address=address) for kind, address in OTHER_NODE.items()]

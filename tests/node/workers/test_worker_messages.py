@@ -13,9 +13,9 @@ from test_worker_session import sessions
 from waiting import WAIT_TIMEOUT_S
 
 from juneau.model.ids import Mac, Protocol, ServiceSpec, TenantId, Vip, VirtualAddr
-from juneau.node.workers import daemon_channel as session_module
+from juneau.node.workers import channel_to_worker as session_module
 from juneau.node.workers import messages
-from juneau.node.workers.daemon_channel import CaptureSink, NoAnswer
+from juneau.node.workers.channel_to_worker import CaptureSink, NoAnswer
 
 VIP = Vip(TenantId(7, 9), IPv4Address("10.80.0.20"), Mac("02:00:0a:50:00:14"))
 SPEC = ServiceSpec(1000, VIP.tenant, VirtualAddr(VIP.ip, 7100, Protocol.TCP), VIP.mac)

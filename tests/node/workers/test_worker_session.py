@@ -15,7 +15,7 @@ from measurements import measure
 
 from juneau.model.cluster import ClusterView, Vpc
 from juneau.node.workers import messages
-from juneau.node.workers.daemon_channel import CaptureSink, NoAnswer, Session
+from juneau.node.workers.channel_to_worker import CaptureSink, NoAnswer, Session
 
 
 @asynccontextmanager

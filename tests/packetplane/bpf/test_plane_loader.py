@@ -16,9 +16,9 @@ import pytest
 from waiting import WAIT_TIMEOUT_S
 
 from juneau.packetplane import PlaneError, PlaneSettings
-from juneau.packetplane.bpf import bpffs, cache, compiler, loader, object_file
+from juneau.packetplane.bpf import bpffs, cache, compiled_program_format, compiler, loader
+from juneau.packetplane.bpf.compiled_program_format import CompiledPrograms, Program
 from juneau.packetplane.bpf.maps import MapInfo
-from juneau.packetplane.bpf.object_file import CompiledPrograms, Program
 
 RETURN_0 = bytes.fromhex("b7000000000000009500000000000000")
 RETURN_NOTHING = bytes.fromhex("9500000000000000")
@@ -34,7 +34,9 @@ int pod_egress(struct __sk_buff *skb)
 }
 """
 OTHERS = "".join(
-    f"int {name}(void *ctx) {{ return 0; }}\n" for name in object_file.PROGRAMS if name != object_file.EGRESS
+    f"int {name}(void *ctx) {{ return 0; }}\n"
+    for name in compiled_program_format.PROGRAMS
+    if name != compiled_program_format.EGRESS
 )
 HEADER = """\
 struct answer {
@@ -46,7 +48,7 @@ BPF_F_TABLE("hash", __u32, struct answer, nic_map, 1, BPF_F_NO_PREALLOC);
 
 
 def programs(code: bytes) -> CompiledPrograms:
-    return CompiledPrograms("GPL", {}, {name: Program(code, ()) for name in object_file.PROGRAMS})
+    return CompiledPrograms("GPL", {}, {name: Program(code, ()) for name in compiled_program_format.PROGRAMS})
 
 
 @pytest.fixture
@@ -129,7 +131,7 @@ def replace_by_a_pipe(file: Path) -> None:
 
 
 def replace_by_other_programs(file: Path) -> None:
-    file.write_bytes(object_file.to_bytes(programs(RETURN_NOTHING), "another key"))
+    file.write_bytes(compiled_program_format.to_bytes(programs(RETURN_NOTHING), "another key"))
 
 
 @pytest.mark.parametrize(

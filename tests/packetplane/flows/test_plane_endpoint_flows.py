@@ -26,8 +26,8 @@ from juneau.packetplane import (
 )
 from juneau.packetplane.bpf import abi, prog_load
 from juneau.packetplane.bpf.maps import BpfMap
-from juneau.packetplane.flows import expiry
-from juneau.packetplane.maps import pinned
+from juneau.packetplane.flows import expired_flow_gc
+from juneau.packetplane.maps import pinned_map_readers
 
 pytestmark = pytest.mark.root
 
@@ -121,7 +121,7 @@ def made() -> Iterator[Scene]:
             pods = found.pod(guest, "10.80.0.10"), found.pod(provider, "10.80.0.10")
             found.apply()
             specs = abi.ENDPOINT_FLOW_MAP, abi.ENDPOINT_REPLY_MAP, abi.ENDPOINT_LOAD_MAP
-            maps = [pinned.open_map(found.settings, spec) for spec in specs]
+            maps = [pinned_map_readers.open_map(found.settings, spec) for spec in specs]
             yield Scene(found, *pods, *maps)
             for opened in maps:
                 opened.close()
@@ -189,7 +189,7 @@ def test_user_space_and_bpf_agree_on_when_a_flow_expires(scene: Scene) -> None:
         prog_load.run(scene.world.plane._program.removal_fd, bytes(14) + at)
         ages = limit + more, limit + more + time.monotonic() - began
         is_over = scene.flows.get(at) is None
-        assert is_over in {expiry.is_expired(proto, state, int(age * 1e9)) for age in ages}, (
+        assert is_over in {expired_flow_gc.is_expired(proto, state, int(age * 1e9)) for age in ages}, (
             proto,
             state,
             limit,
@@ -214,8 +214,8 @@ def test_user_space_and_bpf_agree_on_when_a_flow_expires(scene: Scene) -> None:
 def test_idle_flows_last_as_long_as_on_linux_and_with_kube_proxy(
     proto: int, state: int, seconds: int
 ) -> None:
-    assert not expiry.is_expired(proto, state, (seconds - 1) * 10**9)
-    assert expiry.is_expired(proto, state, (seconds + 1) * 10**9)
+    assert not expired_flow_gc.is_expired(proto, state, (seconds - 1) * 10**9)
+    assert expired_flow_gc.is_expired(proto, state, (seconds + 1) * 10**9)
 
 
 def test_a_request_after_a_reply_makes_a_flow_a_stream(scene: Scene) -> None:

@@ -24,7 +24,7 @@ from juneau.netstack.wire import ipv4, vnet
 from juneau.netstack.wire.checksum import checksum
 from juneau.packetplane.io import dispatcher
 from juneau.services.limits import UdpLimits
-from juneau.services.udp_handlers import DatagramBinding
+from juneau.services.udp_handler_runner import DatagramBinding
 
 POD, SERVICE = parse_ip("10.80.0.10"), parse_ip("10.80.0.2")
 IP_AT, PAYLOAD_AT = 24, 52

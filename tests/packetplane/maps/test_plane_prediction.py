@@ -13,7 +13,7 @@ from plane_prog_run import Counting, opening
 
 from juneau.model.ids import Protocol, ServiceSpec, TenantId, VirtualAddr
 from juneau.packetplane.bpf.abi import PlaneCounter
-from juneau.packetplane.maps.dry_run import TracePacket
+from juneau.packetplane.maps.packet_dry_run import TracePacket
 
 pytestmark = pytest.mark.root
 

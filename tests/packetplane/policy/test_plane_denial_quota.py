@@ -13,7 +13,7 @@ from juneau.packetplane.flows.denials import read_denials
 pytestmark = pytest.mark.root
 
 BURST, PER_SECOND = 512, 16
-"""As in rules.h."""
+"""As in network_policy_rules.h."""
 SCANNED = 6_000
 """More than the map holds."""
 

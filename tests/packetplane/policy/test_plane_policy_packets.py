@@ -40,7 +40,7 @@ from juneau.packetplane import (
 )
 from juneau.packetplane.bpf import abi, abi_policy
 from juneau.packetplane.flows.denials import read_denials
-from juneau.packetplane.maps.dry_run import TracePacket
+from juneau.packetplane.maps.packet_dry_run import TracePacket
 
 pytestmark = pytest.mark.root
 

@@ -20,8 +20,8 @@ from waiting import until
 from juneau.netstack.types import Malformed
 from juneau.services.dns.forwarder import Forwarder
 from juneau.services.dns.message import parse_query
-from juneau.services.dns.reply import build_from_reply, matches, parse_reply, records_of
 from juneau.services.dns.settings import ResolverSettings, Upstream, parse_upstream, read_resolv_conf
+from juneau.services.dns.upstream_replies import build_from_reply, matches, parse_reply, records_of
 
 WWW = "www.example.com."
 SOA = "example.com. 600 SOA ns.example.com. root.example.com. 1 7200 1800 86400 30"

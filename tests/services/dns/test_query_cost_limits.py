@@ -16,13 +16,13 @@ from hypothesis import strategies as st
 from juneau.model.cluster import DnsRecord, DnsZone, EndpointSlice, SliceAddress, SlicePort
 from juneau.model.ids import TenantId
 from juneau.model.list_limits import DNS_UPSTREAMS
-from juneau.model.settings import InvalidSettings, ServerNotAllowed, read
-from juneau.model.tenancy import Tenancy
+from juneau.model.tenant_trust import Tenancy
+from juneau.model.virtual_service_settings import InvalidSettings, ServerNotAllowed, read
 from juneau.services.dns.message import Type, build_query
 from juneau.services.dns.names import encode
 from juneau.services.dns.settings import DnsSettings, Upstream, parse_upstream
 from juneau.services.dns.upstream_health import MOST_PROBED, UpstreamHealth
-from juneau.services.runtime.settings import SettingsReader
+from juneau.services.runtime.per_subnet_settings import SettingsReader
 
 
 def headless(addresses: int, ports: int) -> DnsCluster:

@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from time_server import FORMAT, Reply, TimeServer, ask, exchange, request
 
-from juneau.model.settings import InvalidSettings, read
+from juneau.model.virtual_service_settings import InvalidSettings, read
 from juneau.services.ntp import reference_clocks, service
 from juneau.services.ntp.service import REFERENCE_ID, REQUESTS, WINDOW_S, NtpService
 from juneau.services.ntp.settings import NtpSettings

@@ -11,7 +11,7 @@ import pytest
 from proxy_network import ProxyNetwork, connect, get, opened, talk
 
 from juneau.services.proxy import quotas
-from juneau.services.proxy.buffers import CONNECTION_BYTES, LARGE_BYTES, QUIET_S
+from juneau.services.proxy.buffer_sizing import CONNECTION_BYTES, LARGE_BYTES, QUIET_S
 
 BODY = 4_000_000
 LONG_HEADER = get(more=f"Cookie: {'a' * 30_000}\r\n")

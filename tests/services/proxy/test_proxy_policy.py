@@ -11,7 +11,7 @@ import pytest
 from proxy_network import WEB, ProxyNetwork, connect, get, opened, talk
 
 from juneau.model.cluster import EndpointSlice, Machine, Route, RouteTable, Service, SliceAddress
-from juneau.model.settings import InvalidSettings, read
+from juneau.model.virtual_service_settings import InvalidSettings, read
 from juneau.services.proxy import quotas
 from juneau.services.proxy.service import ProxyService
 from juneau.services.proxy.settings import ProxySettings

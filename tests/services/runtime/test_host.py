@@ -17,7 +17,7 @@ from juneau.model.ids import Mac, Protocol, ServiceId, TenantId
 from juneau.services import FunctionService, Listener, Registry, ServiceError, ServiceHost, VirtualService
 from juneau.services.dns.service import DnsService
 from juneau.services.framework import QuestionError
-from juneau.services.runtime.host import ListenerId, StartBinding, StopBinding, reconcile
+from juneau.services.runtime.service_host import ListenerId, StartBinding, StopBinding, reconcile
 
 A, B = subnet("a-net", "a", 100), subnet("b-net", "b", 200)
 

@@ -12,7 +12,7 @@ from service_fakes import subnet, view
 from service_stacks import node
 
 from juneau.model.ids import TenantId
-from juneau.model.settings import InvalidSettings, read
+from juneau.model.virtual_service_settings import InvalidSettings, read
 from juneau.services import ServiceError, ServiceHost, ServiceSettings, VirtualService
 
 

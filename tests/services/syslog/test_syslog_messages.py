@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from juneau.model.settings import InvalidSettings, read
+from juneau.model.virtual_service_settings import InvalidSettings, read
 from juneau.services.syslog.framing import FrameSplitter
-from juneau.services.syslog.message import Origin, with_origin
+from juneau.services.syslog.message_normalization import Origin, with_origin
 from juneau.services.syslog.settings import SyslogSettings, parse_sink
 
 ORIGIN = Origin("blue", "front", "shop", "web", "10.80.0.10", "n1")

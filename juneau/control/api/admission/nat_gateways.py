@@ -10,9 +10,9 @@ from juneau.control.api.admission.refusal import Refusal
 from juneau.control.api.graph.objects import Objects
 from juneau.control.api.installation import Installation
 from juneau.control.api.resources import NATGateway, RouteTable
-from juneau.model import external_addresses
+from juneau.model import egress_destinations
 from juneau.model.cluster import DEFAULT_VPC
-from juneau.model.external_addresses import AddressOwner, BlockedCidr
+from juneau.model.egress_destinations import AddressOwner, BlockedCidr
 
 _FIELD: Final = "spec.allowedPrivateCIDRs"
 
@@ -32,14 +32,14 @@ def gateway(
 def without_effect(new: NATGateway, installation: Installation) -> Iterator[Refusal]:
     """Yield a warning for each listed CIDR that allows no additional egress."""
     never = [
-        *(BlockedCidr(cidr, AddressOwner.SPECIAL) for cidr in external_addresses.SPECIAL),
+        *(BlockedCidr(cidr, AddressOwner.SPECIAL) for cidr in egress_destinations.SPECIAL),
         *(BlockedCidr(cidr, AddressOwner.PODS) for cidr in installation.pod_cidrs),
         *(BlockedCidr(cidr, AddressOwner.SERVICES) for cidr in installation.service_cidrs),
     ]
     for cidr in new.spec.allowed_private_cidrs:
         if owner := _owner(never, cidr):
             yield Refusal(f"{_FIELD}: {cidr} stays blocked, because it is {owner.value}", "leave it out")
-        elif not any(map(cidr.overlaps, external_addresses.PRIVATE)):
+        elif not any(map(cidr.overlaps, egress_destinations.PRIVATE)):
             hint = "to limit what Pods reach, narrow the dst of the route"
             yield Refusal(f"{_FIELD}: {cidr} is public, and public addresses are allowed anyway", hint)
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from juneau.control.api.admission.refusal import Refusal, expressions
-from juneau.control.api.conversion import private_dns
+from juneau.control.api.conversion import dns_name_conflicts
 from juneau.control.api.graph.objects import Objects
 from juneau.control.api.installation import Installation
 from juneau.control.api.resources import (
@@ -22,7 +22,8 @@ _OWN_DNS: Final = f"Pods of Vpc {DEFAULT_VPC} use the cluster's DNS server, whic
 
 
 def _reserved(installation: Installation) -> str:
-    return f"names in {', '.join(private_dns.reserved_domains(installation.domain))} belong to the cluster"
+    domains = ", ".join(dns_name_conflicts.reserved_domains(installation.domain))
+    return f"names in {domains} belong to the cluster"
 
 
 def zone(
@@ -33,7 +34,7 @@ def zone(
     vpc, domain = new.spec.vpc, new.spec.domain
     if vpc == DEFAULT_VPC:
         yield Refusal(f"spec.vpc: {_OWN_DNS}", "name another Vpc")
-    if private_dns.is_reserved(domain, installation.domain):
+    if dns_name_conflicts.is_reserved(domain, installation.domain):
         hint = "choose another domain, such as shop.internal"
         yield Refusal(f"spec.domain {domain}: {_reserved(installation)}", hint)
     for other in objects.named(DNSZone, vpc, domain):
@@ -72,7 +73,7 @@ def full_name(objects: Objects, new: DNSRecord, installation: Installation) -> I
             f"spec.name: with the domain of {found}, it has {len(name)} characters, allowed 1..{_MAX_NAME}"
         )
         yield Refusal(cause, "choose a shorter name", (found.key,))
-    if found and private_dns.is_reserved(name, installation.domain):
+    if found and dns_name_conflicts.is_reserved(name, installation.domain):
         yield Refusal(f"{name}: {_reserved(installation)}", "choose another name", (found.key,))
 
 

@@ -20,7 +20,7 @@ from juneau.control.api.resources import (
     Vpc,
 )
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
-from juneau.model.tenancy import Tenancy
+from juneau.model.tenant_trust import Tenancy
 
 _FIELD: Final = "spec.allowedNamespaces"
 

@@ -10,10 +10,10 @@ from typing import Final
 from juneau.control.api.admission import (
     cluster_cidrs,
     copied_pod_warnings,
-    ingress,
     nat_gateways,
     service_warnings,
-    snat_policies,
+    snat_selector_warnings,
+    vpc_ingress,
 )
 from juneau.control.api.admission.refusal import Refusal, existing
 from juneau.control.api.conversion.network_policies import shortfalls
@@ -54,11 +54,11 @@ def find(
             yield from _label(made, "subnet", made.vpc, annotation="vpc")
             yield from _move(objects, given, made, old) if isinstance(old, Service) else ()
             yield from (problem for _, problem in service_warnings.problems(objects, made, installation))
-            yield from filter(None, [ingress.closed(objects, made)])
-            yield from ingress.ignored(made, objects.get(Vpc, made.vpc))
+            yield from filter(None, [vpc_ingress.closed(objects, made)])
+            yield from vpc_ingress.ignored(made, objects.get(Vpc, made.vpc))
         case _, NetworkPolicy():
             yield from map(Refusal, shortfalls(made))
-            yield from snat_policies.unmatched_clients(objects, made)
+            yield from snat_selector_warnings.unmatched_clients(objects, made)
         case _, Namespace() if made.subnet != (old.subnet if isinstance(old, Namespace) else ""):
             yield from _namespace(objects, made)
         case _, Subnet() if old is None and made.name != DEFAULT_SUBNET:

@@ -19,7 +19,7 @@ from pydantic.json_schema import GenerateJsonSchema
 from pydantic_core import core_schema
 
 from juneau.control.api.resources import ALL, API_VERSION, GROUP, Column, CustomResource
-from juneau.model.settings import ServiceSettings
+from juneau.model.virtual_service_settings import ServiceSettings
 
 CUSTOM_KINDS: Final = tuple(model for model in ALL if issubclass(model, CustomResource))
 _HEADER: Final = "# Made by `juneau crds` from the models in juneau/control/api/resources.\n"

@@ -13,7 +13,7 @@ from juneau.control.api.discovery.crds import schema, settings_schema
 from juneau.control.api.discovery.kind_names import find_kind
 from juneau.control.api.resources import API_VERSION, GROUP, CustomResource
 from juneau.model.addressing import InstalledService
-from juneau.model.settings import ServiceSettings
+from juneau.model.virtual_service_settings import ServiceSettings
 
 _WIDTH: Final = 80
 _METADATA: Final = "Name, labels and annotations, as in all objects of Kubernetes."

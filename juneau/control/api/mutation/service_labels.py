@@ -13,7 +13,7 @@ from juneau.control.api.resources import ANNOTATION, Namespace, Resource, Servic
 from juneau.control.api.resources.core import VPC_OF_SUBNET
 from juneau.control.api.watch_selectors import VPC_LABEL, label_of
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
-from juneau.model.tenancy import TRUSTING, Tenancy
+from juneau.model.tenant_trust import TRUSTING, Tenancy
 
 PROXY_NAME: Final = "service.kubernetes.io/service-proxy-name"
 """kube-proxy ignores Services with this label."""

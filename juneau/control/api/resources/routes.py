@@ -142,7 +142,7 @@ class VpcPeering(CustomResource):
     columns: ClassVar[tuple[Column, ...]] = (Column("Vpcs", ".spec.vpcs"), READY, *REASON_AND_AGE)
     registration: ClassVar[Registration] = Registration(
         admission="juneau.control.api.admission.inter_vpc:peering",
-        controller="juneau.control.controllers.transit:VpcPeeringController",
+        controller="juneau.control.controllers.peering_and_transit:VpcPeeringController",
         user_role="juneau-networks",
         references=(ReferenceField("spec.vpcs", "Vpc", lambda p: p.spec.vpcs, "refuse", required=True),),
     )
@@ -171,7 +171,7 @@ class TransitGateway(CustomResource):
     columns: ClassVar[tuple[Column, ...]] = (READY, *REASON_AND_AGE)
     registration: ClassVar[Registration] = Registration(
         admission="juneau.control.api.admission.inter_vpc:gateway",
-        controller="juneau.control.controllers.transit:TransitGatewayController",
+        controller="juneau.control.controllers.peering_and_transit:TransitGatewayController",
         user_role="juneau-networks",
     )
     kind: Literal["TransitGateway"] = "TransitGateway"
@@ -207,7 +207,7 @@ class TransitGatewayAttachment(CustomResource):
     )
     registration: ClassVar[Registration] = Registration(
         admission="juneau.control.api.admission.inter_vpc:attachment",
-        controller="juneau.control.controllers.transit:TransitGatewayAttachmentController",
+        controller="juneau.control.controllers.peering_and_transit:TransitGatewayAttachmentController",
         user_role="juneau-networks",
         references=(
             ReferenceField("spec.vpc", "Vpc", lambda a: (a.spec.vpc,), "refuse", required=True),
@@ -301,7 +301,7 @@ class TransitGatewayRouteTable(CustomResource):
     )
     registration: ClassVar[Registration] = Registration(
         admission="juneau.control.api.admission.inter_vpc:transit_table",
-        controller="juneau.control.controllers.transit:TransitGatewayRouteTableController",
+        controller="juneau.control.controllers.peering_and_transit:TransitGatewayRouteTableController",
         controller_verbs=("create", "patch", "delete"),
         user_role="juneau-networks",
         references=(

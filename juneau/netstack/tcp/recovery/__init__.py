@@ -1,1 +1,5 @@
 """Loss recovery: SACK scoreboard, RACK, PRR."""
+
+from juneau.deprecated import forward
+
+forward(globals())

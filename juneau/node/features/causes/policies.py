@@ -10,8 +10,8 @@ from juneau.control.api.resources import Key
 from juneau.model.ids import Protocol
 from juneau.model.netpol.peer_classes import peer_key_of
 from juneau.model.netpol.rule_sets import RuleSets
-from juneau.model.netpol.rule_text import ingress_rule
 from juneau.model.netpol.semantics import Direction, Policy, PolicyFlow, PolicyPod
+from juneau.model.netpol.suggested_rule import ingress_rule
 from juneau.node.features.causes import WRONG_MAPS, Cause, Reason
 from juneau.node.features.causes.receivers import receivers_of
 from juneau.node.features.causes.traced_packet import Stage, Step, TracedPacket

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from juneau.control.api.resources import Key
 from juneau.model.cluster import ClusterView, Pod
 from juneau.node.features.causes import routes
-from juneau.packetplane.maps.dry_run import Prediction, TracePacket
+from juneau.packetplane.maps.packet_dry_run import Prediction, TracePacket
 
 
 class Stage(IntEnum):

@@ -12,7 +12,7 @@ from typing import Any, Final, TypeVar, cast
 
 from juneau.netstack.aio import AsyncStack
 from juneau.netstack.aio.errors import os_error
-from juneau.netstack.aio.scheduler import deliver
+from juneau.netstack.aio.io_scheduler import deliver
 from juneau.netstack.stack import Stack
 from juneau.netstack.types import (
     LOOPBACK_IPV6,
@@ -35,7 +35,7 @@ from juneau.testing.network.hosts.address_selection import (
 )
 from juneau.testing.network.hosts.ports import PortTable
 from juneau.testing.network.hosts.resolver import Resolver
-from juneau.testing.network.hosts.shared_state import Simulation
+from juneau.testing.network.hosts.simulation_context import Simulation
 from juneau.testing.network.patching.shims import THIS_THREAD
 from juneau.testing.network.scheduler.loop import CURRENT_BOOT, OUTLASTS_RUN, running_boot
 from juneau.testing.packets import destination

@@ -51,7 +51,7 @@ class KernelSocketError(RuntimeError):
 class KernelSocketMonitor:
     """Looks for new TCP and UDP sockets among the process's descriptors.
 
-    It misses a socket that is opened and closed at one virtual instant. `libraries` covers known ones.
+    It misses a socket that is opened and closed at one virtual instant. See `library_shims`.
     """
 
     def __init__(

@@ -22,8 +22,8 @@ from juneau.netstack.types import SECOND, Micros
 from juneau.testing.clock import Timer, VirtualClock
 from juneau.testing.network.errors import Deadlock, Livelock, OutOfTime
 from juneau.testing.network.patching.shims import THIS_THREAD
+from juneau.testing.network.scheduler.deterministic_task_hashes import SimFuture, SimTask, describe
 from juneau.testing.network.scheduler.host_crash_cleanup import is_effect_of_crash
-from juneau.testing.network.scheduler.tasks import SimFuture, SimTask, describe
 
 
 class TaskOwner(Protocol):

@@ -1,0 +1,77 @@
+// SPDX-License-Identifier: (GPL-2.0 OR BSD-2-Clause)
+/* NATGateways: a flow to an external server is a flow to an endpoint whose backend is its own destination.
+ *
+ *   client:port → server:port   becomes   GATEWAY_SOURCE:nat_port → server:port
+ *
+ * It goes to the node's kernel, whose nftables rules check it again and SNAT it to the node's address.
+ *
+ * gateway_map holds tables of destinations, in which ROUTE_GATEWAY means allowed. A destination must be allowed in the
+ * table of its gateway, and in GATEWAY_NEVER. A destination without an entry is denied, so a table that is not written
+ * yet fails closed.
+ */
+#ifndef JUNEAU_NAT_GATEWAY_H
+#define JUNEAU_NAT_GATEWAY_H
+
+#include "maps.h"
+#include "packet.h"
+
+/* Returns 0 if a table of gateway_map allows `dst`, or else the drop reason: `closed` if an entry denies it. */
+static __always_inline int check_in_table(__u32 table_id, __be32 dst, int closed)
+{
+	struct route_key to = {.prefix_len = 64, .table_id = table_id, .dst = dst};
+	struct route_value *found = gateway_map.lookup(&to);
+
+	if (!found)
+		return DROP_GATEWAY_NOT_READY;
+	return found->type == ROUTE_GATEWAY ? 0 : closed;
+}
+
+/* Returns 0 if the gateway allows `dst`, or else the drop reason. */
+static __always_inline int check_destination(__u32 gateway, __be32 dst)
+{
+	int problem = check_in_table(GATEWAY_NEVER, dst, DROP_GATEWAY_FORBIDDEN);
+
+	return problem ? problem : check_in_table(gateway, dst, DROP_GATEWAY_PRIVATE);
+}
+
+/* Send a new flow through a gateway. Returns 0, REFUSED, or the drop reason. */
+static __always_inline int target_gateway(const struct packet *packet, struct endpoint_flow *flow, __u32 gateway,
+				       const struct plane_config *config)
+{
+	int problem = check_destination(gateway, packet->dst);
+	__u32 link = config->host_ifindex;
+	struct nic_value *host;
+
+	if (problem)
+		return problem;
+	/* Only ports distinguish the flows of different Pods. An echo request has its identifier; an echo reply opens no
+	 * flow. */
+	if (packet->proto != IPPROTO_TCP && packet->proto != IPPROTO_UDP &&
+	    !(packet->proto == IPPROTO_ICMP && packet->has_ports && !packet->dst_port))
+		return DROP_GATEWAY_PROTOCOL;
+	if (packet->proto == IPPROTO_TCP && !is_syn(packet))
+		return REFUSED;
+	if (!packet->has_ports)
+		return DROP_LOST_FRAGMENT;
+	host = nic_map.lookup(&link);
+	if (!host)
+		return DROP_GATEWAY_NOT_READY;
+	flow->gateway = gateway;
+	flow->backend_vpc_id = JUNEAU_DEFAULT_VPC;
+	flow->backend_subnet_id = host->subnet_id;
+	flow->backend_ip = packet->dst;
+	flow->backend_port = packet->dst_port;
+	flow->nat_ip = bpf_htonl(GATEWAY_SOURCE);
+	return 0;
+}
+
+/* Whether the client still has an egress route to the flow's server, possibly through another gateway. */
+static __always_inline int has_egress_route(struct endpoint_flow *flow, const struct route_value *route)
+{
+	if (route->type != ROUTE_GATEWAY || check_destination(route->target, flow->backend_ip))
+		return 0;
+	flow->gateway = route->target;
+	return 1;
+}
+
+#endif

@@ -1,0 +1,178 @@
+// SPDX-License-Identifier: (GPL-2.0 OR BSD-2-Clause)
+/* The rules of NetworkPolicies: whether a rule set allows a peer and a port. This takes at most three lookups, however
+ * many policies there are. Every entry allows something, so one that is missing can only deny.
+ */
+#ifndef JUNEAU_NETWORK_POLICY_RULES_H
+#define JUNEAU_NETWORK_POLICY_RULES_H
+
+#include "frame_actions.h"
+#include "maps.h"
+#include "routes.h"
+
+#define BITS_UP_TO(key, field) (8 * (offsetof(struct key, field) + sizeof(((struct key *)0)->field) - sizeof(__u32)))
+
+/* Returns 0 if no policy selects the Pod. */
+static __always_inline struct policy_nic *isolation_of(__u32 ifindex)
+{
+	return policy_nic_map.lookup(&ifindex);
+}
+
+static __always_inline int denial_of(__u32 direction)
+{
+	return direction == INGRESS ? DROP_POLICY_INGRESS : DROP_POLICY_EGRESS;
+}
+
+static __always_inline __u64 rule_set_of(const struct policy_nic *isolation, __u32 direction)
+{
+	return direction == INGRESS ? isolation->ingress : isolation->egress;
+}
+
+static __always_inline int is_enforced(const struct policy_nic *isolation, __u32 direction)
+{
+	return rule_set_of(isolation, direction) && !isolation->audit;
+}
+
+static __always_inline __u64 class_at(__u32 subnet_id, __be32 ip)
+{
+	struct arp_key key = {.subnet_id = subnet_id, .ip = ip};
+	__u64 *found = policy_class_map.lookup(&key);
+
+	return found ? *found : 0;
+}
+
+/* The class of a Pod that may be in another VPC than `vpc_id`. Without an entry for that VPC, its class in its own VPC
+ * counts: the maps of release 129327f have no other. That allows nothing wrong, because a class id stands for selectors
+ * that the Pod matches, whichever VPC has them.
+ */
+static __always_inline __u64 class_seen_from(__u32 vpc_id, __u32 subnet_id, __be32 ip)
+{
+	struct policy_remote_key key = {.vpc_id = vpc_id, .subnet_id = subnet_id, .ip = ip};
+	__u64 *found = policy_remote_map.lookup(&key);
+
+	return found ? *found : class_at(subnet_id, ip);
+}
+
+/* Return the class of the Pod that `nic` reaches at `ip`. So a Pod of another VPC matches selectors only if
+ * there is a route to it.
+ */
+static __always_inline __u64 class_of_peer(const struct nic_value *nic, __be32 ip)
+{
+	__u64 neighbour = class_at(nic->subnet_id, ip);
+	struct subnet_value *subnet = neighbour ? 0 : subnet_map.lookup((__u32 *)&nic->subnet_id);
+	struct route_value route;
+
+	if (!subnet)
+		return neighbour;
+	route = find_route(subnet, ip);
+	if (route.type == ROUTE_PEER)
+		return class_seen_from(nic->vpc_id, route.target, ip);
+	return route.type == ROUTE_CONNECTED ? class_at(route.target, ip) : 0;
+}
+
+/* Return a verdict for `decide`, in which the caller sets the peer. */
+static __always_inline struct policy_verdict *new_verdict(const struct policy_nic *isolation, __u32 ifindex, __u32 direction)
+{
+	__u32 index = direction == EGRESS;
+	struct policy_verdict *verdict = policy_verdict_map.lookup(&index);
+
+	if (verdict)
+		*verdict = (struct policy_verdict){.rule_set = rule_set_of(isolation, direction),
+						   .ifindex = ifindex,
+						   .direction = direction,
+						   .audit = isolation->audit};
+	return verdict;
+}
+
+static __always_inline int has_rule(const struct policy_verdict *verdict, __u64 peer, __be16 port)
+{
+	struct policy_rule_key key = {.prefix_len = BITS_UP_TO(policy_rule_key, port),
+				      .rule_set = verdict->rule_set,
+				      .peer = peer,
+				      .proto = verdict->proto,
+				      .port = port};
+
+	return peer && policy_rule_map.lookup(&key);
+}
+
+static __always_inline __u64 block_of(const struct policy_verdict *verdict)
+{
+	struct policy_block_key key = {
+		.prefix_len = BITS_UP_TO(policy_block_key, ip), .rule_set = verdict->rule_set, .ip = verdict->peer_ip};
+	__u64 *found = policy_block_map.lookup(&key);
+
+	return found ? *found : 0;
+}
+
+#define DENIAL_BURST 512ULL
+#define DENIAL_INTERVAL_NS (1000000000ULL / 16)
+
+/* Take a token for a new record from the bucket of the Pod's VPC, so that a port scan cannot evict the records of other
+ * VPCs before the node daemon has read them. The bucket is a record with ifindex 0 and the vpc_id as its peer_ip, and
+ * last_seen_ns is when it is full again. CPUs that race may share a token. `key` is overwritten.
+ */
+static __always_inline int may_record(struct policy_denial_key *key, struct policy_denial *empty, __u64 now)
+{
+	struct nic_value *nic = nic_map.lookup(&key->ifindex);
+	struct policy_denial *bucket;
+	__u64 full_at;
+
+	*key = (struct policy_denial_key){.peer_ip = nic ? nic->vpc_id : 0, .direction = INGRESS};
+	bucket = policy_denial_map.lookup(key);
+	if (!bucket) {
+		policy_denial_map.insert(key, empty);
+		bucket = policy_denial_map.lookup(key);
+	}
+	if (!bucket)
+		return 0;
+	full_at = (bucket->last_seen_ns > now ? bucket->last_seen_ns : now) + DENIAL_INTERVAL_NS;
+	if (full_at > now + DENIAL_BURST * DENIAL_INTERVAL_NS)
+		return 0;
+	bucket->last_seen_ns = full_at;
+	return 1;
+}
+
+static __always_inline void set_denial_key(struct policy_denial_key *key, const struct policy_verdict *verdict)
+{
+	key->ifindex = verdict->ifindex;
+	key->peer_ip = verdict->peer_ip;
+	key->port = verdict->proto == IPPROTO_ICMP ? 0 : verdict->port;
+	key->proto = verdict->proto;
+	key->direction = verdict->direction;
+}
+
+/* Record a denial. Returns the drop reason, or 0 if denials are only counted. */
+static __always_inline int deny(const struct policy_verdict *verdict)
+{
+	struct policy_denial_key key;
+	struct policy_denial *denial, first = {};
+
+	set_denial_key(&key, verdict);
+	denial = policy_denial_map.lookup(&key);
+	if (!denial && may_record(&key, &first, bpf_ktime_get_ns())) {
+		set_denial_key(&key, verdict);
+		policy_denial_map.insert(&key, &first);
+		denial = policy_denial_map.lookup(&key);
+	}
+	if (denial) {
+		__sync_fetch_and_add(verdict->audit ? &denial->audited : &denial->packets, 1);
+		denial->last_seen_ns = bpf_ktime_get_ns();
+	}
+	if (!verdict->audit)
+		return denial_of(verdict->direction);
+	count(verdict->direction == INGRESS ? POLICY_AUDITED_INGRESS : POLICY_AUDITED_EGRESS);
+	return 0;
+}
+
+static __always_inline int is_allowed(const struct policy_verdict *verdict)
+{
+	return has_rule(verdict, verdict->peer_class, verdict->class_port) || has_rule(verdict, block_of(verdict), verdict->port);
+}
+
+/* Returns 0, or the drop reason. */
+static __always_inline int decide(struct policy_verdict *verdict)
+{
+	verdict->allowed = is_allowed(verdict);
+	return verdict->allowed ? 0 : deny(verdict);
+}
+
+#endif

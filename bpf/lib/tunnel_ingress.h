@@ -1,0 +1,45 @@
+// SPDX-License-Identifier: (GPL-2.0 OR BSD-2-Clause)
+/* Packets that another node has sent through the VXLAN tunnel. The Pod's own node has checked the sender, and found the
+ * receiver's Subnet and MAC address.
+ */
+#ifndef JUNEAU_TUNNEL_INGRESS_H
+#define JUNEAU_TUNNEL_INGRESS_H
+
+#include "service_nat.h"
+#include "frame_actions.h"
+#include "maps.h"
+#include "packet.h"
+#include "policy.h"
+
+static __always_inline int from_node(struct __sk_buff *skb, const struct tunnel *tunnel)
+{
+	struct subnet_value *subnet = subnet_map.lookup((__u32 *)&tunnel->subnet_id);
+	struct fdb_key key = {.subnet_id = tunnel->subnet_id};
+	struct plane_config *config = get_config();
+	struct iphdr *ip = find_ipv4(skb);
+	struct packet *packet;
+	struct fdb_value *port;
+	int verdict, denied;
+
+	if (!ip)
+		return drop(DROP_MALFORMED);
+	if (!subnet || !config)
+		return drop(DROP_UNKNOWN_SUBNET);
+	packet = read_packet(skb, FROM_NODE | tunnel->subnet_id, ip);
+	if (!packet)
+		return drop(DROP_MALFORMED);
+	verdict = to_client(skb, subnet, tunnel->node, ip, packet, config);
+	if (verdict != NEXT)
+		return verdict;
+	if (ip->daddr == subnet->nat_ip)
+		return drop_without_flow(packet);
+	__builtin_memcpy(key.mac, destination_mac(ip), JUNEAU_MAC_LEN);
+	port = fdb_map.lookup(&key);
+	if (!port || port->node)
+		return drop(DROP_UNKNOWN_MAC);
+	demote_unrelated_error(packet, ip);
+	denied = check_policy(isolation_of(port->ifindex), port->ifindex, packet, INGRESS, config);
+	return denied ? drop(denied) : to_pod(skb, port->ifindex, PASS_FROM_NODE);
+}
+
+#endif

@@ -1,0 +1,129 @@
+"""Turns the conditions and route states of an object into findings, down to the root cause."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final, TypeAlias
+
+from juneau.cli.kubectl import legacy_status_parser, system_pod_checks
+from juneau.cli.kubectl.cluster_client import Cluster, Forbidden
+from juneau.cli.kubectl.findings_report import Finding
+from juneau.control.api import resources as res
+from juneau.control.api.resources import Key, Resource
+from juneau.control.api.resources.network_interface import NAMESPACE_ALLOWED
+from juneau.control.api.resources.routes import ResolvedRoute, ResolvedTransitRoute
+
+_MOST_STEPS: Final = 5
+
+AnyTable: TypeAlias = res.RouteTable | res.TransitGatewayRouteTable
+AnyRoute: TypeAlias = ResolvedRoute | ResolvedTransitRoute
+
+
+def not_ready(cluster: Cluster, resource: Resource, what: str = "") -> Iterator[Finding]:
+    """Yield why an object is not ready. `what`: the symptom."""
+    what, ready = what or f"{resource} is not ready", _ready(resource)
+    if ready is None or is_outdated(resource):  # an older report may not be true any more
+        yield from system_pod_checks.waits_for_controller(
+            cluster, f"the latest change of {resource} has no effect"
+        )
+    elif ready.reason == "ReconcileFailed":  # its message is that of any error
+        yield Finding(f"{what}: {ready.message}", system_pod_checks.CONTROLLER_LOG)
+    elif ready.status != "True":
+        yield followed(cluster, from_message(what, ready.message or ready.reason), _awaited(resource, ready))
+
+
+def is_outdated(resource: Resource) -> bool:
+    """Return whether the Ready condition is for an older generation.
+
+    Never for a terminating object: deletion increments the generation, but controllers may not observe it.
+    """
+    ready = _ready(resource)
+    is_older = ready is not None and ready.observed_generation < resource.metadata.generation
+    return is_older and not resource.is_deleted
+
+
+def from_message(what: str, message: str) -> Finding:
+    """Split a controller's message, `cause: advice`, for display."""
+    cause, _, advice = message.partition(": ")
+    return Finding(f"{what}: {cause}", advice)
+
+
+def of_service(service: res.Service, problem: res.CoreCondition) -> Finding:
+    # Its message is `what happens: cause: what to do`.
+    text = problem.message.replace(": ", ", because ", problem.reason == "AddressNotAllowed")
+    return from_message(str(service), text)
+
+
+def not_allowed(interface: res.NetworkInterface, what: str) -> Iterator[Finding]:
+    """Yield a finding if a running Pod is in a Subnet that its namespace may not use any more."""
+    if (allowed := interface.status.condition(NAMESPACE_ALLOWED)) and allowed.status == "False":
+        yield from_message(what, allowed.message)
+
+
+def of_route(cluster: Cluster, table: AnyTable, route: AnyRoute) -> Finding:
+    """Return why a route of the table's status drops packets."""
+    what = f"{table} drops packets to {route.dst}"
+    return followed(cluster, from_message(what, route.message), awaited_by_route(cluster, table, route))
+
+
+def drops_on_request(table: AnyTable, route: AnyRoute) -> bool:
+    """Return whether the table's spec asks for this blackhole route. Of duplicates, the first counts."""
+    if isinstance(route, ResolvedRoute):
+        return route.via.type == "blackhole"
+    assert isinstance(table, res.TransitGatewayRouteTable)
+    return next((not each.attachment for each in table.spec.routes if each.dst == route.dst), False)
+
+
+def awaited_by_route(cluster: Cluster, table: AnyTable, route: AnyRoute) -> Key | None:
+    """Return the object whose conditions say why a route drops packets."""
+    match route.reason, route, table:
+        case "", _, _:
+            return legacy_status_parser.awaited_by_route(route.message)
+        case "SubnetNotReady", ResolvedRoute(subnet=name), _:
+            return Key("Subnet", name)
+        case "VpcPeeringNotReady", ResolvedRoute(via=via), _:
+            return Key("VpcPeering", via.vpc_peering)
+        case "NATGatewayNotReady", ResolvedRoute(via=via), _:
+            return Key("NATGateway", via.nat_gateway)
+        case "TransitGatewayAttachmentNotReady", ResolvedTransitRoute(attachment=name), _:
+            return Key("TransitGatewayAttachment", name)
+        case "TransitGatewayAttachmentNotReady", ResolvedRoute(via=via), res.RouteTable(spec=spec):
+            for each in cluster.all(res.TransitGatewayAttachment):
+                if (each.spec.vpc, each.spec.transit_gateway) == (spec.vpc, via.transit_gateway):
+                    return each.key
+    return None
+
+
+def _awaited(resource: Resource, ready: res.Condition) -> Key | None:
+    """Return the object whose conditions say why `resource` is not ready."""
+    match ready.reason, resource:
+        case "ZoneNotReady", res.DNSRecord(spec=record):
+            return Key("DNSZone", record.zone)
+        case "SubnetNotReady", res.NetworkInterface(spec=interface):
+            return Key("Subnet", interface.subnet)
+        case "VpcNotReady", res.Subnet(spec=subnet):
+            return Key("Vpc", subnet.vpc)
+        case "MainRouteTableNotReady", res.Vpc():
+            return Key("RouteTable", resource.name)
+    return None
+
+
+def followed(cluster: Cluster, finding: Finding, awaited: Key | None) -> Finding:
+    """Append the cause that `awaited` reports, and so on, up to the object with the root cause."""
+    for _ in range(_MOST_STEPS):
+        if awaited is None:
+            break
+        try:
+            other = cluster.get(res.BY_KIND[awaited.kind], awaited.name)
+        except Forbidden:
+            return finding._replace(advice=f"ask an administrator about {awaited}")
+        ready = _ready(other) if other and not is_outdated(other) else None
+        if other is None or ready is None or ready.status == "True":
+            break
+        finding, awaited = from_message(finding.cause, ready.message or ready.reason), _awaited(other, ready)
+    return finding
+
+
+def _ready(resource: Resource) -> res.Condition | None:
+    status = getattr(resource, "status", None)
+    return status.condition("Ready") if isinstance(status, res.Status) else None

@@ -1,0 +1,42 @@
+"""Recovers reason codes from the messages of releases up to 129327f, which wrote no codes.
+
+Their nodes run during an upgrade, and their statuses stay stored until the next change. These patterns
+describe those releases, so they do not change when a message is reworded.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from juneau.control.api.resources import BY_KIND, Key
+from juneau.model.dns_answer_source import DnsOrigin, OriginKind
+
+_WAITS: Final = re.compile(r"\b([A-Z]\w+) (\S+) (?:is not ready|has no number yet)")
+_ORIGINS: Final = {
+    OriginKind.NOT_SYNCED: "none: this node has not read all objects",
+    OriginKind.VPC_ENDPOINT: "VpcEndpoint ",
+    OriginKind.CLUSTER_ZONE: "the cluster's",
+    OriginKind.REVERSE_ZONE: "private reverse zone",
+    OriginKind.PRIVATE_ZONE: r"DNSZone ([^\s,]+)",
+    OriginKind.TOO_MANY_QUERIES: "refused: too many queries",
+    OriginKind.NO_UPSTREAM: ".* has no upstream server",
+}
+
+
+def awaited_by_route(message: str) -> Key | None:
+    """Return the object that a route's message says is not ready."""
+    named = _WAITS.findall(message) if message.endswith(": see its conditions") else []
+    return Key(*named[-1]) if named and named[-1][0] in BY_KIND else None
+
+
+def dns_origins(source: str) -> list[DnsOrigin]:
+    """Split the field `source` of a DNS query: the origin of the name, then that of its alias's target."""
+    return [_dns_origin(text) for text in re.split(r"; for \S+: ", source, maxsplit=1)]
+
+
+def _dns_origin(text: str) -> DnsOrigin:
+    for kind, pattern in _ORIGINS.items():
+        if found := re.match(pattern, text):
+            return DnsOrigin(kind, text, *found.groups())
+    return DnsOrigin(OriginKind.UPSTREAM, text)

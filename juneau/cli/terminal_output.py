@@ -1,0 +1,186 @@
+"""Shared by all sub-commands: exit statuses, error lines, progress on stderr, tables and JSON on stdout."""
+
+from __future__ import annotations
+
+import functools
+import json
+import logging
+import os
+import re
+import sys
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from enum import StrEnum
+from typing import TYPE_CHECKING, Annotated, Any, Final, NoReturn, ParamSpec, TypeVar
+
+import typer
+
+from juneau.node.base import logs
+
+if TYPE_CHECKING:
+    from rich.status import Status
+
+FAILED: Final = 1
+"""Exit status: the command was tried and failed."""
+USAGE: Final = 2
+"""Exit status: the command was not tried, because options, manifests or permissions are wrong."""
+PARTLY_TRACED: Final = "allowed as far as traced"
+"""What `trace` prints instead of `passes` if it has seen only a part of the path."""
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+class Format(StrEnum):
+    table = "table"
+    json = "json"
+
+
+OutputOption = Annotated[
+    Format, typer.Option("--output", "-o", help="A table for people, or JSON for programs.")
+]
+
+
+def _choose_level(text: str) -> str:
+    """Validate the log level, and export it as an environment variable for this process and its children."""
+    try:
+        logs.levels(text)
+    except ValueError as error:
+        raise typer.BadParameter(str(error)) from None
+    if text:
+        os.environ[logs.VARIABLE] = text
+    return text
+
+
+LogLevel = Annotated[
+    str,
+    typer.Option(
+        envvar=logs.VARIABLE,
+        callback=_choose_level,
+        autocompletion=lambda: logs.LEVELS,
+        metavar="LEVEL",
+        help="The least severe messages to log: debug, info, warning or error. To choose another level for"
+        " one Python logger: info,NAME=debug. Default: info.",
+    ),
+]
+"""Commands do not use its value, because it is in the environment."""
+
+
+def handled(command: Callable[P, R]) -> Callable[P, R]:
+    """Decorate a command: expected errors become lines on stderr and an exit status."""
+
+    @functools.wraps(command)
+    def run(*args: P.args, **kwargs: P.kwargs) -> R:
+        try:
+            return command(*args, **kwargs)
+        except KeyboardInterrupt:
+            raise typer.Exit(130) from None
+        except (typer.Exit, typer.BadParameter):
+            raise
+        except Exception as error:  # noqa: BLE001 - `_status` raises unexpected errors again
+            fail(str(error), _status(error), cause=error)
+
+    return run
+
+
+def fail(text: str, status: int, *, cause: BaseException | None = None) -> NoReturn:
+    for line in text.splitlines():
+        print(f"error: {line}", file=sys.stderr)
+    raise typer.Exit(status) from cause
+
+
+def _status(error: Exception) -> int:
+    """Return the exit status for an expected error. Raises others again: a defect shows its traceback."""
+    from juneau.control.api.discovery.kind_names import UnknownKind
+    from juneau.control.api.manifest.source_locations import ManifestError
+    from juneau.control.store.interface import StoreError
+    from juneau.lab.state import LabError
+    from juneau.node.observe.client import NodeError
+
+    if isinstance(error, ManifestError | UnknownKind):
+        return USAGE
+    if isinstance(error, LabError | NodeError | StoreError):
+        return FAILED
+    from juneau.packetplane import PlaneError
+    from juneau.services.load import LoadError
+    from juneau.services.runtime.service_host import ServiceError
+
+    if isinstance(error, LoadError | ServiceError):
+        return USAGE
+    if isinstance(error, PlaneError):
+        return FAILED
+    raise error
+
+
+def warn(text: object) -> None:
+    print(f"warning: {text}", file=sys.stderr)
+
+
+def seconds(text: str, option: str) -> float:
+    """Read a duration as kubectl takes it."""
+    found = re.fullmatch(r"(\d+(?:\.\d+)?)([smh]?)", text)
+    if found is None:
+        fail(f"{option} {text}: not a duration (write it as 30s or 2m)", USAGE)
+    return float(found[1]) * {"m": 60, "h": 3600}.get(found[2], 1)
+
+
+def need_root(what: str) -> None:
+    if os.geteuid() != 0:
+        fail(f"{what}: needs root (interfaces, namespaces and BPF; try sudo)", USAGE)
+
+
+def emit_json(data: Any) -> None:
+    print(json.dumps(data, indent=2))
+
+
+def emit_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
+    """Print a table that fits the terminal; in a pipe, plain aligned columns that are never wrapped."""
+    cells = [tuple(map(str, row)) for row in rows]
+    if not sys.stdout.isatty():
+        for line in aligned([tuple(columns), *cells]):
+            print(line)
+        return
+    from rich.console import Console
+    from rich.table import Table
+    from rich.text import Text
+
+    table = Table(*columns, box=None, pad_edge=False)
+    for row in cells:
+        table.add_row(*map(Text, row))
+    Console().print(table)
+
+
+def aligned(rows: Sequence[Sequence[str]], widths: Sequence[int] = ()) -> Iterator[str]:
+    """Yield a line per row, with aligned columns. Without `widths`, these are as wide as necessary."""
+    widths = widths or [max(map(len, column)) for column in zip(*rows, strict=True)]
+    for row in rows:
+        yield "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()
+
+
+def warnings_to_stderr() -> logging.Handler:
+    """Show log messages from level WARNING up on the terminal."""
+    handler = logging.StreamHandler()
+    handler.setLevel(logging.WARNING)
+    handler.setFormatter(logging.Formatter("%(levelname)s: %(message)s"))
+    logging.getLogger().addHandler(handler)
+    return handler
+
+
+class Progress:
+    """Shows the current step: a spinner on a terminal, a line per step elsewhere. "" ends the spinner."""
+
+    def __init__(self) -> None:
+        self._status: Status | None = None
+
+    def __call__(self, text: str) -> None:
+        if not sys.stderr.isatty():
+            if text:
+                print(f"juneau: {text}", file=sys.stderr, flush=True)
+            return
+        if self._status is not None:
+            self._status.stop()
+            self._status = None
+        if text:
+            from rich.console import Console
+
+            self._status = Console(stderr=True).status(text)
+            self._status.start()

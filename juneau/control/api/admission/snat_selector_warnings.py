@@ -1,0 +1,98 @@
+"""Warns of a NetworkPolicy whose namespaceSelector is meant for SNATed clients, which no selector matches.
+
+The warning does not depend on Services or VpcEndpoints, because charts create policies first. Nor does it
+reveal whether a namespace outside the Vpc exists. See decision 0052.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from ipaddress import IPv4Network
+from typing import Final
+
+from juneau.control.api.admission.refusal import Refusal
+from juneau.control.api.conversion.network_policies import policy_of
+from juneau.control.api.graph.objects import Objects
+from juneau.control.api.resources import Namespace, NetworkInterface, NetworkPolicy, Subnet, Vpc
+from juneau.control.api.resources.network_policy import IngressRule, PolicySelector
+from juneau.model.cluster import DEFAULT_VPC
+from juneau.model.netpol.semantics import NAME_LABEL
+from juneau.model.netpol.suggested_rule import ingress_rule
+
+_MATCHED_PODS: Final = 64
+"""In a namespace without a Subnet, the podSelector is evaluated for this many Pods."""
+_LISTED_PORTS: Final = 8
+
+
+def _snat_subnet(objects: Objects, vpc: str) -> Subnet | None:
+    """Return the Subnet into which connections from outside a Vpc are SNATed."""
+    found = objects.get(Vpc, vpc) if vpc != DEFAULT_VPC else None
+    return objects.get(Subnet, found.spec.nat_source_subnet) if found else None
+
+
+def unmatched_clients(objects: Objects, given: NetworkPolicy) -> Iterator[Refusal]:
+    if "Ingress" not in given.spec.directions:
+        return
+    for vpc in _selected_vpcs(objects, given):
+        if (subnet := _snat_subnet(objects, vpc)) is None or _has_rule(objects, given, subnet.spec.cidr):
+            continue
+        for index, rule in enumerate(given.spec.ingress):
+            selectors = (peer.namespace_selector for peer in rule.peers if peer.namespace_selector)
+            if not all(_names_only(objects, each, given.namespace, vpc) for each in selectors):
+                yield _warning(index, rule, subnet)
+
+
+def _warning(index: int, rule: IngressRule, subnet: Subnet) -> Refusal:
+    cause = (
+        f"spec.ingress[{index}]: no namespaceSelector matches an ingress controller or another client"
+        f" outside Vpc {subnet.spec.vpc}, because they are SNATed into {subnet.spec.cidr}"
+    )
+    is_long = len(rule.ports) > _LISTED_PORTS
+    ports = () if is_long else (port.model_dump(by_alias=True) for port in rule.ports)
+    hint = f"to allow them all, add the rule {ingress_rule(subnet.spec.cidr, ports)}"
+    return Refusal(cause, hint + ", with the same ports" * is_long)
+
+
+def _vpc_of(objects: Objects, subnet: str) -> str:
+    found = objects.get(Subnet, subnet)
+    return found.spec.vpc if found else DEFAULT_VPC
+
+
+def _vpc_of_namespace(objects: Objects, name: str) -> str:
+    found = objects.get(Namespace, name)
+    return _vpc_of(objects, found.subnet) if found else DEFAULT_VPC
+
+
+def _selected_vpcs(objects: Objects, given: NetworkPolicy) -> list[str]:
+    if (vpc := _vpc_of_namespace(objects, given.namespace)) != DEFAULT_VPC:
+        return [vpc]
+    selector, interfaces = policy_of(given).selector, objects.inside(NetworkInterface, given.namespace)
+    selected = (each for each in interfaces[:_MATCHED_PODS] if selector.matches(each.status.pod_labels))
+    return sorted({_vpc_of(objects, each.spec.subnet) for each in selected})
+
+
+def _names_only(objects: Objects, selector: PolicySelector, own: str, vpc: str) -> bool:
+    """Return whether a selector names its namespaces, and all are in the Vpc."""
+    lists = [
+        each.values for each in selector.match_expressions if (each.key, each.operator) == (NAME_LABEL, "In")
+    ]
+    if name := selector.match_labels.get(NAME_LABEL):
+        lists.append((name,))
+    return any(
+        all(each == own or _vpc_of_namespace(objects, each) == vpc for each in names) for names in lists
+    )
+
+
+def _has_rule(objects: Objects, given: NetworkPolicy, cidr: IPv4Network) -> bool:
+    """Return whether a policy for the same Pods allows `cidr` at some port. It compares text, to be cheap."""
+    covering = {str(cidr.supernet(new_prefix=length)) for length in range(cidr.prefixlen + 1)}
+    others = (each for each in objects.inside(NetworkPolicy, given.namespace) if each.name != given.name)
+    for spec in (each.spec for each in (given, *others)):
+        if "Ingress" in spec.directions and spec.pod_selector in (given.spec.pod_selector, PolicySelector()):
+            for rule in spec.ingress:
+                blocks = (peer.ip_block for peer in rule.peers if peer.ip_block)
+                if not rule.peers or any(
+                    b.cidr in covering and covering.isdisjoint(b.without) for b in blocks
+                ):
+                    return True
+    return False

@@ -1,0 +1,70 @@
+"""Admission rules for the settings of services, in `spec.virtualServices` of Vpcs and Subnets."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from juneau.control.api.admission.refusal import Refusal
+from juneau.control.api.graph.objects import Objects
+from juneau.control.api.installation import Installation
+from juneau.control.api.manifest.source_locations import did_you_mean
+from juneau.control.api.resources import Key, Subnet, Vpc
+from juneau.model.addressing import InstalledService
+from juneau.model.virtual_service_settings import InvalidSettings, ServiceSettings, long_lists, read
+
+_FIELD = "spec.virtualServices"
+
+
+def of_vpc(objects: Objects, new: Vpc, old: Vpc | None, installation: Installation) -> Iterator[Refusal]:
+    removed = old.spec.virtual_services.keys() - new.spec.virtual_services.keys() if old else set()
+    services = _by_name(installation)
+    changed = dict(_changed(new, old)) | {name: {} for name in removed & services.keys()}
+    for name, given in changed.items():
+        if refusals := list(_review(new, name, installation, given)):
+            yield from refusals
+            continue
+        # The merged settings must be valid too. The controller checks Subnets created before the Vpc.
+        model = services[name].settings or ServiceSettings
+        for subnet in objects.referring(Subnet, new) if old else ():
+            if own := subnet.spec.virtual_services.get(name):
+                own = own | {key: [] for key in long_lists(model, own)}  # checked when they were written
+                for refusal in _review(new, name, installation, given, own):
+                    yield Refusal(f"with those of {subnet}: {refusal.cause}", refusal.hint, (subnet.key,))
+
+
+def of_subnet(
+    objects: Objects, new: Subnet, old: Subnet | None, installation: Installation
+) -> Iterator[Refusal]:
+    vpc, services = objects.get(Vpc, new.spec.vpc), _by_name(installation)
+    for name, given in _changed(new, old):
+        inherited = vpc.spec.virtual_services.get(name, {}) if vpc else {}
+        for refusal in _review(new, name, installation, inherited, given):
+            may_be_completed = vpc is None and name in services
+            yield refusal._replace(because=(Key("Vpc", new.spec.vpc),), waits=may_be_completed)
+
+
+def _by_name(installation: Installation) -> Mapping[str, InstalledService]:
+    return {service.name: service for service in installation.services}
+
+
+def _changed(new: Vpc | Subnet, old: Vpc | Subnet | None) -> Iterator[tuple[str, Mapping[str, Any]]]:
+    """What was valid in an earlier version of a service must not prevent other changes."""
+    before = old.spec.virtual_services if old else {}
+    return ((name, given) for name, given in new.spec.virtual_services.items() if before.get(name) != given)
+
+
+def _review(
+    new: Vpc | Subnet, name: str, installation: Installation, *levels: Mapping[str, Any]
+) -> Iterator[Refusal]:
+    services = _by_name(installation)
+    if name not in services:
+        hint = did_you_mean(name, sorted(services))
+        yield Refusal(f"{_FIELD}.{name}: no service of this name is installed", hint)
+        return
+    try:
+        read(services[name].settings or ServiceSettings, *levels, tenancy=installation.tenancy)
+    except InvalidSettings as error:
+        hint = f"try: juneau explain {new.kind.lower()}.{_FIELD}.{name}"
+        for field, cause in error.problems:
+            yield Refusal(f"{'.'.join(filter(None, (_FIELD, name, field)))}: {cause}", hint)

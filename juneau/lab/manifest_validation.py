@@ -1,0 +1,152 @@
+"""Validates manifests before a lab creates anything for them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+
+from juneau.control.api import admission
+from juneau.control.api import resources as res
+from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.references import targets
+from juneau.control.api.installation import POD_CIDR, Installation
+from juneau.control.api.manifest import exports
+from juneau.control.api.manifest.source_locations import Manifest, ManifestError, Problem
+from juneau.control.api.mutation.pod_creation import mutate_pod
+from juneau.control.api.resources.workloads import Workload
+from juneau.control.controllers.bootstrap import resources
+from juneau.lab.kube import validation
+from juneau.lab.kube.pod_service_emulation import LabAdmission, api_service
+from juneau.lab.kube.workloads import numbers, pod_of
+from juneau.lab.pods.env_and_files import InvalidReference, MissingReference, PodConfiguration
+from juneau.lab.pods.pod_spec import LabPodSpec
+from juneau.lab.settings import NODE_ADDRESS
+from juneau.model.cluster import DEFAULT_SUBNET
+from juneau.services.framework import VirtualService
+
+
+def installation(services: Sequence[VirtualService], manifests: Sequence[Manifest]) -> Installation:
+    """Describe the cluster of a lab. If the manifests have a Subnet `default`, its CIDR is used."""
+    subnets = (m.resource for m in manifests if isinstance(m.resource, res.Subnet))
+    cidrs = (subnet.spec.cidr for subnet in subnets if subnet.name == DEFAULT_SUBNET)
+    addresses = [service.claim for service in services]
+    return Installation(addresses, allocate_in_default=True, pod_cidr=next(cidrs, POD_CIDR))
+
+
+def in_order(manifests: Sequence[Manifest]) -> list[Manifest]:
+    """Sort into creation order. Services with a fixed ClusterIP come first, before it can be allocated."""
+
+    def place(manifest: Manifest) -> tuple[int, bool]:
+        found = manifest.resource
+        is_free = isinstance(found, res.Service) and not exports.as_written(found).has_cluster_ip
+        return res.creation_order(found), is_free
+
+    return sorted(manifests, key=place)
+
+
+def check(manifests: Sequence[Manifest], found: Installation, *, in_lab: bool = True) -> list[Problem]:
+    """Raise ManifestError with everything that would be refused. Otherwise return warnings.
+
+    Without `in_lab`, the manifests are for a cluster.
+    """
+    problems: list[Problem] = []
+    warnings: list[Problem] = []
+    written: list[Manifest] = []
+    authors: dict[tuple[str, str], str] = {}
+    for manifest in manifests:
+        resource = exports.as_written(manifest.resource)
+        refusals = list(validation.refusals(resource, in_lab=in_lab))
+        problems += [manifest.problem(refusal.cause, refusal.hint) for refusal in refusals]
+        written.append(Manifest(manifest.where, resource))
+        if not refusals:
+            pods = list(_pods(manifest, resource))
+            written += pods
+            authors |= {(pod.where, str(pod.resource)): str(resource) for pod in pods}
+            warnings += map(manifest.problem, validation.limits(resource) if in_lab else ())
+    try:
+        warnings += admission.check(_with_subnets(written, found), found, _existing(found))
+    except ManifestError as error:
+        problems += error.problems
+    if not problems:
+        _dry_run(written, found, problems, warnings, in_lab=in_lab)
+    if problems:
+        raise ManifestError(_by_workload(problems, authors))
+    return _by_workload(warnings, authors)
+
+
+def _pods(manifest: Manifest, resource: res.Resource) -> Iterator[Manifest]:
+    """Yield two Pods of a workload: the second shows whether replicas conflict."""
+    if isinstance(resource, Workload):
+        yield from (Manifest(manifest.where, pod_of(resource, n)) for n in numbers(resource)[:2])
+
+
+def _with_subnets(manifests: Sequence[Manifest], found: Installation) -> list[Manifest]:
+    """Give Pods the Subnets that their namespaces name."""
+    namespaces = Objects()
+    for manifest in manifests:
+        if isinstance(manifest.resource, res.Namespace):
+            namespaces.put(manifest.resource)
+    return [
+        m._replace(resource=mutate_pod(namespaces, m.resource, found))
+        if isinstance(m.resource, res.Pod)
+        else m
+        for m in manifests
+    ]
+
+
+def _by_workload(problems: Sequence[Problem], authors: Mapping[tuple[str, str], str]) -> list[Problem]:
+    """Attribute the problems of Pods to their workload, each once."""
+    return list(dict.fromkeys(p._replace(what=authors.get((p.where, p.what), p.what)) for p in problems))
+
+
+def _existing(found: Installation) -> Objects:
+    objects = Objects()
+    for resource in resources(found):
+        objects.put(resource)
+    return objects
+
+
+def _dry_run(
+    manifests: Sequence[Manifest],
+    found: Installation,
+    problems: list[Problem],
+    warnings: list[Problem],
+    *,
+    in_lab: bool,
+) -> None:
+    """Dry-run admission of the objects in order. This finds problems that only mutation causes."""
+    objects, admit = _existing(found), LabAdmission(found)
+    api_server = admit.complete(objects, api_service(str(NODE_ADDRESS))[0], None)
+    objects.put(api_server)
+    admitted = []
+    for manifest in in_order(manifests):
+        try:
+            made = admit.complete(objects, manifest.resource, objects.at(manifest.resource.key))
+        except ValueError as error:
+            problems.append(manifest.problem(str(error).removeprefix(f"{manifest.resource}: ")))
+        else:
+            objects.put(made)
+            admitted.append(Manifest(manifest.where, made))
+    for manifest in admitted:
+        warnings += map(manifest.problem, _unsatisfied(objects, manifest.resource))
+        try:
+            _configure(objects, manifest.resource)
+        except InvalidReference as error:  # on a cluster, something else may make a Secret
+            is_fatal = in_lab or not isinstance(error, MissingReference)
+            (problems if is_fatal else warnings).append(manifest.problem(str(error)))
+
+
+def _unsatisfied(objects: Objects, resource: res.Resource) -> Iterator[str]:
+    """Yield a warning for each optional reference whose target is missing."""
+    for reference, key in targets(resource):
+        if reference.effect == "report" and reference.target in res.USER_KINDS and objects.at(key) is None:
+            yield f"{reference.field}: there is no {key}, so {reference.reported}"
+
+
+def _configure(objects: Objects, resource: res.Resource) -> None:
+    if isinstance(resource, res.Pod):
+        spec = LabPodSpec.of(resource.spec).model_copy(update={"enable_service_links": False})
+        configuration = PodConfiguration(resource, spec, objects, "")
+        for container in spec.all_containers:
+            configuration.variables(container)
+        for volume in spec.mounted_volumes:
+            configuration.files(volume)

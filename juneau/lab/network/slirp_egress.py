@@ -1,0 +1,91 @@
+"""`--uplink`: egress from a lab's node through this machine's network.
+
+slirp4netns turns the node's packets into calls of ordinary sockets. So the machine needs no forwarding, and
+its routes and rules stay as they are.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import shutil
+import subprocess
+import tempfile
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Final
+
+from juneau.control.api.admission import Refusal, Warnings
+from juneau.control.api.graph.objects import Objects
+from juneau.control.api.manifest.source_locations import Manifest
+from juneau.control.api.resources import NATGateway, Resource
+from juneau.lab.kube.pod_service_emulation import LabAdmission
+from juneau.lab.state import LabError
+
+IFNAME: Final = "uplink0"
+_PROGRAM: Final = "slirp4netns"
+_OPTIONS: Final = (
+    *("--configure", "--mtu=1500", "--enable-seccomp"),
+    "--cidr=192.0.0.0/24",  # no server has such an address (RFC 6890), and no NAT gateway forwards to it
+    *("--disable-host-loopback", "--disable-dns"),
+)
+"""Not `--enable-sandbox`: its unmounts propagate, and remove all named network namespaces of the machine."""
+_START_S: Final = 60.0
+_CLOSED: Final = Refusal(
+    "it has no egress, because the lab has no uplink", "lab up --uplink connects it to this machine's network"
+)
+
+
+def unconnected(manifests: Sequence[Manifest]) -> Iterator[str]:
+    """Yield the warnings for a lab without an uplink."""
+    gateways = (manifest for manifest in manifests if isinstance(manifest.resource, NATGateway))
+    return (str(manifest.problem(_CLOSED.cause, _CLOSED.hint)) for manifest in gateways)
+
+
+class NoUplinkAdmission(LabAdmission):
+    """Also warns about NATGateways that are created in the running lab."""
+
+    def complete(
+        self, objects: Objects, new: Resource, old: Resource | None, warnings: Warnings = None
+    ) -> Resource:
+        if isinstance(new, NATGateway) and old is None and warnings is not None:
+            warnings.append(_CLOSED)
+        return super().complete(objects, new, old, warnings)
+
+
+class Uplink:
+    """The slirp4netns process, which exits with this one. The methods block."""
+
+    def __init__(self) -> None:
+        self._process: subprocess.Popen[bytes] | None = None
+
+    def connect(self, netns: Path) -> None:
+        """Give the namespace an interface with a default route. Raises LabError."""
+        program = shutil.which(_PROGRAM)
+        if program is None:
+            raise LabError(f"connect the uplink: {_PROGRAM} not found (apt install {_PROGRAM})")
+        reader, writer = os.pipe()
+        with open(reader, "rb", buffering=0) as ready, tempfile.TemporaryFile() as printed:
+            place = ("--netns-type=path", str(netns), IFNAME)
+            try:
+                self._process = subprocess.Popen(
+                    [program, *_OPTIONS, f"--ready-fd={writer}", "--exit-fd=0", *place],
+                    stdin=subprocess.PIPE,
+                    stdout=subprocess.DEVNULL,
+                    stderr=printed,
+                    pass_fds=[writer],
+                    start_new_session=True,  # survives Ctrl-C, so that Pods can close their connections
+                )
+            except OSError as error:
+                raise LabError(f"connect the uplink: run {program}: {error}") from error
+            finally:
+                os.close(writer)
+            if not (select.select([ready], [], [], _START_S)[0] and ready.read(1)):
+                printed.seek(0)
+                cause = "; ".join(printed.read().decode(errors="replace").splitlines()) or "no answer"
+                raise LabError(f"connect the uplink: {_PROGRAM}: {cause}")
+
+    def close(self) -> None:
+        if self._process is not None:
+            self._process.kill()
+            self._process.communicate()

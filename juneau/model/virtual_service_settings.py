@@ -1,0 +1,157 @@
+"""The settings of services. Operators write them into `spec.virtualServices` of Vpcs and Subnets."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import Any, ClassVar, Final, NamedTuple, TypeVar
+
+from pydantic import BaseModel, ConfigDict, ValidationError
+from pydantic.alias_generators import to_camel
+
+from juneau.model.tenant_trust import TRUSTING, Tenancy
+
+_SHORT: Final = 8
+"""Lists of up to so many strings are parsed each time."""
+
+
+class SettingsPart(BaseModel):
+    """Base class of groups of fields inside the settings of a service.
+
+    In manifests, the names of the fields are in camelCase. `juneau explain` shows the text below each field.
+    """
+
+    model_config = ConfigDict(extra="forbid", frozen=True, alias_generator=to_camel, populate_by_name=True)
+
+
+class ServiceSettings(SettingsPart):
+    """Base class of a service's settings. Every field needs a default value."""
+
+    enabled: bool = True
+    """Whether the service runs."""
+
+    independent_lists: ClassVar[tuple[str, ...]] = ()
+    """Fields, in camelCase, that no validator compares with another field. A long one of a Vpc is parsed
+    once, not once for each Subnet."""
+
+    def named_servers(self) -> Iterable[tuple[str, str, int]]:
+        """Return field, host and port of each server that these settings make the node connect to.
+
+        With `tenancy.strict`, the operator must have allowed each. Leave out the service's own defaults.
+        """
+        return ()
+
+
+class Problem(NamedTuple):
+    field: str
+    """For example `upstreams.0`; "": the settings as a whole."""
+    cause: str
+
+
+class InvalidSettings(ValueError):
+    def __init__(self, problems: list[Problem]) -> None:
+        super().__init__("; ".join(": ".join(filter(None, problem)) for problem in problems))
+        self.problems = problems
+
+
+class ServerNotAllowed(InvalidSettings):
+    """The settings name a server that is not on the operator's list."""
+
+
+S = TypeVar("S", bound=ServiceSettings)
+
+
+def read(
+    model: type[S], *levels: Mapping[str, Any], ignore_unknown: bool = False, tenancy: Tenancy = TRUSTING
+) -> S:
+    """Return the settings. A field in a later one of `levels` replaces that of an earlier one.
+
+    `ignore_unknown`: for nodes, which may run an older version of the service than the controller.
+    Raises InvalidSettings.
+    """
+    merged = {key: value for level in levels for key, value in level.items()}
+    parts = [
+        _parse_once(model, key, _ByIdentity(merged.pop(key)), ignore_unknown, tenancy)
+        for key in long_lists(model, merged)
+    ]
+    parts.insert(0, _parse(model, merged, ignore_unknown, tenancy))
+    if problems := [each for part in parts for each in part.problems]:
+        raise InvalidSettings(problems)
+    found, *lists = (part.settings for part in parts)
+    assert isinstance(found, model)
+    if found.enabled and (refused := [each for part in parts for each in part.refused]):
+        raise ServerNotAllowed(refused)
+    fields = {name: getattr(each, name) for each in lists if each for name in each.model_fields_set}
+    return found.model_copy(update=fields) if fields else found
+
+
+def long_lists(model: type[ServiceSettings], given: Mapping[str, Any]) -> list[str]:
+    """Return those of `model.independent_lists` that are expensive to parse in these settings."""
+    lists = ((key, given[key]) for key in model.independent_lists if isinstance(given.get(key), list))
+    return [key for key, items in lists if len(items) > _SHORT or dict in map(type, items)]
+
+
+class _Parsed(NamedTuple):
+    settings: ServiceSettings | None
+    problems: list[Problem]
+    refused: list[Problem]
+    """Servers that the operator has not allowed."""
+
+
+@dataclass(frozen=True, eq=False, slots=True)
+class _ByIdentity:
+    """A cache key for a list of a resource, which never changes."""
+
+    value: object
+
+    def __hash__(self) -> int:
+        return id(self.value)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, _ByIdentity) and other.value is self.value
+
+
+@lru_cache(64)
+def _parse_once(
+    model: type[ServiceSettings], key: str, items: _ByIdentity, ignore_unknown: bool, tenancy: Tenancy
+) -> _Parsed:
+    return _parse(model, {key: items.value}, ignore_unknown, tenancy)
+
+
+def _parse(
+    model: type[ServiceSettings], given: Mapping[str, Any], ignore_unknown: bool, tenancy: Tenancy
+) -> _Parsed:
+    try:
+        # As JSON, so that numbers in quotes are refused, but addresses are read from text.
+        found = model.model_validate_json(
+            json.dumps(given),
+            strict=True,
+            extra="ignore" if ignore_unknown else None,
+            by_alias=True,
+            by_name=False,
+        )
+    except ValidationError as error:
+        return _Parsed(None, list(_problems(error)), [])
+    # A list that is parsed alone does not say whether the service is enabled.
+    is_checked = tenancy.strict and (found.enabled or model.independent_lists)
+    refused = [
+        Problem(field, f"{host} at port {port} is not in the operator's list tenancy.allowedServers")
+        for field, host, port in (found.named_servers() if is_checked else ())
+        if not tenancy.allows(host, port)
+    ]
+    return _Parsed(found, [], refused)
+
+
+def _problems(error: ValidationError) -> Iterator[Problem]:
+    for each in error.errors(include_url=False):
+        field = ".".join(map(str, each["loc"]))
+        match each["type"]:
+            case "extra_forbidden":
+                is_python_name = "_" in field
+                yield Problem(field, f"unknown (write {to_camel(field)})" if is_python_name else "unknown")
+            case "value_error":
+                yield Problem(field, str(each["ctx"]["error"]))
+            case _:
+                yield Problem(field, f"{each['msg'][:1].lower()}{each['msg'][1:]}, not {each['input']!r:.80}")

@@ -1,0 +1,342 @@
+"""Moves data between a TCP connection and an asyncio protocol, with flow control in both directions.
+
+It implements `transport.TcpTransport`. It is a class of its own, because a class that inherits from
+asyncio's is not safe to compile (docs/decisions/0008-compiled.md).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import Any, Final, TypeAlias
+
+from juneau.netstack.aio.errors import close_error
+from juneau.netstack.aio.io_scheduler import Scheduler
+from juneau.netstack.tcp import TcpConnection
+from juneau.netstack.types import CloseReason, Misuse
+
+_log = logging.getLogger(__name__)
+
+BytesLike: TypeAlias = bytes | bytearray | memoryview
+
+READ_CHUNK: Final = 256 * 1024
+"""Most bytes passed to one protocol at once, as in asyncio's transports."""
+QUICK_US: Final = 500
+"""For this time after it got READ_CHUNK bytes, a StreamReader can ask for more in the same loop iteration."""
+MANY_PIECES: Final = 8
+"""Up to this many pieces are fed to a StreamReader one by one; more are joined first."""
+HIGH_WATER: Final = 64 * 1024
+LOW_WATER: Final = HIGH_WATER // 4
+"""Limits of the write buffer, bytes: asyncio's defaults."""
+LOST_WRITES: Final = 5
+"""From this many writes to a closed connection on, each logs a warning (asyncio's value)."""
+
+
+class Channel:
+    __slots__ = (
+        "_end", "_eof_received", "_has_buffer", "_quick_until", "_read_scheduled", "_scheduler", "_started",
+        "_takes_views", "_transport", "_writes", "closing", "conn", "eof_written",
+        "high_water", "lost", "low_water", "paused", "protocol", "protocol_paused", "read_chunk", "snd_limit",
+    )  # fmt: skip
+
+    def __init__(
+        self,
+        scheduler: Scheduler,
+        conn: TcpConnection,
+        protocol: asyncio.BaseProtocol,
+        transport: Any,
+        snd_limit: int,
+    ) -> None:
+        """The protocol gets `transport`, whose `on_lost` is called after the protocol's `connection_lost`."""
+        self._scheduler = scheduler
+        self.conn = conn
+        self._transport = transport
+        self.snd_limit = snd_limit
+        self.read_chunk = READ_CHUNK
+        self.high_water: Any = HIGH_WATER  # asyncio accepts floats too
+        self.low_water: Any = LOW_WATER
+        self.protocol_paused = False
+        self._started = False  # connection_made has run
+        self.paused = False
+        self._read_scheduled = False
+        self._quick_until = 0
+        self._writes = 0  # since data was last delivered
+        self._eof_received = False
+        self.eof_written = False
+        self.closing = False
+        self.lost = 0  # 1 once connection_lost is scheduled; each later write adds 1
+        self._end: CloseReason | None = None  # set if the connection ends before connection_made has run
+        self.set_protocol(protocol)
+        conn.user = self
+        scheduler.loop.call_soon(self._begin, protocol)
+
+    def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
+        self.protocol: asyncio.BaseProtocol | None = protocol
+        self._has_buffer = isinstance(protocol, asyncio.BufferedProtocol)
+        # A StreamReader copies the data itself.
+        self._takes_views = type(protocol) is asyncio.StreamReaderProtocol or bool(
+            getattr(protocol, "takes_views", False)
+        )
+
+    # Reading
+
+    def is_reading(self) -> bool:
+        return not self.paused and not self.closing
+
+    def pause_reading(self) -> None:
+        """Leave received data in the stack, which closes the window once its receive buffer is full."""
+        if not self.closing:
+            self.paused = True
+
+    def resume_reading(self) -> None:
+        if self.closing or not self.paused:
+            return
+        self.paused = False
+        self._schedule_read()
+
+    def on_readable(self) -> None:
+        if self._started and not self.paused and not self.closing and not self._read_scheduled:
+            self._read_ready()
+
+    def _begin(self, protocol: asyncio.BaseProtocol) -> None:
+        try:
+            protocol.connection_made(self._transport)
+        finally:
+            self._start_reading()
+
+    def _start_reading(self) -> None:
+        self._started = True
+        if self._end is not None:
+            self.on_closed(self._end)
+        elif self.is_reading():
+            self._read_ready()
+
+    def _schedule_read(self) -> None:
+        """Schedule the next delivery, so that data never arrives from inside `resume_reading`."""
+        rcv = self.conn.rcv
+        if not self._read_scheduled and (rcv.chunks.size or rcv.at_eof):
+            self._read_scheduled = True
+            self._scheduler.loop.call_soon(self._read_scheduled_now)
+
+    def _read_scheduled_now(self) -> None:
+        self._read_scheduled = False
+        if self.is_reading():
+            self._read_ready()
+
+    def read_ahead(self) -> None:
+        """Deliver waiting data now, unless this connection has used its quota for this loop iteration.
+
+        A scheduled delivery takes two iterations. A fast peer sends more in that time, and fills the window.
+        """
+        if self._read_scheduled and self.is_reading() and self._scheduler.clock() < self._quick_until:
+            until = self._quick_until
+            self._read_ready()
+            self._quick_until = until
+
+    def _read_ready(self) -> None:
+        """Deliver up to `read_chunk` bytes, and EOF if it is next."""
+        conn = self.conn
+        rcv = conn.rcv
+        waiting = rcv.chunks
+        if size := waiting.size:
+            self._quick_until = self._scheduler.clock() + QUICK_US if size > READ_CHUNK else 0
+            if self._writes == 1:
+                self._scheduler.expect_one_write()
+            self._writes = 0
+            self._deliver(conn)
+            if conn.queued:
+                self._scheduler.wake()  # the window has opened, so a window update may be due
+            if self.paused or self.closing:
+                return
+            if waiting.size:
+                self._schedule_read()
+                return
+        if rcv.fin_seq is not None and rcv.at_eof and not self._eof_received:
+            self._on_eof()
+
+    def _deliver(self, conn: TcpConnection) -> None:
+        protocol: Any = self.protocol
+        try:
+            if self._has_buffer:
+                self._fill_buffer(conn, protocol)
+                return
+            pieces = conn.read(self.read_chunk)
+            if self._takes_views and len(pieces) <= MANY_PIECES:
+                for piece in pieces:
+                    protocol.data_received(piece)
+            else:
+                protocol.data_received(b"".join(pieces))
+        except (SystemExit, KeyboardInterrupt):
+            raise
+        except BaseException as exc:  # noqa: BLE001 (whatever the application raises)
+            self._fatal_error(exc, "Fatal error: the protocol failed to process received data.")
+
+    def _fill_buffer(self, conn: TcpConnection, protocol: asyncio.BufferedProtocol) -> None:
+        buffer: Any = protocol.get_buffer(-1)
+        if not len(buffer):
+            raise RuntimeError("get_buffer() returned an empty buffer")
+        filled = 0
+        with memoryview(buffer) as view:
+            for piece in conn.read(len(view)):
+                end = filled + len(piece)
+                view[filled:end] = piece
+                filled = end
+        protocol.buffer_updated(filled)
+
+    def _on_eof(self) -> None:
+        self._eof_received = True
+        protocol: Any = self.protocol
+        try:
+            keep_open = protocol.eof_received()
+        except (SystemExit, KeyboardInterrupt):
+            raise
+        except BaseException as exc:  # noqa: BLE001 (whatever the application raises)
+            self._fatal_error(exc, "Fatal error: protocol.eof_received() call failed.")
+            return
+        if not keep_open:
+            self.close()
+
+    # Writing
+
+    def buffered(self) -> int:
+        """Return how many bytes of the stack's send queue exceed `snd_limit`."""
+        return 0 if self.lost else max(0, self.conn.snd.unacked - self.snd_limit)
+
+    def send(self, data: BytesLike) -> None:
+        if self.lost:
+            if self.lost >= LOST_WRITES:
+                _log.warning("write to %r, whose connection is lost", self.conn)
+            self.lost += 1
+            return
+        conn = self.conn
+        try:
+            conn.send(data)
+        except Misuse:  # the connection has just ended; its Closed event is not delivered yet
+            return
+        self._writes += 1
+        self._scheduler.on_write()
+        snd, limit = conn.snd, self.snd_limit
+        if snd.queue.end - snd.una > limit:
+            conn.want_writable = True
+            self._maybe_pause()
+
+    def set_limits(self, high: Any, low: Any) -> None:
+        self.high_water, self.low_water = high, low
+        self._maybe_pause()
+
+    def _maybe_pause(self) -> None:
+        if not self.protocol_paused and self.buffered() > self.high_water:
+            self.protocol_paused = True
+            self._call_protocol("pause_writing")
+
+    def _maybe_resume(self) -> None:
+        if self.protocol_paused and self.buffered() <= self.low_water:
+            self.protocol_paused = False
+            self._call_protocol("resume_writing")
+
+    def _call_protocol(self, method: str) -> None:
+        try:
+            getattr(self.protocol, method)()
+        except (SystemExit, KeyboardInterrupt):
+            raise
+        except BaseException as exc:  # noqa: BLE001 (whatever the application raises)
+            self._report(exc, f"protocol.{method}() failed")
+
+    def on_writable(self) -> None:
+        self._maybe_resume()  # the protocol may write or close here
+        if self.lost:
+            return
+        if self.buffered():
+            self.conn.want_writable = True
+        elif self.closing:
+            self._hand_over(None)
+
+    def write_eof(self) -> None:
+        if self.closing or self.eof_written:
+            return
+        self.eof_written = True
+        try:
+            self.conn.shutdown(self._scheduler.clock())
+        except Misuse:  # the connection has just ended, as in `send`
+            return
+        self._scheduler.wake()
+
+    # Ending
+
+    def close(self) -> None:
+        if self.closing:
+            return
+        self.closing = True
+        if self.buffered():
+            self.conn.want_writable = True
+        else:
+            self._hand_over(None)
+
+    def abort(self) -> None:
+        """Send RST at once. A kernel transport drops its own buffer and then sends FIN."""
+        if not self.lost:
+            self.conn.abort(self._scheduler.clock())
+            self._finish(None)
+
+    def on_closed(self, reason: CloseReason) -> None:
+        """Report the end of the connection, after delivering the data that arrived before it."""
+        if self.lost:
+            return
+        if not self._started:
+            self._end = reason
+            return
+        while self.is_reading() and (self.conn.recv_queue_bytes or self._eof_pending()):
+            self._read_ready()
+        error = close_error(reason)
+        if not self.lost and (error is not None or self.closing):
+            self._hand_over(error)
+        # CloseReason.NORMAL: both sides have sent FIN, but the application has not closed the transport yet
+
+    def _eof_pending(self) -> bool:
+        return self.conn.at_eof and not self._eof_received
+
+    def _hand_over(self, error: BaseException | None) -> None:
+        """Leave the connection to the stack, which sends the queued data and then FIN."""
+        self.conn.close(self._scheduler.clock())
+        self._finish(error)
+
+    def _finish(self, error: BaseException | None) -> None:
+        """Detach from the stack's connection, and schedule `connection_lost(error)`."""
+        self.closing = True
+        self.lost += 1
+        self.conn.user = None
+        self._scheduler.wake()
+        self._scheduler.loop.call_soon(self._call_connection_lost, error)
+
+    def _call_connection_lost(self, error: BaseException | None) -> None:
+        try:
+            if self.protocol is not None:
+                self.protocol.connection_lost(error)  # type: ignore[arg-type]
+        finally:
+            self.protocol = None
+            transport, self._transport = self._transport, None  # no cycle is left for the garbage collector
+            transport.on_lost()
+
+    def _fatal_error(self, exc: BaseException, message: str) -> None:
+        if not isinstance(exc, OSError):
+            self._report(exc, message)
+        elif self._scheduler.loop.get_debug():
+            _log.debug("%r: %s", self._transport, message, exc_info=exc)
+        self.force_close(exc)
+
+    def force_close(self, exc: BaseException | None) -> None:
+        """Close after an error. Queued data, such as a TLS alert, is still sent,
+        unless it exceeds `snd_limit`.
+        """
+        if self.lost:
+            return
+        if self.buffered():
+            self.conn.abort(self._scheduler.clock())
+            self._finish(exc)
+        else:
+            self._hand_over(exc)
+
+    def _report(self, exc: BaseException, message: str) -> None:
+        self._scheduler.loop.call_exception_handler(
+            {"message": message, "exception": exc, "transport": self._transport, "protocol": self.protocol}
+        )

@@ -1,0 +1,126 @@
+"""Makes and writes the entries of one owner, in short steps between which other changes may be applied.
+
+The caller holds the node's lock. `hand_over` releases it to waiters, so the view may change at each `await`.
+An owner is *busy* from its first step to its last; other changes that need it wait, and recompute it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Sequence
+from contextlib import asynccontextmanager
+from typing import Any, Final, TypeAlias
+
+from juneau.model.cluster import ClusterView
+from juneau.node.base.object_warnings import NodeEvents
+from juneau.node.features.base import Feature
+from juneau.node.features.dependencies import Dependencies, EntryOwner
+from juneau.node.features.tracked_lookup import Lookup
+from juneau.packetplane.maps.map_entries import MapEntry
+from juneau.packetplane.maps.ownership import BATCH, MapFull
+from juneau.packetplane.plane import PacketPlane
+
+HandOver: TypeAlias = Callable[[], Awaitable[None]]
+
+_OWNER_COST: Final = 8
+"""What an owner costs beside its entries, counted in entries."""
+
+
+class LockBudget:
+    """Counts the work of one change, in entries, and hands the lock over after each batch."""
+
+    def __init__(self, hand_over: HandOver) -> None:
+        self.hand_over = hand_over
+        self.spent = self._handed_over_at = 0
+
+    async def spend(self, entries: int) -> None:
+        """Call it after each owner."""
+        self.spent += entries + _OWNER_COST
+        if self.spent - self._handed_over_at >= BATCH:
+            self._handed_over_at = self.spent
+            await self.hand_over()
+
+
+class EntryOwners:
+    def __init__(self, plane: PacketPlane, features: Sequence[Feature[Any]], events: NodeEvents) -> None:
+        self.view = ClusterView()
+        self.dependencies = Dependencies()
+        self.busy: set[EntryOwner] = set()
+        self.shortages: dict[EntryOwner, MapFull] = {}
+        """The owners that lack entries because a map is full."""
+        self._plane, self._features, self._events = plane, features, events
+
+    def tenant_of(self, owner: EntryOwner) -> str:
+        return self._features[owner.feature].tenant(self.view, owner.key)
+
+    def account_of(self, owner: EntryOwner) -> Hashable:
+        """Return its tenant as the packet plane identifies it: a Vpc by its id."""
+        tenant = self.tenant_of(owner)
+        vpc = self.view.vpcs.get(tenant)
+        return vpc.vpc_id if vpc else tenant or None
+
+    def is_large(self, owner: EntryOwner) -> bool:
+        shortage = self.shortages.get(owner)
+        return self._plane.maps.is_large(owner) or (shortage is not None and shortage.growth >= BATCH)
+
+    def lasting_shortage(self, owner: EntryOwner) -> MapFull | None:
+        """Return the owner's last MapFull error if the map still has no room, so that a retry would fail."""
+        shortage = self.shortages.get(owner)
+        return shortage.copy() if shortage and not self._plane.maps.has_room(owner, shortage) else None
+
+    @asynccontextmanager
+    async def holding(self, owner: EntryOwner, budget: LockBudget) -> AsyncIterator[None]:
+        while owner in self.busy:
+            await budget.hand_over()
+        self.busy.add(owner)
+        try:
+            yield
+        finally:
+            self.busy.remove(owner)
+
+    async def make(
+        self,
+        owner: EntryOwner,
+        budget: LockBudget,
+        gives_up: Callable[[Sequence[MapEntry]], bool] | None = None,
+    ) -> Sequence[MapEntry] | None:
+        """Return the entries of a held owner. None: `gives_up`, which gets each batch, has returned True."""
+        feature, cluster = self._features[owner.feature], Lookup(self.view)
+        entries: list[MapEntry] = []
+        shown = 0
+        self.dependencies.in_progress[owner] = cluster.reads
+        try:
+            for count, entry in enumerate(feature.entries(cluster, owner.key), 1):
+                if entry is not None:
+                    entries.append(entry)
+                if not count % BATCH:
+                    if gives_up is not None and gives_up(entries[shown:]):
+                        return None
+                    shown = len(entries)
+                    await (budget.hand_over() if feature.is_preemptible else asyncio.sleep(0))
+        finally:
+            del self.dependencies.in_progress[owner]
+        self.dependencies.set(owner, cluster.reads)
+        feature.record(owner.key, cluster.summary)
+        for warning in cluster.warnings:
+            self._events.warn(*warning)
+        return entries if len(entries) >= BATCH else tuple(entries)
+
+    async def write(self, owner: EntryOwner, entries: Sequence[MapEntry], budget: LockBudget) -> None:
+        """Replace the entries of a held owner. Raises PlaneError."""
+        self.shortages.pop(owner, None)
+        try:
+            for _ in self._plane.maps.replacing(owner, entries, tenant=self.account_of(owner)):
+                await budget.hand_over()
+        except MapFull as error:
+            self.note_shortage(owner, error)
+            raise
+
+    def note_shortage(self, owner: EntryOwner, error: MapFull) -> None:
+        self.shortages[owner] = error.copy()  # the original's traceback references all entries
+        if subject := self._features[owner.feature].subject(self.view, owner.key):
+            text = (
+                f"{error.spec.name} is full on node {self.view.node}, and this tenant needs more than its"
+                " quota: some entries are missing there (use fewer ports, backends, routes or rules)"
+            )
+            self._events.warn(subject, "MapQuotaExceeded", text)

@@ -1,0 +1,157 @@
+"""Aggregated statistics of a node: for `juneau services`, the status page and the metrics.
+
+There may be thousands of Subnets, so everything is done a few rows at a time. Rows of workers are checked,
+because a worker can send anything.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import AsyncIterator, Mapping
+from typing import Any, Final, NamedTuple, TypeAlias
+
+from juneau.model.cluster import ClusterView
+from juneau.model.time_slices import paced_by_count
+from juneau.node.node import Node
+from juneau.node.observe import connections, denials
+from juneau.node.observe.counter_help import PLANE, SERVICE, STACK, explain, meaning
+from juneau.node.observe.counters import NodeCounters, count
+from juneau.node.observe.health import Health
+from juneau.services.metrics import Labels
+from juneau.services.runtime.service_host import Status
+
+Row: TypeAlias = dict[str, Any]
+
+ARRIVALS: Final = ("udp.requests", "tcp.accepted")
+_REQUESTS: Final = {
+    "dns": ("dns.queries_udp", "dns.queries_tcp"),
+    "syslog": ("syslog.received", "syslog.dropped_rate_limited"),
+    "proxy": ("proxy.requests",),
+}
+"""Services that count the requests inside their connections."""
+_PACKETS: Final = ("to_service", "routed", "switched", "to_peer", "to_backend", "to_client")
+"""The BPF counters of forwarded IP packets from Pods."""
+_MOST_DENIALS: Final = 200
+_HELP: Final = {"plane": PLANE, "stack": STACK}
+
+
+class Failure(NamedTuple):
+    where: str
+    """The packet plane ("plane"), the VPC's stack ("stack") or a service."""
+    vpc: str
+    subnet: str
+    """These two are empty where they are not known."""
+    reason: str
+
+
+def names(view: ClusterView, subnet_id: int) -> tuple[str, str]:
+    """Return the names of VPC and Subnet; empty ones if the Subnet was deleted."""
+    subnet = view.subnet_by_vni.get(subnet_id)
+    return (subnet.vpc, subnet.name) if subnet else ("", "")
+
+
+def requests(service: str, events: Mapping[str, int]) -> int:
+    return sum(events.get(event, 0) for event in _REQUESTS.get(service, ARRIVALS))
+
+
+async def services(node: Node, counted: NodeCounters) -> list[Row]:
+    """Return a row for each service in each Subnet. `error` is why it is not bound, or is empty."""
+    rows: dict[tuple[str, str], Row] = {}
+    opened = await _open_connections(node)
+    async for service, vpc, subnet, listener, error in _listeners(node):
+        row = rows.get((service, subnet))
+        if row is None:
+            events = _events(node.view, counted, service, subnet)
+            row = rows[service, subnet] = {
+                "service": service,
+                "vpc": vpc,
+                "subnet": subnet,
+                "address": "",
+                "ports": [],
+                "error": "",
+                "connections": opened[service, subnet],
+                "requests": requests(service, events),
+                "failures": sum(n for event, n in events.items() if meaning(event, SERVICE).is_failure),
+            }
+        address, _, port = listener.partition(":")
+        row["address"], row["error"] = row["address"] or address, row["error"] or error
+        row["ports"] += [port] if port else []
+    return list(rows.values())
+
+
+def _events(view: ClusterView, counted: NodeCounters, service: str, name: str) -> Mapping[str, int]:
+    subnet = view.subnets.get(name)
+    if subnet is None or subnet.vpc not in view.vpcs:
+        return {}
+    return counted.services.get(Labels(view.tenant(subnet), service), {})
+
+
+async def _listeners(node: Node) -> AsyncIterator[Status]:
+    async for subnet in paced_by_count(list(node.view.subnets)):
+        for status in node.host.status([subnet]):
+            yield status
+    async for row in paced_by_count(await node.workers.status()):
+        if isinstance(row, dict):
+            yield Status(*(str(row.get(field, "")) for field in Status._fields))
+
+
+async def _open_connections(node: Node) -> Counter[tuple[str, str]]:
+    found: Counter[tuple[str, str]] = Counter()
+    async for row in connections.with_workers(node, "open", connections.open_counts(node)):
+        match row:
+            case (str(service), int(subnet_id), int(number)) if 0 < number < 1 << 32:
+                found[service, names(node.view, subnet_id)[1]] += number
+    return found
+
+
+async def failures(view: ClusterView, counted: NodeCounters) -> dict[Failure, int]:
+    """Return how much was dropped, was refused or has failed."""
+    found = {Failure("plane", "", "", reason): number for reason, number in counted.dropped.items()}
+
+    def add(where: str, vpc: str, subnet: str, events: Mapping[str, int]) -> None:
+        for event, number in events.items():
+            if meaning(event, _HELP.get(where, SERVICE)).is_failure:
+                found[Failure(where, vpc, subnet, event)] = number
+
+    async for vpc_id, events in paced_by_count(counted.stacks.items()):
+        if vpc := view.vpc_by_id.get(vpc_id):
+            add("stack", vpc.name, "", events)
+    async for (tenant, service), events in paced_by_count(counted.services.items()):
+        if subnet := view.subnet_by_vni.get(tenant.subnet_id):
+            add(service, subnet.vpc, subnet.name, events)
+    return found
+
+
+async def page(node: Node, health: Health) -> AsyncIterator[tuple[str, Row]]:
+    """Yield all that the status page shows, each row with the name of its table."""
+    counted, view = await count(node), node.view
+    whole = {
+        "name": view.node,
+        "clock_s": time.monotonic(),
+        "cpu_s": time.process_time(),
+        "lag_s": health.lag_s,
+        "problems": [problem for problem in (health.ready() | health.live()).values() if problem],
+        "packets": sum(counted.passed.get(f"bpf.{name}", 0) for name in _PACKETS),
+    }
+    yield "node", whole
+    async for row in connections.with_workers(node, "oldest", connections.oldest(node)):
+        match row:
+            case {"send_queue": int(), "info": {"bytes_received": int(), "bytes_acked": int(), "rtt": int()}}:
+                yield "connections", _connection(row)
+    async for subnet in paced_by_count(list(view.subnets.values())):
+        if view.uses(subnet.vpc):
+            yield "subnets", {"name": subnet.name, "vpc": subnet.vpc, "cidr": str(subnet.cidr)}
+    async for row in paced_by_count(await services(node, counted)):
+        yield "services", row
+    async for failure, number in paced_by_count((await failures(view, counted)).items()):
+        text = explain(failure.reason, _HELP.get(failure.where, SERVICE))
+        yield "failures", failure._asdict() | {"count": number, "meaning": text}
+    async for row in denials.rows(node, _MOST_DENIALS):
+        yield "denials", row
+
+
+def _connection(row: Row) -> Row:
+    texts = {key: str(row.get(key, "")) for key in ("vpc", "pod", "service", "state", "local", "remote")}
+    numbers = {key: row["info"][key] for key in ("bytes_received", "bytes_acked", "rtt")}
+    return texts | numbers | {"send_queue": row["send_queue"]}

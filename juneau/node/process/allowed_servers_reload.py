@@ -1,0 +1,53 @@
+"""Reloads `tenancy.allowedServers` from a file, so that a change restarts no node daemon.
+
+The chart mounts the file from a ConfigMap. A field in a status would arrive sooner, but a controller of an
+earlier release would drop it during an upgrade or a rollback, and the services that need it would stop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final
+
+from juneau.model.tenant_trust import Tenancy
+
+log = logging.getLogger(__name__)
+
+_POLL_S: Final = 2.0
+
+
+@dataclass(frozen=True, slots=True)
+class AllowedServersFile:
+    path: Path
+    """Has one server on each line. `#` begins a comment."""
+    flags: Tenancy
+    """From the command line. The file adds to its servers."""
+
+    def read(self) -> Tenancy:
+        """Raises ValueError if the file is unreadable, or a server is malformed."""
+        try:
+            lines = self.path.read_text("utf-8-sig").splitlines()
+            servers = filter(None, (line.partition("#")[0].strip() for line in lines))
+            return replace(self.flags, servers=(*self.flags.servers, *servers))
+        except (OSError, ValueError) as error:
+            raise ValueError(f"read {self.path}: {getattr(error, 'strerror', None) or error}") from error
+
+    async def watch(self, applied: Tenancy, apply: Callable[[Tenancy], Awaitable[None]]) -> None:
+        """Call `apply` with each change. An invalid file is logged once, and changes nothing."""
+        problem = ""
+        while True:
+            await asyncio.sleep(_POLL_S)
+            try:
+                found, problem = await asyncio.to_thread(self.read), ""
+            except ValueError as error:
+                if str(error) != problem:
+                    log.error("%s (the allowed servers stay as they are)", error)
+                problem = str(error)
+                continue
+            if found != applied:
+                await apply(applied := found)
+                log.info("allowed servers: %s", ", ".join(found.servers) or "none")

@@ -1,0 +1,40 @@
+"""Warns if the cluster's CNI plugin encrypts Pod traffic with WireGuard: our VXLAN tunnel bypasses that.
+
+The tunnel's packets are traffic between node addresses, which these plugins do not encrypt by default.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from typing import Final
+
+from juneau.control.api.resources import Key
+from juneau.node import TUNNEL_NOT_ENCRYPTED
+from juneau.node.base.object_warnings import NodeEvents
+
+_PLUGINS: Final = {"cilium_wg0": "Cilium", "wireguard.cali": "Calico", "flannel-wg": "flannel"}
+"""By the name of their WireGuard interface."""
+_POLL_S: Final = 30.0
+
+
+def check(events: NodeEvents, node: str) -> None:
+    """Look at the interfaces of the current network namespace."""
+    for interface, plugin in _PLUGINS.items():
+        try:
+            socket.if_nametoindex(interface)
+        except OSError:
+            continue
+        message = (
+            f"{plugin} encrypts the traffic of ordinary Pods with WireGuard ({interface}), but that of Pods"
+            " in Subnets crosses the network unencrypted, unless traffic between the nodes' addresses is"
+            " encrypted too (see docs/install.md#encryption)"
+        )
+        events.warn(Key("Node", node), TUNNEL_NOT_ENCRYPTED, message)
+
+
+async def run(events: NodeEvents, node: str) -> None:
+    """Check until cancelled: the plugin may start later than the daemon, and Events expire."""
+    while True:
+        await asyncio.sleep(_POLL_S)
+        check(events, node)

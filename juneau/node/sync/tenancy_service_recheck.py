@@ -1,0 +1,77 @@
+"""Finds the Services that a node must check again when a namespace gains or loses a Vpc or a Subnet."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from functools import cache, partial
+
+from juneau.control.api import resources as res
+from juneau.control.api.admission.tenancy import into_subnet, into_vpc, services_concerned
+from juneau.control.api.graph.objects import Objects
+from juneau.control.api.resources import Key, Resource
+from juneau.model.cluster import DEFAULT_VPC
+from juneau.model.tenant_trust import Tenancy
+from juneau.model.time_slices import paced
+
+
+class TenancyChanges:
+    def __init__(self, objects: Objects, tenancy: Tenancy, enqueue: Callable[[Key], None]) -> None:
+        self._objects, self._tenancy, self._enqueue = objects, tenancy, enqueue
+        self._versions: dict[Key, list[Resource | None]] = {}
+        """Of the Namespaces, Vpcs and Subnets that have changed since their last `recheck`."""
+
+    def on_change(self, old: Resource | None, new: Resource | None) -> None:
+        """Call it before the object itself is queued."""
+        changed = new or old
+        if changed is None or _tenancy_fields(old, self._tenancy) == _tenancy_fields(new, self._tenancy):
+            return
+        if isinstance(changed, res.Service):
+            for key in self._with_backends(changed):
+                self._enqueue(key)
+        else:
+            self._versions.setdefault(changed.key, [old]).append(new)
+
+    async def recheck(self, key: Key) -> None:
+        """Queue the Services and EndpointSlices that the changes of this object concern."""
+        versions = self._versions.pop(key, ())
+        if not versions:
+            return
+        differs = cache(partial(self._differs, versions))
+        found = (services_concerned(self._objects, each, self._tenancy) for each in versions if each)
+        seen: set[Key] = set()
+        async for service in paced(service for services in found for service in services):
+            if service.key not in seen and differs(service.vpc):
+                seen.add(service.key)
+                async for each in paced(self._with_backends(service)):
+                    self._enqueue(each)
+
+    def _with_backends(self, service: res.Service) -> Iterator[Key]:
+        """EndpointSlices come first, so that the Service is never programmed with a forbidden backend."""
+        return (each.key for each in (*self._objects.referring(res.EndpointSlice, service), service))
+
+    def _differs(self, versions: Sequence[Resource | None], vpc: str) -> bool:
+        """Return whether the versions may differ in their access to a Vpc. Most labels do not affect it."""
+        namespaces = [each for each in versions if isinstance(each, res.Namespace)]
+        return len(namespaces) < len(versions) or len({self._allowed(each, vpc) for each in namespaces}) > 1
+
+    def _allowed(self, namespace: res.Namespace, vpc: str) -> tuple[bool, ...]:
+        objects, tenancy = self._objects, self._tenancy
+        subnets = (each for each in objects.referring(res.Subnet, Key("Vpc", vpc)) if _has_selector(each))
+        refusals = (into_subnet(objects, namespace, each.name, tenancy) for each in subnets)
+        return tuple(each is None for each in (into_vpc(objects, namespace, vpc, tenancy), *refusals))
+
+
+def _has_selector(subnet: res.Subnet) -> bool:
+    return subnet.spec.allowed_namespaces is not None
+
+
+def _tenancy_fields(resource: Resource | None, tenancy: Tenancy) -> object:
+    """Return the part of an object that the rules for tenants read; None: nothing."""
+    match resource:
+        case res.Namespace():
+            return resource.metadata.labels
+        case res.Vpc() | res.Subnet():
+            return resource.spec.allowed_namespaces or tenancy.strict or None
+        case res.Service() if resource.vpc != DEFAULT_VPC:
+            return resource.vpc
+    return None

@@ -1,0 +1,189 @@
+"""Resets idle client connections whose backend was removed.
+
+BPF ends a connection to a VpcEndpoint at its next packet. A client that is waiting for a response sends none,
+and would wait forever. So after a change, it is sent an out-of-window segment from the endpoint's address
+(`wakeup_segment`). Its kernel replies with an ACK, which is that next packet.
+
+If the endpoint itself is not permitted any more, its clients get nothing.
+"""
+
+from __future__ import annotations
+
+import random
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+from typing import Final
+
+from juneau.model.ids import DEFAULT_VPC_ID, Protocol
+from juneau.netstack.types import Endpoint, TxPacket
+from juneau.packetplane.bpf import abi
+from juneau.packetplane.bpf.maps import element
+from juneau.packetplane.flows import wakeup_segment
+from juneau.packetplane.maps import pinned_map_readers
+from juneau.packetplane.types import PlaneSettings, ReturnPath
+
+SHARE: Final = 0.15
+"""The fraction of the event loop's time that this may take."""
+_EVERY_S: Final = 1.0
+_BATCH_ENTRIES: Final = 128
+_TRIES: Final = 2
+_MOST_WOKEN: Final = 500
+"""Clients of one VPC to wake in a pass. The VPC's stack resets them; it sends at most 1,000 RSTs a second."""
+_HALF_OF_SEQ: Final = 1 << 31
+_ANSWERED: Final = int(abi.FlowState.ANSWERED)
+_ANSWERED_AND_CLOSED: Final = int(abi.FlowState.ANSWERED | abi.FlowState.CLOSED)
+
+_STATE = abi.column("endpoint_flow", "state")
+_OF_FLOW = [
+    abi.column("endpoint_flow", name)
+    for name in (
+        "vpc_id",
+        "cluster_ip",
+        "backend_subnet_id",
+        "backend_ifindex",
+        "backend_ip",
+        "backend_port",
+        "nat_ip",
+    )
+]
+_OF_KEY = [abi.column("endpoint_flow_key", name) for name in ("endpoint_ip", "endpoint_port", "proto")]
+"""The fields that determine whether a flow still has its backend. Many flows have the same values."""
+
+
+class IdleClientWaker:
+    def __init__(
+        self,
+        settings: PlaneSettings,
+        counters: Counter[str],
+        paths: Mapping[int, ReturnPath],
+        send: Callable[[list[TxPacket]], None],
+    ) -> None:
+        """`paths`: by ifindex."""
+        self._counters, self._paths, self._send = counters, paths, send
+        self._flows = pinned_map_readers.open_map(settings, abi.ENDPOINT_FLOW_MAP)
+        self._config = pinned_map_readers.open_map(settings, abi.CONFIG_MAP)
+        self._endpoints = pinned_map_readers.open_map(settings, abi.ENDPOINT_MAP)
+        self._backends = pinned_map_readers.open_map(settings, abi.BACKEND_MAP)
+        self._addresses = pinned_map_readers.open_map(settings, abi.ARP_TABLE)
+        self._subnets = pinned_map_readers.open_map(settings, abi.SUBNET_MAP)
+        self._balancers = pinned_map_readers.open_map(settings, abi.BALANCER_ROUTE_MAP)
+        self._epoch = -1
+        """The last epoch in which the flows were checked. Each map change increments the epoch."""
+        self._tries: dict[bytes, int] = {}
+        """By flow key: the wakeup segments sent so far without effect."""
+        self._woken: Counter[int] = Counter()
+        """Clients of each VPC in this pass."""
+        self._is_unfinished = False
+        self._next_at = 0.0
+        self._seq = random.getrandbits(32)
+
+    def close(self) -> None:
+        for opened in (
+            self._flows,
+            self._config,
+            self._endpoints,
+            self._backends,
+            self._addresses,
+            self._subnets,
+            self._balancers,
+        ):
+            opened.close()
+
+    def begin(self) -> Iterator[None] | None:
+        """Return a pass over all flows, if something has changed."""
+        now, epoch = time.monotonic(), self._read_config().epoch
+        if now < self._next_at or (epoch == self._epoch and not self._is_unfinished):
+            return None
+        self._next_at, self._epoch = now + _EVERY_S, epoch
+        return self.run()
+
+    def _read_config(self) -> abi.PlaneConfig:
+        config = self._config.get(abi.u32(0))
+        return abi.PlaneConfig.unpack(config) if config else abi.PlaneConfig()
+
+    def run(self) -> Iterator[None]:
+        """Scan all flows once, in short steps."""
+        before, self._tries, self._is_unfinished = self._tries, {}, False
+        self._woken.clear()
+        lost: dict[tuple[int, ...], bool] = {}
+        for keys, values in self._flows.batches(_BATCH_ENTRIES):
+            yield
+            backends = zip(*(of(values) for of in _OF_FLOW), *(of(keys) for of in _OF_KEY), strict=True)
+            for place, (state, backend) in enumerate(zip(_STATE(values), backends, strict=True)):
+                if lost.get(backend) is False or state & _ANSWERED_AND_CLOSED != _ANSWERED:
+                    continue
+                key = element(keys, place, abi.ENDPOINT_FLOW_MAP.key_size)
+                if backend not in lost:
+                    flow = abi.EndpointFlowValue.unpack(
+                        element(values, place, abi.ENDPOINT_FLOW_MAP.value_size)
+                    )
+                    lost[backend] = self._is_lost(abi.EndpointFlowKey.unpack(key), flow)
+                if lost[backend]:
+                    self._wake(key, before.get(key, 0))
+                yield
+
+    def _is_lost(self, key: abi.EndpointFlowKey, flow: abi.EndpointFlowValue) -> bool:
+        """Return whether the backend of a connection is gone while its endpoint is still permitted.
+
+        BPF decides the same at the next packet: see `has_backend` in lb.h.
+        """
+        address, port = self._node_port_of(key) or (key.endpoint_address, key.endpoint_port)
+        addresses = (abi.EndpointKey(vpc_id, address) for vpc_id in (flow.vpc_id, 0))
+        cluster_ip = next(filter(None, (self._endpoints.get(address.pack()) for address in addresses)), None)
+        if key.proto != Protocol.TCP or cluster_ip is None:
+            return False
+        service = abi.ServiceKey(flow.cluster_ip, port, key.proto)
+        backend = abi.BackendAddress(flow.backend_ip, flow.backend_port)
+        return (
+            cluster_ip != flow.cluster_ip
+            or self._backends.get(service.backend(backend)) is None
+            or self._location_of(flow) != (flow.backend_ifindex, flow.backend_node)
+            or not self._has_source(key, flow)
+        )
+
+    def _node_port_of(self, key: abi.EndpointFlowKey) -> tuple[bytes, int] | None:
+        """Return the endpoint's address and port, if a Pod has connected to a load balancer of its VPC."""
+        path = self._paths.get(key.ifindex)
+        subnet = self._subnets.get(abi.u32(path.subnet_id)) if path else None
+        if subnet is None:
+            return None
+        table_id = abi.SubnetValue.unpack(subnet).table_id
+        at = abi.BalancerRouteKey(table_id, key.endpoint_ip, key.endpoint_port, key.proto)
+        if (route := self._balancers.get(at.pack())) is None:
+            return None
+        number = abi.RouteValue.unpack(route).target
+        return (abi.NODE_PORT_BASE + number).to_bytes(4), number
+
+    def _has_source(self, key: abi.EndpointFlowKey, flow: abi.EndpointFlowValue) -> bool:
+        """Return whether the flow's source address is still valid: the client's, or the node's for SNAT."""
+        subnet = self._subnets.get(abi.u32(flow.backend_subnet_id))
+        return flow.nat_ip in (key.client_ip, key.endpoint_ip) or (
+            subnet is not None and abi.SubnetValue.unpack(subnet).nat_ip == flow.nat_ip
+        )
+
+    def _location_of(self, flow: abi.EndpointFlowValue) -> tuple[int, int]:
+        """Return the interface and the node that have the backend's address now; interface 0: none."""
+        if flow.backend_vpc_id == DEFAULT_VPC_ID:
+            return self._read_config().host_ifindex, 0
+        found = self._addresses.get(abi.ArpKey(flow.backend_subnet_id, flow.backend_ip).pack())
+        at = abi.ArpValue.unpack(found) if found else abi.ArpValue(0, b"")
+        return at.ifindex, at.node
+
+    def _wake(self, flow: bytes, tries: int) -> None:
+        """Make the client's kernel send an ACK. `flow`: its packed key."""
+        key = abi.EndpointFlowKey.unpack(flow)
+        path = self._paths.get(key.ifindex)
+        if path is None or tries == _TRIES:
+            self._tries[flow] = tries
+            return
+        self._is_unfinished = True  # look again after a second
+        if self._woken[path.vpc_id] == _MOST_WOKEN:
+            return
+        self._woken[path.vpc_id] += 1
+        self._tries[flow] = tries + 1
+        endpoint = Endpoint(int.from_bytes(key.endpoint_ip, "big"), key.endpoint_port)
+        client = Endpoint(int.from_bytes(key.client_ip, "big"), key.client_port)
+        # One of two sequence numbers so far apart is outside any window.
+        self._send([wakeup_segment.segment(path, endpoint, client, self._seq + tries * _HALF_OF_SEQ)])
+        self._counters["flows.woken"] += 1

@@ -1,0 +1,261 @@
+"""Dry-runs the BPF data path on the first packet of a connection, for `juneau trace`.
+
+The kernel runs a second copy of `pod_egress` on a synthetic frame (BPF_PROG_TEST_RUN), and does not forward
+the frame. That copy reads the node's maps, but writes only to private maps, from which the result is read.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import threading
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, closing
+from ipaddress import IPv4Address
+from struct import Struct
+from typing import Final, NamedTuple
+
+from juneau.model.ids import Protocol, ServiceId
+from juneau.model.netpol.semantics import Direction
+from juneau.packetplane.bpf import abi, abi_policy, prog_load
+from juneau.packetplane.bpf.abi import PlaneCounter
+from juneau.packetplane.bpf.compiled_program_format import EGRESS, CompiledPrograms
+from juneau.packetplane.bpf.maps import BpfMap, create_map, cut, possible_cpus
+from juneau.packetplane.types import PlaneError
+
+_CHOSEN: Final = (abi.SERVICE_MAP, abi.SLOT_MAP)
+"""BPF picks a backend at random. So the copy is run once for each backend, as the Service's only one."""
+_PRIVATE_MAPS: Final = {*abi.WRITTEN_BY_BPF, *abi.PER_CPU, *_CHOSEN}
+_PRIVATE_ENTRIES: Final = 256
+_OUTCOMES: Final = {abi.u32(n): n for n in PlaneCounter if n.is_drop or n.name.startswith("PASS_")}
+"""Each frame increases one of these."""
+_FIRST_PORT, _PORTS = 40_000, 20_000
+_ARP: Final = Struct("!6s6sHHHBBH6s4s6x4s")
+_IPV4: Final = Struct("!6s6sHBxH4xBB2x4s4s")
+_TRANSPORT: Final = Struct("!HHH6xBB6x")
+"""As TCP: ports, data offset and flags. As UDP: ports and length. As ICMP: type, checksum, identifier."""
+
+
+class TracePacket(NamedTuple):
+    """A packet that opens a connection or a flow. Without a port, it is a ping."""
+
+    ifindex: int
+    """The interface of the sender."""
+    src: IPv4Address
+    dst: IPv4Address
+    port: int = 0
+    proto: int = Protocol.ICMP
+    is_local: bool = False
+    """`dst` is in the sender's own Subnet: it resolves `dst` by ARP, and sends the packet there."""
+
+
+class Verdict(NamedTuple):
+    """The NetworkPolicy verdict on a packet for one Pod of this node."""
+
+    direction: Direction
+    ifindex: int
+    rule_set: int
+    peer_class: int
+    peer: IPv4Address
+    port: int
+    """Address and port that `ipBlock` rules are matched against."""
+    class_port: int
+    """The port that rules with selectors are matched against: the backend's, even if `port` is not."""
+    proto: int
+    allowed: bool
+    audit: bool
+    """The packet passes even if it is not allowed."""
+
+
+class Prediction(NamedTuple):
+    counter: PlaneCounter
+    """The counter that the packet increases."""
+    route: abi.RouteValue | None = None
+    """The matching route of the sender's table. None: it has none, or needs none."""
+    is_refused: bool = False
+    """The VPC's stack gets the packet, and refuses it."""
+    cluster_ip: IPv4Address | None = None
+    """The Service that the packet reaches."""
+    backend: IPv4Address | None = None
+    """If the packet to a Service is dropped: the backend that was selected for it."""
+    verdicts: tuple[Verdict, ...] = ()
+    """Of the sender, then of the receiver, if they are isolated; for each backend if nothing is dropped."""
+
+
+class Predictor:
+    def __init__(self, maps: Mapping[abi.MapSpec, BpfMap], compiled: CompiledPrograms) -> None:
+        """The copy of the program is loaded when it is first needed."""
+        self._maps, self._compiled = maps, compiled
+        self._private: dict[abi.MapSpec, BpfMap] = {}
+        self._fd = -1
+        self._closing = ExitStack()
+        self._lock = threading.Lock()
+
+    def close(self) -> None:
+        self._closing.close()
+
+    def predict(self, probe: TracePacket) -> Prediction:
+        """For a Service, return the result of the first backend whose packet is dropped. Raises
+        PlaneError."""
+        found = self._maps[abi.NIC_MAP].get(abi.u32(probe.ifindex))
+        if found is None:
+            return Prediction(PlaneCounter.DROP_UNKNOWN_NIC)
+        try:
+            with self._lock:
+                self._prepare()
+                return self._follow(probe, abi.NicValue.unpack(found))
+        except OSError as err:
+            if err.errno == errno.ENODEV:  # the interface is gone
+                return Prediction(PlaneCounter.DROP_UNKNOWN_NIC)
+            raise PlaneError(f"run program {EGRESS}: {err.strerror}") from err
+
+    def _follow(self, probe: TracePacket, nic: abi.NicValue) -> Prediction:
+        found = self._maps[abi.SUBNET_MAP].get(abi.u32(nic.subnet_id))
+        if found is None:
+            return Prediction(PlaneCounter.DROP_UNKNOWN_SUBNET)
+        subnet = abi.SubnetValue.unpack(found)
+        mac = subnet.gateway_mac
+        if probe.is_local:
+            counter, reply = self._run(probe.ifindex, _arp_request(nic, probe.dst))
+            if counter.is_drop:
+                return Prediction(counter)
+            mac = reply[6:12]
+        first = self._send(probe, nic, mac, 0)
+        if mac == subnet.gateway_mac and not self._private[abi.FLOW_MAP].items():
+            key = abi.RouteKey(abi.ROUTE_TABLE_BITS + 32, subnet.table_id, probe.dst.packed)
+            route = self._maps[abi.ROUTE_MAP].get(key.pack())
+            at = abi.BalancerRouteKey(subnet.table_id, probe.dst.packed, probe.port, probe.proto)
+            route = self._maps[abi.BALANCER_ROUTE_MAP].get(at.pack()) or route
+            first = first._replace(route=abi.RouteValue.unpack(route) if route else None)
+        if first.cluster_ip is None:
+            return first
+        port = (
+            first.route.target if first.route and first.route.type == abi.RouteType.BALANCER else probe.port
+        )
+        service = abi.ServiceKey(first.cluster_ip.packed, port, probe.proto)
+        last, verdicts = first, list[Verdict]()
+        for number in self._offer_backends(self._with_local_backends(service) if nic.is_host else service):
+            last = self._send(probe, nic, mac, 1 + number)._replace(route=first.route)
+            if last.counter.is_drop:
+                return last
+            verdicts += last.verdicts
+        return last._replace(verdicts=tuple(verdicts))
+
+    def _with_local_backends(self, service: abi.ServiceKey) -> abi.ServiceKey:
+        """Return the key of the local backends, if there are any. Otherwise that of all backends.
+
+        Without local backends, BPF's verdict depends on the client's address.
+        """
+        local = service._replace(is_local=True)
+        self._copy(abi.SERVICE_MAP, local.pack(), local.pack())
+        found = self._maps[abi.SERVICE_MAP].get(local.pack())
+        return local if found and abi.ServiceValue.unpack(found).slots else service
+
+    def _offer_backends(self, service: abi.ServiceKey) -> Iterator[int]:
+        """Yield the slot of each ready backend, while it is the only one of the copy."""
+        found = self._maps[abi.SERVICE_MAP].get(service.pack())
+        self._private[abi.SERVICE_MAP].set(service.pack(), abi.ServiceValue(slots=1).pack())
+        for number in range(abi.ServiceValue.unpack(found).slots if found else 0):
+            self._copy(abi.SLOT_MAP, service.slot(number), service.slot(0))
+            self._copy_ingress_account(service)
+            yield number
+
+    def _copy_ingress_account(self, service: abi.ServiceKey) -> None:
+        """Flows from the cluster network count for the VPC of the offered backend."""
+        address = self._private[abi.SLOT_MAP].get(service.slot(0))
+        if address and (backend := self._maps[abi.BACKEND_MAP].get(service.pack() + address)):
+            [vpc_id] = abi.column("backend_value", "vpc_id")(memoryview(backend))
+            account = abi.u32(abi.CONNTRACK_INGRESS | vpc_id)
+            for spec in (abi.ENDPOINT_LOAD_MAP, abi.CONNTRACK_LOAD_MAP):
+                self._copy(spec, account, account)
+
+    def _send(self, probe: TracePacket, nic: abi.NicValue, mac: bytes, number: int) -> Prediction:
+        """`number`: selects the source port, so that each packet of a probe has its own flow."""
+        for spec, key in (
+            (abi.ENDPOINT_LOAD_MAP, nic.vpc_id),
+            (abi.CONNTRACK_LOAD_MAP, nic.vpc_id),
+            *((abi.TOTAL_LOAD_MAP, table) for table in abi.LoadTable),
+        ):
+            self._copy(spec, abi.u32(key), abi.u32(key))
+        counter, _ = self._run(probe.ifindex, _first_packet(probe, nic, mac, _FIRST_PORT + number % _PORTS))
+        raw = self._take(abi.NEW_FLOW_MAP, 0) or bytes(abi.NEW_FLOW_MAP.value_size)
+        flow = abi.EndpointFlowValue.unpack(raw)
+        records = map(abi.FlowValue.unpack, self._private[abi.FLOW_MAP].items().values())
+        is_served = probe.proto == Protocol.ICMP or any(each.service_id != ServiceId.ICMP for each in records)
+        return Prediction(
+            counter,
+            is_refused=counter is PlaneCounter.PASS_TO_SERVICE and not is_served,
+            cluster_ip=_address(flow.cluster_ip),
+            backend=_address(flow.backend_ip) if counter.is_drop else None,
+            verdicts=tuple(_verdict(raw) for at in (1, 0) if (raw := self._take(abi.POLICY_VERDICT_MAP, at))),
+        )
+
+    # The copy of the program
+
+    def _prepare(self) -> None:
+        """Load the copy, or clear the state that the last probe left in its maps."""
+        if self._fd < 0:
+            self._load()
+        for spec in _PRIVATE_MAPS.difference(abi.PER_CPU):
+            for key in list(self._private[spec].keys()):
+                self._private[spec].delete(key)
+
+    def _load(self) -> None:
+        with ExitStack() as opened:
+            for spec in _PRIVATE_MAPS:
+                entries = min(spec.max_entries, _PRIVATE_ENTRIES)
+                fd = create_map(spec.name, self._compiled.maps[spec.name]._replace(max_entries=entries))
+                cpus = possible_cpus() if spec in abi.PER_CPU else 0
+                made = BpfMap(fd, spec, max_entries=entries, per_cpu=cpus)
+                self._private[spec] = opened.enter_context(closing(made))
+            fds = {spec.name: each.fd for spec, each in {**self._maps, **self._private}.items()}
+            self._fd = prog_load.load(self._compiled, EGRESS, fds)
+            opened.callback(os.close, self._fd)
+            self._closing = opened.pop_all()
+
+    def _run(self, ifindex: int, frame: bytes) -> tuple[PlaneCounter, bytes]:
+        """Return the counter that the frame increases, and the frame as the program leaves it."""
+        counters = self._private[abi.COUNTER_MAP]
+        left = prog_load.run(self._fd, frame, ifindex)
+        zero = counters.zero()
+        [key] = (key for key, value in counters.items().items() if value != zero and key in _OUTCOMES)
+        counters.set(key, zero)
+        return _OUTCOMES[key], left
+
+    def _copy(self, spec: abi.MapSpec, key: bytes, to: bytes) -> None:
+        """Give the copy the node's entry with `key`, at the key `to`."""
+        value = self._maps[spec].get(key)
+        if value is None:
+            self._private[spec].delete(to)
+        else:
+            self._private[spec].set(to, value)
+
+    def _take(self, spec: abi.MapSpec, index: int) -> bytes:
+        """Return what the program has written into an array on any CPU, and erase it; b"": nothing."""
+        array = self._private[spec]
+        values = cut(memoryview(array.get(abi.u32(index)) or b""), spec.value_size)
+        array.set(abi.u32(index), array.zero())
+        return next(filter(any, values), b"")
+
+
+def _arp_request(nic: abi.NicValue, wanted: IPv4Address) -> bytes:
+    return _ARP.pack(b"\xff" * 6, nic.mac, 0x0806, 1, 0x0800, 6, 4, 1, nic.mac, nic.ip, wanted.packed)
+
+
+def _first_packet(probe: TracePacket, nic: abi.NicValue, mac: bytes, port: int) -> bytes:
+    """Return a SYN, a datagram or an echo request. BPF looks at no checksum of it."""
+    words = (0x0800, 0, port) if probe.proto == Protocol.ICMP else (port, probe.port, _TRANSPORT.size)
+    addresses = probe.src.packed, probe.dst.packed
+    header = _IPV4.pack(mac, nic.mac, 0x0800, 0x45, 20 + _TRANSPORT.size, 64, probe.proto, *addresses)
+    return header + _TRANSPORT.pack(*words, 0x50, 0x02)
+
+
+def _address(packed: bytes) -> IPv4Address | None:
+    return IPv4Address(packed) if any(packed) else None
+
+
+def _verdict(raw: bytes) -> Verdict:
+    rule_set, number, ifindex, peer, *ports, proto, direction, audit, allowed = abi_policy.VERDICT.unpack(raw)
+    port, class_port = (int.from_bytes(each, "big") if proto != Protocol.ICMP else 0 for each in ports)
+    about = abi_policy.DIRECTIONS[direction], ifindex, rule_set, number
+    return Verdict(*about, IPv4Address(peer), port, class_port, proto, bool(allowed), bool(audit))

@@ -1,0 +1,69 @@
+"""The settings of one service in each Subnet."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from operator import is_
+from typing import TYPE_CHECKING, Any, Final
+
+from juneau.model.cluster import ClusterView, Subnet
+from juneau.model.ids import TenantId
+
+if TYPE_CHECKING:
+    from juneau.model.virtual_service_settings import ServiceSettings
+
+_NONE: Final[Mapping[str, Any]] = {}
+
+
+class SettingsReader:
+    """Reads them from the cluster's objects when they are first needed."""
+
+    def __init__(
+        self, service: str, model: type[ServiceSettings] | None, view: Callable[[], ClusterView]
+    ) -> None:
+        """`service`: its name. `model`: None if operators can only enable and disable it."""
+        self._service, self._model, self._view = service, model, view
+        self._default: ServiceSettings | None = None
+        self._known: dict[int, ServiceSettings] = {}
+        """By Subnet id."""
+        self._parsed: dict[int, tuple[tuple[object, ...], ServiceSettings]] = {}
+        """The same, each with what it was read from. So a change of others does not parse them again."""
+
+    def forget(self) -> None:
+        """Invalidate the cached settings, because the cluster has changed."""
+        self._known.clear()
+        if len(self._parsed) > 2 * len(subnets := self._view().subnet_by_vni):
+            self._parsed = {vni: each for vni, each in self._parsed.items() if vni in subnets}
+
+    def of(self, tenant: TenantId) -> ServiceSettings:
+        """Raises InvalidSettings; KeyError if the Subnet was deleted."""
+        found = self._known.get(tenant.subnet_id)
+        return self._at(self._view().subnet_by_vni[tenant.subnet_id]) if found is None else found
+
+    def _at(self, subnet: Subnet) -> ServiceSettings:
+        from juneau.model.virtual_service_settings import ServiceSettings, read
+
+        levels, tenancy = self._levels(subnet), self._view().tenancy
+        if not any(levels):
+            if self._default is None:
+                self._default = (self._model or ServiceSettings)()
+            found = self._default
+            self._parsed.pop(subnet.vni, None)
+        elif (earlier := self._parsed.get(subnet.vni)) and all(map(is_, earlier[0], (*levels, tenancy))):
+            found = earlier[1]
+        else:
+            found = read(self._model or ServiceSettings, *levels, ignore_unknown=True, tenancy=tenancy)
+            self._parsed[subnet.vni] = (*levels, tenancy), found
+        self._known[subnet.vni] = found
+        return found
+
+    def is_enabled(self, subnet: Subnet) -> bool:
+        """Return whether the service should run. Raises InvalidSettings."""
+        if self._model is None and not any(self._levels(subnet)):
+            return True  # without pydantic, which takes 11 MiB of memory and 0.2 s
+        return (self._known.get(subnet.vni) or self._at(subnet)).enabled
+
+    def _levels(self, subnet: Subnet) -> tuple[Mapping[str, Any], Mapping[str, Any]]:
+        vpc = self._view().vpcs.get(subnet.vpc)
+        of_vpc = vpc.settings.get(self._service, _NONE) if vpc else _NONE
+        return of_vpc, subnet.settings.get(self._service, _NONE)

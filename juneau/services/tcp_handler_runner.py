@@ -1,0 +1,204 @@
+"""TCP handlers of virtual services. Each connection runs its handler in a task of its own.
+
+A handler that raises, returns early, never returns or calls `sys.exit` affects its own connection only. The
+connection is closed or reset, and errors are counted and logged with the tenant.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, TypeAlias
+
+from juneau.model.packet_event_counter import Counts
+from juneau.netstack.aio.streams import StreamProtocol, StreamReader
+from juneau.services.limits import TcpLimits
+from juneau.services.log import ErrorReporter
+from juneau.services.udp_jobs import cancel_and_wait
+
+StreamHandler: TypeAlias = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
+
+
+IDLE_CHECKS: Final = 4
+"""Checks per `idle_s`, so that an idle connection is reset at most a quarter of `idle_s` late."""
+_TASK_NAME: Final = "stream handler"  # shared by all; asyncio would create a numbered name for each task
+
+
+class ConnectionLimiter:
+    """Counts the connections of one binding, and refuses those above its limits."""
+
+    def __init__(self, limits: TcpLimits, events: Counter[str]) -> None:
+        self.limits, self.events = limits, events
+        self._held = 0
+        self._per_client = Counts()
+
+    def enter(self, client: str) -> bool:
+        """Count a new connection of `client`, unless a limit is reached. The server calls this before TLS."""
+        if self._held >= self.limits.connections:
+            self.events["tcp.refused_connections"] += 1
+        elif self._per_client[client] >= self.limits.connections_per_client:
+            self.events["tcp.refused_per_client"] += 1
+        else:
+            self.events["tcp.accepted"] += 1
+            self.hold(client)
+            return True
+        return False
+
+    def hold(self, client: str) -> None:
+        """Count a connection, or a handler that outlives its connection, until `leave`."""
+        self._held += 1
+        self._per_client[client] += 1
+
+    def leave(self, client: str) -> None:
+        self._held -= 1
+        self._per_client[client] -= 1
+        if not self._per_client[client]:
+            del self._per_client[client]
+
+
+class StreamBinding(ConnectionLimiter):
+    """All connections of one binding. `protocol` is the protocol factory for the listener."""
+
+    def __init__(
+        self,
+        handle: StreamHandler,
+        *,
+        limit: int,
+        limits: TcpLimits,
+        events: Counter[str],
+        reporter: ErrorReporter,
+    ) -> None:
+        super().__init__(limits, events)
+        self.handle, self.limit, self.reporter = handle, limit, reporter
+        self.connections: set[Connection] = set()
+        """Those whose handler was started. They end when both the connection and its handler have ended."""
+        self._loop = asyncio.get_running_loop()
+        self._sweep: asyncio.TimerHandle | None = None
+        self._arm()
+
+    def protocol(self) -> Connection:
+        return Connection(self, self._loop)
+
+    def ended(self, connection: Connection) -> None:
+        self.connections.discard(connection)
+        if not self.connections:
+            self.connections = set()  # an emptied set would keep its memory
+
+    def abort(self) -> set[asyncio.Task[None]]:
+        """Reset every connection. Return the tasks of their handlers, to be passed to `wait`."""
+        if self._sweep is not None:
+            self._sweep.cancel()
+        tasks = {c.task for c in self.connections if c.task is not None}
+        for connection in list(self.connections):
+            connection.abort()
+        return tasks
+
+    async def wait(self, tasks: set[asyncio.Task[None]]) -> None:
+        if still_running := await cancel_and_wait(tasks):
+            self.events["tcp.handler_would_not_stop"] += still_running
+
+    def _arm(self) -> None:
+        if self.limits.idle_s > 0:
+            self._sweep = self._loop.call_later(self.limits.idle_s / IDLE_CHECKS, self._abort_idle)
+
+    def _abort_idle(self) -> None:
+        for connection in list(self.connections):
+            if connection.idle_checks() >= IDLE_CHECKS:
+                self.events["tcp.handler_outlived" if connection.lost else "tcp.idle"] += 1
+                connection.abort()
+        self._arm()
+
+
+class Connection(StreamProtocol):
+    """A stream protocol that applies the limits of its binding and handles errors of the handler."""
+
+    transport: Any = None
+    task: asyncio.Task[None] | None = None
+    client_ip = ""
+    lost = False
+    _handler_ended = False
+    _progress = -1
+    _idle_checks = 0
+
+    def __init__(self, binding: StreamBinding, loop: asyncio.AbstractEventLoop) -> None:
+        reader = StreamReader(binding.limit, loop)
+        super().__init__(reader, None, loop)
+        self.serve(reader)
+        self._binding = binding
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = transport
+        self.client_ip = str(transport.get_extra_info("peername")[0])
+        self._binding.connections.add(self)
+        super().connection_made(transport)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.lost = True
+        if _is_quota_reset(exc):
+            # reported here, because the handler may have returned already
+            self._failed(f"handler failed: {exc}")
+        if self._handler_ended or self.task is None or self.task.done():
+            self._binding.ended(self)
+        else:
+            self._binding.hold(self.client_ip)
+        super().connection_lost(exc)
+
+    def abort(self) -> None:
+        """Reset the connection and cancel its handler, which may still run after the connection was lost."""
+        self.transport.abort()
+        if self.task is not None and self.task is not asyncio.current_task():
+            self.task.cancel()
+
+    def idle_checks(self) -> int:
+        """Check for progress. Return how many checks in a row found no byte sent or received."""
+        progress: int = self.transport.get_extra_info("tcp_progress")
+        self._idle_checks = self._idle_checks + 1 if progress == self._progress else 0
+        self._progress = progress
+        return self._idle_checks
+
+    def started(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.task = self._loop.create_task(self._serve(reader, writer), name=_TASK_NAME)
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        try:
+            await self._binding.handle(reader, writer)
+        except asyncio.CancelledError:
+            writer.transport.abort()
+            task = asyncio.current_task()
+            if task is not None and task.cancelling():
+                raise
+            self._failed("handler failed: it cancelled itself")
+        except BaseException as error:  # noqa: BLE001 - a failing handler must not affect others
+            self._on_error(error)
+            writer.transport.abort()
+        else:
+            self._binding.events["tcp.served"] += 1
+            writer.close()
+        finally:
+            self._handler_ended = True  # `task.done()` is still False here
+            if self.lost:
+                self._binding.leave(self.client_ip)
+                self._binding.ended(self)
+
+    def _on_error(self, error: BaseException) -> None:
+        if self.lost and isinstance(error, (ConnectionError, EOFError)):
+            self._binding.events["tcp.client_gone"] += 1  # caused by the Pod, not by the handler
+            return
+        if self.lost and _is_quota_reset(error):
+            return  # `connection_lost` has reported it
+        self._failed(error=error)
+
+    def _failed(self, what: str = "handler failed", error: BaseException | None = None) -> None:
+        self._binding.events["tcp.handler_errors"] += 1
+        self._binding.reporter.error(what, client=self.client_ip, error=error)
+
+
+SERVE_CODE: Final = Connection._serve.__code__
+"""Coroutines with this code catch all that a handler raises, SystemExit too."""
+
+
+def _is_quota_reset(error: BaseException | None) -> bool:
+    """Return whether the stack reset the connection because too much was written without `drain`."""
+    return isinstance(error, OSError) and error.errno == errno.ENOBUFS
