@@ -11,7 +11,7 @@ import typer
 from juneau.cli.terminal_output import USAGE, fail, warn
 
 if TYPE_CHECKING:
-    from juneau.control.api.manifest.source_locations import Manifest
+    from juneau.control.api.manifest.manifest_errors import Manifest
     from juneau.control.api.resources import Resource
 
 FILES_HELP: Final = "A manifest, a directory of manifests, or - for stdin. May be repeated."

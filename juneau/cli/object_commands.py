@@ -324,7 +324,7 @@ async def _listed(store: ApiStore, kind: type[Resource], namespace: str) -> list
 
 async def _hint(store: ApiStore, kind: type[Resource], name: str, namespace: str) -> str:
     """Return a hint: the namespace that has an object with this name, or else similar names."""
-    from juneau.control.api.manifest.source_locations import did_you_mean
+    from juneau.control.api.manifest.manifest_errors import did_you_mean
 
     elsewhere = [r.namespace for r in await _listed(store, kind, "") if r.name == name]
     if elsewhere:
@@ -352,7 +352,7 @@ async def _wait_condition(store: ApiStore, resource: Resource, wanted: str) -> N
 
 async def _state(store: ApiStore, resource: Resource, wanted: str) -> str:
     """Describe why the condition is not met, or the object is not deleted."""
-    from juneau.control.api.manifest.source_locations import did_you_mean
+    from juneau.control.api.manifest.manifest_errors import did_you_mean
 
     current = await store.get(type(resource), resource.name, resource.namespace)
     if not wanted:

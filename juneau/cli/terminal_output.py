@@ -91,7 +91,7 @@ def fail(text: str, status: int, *, cause: BaseException | None = None) -> NoRet
 def _status(error: Exception) -> int:
     """Return the exit status for an expected error. Raises others again: a defect shows its traceback."""
     from juneau.control.api.discovery.kind_names import UnknownKind
-    from juneau.control.api.manifest.source_locations import ManifestError
+    from juneau.control.api.manifest.manifest_errors import ManifestError
     from juneau.control.store.interface import StoreError
     from juneau.lab.state import LabError
     from juneau.node.observe.client import NodeError

@@ -74,7 +74,7 @@ def services(
 def _only(rows: list[dict[str, Any]], key: str, wanted: str) -> list[dict[str, Any]]:
     known = sorted({row[key] for row in rows})
     if wanted and wanted not in known:
-        from juneau.control.api.manifest.source_locations import did_you_mean
+        from juneau.control.api.manifest.manifest_errors import did_you_mean
 
         fail(f"{key} {wanted}: not among the services of this node ({did_you_mean(wanted, known)})", FAILED)
     return [row for row in rows if wanted in ("", row[key])]

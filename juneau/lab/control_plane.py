@@ -13,7 +13,7 @@ from aiohttp import web
 
 from juneau.control.api import resources as res
 from juneau.control.api.installation import Installation
-from juneau.control.api.manifest.source_locations import Manifest
+from juneau.control.api.manifest.manifest_errors import Manifest
 from juneau.control.apply import apply
 from juneau.control.controllers.bootstrap import CONTROLLERS, bootstrap
 from juneau.control.controllers.manager import Manager

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from juneau.control.api import resources as res
-from juneau.control.api.manifest.source_locations import Manifest
+from juneau.control.api.manifest.manifest_errors import Manifest
 from juneau.control.api.resources.workloads import Workload
 from juneau.lab import service_process_assignment
 from juneau.lab.kube.pod_service_emulation import NODE

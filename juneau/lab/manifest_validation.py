@@ -10,7 +10,7 @@ from juneau.control.api.graph.objects import Objects
 from juneau.control.api.graph.references import targets
 from juneau.control.api.installation import POD_CIDR, Installation
 from juneau.control.api.manifest import exports
-from juneau.control.api.manifest.source_locations import Manifest, ManifestError, Problem
+from juneau.control.api.manifest.manifest_errors import Manifest, ManifestError, Problem
 from juneau.control.api.mutation.pod_creation import mutate_pod
 from juneau.control.api.resources.workloads import Workload
 from juneau.control.controllers.bootstrap import resources

@@ -5,7 +5,7 @@ from __future__ import annotations
 from ipaddress import IPv4Network
 from typing import Final
 
-from juneau.control.api.manifest.source_locations import Manifest
+from juneau.control.api.manifest.manifest_errors import Manifest
 from juneau.control.api.resources import (
     ANNOTATION,
     Container,

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from juneau.control.api.installation import Installation
-from juneau.control.api.manifest.source_locations import Manifest
+from juneau.control.api.manifest.manifest_errors import Manifest
 from juneau.control.api.resources import Subnet, Vpc
 from juneau.services.framework import VirtualService
 from juneau.services.load import NODE_DAEMON, ServicePackage, load_package, own_services

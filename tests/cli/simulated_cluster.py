@@ -36,7 +36,7 @@ from juneau.model.addressing import InstalledService
 from juneau.model.ids import Mac
 from juneau.node.linux.host_network import HOST_LINK_ADDRESS, HostNetwork
 from juneau.node.node import Node
-from juneau.node.observe.trace import Untraceable, trace
+from juneau.node.observe.packet_prediction import Untraceable, trace
 from juneau.node.sync import view_builder
 from juneau.node.sync.watch_scope import WatchGroup, WatchScope
 from juneau.packetplane import Nic, PlaneSettings

@@ -22,7 +22,7 @@ from juneau.control.api.admission import Admission
 from juneau.control.api.graph.cidr_index import CidrIndex, OwnedCidr
 from juneau.control.api.graph.objects import Objects
 from juneau.control.api.installation import Installation
-from juneau.control.api.manifest.source_locations import ManifestError
+from juneau.control.api.manifest.manifest_errors import ManifestError
 from juneau.control.api.resources import (
     BY_KIND,
     Key,

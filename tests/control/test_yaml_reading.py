@@ -11,7 +11,7 @@ from manifest_text import OURS, vpc
 from manifest_variants import FORMS, SCALARS
 
 from juneau.control import manifest_reader, yaml_reader
-from juneau.control.api.manifest.source_locations import ManifestError
+from juneau.control.api.manifest.manifest_errors import ManifestError
 
 CONFIG = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: a}\n"
 

@@ -13,7 +13,7 @@ from typing import Any, Final, TypeVar
 
 from juneau.control.api import resources as res
 from juneau.control.api.graph.objects import Objects
-from juneau.control.api.manifest.source_locations import did_you_mean
+from juneau.control.api.manifest.manifest_errors import did_you_mean
 from juneau.control.api.resources import Key, Pod, R, Resource
 from juneau.control.store import paths
 from juneau.control.store.client import read

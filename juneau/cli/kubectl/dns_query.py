@@ -11,7 +11,7 @@ from juneau.cli.kubectl import condition_findings, legacy_status_parser, object_
 from juneau.cli.kubectl.cluster_client import Cluster
 from juneau.cli.kubectl.findings_report import Fact, Finding
 from juneau.control.api import resources as res
-from juneau.control.api.manifest.source_locations import did_you_mean
+from juneau.control.api.manifest.manifest_errors import did_you_mean
 from juneau.control.api.resources import Pod
 from juneau.model.dns_answer_source import DnsOrigin, OriginKind
 

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple, TypeAlias
 import typer
 
 from juneau.cli.terminal_output import FAILED, Format, aligned, emit_json
-from juneau.control.api.manifest.source_locations import printable
+from juneau.control.api.manifest.manifest_errors import printable
 
 Fact: TypeAlias = tuple[str, str]
 """A label, which may be repeated, and a text."""

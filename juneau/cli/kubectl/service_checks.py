@@ -12,7 +12,7 @@ from juneau.cli.kubectl.pod_readiness import containers, has_ended, state
 from juneau.cli.kubectl.typo_hints import SIMILAR, mistakes, similarity
 from juneau.control.api import resources as res
 from juneau.control.api.admission import vpc_ingress
-from juneau.control.api.manifest.source_locations import did_you_mean
+from juneau.control.api.manifest.manifest_errors import did_you_mean
 from juneau.control.api.resources import ANNOTATION, Pod, Service
 from juneau.model import policy
 from juneau.model.cluster import DEFAULT_VPC

@@ -11,7 +11,7 @@ from fractions import Fraction
 from typing import Final, NamedTuple
 
 from juneau.control.api.graph.objects import Objects
-from juneau.control.api.manifest.source_locations import did_you_mean
+from juneau.control.api.manifest.manifest_errors import did_you_mean
 from juneau.control.api.resources import ConfigMap, Pod, Secret, Service
 from juneau.lab.pods.pod_spec import (
     Container,

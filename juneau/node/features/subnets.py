@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable, Iterator
 from ipaddress import IPv4Address
 
 from juneau.control.api import resources as res
-from juneau.control.api.conversion.service_access import vpc_of
+from juneau.control.api.conversion.vpcs_and_services import vpc_of
 from juneau.control.api.graph.objects import Objects
 from juneau.model import addressing
 from juneau.model.cluster import (

@@ -25,7 +25,7 @@ from juneau.node.observe.capture import Captures
 from juneau.node.observe.counters import count
 from juneau.node.observe.endpoint_traffic import UnknownEndpoint
 from juneau.node.observe.health import Checks, Health
-from juneau.node.observe.trace import Untraceable, trace
+from juneau.node.observe.packet_prediction import Untraceable, trace
 from juneau.packetplane import FlowRecord
 from juneau.services.framework import QuestionError
 from juneau.services.metrics import Family

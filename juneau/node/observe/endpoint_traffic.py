@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from ipaddress import IPv4Address
 from typing import Any, Final, TypeAlias
 
-from juneau.control.api.manifest.source_locations import did_you_mean
+from juneau.control.api.manifest.manifest_errors import did_you_mean
 from juneau.model.cluster import ClusterView, VpcEndpoint
 from juneau.model.ids import Protocol
 from juneau.model.time_slices import paced_by_count

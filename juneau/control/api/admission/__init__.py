@@ -27,7 +27,7 @@ from juneau.control.api.graph.deletion_protection import FINALIZER, live_root_ow
 from juneau.control.api.graph.objects import Objects
 from juneau.control.api.graph.references import PROTECTED
 from juneau.control.api.installation import Installation
-from juneau.control.api.manifest.source_locations import Manifest, ManifestError, Problem
+from juneau.control.api.manifest.manifest_errors import Manifest, ManifestError, Problem
 from juneau.control.api.mutation.keep_injected_fields import keep_additions
 from juneau.control.api.mutation.pod_creation import mutate_pod
 from juneau.control.api.mutation.service_labels import mutate_service

@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from juneau.control.api.graph.objects import Objects
 from juneau.control.api.graph.references import targets
-from juneau.control.api.manifest.source_locations import did_you_mean
+from juneau.control.api.manifest.manifest_errors import did_you_mean
 from juneau.control.api.resources import (
     ANNOTATION,
     ANNOTATIONS,

@@ -8,7 +8,7 @@ from typing import Any
 from juneau.control.api.admission.refusal import Refusal
 from juneau.control.api.graph.objects import Objects
 from juneau.control.api.installation import Installation
-from juneau.control.api.manifest.source_locations import did_you_mean
+from juneau.control.api.manifest.manifest_errors import did_you_mean
 from juneau.control.api.resources import Key, Subnet, Vpc
 from juneau.model.addressing import InstalledService
 from juneau.model.virtual_service_settings import InvalidSettings, ServiceSettings, long_lists, read

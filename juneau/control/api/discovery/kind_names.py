@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from juneau.control.api.manifest.source_locations import did_you_mean
+from juneau.control.api.manifest.manifest_errors import did_you_mean
 from juneau.control.api.resources import ALL, Resource
 
 

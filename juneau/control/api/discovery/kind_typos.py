@@ -6,7 +6,7 @@ import difflib
 import re
 from typing import Final
 
-from juneau.control.api.manifest.source_locations import did_you_mean
+from juneau.control.api.manifest.manifest_errors import did_you_mean
 from juneau.control.api.resources import API_VERSION, GROUP, LAB_KINDS, Resource
 
 READ: Final[dict[tuple[str, str], type[Resource]]] = {

@@ -7,7 +7,7 @@ from ipaddress import IPv4Address
 from random import Random
 from typing import Final
 
-from juneau.control.api.manifest.source_locations import did_you_mean
+from juneau.control.api.manifest.manifest_errors import did_you_mean
 from juneau.control.api.resources import Key
 from juneau.model.cluster import ClusterView, Pod, Service
 from juneau.node.features.causes import Cause, Reason, services

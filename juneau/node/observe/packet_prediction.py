@@ -12,7 +12,7 @@ from ipaddress import AddressValueError, IPv4Address
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
-from juneau.control.api.manifest.source_locations import did_you_mean
+from juneau.control.api.manifest.manifest_errors import did_you_mean
 from juneau.control.api.resources import Key
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC, ClusterView, Pod
 from juneau.model.ids import Mac
