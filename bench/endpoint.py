@@ -22,7 +22,7 @@ from bench.model import ROOT, BenchError, Settings, run
 from bench.netns import VethEnd, add_veth, ip, namespace, within
 from bench.peers.juneau import lab
 from bench.peers.process import installed, serving
-from juneau.lab.pods.plan import node_netns
+from juneau.lab.pods.launch_plan import node_netns
 from juneau.lab.settings import LabSettings
 from juneau.lab.state import find_pod
 

@@ -13,7 +13,7 @@ from bench.endpoint import Pair, Route, attached, compare
 from bench.model import ROOT, Settings, run
 from bench.netns import namespace, within
 from bench.peers.juneau import lab
-from juneau.lab.pods.plan import node_netns
+from juneau.lab.pods.launch_plan import node_netns
 from juneau.lab.state import find_pod
 
 _MASQUERADE = (

@@ -25,7 +25,7 @@
 #include "lib/maps.h"
 #include "lib/tunnel_ingress.h"
 #include "lib/packet.h"
-#include "lib/pods.h"
+#include "lib/pod_forwarding.h"
 #include "lib/policy.h"
 #include "lib/probe.h"
 #include "lib/routes.h"

@@ -15,7 +15,7 @@ import uvloop
 from bench import machine
 from bench.model import BenchError
 from bench.scale import cluster_objects, load, report
-from juneau.node.base.garbage_collection import rare_collections
+from juneau.node.base.python_gc_tuning import rare_collections
 
 
 def main() -> None:

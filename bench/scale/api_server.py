@@ -17,7 +17,7 @@ from bench.model import BenchError
 from e2e.control_plane import ControlPlane
 from juneau.control.api import resources as res
 from juneau.control.api.discovery import crds
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 
 _TRANSACTION: Final = 128
 """Writes that etcd accepts in one request."""

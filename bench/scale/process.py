@@ -26,12 +26,12 @@ from bench.model import ROOT, BenchError
 from bench.scale import cluster_objects
 from bench.scale.fake_kernel import fake_kernel, new_plane
 from juneau.control.controllers.bootstrap import CONTROLLERS
-from juneau.control.controllers.events import ConditionEventRecorder
 from juneau.control.controllers.manager import Manager
+from juneau.control.controllers.readiness_events import ConditionEventRecorder
 from juneau.control.store.client import ApiStore
 from juneau.control.store.cluster_connection import ClusterConnection
-from juneau.node.base import garbage_collection
-from juneau.node.base.long_operation_steps import until
+from juneau.node.base import python_gc_tuning
+from juneau.node.base.step_failure_handling import until
 from juneau.node.node import Node
 from juneau.node.sync.reconciler import NodeReconciler
 from juneau.packetplane.bpf import abi
@@ -148,7 +148,7 @@ async def _main(kubeconfig: str, name: str) -> None:
         with ExitStack() as stack:
             role = _Controllers(store, connection) if name == CONTROLLER else _FullNode(store, name, stack)
             if name != CONTROLLER:
-                stack.enter_context(garbage_collection.rare_collections())  # as the node daemon does
+                stack.enter_context(python_gc_tuning.rare_collections())  # as the node daemon does
             cpu, resident = time.process_time(), _resident_bytes()
             running = group.create_task(role.run())
             while command := await asyncio.to_thread(sys.stdin.readline):

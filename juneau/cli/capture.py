@@ -39,7 +39,7 @@ def capture(
     need_root("capture")
     from juneau.lab.state import find_pod
     from juneau.node import CONTROL
-    from juneau.node.observe.savefile import STDOUT, save
+    from juneau.node.observe.capture_file_writer import STDOUT, save
 
     if write == STDOUT and sys.stdout.isatty():
         raise typer.BadParameter("stdout is a terminal, and pcapng is binary (redirect it)", param_hint="-w")

@@ -24,7 +24,7 @@ from juneau.cli.lab import Services
 from juneau.cli.tenancy_options import AllowedServers, AllowSubnetOverlap, Strict, tenancy
 from juneau.cli.terminal_output import FAILED, LogLevel, fail, handled
 from juneau.model.cluster import CLUSTER_DOMAIN
-from juneau.node.base import logs
+from juneau.node.base import log_levels
 
 if TYPE_CHECKING:
     from juneau.control.api.installation import Installation
@@ -142,7 +142,7 @@ def wait_for_nodes(
     from juneau.control import daemonset_wait
     from juneau.control.store.cluster_connection import ClusterConnection
 
-    logs.configure()
+    log_levels.configure()
     asyncio.run(daemonset_wait.wait_for_nodes(ClusterConnection(kubeconfig), namespace, daemon_set, timeout))
 
 
@@ -163,7 +163,7 @@ def _run(main: Coroutine[Any, Any, None]) -> None:
     """Run until SIGTERM or SIGINT."""
     import asyncio
 
-    logs.configure()
+    log_levels.configure()
 
     async def until_stopped() -> None:
         task = asyncio.ensure_future(main)

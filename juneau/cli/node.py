@@ -18,7 +18,7 @@ from juneau.cli.tenancy_options import AllowedServers, Strict, tenancy
 from juneau.cli.terminal_output import USAGE, LogLevel, fail, handled, need_root
 from juneau.model.cluster import CLUSTER_DOMAIN
 from juneau.node import CONTROL, TUNNEL
-from juneau.node.base import logs
+from juneau.node.base import log_levels
 
 if TYPE_CHECKING:
     from juneau.control.store.api_requests import Connection
@@ -131,7 +131,7 @@ def node(
     if allowed_servers_file:
         servers_file, tenancy_rules = _read_servers(allowed_servers_file, tenancy_rules)
     cluster_ips = with_dns(cidr("--service-cidr", service_cidr)) if service_cidr else None
-    from juneau.node.base.garbage_collection import no_collections
+    from juneau.node.base.python_gc_tuning import no_collections
 
     with no_collections():
         from juneau.node.base.parent_death import exit_with
@@ -162,7 +162,7 @@ def node(
         fail(f"--cni-plugin {cni_plugin}: does not exist (in a clone of juneau: make -C cni)", USAGE)
     if parent:
         exit_with(parent)
-    logs.configure()
+    log_levels.configure()
     if respawn:
         _respawn(api, kubeconfig)
     with no_collections(), ThreadPoolExecutor(1) as pool:

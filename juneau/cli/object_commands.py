@@ -54,7 +54,7 @@ def apply(files: Files, lab: Name = "lab", namespace: ManifestNamespace = "") ->
     A changed Pod or Job is replaced by a new one.
     """
     from juneau.control.api import resources as res
-    from juneau.control.api.manifest.exports import as_written
+    from juneau.control.api.manifest.exported_object_cleanup import as_written
     from juneau.control.apply import apply as apply_one
     from juneau.control.store.interface import StoreError, Unavailable
     from juneau.lab.kube.validation import limits
@@ -115,7 +115,7 @@ def get(
 
 
 async def _watch(store: ApiStore, selected: Selection, namespace: str, output: Output, lab: str) -> None:
-    from juneau.cli.watch import ChangePrinter, watch
+    from juneau.cli.get_watch import ChangePrinter, watch
     from juneau.lab.state import find
 
     record = find(named(lab))
@@ -237,7 +237,7 @@ def audit(lab: Name = "lab") -> None:
 
     It also checks VNIs and other ids. If it finds any, the exit status is 1: this is a defect of juneau.
     """
-    from juneau.control.api.graph.objects import Objects
+    from juneau.control.api.graph.object_index import Objects
     from juneau.control.api.resources import ALL
     from juneau.control.ipam_audit import audit as findings
     from juneau.control.ipam_audit import open_vpcs

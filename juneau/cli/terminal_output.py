@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, NoReturn, ParamSpec, Ty
 
 import typer
 
-from juneau.node.base import logs
+from juneau.node.base import log_levels
 
 if TYPE_CHECKING:
     from rich.status import Status
@@ -43,20 +43,20 @@ OutputOption = Annotated[
 def _choose_level(text: str) -> str:
     """Validate the log level, and export it as an environment variable for this process and its children."""
     try:
-        logs.levels(text)
+        log_levels.levels(text)
     except ValueError as error:
         raise typer.BadParameter(str(error)) from None
     if text:
-        os.environ[logs.VARIABLE] = text
+        os.environ[log_levels.VARIABLE] = text
     return text
 
 
 LogLevel = Annotated[
     str,
     typer.Option(
-        envvar=logs.VARIABLE,
+        envvar=log_levels.VARIABLE,
         callback=_choose_level,
-        autocompletion=lambda: logs.LEVELS,
+        autocompletion=lambda: log_levels.LEVELS,
         metavar="LEVEL",
         help="The least severe messages to log: debug, info, warning or error. To choose another level for"
         " one Python logger: info,NAME=debug. Default: info.",

@@ -11,11 +11,11 @@ import json
 from collections.abc import Mapping
 from typing import Any, Final, Literal, TypeAlias
 
-from juneau.control.api.manifest import exports
+from juneau.control.api.manifest import exported_object_cleanup
 from juneau.control.api.resources import Job, Pod, Resource
 from juneau.control.store.interface import AlreadyExists, Conflict, NotFound, Refused, Store, StoreError
 
-LAST_APPLIED: Final = exports.LAST_APPLIED
+LAST_APPLIED: Final = exported_object_cleanup.LAST_APPLIED
 _POLL_S: Final = 0.05
 _DELETION_TIMEOUT_S: Final = 60.0
 _TRIES: Final = 100
@@ -25,7 +25,7 @@ Outcome: TypeAlias = Literal["created", "configured", "unchanged", "replaced"]
 
 async def apply(store: Store, resource: Resource) -> Outcome:
     """Raises StoreError. A Pod or Job that differs is replaced, because most of its fields cannot change."""
-    written = exports.as_written(resource)
+    written = exported_object_cleanup.as_written(resource)
     for _ in range(_TRIES):
         try:
             return await _apply(store, written)
@@ -48,7 +48,7 @@ async def _apply(store: Store, resource: Resource) -> Outcome:
         await store.create(wanted)
         return "created"
     last = live.metadata.annotations.get(LAST_APPLIED, "{}")
-    if last == text or exports.as_written(live).to_json() == resource.to_json():
+    if last == text or exported_object_cleanup.as_written(live).to_json() == resource.to_json():
         return "unchanged"
     if isinstance(live, Pod) and (owner := next((o for o in live.owners if o.controller), None)):
         raise Refused(f"{live}: {owner.kind} {owner.name} makes it (change the template there)")

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.ipam.pod_cidr_coverage import EXPOSED, address_outside
 from juneau.control.api.resources import (
     AllocationClaim,

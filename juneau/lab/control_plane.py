@@ -33,7 +33,7 @@ from juneau.lab.network import node_host_network
 from juneau.lab.network.slirp_egress import NoUplinkAdmission
 from juneau.lab.settings import LabSettings
 from juneau.lab.state import StateDir
-from juneau.node.base.long_operation_steps import in_thread, until
+from juneau.node.base.step_failure_handling import in_thread, until
 
 log = logging.getLogger(__name__)
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from juneau.lab.state import PodRecord
-from juneau.node.base.long_operation_steps import finish
+from juneau.node.base.step_failure_handling import finish
 from juneau.node.linux import podinit
 
 if TYPE_CHECKING:

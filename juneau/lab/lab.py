@@ -25,11 +25,11 @@ from juneau.lab.kube.workloads import numbers
 from juneau.lab.manifest_validation import check, installation
 from juneau.lab.network import namespaces, node_host_network, slirp_egress
 from juneau.lab.node_process import NodeProcess, follows
-from juneau.lab.pods.plan import node_netns
+from juneau.lab.pods.launch_plan import node_netns
 from juneau.lab.settings import LabSettings
 from juneau.lab.state import LabError, LabRecord, PodRecord, StateDir, started_at
 from juneau.lab.teardown import sweep
-from juneau.node.base.long_operation_steps import Report, attempt, in_thread, silent, until
+from juneau.node.base.step_failure_handling import Report, attempt, in_thread, silent, until
 from juneau.node.observe import client
 from juneau.node.workers.settings import WorkerSettings
 from juneau.services import load

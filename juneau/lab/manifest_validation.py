@@ -6,10 +6,10 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from juneau.control.api import admission
 from juneau.control.api import resources as res
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.graph.references import targets
 from juneau.control.api.installation import POD_CIDR, Installation
-from juneau.control.api.manifest import exports
+from juneau.control.api.manifest import exported_object_cleanup
 from juneau.control.api.manifest.manifest_errors import Manifest, ManifestError, Problem
 from juneau.control.api.mutation.pod_creation import mutate_pod
 from juneau.control.api.resources.workloads import Workload
@@ -18,7 +18,7 @@ from juneau.lab.kube import validation
 from juneau.lab.kube.pod_service_emulation import LabAdmission, api_service
 from juneau.lab.kube.workloads import numbers, pod_of
 from juneau.lab.pods.env_and_files import InvalidReference, MissingReference, PodConfiguration
-from juneau.lab.pods.pod_spec import LabPodSpec
+from juneau.lab.pods.supported_pod_fields import LabPodSpec
 from juneau.lab.settings import NODE_ADDRESS
 from juneau.model.cluster import DEFAULT_SUBNET
 from juneau.services.framework import VirtualService
@@ -37,7 +37,9 @@ def in_order(manifests: Sequence[Manifest]) -> list[Manifest]:
 
     def place(manifest: Manifest) -> tuple[int, bool]:
         found = manifest.resource
-        is_free = isinstance(found, res.Service) and not exports.as_written(found).has_cluster_ip
+        is_free = (
+            isinstance(found, res.Service) and not exported_object_cleanup.as_written(found).has_cluster_ip
+        )
         return res.creation_order(found), is_free
 
     return sorted(manifests, key=place)
@@ -53,7 +55,7 @@ def check(manifests: Sequence[Manifest], found: Installation, *, in_lab: bool = 
     written: list[Manifest] = []
     authors: dict[tuple[str, str], str] = {}
     for manifest in manifests:
-        resource = exports.as_written(manifest.resource)
+        resource = exported_object_cleanup.as_written(manifest.resource)
         refusals = list(validation.refusals(resource, in_lab=in_lab))
         problems += [manifest.problem(refusal.cause, refusal.hint) for refusal in refusals]
         written.append(Manifest(manifest.where, resource))

@@ -17,8 +17,8 @@ from juneau.lab.lab import Lab
 from juneau.lab.settings import LabSettings
 from juneau.lab.state import LabBusy, LabError, StateDir, command
 from juneau.lab.teardown import sweep_crashed
-from juneau.node.base import garbage_collection, logs
-from juneau.node.base.long_operation_steps import contain_exits
+from juneau.node.base import log_levels, python_gc_tuning
+from juneau.node.base.step_failure_handling import contain_exits
 
 _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _BLOCKED_S: Final = 1.0
@@ -56,11 +56,11 @@ async def wait_for_signal(_: Lab) -> int:
 def _logging_to(path: Path) -> Iterator[None]:
     """Log to `path`. Each command decides what the terminal shows."""
     handler = logging.FileHandler(path)
-    handler.setFormatter(logging.Formatter(logs.FORMAT))
+    handler.setFormatter(logging.Formatter(log_levels.FORMAT))
     root = logging.getLogger()
     level = root.level
     root.addHandler(handler)
-    logs.set_levels()
+    log_levels.set_levels()
     try:
         yield
     finally:
@@ -86,7 +86,7 @@ async def _session(lab: Lab, main: Callable[[Lab], Awaitable[int]]) -> int:
         signal.signal(number, blocked.on_signal)  # the loop gets the signal by its file descriptor
     try:
         await lab.up()
-        with garbage_collection.rare_collections():
+        with python_gc_tuning.rare_collections():
             return await main(lab)
     except asyncio.CancelledError:
         if not received:

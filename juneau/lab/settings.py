@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from juneau.model.tenant_trust import TRUSTING, Tenancy
-from juneau.node.base import logs
+from juneau.node.base import log_levels
 from juneau.packetplane.types import PlaneSettings
 
 DEFAULT_LAB: Final = "lab"
@@ -60,9 +60,9 @@ def lab_settings(
     if len(os.fsencode(base / name / "control.sock")) > _SOCKET_PATH_MAX:
         raise ValueError(f"JUNEAU_STATE_DIR {base}: too long for the path of a socket")
     try:
-        logs.levels(environ.get(logs.VARIABLE, ""))
+        log_levels.levels(environ.get(log_levels.VARIABLE, ""))
     except ValueError as error:
-        raise ValueError(f"{logs.VARIABLE}: {error}") from None
+        raise ValueError(f"{log_levels.VARIABLE}: {error}") from None
     plane = PlaneSettings(
         offload=offload,
         audit_policies=audit_policies,

@@ -8,10 +8,10 @@ import signal
 import time
 
 from juneau.lab.network import namespaces
-from juneau.lab.pods.plan import netns_prefix
+from juneau.lab.pods.launch_plan import netns_prefix
 from juneau.lab.settings import LabSettings
 from juneau.lab.state import LabBusy, LabError, StateDir
-from juneau.node.base.long_operation_steps import Report, silent
+from juneau.node.base.step_failure_handling import Report, silent
 from juneau.node.linux import host_link, veth
 from juneau.node.workers import cleanup as workers
 

@@ -22,8 +22,8 @@ from juneau.model.cluster import ClusterView, Item, Subnet, Vpc
 from juneau.model.index import Index, Named, name_of
 from juneau.model.tenant_trust import Tenancy
 from juneau.node import change_impact
-from juneau.node.base import garbage_collection
-from juneau.node.base.long_operation_steps import HandoverLock, attempt, postponed, uninterrupted
+from juneau.node.base import python_gc_tuning
+from juneau.node.base.step_failure_handling import HandoverLock, attempt, postponed, uninterrupted
 from juneau.node.features.base import Feature
 from juneau.node.features.writer import MapWriter
 from juneau.node.linux import host_link
@@ -133,7 +133,7 @@ class Node:
             self.stacks.keep(self.view.vpc_by_id.keys())
             await self.workers.sync()
             self.has_synced = True
-            garbage_collection.collect_recent()
+            python_gc_tuning.collect_recent()
             if failed:
                 raise failed[0]
 

@@ -12,7 +12,7 @@ from juneau.netstack.aio import AsyncStack
 from juneau.netstack.limits import Limits
 from juneau.netstack.stack import Stack
 from juneau.netstack.types import Link, Path, TxPacket
-from juneau.node.base.garbage_collection import ClosedConnections
+from juneau.node.base.python_gc_tuning import ClosedConnections
 from juneau.packetplane import ReturnPath
 
 _SECRET_BYTES: Final = 32

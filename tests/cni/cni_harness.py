@@ -25,8 +25,8 @@ from juneau.control.controllers.bootstrap import CONTROLLERS, bootstrap
 from juneau.control.controllers.manager import Manager
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.lab.network import namespaces, node_host_network
-from juneau.lab.pods.plan import netns_prefix, node_netns
-from juneau.node.base.long_operation_steps import in_thread
+from juneau.lab.pods.launch_plan import netns_prefix, node_netns
+from juneau.node.base.step_failure_handling import in_thread
 from juneau.node.cni.settings import CniSettings
 from juneau.node.daemon import Daemon, DaemonSettings
 from juneau.packetplane.types import PlaneSettings

@@ -21,8 +21,8 @@ from juneau.control.api.installation import Installation
 from juneau.control.controllers.bootstrap import CONTROLLERS, bootstrap
 from juneau.control.controllers.manager import Manager
 from juneau.control.store.embedded import EmbeddedStore
+from juneau.node.cni.cni_spec_messages import Request
 from juneau.node.cni.container_records import Records
-from juneau.node.cni.messages import Request
 from juneau.node.cni.pod_setup import Attachments
 from juneau.node.linux import veth
 from juneau.node.linux.veth import PodLink

@@ -12,7 +12,7 @@ from cluster import SERVICES, Cluster, parse
 from installed import Installed
 from waiting import until
 
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import (
     ALL,
     BY_KIND,

@@ -18,7 +18,7 @@ from ports import reserved_port
 from scraped_metrics import total
 from waiting import until
 
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import Pod
 from juneau.control.controllers import process
 from juneau.control.webhooks import connection_quotas, server

@@ -15,7 +15,7 @@ from manifest_text import endpoint, pod, subnet, vpc
 from test_conditions import GATEWAY, POOL, PROVIDER, attachment, backends, ours, with_ip
 
 from juneau.control import manifest_reader
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import ALL, BY_KIND, AllocationLease, Key, Namespace, Resource, Status
 from juneau.control.apply import LAST_APPLIED
 from juneau.control.ipam_audit import audit

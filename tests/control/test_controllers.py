@@ -12,7 +12,7 @@ from manifest_text import endpoint, pod, subnet, vpc
 from test_conditions import GATEWAY, GUEST, POOL, PROVIDER, attachment, backends, ours, with_ip
 
 from juneau.control.api.installation import Installation
-from juneau.control.api.ipam.pools import PoolValues, endpoint_range
+from juneau.control.api.ipam.pool_allocation_order import PoolValues, endpoint_range
 from juneau.control.api.resources import (
     AllocationPool,
     AllocationPoolSpec,

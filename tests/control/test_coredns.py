@@ -27,7 +27,7 @@ from waiting import WAIT_TIMEOUT_S, wait_until
 from bench.peers.process import CACHE
 from e2e.control_plane import SERVICE_CIDR, ControlPlane, free_port
 from juneau.control.api import resources as res
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.store.client import ApiStore
 from juneau.control.store.cluster_connection import ClusterConnection
 from juneau.model.ids import TenantId

@@ -9,7 +9,7 @@ from json_api import Client, JsonApi
 
 from juneau.control.api.resources import NetworkInterface, NetworkInterfaceSpec, ObjectMeta, PodReference, Vpc
 from juneau.control.controllers.base import ready
-from juneau.control.controllers.events import ConditionEventRecorder
+from juneau.control.controllers.readiness_events import ConditionEventRecorder
 from juneau.testing.network import Network
 
 VPC = Vpc(metadata=ObjectMeta(name="blue", uid="7"))

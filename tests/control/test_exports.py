@@ -9,7 +9,7 @@ from manifest_text import service, vpc
 
 from juneau.control import apply as applying
 from juneau.control import manifest_reader
-from juneau.control.api.manifest.exports import LAST_APPLIED, as_written
+from juneau.control.api.manifest.exported_object_cleanup import LAST_APPLIED, as_written
 from juneau.control.api.resources import Service, Vpc
 from juneau.control.apply import apply
 from juneau.control.store.embedded import EmbeddedStore

@@ -13,7 +13,7 @@ from test_admission import INSTALLATION, existing, parse
 from test_creation_order import ROUTING, namespace
 
 from juneau.control.api.admission import Admission, Denied, service_warnings, tenancy
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.graph.references import PROTECTED
 from juneau.control.api.installation import Installation
 from juneau.control.api.resources import Namespace

@@ -11,7 +11,7 @@ from test_admission import existing, refusal
 from test_admission_warnings import warnings
 from waiting import until
 
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import EndpointSlice, RouteTable, Service, Vpc, VpcEndpoint
 from juneau.control.api.resources.core import NODE_PORTS
 from juneau.control.controllers.vpc_endpoint import VpcEndpointController

@@ -22,7 +22,7 @@ from juneau.cli.kubectl.cluster_client import Cluster, ClusterError, Forbidden
 from juneau.cli.kubectl.commands import app
 from juneau.cli.kubectl.describe_as_tenant import RestrictedCluster
 from juneau.cli.kubectl.pod_checks import warning_events
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import BY_KIND, NetworkInterface, Pod, Resource
 from juneau.control.store.cluster_connection import ClusterConnection
 from juneau.node.process.event_writer import EventWriter

@@ -17,7 +17,7 @@ from test_node_watch_scope import watching, web
 from waiting import until
 
 from juneau.control.api import resources as res
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.model import time_slices
 from juneau.model.cluster import ClusterView
 from juneau.node.sync import watch_scope

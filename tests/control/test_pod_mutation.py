@@ -10,7 +10,7 @@ import pytest
 from manifest_text import pod, subnet, vpc
 
 from juneau.control import manifest_reader
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.installation import Installation
 from juneau.control.api.mutation.pod_creation import mutate_pod, resolv_conf
 from juneau.control.api.resources import Container, Pod

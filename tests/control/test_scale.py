@@ -20,7 +20,7 @@ from test_conditions import POOL, backends, with_ip
 
 from juneau.control import manifest_reader
 from juneau.control.api.resources import Resource, VpcEndpoint
-from juneau.node.base.garbage_collection import rare_collections
+from juneau.node.base.python_gc_tuning import rare_collections
 
 
 @pytest.mark.slow

@@ -29,7 +29,7 @@ from manifest_text import ours
 from waiting import wait_until
 
 from juneau.control import manifest_reader
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.manifest.manifest_errors import Manifest
 from juneau.control.api.resources import R, Resource, VpcEndpoint
 from juneau.control.apply import apply, wait_gone

@@ -18,7 +18,7 @@ from labcli import TWO_VPCS, pod
 from manifest_text import ours
 
 from juneau.lab.network import namespaces
-from juneau.lab.pods.plan import node_netns
+from juneau.lab.pods.launch_plan import node_netns
 from juneau.lab.settings import NODE_ADDRESS
 from juneau.node.linux.netns import run_inside
 

@@ -16,7 +16,7 @@ import fork_server
 from waiting import wait_until
 
 from juneau.lab.network import namespaces
-from juneau.lab.pods.plan import netns_prefix
+from juneau.lab.pods.launch_plan import netns_prefix
 from juneau.lab.settings import lab_settings
 from juneau.lab.state import StateDir, find, find_pod
 from juneau.node.linux import host_link, podinit

@@ -12,7 +12,7 @@ from labcli import TWO_VPCS, LabCli, pod
 from waiting import wait_until
 
 from juneau.lab.log_reader import LogFile, of_worker, since, workers
-from juneau.node.base import logs
+from juneau.node.base import log_levels
 
 TRACE = b"Traceback (most recent call last):\n  File x\n\nRuntimeError: on purpose\n"
 LOG = (
@@ -75,10 +75,10 @@ def test_a_file_is_followed_when_it_is_replaced_or_emptied(tmp_path: Path):
 
 
 def test_levels_of_single_loggers():
-    assert logs.levels("") == {"": logging.INFO}
-    assert logs.levels("Error,a.b=debug") == {"": logging.ERROR, "a.b": logging.DEBUG}
+    assert log_levels.levels("") == {"": logging.INFO}
+    assert log_levels.levels("Error,a.b=debug") == {"": logging.ERROR, "a.b": logging.DEBUG}
     with pytest.raises(ValueError, match="'loud' is no log level"):
-        logs.levels("a=loud")
+        log_levels.levels("a=loud")
 
 
 @pytest.mark.root

@@ -10,7 +10,7 @@ from manifest_text import pod
 
 from juneau.control import manifest_reader
 from juneau.control.api.resources import Pod
-from juneau.lab.pods.plan import PodPlan, make_plan, netns_prefix
+from juneau.lab.pods.launch_plan import PodPlan, make_plan, netns_prefix
 
 
 def plan(document: str, lab: str = "t") -> PodPlan:

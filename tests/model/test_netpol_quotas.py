@@ -9,7 +9,7 @@ from hypothesis import HealthCheck, Phase, example, given, settings
 from hypothesis import strategies as st
 from large_policies import exceptions, nested_blocks, ports, resource, selectors
 
-from juneau.control.api.admission.network_policies import network_policy
+from juneau.control.api.admission.network_policy_limits import network_policy
 from juneau.control.api.conversion.network_policies import policy_of
 from juneau.control.api.conversion.policy_size import size_of
 from juneau.model.ids import Protocol

@@ -10,7 +10,7 @@ from importlib import import_module
 import pytest
 
 from juneau.deprecated.modules import MOVED_MODULES
-from juneau.node.base import logs
+from juneau.node.base import log_levels
 
 
 @pytest.mark.parametrize(("old", "new"), MOVED_MODULES.items())
@@ -43,4 +43,7 @@ def test_the_warning_names_the_line_of_the_user(program):
 
 
 def test_a_log_level_for_an_old_name_reaches_the_module():
-    assert logs.levels("juneau.services.host=debug")["juneau.services.runtime.service_host"] == logging.DEBUG
+    assert (
+        log_levels.levels("juneau.services.host=debug")["juneau.services.runtime.service_host"]
+        == logging.DEBUG
+    )

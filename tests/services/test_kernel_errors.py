@@ -16,7 +16,7 @@ import pytest
 
 from juneau.services.proxy.upstream import _is_local
 from juneau.services.syslog.settings import SyslogSettings
-from juneau.services.syslog.sink import Connection
+from juneau.services.syslog.sink_connection import Connection
 
 
 @pytest.mark.parametrize(("address", "expected"), [("127.0.0.1", True), ("203.0.113.77", False)])

@@ -12,7 +12,7 @@ from functools import cached_property
 from typing import Any, Final, TypeVar
 
 from juneau.control.api import resources as res
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.manifest.manifest_errors import did_you_mean
 from juneau.control.api.resources import Key, Pod, R, Resource
 from juneau.control.store import paths

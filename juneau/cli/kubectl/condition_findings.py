@@ -11,7 +11,7 @@ from juneau.cli.kubectl.findings_report import Finding
 from juneau.control.api import resources as res
 from juneau.control.api.resources import Key, Resource
 from juneau.control.api.resources.network_interface import NAMESPACE_ALLOWED
-from juneau.control.api.resources.routes import ResolvedRoute, ResolvedTransitRoute
+from juneau.control.api.resources.routing_and_peering import ResolvedRoute, ResolvedTransitRoute
 
 _MOST_STEPS: Final = 5
 

@@ -6,10 +6,10 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from juneau.cli.kubectl import (
-    denials,
     describe_policies,
     object_checks,
     pod_checks,
+    pod_denial_events,
     service_checks,
     service_exposure,
     system_pod_checks,
@@ -63,7 +63,7 @@ def sections(cluster: Cluster, resource: Resource) -> Iterator[Iterable[Fact]]:
         case Pod():
             yield _pod(cluster, resource)
             yield describe_policies.of_pod(cluster, resource)
-            yield denials.of_pod(cluster, resource)
+            yield pod_denial_events.of_pod(cluster, resource)
             yield _pod_routes(cluster, resource)
         case res.NetworkPolicy():
             yield describe_policies.of_policy(cluster, resource)

@@ -8,10 +8,10 @@ from typing import Any, Final
 
 from juneau.cli.kubectl import (
     dns_query,
+    non_vpc_trace_targets,
     object_checks,
     pod_checks,
     system_pod_checks,
-    trace_targets,
     vxlan_check,
 )
 from juneau.cli.kubectl.cluster_client import Cluster, ClusterError
@@ -95,13 +95,13 @@ class Trace:
         if pod is not None:
             return self._untraced(self._misplaced() or [self._no_route(pod)])
         if not _ADDRESS.fullmatch(host):
-            if (service := trace_targets.find_service(cluster, host, self._namespace)) is None:
+            if (service := non_vpc_trace_targets.find_service(cluster, host, self._namespace)) is None:
                 cause = f"no Pod or Service has the name {host}, and other names are resolved only in a Vpc"
                 return self._untraced(self._misplaced() or [Finding(cause, "give the address")])
             if source:
-                host = trace_targets.from_pod(cluster, service)
+                host = non_vpc_trace_targets.from_pod(cluster, service)
             else:
-                host, port = trace_targets.from_outside(cluster, service, port, self._node)
+                host, port = non_vpc_trace_targets.from_outside(cluster, service, port, self._node)
             self.facts.append(("address", f"{service} is at {host}:{port}".rstrip(":")))
         self._node = self._node or self._entry_node(host, service)
         self.facts.append(("enters at", f"node {self._node}"))
@@ -112,11 +112,15 @@ class Trace:
     def _entry_node(self, address: str, service: Service | None) -> str:
         """Return the node that DNATs the packet: the one with this address, or else the first on the path."""
         cluster, source = self._cluster, self._sender
-        if node := trace_targets.node_with(cluster, address) or (source.spec.node_name if source else ""):
+        if node := non_vpc_trace_targets.node_with(cluster, address) or (
+            source.spec.node_name if source else ""
+        ):
             return node
         if len(cluster.all(Node)) > 1:
             self.facts.append((_NOT_TRACED, "arrival at other nodes (--node chooses one)"))
-        return trace_targets.default_node(cluster, service or trace_targets.balanced_at(cluster, address))
+        return non_vpc_trace_targets.default_node(
+            cluster, service or non_vpc_trace_targets.balanced_at(cluster, address)
+        )
 
     def _misplaced(self) -> list[Finding]:
         """Return why the sender is an ordinary Pod, if it seems to be meant for a Subnet."""

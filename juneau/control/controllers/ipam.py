@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from juneau.control.api import generated_names
-from juneau.control.api.ipam.pools import PoolValues
+from juneau.control.api.ipam.pool_allocation_order import PoolValues
 from juneau.control.api.resources import (
     BY_KIND,
     AllocationClaim,

@@ -10,7 +10,7 @@ from contextlib import nullcontext
 from functools import partial
 from typing import Any, Final
 
-from juneau.control.api.graph.objects import only_status_differs
+from juneau.control.api.graph.object_index import only_status_differs
 from juneau.control.api.graph.references import targets
 from juneau.control.api.graph.tenant_attribution import tenant_of
 from juneau.control.api.installation import Installation

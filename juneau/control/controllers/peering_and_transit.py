@@ -22,7 +22,7 @@ from juneau.control.api.resources import (
     Vpc,
     VpcPeering,
 )
-from juneau.control.api.resources.routes import MAX_RESOLVED_ROUTES
+from juneau.control.api.resources.routing_and_peering import MAX_RESOLVED_ROUTES
 from juneau.control.controllers.base import (
     WITHIN_LIMITS,
     Controller,

@@ -14,9 +14,9 @@ from aiohttp import web
 
 from juneau.control.api.installation import Installation
 from juneau.control.controllers.bootstrap import CONTROLLERS, bootstrap
-from juneau.control.controllers.events import ConditionEventRecorder
 from juneau.control.controllers.leader_election import ElectionTimings, LeaderElection
 from juneau.control.controllers.manager import Manager
+from juneau.control.controllers.readiness_events import ConditionEventRecorder
 from juneau.control.http_connection_limits import RUNNER_OPTIONS, ConnectionQuota, QuotaListener
 from juneau.control.store.api_requests import Connection
 from juneau.control.store.client import ApiStore

@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 
 from juneau.control.api import generated_names
 from juneau.control.api.admission import api_server_access, nat_gateways
-from juneau.control.api.graph import topology
+from juneau.control.api.graph import vpc_connectivity
 from juneau.control.api.resources import (
     AUTOMATIC,
     Condition,
@@ -86,7 +86,7 @@ class RouteTableController(Controller[RouteTable]):
                 yield from self._tables(changed.name)
             case Subnet():
                 yield from self._tables(changed.spec.vpc)
-                for peer in topology.peers(self.objects, changed.spec.vpc):
+                for peer in vpc_connectivity.peers(self.objects, changed.spec.vpc):
                     yield from self._tables(peer)
             case Service() if changed.is_api_server:
                 for vpc in self.objects.all(Vpc):

@@ -8,7 +8,7 @@ from typing import Final
 from juneau.control.api import generated_names
 from juneau.control.api.admission import api_server_access, tenancy
 from juneau.control.api.graph.deletion_protection import users
-from juneau.control.api.ipam.pools import PoolValues, endpoint_range
+from juneau.control.api.ipam.pool_allocation_order import PoolValues, endpoint_range
 from juneau.control.api.resources import (
     AllocationPool,
     AllocationPoolSpec,

@@ -17,7 +17,7 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias
 from uuid import uuid4
 
 from juneau.control.api.admission import Refusal, Warnings
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import (
     BY_KIND,
     LAB_KINDS,

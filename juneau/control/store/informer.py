@@ -12,7 +12,7 @@ from functools import partial
 from math import inf
 from typing import Any, Final, TypeAlias
 
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import BY_KIND, Key, NetworkPolicy, Resource
 from juneau.control.api.watch_selectors import EVERYTHING, Selector
 from juneau.control.store.interface import (

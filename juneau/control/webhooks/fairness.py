@@ -9,7 +9,7 @@ from collections.abc import Callable, Hashable
 from typing import Final, TypeVar
 from weakref import WeakValueDictionary
 
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.graph.tenant_attribution import tenant_of
 from juneau.control.api.resources import Key
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from juneau.control.api.admission import Refusal, vpc_ingress
 from juneau.control.api.admission.refusal import first_of
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import Key
 
 

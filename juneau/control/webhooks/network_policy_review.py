@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from itertools import chain
 
-from juneau.control.api.admission import Denied, Refusal, size_limits, snat_selector_warnings
+from juneau.control.api.admission import Denied, Refusal, netpol_snat_warnings, size_limits
 from juneau.control.api.admission.refusal import first_of
 from juneau.control.api.conversion.network_policies import shortfalls
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import NetworkPolicy, Resource
 
 
@@ -16,5 +16,5 @@ def review(objects: Objects, new: NetworkPolicy, old: Resource | None) -> list[R
     if refusals := first_of(size_limits.quotas(objects, new, old)):
         raise Denied(new, refusals)
     return first_of(
-        chain(map(Refusal, shortfalls(new)), snat_selector_warnings.unmatched_clients(objects, new))
+        chain(map(Refusal, shortfalls(new)), netpol_snat_warnings.unmatched_clients(objects, new))
     )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import Resource, Service, ServicePort
 
 RANGE: Final = range(30000, 32768)

@@ -15,7 +15,7 @@ from juneau.control.api.resources import ANNOTATION, ConfigMap, Job, Pod, PodSpe
 from juneau.control.api.resources.workloads import Workload
 from juneau.lab.kube.workloads import numbers, pod_of
 from juneau.lab.pods import unsupported_fields
-from juneau.lab.pods.pod_spec import Container, LabPodSpec, is_inside
+from juneau.lab.pods.supported_pod_fields import Container, LabPodSpec, is_inside
 
 _KEY: Final = re.compile(r"(?!\.\.|\.$)[-._a-zA-Z0-9]{1,253}")
 _MOST_REPLICAS: Final = 1_000

@@ -19,11 +19,11 @@ from typing import Final
 
 from juneau.lab.kubelet import probes
 from juneau.lab.network import namespaces
-from juneau.lab.pods.plan import ContainerPlan, PodPlan
-from juneau.lab.pods.pod_spec import Probe
+from juneau.lab.pods.launch_plan import ContainerPlan, PodPlan
+from juneau.lab.pods.supported_pod_fields import Probe
 from juneau.lab.state import POD_VARIABLE, pod_mark
 from juneau.model.backoff import RESTARTS
-from juneau.node.base.long_operation_steps import finish
+from juneau.node.base.step_failure_handling import finish
 from juneau.node.linux import podinit
 
 log = logging.getLogger(__name__)

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Final, TypeAlias
 from urllib.parse import quote
 
-from juneau.lab.pods.plan import ContainerPlan
-from juneau.lab.pods.pod_spec import HttpGetAction, Probe, TcpSocketAction
+from juneau.lab.pods.launch_plan import ContainerPlan
+from juneau.lab.pods.supported_pod_fields import HttpGetAction, Probe, TcpSocketAction
 from juneau.model.backoff import Backoff
 from juneau.node.linux import podinit
 

@@ -15,7 +15,7 @@ from typing import Any, Final
 from pyroute2.netlink.exceptions import NetlinkError
 
 from juneau.control.api import resources as res
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import (
     Key,
     NetworkEndpoint,
@@ -33,13 +33,13 @@ from juneau.lab.kubelet import volumes
 from juneau.lab.kubelet.containers import PodContainers, mounts, stop
 from juneau.lab.network import namespaces, node_host_network
 from juneau.lab.pods.env_and_files import InvalidReference
-from juneau.lab.pods.plan import PodPlan, make_plan
+from juneau.lab.pods.launch_plan import PodPlan, make_plan
 from juneau.lab.settings import LabSettings
 from juneau.lab.state import PodRecord, StateDir
 from juneau.model import addressing
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 from juneau.model.ids import Mac
-from juneau.node.base.long_operation_steps import in_thread
+from juneau.node.base.step_failure_handling import in_thread
 from juneau.node.linux import podinit, veth
 from juneau.node.linux.veth import PodLink
 

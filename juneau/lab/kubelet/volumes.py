@@ -8,7 +8,7 @@ from pathlib import Path
 from tempfile import NamedTemporaryFile
 
 from juneau.lab.pods.env_and_files import VolumeFile
-from juneau.lab.pods.plan import PodPlan
+from juneau.lab.pods.launch_plan import PodPlan
 
 
 def make(plan: PodPlan, directory: Path, claims: Path) -> None:

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from juneau.lab.network import namespaces
-from juneau.lab.pods.plan import node_netns
+from juneau.lab.pods.launch_plan import node_netns
 from juneau.lab.settings import NODE_ADDRESS
 from juneau.model import addressing
 from juneau.model.cluster import DEFAULT_SUBNET

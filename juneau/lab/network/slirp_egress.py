@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from juneau.control.api.admission import Refusal, Warnings
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.manifest.manifest_errors import Manifest
 from juneau.control.api.resources import NATGateway, Resource
 from juneau.lab.kube.pod_service_emulation import LabAdmission

@@ -10,10 +10,10 @@ from collections.abc import Iterator, Mapping
 from fractions import Fraction
 from typing import Final, NamedTuple
 
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.manifest.manifest_errors import did_you_mean
 from juneau.control.api.resources import ConfigMap, Pod, Secret, Service
-from juneau.lab.pods.pod_spec import (
+from juneau.lab.pods.supported_pod_fields import (
     Container,
     DownwardApiFile,
     EnvVarSource,

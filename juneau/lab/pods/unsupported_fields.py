@@ -11,7 +11,7 @@ from pydantic import BaseModel
 from juneau.control.api import resources as res
 from juneau.control.api.admission import Refusal
 from juneau.control.api.resources import core, workloads
-from juneau.lab.pods import pod_spec
+from juneau.lab.pods import supported_pod_fields
 
 
 class _UnmodelledFields(NamedTuple):
@@ -43,7 +43,7 @@ _OTHERS: Final[dict[type[BaseModel], _UnmodelledFields]] = {
         "activeDeadlineSeconds completionMode podFailurePolicy successPolicy backoffLimitPerIndex"
         " maxFailedIndexes managedBy scheduling",
     ),
-    pod_spec.LabPodSpec: _UnmodelledFields(
+    supported_pod_fields.LabPodSpec: _UnmodelledFields(
         "nodeName tolerations schedulerName priority priorityClassName preemptionPolicy imagePullSecrets os"
         " overhead",
         "activeDeadlineSeconds affinity automountServiceAccountToken ephemeralContainers evictionResponders"
@@ -52,24 +52,26 @@ _OTHERS: Final[dict[type[BaseModel], _UnmodelledFields]] = {
         " serviceAccountName setHostnameAsFQDN shareProcessNamespace terminationGracePeriodSeconds"
         " topologySpreadConstraints workloadRef",
     ),
-    pod_spec.Container: _UnmodelledFields(
+    supported_pod_fields.Container: _UnmodelledFields(
         "imagePullPolicy terminationMessagePath terminationMessagePolicy resizePolicy",
         "lifecycle restartPolicyRules securityContext stdin stdinOnce tty volumeDevices",
     ),
-    pod_spec.Volume: _UnmodelledFields(  # `rules.limits` has a warning of its own for them
+    supported_pod_fields.Volume: _UnmodelledFields(  # `rules.limits` has a warning of its own for them
         "awsElasticBlockStore azureDisk azureFile cephfs cinder csi ephemeral fc flexVolume flocker"
         " gcePersistentDisk gitRepo glusterfs hostPath image iscsi nfs photonPersistentDisk portworxVolume"
         " quobyte rbd scaleIO storageos vsphereVolume"
     ),
-    pod_spec.LabVolumeMount: _UnmodelledFields(ignored="mountPropagation recursiveReadOnly bindMountOptions"),
-    pod_spec.Probe: _UnmodelledFields(ignored="grpc terminationGracePeriodSeconds"),
-    pod_spec.HttpGetAction: _UnmodelledFields(ignored="protocol"),
-    pod_spec.ObjectFieldSelector: _UnmodelledFields("apiVersion"),
-    pod_spec.EnvVarSource: _UnmodelledFields(ignored="fileKeyRef"),
-    pod_spec.KeysVolumeSource: _UnmodelledFields(ignored="defaultUser"),
-    pod_spec.DownwardApiVolumeSource: _UnmodelledFields(ignored="defaultUser"),
-    pod_spec.ProjectedVolumeSource: _UnmodelledFields(ignored="defaultUser"),
-    pod_spec.EmptyDir: _UnmodelledFields("medium", "sizeLimit mode"),
+    supported_pod_fields.LabVolumeMount: _UnmodelledFields(
+        ignored="mountPropagation recursiveReadOnly bindMountOptions"
+    ),
+    supported_pod_fields.Probe: _UnmodelledFields(ignored="grpc terminationGracePeriodSeconds"),
+    supported_pod_fields.HttpGetAction: _UnmodelledFields(ignored="protocol"),
+    supported_pod_fields.ObjectFieldSelector: _UnmodelledFields("apiVersion"),
+    supported_pod_fields.EnvVarSource: _UnmodelledFields(ignored="fileKeyRef"),
+    supported_pod_fields.KeysVolumeSource: _UnmodelledFields(ignored="defaultUser"),
+    supported_pod_fields.DownwardApiVolumeSource: _UnmodelledFields(ignored="defaultUser"),
+    supported_pod_fields.ProjectedVolumeSource: _UnmodelledFields(ignored="defaultUser"),
+    supported_pod_fields.EmptyDir: _UnmodelledFields("medium", "sizeLimit mode"),
 }
 _DEFAULTS: Final = {
     "terminationGracePeriodSeconds": 30,
@@ -108,7 +110,7 @@ def _extras(resource: res.Resource) -> Iterator[tuple[str, type[BaseModel], str,
 def _walk(found: BaseModel, path: str) -> Iterator[tuple[str, type[BaseModel], str, Any]]:
     """Yield the fields that the models do not have: the path to each, its model, name and value."""
     if isinstance(found, core.PodSpec):
-        found = pod_spec.LabPodSpec.of(found)
+        found = supported_pod_fields.LabPodSpec.of(found)
     for name, value in (found.model_extra or {}).items():
         yield path, type(found), name, value
     for name, field in type(found).model_fields.items():

@@ -14,7 +14,7 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import Final
 
-from juneau.node.cni.messages import PodName
+from juneau.node.cni.cni_spec_messages import PodName
 
 log = logging.getLogger(__name__)
 

@@ -25,10 +25,10 @@ from juneau.control.api.resources import NetworkEndpoint, NetworkInterface, Subn
 from juneau.control.store.interface import AlreadyExists, Conflict, NotFound, Store, StoreError, Unavailable
 from juneau.model import addressing
 from juneau.model.ids import Mac
-from juneau.node.base.long_operation_steps import in_thread
-from juneau.node.cni import messages
+from juneau.node.base.step_failure_handling import in_thread
+from juneau.node.cni import cni_spec_messages
+from juneau.node.cni.cni_spec_messages import CniError, PodName, Request
 from juneau.node.cni.container_records import IFNAME_PREFIX, Record, Records
-from juneau.node.cni.messages import CniError, PodName, Request
 from juneau.node.linux import veth
 from juneau.node.linux.veth import POD_IFNAME, PodLink
 from juneau.node.sync.reconciler import NodeReconciler
@@ -89,7 +89,7 @@ class Attachments:
         record = self._records.get(request.container)
         endpoint = self._endpoint(record) if record else None
         if endpoint is None or not endpoint.status.is_true("Ready"):
-            raise CniError(messages.TRY_AGAIN, f"{request.pod}: not connected")
+            raise CniError(cni_spec_messages.TRY_AGAIN, f"{request.pod}: not connected")
 
     async def run(self) -> None:
         """Remove leftovers periodically, but not before the informer cache has synced."""
@@ -133,13 +133,13 @@ class Attachments:
                 await self._publish(record)
                 await self._until(pod, lambda: self._is_connected(record))
         except TimeoutError:
-            raise CniError(messages.TRY_AGAIN, f"{pod}: {self._missing(pod)}") from None
+            raise CniError(cni_spec_messages.TRY_AGAIN, f"{pod}: {self._missing(pod)}") from None
         except StoreError as error:
-            raise CniError(messages.TRY_AGAIN, f"{pod}: {error}") from error
+            raise CniError(cni_spec_messages.TRY_AGAIN, f"{pod}: {error}") from error
         except (OSError, NetlinkError) as error:
-            raise CniError(messages.IO_FAILURE, f"{pod}: make the interface: {error}") from error
+            raise CniError(cni_spec_messages.IO_FAILURE, f"{pod}: make the interface: {error}") from error
         address = IPv4Address(record.address)
-        return messages.result(request, record.host_ifname, record.mac, address, subnet.spec.cidr)
+        return cni_spec_messages.result(request, record.host_ifname, record.mac, address, subnet.spec.cidr)
 
     def _make(self, record: Record, subnet: Subnet, netns: Path) -> None:
         """Make the interface; blocking."""

@@ -12,8 +12,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from juneau.node.cni import messages
-from juneau.node.cni.messages import CniError, Request
+from juneau.node.cni import cni_spec_messages
+from juneau.node.cni.cni_spec_messages import CniError, Request
 from juneau.node.cni.pod_setup import Attachments
 
 log = logging.getLogger(__name__)
@@ -78,15 +78,17 @@ class CniServer:
     async def _answer(self, data: bytes, descriptors: list[int]) -> dict[str, Any]:
         request = None
         try:
-            request = messages.parse(data)
+            request = cni_spec_messages.parse(data)
             return await self._carry_out(request, descriptors)
         except CniError as error:
             log.warning("CNI %s: %s (code %d)", request.command if request else "request", error, error.code)
-            return messages.failure(error, request.version if request else "")
+            return cni_spec_messages.failure(error, request.version if request else "")
         except Exception as error:
             log.exception("%s", request)
-            defect = CniError(messages.IO_FAILURE, f"defect in juneau's node daemon: {error!r} (see its log)")
-            return messages.failure(defect)
+            defect = CniError(
+                cni_spec_messages.IO_FAILURE, f"defect in juneau's node daemon: {error!r} (see its log)"
+            )
+            return cni_spec_messages.failure(defect)
 
     async def _carry_out(self, request: Request, descriptors: list[int]) -> dict[str, Any]:
         match request.command:
@@ -101,7 +103,7 @@ class CniServer:
                 self._attachments.check(request)
             case _:
                 text = f"CNI_COMMAND {request.command}: unknown, or the network namespace is missing"
-                raise CniError(messages.BAD_ENVIRONMENT, text)
+                raise CniError(cni_spec_messages.BAD_ENVIRONMENT, text)
         return {}
 
 

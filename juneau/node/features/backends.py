@@ -10,7 +10,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 from juneau.control.api import resources as res
 from juneau.control.api.admission.tenancy import of_backend
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.model.cluster import (
     ClusterView,
     EndpointSlice,

@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, NamedTuple, Protocol, TypeVar
 
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import Key, Resource
 from juneau.model.cluster import ClusterView, Route, Vpc
 from juneau.model.index import Named

@@ -8,7 +8,7 @@ from ipaddress import IPv4Network
 from typing import Final
 
 from juneau.control.api import resources as res
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import Key
 from juneau.model import egress_destinations
 from juneau.model.cluster import ClusterView, EndpointSlice, Route, RouteTable, Service, Subnet, Vpc

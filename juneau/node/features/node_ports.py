@@ -2,7 +2,7 @@
 
 For the packet plane, all node ports of a VPC are the ports of one Service. Two kinds of endpoints forward to
 it: for the host network, the addresses of `linux/node_port_rules.py`; for Pods of the VPC, those of
-`in_vpc_node_ports.py`.
+`node_port_hairpin_routes.py`.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from ipaddress import IPv4Address, IPv4Network
 from typing import ClassVar, Final, NamedTuple, TypeAlias
 
 from juneau.control.api import resources as res
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import Key
 from juneau.model import policy
 from juneau.model.cluster import DEFAULT_VPC, ClusterView, Machine, RouteTable, Service, Vpc

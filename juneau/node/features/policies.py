@@ -10,7 +10,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 from juneau.control.api import resources as res
 from juneau.control.api.conversion.network_policies import member_of, policy_of
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources.network_policy import NetworkPolicySpec
 from juneau.model import cluster as model
 from juneau.model.cluster import DEFAULT_VPC, ClusterView, EndpointSlice, Service, Subnet, VpcEndpoint

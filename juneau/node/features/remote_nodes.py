@@ -9,7 +9,7 @@ from ipaddress import AddressValueError, IPv4Address
 from typing import Final
 
 from juneau.control.api import resources as res
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import Key
 from juneau.model.cluster import (
     ClusterView,

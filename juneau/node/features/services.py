@@ -10,7 +10,7 @@ from typing import Final
 from juneau.control.api import resources as res
 from juneau.control.api.admission.tenancy import of_service
 from juneau.control.api.conversion.vpcs_and_services import service_of
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import Key
 from juneau.model.cluster import (
     DEFAULT_VPC,

@@ -7,7 +7,7 @@ from ipaddress import IPv4Address
 
 from juneau.control.api import resources as res
 from juneau.control.api.conversion.vpcs_and_services import vpc_of
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.model import addressing
 from juneau.model.cluster import (
     DEFAULT_VPC,
@@ -20,7 +20,7 @@ from juneau.model.cluster import (
 from juneau.model.ids import Vip
 from juneau.model.time_slices import paced_by_count
 from juneau.node import change_impact
-from juneau.node.base.long_operation_steps import postponed
+from juneau.node.base.step_failure_handling import postponed
 from juneau.node.features.base import Feature, Kind
 from juneau.node.features.tracked_lookup import Lookup
 from juneau.packetplane import (

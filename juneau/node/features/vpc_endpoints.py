@@ -8,7 +8,7 @@ from typing import Final
 
 from juneau.control.api import resources as res
 from juneau.control.api.conversion import dns_name_conflicts
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import Key
 from juneau.model.cluster import (
     ClusterView,

@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from juneau.model.interruptible_work import batched
-from juneau.node.linux import netlink, nfnetlink
-from juneau.node.linux.netlink import attribute
+from juneau.node.linux import netlink_dumps, nfnetlink
+from juneau.node.linux.netlink_dumps import attribute
 from juneau.node.linux.nfnetlink import NESTED
 
 # From linux/netfilter/nfnetlink_conntrack.h
@@ -48,7 +48,7 @@ class Entry(NamedTuple):
     original: Tuple
     reply: Tuple
     """Its source is the destination after DNAT."""
-    message: netlink.Message
+    message: netlink_dumps.Message
 
 
 def table_size() -> int:
@@ -64,7 +64,7 @@ def entries(
     The kernel walks its whole table for each call, also with a filter.
     """
     wanted = _filter(proto, port, src_port) if proto else {}
-    for message in netlink.dump(netlink.NETFILTER, _GET, _IPV4, wanted):
+    for message in netlink_dumps.dump(netlink_dumps.NETFILTER, _GET, _IPV4, wanted):
         length, src, dst, found, from_port, dst_port = _TUPLE.unpack_from(message.body + bytes(_TUPLE.size))
         if found in _WITH_PORTS or found == socket.IPPROTO_ICMP:
             _, to, client, _, to_port, client_port = _TUPLE.unpack_from(message.body, length)

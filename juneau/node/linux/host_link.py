@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from juneau.model.ids import Mac
-from juneau.node.linux import ip_rules, netlink, nftables, veth
+from juneau.node.linux import ip_rules, netlink_dumps, nftables, veth
 from juneau.node.linux.netns import run_inside
 from juneau.packetplane import PlaneError
 from juneau.packetplane.bpf import abi
@@ -165,11 +165,11 @@ def routes(table: int = _MAIN) -> list[KernelRoute]:
     except OSError:
         return []
     request = _ROUTE.pack(socket.AF_INET, 0, table, 0, 0)
-    return list(map(_route, netlink.dump(socket.NETLINK_ROUTE, _GET_ROUTES, request, through)))
+    return list(map(_route, netlink_dumps.dump(socket.NETLINK_ROUTE, _GET_ROUTES, request, through)))
 
 
 @lru_cache(maxsize=1024)
-def _route(entry: netlink.Message) -> KernelRoute:
+def _route(entry: netlink_dumps.Message) -> KernelRoute:
     _, length, _, origin, flags = _ROUTE.unpack(entry.header)
     return KernelRoute(
         IPv4Network((entry.attributes().get(_RTA_DST, 0), length)), origin, not flags & _NO_CARRIER

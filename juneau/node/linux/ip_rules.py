@@ -16,7 +16,7 @@ from collections.abc import Collection, Iterator
 from ipaddress import IPv4Network
 from typing import Final
 
-from juneau.node.linux import netlink
+from juneau.node.linux import netlink_dumps
 
 _PRIORITY: Final = 89
 """Before the rules of other CNI plugins."""
@@ -48,7 +48,7 @@ def keep(cidrs: Collection[IPv4Network]) -> bool:
 
 def present() -> Iterator[IPv4Network]:
     """Yield the destinations that have a rule. Raises OSError."""
-    for entry in netlink.dump(socket.NETLINK_ROUTE, _GET_RULES, _HEADER.pack(socket.AF_INET, 0), {}):
+    for entry in netlink_dumps.dump(socket.NETLINK_ROUTE, _GET_RULES, _HEADER.pack(socket.AF_INET, 0), {}):
         found = entry.attributes()
         numbers = {key: int.from_bytes(found.get(key, b""), sys.byteorder) for key in _OURS}
         if numbers == _OURS and _FRA_DST in found:

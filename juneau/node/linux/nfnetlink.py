@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import Final
 
-from juneau.node.linux import netlink
+from juneau.node.linux import netlink_dumps
 
 NESTED: Final = 0x8000
 CREATE: Final = 0x400
@@ -31,7 +31,7 @@ def send(messages: Iterable[bytes], *, missing_ok: bool = False) -> None:
 
     The kernel handles them during that call, so its errors are queued when the call returns.
     """
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, netlink.NETFILTER) as kernel:
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, netlink_dumps.NETFILTER) as kernel:
         kernel.send(b"".join(messages))
         for code in _errors(kernel):
             if code and not (missing_ok and code == errno.ENOENT):

@@ -11,8 +11,8 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
-from juneau.node.linux import netlink, nfnetlink
-from juneau.node.linux.netlink import attribute
+from juneau.node.linux import netlink_dumps, nfnetlink
+from juneau.node.linux.netlink_dumps import attribute
 from juneau.node.linux.nfnetlink import NESTED
 from juneau.node.linux.nftables import Table
 
@@ -58,9 +58,11 @@ def has(table: Table, element: Element) -> bool:
 def read(table: Table, name: str) -> dict[Element, bytes]:
     """Return the elements of a set or map, with values. It pauses, so that the event loop gets the GIL."""
     found = {}
-    for message in table.dump(_GET, {_SET: netlink.text(name)}):
-        for element in map(netlink.nested, netlink.listed(message.attributes()[_ELEMENTS])):
-            key, value = (netlink.nested(element.get(part, b"")).get(_VALUE, b"") for part in (_KEY, _DATA))
+    for message in table.dump(_GET, {_SET: netlink_dumps.text(name)}):
+        for element in map(netlink_dumps.nested, netlink_dumps.listed(message.attributes()[_ELEMENTS])):
+            key, value = (
+                netlink_dumps.nested(element.get(part, b"")).get(_VALUE, b"") for part in (_KEY, _DATA)
+            )
             found[Element(name, key)] = value
             if len(found) % _READ_AT_ONCE == 0:
                 time.sleep(_PAUSE_S)
@@ -75,6 +77,6 @@ def _messages(table: Table, kind: int, elements: Mapping[Element, bytes], flags:
             attribute(_ELEMENT | NESTED, attribute(_KEY | NESTED, attribute(_VALUE, key)) + data)
         )
     for name, packed in by_set.items():
-        place = attribute(_TABLE, netlink.text(table.name)) + attribute(_SET, netlink.text(name))
+        place = attribute(_TABLE, netlink_dumps.text(table.name)) + attribute(_SET, netlink_dumps.text(name))
         listed = attribute(_ELEMENTS | NESTED, b"".join(packed))
         yield nfnetlink.message(kind, table.header + place + listed, flags)

@@ -21,7 +21,7 @@ from functools import cache
 from ipaddress import IPv4Address, IPv4Network, collapse_addresses
 from typing import Final, Literal, NamedTuple
 
-from juneau.node.linux import netlink
+from juneau.node.linux import netlink_dumps
 from juneau.packetplane import PlaneError
 
 _FIRST_NEW_NFT: Final = (1, 1, 2)
@@ -43,7 +43,9 @@ class Table(NamedTuple):
         """Return the packets of each named counter. Raises OSError."""
         objects = (each.attributes() for each in self.dump(_GET_OBJECTS, {}))
         return {
-            each[_OBJECT_NAME][:-1].decode(): int.from_bytes(netlink.nested(each[_OBJECT_DATA])[_PACKETS])
+            each[_OBJECT_NAME][:-1].decode(): int.from_bytes(
+                netlink_dumps.nested(each[_OBJECT_DATA])[_PACKETS]
+            )
             for each in objects
         }
 
@@ -56,9 +58,9 @@ class Table(NamedTuple):
         """Of netlink messages about it."""
         return bytes([_FAMILIES[self.family], 0, 0, 0])
 
-    def dump(self, request: int, filters: dict[int, bytes]) -> Iterator[netlink.Message]:
-        return netlink.dump(
-            netlink.NETFILTER, request, self.header, {_TABLE: netlink.text(self.name)} | filters
+    def dump(self, request: int, filters: dict[int, bytes]) -> Iterator[netlink_dumps.Message]:
+        return netlink_dumps.dump(
+            netlink_dumps.NETFILTER, request, self.header, {_TABLE: netlink_dumps.text(self.name)} | filters
         )
 
     def remove(self) -> None:
@@ -121,10 +123,12 @@ class Rules:
     def are_there(self) -> bool:
         """Return False if a chain has lost rules, or a set was emptied. Raises OSError."""
         found = Counter(rule.attributes()[_CHAIN_OR_SET] for rule in self.table.dump(_GET_RULES, {}))
-        return all(found[netlink.text(chain.name)] >= len(chain.rules) for chain in self.chains) and all(
+        return all(
+            found[netlink_dumps.text(chain.name)] >= len(chain.rules) for chain in self.chains
+        ) and all(
             any(
                 part.attributes()[_ELEMENTS]
-                for part in self.table.dump(_GET_ELEMENTS, {_CHAIN_OR_SET: netlink.text(name)})
+                for part in self.table.dump(_GET_ELEMENTS, {_CHAIN_OR_SET: netlink_dumps.text(name)})
             )
             for name, addresses in {**self.sets, **self.ranges}.items()
             if addresses

@@ -20,7 +20,7 @@ from ipaddress import IPv4Address
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from juneau.model import probe_ports
-from juneau.node.linux import host_link, netlink, nftables
+from juneau.node.linux import host_link, netlink_dumps, nftables
 from juneau.packetplane.types import HOST_LINK_ADDRESS
 
 Target: TypeAlias = tuple[IPv4Address, int]
@@ -127,12 +127,12 @@ def _rules_for(targets: Collection[Target]) -> set[_Rule]:
 
 
 def _rules() -> list[_Rule]:
-    entries = netlink.dump(socket.NETLINK_ROUTE, _GET_RULES, bytes([socket.AF_INET]) + bytes(11), {})
+    entries = netlink_dumps.dump(socket.NETLINK_ROUTE, _GET_RULES, bytes([socket.AF_INET]) + bytes(11), {})
     return [rule for rule in map(_rule, entries) if rule is not None]
 
 
 @lru_cache(maxsize=2048)
-def _rule(entry: netlink.Message) -> _Rule | None:
+def _rule(entry: netlink_dumps.Message) -> _Rule | None:
     """Return None for a rule of another program, which may use a table with the same number."""
     found = entry.attributes()
     table, priority, origin = (

@@ -18,14 +18,14 @@ from juneau.control.store.root_only_listener import listen
 from juneau.deprecated.lab_fields_in_status import with_lab
 from juneau.model.ids import protocol_name
 from juneau.model.time_slices import paced_by_count
-from juneau.node.base import garbage_collection
+from juneau.node.base import python_gc_tuning
 from juneau.node.node import Node
-from juneau.node.observe import aggregated_node_stats, connections, denials, endpoint_traffic, metrics
+from juneau.node.observe import aggregated_node_stats, connections, denials, metrics, vpc_endpoint_traffic
 from juneau.node.observe.capture import Captures
-from juneau.node.observe.counters import count
-from juneau.node.observe.endpoint_traffic import UnknownEndpoint
+from juneau.node.observe.counter_aggregation import count
 from juneau.node.observe.health import Checks, Health
 from juneau.node.observe.packet_prediction import Untraceable, trace
+from juneau.node.observe.vpc_endpoint_traffic import UnknownEndpoint
 from juneau.packetplane import FlowRecord
 from juneau.services.framework import QuestionError
 from juneau.services.metrics import Family
@@ -43,7 +43,7 @@ async def _free_answer(
     try:
         return await handler(request)
     finally:
-        garbage_collection.collect_soon(asyncio.get_running_loop())
+        python_gc_tuning.collect_soon(asyncio.get_running_loop())
 
 
 class ControlSocket:
@@ -112,7 +112,7 @@ class ControlSocket:
             "flows": self.flows,
             "trace": self._trace,
             "service": self._node.host.ask,
-            "endpoint": lambda name: endpoint_traffic.summary(self._node, name),
+            "endpoint": lambda name: vpc_endpoint_traffic.summary(self._node, name),
             "conns": lambda: rows("conns", connections.established(self._node)),
             "listeners": lambda: rows("listeners", connections.listeners(self._node)),
             "remnants": lambda: rows("remnants", connections.remnants(self._node)),
@@ -150,7 +150,7 @@ class ControlSocket:
         """The latest flows to services, or to a VpcEndpoint. Reads the map in a thread: a Pod can fill it,
         and reading it then takes a second."""
         if endpoint:
-            return await endpoint_traffic.flows(self._node, endpoint)
+            return await vpc_endpoint_traffic.flows(self._node, endpoint)
         found = await asyncio.to_thread(self._node.plane.flows, _MAX_FLOWS)
         return [self._flow_row(flow) async for flow in paced_by_count(found)]
 

@@ -16,8 +16,8 @@ from juneau import __version__
 from juneau.model.cluster import ClusterView
 from juneau.model.time_slices import paced_by_count
 from juneau.node.node import Node
-from juneau.node.observe import aggregated_node_stats, endpoint_traffic
-from juneau.node.observe.counters import NodeCounters, count
+from juneau.node.observe import aggregated_node_stats, vpc_endpoint_traffic
+from juneau.node.observe.counter_aggregation import NodeCounters, count
 from juneau.node.observe.health import Health
 from juneau.services.metrics import Family, Histogram
 
@@ -47,7 +47,7 @@ async def text(node: Node, health: Health) -> bytes:
         *[family async for family in _of_events(node.view, counted)],
         *[family async for family in _sums(node.view, counted)],
         *[family async for family in _of_services(node, counted)],
-        *await endpoint_traffic.families(node),
+        *await vpc_endpoint_traffic.families(node),
         *(family for collect in node.registry.metrics.collectors.values() for family in collect()),
     ]
     return generate_latest(PROCESS_COLLECTOR) + await written(families)

@@ -8,12 +8,12 @@ import time
 from functools import partial
 from typing import Final
 
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.graph.tenant_attribution import tenant_of
 from juneau.control.api.resources import GROUP, Condition, Key
 from juneau.control.controllers.fair_queue import WorkQueue
 from juneau.control.store.api_requests import Connection
-from juneau.control.store.events import write_event
+from juneau.control.store.kubernetes_event_writer import write_event
 from juneau.node.base.object_warnings import REPEAT_S
 
 _PAUSE_S: Final = 0.2

@@ -15,8 +15,8 @@ from juneau.control.store import paths
 from juneau.control.store.api_requests import Connection, SocketConnection
 from juneau.control.store.client import ApiStore
 from juneau.control.store.interface import Refused, StoreError
-from juneau.node.base import garbage_collection
-from juneau.node.base.long_operation_steps import contain_exits
+from juneau.node.base import python_gc_tuning
+from juneau.node.base.step_failure_handling import contain_exits
 from juneau.node.cni.startup_taint import admit_pods
 from juneau.node.daemon import Daemon, DaemonSettings
 from juneau.node.process import wireguard_bypass_warning
@@ -86,8 +86,8 @@ async def _main(
 
         try:
             await daemon.start()
-            with garbage_collection.rare_collections():
-                await _first(ended.wait(), follow(), garbage_collection.trim_regularly())
+            with python_gc_tuning.rare_collections():
+                await _first(ended.wait(), follow(), python_gc_tuning.trim_regularly())
                 ended.clear()  # a second signal terminates the process at once
                 await _first(ended.wait(), drain(daemon.node, settings.drain_s))
         finally:

@@ -10,7 +10,7 @@ from functools import partial
 from itertools import product
 from typing import Final
 
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.graph.tenant_attribution import tenant_of
 from juneau.control.api.resources import EndpointSlice, Key, Service
 from juneau.control.controllers.fair_queue import WorkQueue

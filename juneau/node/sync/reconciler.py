@@ -25,7 +25,7 @@ from juneau.model.cluster import CLUSTER_DOMAIN, DEFAULT_SUBNET, ClusterView
 from juneau.model.ids import Mac
 from juneau.model.tenant_trust import TRUSTING, Tenancy
 from juneau.model.time_slices import checkpoint
-from juneau.node.base.long_operation_steps import postponed
+from juneau.node.base.step_failure_handling import postponed
 from juneau.node.features.base import is_outdated
 from juneau.node.features.registry import KINDS
 from juneau.node.node import Node

@@ -6,7 +6,7 @@ import logging
 from typing import Final
 
 from juneau.control.api import resources as res
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.model.cluster import ClusterView
 from juneau.model.interruptible_work import Steps
 from juneau.model.time_slices import checkpoint

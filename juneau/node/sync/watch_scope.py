@@ -8,7 +8,7 @@ from socket import AF_INET, inet_pton
 from typing import Final, NamedTuple
 
 from juneau.control.api import resources as res
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.watch_selectors import UNLABELLED, Selector, label_of
 from juneau.model.cluster import DEFAULT_VPC, TO_OTHER_VPCS
 from juneau.model.time_slices import paced

@@ -24,8 +24,8 @@ from juneau.model.packet_event_counter import Counts
 from juneau.model.time_slices import paced_by_count
 from juneau.netstack.observer import Direction
 from juneau.netstack.types import Buffer, Link, Micros, Path
-from juneau.node.base import garbage_collection, logs
-from juneau.node.base.long_operation_steps import contain_exits
+from juneau.node.base import log_levels, python_gc_tuning
+from juneau.node.base.step_failure_handling import contain_exits
 from juneau.node.observe import connections
 from juneau.node.stacks import Stacks
 from juneau.node.workers import messages, sandbox
@@ -329,8 +329,8 @@ async def _main(
                 return
             await process.handle(message)
 
-    with garbage_collection.rare_collections():
-        jobs = follow(), process.replica.run(), garbage_collection.trim_regularly(), beat.run(changed)
+    with python_gc_tuning.rare_collections():
+        jobs = follow(), process.replica.run(), python_gc_tuning.trim_regularly(), beat.run(changed)
         tasks = [asyncio.create_task(each) for each in jobs]
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         for task in tasks[:-1]:
@@ -358,7 +358,7 @@ def main(channel_fd: str, beat_fd: str) -> int:
     except EOFError:
         return _FAILED
     form = f"%(asctime)s %(levelname)s [{config.package.name}] %(name)s: %(message)s"
-    logs.configure(form)
+    log_levels.configure(form)
     sandbox.enter(config.sandbox)
     _debug_with(beat)
     socket.socket = ServiceSocket  # type: ignore[misc]

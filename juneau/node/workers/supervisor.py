@@ -10,7 +10,7 @@ from typing import Any
 
 from juneau.model.cluster import ClusterView, Item, Subnet
 from juneau.model.tenant_trust import Tenancy
-from juneau.node.base.long_operation_steps import attempt, in_thread
+from juneau.node.base.step_failure_handling import attempt, in_thread
 from juneau.node.linux.nftables import Rules
 from juneau.node.workers import egress_rules, kernel_object_names, messages
 from juneau.node.workers.address_assignments import AddressAssignments

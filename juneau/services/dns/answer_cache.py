@@ -11,8 +11,8 @@ from typing import Final, TypeAlias
 
 from juneau.model.cluster import Vpc
 from juneau.model.ids import TenantId
+from juneau.services.dns.cluster_zone import Zone
 from juneau.services.dns.message import HEADER, U16
-from juneau.services.dns.zone import Zone
 
 NEVER: Final = math.inf
 """The expiry of answers from the cluster's own data. Compared with `is`, which saves reading the clock."""

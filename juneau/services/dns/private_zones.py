@@ -16,8 +16,8 @@ from typing import Final, NamedTuple
 from juneau.model.cluster import ClusterView, DnsRecord, DnsZone, Vpc, VpcEndpoint
 from juneau.model.dns_answer_source import DnsOrigin, OriginKind
 from juneau.services.dns import names
+from juneau.services.dns.cluster_zone import Node, answer_from, soa_of
 from juneau.services.dns.message import Answer, Rcode, Record, Type
-from juneau.services.dns.zone import Node, answer_from, soa_of
 
 log = logging.getLogger(__name__)
 

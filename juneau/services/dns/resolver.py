@@ -29,6 +29,7 @@ from juneau.services.dns.answer_cache import (
     NxdomainTemplates,
     TenantAnswers,
 )
+from juneau.services.dns.cluster_zone import Zone, any_answer
 from juneau.services.dns.forwarder import Count, Forwarder, with_qname
 from juneau.services.dns.message import (
     CLASS_IN,
@@ -58,7 +59,6 @@ from juneau.services.dns.settings import (
 from juneau.services.dns.statistics import Statistics
 from juneau.services.dns.upstream_cache import CacheHit, UpstreamConfig
 from juneau.services.dns.upstream_replies import Reply, build_from_reply, records_of
-from juneau.services.dns.zone import Zone, any_answer
 from juneau.services.metrics import Family
 
 MAX_CHAIN: Final = 10

@@ -10,8 +10,8 @@ from typing import Final
 
 from juneau.model.cluster import Vpc
 from juneau.services.dns import names
+from juneau.services.dns.cluster_zone import Node, Zone, answer_from
 from juneau.services.dns.message import Answer, Record, Type
-from juneau.services.dns.zone import Node, Zone, answer_from
 
 LOCAL_NETWORKS: Final = tuple(
     map(

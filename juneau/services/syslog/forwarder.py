@@ -13,7 +13,7 @@ from typing import Final
 
 from juneau.model.backoff import HEALTHY_S, RESTARTS
 from juneau.services.syslog.settings import SyslogSettings
-from juneau.services.syslog.sink import Connection
+from juneau.services.syslog.sink_connection import Connection
 
 log = logging.getLogger(__name__)
 

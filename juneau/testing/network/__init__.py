@@ -22,7 +22,7 @@ from juneau.testing.network.faults import (
 )
 from juneau.testing.network.hosts.host import Host
 from juneau.testing.network.hypothesis_fault_schedules import fault_schedules
-from juneau.testing.network.native.kernel_sockets import KernelSocketError, KernelSocketWarning
+from juneau.testing.network.native.real_socket_detector import KernelSocketError, KernelSocketWarning
 from juneau.testing.network.network import Network
 from juneau.testing.network.real_servers.upstream import RealServerError
 

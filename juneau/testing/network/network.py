@@ -15,8 +15,8 @@ from juneau.netstack.types import SECOND, Link, Misuse
 from juneau.testing.network.aio.loop_methods import NetworkLoop
 from juneau.testing.network.errors import Stuck
 from juneau.testing.network.hosts.host import Host
-from juneau.testing.network.native.kernel_sockets import Policy
 from juneau.testing.network.native.library_shims import LIBRARY_PATCHES
+from juneau.testing.network.native.real_socket_detector import Policy
 from juneau.testing.network.patching.python_versions import warn_if_untested
 from juneau.testing.network.scheduler.loop import CURRENT_BOOT, real_loop
 from juneau.testing.network.stdlib.install_shims import Environment

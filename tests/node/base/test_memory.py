@@ -14,8 +14,8 @@ from node_fakes import Three, node_of, view_of
 from waiting import until
 
 from bench.scale.fake_kernel import new_plane
-from juneau.node.base import garbage_collection
-from juneau.node.base.garbage_collection import (
+from juneau.node.base import python_gc_tuning
+from juneau.node.base.python_gc_tuning import (
     FIRST_CHECK_S,
     LAST_CHECK_S,
     MANY_CLOSED,
@@ -51,8 +51,8 @@ class Loop:
 def setup(monkeypatch):
     """A loop, its ClosedConnections, the number of memory blocks in use, and that number at each return."""
     loop, blocks, returned = Loop(), [1_000_000], []
-    monkeypatch.setattr(garbage_collection.sys, "getallocatedblocks", lambda: blocks[0])
-    monkeypatch.setattr(garbage_collection, "return_memory", lambda: returned.append(blocks[0]))
+    monkeypatch.setattr(python_gc_tuning.sys, "getallocatedblocks", lambda: blocks[0])
+    monkeypatch.setattr(python_gc_tuning, "return_memory", lambda: returned.append(blocks[0]))
     return loop, ClosedConnections(loop), blocks, returned
 
 
@@ -141,7 +141,7 @@ def test_collections_skip_objects_that_existed_before():
 
 async def test_the_timer_of_a_real_loop_returns_memory(setup, monkeypatch):
     _, _, blocks, returned = setup
-    monkeypatch.setattr(garbage_collection, "FIRST_CHECK_S", 0.001)
+    monkeypatch.setattr(python_gc_tuning, "FIRST_CHECK_S", 0.001)
     connections = ClosedConnections(asyncio.get_running_loop())
     close(connections, MANY_CLOSED)
     blocks[0] //= 2

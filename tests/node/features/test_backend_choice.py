@@ -9,7 +9,7 @@ import pytest
 from endpoint_objects import NODE, endpoint, ip, service, view_of
 
 from juneau.control.api import resources as res
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.model.cluster import ServicePort
 from juneau.model.ids import Protocol
 from juneau.node.features.registry import KINDS

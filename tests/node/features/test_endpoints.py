@@ -56,7 +56,7 @@ from juneau.node.features.tracked_lookup import Lookup
 from juneau.node.linux import host_link, host_network, node_port_rules
 from juneau.node.linux.host_link import HostLink
 from juneau.node.node import Node
-from juneau.node.observe import endpoint_traffic
+from juneau.node.observe import vpc_endpoint_traffic
 from juneau.packetplane import Backend, Nic, PlaneError
 from juneau.packetplane.types import HOST_LINK_ADDRESS, HOST_NAT_SOURCE
 
@@ -274,7 +274,7 @@ async def test_an_endpoint_that_found_a_full_map_can_be_put_again() -> None:
 async def test_an_endpoint_without_an_address_is_described_without_traffic() -> None:
     """It is not in the node's view."""
     async with node_of() as (node, _):
-        assert endpoint_traffic.summary(node, "pending") == {}
+        assert vpc_endpoint_traffic.summary(node, "pending") == {}
 
 
 # The host network

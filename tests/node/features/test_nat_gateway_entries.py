@@ -8,7 +8,7 @@ from node_fakes import view_of
 from recording_plane import RecordingPlane
 
 from juneau.control.api import resources as res
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.model.cluster import (
     ClusterView,
     EndpointSlice,

@@ -14,7 +14,7 @@ from recording_plane import RecordingPlane
 
 from juneau.control.api import resources as res
 from juneau.control.api.conversion.network_policies import policy_of
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.model import time_slices
 from juneau.model.netpol import class_grants
 from juneau.model.netpol.semantics import PolicyPod

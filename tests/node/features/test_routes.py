@@ -32,7 +32,7 @@ from juneau.node.node import Node
 from juneau.packetplane import PlaneError, RouteEntry, RouteType
 from juneau.packetplane.bpf import abi
 from juneau.services.dns import names
-from juneau.services.dns.zone import Zone
+from juneau.services.dns.cluster_zone import Zone
 
 SERVICES = IPv4Network("10.96.0.0/12")
 HOLE, WIDE, POOL = (IPv4Network(cidr) for cidr in ("10.99.0.0/24", "10.0.0.0/8", "10.80.255.0/28"))

@@ -16,7 +16,15 @@ from waiting import WAIT_TIMEOUT_S, until
 from juneau.node.features import node_port_dnat
 from juneau.node.features.node_port_dnat import Dnat
 from juneau.node.features.node_ports import BALANCER_PORTS, NodePortSpec, Port
-from juneau.node.linux import conntrack, host_link, netlink, nft_elements, nftables, node_port_rules, underlay
+from juneau.node.linux import (
+    conntrack,
+    host_link,
+    netlink_dumps,
+    nft_elements,
+    nftables,
+    node_port_rules,
+    underlay,
+)
 from juneau.node.linux.netns import run_inside
 
 pytestmark = pytest.mark.root
@@ -116,7 +124,7 @@ def work(monkeypatch):
     count(nftables.Rules, "write", lambda _: 1)
     count(nft_elements, "commit", lambda _, deleted, added: len(deleted) + len(added))
     count(conntrack, "entries", lambda *_: 1)
-    count(netlink, "nested", lambda _: 1)
+    count(netlink_dumps, "nested", lambda _: 1)
     return counted
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import Key, ObjectMeta, Pod, Service
 from juneau.control.store.interface import AlreadyExists
 from juneau.node.base.object_warnings import REPEAT_S, NodeEvents

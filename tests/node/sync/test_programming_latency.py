@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 from scraped_metrics import total
 
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import EndpointSlice, Key, Service
 from juneau.node.observe.metrics import written
 from juneau.node.sync import programming_latency

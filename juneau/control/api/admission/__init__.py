@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from juneau.control.api.admission import size_limits, tenancy
 from juneau.control.api.admission import warnings as admission_warnings
-from juneau.control.api.admission.network_policies import network_policy
+from juneau.control.api.admission.network_policy_limits import network_policy
 from juneau.control.api.admission.refusal import (
     Denied,
     Refusal,
@@ -24,7 +24,7 @@ from juneau.control.api.admission.refusal import (
     unusable,
 )
 from juneau.control.api.graph.deletion_protection import FINALIZER, live_root_owner, users
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.graph.references import PROTECTED
 from juneau.control.api.installation import Installation
 from juneau.control.api.manifest.manifest_errors import Manifest, ManifestError, Problem

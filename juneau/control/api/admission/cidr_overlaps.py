@@ -8,9 +8,9 @@ from itertools import product
 from typing import Final
 
 from juneau.control.api.admission.refusal import Refusal
-from juneau.control.api.graph import topology
+from juneau.control.api.graph import vpc_connectivity
 from juneau.control.api.graph.cidr_index import OwnedCidr
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.installation import Installation
 from juneau.control.api.resources import Key, Vpc
 from juneau.model import policy
@@ -31,13 +31,13 @@ def with_others(
 
     `counts`: selects the other CIDRs to consider; None: all.
     """
-    found = next(filter(counts, _conflicts(objects, new, topology.places(objects, new.vpc))), None)
+    found = next(filter(counts, _conflicts(objects, new, vpc_connectivity.places(objects, new.vpc))), None)
     if found is not None and found.vpc == new.vpc:
         cause = f"{what} {new.cidr} overlaps {found} of the same Vpc"
         yield Refusal(cause, "choose another range", (found.owner,))
     elif found is not None:
         where = f"of Vpc {found.vpc}, which is connected to Vpc {new.vpc}"
-        because = (found.owner, *topology.links(objects, new.vpc))
+        because = (found.owner, *vpc_connectivity.links(objects, new.vpc))
         yield Refusal(f"{what} {new.cidr} overlaps {found} {where}", "choose another range", because)
 
 
@@ -50,7 +50,7 @@ def between(
         for found in _conflicts(objects, own, places):
             if found.vpc != vpc:
                 cause = f"{own} of Vpc {vpc} overlaps {found} of Vpc {found.vpc}"
-                because = (own.owner, found.owner, *topology.links(objects, found.vpc))
+                because = (own.owner, found.owner, *vpc_connectivity.links(objects, found.vpc))
                 yield Refusal(cause, "Vpcs with the same addresses cannot be connected", because)
                 return
     yield from _hidden_services(objects, vpc, places, installation)
@@ -61,12 +61,12 @@ def with_services(objects: Objects, new: OwnedCidr, installation: Installation) 
     services = installation.service_cidr_at(new.cidr)
     if services is None:
         return
-    for place in topology.places(objects, new.vpc):
-        for vpc in topology.vpcs_at(objects, place):
+    for place in vpc_connectivity.places(objects, new.vpc):
+        for vpc in vpc_connectivity.vpcs_at(objects, place):
             if _calls_services(objects, vpc):
                 cause = f"spec.cidr {new.cidr} overlaps the Service CIDR {services}"
                 hint = f"Pods of Vpc {vpc} call Services there; take a range such as 10.80.0.0/24"
-                yield Refusal(cause, hint, (Key("Vpc", vpc), *topology.links(objects, new.vpc)))
+                yield Refusal(cause, hint, (Key("Vpc", vpc), *vpc_connectivity.links(objects, new.vpc)))
                 return
 
 
@@ -97,12 +97,18 @@ def _hidden_services(
     )
     if found is not None:
         cause = f"{found} of Vpc {found.vpc} would hide Services from Pods of Vpc {vpc}"
-        yield Refusal(cause, hint, (found.owner, Key("Vpc", vpc), *topology.links(objects, found.vpc)))
+        yield Refusal(
+            cause, hint, (found.owner, Key("Vpc", vpc), *vpc_connectivity.links(objects, found.vpc))
+        )
     elif own := subnet_in_services(objects, [Key("Vpc", vpc)], installation):
-        others = (other for place in places for other in topology.vpcs_at(objects, place) if other != vpc)
+        others = (
+            other for place in places for other in vpc_connectivity.vpcs_at(objects, place) if other != vpc
+        )
         if other := next((other for other in others if _calls_services(objects, other)), None):
             cause = f"{own} of Vpc {vpc} would hide Services from Pods of Vpc {other}"
-            yield Refusal(cause, hint, (own.owner, Key("Vpc", other), *topology.links(objects, other)))
+            yield Refusal(
+                cause, hint, (own.owner, Key("Vpc", other), *vpc_connectivity.links(objects, other))
+            )
 
 
 def _calls_services(objects: Objects, vpc: str) -> bool:

@@ -14,7 +14,7 @@ from itertools import chain, islice
 from typing import Final
 
 from juneau.control.api.admission.refusal import Refusal
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.installation import Installation
 from juneau.control.api.resources import Key, Node, Subnet
 from juneau.model.addressing import METADATA

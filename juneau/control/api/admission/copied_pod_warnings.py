@@ -15,7 +15,7 @@ from itertools import islice
 from typing import Final
 
 from juneau.control.api.admission.refusal import Refusal
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.installation import Installation
 from juneau.control.api.mutation import pod_config_files, pod_creation, probe_finder
 from juneau.control.api.resources import Pod, Subnet, Vpc

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 
 from juneau.control.api.admission import cidr_overlaps, private_dns, vpc_ingress
 from juneau.control.api.admission.refusal import Refusal, existing
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.installation import Installation
 from juneau.control.api.resources import (
     Key,

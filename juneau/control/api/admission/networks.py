@@ -16,9 +16,9 @@ from juneau.control.api.admission import (
     vpc_ingress,
 )
 from juneau.control.api.admission.refusal import Refusal
-from juneau.control.api.graph import topology
+from juneau.control.api.graph import vpc_connectivity
 from juneau.control.api.graph.cidr_index import OwnedCidr
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.installation import Installation
 from juneau.control.api.resources import POOL_PREFIX, SUBNET_PREFIX, Key, RouteTable, Subnet, Vpc, VpcEndpoint
 from juneau.model import policy
@@ -36,13 +36,13 @@ def vpc(objects: Objects, new: Vpc, old: Vpc | None, installation: Installation)
         cause = f"{table} of Vpc {table.spec.vpc} has the name that the main table of this Vpc needs"
         yield Refusal(cause, "choose another name for the Vpc", (table.key,))
     if policy.has_service_routing(new.spec) and not (old and policy.has_service_routing(old.spec)):
-        places = topology.places(objects, new.name)
+        places = vpc_connectivity.places(objects, new.name)
         if found := cidr_overlaps.subnet_in_services(objects, places, installation):
             cause = (
                 f"spec.service: {found} overlaps the Service CIDR {installation.service_cidr_at(found.cidr)}"
             )
             hint = "Pods could not reach both: leave spec.service out, or replace the Subnet"
-            yield Refusal(cause, hint, (found.owner, *topology.links(objects, new.name)))
+            yield Refusal(cause, hint, (found.owner, *vpc_connectivity.links(objects, new.name)))
     if old is None or new.spec.endpoint_pool != old.spec.endpoint_pool:
         cidrs = new.spec.endpoint_pool.cidrs if new.spec.endpoint_pool else ()
         yield from _pool(objects, new, cidrs, installation)

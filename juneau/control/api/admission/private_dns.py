@@ -7,7 +7,7 @@ from typing import Final
 
 from juneau.control.api.admission.refusal import Refusal, expressions
 from juneau.control.api.conversion import dns_name_conflicts
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.installation import Installation
 from juneau.control.api.resources import (
     DNSRecord,

@@ -11,9 +11,9 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from pydantic import BaseModel
 
-from juneau.control.api.admission.network_policies import within_limits
+from juneau.control.api.admission.network_policy_limits import within_limits
 from juneau.control.api.admission.refusal import Refusal
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import (
     ANNOTATION,
     DEFAULT_NAMESPACE,

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from juneau.control.api.admission.refusal import Refusal
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import Key, Namespace, Service, Vpc, VpcEndpoint
 from juneau.model import policy
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC

@@ -11,13 +11,13 @@ from juneau.control.api.admission import (
     cluster_cidrs,
     copied_pod_warnings,
     nat_gateways,
+    netpol_snat_warnings,
     service_warnings,
-    snat_selector_warnings,
     vpc_ingress,
 )
 from juneau.control.api.admission.refusal import Refusal, existing
 from juneau.control.api.conversion.network_policies import shortfalls
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.installation import Installation
 from juneau.control.api.mutation import probe_finder
 from juneau.control.api.mutation.pod_creation import subnet_of
@@ -58,7 +58,7 @@ def find(
             yield from vpc_ingress.ignored(made, objects.get(Vpc, made.vpc))
         case _, NetworkPolicy():
             yield from map(Refusal, shortfalls(made))
-            yield from snat_selector_warnings.unmatched_clients(objects, made)
+            yield from netpol_snat_warnings.unmatched_clients(objects, made)
         case _, Namespace() if made.subnet != (old.subnet if isinstance(old, Namespace) else ""):
             yield from _namespace(objects, made)
         case _, Subnet() if old is None and made.name != DEFAULT_SUBNET:

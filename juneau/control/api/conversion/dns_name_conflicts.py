@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterator
 from ipaddress import AddressValueError, IPv4Address
 
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import (
     MAX_ADDRESSES,
     RESERVED_DOMAINS,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.graph.references import PROTECTED, REFERENCES, Reference
 from juneau.control.api.resources import BY_KIND, GROUP, AllocationClaim, Key, Resource, is_namespaced
 

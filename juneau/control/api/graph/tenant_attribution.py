@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from juneau.control.api import resources as res
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.graph.references import targets
 from juneau.control.api.resources import Key, Resource
 from juneau.model.cluster import DEFAULT_VPC

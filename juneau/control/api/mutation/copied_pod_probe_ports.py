@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.mutation import probe_finder
 from juneau.control.api.resources import ANNOTATION, Container, Pod
 from juneau.model import probe_ports

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import ANNOTATION, Namespace, Resource, Service, Subnet
 from juneau.control.api.resources.core import VPC_OF_SUBNET
 from juneau.control.api.watch_selectors import VPC_LABEL, label_of

@@ -92,7 +92,7 @@ from juneau.control.api.resources.network_interface import (
     ServiceNATAttachmentStatus,
 )
 from juneau.control.api.resources.network_policy import NetworkPolicy
-from juneau.control.api.resources.routes import (
+from juneau.control.api.resources.routing_and_peering import (
     AUTOMATIC,
     ResolvedRoute,
     ResolvedTransitRoute,

@@ -1,7 +1,7 @@
 """Kubernetes' NetworkPolicy.
 
 These models take every value that an API server may have stored: one tenant's policy must not stop a node
-from reading the others. A lab checks the values in `admission/network_policies.py`.
+from reading the others. A lab checks the values in `admission/network_policy_limits.py`.
 """
 
 from __future__ import annotations

@@ -12,9 +12,9 @@ from juneau.control.api.resources import Key
 from juneau.model.cluster import ClusterView, Pod, Service
 from juneau.node.features.causes import Cause, Reason, services
 from juneau.services.dns import names
+from juneau.services.dns.cluster_zone import Zone
 from juneau.services.dns.message import Answer, Rcode, Type
 from juneau.services.dns.private_zones import PrivateNames
-from juneau.services.dns.zone import Zone
 
 _NDOTS: Final = 5
 _MOST_ALIASES: Final = 8

@@ -13,7 +13,7 @@ from juneau.model.netpol.rule_sets import RuleSets
 from juneau.model.netpol.semantics import Direction, Policy, PolicyFlow, PolicyPod
 from juneau.model.netpol.suggested_rule import ingress_rule
 from juneau.node.features.causes import WRONG_MAPS, Cause, Reason
-from juneau.node.features.causes.receivers import receivers_of
+from juneau.node.features.causes.destination_pods import receivers_of
 from juneau.node.features.causes.traced_packet import Stage, Step, TracedPacket
 
 _LISTED: Final = 5

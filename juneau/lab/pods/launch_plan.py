@@ -8,12 +8,12 @@ from hashlib import blake2b
 from ipaddress import IPv4Address
 from typing import Final
 
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.mutation.pod_creation import resolv_conf
 from juneau.control.api.resources import Pod
-from juneau.lab.pods import pod_spec
+from juneau.lab.pods import supported_pod_fields
 from juneau.lab.pods.env_and_files import InvalidReference, PodConfiguration, VolumeFile, expand
-from juneau.lab.pods.pod_spec import Container, LabPodSpec, Probe
+from juneau.lab.pods.supported_pod_fields import Container, LabPodSpec, Probe
 from juneau.model import probe_ports
 from juneau.model.cluster import DEFAULT_SUBNET
 
@@ -150,9 +150,11 @@ def _container(
     )
 
 
-def _mount(mount: pod_spec.LabVolumeMount, volume: pod_spec.Volume, env: Mapping[str, str]) -> Mount:
+def _mount(
+    mount: supported_pod_fields.LabVolumeMount, volume: supported_pod_fields.Volume, env: Mapping[str, str]
+) -> Mount:
     sub_path = mount.sub_path or expand(mount.sub_path_expr, env)
-    if not pod_spec.is_inside(sub_path):
+    if not supported_pod_fields.is_inside(sub_path):
         raise InvalidReference(f"subPathExpr {mount.sub_path_expr}: not inside the volume")
     has_files = any((volume.config_map, volume.secret, volume.downward_api, volume.projected))
     claim = volume.persistent_volume_claim
@@ -171,7 +173,7 @@ def _probe(
     if probe is None:
         return None
     if probe.exec is not None:
-        command = pod_spec.ExecAction(command=[expand(word, env) for word in probe.exec.command])
+        command = supported_pod_fields.ExecAction(command=[expand(word, env) for word in probe.exec.command])
         return probe.model_copy(update={"exec": command})
     for name, call in (("http_get", probe.http_get), ("tcp_socket", probe.tcp_socket)):
         if call is not None:

@@ -21,7 +21,7 @@ from juneau.control.api.resources import (
 from juneau.control.api.resources.core import NODE_PORTS
 from juneau.control.api.resources.network_interface import NAMESPACE_ALLOWED
 from juneau.control.store.api_requests import Connection
-from juneau.control.store.events import write_event
+from juneau.control.store.kubernetes_event_writer import write_event
 
 _PAUSE_S: Final = 1.0
 """While an object changes faster, only its last state is reported."""

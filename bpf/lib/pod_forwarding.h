@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: (GPL-2.0 OR BSD-2-Clause)
 /* Forwarding between Pods: switched inside a Subnet, routed between Subnets, also to those of other VPCs. */
-#ifndef JUNEAU_PODS_H
-#define JUNEAU_PODS_H
+#ifndef JUNEAU_POD_FORWARDING_H
+#define JUNEAU_POD_FORWARDING_H
 
 #include "frame_actions.h"
 #include "maps.h"

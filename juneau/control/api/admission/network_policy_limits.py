@@ -19,7 +19,7 @@ from juneau.control.api.conversion.policy_size import (
     excess,
     size_of,
 )
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources.meta import DNS_NAME
 from juneau.control.api.resources.network_policy import (
     EgressRule,

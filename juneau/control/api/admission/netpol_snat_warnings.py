@@ -12,7 +12,7 @@ from typing import Final
 
 from juneau.control.api.admission.refusal import Refusal
 from juneau.control.api.conversion.network_policies import policy_of
-from juneau.control.api.graph.objects import Objects
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import Namespace, NetworkInterface, NetworkPolicy, Subnet, Vpc
 from juneau.control.api.resources.network_policy import IngressRule, PolicySelector
 from juneau.model.cluster import DEFAULT_VPC
