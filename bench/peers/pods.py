@@ -26,7 +26,7 @@ from juneau.model import addressing
 from juneau.model.cluster import ClusterView, Machine, Pod, RouteTable, Subnet, Vpc
 from juneau.model.ids import TenantId
 from juneau.node.features.writer import MapWriter
-from juneau.node.linux import underlay
+from juneau.node.linux import underlay_firewall
 from juneau.node.linux.podinit import set_netns
 from juneau.packetplane import Nic, PlaneError, PlaneSettings
 from juneau.packetplane.plane import PacketPlane, cleanup
@@ -99,7 +99,7 @@ def _plane(node: Node, others: Sequence[Node]) -> Iterator[None]:
         try:
             plane = inside.submit(PacketPlane.open, settings).result()
             try:
-                inside.submit(underlay.rules(settings.tunnel_port, _NODES).write).result()
+                inside.submit(underlay_firewall.rules(settings.tunnel_port, _NODES).write).result()
                 inside.submit(asyncio.run, _program(plane, node, others)).result()
                 yield
             finally:

@@ -6,7 +6,7 @@
 #include "frame_actions.h"
 #include "maps.h"
 #include "packet.h"
-#include "quota.h"
+#include "flow_table_quota.h"
 
 #define SECOND 1000000000ull
 #define FLOW_FINS (FLOW_CLIENT_FIN | FLOW_BACKEND_FIN)

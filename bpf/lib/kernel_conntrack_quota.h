@@ -8,7 +8,7 @@
 #define JUNEAU_KERNEL_CONNTRACK_QUOTA_H
 
 #include "maps.h"
-#include "quota.h"
+#include "flow_table_quota.h"
 
 static __always_inline int is_ingress(const struct endpoint_flow *flow)
 {

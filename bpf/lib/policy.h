@@ -11,7 +11,7 @@
 #include "frame_actions.h"
 #include "maps.h"
 #include "packet.h"
-#include "quota.h"
+#include "flow_table_quota.h"
 #include "network_policy_rules.h"
 
 #define EPHEMERAL_PORT 32768 /* start of Linux's default ip_local_port_range */

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from juneau.cli.printers import Output, show
 from juneau.cli.terminal_output import aligned
-from juneau.control.api.discovery.printer_columns import rows
+from juneau.control.api.discovery.table_row_formatter import rows
 from juneau.control.store.informer import Informer
 
 if TYPE_CHECKING:

@@ -226,14 +226,14 @@ def _metrics_address(metrics: str) -> tuple[str, int] | None:
 
 def _mtu(address: str) -> int:
     """Return the largest packet that fits into the tunnel from `address`; "": there is no tunnel."""
-    from juneau.node.linux import underlay
+    from juneau.node.linux import underlay_firewall
     from juneau.packetplane import PlaneError, PlaneSettings
     from juneau.packetplane.tunnel import HEADER_BYTES
 
     if not address:
         return PlaneSettings().mtu
     try:
-        return underlay.mtu_at(IPv4Address(address)) - HEADER_BYTES
+        return underlay_firewall.mtu_at(IPv4Address(address)) - HEADER_BYTES
     except (PlaneError, AddressValueError) as error:
         fail(f"--address {address}: {error}", USAGE)
 

@@ -55,7 +55,7 @@ def show(found: Sequence[Resource], output: Output, *, as_list: bool, namespaces
 
 def _tables(found: Sequence[Resource], *, wide: bool, namespaces: bool) -> Iterator[str]:
     """Yield a table for each kind. If there are several, each name is prefixed with its kind."""
-    from juneau.control.api.discovery.printer_columns import rows
+    from juneau.control.api.discovery.table_row_formatter import rows
 
     groups = [(kind, list(group)) for kind, group in groupby(found, type)]
     for kind, group in groups:

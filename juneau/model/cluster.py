@@ -10,9 +10,9 @@ from operator import attrgetter
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar, get_args
 
 from juneau.deprecated import forward
+from juneau.model.cidr_set import AddressRanges
 from juneau.model.ids import Mac, Protocol, TenantId
 from juneau.model.index import Groups, Index, Named, name_of
-from juneau.model.ip_ranges import AddressRanges
 from juneau.model.tenant_trust import TRUSTING, Tenancy
 
 CLUSTER_DOMAIN: Final = "cluster.local"

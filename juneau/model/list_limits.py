@@ -28,7 +28,7 @@ SERVICE_PORTS: Final = 2_000
 SOURCE_RANGES: Final = 1_000
 
 POLICY_ITEMS: Final = 5_000
-"""In all lists and maps of a NetworkPolicy together. See `control/api/conversion/policy_size.py`."""
+"""In all lists and maps of a NetworkPolicy together. See `control/api/conversion/network_policy_size.py`."""
 POLICY_EXCEPTIONS: Final = 1_000
 POLICY_SELECTORS: Final = 512
 POLICY_PAIRS: Final = 16_384

@@ -24,10 +24,10 @@ from juneau.netstack.types import Endpoint, Link, TxPacket
 from juneau.packetplane import tc_filters, tunnel
 from juneau.packetplane.background import BackgroundJob
 from juneau.packetplane.bpf import abi, bpffs, loader
-from juneau.packetplane.flows import expired_flow_gc, idle_connection_reset, wakeup_segment
-from juneau.packetplane.flows.endpoint_flow_gc import EndpointFlowCollector
-from juneau.packetplane.flows.idle_connection_reset import IdleClientWaker
+from juneau.packetplane.flows import expired_flow_gc, removed_backend_reset, wakeup_segment
 from juneau.packetplane.flows.policy_flow_gc import PolicyFlowCollector
+from juneau.packetplane.flows.removed_backend_reset import IdleClientWaker
+from juneau.packetplane.flows.vpc_endpoint_flow_gc import EndpointFlowCollector
 from juneau.packetplane.io.dispatcher import Dispatcher, Receiver
 from juneau.packetplane.io.reader import TapReader
 from juneau.packetplane.io.sender import Sender
@@ -96,7 +96,7 @@ class PacketPlane:
         self._background = (
             BackgroundJob(self._upkeep.begin, expired_flow_gc.SHARE),
             BackgroundJob(self._policy_upkeep.begin, expired_flow_gc.SHARE),
-            BackgroundJob(self._wakeups.begin, idle_connection_reset.SHARE),
+            BackgroundJob(self._wakeups.begin, removed_backend_reset.SHARE),
         )
         self._reader = TapReader(tap, self._dispatcher, settings, self.counters, self._use_tap)
         self._use_tap(tap)

@@ -36,12 +36,12 @@ from juneau.services import (
     StreamHandler,
     VirtualService,
 )
-from juneau.services.runtime import registry, serve_tasks, service_host
+from juneau.services.runtime import per_vpc_serve_tasks, registry, service_host
 from juneau.services.runtime.asyncio_servers import ServiceLoop
 from juneau.testing.handler_checks import OUTLIVED_S, ServiceDefect, defect, watch
 from juneau.testing.network import Host, Network
 from juneau.testing.network.aio.loop_methods import NetworkLoop
-from juneau.testing.network.hosts.resolver import Resolver
+from juneau.testing.network.hosts.getaddrinfo import Resolver
 from juneau.testing.network.scheduler.deterministic_task_hashes import describe
 from juneau.testing.network.scheduler.loop import CURRENT_BOOT
 
@@ -52,7 +52,7 @@ CIDR: Final = "10.80.0.0/24"
 FIRST_POD: Final = 10
 """Position of the first Pod's address in its Subnet."""
 FIRST_VNI: Final = 100
-LOGS: Final = service_host.log, serve_tasks.log, registry.log
+LOGS: Final = service_host.log, per_vpc_serve_tasks.log, registry.log
 """The loggers to which a node reports errors of services."""
 
 

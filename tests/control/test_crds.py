@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 
 from juneau.cli.main import app
 from juneau.control.api.discovery.crds import CUSTOM_KINDS, crd, files, schema
-from juneau.control.api.discovery.printer_columns import STEP
+from juneau.control.api.discovery.table_row_formatter import STEP
 from juneau.control.api.resources import CustomResource, Subnet, Vpc, VpcEndpoint
 
 DEPLOYED = Path(__file__).parents[2] / "deploy/chart/definitions"

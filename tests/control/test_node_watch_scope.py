@@ -18,7 +18,7 @@ from bench.scale import cluster_objects
 from bench.scale.fake_kernel import fake_kernel, new_plane
 from juneau.control.api import resources as res
 from juneau.control.api.watch_selectors import VPC_LABEL, Selector
-from juneau.control.store.api_errors import to_error
+from juneau.control.store.status_error_conversion import to_error
 from juneau.node.node import Node
 from juneau.node.sync import reconciler
 

@@ -4,7 +4,7 @@ import pytest
 from large_policies import exceptions, nested_blocks, ports, resource, selectors
 
 from juneau.control.api.admission.network_policy_limits import network_policy, within_limits
-from juneau.control.api.conversion.policy_size import NAMESPACE_POLICIES
+from juneau.control.api.conversion.network_policy_size import NAMESPACE_POLICIES
 from juneau.control.api.graph.object_index import Objects
 
 

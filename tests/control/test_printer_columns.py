@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from juneau.control.api.discovery.printer_columns import rows, values
+from juneau.control.api.discovery.table_row_formatter import rows, values
 from juneau.control.api.resources import (
     BY_KIND,
     AllocationClaim,
@@ -95,7 +95,7 @@ def test_cells(resource: Resource, cells: tuple[str, ...]):
 )
 def test_ages(monkeypatch: pytest.MonkeyPatch, seconds: int, text: str):
     moment = now()
-    monkeypatch.setattr("juneau.control.api.discovery.printer_columns.now", lambda: moment)
+    monkeypatch.setattr("juneau.control.api.discovery.table_row_formatter.now", lambda: moment)
     pod = make(Pod, metadata={"creationTimestamp": moment - timedelta(seconds=seconds)})
     assert rows(Pod, [pod])[1][3] == text
 

@@ -13,7 +13,7 @@ from juneau.model.ids import Protocol
 from juneau.model.interruptible_work import finish
 from juneau.model.netpol.compiled_policy_parts import Layer, PolicyPart
 from juneau.model.netpol.peer_classes import peer_key_of
-from juneau.model.netpol.rule_sets import RuleSets
+from juneau.model.netpol.rule_set_compiler import RuleSets
 from juneau.model.netpol.semantics import (
     NAME_LABEL,
     Direction,

@@ -29,7 +29,7 @@ from juneau.model.cluster import ClusterView, Subnet, Vpc
 from juneau.model.ids import Mac, TenantId
 from juneau.netstack.types import Endpoint
 from juneau.node.node import Node
-from juneau.node.observe import aggregated_node_stats, client, connections, metrics
+from juneau.node.observe import client, connections, metrics, service_and_failure_stats
 from juneau.node.observe.control_socket import ControlSocket
 from juneau.node.observe.health import Health
 from juneau.packetplane import Nic, PlaneError, RouteType, tc_filters
@@ -405,7 +405,7 @@ async def test_a_thousand_subnets_are_aggregated_in_short_time_slices(maps: Maps
         connect_often(node, 1, 1000)
         with yields_to_loop("turn.diagnostics", 10):
             text = await metrics.text(node, Health(node))
-            tables = Counter([table async for table, _ in aggregated_node_stats.page(node, Health(node))])
+            tables = Counter([table async for table, _ in service_and_failure_stats.page(node, Health(node))])
         assert text.count(b'event="bound"') == 1000
         assert (tables["subnets"], tables["services"], tables["connections"]) == (1000, 1000, 50)
 

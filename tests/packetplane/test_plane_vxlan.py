@@ -19,7 +19,7 @@ from plane_harness import PlaneHarness, Pod, run, within, world
 from juneau.model import cluster as model
 from juneau.model.ids import DEFAULT_VPC_ID, Protocol, TenantId
 from juneau.node.features.node_ports import NodePortSpec, NodePortVpc, Port
-from juneau.node.linux import node_port_rules, underlay
+from juneau.node.linux import node_port_rules, underlay_firewall
 from juneau.node.linux.podinit import set_netns
 from juneau.packetplane import (
     PlaneSettings,
@@ -57,7 +57,7 @@ class Node:
         self.world: PlaneHarness = self.do(
             lambda: self._worlds.enter_context(world(netns, tunnel_name="jt-tunnel"))
         )
-        self.do(underlay.rules(PlaneSettings().tunnel_port, NODES).write)
+        self.do(underlay_firewall.rules(PlaneSettings().tunnel_port, NODES).write)
         self.subnets = {
             tenant: self.world.subnet(tenant, at, nat_source=nat_source if tenant == PROVIDER else "")
             for tenant, at in TENANTS.items()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final, TypeAlias
 
-from juneau.cli.kubectl import legacy_status_parser, system_pod_checks
+from juneau.cli.kubectl import legacy_reason_codes, system_pod_checks
 from juneau.cli.kubectl.cluster_client import Cluster, Forbidden
 from juneau.cli.kubectl.findings_report import Finding
 from juneau.control.api import resources as res
@@ -78,7 +78,7 @@ def awaited_by_route(cluster: Cluster, table: AnyTable, route: AnyRoute) -> Key 
     """Return the object whose conditions say why a route drops packets."""
     match route.reason, route, table:
         case "", _, _:
-            return legacy_status_parser.awaited_by_route(route.message)
+            return legacy_reason_codes.awaited_by_route(route.message)
         case "SubnetNotReady", ResolvedRoute(subnet=name), _:
             return Key("Subnet", name)
         case "VpcPeeringNotReady", ResolvedRoute(via=via), _:

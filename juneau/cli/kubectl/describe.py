@@ -22,7 +22,7 @@ from juneau.control.api import generated_names
 from juneau.control.api import resources as res
 from juneau.control.api.admission.tenancy import of_service
 from juneau.control.api.conversion.vpcs_and_services import service_of, vpc_of
-from juneau.control.api.discovery.printer_columns import rows
+from juneau.control.api.discovery.table_row_formatter import rows
 from juneau.control.api.graph.references import REFERENCES
 from juneau.control.api.installation import SERVICE_CIDR_HINT
 from juneau.control.api.ipam.pod_cidr_coverage import POD_CIDR_HINT

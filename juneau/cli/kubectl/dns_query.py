@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from dnslib import QTYPE, DNSRecord
 
-from juneau.cli.kubectl import condition_findings, legacy_status_parser, object_checks
+from juneau.cli.kubectl import condition_findings, legacy_reason_codes, object_checks
 from juneau.cli.kubectl.cluster_client import Cluster
 from juneau.cli.kubectl.findings_report import Fact, Finding
 from juneau.control.api import resources as res
@@ -55,7 +55,7 @@ def resolve(cluster: Cluster, pod: Pod, name: str, qtype: int = QTYPE.A) -> DnsR
         for full, found in zip(group, replies, strict=True):
             records = DNSRecord.parse(bytes.fromhex(found["message"])).rr
             origins = [DnsOrigin(o["kind"], o["text"], o["zone"]) for o in found.get("origins", ())]
-            origins = origins or legacy_status_parser.dns_origins(found["source"])
+            origins = origins or legacy_reason_codes.dns_origins(found["source"])
             answers[full] = DnsResult(full, found["rcode"], found["source"], records, origins)
             if answers[full].has(qtype):
                 return answers[full]

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from juneau.cli.kubectl import (
     condition_findings,
-    legacy_status_parser,
+    legacy_reason_codes,
     pod_checks,
     service_checks,
     system_pod_checks,
@@ -71,7 +71,7 @@ def _awaited_by_blackhole(
 ) -> res.Key | None:
     """Return the object that a route waits for, if that route drops the traced packet or its reply."""
     if not traced.get("reason"):
-        return legacy_status_parser.awaited_by_route(f"{traced['cause']}: {traced['advice']}")
+        return legacy_reason_codes.awaited_by_route(f"{traced['cause']}: {traced['advice']}")
     table = _about(cluster, traced) if traced["reason"] == Reason.BLACKHOLE else None
     if isinstance(table, condition_findings.AnyTable):
         for address in map(IPv4Address, addresses):

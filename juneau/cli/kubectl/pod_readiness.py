@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
-from juneau.control.api.discovery.printer_columns import values
+from juneau.control.api.discovery.table_row_formatter import values
 from juneau.control.api.resources import Pod
 
 _REASONS: Final = (

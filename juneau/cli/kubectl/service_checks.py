@@ -6,10 +6,10 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from juneau.cli.kubectl import condition_findings, pod_checks, service_exposure, system_pod_checks
+from juneau.cli.kubectl.annotation_typos import SIMILAR, mistakes, similarity
 from juneau.cli.kubectl.cluster_client import Cluster
 from juneau.cli.kubectl.findings_report import Finding
 from juneau.cli.kubectl.pod_readiness import containers, has_ended, state
-from juneau.cli.kubectl.typo_hints import SIMILAR, mistakes, similarity
 from juneau.control.api import resources as res
 from juneau.control.api.admission import vpc_ingress
 from juneau.control.api.manifest.manifest_errors import did_you_mean

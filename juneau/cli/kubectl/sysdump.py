@@ -15,7 +15,7 @@ from zipfile import ZIP_DEFLATED, ZipFile
 from juneau import __version__
 from juneau.cli.kubectl import describe
 from juneau.cli.kubectl.cluster_client import DAEMON, SYSTEM, Cluster, ClusterError, for_each, full_name
-from juneau.control.api.discovery.printer_columns import values
+from juneau.control.api.discovery.table_row_formatter import values
 from juneau.control.api.resources import ALL, ANNOTATION, API_VERSION, Pod, Resource
 
 _LEFT_OUT: Final = "<left out>"

@@ -1,4 +1,4 @@
-// The status page. juneau/node/observe/aggregated_node_stats.py sends counters; this file computes and draws rates.
+// The status page. juneau/node/observe/service_and_failure_stats.py sends counters; this file computes and draws rates.
 // Names and errors may come from tenants and from other people's services: they are only ever used as text.
 
 const INTERVAL_MS = 1000;

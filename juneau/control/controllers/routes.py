@@ -10,7 +10,7 @@ from itertools import accumulate, chain
 from typing import Any, Final, NamedTuple
 
 from juneau.control.api import generated_names
-from juneau.control.api.admission import api_server_access, nat_gateways
+from juneau.control.api.admission import nat_gateways, vpc_api_server_address
 from juneau.control.api.graph import vpc_connectivity
 from juneau.control.api.resources import (
     AUTOMATIC,
@@ -140,8 +140,10 @@ class RouteTableController(Controller[RouteTable]):
 
     def _automatic(self, vpc: Vpc) -> Iterator[ResolvedRoute]:
         cidrs = self.installation.service_cidrs if policy.has_service_routing(vpc.spec) else []
-        if vpc.spec.api_server and not any(api_server_access.hidden(self.objects, vpc, self.installation)):
-            address = api_server_access.address(self.objects, self.installation)
+        if vpc.spec.api_server and not any(
+            vpc_api_server_address.hidden(self.objects, vpc, self.installation)
+        ):
+            address = vpc_api_server_address.address(self.objects, self.installation)
             cidrs += [] if any(address in cidr for cidr in cidrs) else [IPv4Network(address)]
         for cidr in cidrs:
             yield _route(cidr, Via(type="service"))

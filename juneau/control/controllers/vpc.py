@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from juneau.control.api import generated_names
-from juneau.control.api.admission import api_server_access, tenancy
+from juneau.control.api.admission import tenancy, vpc_api_server_address
 from juneau.control.api.graph.deletion_protection import users
 from juneau.control.api.ipam.pool_allocation_order import PoolValues, endpoint_range
 from juneau.control.api.resources import (
@@ -71,11 +71,11 @@ class VpcController(Controller[Vpc]):
         )
 
     def _api_server(self, vpc: Vpc) -> Condition:
-        for found in api_server_access.hidden(self.objects, vpc, self.installation):
+        for found in vpc_api_server_address.hidden(self.objects, vpc, self.installation):
             return condition(_API_SERVER, False, "AddressInUse", found.message)
-        service = self.objects.at(api_server_access.SERVICE)
+        service = self.objects.at(vpc_api_server_address.SERVICE)
         if not isinstance(service, Service) or not service.has_cluster_ip:
-            text = f"{api_server_access.SERVICE} does not exist, or has no IPv4 ClusterIP"
+            text = f"{vpc_api_server_address.SERVICE} does not exist, or has no IPv4 ClusterIP"
             return condition(_API_SERVER, False, "ServiceNotFound", text)
         return condition(_API_SERVER, True, "Routed", f"Pods call it at {service.spec.cluster_ip}")
 

@@ -22,7 +22,7 @@ from juneau.control.api.resources import (
     Vpc,
     VpcEndpoint,
 )
-from juneau.control.controllers import ingress_service
+from juneau.control.controllers import vpc_endpoint_ingress_service
 from juneau.control.controllers.base import (
     Controller,
     TryAgain,
@@ -121,7 +121,7 @@ class VpcEndpointController(Controller[VpcEndpoint]):
             whose = "".join(f" of {owner.kind} {owner.name}" for owner in found.owners[:1])
             return condition(_INGRESS, False, "NameTaken", f"{key}{whose} exists already: delete one of them")
         try:
-            await self._keep(endpoint, *ingress_service.objects(endpoint, service, address))
+            await self._keep(endpoint, *vpc_endpoint_ingress_service.objects(endpoint, service, address))
         except Refused as error:  # by a quota, for example; the endpoint itself works
             await self._keep(endpoint)
             return condition(_INGRESS, False, "Refused", str(error))
@@ -132,9 +132,12 @@ class VpcEndpointController(Controller[VpcEndpoint]):
         for each in wanted:
             if self.objects.at(each.key) is None:
                 await self._create(each)
-        contents = [ingress_service.content(each) for each in wanted]
+        contents = [vpc_endpoint_ingress_service.content(each) for each in wanted]
         for found in self.objects.owned(endpoint.metadata.uid):
-            if isinstance(found, Service | EndpointSlice) and ingress_service.content(found) not in contents:
+            if (
+                isinstance(found, Service | EndpointSlice)
+                and vpc_endpoint_ingress_service.content(found) not in contents
+            ):
                 await self.disown(found)
 
     def _taken_names(self, endpoint: VpcEndpoint) -> str:

@@ -13,8 +13,8 @@ from typing import Any, Final, Self
 from aiohttp import ClientError, ClientResponse, ClientSession, ClientTimeout, StreamReader, UnixConnector
 
 from juneau.control.store import nonblocking_decoding
-from juneau.control.store.api_errors import to_error
 from juneau.control.store.interface import Busy, StoreError, Unavailable, on_watch_open
+from juneau.control.store.status_error_conversion import to_error
 
 APPLY: Final = "application/apply-patch+yaml"
 """The type of a server-side apply. JSON is YAML, too."""

@@ -12,9 +12,9 @@ from pydantic import ValidationError
 from juneau.control.api.resources import BuiltinResource, R, Resource
 from juneau.control.api.watch_selectors import EVERYTHING, Selector
 from juneau.control.store import nonblocking_decoding, paths
-from juneau.control.store.api_errors import to_error
 from juneau.control.store.api_requests import APPLY, JSON, MERGE, ONLY_METADATA, Connection
 from juneau.control.store.interface import Event, Expired, Listing, StoreError, Versions
+from juneau.control.store.status_error_conversion import to_error
 
 log = logging.getLogger(__name__)
 

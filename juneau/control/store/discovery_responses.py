@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from itertools import groupby
 from typing import Any, Final
 
-from juneau.control.api.discovery.printer_columns import rows
+from juneau.control.api.discovery.table_row_formatter import rows
 from juneau.control.api.resources import ALL, Resource
 from juneau.control.store import paths
 

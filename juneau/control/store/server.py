@@ -19,12 +19,12 @@ from pydantic import ValidationError
 from juneau.control.api.admission import Refusal
 from juneau.control.api.resources import LAB_KINDS, R, Resource, Secret
 from juneau.control.store import paths
-from juneau.control.store.api_errors import from_error, status
 from juneau.control.store.api_requests import APPLY
 from juneau.control.store.discovery_responses import discovery, table
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.control.store.interface import BadRequest, Conflict, Event, Refused, StoreError
 from juneau.control.store.root_only_listener import listen
+from juneau.control.store.status_error_conversion import from_error, status
 
 _MAX_BODY: Final = 3 << 20
 _ENCODED: Final = 2048

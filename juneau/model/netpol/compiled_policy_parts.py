@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Final, NamedTuple
 
-from juneau.model.netpol.grants import Grants
+from juneau.model.netpol.allow_rule_compiler import Grants
 from juneau.model.netpol.peer_classes import PeerGroup
 from juneau.model.netpol.semantics import Direction, Policy, PolicyPod
 

@@ -1,4 +1,4 @@
-"""Blocks NATGateway egress to the addresses of all nodes. `nat_gateways.py` writes the rest of this table."""
+"""Blocks NATGateway egress to the addresses of all nodes. `nat_gateway_allowlists.py` writes other CIDRs."""
 
 from __future__ import annotations
 

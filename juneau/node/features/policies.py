@@ -1,4 +1,4 @@
-"""Compiles NetworkPolicies with `model.netpol.rule_sets`, and writes the result into the BPF maps."""
+"""Compiles NetworkPolicies with `model.netpol.rule_set_compiler`, and writes the result into the BPF maps."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from juneau.model.index import Groups, Named
 from juneau.model.interruptible_work import Steps
 from juneau.model.netpol.compiled_policy_parts import Layer, PolicyChanges, PolicyPart
 from juneau.model.netpol.peer_classes import peer_key_of, split_peer_key
-from juneau.model.netpol.rule_sets import RuleSets
+from juneau.model.netpol.rule_set_compiler import RuleSets
 from juneau.model.netpol.semantics import Direction, Policy, PolicyPod, dns_server
 from juneau.model.time_slices import run_paced
 from juneau.node.features.base import Feature, FeatureContext, Kind

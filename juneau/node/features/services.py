@@ -28,7 +28,7 @@ from juneau.node.features.base import Feature, FeatureContext, Kind
 from juneau.node.features.causes import WRONG_MAPS, Cause, Reason
 from juneau.node.features.causes.services import key_of, no_backend
 from juneau.node.features.causes.traced_packet import Stage, Step, TracedPacket
-from juneau.node.features.remote_nodes import not_connected
+from juneau.node.features.nodes_and_neighbours import not_connected
 from juneau.node.features.tracked_lookup import Lookup
 from juneau.packetplane import (
     Backend,

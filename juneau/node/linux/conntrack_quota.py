@@ -17,7 +17,7 @@ from juneau.node.linux.host_link import GATEWAY_SOURCE
 from juneau.node.linux.netns import run_inside
 from juneau.packetplane import PlaneError
 from juneau.packetplane.bpf.abi import ConntrackKey
-from juneau.packetplane.flows.conntrack_gc import SWEEP_BATCH, ConntrackSweep
+from juneau.packetplane.flows.kernel_conntrack_gc import SWEEP_BATCH, ConntrackSweep
 from juneau.packetplane.plane import PacketPlane
 from juneau.packetplane.types import HOST_NAT_SOURCE
 

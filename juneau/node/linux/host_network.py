@@ -18,7 +18,7 @@ from juneau.node.linux import (
     node_address_sets,
     node_port_rules,
     probe_routes,
-    underlay,
+    underlay_firewall,
 )
 from juneau.node.linux.host_link import HostLink
 from juneau.node.linux.netns import run_inside
@@ -132,7 +132,7 @@ class HostNetwork:
     async def _write_nodes(self, changes: list[node_address_sets.Change]) -> bool:
         """Return False if that fails, as it does after another program has changed the sets."""
         if not self._plane.settings.tunnel_name:
-            changes = [each for each in changes if each.element.set != underlay.NODES]
+            changes = [each for each in changes if each.element.set != underlay_firewall.NODES]
         try:
             if changes:
                 await self._in_host_netns(partial(node_address_sets.write, changes))
@@ -240,7 +240,7 @@ class HostNetwork:
             return host_link.RULES
         rules = host_link.RULES + probe_routes.RULES + nat_gateway_rules.rules(self._blocked, self._nodes.all)
         if settings.tunnel_name:
-            rules += underlay.rules(settings.tunnel_port, self._nodes.tunnel)
+            rules += underlay_firewall.rules(settings.tunnel_port, self._nodes.tunnel)
         return rules
 
     async def _in_host_netns(self, work: Callable[[], _T]) -> _T:

@@ -8,7 +8,7 @@ from ipaddress import IPv4Address
 from typing import NamedTuple
 
 from juneau.model.cluster import Machine
-from juneau.node.linux import nat_gateway_rules, nft_elements, underlay
+from juneau.node.linux import nat_gateway_rules, nft_elements, underlay_firewall
 from juneau.node.linux.host_link import TABLE
 from juneau.node.linux.nft_elements import Element
 
@@ -35,7 +35,7 @@ class NodeSets:
             self._machines[name] = new
         before, after = old.addresses if old else (), new.addresses if new else ()
         return [
-            *_exchange(underlay.NODES, self.tunnel, before[:1], after[:1]),
+            *_exchange(underlay_firewall.NODES, self.tunnel, before[:1], after[:1]),
             *_exchange(nat_gateway_rules.NODES, self.all, before, after),
         ]
 

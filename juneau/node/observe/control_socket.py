@@ -20,7 +20,7 @@ from juneau.model.ids import protocol_name
 from juneau.model.time_slices import paced_by_count
 from juneau.node.base import python_gc_tuning
 from juneau.node.node import Node
-from juneau.node.observe import aggregated_node_stats, connections, denials, metrics, vpc_endpoint_traffic
+from juneau.node.observe import connections, denials, metrics, service_and_failure_stats, vpc_endpoint_traffic
 from juneau.node.observe.capture import Captures
 from juneau.node.observe.counter_aggregation import count
 from juneau.node.observe.health import Checks, Health
@@ -105,7 +105,7 @@ class ControlSocket:
         return {
             "node": self._node.status,
             "services": self.services,
-            "overview": lambda: aggregated_node_stats.page(self._node, self._health),
+            "overview": lambda: service_and_failure_stats.page(self._node, self._health),
             "progress": self._progress,
             "drops": self.drops,
             "denials": lambda: denials.rows(self._node),
@@ -144,7 +144,7 @@ class ControlSocket:
         }
 
     async def services(self) -> list[dict[str, Any]]:
-        return await aggregated_node_stats.services(self._node, await count(self._node))
+        return await service_and_failure_stats.services(self._node, await count(self._node))
 
     async def flows(self, endpoint: str = "") -> list[dict[str, Any]]:
         """The latest flows to services, or to a VpcEndpoint. Reads the map in a thread: a Pod can fill it,
@@ -204,5 +204,5 @@ async def _array(elements: deque[bytes]) -> AsyncIterator[bytes]:
 
 
 def _names(node: Node, subnet_id: int) -> dict[str, str]:
-    vpc, subnet = aggregated_node_stats.names(node.view, subnet_id)
+    vpc, subnet = service_and_failure_stats.names(node.view, subnet_id)
     return {"vpc": vpc, "subnet": subnet}

@@ -16,7 +16,7 @@ from juneau import __version__
 from juneau.model.cluster import ClusterView
 from juneau.model.time_slices import paced_by_count
 from juneau.node.node import Node
-from juneau.node.observe import aggregated_node_stats, vpc_endpoint_traffic
+from juneau.node.observe import service_and_failure_stats, vpc_endpoint_traffic
 from juneau.node.observe.counter_aggregation import NodeCounters, count
 from juneau.node.observe.health import Health
 from juneau.services.metrics import Family, Histogram
@@ -75,15 +75,15 @@ async def _of_events(view: ClusterView, counted: NodeCounters) -> AsyncIterator[
     yield Family("stack_events_total", "Packets and events of a VPC's stack.", ("vpc", "event"), stacks)
     services: Counter[tuple[str, ...]] = Counter()
     async for (tenant, service), events in paced_by_count(counted.services.items()):
-        place = aggregated_node_stats.names(view, tenant.subnet_id)
+        place = service_and_failure_stats.names(view, tenant.subnet_id)
         for event, number in events.items():
             services[*place, service, event] += number
     yield Family(
         "service_events_total", "Events of services.", ("vpc", "subnet", "service", "event"), services
     )
-    failures = await aggregated_node_stats.failures(view, counted)
+    failures = await service_and_failure_stats.failures(view, counted)
     yield Family(
-        "failures_total", "Drops, refusals and errors.", aggregated_node_stats.Failure._fields, failures
+        "failures_total", "Drops, refusals and errors.", service_and_failure_stats.Failure._fields, failures
     )
 
 
@@ -91,10 +91,10 @@ async def _sums(view: ClusterView, counted: NodeCounters) -> AsyncIterator[Famil
     sums = {name: dict[tuple[str, ...], int]() for name in _SUMS}
     requests, labels = {}, ("vpc", "subnet", "service")
     async for (tenant, service), events in paced_by_count(counted.services.items()):
-        vpc, subnet = aggregated_node_stats.names(view, tenant.subnet_id)
-        if not subnet or events.keys().isdisjoint(aggregated_node_stats.ARRIVALS):
+        vpc, subnet = service_and_failure_stats.names(view, tenant.subnet_id)
+        if not subnet or events.keys().isdisjoint(service_and_failure_stats.ARRIVALS):
             continue  # most Subnets have no Pod on this node
-        requests[vpc, subnet, service] = aggregated_node_stats.requests(service, events)
+        requests[vpc, subnet, service] = service_and_failure_stats.requests(service, events)
         for name, (_, parts) in _SUMS.items():
             if service == "dns" or not name.startswith("dns_"):
                 sums[name][vpc, subnet, service] = sum(events.get(part, 0) for part in parts)
@@ -105,7 +105,7 @@ async def _sums(view: ClusterView, counted: NodeCounters) -> AsyncIterator[Famil
 
 async def _of_services(node: Node, counted: NodeCounters) -> AsyncIterator[Family]:
     subnets, opened = Counter[tuple[str, ...]](), Counter[tuple[str, ...]]()
-    async for row in paced_by_count(await aggregated_node_stats.services(node, counted)):
+    async for row in paced_by_count(await service_and_failure_stats.services(node, counted)):
         subnets[row["service"], "bound"] += not row["error"]
         subnets[row["service"], "failed"] += bool(row["error"])
         opened[row["vpc"], row["service"]] += row["connections"]

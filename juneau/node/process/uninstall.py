@@ -12,7 +12,7 @@ from juneau.node.cni.container_records import IFNAME_PREFIX
 from juneau.node.cni.settings import CniSettings
 from juneau.node.linux import host_link, node_port_rules, probe_routes, veth
 from juneau.node.observe.client import NodeError
-from juneau.node.workers import cleanup as workers
+from juneau.node.workers import kernel_leftover_cleanup as workers
 from juneau.packetplane.io import tap
 from juneau.packetplane.plane import cleanup
 from juneau.packetplane.types import PlaneSettings

@@ -8,11 +8,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Final
 
+from juneau.model.netpol.allow_rule_compiler import AddressGrants
 from juneau.model.netpol.compiled_policy_parts import Layer, PolicyPart
-from juneau.model.netpol.grants import AddressGrants
 from juneau.model.netpol.peer_classes import split_peer_key
 from juneau.model.netpol.port_sets import ALL_PORTS, PortSet, cut
-from juneau.model.netpol.rule_sets import RuleSets
+from juneau.model.netpol.rule_set_compiler import RuleSets
 from juneau.model.netpol.semantics import Direction
 from juneau.packetplane.bpf import abi, abi_policy
 from juneau.packetplane.maps.map_entries import MapEntry

@@ -33,8 +33,8 @@ from juneau.services.framework import (
 )
 from juneau.services.runtime.asyncio_servers import OpenServers
 from juneau.services.runtime.per_subnet_settings import SettingsReader
+from juneau.services.runtime.per_vpc_serve_tasks import ServeTask
 from juneau.services.runtime.registry import Binding, Registry, ServerBinding
-from juneau.services.runtime.serve_tasks import ServeTask
 
 if TYPE_CHECKING:
     from juneau.model.virtual_service_settings import ServiceSettings

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from juneau.netstack.types import MILLISECOND, Misuse
-from juneau.testing.network.hosts.resolver import LookupImpairment
+from juneau.testing.network.hosts.getaddrinfo import LookupImpairment
 from juneau.testing.wire import Family, Impairment, families
 
 

@@ -13,8 +13,8 @@ from juneau.netstack.types import MILLISECOND, SECOND, Micros, Misuse, format_ip
 from juneau.testing.clock import Timer
 from juneau.testing.network.faults import Crash, Fault, LinkFault, LookupFault, Schedule
 from juneau.testing.network.hosts.capture import Capture
+from juneau.testing.network.hosts.getaddrinfo import Resolver
 from juneau.testing.network.hosts.host import Host, check_addresses
-from juneau.testing.network.hosts.resolver import Resolver
 from juneau.testing.network.hosts.simulation_context import Simulation
 from juneau.testing.network.native.real_socket_detector import KernelSocketMonitor, Policy
 from juneau.testing.network.real_servers.relay_host import RealServer, RealServerHost

@@ -11,7 +11,7 @@ from endpoint_objects import GUEST, TABLES, pod, view_of
 
 from juneau.control.api import resources as res
 from juneau.model.cluster import Attachment
-from juneau.node.features import nat_gateways, routes, transit
+from juneau.node.features import nat_gateway_allowlists, routes, transit
 from juneau.node.features.causes import Cause, Reason
 from juneau.node.features.causes.routes import obstacle
 from juneau.node.features.causes.traced_packet import TracedPacket
@@ -32,7 +32,7 @@ def view_with(via, state, message="", *items):
 
 def cause_of_gateway(view):
     packet = TracedPacket(view, CLIENT, SimpleNamespace(dst=SERVER), SimpleNamespace(cluster_ip=None), "")
-    return nat_gateways._not_routed(packet)
+    return nat_gateway_allowlists._not_routed(packet)
 
 
 @pytest.mark.parametrize("cause", ["NATGateway out does not exist", "there is no gateway out"])

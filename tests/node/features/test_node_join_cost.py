@@ -11,7 +11,7 @@ from juneau.model.cluster import Machine, Service
 from juneau.model.ids import Mac
 from juneau.model.policy import API_SERVER
 from juneau.node import node as node_module
-from juneau.node.features.nat_gateways import Gateway
+from juneau.node.features.nat_gateway_allowlists import Gateway
 from juneau.node.features.node_ports import NodePortVpc
 from juneau.node.linux import host_link, host_network, node_address_sets
 from juneau.node.linux.nftables import Rules

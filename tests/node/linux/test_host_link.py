@@ -19,7 +19,7 @@ from waiting import WAIT_TIMEOUT_S
 from juneau.lab.network import namespaces
 from juneau.model.cluster import ClusterView, Machine
 from juneau.model.ids import Mac
-from juneau.node.linux import host_link, underlay
+from juneau.node.linux import host_link, underlay_firewall
 from juneau.node.linux.host_network import HostNetwork
 from juneau.node.linux.netns import run_inside
 from juneau.packetplane import PlaneError, PlaneSettings
@@ -220,7 +220,7 @@ def test_ordinary_pods_reach_no_end_of_the_tunnel(connected: HostLinkTopology):
 
     assert arrives(pod, machine, (SERVER[0], tunnel))
     assert arrives(pod, node, (NODE, tunnel), SERVER[0])
-    run_inside(node, underlay.rules(tunnel, nodes).write)
+    run_inside(node, underlay_firewall.rules(tunnel, nodes).write)
     assert not arrives(pod, machine, (SERVER[0], tunnel), wait_s=0.5)
     assert not arrives(pod, node, (NODE, tunnel), SERVER[0], wait_s=0.5)
     assert not arrives(machine, node, ("192.0.2.8", tunnel), wait_s=0.5)

@@ -15,7 +15,7 @@ import pytest
 
 from juneau.lab.network import namespaces
 from juneau.model.egress_destinations import SPECIAL
-from juneau.node.linux import host_link, nat_gateway_rules, nft_elements, node_port_rules, underlay
+from juneau.node.linux import host_link, nat_gateway_rules, nft_elements, node_port_rules, underlay_firewall
 from juneau.node.linux.netns import run_inside
 from juneau.node.workers import egress_rules
 from juneau.packetplane import PlaneError
@@ -28,7 +28,7 @@ SCRIPT = Path(__file__).parents[3] / "scripts/nft-of"
 NODES = [IPv4Address("192.0.2.1"), IPv4Address("192.0.2.2")]
 ALL = (
     host_link.RULES + nat_gateway_rules.rules(SPECIAL),
-    underlay.rules(14_789, NODES),
+    underlay_firewall.rules(14_789, NODES),
     egress_rules.rules("juneau-svc0", 14_789),
 )
 OF_ANOTHER = "table ip other { set s { type ipv4_addr; }; }; table inet other { set s { type ifname; }; }"

@@ -9,7 +9,7 @@ from test_host_link import LINK, connected, world  # noqa: F401
 
 from juneau.model.cluster import ClusterView, Machine
 from juneau.model.ids import Mac
-from juneau.node.linux import host_link, nat_gateway_rules, underlay
+from juneau.node.linux import host_link, nat_gateway_rules, underlay_firewall
 from juneau.node.linux.host_network import HostNetwork
 from juneau.node.linux.nftables import Rules
 from juneau.packetplane import PlaneSettings
@@ -34,7 +34,7 @@ async def test_nodes_are_added_changed_and_deleted(connected, monkeypatch):  # n
         machine = Machine(name, address, tuple(others))
         (view.put if hosts else view.remove)(machine)
         await network.update(view, changed=[machine])
-        return held(underlay.NODES), held(nat_gateway_rules.NODES)
+        return held(underlay_firewall.NODES), held(nat_gateway_rules.NODES)
 
     assert await change("a", 1, 2) == ([1], [1, 2])
     assert await change("b", 1) == ([1], [1, 2])

@@ -23,7 +23,7 @@ from juneau.node.linux import (
     nft_elements,
     nftables,
     node_port_rules,
-    underlay,
+    underlay_firewall,
 )
 from juneau.node.linux.netns import run_inside
 
@@ -298,7 +298,7 @@ async def test_a_udp_entry_that_the_former_server_has_opened_is_deleted(harness,
 
 
 def test_packets_of_the_tunnel_make_no_conntrack_entries(connected):  # noqa: F811
-    run_inside(connected.node, underlay.rules(14_789, [*OWN, IPv4Address(SERVER[0])]).write)
+    run_inside(connected.node, underlay_firewall.rules(14_789, [*OWN, IPv4Address(SERVER[0])]).write)
     udp = partial(socket.socket, type=socket.SOCK_DGRAM)
     for port in (14_789, 14_790):
         with run_inside(connected.node, udp) as here, run_inside(connected.machine, udp) as there:

@@ -12,7 +12,7 @@ from waiting import until
 from juneau.control.api.installation import Installation
 from juneau.control.controllers.bootstrap import bootstrap
 from juneau.model.tenant_trust import Tenancy
-from juneau.node.features.nat_gateways import Gateway
+from juneau.node.features.nat_gateway_allowlists import Gateway
 from juneau.node.node import Node
 from juneau.node.process import allowed_servers_reload
 from juneau.node.process.allowed_servers_reload import AllowedServersFile

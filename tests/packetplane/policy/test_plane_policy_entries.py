@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from juneau.model.ids import Protocol
 from juneau.model.interruptible_work import Budget, finish
-from juneau.model.netpol.grants import compile_addresses
+from juneau.model.netpol.allow_rule_compiler import compile_addresses
 from juneau.model.netpol.port_sets import ALL_PORTS, UnionCache, count_prefixes, cut, pack, port_set
 from juneau.model.netpol.semantics import block
 from juneau.packetplane.bpf import abi, abi_policy

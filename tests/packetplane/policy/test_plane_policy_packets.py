@@ -34,7 +34,7 @@ from waiting import wait_until
 from juneau.model import policy
 from juneau.model.ids import DEFAULT_VPC_ID, ServiceSpec, TenantId, VirtualAddr
 from juneau.model.netpol.semantics import Direction
-from juneau.node.features.nat_gateways import Gateway
+from juneau.node.features.nat_gateway_allowlists import Gateway
 from juneau.packetplane import (
     PlaneError,
 )

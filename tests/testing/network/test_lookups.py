@@ -10,7 +10,7 @@ import pytest
 
 from juneau.netstack.types import SECOND, Misuse, parse_ip
 from juneau.testing.network import Network
-from juneau.testing.network.hosts.resolver import LookupImpairment
+from juneau.testing.network.hosts.getaddrinfo import LookupImpairment
 
 
 @pytest.fixture

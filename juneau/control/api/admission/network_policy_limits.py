@@ -12,7 +12,7 @@ from itertools import accumulate
 from typing import Final
 
 from juneau.control.api.admission.refusal import Refusal
-from juneau.control.api.conversion.policy_size import (
+from juneau.control.api.conversion.network_policy_size import (
     NAMESPACE_ITEMS,
     NAMESPACE_POLICIES,
     PolicySize,

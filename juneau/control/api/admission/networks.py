@@ -7,12 +7,12 @@ from ipaddress import IPv4Address, IPv4Network
 from typing import Final
 
 from juneau.control.api.admission import (
-    api_server_access,
     cidr_overlaps,
     cluster_cidrs,
     nat_gateways,
     tenancy,
     virtual_service_settings,
+    vpc_api_server_address,
     vpc_ingress,
 )
 from juneau.control.api.admission.refusal import Refusal
@@ -48,7 +48,7 @@ def vpc(objects: Objects, new: Vpc, old: Vpc | None, installation: Installation)
         yield from _pool(objects, new, cidrs, installation)
         if old is not None:  # VpcEndpoints that were created before their Vpc have no address
             yield from _endpoints(objects, new, cidrs)
-    yield from api_server_access.of_vpc(objects, new, old, installation)
+    yield from vpc_api_server_address.of_vpc(objects, new, old, installation)
     yield from vpc_ingress.of_vpc(new)
     yield from tenancy.selector(new)
     yield from virtual_service_settings.of_vpc(objects, new, old, installation)
@@ -132,7 +132,7 @@ def _cidr(objects: Objects, new: Subnet, installation: Installation) -> Iterator
     # operator can allow only the overlap that `cluster_cidrs` reports.
     hidden_services = list(cidr_overlaps.with_services(objects, found, installation))
     yield from hidden_services or cluster_cidrs.of_subnet(objects, new, installation)
-    yield from api_server_access.of_subnet(objects, new, installation)
+    yield from vpc_api_server_address.of_subnet(objects, new, installation)
 
 
 def route_table(

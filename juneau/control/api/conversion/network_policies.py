@@ -11,7 +11,7 @@ from functools import cached_property
 from ipaddress import IPv4Address
 from typing import Final
 
-from juneau.control.api.conversion.policy_size import PolicySize, excess, rules_of, size_of
+from juneau.control.api.conversion.network_policy_size import PolicySize, excess, rules_of, size_of
 from juneau.control.api.resources import NetworkPolicy
 from juneau.control.api.resources.network_interface import NamedPort
 from juneau.control.api.resources.network_policy import (

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from juneau.control.api.resources import Key
 from juneau.model.ids import Protocol
 from juneau.model.netpol.peer_classes import peer_key_of
-from juneau.model.netpol.rule_sets import RuleSets
+from juneau.model.netpol.rule_set_compiler import RuleSets
 from juneau.model.netpol.semantics import Direction, Policy, PolicyFlow, PolicyPod
 from juneau.model.netpol.suggested_rule import ingress_rule
 from juneau.node.features.causes import WRONG_MAPS, Cause, Reason

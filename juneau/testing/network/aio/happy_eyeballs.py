@@ -7,7 +7,7 @@ from asyncio import base_events, staggered
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
-from juneau.testing.network.hosts.resolver import AddressInfo
+from juneau.testing.network.hosts.getaddrinfo import AddressInfo
 
 Attempt = Callable[[], Awaitable[socket.socket]]
 

@@ -23,8 +23,8 @@ from juneau.testing.network.aio import happy_eyeballs, socket_takeover
 from juneau.testing.network.aio.executor_methods import ExecutorLoop
 from juneau.testing.network.aio.socket_transports import adopt_connection, adopt_datagram
 from juneau.testing.network.errors import refuse
+from juneau.testing.network.hosts.getaddrinfo import AddressInfo
 from juneau.testing.network.hosts.host import current_boot
-from juneau.testing.network.hosts.resolver import AddressInfo
 from juneau.testing.network.stdlib.sockets import SimSocket
 
 ProtocolFactory = Callable[[], asyncio.BaseProtocol]

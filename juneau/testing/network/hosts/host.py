@@ -33,8 +33,8 @@ from juneau.testing.network.hosts.address_selection import (
     needs_zone,
     source_address,
 )
+from juneau.testing.network.hosts.getaddrinfo import Resolver
 from juneau.testing.network.hosts.ports import PortTable
-from juneau.testing.network.hosts.resolver import Resolver
 from juneau.testing.network.hosts.simulation_context import Simulation
 from juneau.testing.network.patching.shims import THIS_THREAD
 from juneau.testing.network.scheduler.loop import CURRENT_BOOT, OUTLASTS_RUN, running_boot

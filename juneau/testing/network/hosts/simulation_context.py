@@ -16,7 +16,7 @@ from juneau.netstack.types import SECOND, Link, Micros
 from juneau.testing.clock import VirtualClock
 from juneau.testing.network.hosts.capture import RECORDER, Capture, CapturedPacket, CaptureLog
 from juneau.testing.network.hosts.descriptors import DescriptorTable
-from juneau.testing.network.hosts.resolver import Resolver
+from juneau.testing.network.hosts.getaddrinfo import Resolver
 from juneau.testing.network.scheduler.loop import VirtualLoop, running_boot
 from juneau.testing.network.scheduler.threads import ThreadScheduler
 from juneau.testing.wire import Impairment, SimulatedWire

@@ -23,8 +23,8 @@ from juneau.netstack.types import ANY_IPV6, Endpoint, map_ipv4
 from juneau.testing.network.errors import unsupported
 from juneau.testing.network.hosts.address_selection import LOOPBACK_IP
 from juneau.testing.network.hosts.descriptors import FIRST_DESCRIPTOR, READABLE, STALE, WRITABLE
+from juneau.testing.network.hosts.getaddrinfo import MAX_FLOWINFO
 from juneau.testing.network.hosts.host import current_boot
-from juneau.testing.network.hosts.resolver import MAX_FLOWINFO
 from juneau.testing.network.hosts.simulation_context import Simulation
 from juneau.testing.network.kernel import socket_options
 from juneau.testing.network.kernel.base_socket import INADDR_BROADCAST, Received, SocketFile

@@ -111,7 +111,7 @@ class EndpointFlowCollector(expired_flow_gc.FlowCollector):
 
 
 def _account(vpc_id: int, backend_vpc_id: int) -> int:
-    """As `account_of` in quota.h."""
+    """As `account_of` in flow_table_quota.h."""
     is_ingress = vpc_id == DEFAULT_VPC_ID != backend_vpc_id
     return abi.CONNTRACK_INGRESS | backend_vpc_id if is_ingress else vpc_id
 

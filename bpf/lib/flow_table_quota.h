@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: (GPL-2.0 OR BSD-2-Clause)
 /* Per-VPC quotas on flow tables. No VPC evicts entries of another: above its quota, it gets no new ones. */
-#ifndef JUNEAU_QUOTA_H
-#define JUNEAU_QUOTA_H
+#ifndef JUNEAU_FLOW_TABLE_QUOTA_H
+#define JUNEAU_FLOW_TABLE_QUOTA_H
 
 #include "maps.h"
 

@@ -20,12 +20,12 @@ from ipaddress import IPv4Address
 from typing import Final
 
 from juneau.model.interruptible_work import Steps
+from juneau.model.netpol.allow_rule_compiler import AddressGrants
 from juneau.model.netpol.compiled_policy_parts import Layer, PolicyChanges, PolicyPart, RuleSet
-from juneau.model.netpol.grants import AddressGrants
 from juneau.model.netpol.peer_classes import PeerGroup, PeerIndex
+from juneau.model.netpol.per_vpc_rule_sets import NodeContext, VpcRules
 from juneau.model.netpol.port_sets import PortSet, content_id
 from juneau.model.netpol.semantics import NAME_LABEL, Direction, Policy, PolicyFlow, PolicyPod, Selector
-from juneau.model.netpol.vpc_rules import NodeContext, VpcRules
 
 _SYSTEM: Final = {"kube-system": {NAME_LABEL: "kube-system"}}
 """A lab need not have the namespace of `dns_server`."""

@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import NamedTuple
 
 from juneau.model.interruptible_work import Budget, OverQuota, Steps
-from juneau.model.netpol.class_grants import TOO_MANY_ENTRIES, ClassGrants
+from juneau.model.netpol.allow_rule_compiler import Grants, compile_grants
 from juneau.model.netpol.compiled_policy_parts import (
     NAMESPACE_ENTRIES,
     NAMESPACE_WORK,
@@ -15,8 +15,8 @@ from juneau.model.netpol.compiled_policy_parts import (
     PolicyPart,
     RuleSet,
 )
-from juneau.model.netpol.grants import Grants, compile_grants
 from juneau.model.netpol.peer_classes import LabelsOf, PeerGroup, PeerIndex
+from juneau.model.netpol.pod_class_grants import TOO_MANY_ENTRIES, ClassGrants
 from juneau.model.netpol.semantics import Policy
 
 
