@@ -44,11 +44,11 @@ def routes(vpc, *destinations):
     return "---\n" + ours("RouteTable", vpc, f"{{vpc: {vpc}, routes: [{listed}]}}")
 
 
-def way_out(vpc):
+def egress_manifests(vpc):
     return gateway(vpc) + routes(vpc, "0.0.0.0/0")
 
 
-MANIFESTS = TWO_VPCS + "".join(way_out(vpc) + pod(vpc, vpc, CLIENT) for vpc in ("blue", "green"))
+MANIFESTS = TWO_VPCS + "".join(egress_manifests(vpc) + pod(vpc, vpc, CLIENT) for vpc in ("blue", "green"))
 
 
 class GatewayLab:

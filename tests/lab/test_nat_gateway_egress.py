@@ -6,6 +6,7 @@ import signal
 import socket
 import struct
 from functools import partial
+from pathlib import Path
 
 import pytest
 from gateway_lab import (
@@ -20,9 +21,9 @@ from gateway_lab import (
     ROUTER,
     UNLISTED,
     both_at_once,
+    egress_manifests,
     gateway,
     routes,
-    way_out,
     world_with,
 )
 from labcli import pod
@@ -31,6 +32,7 @@ from measurements import measure_seconds
 from scraped_metrics import scrape, total
 from waiting import wait_until
 
+from juneau.node.linux.host_link import GATEWAY_SOURCE
 from juneau.node.observe import client
 
 pytestmark = pytest.mark.root
@@ -61,6 +63,23 @@ def dropped(world, reason, send):
     wait_until(lambda: (send(), drops(world, reason) > before)[1])
 
 
+def reply_is_dropped(world, server, client_address):
+    """BPF counts a reply to an ended flow only until the daemon has deleted the kernel's conntrack entry.
+
+    That takes about 2 s. Afterwards the node does not reverse the SNAT, so the reply never reaches BPF.
+    """
+    before = drops(world, "bpf.no_flow")
+    reply_tuple = f"sport={server.getsockname()[1]} dport={client_address[1]} "
+
+    def is_decided():
+        server.sendto(b"late", client_address)
+        entries = world.inside("node", Path("/proc/thread-self/net/nf_conntrack").read_text).splitlines()
+        has_entry = any(reply_tuple in each and str(GATEWAY_SOURCE) in each for each in entries)
+        return drops(world, "bpf.no_flow") > before or not has_entry
+
+    wait_until(is_decided)
+
+
 def change(world, text, target, result):
     world.apply(text)
     wait_until(lambda: trace(world, "green", target)["result"] == result)
@@ -69,7 +88,7 @@ def change(world, text, target, result):
 @pytest.fixture
 def restored(world):
     yield
-    change(world, way_out("green"), LISTED, "passes")
+    change(world, egress_manifests("green"), LISTED, "passes")
     wait_until(lambda: trace(world, "green", UNLISTED)["counter"] == "bpf.gateway_private")
 
 
@@ -289,10 +308,10 @@ def test_established_flows_stop_when_their_permission_is_revoked(world, restored
         world.apply(revoked) if revoked else world.lab.ok("delete", "natgateway", "green")
         with measure_seconds("change.revoked_gateway"):
             dropped(world, f"bpf.{reason}", lambda: sender.sendto(b"x", server.getsockname()))
-        assert advice in trace(world, "green", LISTED)["advice"]
-        dropped(world, "bpf.no_flow", lambda: server.sendto(b"late", seen))
+        reply_is_dropped(world, server, seen)
         dropped(world, "bpf.no_flow", lambda: called.send(b"late"))
         dropped(world, f"bpf.{reason}", lambda: caller.send(b"late"))
+        assert advice in trace(world, "green", LISTED)["advice"]
         other.sendall(b"still")
         assert other_called.recv(5) == b"still"
         for end in (caller, called):  # or they would send again during later tests
