@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 
 from bench.model import COMPILED, GVISOR, JUNEAU, ROOT, UVLOOP
 from bench.report import median_of, ratios_of
-from bench.targets import BRIDGE, COREDNS, ONE_NODE, PYTCP, TARGETS, TWO_NODES, UNBOUND, VXLAN
+from bench.targets import BRIDGE, COREDNS, ONE_NODE, PYTCP, TWO_NODES, UNBOUND, VXLAN
 
 RESULTS: Final = ROOT / "bench/results/latest.json"
 
@@ -19,7 +19,7 @@ class Line(NamedTuple):
     workload: str
     title: str
     against: str = UVLOOP
-    """Empty: nothing to compare with, so the target bounds the result itself."""
+    """Empty: nothing to compare with."""
     in_readme: bool = False
     of: str = JUNEAU
 
@@ -32,8 +32,11 @@ _TCP: Final = {
     "rtt": "round trip",
 }
 LINES: Final = (
-    *(Line(workload, title, GVISOR, in_readme=True) for workload, title in _TCP.items()),
-    *(Line(workload, title) for workload, title in _TCP.items()),
+    *(
+        Line(workload, title, against, in_readme=True)
+        for against in (UVLOOP, GVISOR)
+        for workload, title in _TCP.items()
+    ),
     Line("up", "upload", PYTCP),
     Line("udp", "UDP echo"),
     Line("http", "aiohttp"),
@@ -81,9 +84,7 @@ def _row(results: dict[str, Any], line: Line) -> dict[str, str]:
         "compared with": line.against,
         "its result": _number(median_of(samples.get(line.against, []))),
         "ratio": _number(ratio),
-        "target": _target(line, line.of, ratio if line.against else ours),
         "compiled": _number(compiled),
-        "its target": _target(line, COMPILED, compiled),
     }
 
 
@@ -92,13 +93,6 @@ def _ratio(results: dict[str, Any], line: Line, of: str) -> float | None:
     if of not in samples or line.against not in samples:
         return None
     return median_of(ratios_of(samples[of], samples[line.against]))
-
-
-def _target(line: Line, of: str, ratio: float | None) -> str:
-    for target in TARGETS:
-        if (target.workload, target.of, target.against) == (line.workload, of, line.against):
-            return target.text() if ratio is None or target.held(ratio) else f"**{target.text()}, missed**"
-    return ""
 
 
 def _number(value: float | None) -> str:

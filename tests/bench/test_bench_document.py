@@ -1,11 +1,11 @@
-"""The documents show the stored results, checked against today's targets."""
+"""The documents show the stored results. Targets are only in the bench's report."""
 
 from __future__ import annotations
 
 import json
 
 from bench import document
-from bench.model import COMPILED, GVISOR, JUNEAU, ROOT
+from bench.model import COMPILED, GVISOR, JUNEAU, ROOT, UVLOOP
 
 
 def stored() -> dict:
@@ -18,15 +18,20 @@ def test_the_documents_show_the_stored_results():
         assert path.read_text() == text, "run: python -m bench.document"
 
 
-def test_a_missed_target_is_marked_and_a_missing_result_is_no_figure():
+def test_a_row_has_no_target_and_a_missing_result_is_no_figure():
     samples = {"down": {JUNEAU: [30, None, 30], COMPILED: [205, 205, 205], GVISOR: [100, 100, 100]}}
     text = document.documents(stored() | {"samples": samples})[ROOT / "docs/performance.md"]
-    assert "| download, Mbit/s | 30 | gVisor | 100 | 0.30 | **≥ 1, missed** | 2.05 | ≥ 2 |" in text
-    assert "| download, Mbit/s | 30 | kernel, uvloop | – | – |  | – |  |" in text
+    assert "| download, Mbit/s | 30 | gVisor | 100 | 0.30 | 2.05 |\n" in text
+    assert "| download, Mbit/s | 30 | kernel, uvloop | – | – | – |\n" in text
 
 
-def test_a_result_without_a_peer_is_judged_itself():
+def test_a_result_without_a_peer_has_no_ratio():
     results = stored() | {"samples": {"dns-beside-flood": {JUNEAU: [7.0]}}}
-    assert (
-        "| 7.00 |  | – | – | **≤ 5, missed** |" in document.documents(results)[ROOT / "docs/performance.md"]
-    )
+    assert "| 7.00 |  | – | – | – |\n" in document.documents(results)[ROOT / "docs/performance.md"]
+
+
+def test_the_readme_compares_with_kernel_sockets_and_gvisor():
+    samples = {"down": {JUNEAU: [30], COMPILED: [60], GVISOR: [20], UVLOOP: [100]}}
+    text = document.documents(stored() | {"samples": samples})[ROOT / "README.md"]
+    assert "| download, Mbit/s | 30 | kernel, uvloop | 0.30 | 0.60 |" in text
+    assert "| download, Mbit/s | 30 | gVisor | 1.50 | 3.00 |" in text
