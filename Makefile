@@ -4,7 +4,7 @@ PY := .venv/bin/python
 JUNEAU := .venv/bin/juneau
 PARALLEL := --dist loadfile --no-loadscope-reorder
 
-.PHONY: help setup setup-test setup-e2e demo test test-newest test-packetdrill test-peers coverage fuzz foreign wheels image release test-compiled test-wheel check check-workflows format bench limits scale e2e e2e-policy e2e-kind kind-engine kind-up kind-down test-kernels e2e-api e2e-api-sample soak clean
+.PHONY: help setup setup-test setup-e2e demo test test-newest test-packetdrill test-peers coverage fuzz foreign wheels image release test-compiled test-wheel check check-workflows docs format bench limits scale e2e e2e-policy e2e-kind kind-engine kind-up kind-down test-kernels e2e-api e2e-api-sample soak clean
 
 help:
 	@sed -n 's/^## //p' $(MAKEFILE_LIST)
@@ -102,6 +102,11 @@ check: setup-test
 ## check-workflows  .github/workflows, with actionlint from PATH or conda-forge
 check-workflows:
 	@actionlint=$$(command -v actionlint || scripts/conda-program actionlint actionlint=1.7) && $$actionlint .github/workflows/*.yaml
+
+## docs    build/docs: the manual as a site, with search and the Python API; a warning or a broken link fails it
+docs:
+	@scripts/setup docs
+	@$(PY) -m scripts.manual
 
 format: setup-test
 	@.venv/bin/ruff format .

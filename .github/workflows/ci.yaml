@@ -24,6 +24,7 @@ jobs:
           - check
           - check-workflows
           - demo
+          - docs
           - test
           - test-wheel
           - test-newest

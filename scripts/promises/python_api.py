@@ -39,7 +39,7 @@ _MISSING: Final = object()
 
 def observe() -> Entries:
     found = {}
-    for name in _public_names():
+    for name in public_names():
         found[name] = _describe(name)
         if inspect.isclass(cls := pkgutil.resolve_name(name)):
             members = {*_declared(cls), *(each for base in _own_classes(cls) for each in vars(base))}
@@ -60,7 +60,7 @@ def breaks(promised: Entries) -> Iterator[str]:
             yield from (f"{name}: {change}" for change in _changes(old, new))
 
 
-def _public_names() -> Iterator[str]:
+def public_names() -> Iterator[str]:
     yield from _RETURNED
     for path in sorted((ROOT / "juneau").rglob("__init__.py")):
         if "__all__" in path.read_text():

@@ -49,7 +49,7 @@ def test_counters_exist():
 
 def test_each_page_is_in_an_index():
     for index, folder in (
-        (ROOT / "README.md", "docs"),
+        (ROOT / "docs/README.md", "docs"),
         (ROOT / "docs/decisions/README.md", "docs/decisions"),
     ):
         pages = {path.name for path in (ROOT / folder).glob("*.md")} - {"README.md"}

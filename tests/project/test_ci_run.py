@@ -104,7 +104,7 @@ def test_a_failed_suite_fails_the_run_and_the_others_still_run_once(ci: Ci, fail
     assert sorted(ci.targets()) == sorted([*matrix("ci"), "setup-e2e"])
 
 
-@pytest.mark.parametrize("failing", ["check", "demo"])
+@pytest.mark.parametrize("failing", ["check", "docs", "demo"])
 def test_an_early_failure_ends_the_build_of_kubernetes(ci: Ci, failing: str):
     status, _ = ci.run(FAILING=failing, BUILD_S="600")
     assert status != 0

@@ -1,0 +1,15 @@
+"""`python -m scripts.manual`: write the site to build/docs."""
+
+from __future__ import annotations
+
+import sys
+
+from scripts.manual import api_pages, site
+from scripts.promises import ROOT
+from scripts.promises.python_api import public_names
+
+if __name__ == "__main__":
+    output = ROOT / "build/docs"
+    if not site.build(ROOT, output, api_pages.pages(public_names())):
+        sys.exit(f"docs: see the messages above (a page that is in no toctree needs a link in {site.INDEX})")
+    print(f"docs: open {(output / 'index.html').as_uri()}")
