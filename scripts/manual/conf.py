@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from pathlib import Path
 from typing import Any
 
 from pygments.lexers.special import TextLexer
@@ -29,7 +30,7 @@ html_theme = "furo"
 html_title = f"juneau {__version__}"
 html_static_path = ["manual.css"]
 html_css_files = ["manual.css"]
-html_search_scorer = "search_ranking.js"
+html_search_scorer = str(Path(__file__).with_name("search_ranking.js"))
 html_copy_source = False
 html_show_copyright = False
 
