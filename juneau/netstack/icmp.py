@@ -71,11 +71,15 @@ class IcmpLayer:
             self._tcp.receive_icmp_error(flow, error.kind, error.mtu, error.seq, now)
         elif error.proto == PROTO_UDP:
             if self._udp.receive_icmp_error(error) and is_too_big:
-                self._output.path_mtus.lower(error.dst, error.mtu, now)
+                self._lower_datagram_mtu(error, now)
         elif error.proto == PROTO_ICMPV6 and is_too_big and error.quoted_type == wire.ICMPV6.echo_reply:
-            self._output.path_mtus.lower(error.dst, error.mtu, now)
+            self._lower_datagram_mtu(error, now)
         else:
             self._counters.drop("icmp.not_our_packet")
+
+    def _lower_datagram_mtu(self, error: wire.IcmpError, now: Micros) -> None:
+        if self._output.path_mtus.lower(error.dst, error.mtu, now):
+            self._counters.add("tcp.path_mtu_lowered")  # the released name of the counter for all protocols
 
     def send_error(self, kind: IcmpErrorKind, ip: IpHeader, packet: Buffer, path: Path, now: Micros) -> None:
         """Reply to `packet` with an error, unless RFC 1122 3.2.2, RFC 4443 2.4 or the rate limit forbids it.
