@@ -119,13 +119,13 @@ QUICK = """
 import asyncio, sys
 from pathlib import Path
 from juneau.control.api.installation import Installation
-from juneau.control.controllers.leader_election import Terms
+from juneau.control.controllers.leader_election import ElectionTimings
 from juneau.control.controllers.process import run
 from juneau.control.store.cluster_connection import ClusterConnection
 from juneau.model.addressing import InstalledService
 services = [InstalledService("dns", 2), InstalledService("ntp", 3), InstalledService("hello")]
-terms = Terms(lease=3, deadline=60, retry=0.2)  # no other process runs, so a slow one need not give up
-asyncio.run(run(ClusterConnection(Path(sys.argv[1])), Installation(services), "juneau-system", terms))
+timings = ElectionTimings(lease=3, deadline=60, retry=0.2)  # no rival runs, so a slow leader need not give up
+asyncio.run(run(ClusterConnection(Path(sys.argv[1])), Installation(services), "juneau-system", timings))
 """
 
 
