@@ -5,8 +5,8 @@
  * expired flows; find_ended_conntrack and release_conntrack do so for the node's conntrack table. bcc compiles them.
  *
  * No frame reaches the host's own network stack, except through the link for Vpc `default`, where this program runs
- * too: pod_egress answers a frame (ARP), sends it to the TAP, to another Pod, or to a backend of an endpoint, or drops
- * and counts it.
+ * too: pod_egress answers a frame (ARP, cached DNS), sends it to the TAP, to another Pod, or to a backend of an
+ * endpoint, or drops and counts it.
  */
 #include <uapi/linux/bpf.h>
 #include <uapi/linux/icmp.h>

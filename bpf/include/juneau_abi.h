@@ -574,6 +574,48 @@ struct policy_denial {
 	__u64 last_seen_ns;
 };
 
+/* The DNS cache. juneau/model/kernel_dns_cache.py has the same limits. */
+#define DNS_CACHE_SERVICE_ID 1
+#define DNS_CACHE_QUERY_BYTES 160
+#define DNS_CACHE_REPLY_BYTES 512 /* a power of two */
+#define DNS_CACHE_RECORDS 32
+#define DNS_CACHE_STALE_TTL 30 /* seconds (RFC 8767 section 4) */
+
+/* The only entry of dns_lease_map. */
+struct dns_lease {
+	__u64 until_ns; /* the DNS service renews it while it runs */
+	__u64 stale_until_ns; /* afterwards nothing is served */
+	__u32 bypass; /* a capture runs */
+	__u32 pad;
+};
+
+struct dns_reply_key {
+	__u64 generation; /* the VPC's value in dns_generation_map */
+	__u32 subnet_id;
+	__u32 length;
+	__u8 query[DNS_CACHE_QUERY_BYTES]; /* with the id 0, and padded with zeros */
+};
+
+struct dns_reply {
+	__u64 received_ns; /* TTLs count down from then; 0: they are constant */
+	__u64 fresh_until_ns;
+	__u64 stale_until_ns; /* applies instead while the lease has expired */
+	__u32 slot; /* in dns_hit_map */
+	__u16 length;
+	__u16 addresses, address_at, address_step; /* the IPv4 addresses in `message` that are shuffled */
+	__u16 ttls;
+	__u16 pad;
+	__u16 ttl_at[DNS_CACHE_RECORDS];
+	__u8 message[DNS_CACHE_REPLY_BYTES]; /* padded with zeros */
+	__u64 serial; /* unique for each write */
+};
+
+/* Per CPU, because it does not fit on the BPF stack. */
+struct dns_scratch {
+	struct dns_reply_key key;
+	struct dns_reply reply;
+};
+
 /* counter_map, per CPU. The pinned map outlives the process: append counters, never renumber them. */
 enum plane_counter {
 	DROP_UNKNOWN_NIC = 0,
@@ -632,6 +674,8 @@ enum plane_counter {
 	DROP_GATEWAY_PROTOCOL = 53,
 	DROP_GATEWAY_NOT_READY = 54,
 	DROP_CONNTRACK_QUOTA = 55,
+	PASS_DNS_CACHED = 56,
+	PASS_DNS_STALE = 57,
 	PLANE_COUNTERS = 64, /* array size, with spare slots for new counters: a pinned map cannot grow */
 };
 

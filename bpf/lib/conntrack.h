@@ -8,7 +8,6 @@
 #include "packet.h"
 #include "flow_table_quota.h"
 
-#define SECOND 1000000000ull
 #define FLOW_FINS (FLOW_CLIENT_FIN | FLOW_BACKEND_FIN)
 #define DNS_PORT 53
 #define FIN_BITS 12

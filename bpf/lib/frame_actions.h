@@ -5,6 +5,7 @@
 
 #include "maps.h"
 
+#define SECOND 1000000000ull /* of bpf_ktime_get_ns */
 #define NEXT TC_ACT_UNSPEC /* what a step returns if the packet is not for it */
 #define REFUSED (-1) /* instead of a drop reason: the VPC's stack refuses the packet */
 

@@ -25,6 +25,12 @@ PINNED("percpu_hash", __u32, struct endpoint_stats, gateway_stats_map, BPF_F_NO_
 PINNED("hash", struct virtual_service_key, struct virtual_service_value, virtual_service_map, BPF_F_NO_PREALLOC);
 PINNED("lru_hash", struct flow_key, struct flow_value, virtual_service_flow_map);
 
+PINNED("array", __u32, struct dns_lease, dns_lease_map);
+PINNED("hash", __u32, __u64, dns_generation_map, BPF_F_NO_PREALLOC);
+PINNED("hash", struct dns_reply_key, struct dns_reply, dns_reply_map, BPF_F_NO_PREALLOC);
+PINNED("array", __u32, __u64, dns_hit_map);
+PINNED("percpu_array", __u32, struct dns_scratch, dns_scratch_map);
+
 PINNED("hash", struct endpoint_key, struct endpoint_value, endpoint_map, BPF_F_NO_PREALLOC);
 PINNED("hash", struct service_key, struct service_value, service_map, BPF_F_NO_PREALLOC);
 PINNED("hash", struct slot_key, struct backend_address, slot_map, BPF_F_NO_PREALLOC);

@@ -3,6 +3,7 @@
 #ifndef JUNEAU_VIRTUAL_SERVICE_H
 #define JUNEAU_VIRTUAL_SERVICE_H
 
+#include "dns_cache.h"
 #include "frame_actions.h"
 #include "maps.h"
 #include "packet.h"
@@ -94,11 +95,13 @@ static __always_inline int check_virtual_egress(const struct __sk_buff *skb, con
 static __always_inline int to_virtual(struct __sk_buff *skb, const struct nic_value *nic, const struct iphdr *ip,
 				      struct packet *packet, const struct virtual_service_value *service)
 {
-	int denied = check_virtual_egress(skb, nic, ip, packet);
+	int denied = check_virtual_egress(skb, nic, ip, packet), verdict;
 
 	if (denied)
 		return drop(denied);
 	record_flow(skb, nic, ip, packet, service);
+	if ((verdict = answer_from_dns_cache(skb, nic, ip, service)) != NEXT)
+		return verdict;
 	return to_tap(skb, nic->subnet_id, service->tap_ifindex);
 }
 

@@ -33,6 +33,7 @@ from juneau.packetplane.io.reader import TapReader
 from juneau.packetplane.io.sender import Sender
 from juneau.packetplane.io.tap import Tap
 from juneau.packetplane.maps import map_entries, pinned_map_readers
+from juneau.packetplane.maps.dns_cache import SWEEP_SHARE, DnsCache
 from juneau.packetplane.maps.map_entries import MapEntry, OwnedEntries
 from juneau.packetplane.maps.packet_dry_run import Prediction, Predictor, TracePacket
 from juneau.packetplane.maps.reconciler import Reconciler
@@ -93,7 +94,13 @@ class PacketPlane:
         self._policy_upkeep = PolicyFlowCollector(settings, program.policy_removal_fd)
         self._predictor = Predictor(self.maps.opened, program.compiled)
         self._wakeups = IdleClientWaker(settings, self.counters, self._paths, self.send)
+        self.dns_cache = DnsCache(self.maps.opened, settings.mtu)
+        if not settings.kernel_dns_cache:
+            self.dns_cache.clear()
+        self._keeps_bindings = False
         self._background = (
+            BackgroundJob(self.dns_cache.renew_lease, SWEEP_SHARE),
+            BackgroundJob(self.dns_cache.begin_sweep, SWEEP_SHARE),
             BackgroundJob(self._upkeep.begin, expired_flow_gc.SHARE),
             BackgroundJob(self._policy_upkeep.begin, expired_flow_gc.SHARE),
             BackgroundJob(self._wakeups.begin, removed_backend_reset.SHARE),
@@ -231,7 +238,8 @@ class PacketPlane:
 
     def remove_vip(self, vip: Vip) -> None:
         """Idempotent."""
-        self._replace_vip(vip, ())
+        if not self._keeps_bindings:
+            self._replace_vip(vip, ())
 
     def _replace_vip(self, vip: Vip, entries: Iterable[MapEntry]) -> None:
         subnet_id, ip = vip.tenant.subnet_id, vip.ip.packed
@@ -247,7 +255,8 @@ class PacketPlane:
 
     def unbind_service(self, spec: ServiceSpec) -> None:
         """Idempotent."""
-        self.maps.replace(map_entries.of_binding(spec).key, (), ends_flows=False)
+        if not self._keeps_bindings:
+            self.maps.replace(map_entries.of_binding(spec).key, (), ends_flows=False)
 
     # Worker processes
 
@@ -374,6 +383,12 @@ class PacketPlane:
             work.stop()
         self._reader.stop()
         self._loop = None
+
+    def keep_bindings(self) -> None:
+        """Stop, and leave the virtual addresses in the maps, so that BPF still serves cached DNS replies."""
+        self.stop()
+        self._keeps_bindings = True
+        self.dns_cache.renew_lease(0)
 
     def close(self, *, keep_pins: bool = False) -> None:
         """Stop, and remove the filters, the TAP and the pinned maps. Blocking.

@@ -61,6 +61,8 @@ class PlaneSettings:
     """UDP port of the tunnel, the same on all nodes. Other CNI plugins use 4789 and 8472."""
     audit_policies: bool = False
     """Audit mode: packets that NetworkPolicies deny are counted, but not dropped."""
+    kernel_dns_cache: bool = True
+    """BPF answers repeated DNS queries."""
 
 
 HOST_LINK_ADDRESS: Final = IPv4Interface("169.254.77.1/30")

@@ -17,22 +17,33 @@ from juneau.packetplane.bpf.maps import bpf
 _PROG_TEST_RUN = 10
 _ATTR = Struct("=IIIIQQIIIIQQ")
 """fd, result, bytes in and out, frame in and out, repetitions, nanoseconds; the same for the context."""
-_SK_BUFF_BYTES, _IFINDEX_AT = 192, 40
+_SK_BUFF_BYTES, _IFINDEX_AT, _TSTAMP_AT = 192, 40, 152
 _CONNECTIONS = count()
 
 
 def run(found: PlaneHarness, pod: Pod, frame: bytes, repeat: int = 1) -> int:
     """Return how many nanoseconds the program takes, on average."""
+    return _run(found, pod, frame, repeat, 0)[0]
+
+
+def output(found: PlaneHarness, pod: Pod, frame: bytes, tstamp_ns: int) -> bytes:
+    """Return the frame as the program leaves it."""
+    return _run(found, pod, frame, 1, tstamp_ns)[1]
+
+
+def _run(found: PlaneHarness, pod: Pod, frame: bytes, repeat: int, tstamp_ns: int) -> tuple[int, bytes]:
     context = bytearray(_SK_BUFF_BYTES)
     context[_IFINDEX_AT : _IFINDEX_AT + 4] = pod.nic.ifindex.to_bytes(4, sys.byteorder)
+    context[_TSTAMP_AT : _TSTAMP_AT + 8] = tstamp_ns.to_bytes(8, sys.byteorder)
+    out = ctypes.create_string_buffer(len(frame) + 1024)
     data, about = ((ctypes.c_char * len(raw)).from_buffer_copy(raw) for raw in (frame, bytes(context)))
-    places = ctypes.addressof(data), ctypes.addressof(about)
+    frames = len(frame), len(out), ctypes.addressof(data), ctypes.addressof(out)
     fd = found.plane._program.fd
-    raw = _ATTR.pack(fd, 0, len(frame), 0, places[0], 0, repeat, 0, len(context), 0, places[1], 0)
+    raw = _ATTR.pack(fd, 0, *frames, repeat, 0, len(context), 0, ctypes.addressof(about), 0)
     attr = ctypes.create_string_buffer(raw, len(raw))
     bpf(_PROG_TEST_RUN, attr)
-    duration: int = _ATTR.unpack(attr.raw)[7]
-    return duration
+    fields = _ATTR.unpack(attr.raw)
+    return fields[7], out.raw[: fields[3]]
 
 
 class Counting:

@@ -104,6 +104,8 @@ tx.error               drop: the kernel refused the packet for another reason
     events="""
 bpf.arp_reply          ARP requests answered
 bpf.to_service         packets passed to the stacks
+bpf.dns_cached         DNS queries answered from the kernel cache
+bpf.dns_stale          DNS queries answered from the kernel cache while the DNS service did not run
 bpf.routed             packets passed to a Pod in another Subnet
 bpf.switched           packets passed to a Pod in the same Subnet
 bpf.to_peer            packets passed to a Pod in another VPC
@@ -290,6 +292,7 @@ udp.responses          responses sent
 dns.queries_tcp        queries received over TCP
 dns.queries_udp        queries received over UDP
 dns.cache.hits         queries answered from the cache
+dns.kernel_cache.hits  queries answered from the kernel cache; the other counters include them
 dns.cache.misses       queries for external names whose answer was not in the cache
 dns.forward.queries    queries forwarded to upstream servers
 proxy.requests         requests to the HTTP proxy, CONNECT included

@@ -15,6 +15,7 @@ from itertools import accumulate
 from struct import Struct
 from typing import Final, NamedTuple
 
+from juneau.packetplane.bpf import abi_dns as dns
 from juneau.packetplane.bpf import abi_policy as policy
 
 STAMP_TAG: Final = 0x024A
@@ -109,6 +110,8 @@ class PlaneCounter(IntEnum):
     DROP_GATEWAY_PROTOCOL = 53
     DROP_GATEWAY_NOT_READY = 54
     DROP_CONNTRACK_QUOTA = 55
+    PASS_DNS_CACHED = 56
+    PASS_DNS_STALE = 57
 
     @property
     def is_drop(self) -> bool:
@@ -688,7 +691,15 @@ POLICY_LOAD_MAP: Final = MapSpec("policy_load_map", _U32.size, _U32.size, NIC_MA
 POLICY_VERDICT_MAP: Final = MapSpec("policy_verdict_map", _U32.size, policy.VERDICT.size, 2)
 POLICY_DENIAL_MAP: Final = MapSpec("policy_denial_map", policy.DENIAL_KEY.size, policy.DENIAL.size, 4_096)
 
+DNS_LEASE_MAP: Final = MapSpec("dns_lease_map", _U32.size, dns.LEASE.size, 1)
+DNS_GENERATION_MAP: Final = MapSpec("dns_generation_map", _U32.size, _U64.size, SUBNET_MAP.max_entries)
+DNS_REPLY_MAP: Final = MapSpec("dns_reply_map", dns.REPLY_KEY.size, dns.REPLY.size, 32_768)
+"""Not preallocated. An entry takes 1 KiB."""
+DNS_HIT_MAP: Final = MapSpec("dns_hit_map", _U32.size, _U64.size, DNS_REPLY_MAP.max_entries)
+DNS_SCRATCH_MAP: Final = MapSpec("dns_scratch_map", _U32.size, dns.REPLY_KEY.size + dns.REPLY.size, 1)
+
 PER_CPU: Final = (
+    DNS_SCRATCH_MAP,
     COUNTER_MAP,
     PACKET_MAP,
     NEW_FLOW_MAP,
@@ -751,7 +762,10 @@ WRITTEN_BY_BPF: Final = (
     POLICY_DENIAL_MAP,
 )
 
-MAPS: Final = (CONFIG_MAP, *RECONCILED, *WRITTEN_BY_BPF)
+DNS_CACHE: Final = (DNS_LEASE_MAP, DNS_GENERATION_MAP, DNS_REPLY_MAP, DNS_HIT_MAP, DNS_SCRATCH_MAP)
+"""The maps of `DnsCache`. No resync compares them: a missing entry is only a cache miss."""
+
+MAPS: Final = (CONFIG_MAP, *RECONCILED, *WRITTEN_BY_BPF, *DNS_CACHE)
 
 
 def map_sizes(flow_entries: int) -> dict[str, int]:
@@ -792,6 +806,7 @@ STRUCTS: Final[dict[str, tuple[Struct, tuple[str, ...]]]] = {
     "pod_port": (_POD_PORT, PodPort._fields),
     "stamp": (_STAMP, Stamp._fields),
     **policy.STRUCTS,
+    **dns.STRUCTS,
 }
 """Every mirrored struct with the names of its fields."""
 

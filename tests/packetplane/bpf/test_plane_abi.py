@@ -12,9 +12,11 @@ from typing import Any
 
 import pytest
 
-from juneau.model.ids import DEFAULT_VPC_ID
+from juneau.model import kernel_dns_cache
+from juneau.model.ids import DEFAULT_VPC_ID, ServiceId
 from juneau.packetplane import PlaneSettings
 from juneau.packetplane.bpf import abi, loader
+from juneau.services.dns.forwarder import STALE_TTL
 
 HEADER = loader.source_directory() / "include" / "juneau_abi.h"
 needs_tools = pytest.mark.skipif(
@@ -97,6 +99,17 @@ def test_constants_have_the_same_values() -> None:
     assert len(numbers) > 3
     assert numbers == {name: int(in_c[name]) for name in numbers}
     assert int(in_c["JUNEAU_DEFAULT_VPC"]) == DEFAULT_VPC_ID
+
+
+def test_the_dns_cache_has_the_limits_of_the_resolver() -> None:
+    in_c = re.findall(r"#define DNS_CACHE_(\w+) (\d+)", HEADER.read_text())
+    assert {name: int(value) for name, value in in_c} == {
+        "SERVICE_ID": ServiceId.DNS,
+        "QUERY_BYTES": kernel_dns_cache.MAX_QUERY_BYTES,
+        "REPLY_BYTES": kernel_dns_cache.MAX_REPLY_BYTES,
+        "RECORDS": kernel_dns_cache.MAX_RECORDS,
+        "STALE_TTL": STALE_TTL,
+    }
 
 
 def test_columns_are_the_fields_of_unpacked_structs() -> None:

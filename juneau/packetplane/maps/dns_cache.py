@@ -1,0 +1,224 @@
+"""Writes the maps from which BPF answers DNS queries: see `KernelDnsCache`. Use it on one event loop only."""
+
+from __future__ import annotations
+
+import logging
+import secrets
+import time
+from array import array
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field
+from itertools import count, islice
+from math import inf
+from typing import Final
+
+from juneau.model.ids import TenantId
+from juneau.model.interruptible_work import Steps
+from juneau.model.kernel_dns_cache import (
+    MAX_QUERY_BYTES,
+    MAX_RECORDS,
+    MAX_REPLY_BYTES,
+    MAX_STALE_S,
+    KernelReply,
+)
+from juneau.packetplane.bpf import abi, abi_dns
+from juneau.packetplane.bpf.maps import BpfMap, cut
+
+log = logging.getLogger(__name__)
+
+VPC_SHARE: Final = 0.25
+"""The fraction of the entries that one VPC may have."""
+LEASE_S: Final = 3.0
+"""If the event loop does not renew the lease for this long, BPF takes the DNS service for stopped."""
+SWEEP_SHARE: Final = 0.05
+"""Of the event loop's time, for deleting invalidated entries."""
+_SECOND_CHANCES: Final = 8
+_AT_ONCE: Final = 64
+_HEADERS: Final = 28
+"""IPv4 and UDP, bytes."""
+
+
+@dataclass(slots=True)
+class _Entry:
+    slot: int
+    """Its index in `dns_hit_map`."""
+    on_hits: Callable[[int], None]
+    hits: int = 0
+    """Those that `on_hits` has got."""
+    is_referenced: bool = False
+    """It was hit since eviction last considered it."""
+
+    def report(self, hits: int) -> None:
+        if hits > self.hits:
+            new, self.hits, self.is_referenced = hits - self.hits, hits, True
+            self.on_hits(new)
+
+
+@dataclass(slots=True)
+class _Generation:
+    """The entries of a VPC since its last invalidation. Their keys contain the number."""
+
+    number: int = field(default_factory=lambda: secrets.randbits(64))
+    entries: OrderedDict[bytes, _Entry] = field(default_factory=OrderedDict)
+
+
+class DnsCache:
+    def __init__(
+        self, maps: Mapping[abi.MapSpec, BpfMap], mtu: int, clock: Callable[[], float] = time.monotonic
+    ) -> None:
+        self._replies, self._hits = maps[abi.DNS_REPLY_MAP], maps[abi.DNS_HIT_MAP]
+        self._generations, self._lease = maps[abi.DNS_GENERATION_MAP], maps[abi.DNS_LEASE_MAP]
+        self._max_reply, self._clock = min(MAX_REPLY_BYTES, mtu - _HEADERS), clock
+        self._vpcs: dict[int, _Generation] = {}
+        self._invalid: deque[_Generation] = deque()
+        """Each has entries that are not deleted yet."""
+        self._has_orphans = False
+        """The map may have entries of an earlier process."""
+        self._by_slot: dict[int, _Entry] = {}
+        self._free_slots: list[int] = []
+        self._serials = count(secrets.randbits(63))
+        self._bypass = self._has_warned = False
+
+    def store(
+        self,
+        tenant: TenantId,
+        query: bytes,
+        reply: KernelReply,
+        on_hits: Callable[[int], None],
+        *,
+        is_repeated: bool,
+    ) -> None:
+        is_large = len(reply.message) > self._max_reply or len(reply.ttl_offsets) > MAX_RECORDS
+        if is_large or len(query) > MAX_QUERY_BYTES:
+            return
+        try:
+            vpc = self._vpcs.get(tenant.vpc_id) or self._new_generation(tenant.vpc_id)
+            key = abi_dns.REPLY_KEY.pack(vpc.number, tenant.subnet_id, len(query), bytes(2) + query[2:])
+            if key in vpc.entries:
+                self._delete(vpc, key)
+            if self._make_room(vpc, is_repeated=is_repeated):
+                self._insert(vpc, key, reply, on_hits)
+        except OSError as error:
+            if not self._has_warned:
+                log.warning("store a DNS reply in BPF: %s (the resolver answers instead)", error.strerror)
+            self._has_warned = True
+
+    def invalidate(self, vpc_id: int) -> None:
+        """Takes one system call, however many entries there are. `begin_sweep` deletes them."""
+        if vpc_id in self._vpcs:
+            self._generations.delete(abi.u32(vpc_id))
+            if (vpc := self._vpcs.pop(vpc_id)).entries:
+                self._invalid.append(vpc)
+
+    def clear(self) -> None:
+        for vpc_id in list(self._vpcs):
+            self.invalidate(vpc_id)
+        for key in list(self._generations.keys()):
+            self._generations.delete(key)
+        self._has_orphans = True
+
+    def set_bypass(self, bypass: bool) -> None:
+        """True: all queries go to the stacks while this process runs, so that captures see them."""
+        self._bypass = bypass
+        self.renew_lease()
+
+    def renew_lease(self, seconds: float = LEASE_S) -> None:
+        """Tell BPF that the DNS service runs. The lease of an earlier process is not extended."""
+        if self._vpcs:
+            now = self._clock()
+            lease = abi_dns.LEASE.pack(_ns(now + seconds), _ns(now + MAX_STALE_S), self._bypass)
+            self._lease.set(abi.u32(0), lease)
+
+    def report_hits(self) -> Steps[None]:
+        """Call `on_hits` of all entries that have new hits, in short steps."""
+        used = len(self._by_slot) + len(self._free_slots)
+        for slots, counts in islice(self._hits.batches(_AT_ONCE), -(-used // _AT_ONCE)):
+            for slot, hits in zip(slots.cast("I"), counts.cast("Q"), strict=True):
+                if hits and (entry := self._by_slot.get(slot)):
+                    entry.report(hits)
+            yield
+
+    def begin_sweep(self) -> Iterator[None] | None:
+        """For a `BackgroundJob`."""
+        return self._sweep() if self._invalid or self._has_orphans else None
+
+    def _sweep(self) -> Iterator[None]:
+        if self._has_orphans:
+            self._has_orphans = False
+            for keys, _ in self._replies.batches(_AT_ONCE):
+                valid = {vpc.number for vpc in self._vpcs.values()}
+                for key in cut(keys, abi_dns.REPLY_KEY.size):
+                    if abi_dns.NUMBER.unpack_from(key)[0] not in valid:
+                        self._replies.delete(key)
+                yield
+        while self._invalid:
+            self._delete_invalid()
+            yield
+
+    def _new_generation(self, vpc_id: int) -> _Generation:
+        vpc = _Generation()
+        self._generations.set(abi.u32(vpc_id), abi_dns.NUMBER.pack(vpc.number))
+        self._vpcs[vpc_id] = vpc
+        self.renew_lease()
+        return vpc
+
+    def _make_room(self, vpc: _Generation, *, is_repeated: bool) -> bool:
+        capacity = self._replies.max_entries
+        if self._invalid:  # so that churn cannot outrun the sweep
+            self._delete_invalid()
+        if len(vpc.entries) < capacity * VPC_SHARE and len(self._by_slot) < capacity:
+            return True
+        largest = max(self._vpcs.values(), key=lambda each: len(each.entries)) if is_repeated else vpc
+        victim = largest if len(largest.entries) > len(vpc.entries) + 1 else vpc
+        if not victim.entries:
+            return False
+        self._evict(victim)
+        return True
+
+    def _evict(self, vpc: _Generation) -> None:
+        """The second-chance algorithm: the oldest entry goes that was not hit lately."""
+        for _ in range(_SECOND_CHANCES):
+            key, entry = next(iter(vpc.entries.items()))
+            self._read_hits(entry)
+            if not entry.is_referenced:
+                break
+            entry.is_referenced = False
+            vpc.entries.move_to_end(key)
+        self._delete(vpc, key)
+
+    def _insert(
+        self, vpc: _Generation, key: bytes, reply: KernelReply, on_hits: Callable[[int], None]
+    ) -> None:
+        slot = self._free_slots[-1] if self._free_slots else len(self._by_slot)
+        self._hits.set(abi.u32(slot), self._hits.zero())
+        self._replies.set(key, _packed(reply, slot, next(self._serials)))
+        del self._free_slots[-1:]
+        vpc.entries[key] = self._by_slot[slot] = _Entry(slot, on_hits)
+
+    def _delete_invalid(self) -> None:
+        vpc = self._invalid[0]
+        self._delete(vpc, next(iter(vpc.entries)))
+        if not vpc.entries:
+            self._invalid.popleft()
+
+    def _delete(self, vpc: _Generation, key: bytes) -> None:
+        self._replies.delete(key)
+        entry = vpc.entries.pop(key)
+        del self._by_slot[entry.slot]
+        self._free_slots.append(entry.slot)
+        self._read_hits(entry)
+
+    def _read_hits(self, entry: _Entry) -> None:
+        entry.report(*abi_dns.NUMBER.unpack(self._hits.get(abi.u32(entry.slot)) or self._hits.zero()))
+
+
+def _packed(reply: KernelReply, slot: int, serial: int) -> bytes:
+    addresses = len(reply.shuffled), reply.shuffled.start, reply.shuffled.step
+    ttls = len(reply.ttl_offsets), array("H", reply.ttl_offsets).tobytes()
+    times = map(_ns, reply.freshness)
+    return abi_dns.REPLY.pack(*times, slot, len(reply.message), *addresses, *ttls, reply.message, serial)
+
+
+def _ns(seconds: float) -> int:
+    return 2**64 - 1 if seconds == inf else int(seconds * 1e9)
