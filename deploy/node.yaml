@@ -3,7 +3,7 @@ apiVersion: v1
 kind: ServiceAccount
 metadata: {name: juneau-node, namespace: juneau-system}
 ---
-# The node daemon. While one is replaced, Pods still reach each other and VpcEndpoints; services such as DNS pause.
+# The node daemon. While one is replaced, Pods still reach each other and VpcEndpoints; services pause, except cached DNS.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata: {name: juneau-node, namespace: juneau-system}

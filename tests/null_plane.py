@@ -17,10 +17,15 @@ class NullPlane:
     def maps(self) -> NullPlane:
         return self
 
+    dns_cache = maps
+
     def replacing(self, *args: Any, **kwargs: Any) -> tuple[()]:
         return ()
 
     verifying = replacing
+
+    def report_hits(self):
+        yield
 
     def __getattr__(self, _: str) -> Any:
         return lambda *args, **kwargs: None

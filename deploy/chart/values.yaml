@@ -21,6 +21,9 @@ tenancy:
 networkPolicy:
   audit: false  # true: only count what NetworkPolicies deny in Subnets; see docs/network-policy.md
 
+dns:
+  kernelCache: true  # BPF answers repeated queries; see docs/dns.md
+
 logLevel: info
 
 # An image with sh, for the init container that writes files such as chrony.conf into Pods. Default: busybox.

@@ -71,6 +71,9 @@ NoOffload = Annotated[bool, typer.Option("--no-offload", help="Turn off GSO and 
 AuditPolicies = Annotated[
     bool, typer.Option("--audit-policies", help="Count packets that NetworkPolicies deny, but forward them.")
 ]
+NoKernelDnsCache = Annotated[
+    bool, typer.Option("--no-kernel-dns-cache", help="Do not answer repeated DNS queries in BPF.")
+]
 Readable = Annotated[
     list[Path] | None,
     typer.Option(help="Let services read this file or directory, such as a certificate. May be repeated."),
@@ -113,10 +116,12 @@ def up(
     extra_pod_cidr: ExtraPodCidrs = None,
     overlap: AllowSubnetOverlap = False,
     namespace: ManifestNamespace = "",
+    no_kernel_dns_cache: NoKernelDnsCache = False,
 ) -> None:
     """Start a lab; Ctrl-C takes it down."""
     need_root("lab up")
-    settings = replace(named(name, no_offload, audit_policies), start_timeout_s=seconds(timeout, "--timeout"))
+    settings = named(name, no_offload, audit_policies, no_kernel_dns_cache)
+    settings = replace(settings, start_timeout_s=seconds(timeout, "--timeout"))
     settings = replace(settings, tenancy=tenancy(strict, servers, overlap), uplink=uplink)
     settings = replace(settings, extra_pod_cidrs=extra_pod_cidrs(extra_pod_cidr))
     paths, workers = [*files, *(more or [])], worker_settings(settings, allow_read, reload)
@@ -126,6 +131,7 @@ def up(
         arguments += [f"--namespace={namespace}"] * bool(namespace)
         arguments += [f"--extra-pod-cidr={each}" for each in settings.extra_pod_cidrs]
         arguments += ["--audit-policies"] * audit_policies
+        arguments += ["--no-kernel-dns-cache"] * no_kernel_dns_cache
         status = _detached([*arguments, "--timeout", timeout, *settings.tenancy.arguments()])
         _show_up(status, output, name)
         return
@@ -167,6 +173,7 @@ def run(
     extra_pod_cidr: ExtraPodCidrs = None,
     overlap: AllowSubnetOverlap = False,
     namespace: ManifestNamespace = "",
+    no_kernel_dns_cache: NoKernelDnsCache = False,
 ) -> None:
     """Start a lab, run CMD on the host, take the lab down.
 
@@ -174,7 +181,8 @@ def run(
     """
     need_root("lab run")
     argv = _after_dashes(command)
-    settings = replace(named(name, no_offload, audit_policies), start_timeout_s=seconds(timeout, "--timeout"))
+    settings = named(name, no_offload, audit_policies, no_kernel_dns_cache)
+    settings = replace(settings, start_timeout_s=seconds(timeout, "--timeout"))
     settings = replace(settings, tenancy=tenancy(strict, servers, overlap), uplink=uplink)
     settings = replace(settings, extra_pod_cidrs=extra_pod_cidrs(extra_pod_cidr))
     progress = _progress()
@@ -262,11 +270,18 @@ def control_socket(name: str) -> Path:
     return state.control
 
 
-def named(name: str, no_offload: bool = False, audit_policies: bool = False) -> LabSettings:
+def named(
+    name: str, no_offload: bool = False, audit_policies: bool = False, no_kernel_dns_cache: bool = False
+) -> LabSettings:
     from juneau.lab.settings import lab_settings
 
     try:
-        return lab_settings(name, offload=not no_offload, audit_policies=audit_policies)
+        return lab_settings(
+            name,
+            offload=not no_offload,
+            audit_policies=audit_policies,
+            kernel_dns_cache=not no_kernel_dns_cache,
+        )
     except ValueError as error:
         fail(str(error), USAGE)
 

@@ -13,7 +13,7 @@ import typer
 
 from juneau.cli.cidr_options import cidr, with_dns
 from juneau.cli.controller import ClusterDomain, Kubeconfig
-from juneau.cli.lab import AuditPolicies, NoOffload, Readable, Reload, Services
+from juneau.cli.lab import AuditPolicies, NoKernelDnsCache, NoOffload, Readable, Reload, Services
 from juneau.cli.tenancy_options import AllowedServers, Strict, tenancy
 from juneau.cli.terminal_output import USAGE, LogLevel, fail, handled, need_root
 from juneau.model.cluster import CLUSTER_DOMAIN
@@ -114,6 +114,7 @@ def node(
     strict: Strict = False,
     servers: AllowedServers = None,
     audit_policies: AuditPolicies = False,
+    no_kernel_dns_cache: NoKernelDnsCache = False,
     allowed_servers_file: Annotated[
         Path | None,
         typer.Option(help="Further values of --allowed-server, one on each line. Changes need no restart."),
@@ -145,6 +146,7 @@ def node(
         pin_path=pins,
         offload=not no_offload,
         audit_policies=audit_policies,
+        kernel_dns_cache=not no_kernel_dns_cache,
         busy_poll_us=busy_poll_us,
         tunnel_name=TUNNEL if address or uninstall else "",
         slow_send_us=slow_send_us,

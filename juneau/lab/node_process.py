@@ -94,6 +94,7 @@ class NodeProcess:
         arguments += replace(self._settings.tenancy, allow_subnet_overlap=False).arguments()
         arguments += [] if plane.offload else ["--no-offload"]
         arguments += ["--audit-policies"] * plane.audit_policies
+        arguments += [] if plane.kernel_dns_cache else ["--no-kernel-dns-cache"]
         with self._log.open("ab") as output:
             spawn = asyncio.create_subprocess_exec(
                 sys.executable, "-P", "-m", "juneau.cli.main", "node", *arguments,

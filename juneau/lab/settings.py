@@ -49,7 +49,12 @@ class LabSettings:
 
 
 def lab_settings(
-    name: str, environ: Mapping[str, str] = os.environ, *, offload: bool = True, audit_policies: bool = False
+    name: str,
+    environ: Mapping[str, str] = os.environ,
+    *,
+    offload: bool = True,
+    audit_policies: bool = False,
+    kernel_dns_cache: bool = True,
 ) -> LabSettings:
     """Return the settings of lab `name`. Raises ValueError for an invalid name or environment variable."""
     if not _LAB_NAME.fullmatch(name):
@@ -66,6 +71,7 @@ def lab_settings(
     plane = PlaneSettings(
         offload=offload,
         audit_policies=audit_policies,
+        kernel_dns_cache=kernel_dns_cache,
         busy_poll_us=_microseconds(environ, "JUNEAU_BUSY_POLL_US", PlaneSettings().busy_poll_us),
         slow_send_us=_microseconds(environ, "JUNEAU_SLOW_SEND_US", PlaneSettings().slow_send_us),
     )

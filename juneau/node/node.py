@@ -76,7 +76,8 @@ class Node:
             # BPF also sends them the packets for which an endpoint or a Service has no backend
             answers_everywhere=True,
         )
-        self.registry = Registry(plane, self.stacks.get)
+        dns_cache = plane.dns_cache if plane.settings.kernel_dns_cache else None
+        self.registry = Registry(plane, self.stacks.get, kernel_dns_cache=dns_cache)
         self.host = ServiceHost(self.registry, services, self.view)
         self.workers = Workers(
             plane, self.registry, lambda: self.view, [service.name for service in services]
@@ -321,6 +322,8 @@ class Node:
             task.cancel()
         await asyncio.gather(*self._catching_up.values(), return_exceptions=True)
         await self.workers.close()
+        if keep_kernel_state:
+            self.plane.keep_bindings()
         await attempt("stop the services", self.host.close())
         await attempt("unbind the remaining listeners", self.registry.close())
         await asyncio.sleep(0)  # the stacks send their last RSTs and FINs in this loop iteration

@@ -27,6 +27,7 @@ from juneau.model import addressing
 from juneau.model.addressing import InstalledService, PodFile
 from juneau.model.cluster import DEFAULT_VPC, ClusterView, Subnet, Vpc
 from juneau.model.ids import Mac, Protocol, TenantId
+from juneau.model.kernel_dns_cache import KernelDnsCache
 from juneau.services.limits import TcpLimits, UdpLimits
 from juneau.services.metrics import Metrics
 from juneau.services.tcp_handler_runner import StreamHandler
@@ -66,6 +67,8 @@ class ServiceContext:
     settings_of: Callable[[TenantId], Any]
     find_service: Callable[[str], VirtualService | None]
     """Returns the service of this name, if it runs in the same process."""
+    kernel_dns_cache: KernelDnsCache | None = None
+    """For the built-in DNS service. None: it is turned off, or this process cannot write BPF maps."""
 
 
 HANDLER_OFFSET: Final = 3

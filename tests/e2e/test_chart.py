@@ -65,6 +65,13 @@ def test_policies_are_only_audited_on_request() -> None:
     assert "--audit-policies" not in default
 
 
+def test_one_value_turns_the_kernel_dns_cache_off() -> None:
+    assert "- --no-kernel-dns-cache" in template("--set=dns.kernelCache=false").stdout
+    without_the_value = template("--set=dns=null").stdout  # as after `helm upgrade --reuse-values`
+    assert "- --respawn" in without_the_value
+    assert "--no-kernel-dns-cache" not in template().stdout + without_the_value
+
+
 def test_a_change_of_the_allowed_servers_replaces_no_node_daemon() -> None:
     def rendered(servers: str) -> dict[tuple[str, str], Any]:
         text = template(f"--set=tenancy.strict=true,tenancy.allowedServers={servers}").stdout

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
+import faults
 import greeting_service
 import images
 import pytest
@@ -68,6 +69,16 @@ def test_a_daemon_that_terminates_waits_for_open_connections(busy: Client) -> No
         assert client.communicate(timeout=180)[0] == "all answered\n"
     answers = "until dig +time=1 cluster.local; do sleep 0.2; done"  # the next daemon starts
     busy.kubectl("exec", f"-n={traffic.NAMESPACE}", "red", "--", "timeout", "180", "sh", "-c", answers)
+
+
+def test_known_names_resolve_while_the_daemons_container_is_down(busy: Client) -> None:
+    in_pod = "exec", f"-n={traffic.NAMESPACE}", "red-server", "--"
+    before = busy.kubectl(*in_pod, "getent", "ahosts", "red")
+    assert before.startswith("10.80.0.12 ")
+    with faults.daemon_down(busy):
+        uncached = "dig", "+time=1", "+tries=1", "cluster.local"  # each query has another cookie
+        wait_until(lambda: "timed out" in busy.kubectl(*in_pod, *uncached, check=False))
+        assert busy.kubectl(*in_pod, "getent", "ahosts", "red") == before
 
 
 def test_an_upgrade_with_a_missing_image_changes_nothing(busy: Client) -> None:

@@ -26,6 +26,8 @@ T = TypeVar("T")
 
 TIMEOUT_S = 200
 JUNEAU = [sys.executable, "-P", "-m", "juneau.cli.main"]
+NO_DNS_CACHE = "--no-kernel-dns-cache"
+"""For tests that repeat a DNS query to load the node daemon, or to see that it responds."""
 
 TWO_VPCS = """
 apiVersion: juneau.loutres.me/v1alpha1
@@ -114,7 +116,7 @@ class LabCli:
     def up(self, text: str, *args: str) -> Any:
         """Start the lab in the background. Returns its status."""
         command = ("lab", "up", "-f", self.write(text), *args)
-        options = {arg for arg in args if arg.startswith("-")} - {"--service"}
+        options = {arg for arg in args if arg.startswith("-")} - {"--service", NO_DNS_CACHE}
         if options or not fork_server.can_run(self.env):  # `--detach` must hand each option to its daemon
             status = self.json(*command, "--detach")
         else:

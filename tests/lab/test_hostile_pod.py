@@ -13,7 +13,7 @@ from statistics import quantiles
 
 import pytest
 from isolated_host import isolated_host
-from labcli import TWO_VPCS, LabCli, pod, resident
+from labcli import NO_DNS_CACHE, TWO_VPCS, LabCli, pod, resident
 from measurements import effort, measure
 from worker_clients import DNS, QUERY
 
@@ -53,7 +53,9 @@ print(json.dumps(list(took.values())))
 def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LabCli]:
     pods = pod("blue", "blue", "10.80.0.10") + pod("green", "green", "10.80.0.10")
     with isolated_host(tmp_path_factory.mktemp("hostile")) as lab:  # there, the Pods never share a TAP queue
-        lab.up(TWO_VPCS + pods, "--service", f"{SERVICES}:Target", "--service", f"{SERVICES}:Tls")
+        lab.up(
+            TWO_VPCS + pods, "--service", f"{SERVICES}:Target", "--service", f"{SERVICES}:Tls", NO_DNS_CACHE
+        )
         yield lab
 
 

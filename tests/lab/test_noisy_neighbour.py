@@ -17,6 +17,7 @@ from subprocess import PIPE
 
 import pytest
 from isolated_host import isolated_host
+from labcli import NO_DNS_CACHE
 from large_objects import WORST, Place
 from manifest_text import ours, pod, service, subnet, vpc
 from measurements import effort, measure
@@ -60,7 +61,7 @@ def tenant(kind):
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory):
     with isolated_host(tmp_path_factory.mktemp("worst")) as lab:
-        lab.up("---\n".join([*BOB, *(each for kind in WORST for each in tenant(kind))]))
+        lab.up("---\n".join([*BOB, *(each for kind in WORST for each in tenant(kind))]), NO_DNS_CACHE)
         yield lab
 
 

@@ -21,7 +21,7 @@ import proxy_peers
 import pytest
 import yaml
 from doc_blocks import block
-from labcli import JUNEAU, LabCli, resident
+from labcli import JUNEAU, NO_DNS_CACHE, LabCli, resident
 from manifest_text import ours, pod, subnet, vpc
 from measurements import effort, measure
 from waiting import wait_until
@@ -105,7 +105,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LabCli]:
         subprocess.run(["sh", "-ec", script], check=True, timeout=60)
         stack.enter_context(running("ip", "netns", "exec", web, *PEERS, "serve", f"{lab.folder}/web.pem"))
         stack.callback(run_inside, namespaces.path(node), partial(lab.run, "lab", "down"))
-        run_inside(namespaces.path(node), partial(lab.up, manifests()))
+        run_inside(namespaces.path(node), partial(lab.up, manifests(), NO_DNS_CACHE))
         yield lab
         assert "Traceback" not in lab.log()
     assert lab.leftovers() == []

@@ -19,7 +19,7 @@ from pathlib import Path
 import pytest
 import yaml
 from doc_blocks import block
-from labcli import JUNEAU, LabCli
+from labcli import JUNEAU, NO_DNS_CACHE, LabCli
 from manifest_text import pod, subnet, vpc
 from measurements import measure
 from self_signed import certificate
@@ -148,7 +148,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory, require: Callable[[str], No
             pod(name, name, "10.80.0.10", "{containers: [{name: main, image: none}]}"),
         )
     ]
-    lab.up("\n---\n".join(objects))
+    lab.up("\n---\n".join(objects), NO_DNS_CACHE)
     yield lab
     log = lab.log()
     lab.run("lab", "down")

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from labcli import TWO_VPCS, LabCli, pod
+from labcli import NO_DNS_CACHE, TWO_VPCS, LabCli, pod
 from scraped_metrics import scrape
 from waiting import wait_until, wait_until_gone
 
@@ -41,7 +41,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LabCli]:
     services = [
         part for name in ("Handlers", "Blue", "Green") for part in ("--service", f"{HANDLERS}:{name}")
     ]
-    status = lab.up(MANIFESTS, *services)
+    status = lab.up(MANIFESTS, *services, NO_DNS_CACHE)
     assert not [row for row in status["services"] if row["error"]]
     yield lab
     lab.run("lab", "down")

@@ -20,7 +20,7 @@ from typing import Any, Final
 
 import pytest
 from isolated_host import isolated_host
-from labcli import TWO_VPCS, LabCli, pod
+from labcli import NO_DNS_CACHE, TWO_VPCS, LabCli, pod
 from measurements import effort, measure
 from ports import reserved_port
 from waiting import wait_until
@@ -39,7 +39,7 @@ PODS: Final = pod("blue1", "blue") + pod("blue2", "blue") + pod("green1", "green
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LabCli]:
     cli = LabCli(tmp_path_factory.mktemp("workers"))
-    cli.up(TWO_VPCS + PODS, *SERVICES)
+    cli.up(TWO_VPCS + PODS, *SERVICES, NO_DNS_CACHE)
     yield cli
     cli.run("lab", "down")
     assert cli.leftovers() == []

@@ -13,7 +13,7 @@ from measurements import measure
 
 ROOT = Path(__file__).parents[2]
 sys.path.insert(0, str(ROOT / "tests/lab"))
-from labcli import TWO_VPCS, LabCli, resident  # noqa: E402
+from labcli import NO_DNS_CACHE, TWO_VPCS, LabCli, resident  # noqa: E402
 from test_workers import MAPS, PODS, SEND, SERVICES, TAP, begin, others_answer, run  # noqa: E402
 from waiting import wait_until  # noqa: E402
 
@@ -76,7 +76,7 @@ for _ in range(100): threading.Thread(target=loop, daemon=True).start()
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LabCli]:
     lab = LabCli(tmp_path_factory.mktemp("attacks"))
-    lab.up(TWO_VPCS + PODS, *SERVICES)
+    lab.up(TWO_VPCS + PODS, *SERVICES, NO_DNS_CACHE)
     yield lab
     lab.run("lab", "down")
 

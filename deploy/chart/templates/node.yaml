@@ -4,7 +4,7 @@ apiVersion: v1
 kind: ServiceAccount
 metadata: {name: juneau-node, namespace: juneau-system}
 ---
-# The node daemon. While one is replaced, Pods still reach each other and VpcEndpoints; services such as DNS pause.
+# The node daemon. While one is replaced, Pods still reach each other and VpcEndpoints; services pause, except cached DNS.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata: {name: juneau-node, namespace: juneau-system}
@@ -39,6 +39,9 @@ spec:
         - --respawn
         {{- if dig "audit" false ($.Values.networkPolicy | default dict) }}
         - --audit-policies
+        {{- end }}
+        {{- if not (dig "kernelCache" true ($.Values.dns | default dict)) }}
+        - --no-kernel-dns-cache
         {{- end }}
         {{- include "juneau.cluster" $ }}
         {{- if $strict }}

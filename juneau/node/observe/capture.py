@@ -210,6 +210,7 @@ class Captures:
         """Observe stacks and packet plane only while there is a reader, because it costs time."""
         observer = self._see if self._readers else None
         self._node.plane.drop_observer = observer
+        self._node.plane.dns_cache.set_bypass(observer is not None)
         self._node.workers.observe(CaptureSink(self._see, self._miss) if self._readers else None)
         for _, stack in self._node.stacks:
             stack.observe(observer)

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from juneau.model.ids import TenantId
-from juneau.model.time_slices import paced_by_count
+from juneau.model.time_slices import paced_by_count, run_paced
 from juneau.services.metrics import Labels
 
 if TYPE_CHECKING:
@@ -39,6 +39,7 @@ async def count(node: Node) -> NodeCounters:
             (plane if source == "plane" else stacks[vpc_id]).update(events)
     async for vpc_id, stack in paced_by_count(node.stacks):
         stacks[vpc_id].update(stack.stack.counters.snapshot())
+    await run_paced(node.plane.dns_cache.report_hits())
     async for labels, counts in paced_by_count(node.registry.metrics.snapshot().items()):
         services[labels].update(counts)
     dropped = node.plane.drops()

@@ -30,8 +30,8 @@ _REQUESTS: Final = {
     "proxy": ("proxy.requests",),
 }
 """Services that count the requests inside their connections."""
-_PACKETS: Final = ("to_service", "routed", "switched", "to_peer", "to_backend", "to_client")
-"""The BPF counters of forwarded IP packets from Pods."""
+_PACKETS: Final = ("to_service", "dns_cached", "routed", "switched", "to_peer", "to_backend", "to_client")
+"""The BPF counters of forwarded or answered IP packets from Pods."""
 _MOST_DENIALS: Final = 200
 _HELP: Final = {"plane": PLANE, "stack": STACK}
 

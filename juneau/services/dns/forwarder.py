@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Any, Final, TypeAlias
 
+from juneau.model.kernel_dns_cache import MAX_STALE_S, Freshness
 from juneau.netstack.types import Malformed
 from juneau.services.dns.message import CD, U16, Query, Rcode
 from juneau.services.dns.settings import ResolverSettings, Upstream
@@ -62,15 +63,24 @@ class Forwarder:
         if entry is None or now >= entry.expires:
             return None
         entry.asked += 1
-        lifetime = entry.expires - entry.stored
-        is_ending = entry.expires - now < PREFETCH_SHARE * lifetime and lifetime >= PREFETCH_LIFETIME_S
+        is_ending = now > _prefetch_from(entry)
         is_popular = entry.asked >= PREFETCH_ASKED and now >= entry.retry_at
         if is_ending and is_popular and not self.refusal(source.vpc_id, ""):
             entry.retry_at = entry.expires
             self._prefetched += 1
             self._start(query, source, "", _ignore, tcp=False)
-        age = int(now - entry.stored)
-        return CacheHit(entry.reply, age, min(entry.expires, entry.stored + age + 1))
+        return _hit(entry, now)
+
+    def peek(self, query: Query, source: UpstreamConfig) -> tuple[Reply, Freshness] | None:
+        """Return the cached reply, and how long another cache may serve it without preventing a prefetch."""
+        now = self._clock()
+        entry = self._cache.get(source, _key(query), now)
+        if entry is None or now >= entry.expires:
+            return None
+        until = _hit(entry, now).until if entry.asked else now
+        if entry.asked >= PREFETCH_ASKED:
+            until = max(until, _prefetch_from(entry))
+        return entry.reply, Freshness(entry.stored, until, entry.expires + min(source.stale_s, MAX_STALE_S))
 
     def refusal(self, vpc_id: int, client: str) -> str:
         """Return the counter of the limit that another forwarded query of `client` would exceed, or "".
@@ -288,6 +298,16 @@ async def _exchange_tcp(query: Query, server: Upstream) -> Reply:
 
 
 def _ignore(event: str) -> None: ...
+
+
+def _prefetch_from(entry: CachedReply) -> float:
+    lifetime = entry.expires - entry.stored
+    return entry.expires - (PREFETCH_SHARE * lifetime if lifetime >= PREFETCH_LIFETIME_S else 0)
+
+
+def _hit(entry: CachedReply, now: float) -> CacheHit:
+    age = int(now - entry.stored)
+    return CacheHit(entry.reply, age, min(entry.expires, entry.stored + age + 1))
 
 
 def _key(query: Query) -> CacheKey:

@@ -98,6 +98,10 @@ class Query(NamedTuple):
         return self.edns is not None and self.edns.do
 
     @property
+    def has_options(self) -> bool:
+        return self.edns is not None and self.edns.has_options
+
+    @property
     def udp_limit(self) -> int:
         """Bytes that may be sent to this client over UDP."""
         return UDP_PLAIN if self.edns is None else min(max(self.edns.size, UDP_PLAIN), UDP_EDNS)

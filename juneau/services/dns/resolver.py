@@ -19,6 +19,7 @@ from typing import Final, NamedTuple, TypeAlias
 from juneau.model.cluster import CLUSTER_DOMAIN, ClusterView, Subnet, Vpc
 from juneau.model.dns_answer_source import DnsOrigin, OriginKind
 from juneau.model.ids import TenantId
+from juneau.model.kernel_dns_cache import Freshness
 from juneau.netstack.types import Malformed
 from juneau.services.dns import names
 from juneau.services.dns.answer_cache import (
@@ -113,6 +114,8 @@ class Resolver:
         self.forwarder = Forwarder(settings, clock=clock)
         self._rng = rng or random.Random()
         self.log = QueryLog()
+        self.on_invalidated: Callable[[int], None] = lambda vpc_id: None
+        """Called when the answers for a VPC may have changed."""
         self._use(ClusterView(synced=False))
         self._hot = HotAnswers()
         self._statistics = Statistics()
@@ -170,15 +173,42 @@ class Resolver:
         for vpc in vpcs:
             self._zone.forget(vpc.name, serial=serial)
             self._private.forget(vpc.name, serial=serial)
-            self._hot.forget(vpc.vpc_id)
+            self._invalidate(vpc)
             if vpc.vpc_id not in self._view().vpc_by_id:  # another VPC may get the id
                 self.forwarder.flush(vpc.vpc_id)
                 self._statistics.forget(vpc.vpc_id)
 
     def flush(self, vpc: Vpc) -> int:
         """Drop all cached replies of upstream servers for a VPC. Return how many there were."""
-        self._hot.forget(vpc.vpc_id)
+        self._invalidate(vpc)
         return self.forwarder.flush(vpc.vpc_id)
+
+    def _invalidate(self, vpc: Vpc) -> None:
+        self._hot.forget(vpc.vpc_id)
+        self.on_invalidated(vpc.vpc_id)
+
+    def repeatable(self, query: Query, tenant: TenantId) -> Answer | tuple[Reply, Freshness] | None:
+        """Return what every Pod of the Subnet gets for `query` until `on_invalidated`, and count nothing.
+
+        None: the resolver must see each such query.
+        """
+        if query.has_options or _refuse(query) or self._view() is not self._zone.view:
+            return None
+        caller = self.caller(tenant, "")
+        if caller is None or caller.settings.query_log:
+            return None
+        local = self._look_up(query.qname, query.qtype, caller)
+        if local is not None:
+            return local if isinstance(local, Answer) and _is_cacheable(local) else None
+        known = self.forwarder.peek(query, self.source(query.qname, caller))
+        if known is None or query.qtype == Type.ANY or self._resolve_local_alias(query, known[0], caller):
+            return None
+        return known
+
+    def count_repeats(self, tenant: TenantId, shape: bytes, times: int) -> None:
+        """Add answers of another cache to the metrics."""
+        if tenant.vpc_id in self._view().vpc_by_id:
+            self._statistics.shapes[shape] += times
 
     def _resolve(self, message: bytes, tenant: TenantId, client: str, count: Count, *, tcp: bool) -> Outcome:
         began = self._clock()
@@ -195,14 +225,14 @@ class Resolver:
             return self._measured(outcome, message, tenant, query.qtype, began, tcp=tcp)
         wire = self._wire(query, outcome, count, tcp=tcp)
         shape = self._statistics.add(tenant.vpc_id, tcp, query.qtype, message, wire, self._clock() - began)
-        if len(message) > HOT_MAX_QUERY or (query.edns is not None and query.edns.has_options):
+        if len(message) > HOT_MAX_QUERY or query.has_options:
             return wire  # a cookie, for example, differs each time: this query will not come again
         key = (message[2:],) if tcp else message[2:]
         if isinstance(outcome, CacheHit):
             hot = wire[2:], _event(outcome.reply.rcode), shape, outcome.until
             self._hot.store(self._hot.of(tenant), key, hot)
         # With several records, each answer has them in another order, so it is not cached.
-        elif len(outcome.answers) < 2 and outcome.aa and outcome.rcode in KEPT_RCODES:
+        elif len(outcome.answers) < 2 and _is_cacheable(outcome):
             hot = wire[2:], _event(outcome.rcode), shape, NEVER
             if outcome.rcode == Rcode.NXDOMAIN and isinstance(key, bytes):
                 self._learn_missing(tenant, key, query.qname, hot)
@@ -459,6 +489,10 @@ class Resolver:
         if self._settings.upstreams is None:
             return read_resolv_conf(self._settings.resolv_conf)
         return tuple(map(parse_upstream, self._settings.upstreams))
+
+
+def _is_cacheable(answer: Answer) -> bool:
+    return answer.aa and answer.rcode in KEPT_RCODES
 
 
 def _refuse(query: Query) -> Answer | None:

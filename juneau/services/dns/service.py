@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import replace
 from ipaddress import IPv4Address
-from itertools import islice
+from itertools import filterfalse, islice
 from typing import Any
 
 from juneau.model import addressing
@@ -15,6 +15,7 @@ from juneau.model.cluster import Subnet, Vpc
 from juneau.model.ids import Protocol, ServiceId, TenantId
 from juneau.services.dns import names
 from juneau.services.dns.diagnostic_requests import Inspector
+from juneau.services.dns.kernel_cache import KernelCacheAdmission
 from juneau.services.dns.message import HEADER, U16, Type, build_query
 from juneau.services.dns.resolver import MAX_CHAIN, Outcome, Pending, Resolver
 from juneau.services.dns.settings import DnsSettings, ResolverSettings
@@ -40,10 +41,21 @@ class DnsService(VirtualService):
         # With fewer concurrent handlers, queries within the VPC's in-flight limit would wait in the queue.
         self.udp_limits = UdpLimits(workers=self.settings.in_flight_per_vpc)
         self._resolver: Resolver | None = None
+        self._admission: KernelCacheAdmission | None = None
 
     async def start(self) -> None:
         self._resolver = Resolver(self.settings, self.context.view, self.settings_of)
         self.context.metrics.collectors[self.name] = self._resolver.families
+        cache = self.context.kernel_dns_cache
+        if cache is not None and self.service_id == ServiceId.DNS:
+            cache.clear()
+            if not self._overrides_udp:
+                self._admission = KernelCacheAdmission(cache, self._resolver)
+
+    @property
+    def _overrides_udp(self) -> bool:
+        """A subclass that overrides `handle_udp` gets every query there."""
+        return type(self).handle_udp is not DnsService.handle_udp
 
     async def stop(self) -> None:
         if self._resolver is not None:
@@ -64,8 +76,7 @@ class DnsService(VirtualService):
         return subnet.dns
 
     def listeners(self) -> tuple[Listener, ...]:
-        """A subclass that overrides `handle_udp` gets every query there."""
-        handle = self._handle_batch if type(self).handle_udp is DnsService.handle_udp else None
+        handle = None if self._overrides_udp else self._handle_batch
         return tuple(
             replace(each, handle_batch=handle) if each.proto == Protocol.UDP else each
             for each in super().listeners()
@@ -77,6 +88,9 @@ class DnsService(VirtualService):
         assert self._resolver is not None, "bound before start"
         answers, left = self._resolver.known_answers(queries, tenant, events)
         events["dns.queries_udp"] += len(answers)
+        admission = self._admission
+        if admission is not None and tenant.vpc_id not in admission.throttled:
+            admission.offer(filterfalse(set(left).__contains__, queries), tenant, events)
         return answers, left
 
     def handle_udp(self, request: PacketRequest, responder: Responder) -> Awaitable[None] | bytes | None:
@@ -86,8 +100,17 @@ class DnsService(VirtualService):
         events["dns.queries_udp"] += 1
         outcome = self._resolver.resolve(request.payload, request.tenant, request.client[0], events)
         if outcome is None or isinstance(outcome, bytes):
+            self._offer(request, events)
             return outcome
-        return _respond_later(outcome, responder)
+        return self._respond_later(outcome, request, responder)
+
+    async def _respond_later(self, outcome: Pending, request: PacketRequest, responder: Responder) -> None:
+        responder.write_response(await outcome())
+        self._offer(request, responder.binding.events)
+
+    def _offer(self, request: PacketRequest, events: Counter[str]) -> None:
+        if self._admission is not None:
+            self._admission.offer((request.payload,), request.tenant, events)
 
     def resolve_tcp(self, message: bytes, tenant: TenantId, client: str) -> Outcome:
         assert self._resolver is not None, "bound before start"
@@ -189,7 +212,3 @@ class TcpClient:
         self._writer.write(U16.pack(len(message)) + message)
         async with asyncio.timeout(self._idle_s):
             await self._writer.drain()
-
-
-async def _respond_later(outcome: Pending, responder: Responder) -> None:
-    responder.write_response(await outcome())

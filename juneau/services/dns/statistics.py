@@ -24,6 +24,11 @@ _TYPES: Final = {int(each): each.name for each in Type}
 _RCODES: Final = {int(each): each.name for each in Rcode}
 
 
+def shape_of(vpc_id: int, tcp: bool, qtype: int, query: bytes, answer: bytes) -> bytes:
+    """Return the key in `Statistics.shapes` of an answer."""
+    return _SHAPE.pack(vpc_id, tcp, qtype, answer[3] & 0x0F, len(query), len(answer))
+
+
 class Statistics:
     def __init__(self) -> None:
         self.shapes: defaultdict[bytes, int] = defaultdict(int)
@@ -39,7 +44,7 @@ class Statistics:
         """Count an answer. Return the key in `shapes` with which to count it again."""
         if len(self.shapes) >= _MAX_SHAPES:
             self._aggregate()
-        shape = _SHAPE.pack(vpc_id, tcp, qtype, answer[3] & 0x0F, len(query), len(answer))
+        shape = shape_of(vpc_id, tcp, qtype, query, answer)
         self.shapes[shape] += 1
         self._durations.observe(seconds)
         return shape

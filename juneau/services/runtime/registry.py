@@ -19,6 +19,7 @@ from typing import Any, NamedTuple, Protocol, Self, TypeVar
 
 from juneau.model.ids import MAX_VNI, Bound, ServiceId, ServiceSpec, Vip
 from juneau.model.ids import Protocol as IpProtocol
+from juneau.model.kernel_dns_cache import KernelDnsCache
 from juneau.services.limits import TcpLimits, UdpLimits
 from juneau.services.log import ErrorReporter
 from juneau.services.metrics import Labels, Metrics
@@ -162,8 +163,14 @@ class Registry:
     """Makes and lists bindings. It refuses a second one at the same address and port."""
 
     def __init__(
-        self, maps: VipMaps, stacks: Callable[[int], TenantStack], *, metrics: Metrics | None = None
+        self,
+        maps: VipMaps,
+        stacks: Callable[[int], TenantStack],
+        *,
+        metrics: Metrics | None = None,
+        kernel_dns_cache: KernelDnsCache | None = None,
     ) -> None:
+        self.kernel_dns_cache = kernel_dns_cache
         self.metrics = metrics or Metrics()
         self._maps, self._stacks = maps, stacks
         self._bindings: dict[BindingKey, Binding] = {}

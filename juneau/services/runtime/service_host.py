@@ -261,7 +261,11 @@ class ServiceHost:
         """Called when `is_starting` may have changed."""
         for name, hosted in self._services.items():
             hosted.service.context = ServiceContext(
-                lambda: self._view, registry.metrics, self._services[name].settings.of, self._find
+                lambda: self._view,
+                registry.metrics,
+                self._services[name].settings.of,
+                self._find,
+                registry.kernel_dns_cache,
             )
 
     def _find(self, name: str) -> VirtualService | None:

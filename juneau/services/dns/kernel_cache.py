@@ -1,0 +1,151 @@
+"""Admission to the kernel's DNS cache: which replies are stored, how often, and how their hits are counted.
+
+A reply is built anew from the current view, and stored in the same step of the event loop. So no change
+can come between the two.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
+
+from juneau.model.ids import TenantId
+from juneau.model.kernel_dns_cache import (
+    MAX_QUERY_BYTES,
+    MAX_RECORDS,
+    MAX_REPLY_BYTES,
+    Freshness,
+    KernelDnsCache,
+    KernelReply,
+)
+from juneau.services.dns.message import (
+    HEADER,
+    RCODE,
+    RR,
+    TCP_MAX,
+    Answer,
+    Query,
+    Reject,
+    Type,
+    build_answer,
+    parse_query,
+    read_rr,
+)
+from juneau.services.dns.resolver import RCODE_EVENTS, Resolver
+from juneau.services.dns.statistics import shape_of
+from juneau.services.dns.upstream_replies import Reply, build_from_reply
+
+WINDOW_S: Final = 1.0
+"""The following quotas are for each VPC in this time. They bound what the cache adds to a flood's cost."""
+EXAMINED: Final = 4000
+STORED: Final = 500
+STORED_AT_FIRST_USE: Final = 100
+"""Above this, a reply is stored only when its query is repeated within the window."""
+_TTL_BEFORE_DATA: Final = RR.size - 4
+_EVENTS: Final = ("udp.requests", "udp.responses", "dns.queries_udp", "dns.kernel_cache.hits")
+
+
+@dataclass(slots=True)
+class _Window:
+    examined: int = 0
+    stored: int = 0
+    uses: dict[tuple[int, bytes], int] = field(default_factory=dict)
+    """By Subnet id and query without its id."""
+
+
+class KernelCacheAdmission:
+    def __init__(self, cache: KernelDnsCache, resolver: Resolver) -> None:
+        self._cache, self._resolver = cache, resolver
+        self._windows: dict[int, _Window] = {}
+        self.throttled: set[int] = set()
+        """Ids of the VPCs that have used up a quota. A hot path can test it to save the call of `offer`."""
+        resolver.on_invalidated = self._invalidate
+
+    def offer(self, messages: Iterable[bytes], tenant: TenantId, events: Counter[str]) -> None:
+        """Consider queries that the resolver has just answered over UDP. They may contain any bytes."""
+        if not self._windows:
+            asyncio.get_running_loop().call_later(WINDOW_S, self.end_window)
+        window = self._windows.get(tenant.vpc_id) or self._windows.setdefault(tenant.vpc_id, _Window())
+        for message in messages:
+            if window.examined >= EXAMINED or window.stored >= STORED:
+                self.throttled.add(tenant.vpc_id)
+                return
+            window.examined += 1
+            if len(message) > MAX_QUERY_BYTES:
+                continue
+            key = tenant.subnet_id, message[2:]
+            uses = window.uses[key] = window.uses.get(key, 0) + 1
+            # Further uses were queued before the reply was stored, or it cannot be stored.
+            if uses == 2 or (uses == 1 and window.stored < STORED_AT_FIRST_USE):
+                window.stored += 1
+                self._store(message, tenant, events, is_repeated=uses > 1)
+
+    def end_window(self) -> None:
+        self._windows.clear()
+        self.throttled.clear()
+
+    def _invalidate(self, vpc_id: int) -> None:
+        self._cache.invalidate(vpc_id)
+        if window := self._windows.get(vpc_id):
+            window.uses.clear()
+
+    def _store(self, message: bytes, tenant: TenantId, events: Counter[str], *, is_repeated: bool) -> None:
+        try:
+            query = parse_query(message)
+        except Reject:
+            return
+        found = self._resolver.repeatable(query, tenant)
+        if found is None:
+            return
+        reply = _of_answer(query, found) if isinstance(found, Answer) else _of_upstream(query, *found)
+        if reply is None or len(reply.message) > MAX_REPLY_BYTES:
+            return
+        names: tuple[str, ...] = (*_EVENTS, RCODE_EVENTS[reply.message[3] & RCODE])
+        names += () if isinstance(found, Answer) else ("dns.cache.hits",)
+        shape = shape_of(tenant.vpc_id, False, query.qtype, message, reply.message)
+        on_hits = partial(self._count, tenant, events, names, shape)
+        self._cache.store(tenant, message, reply, on_hits, is_repeated=is_repeated)
+
+    def _count(
+        self, tenant: TenantId, events: Counter[str], names: Iterable[str], shape: bytes, hits: int
+    ) -> None:
+        for name in names:
+            events[name] += hits
+        self._resolver.count_repeats(tenant, shape, hits)
+
+
+def _of_answer(query: Query, answer: Answer) -> KernelReply | None:
+    """None: it has several records in a random order, which BPF can reproduce only for IPv4 addresses."""
+    if len(answer.answers) > MAX_RECORDS or len(answer.additional) > 1:
+        return None
+    message = build_answer(query, answer, TCP_MAX)
+    offsets = _data_offsets(query, message)
+    reply = KernelReply(message, [at - _TTL_BEFORE_DATA for at in offsets])
+    final = [record for record in answer.answers if record.rtype != Type.CNAME]
+    if len(final) < 2:
+        return reply
+    if {record[:3] for record in final} != {(final[0].owner, Type.A, final[0].ttl)}:
+        return None
+    places = offsets[len(answer.answers) - len(final) : len(answer.answers)]
+    return reply._replace(shuffled=range(places[0], places[-1] + 1, places[1] - places[0]))
+
+
+def _of_upstream(query: Query, reply: Reply, freshness: Freshness) -> KernelReply:
+    start = HEADER.size + len(query.question)
+    ttl_offsets = [start + at for at, _ in reply.ttls]
+    return KernelReply(build_from_reply(query, reply, TCP_MAX), ttl_offsets, freshness=freshness)
+
+
+def _data_offsets(query: Query, message: bytes) -> list[int]:
+    """Return where the data of each record begins, except that of OPT."""
+    offsets, at = [], HEADER.size + len(query.question)
+    while at < len(message):
+        at, rtype, _, _, length = read_rr(message, at)
+        if rtype != Type.OPT:
+            offsets.append(at)
+        at += length
+    return offsets
