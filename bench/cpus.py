@@ -1,10 +1,11 @@
-"""Keep the CPUs from sleeping during a measurement, and report how much CPU time a hypervisor took."""
+"""The CPUs during a measurement: keep them from sleeping, unpin a server, and report stolen time."""
 
 from __future__ import annotations
 
+import os
 import sys
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -28,6 +29,25 @@ def awake() -> Iterator[bool]:
             print(f"bench: idle CPUs will sleep: {error}", file=sys.stderr)
             is_accepted = False
         yield is_accepted
+
+
+@contextmanager
+def unpinned(pids: Iterable[int]) -> Iterator[set[int]]:
+    """Let these processes use all CPUs of the bench, and yield those."""
+    before, every = {pid: os.sched_getaffinity(pid) for pid in pids}, os.sched_getaffinity(0)
+    try:
+        for pid in before:
+            _set_affinity(pid, every)
+        yield every
+    finally:
+        for pid, cpus in before.items():
+            _set_affinity(pid, cpus)
+
+
+def _set_affinity(pid: int, cpus: set[int]) -> None:
+    for thread in os.listdir(f"/proc/{pid}/task"):
+        with suppress(ProcessLookupError):
+            os.sched_setaffinity(int(thread), cpus)
 
 
 class Ticks(NamedTuple):

@@ -22,6 +22,8 @@ CACHE: Final = Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache")) / 
 JUNEAU: Final = "juneau"
 COMPILED: Final = "juneau, compiled"
 """The same sources, compiled ahead of time."""
+NO_KERNEL_CACHE: Final = "juneau, no kernel cache"
+"""Interpreted, and the resolver answers every DNS query itself."""
 UVLOOP: Final = "kernel, uvloop"
 ASYNCIO: Final = "kernel, asyncio"
 GVISOR: Final = "gVisor"
@@ -47,6 +49,7 @@ class Settings:
     """Run servers on one CPU and clients on another."""
     offload: bool = True
     """False: juneau segments and checksums in Python."""
+    kernel_dns_cache: bool = True
 
     def server(self) -> list[str]:
         """Return the command prefix for a server."""

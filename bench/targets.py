@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from bench.model import COMPILED, GVISOR, JUNEAU, UVLOOP, Target
+from bench.model import COMPILED, GVISOR, JUNEAU, NO_KERNEL_CACHE, UVLOOP, Target
 
 PYTCP: Final = "pmd-pytcp"
 UNBOUND: Final = "unbound"
@@ -30,7 +30,14 @@ TARGETS: Final[tuple[Target, ...]] = (
     Target(workload="dns", of=COMPILED, against=UNBOUND, at_least=1.2),
     Target(workload="dns-missing", against=UNBOUND, at_least=1.0),
     Target(workload="lookups", against=UNBOUND, at_least=1.0),
-    Target(workload="lookups-p99", against=UNBOUND, at_most=1.0),
+    Target(workload="lookups", of=NO_KERNEL_CACHE, against=UNBOUND, at_least=0.77),
+    Target(workload="lookups-unpinned", against=UNBOUND, at_least=1.8),
+    Target(workload="lookup-time", against=UNBOUND, at_most=0.5),
+    Target(workload="lookups-paced", against=UNBOUND, at_most=0.6),
+    Target(workload="dns", of=NO_KERNEL_CACHE, against=UNBOUND, at_least=1.0),
+    Target(
+        workload="dns-missing", against=NO_KERNEL_CACHE, at_least=0.95, note="the cost of storing replies"
+    ),
     Target(workload="dns-beside-flood", at_most=5.0),
     Target(workload="dns-mixed", against=COREDNS, at_least=1.0, note="CoreDNS with one thread"),
     Target(workload="small-beside-up", at_most=5.0),

@@ -61,6 +61,7 @@ void run_idle(const struct options *options);
 void run_paced(const struct options *options);
 void run_udp(const struct options *options);
 void run_lookups(const struct options *options);
+void run_paced_lookups(const struct options *options);
 void run_flood(const struct options *options);
 
 #endif

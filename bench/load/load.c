@@ -29,6 +29,7 @@ static const struct {
 	{"paced", run_paced, "-r requests of -s bytes per second, sent on schedule even if answers are late"},
 	{"udp", run_udp, "datagrams of -s bytes, -w in flight, which are lost after -l ms without an answer"},
 	{"lookups", run_lookups, "FILE NETNS…: getaddrinfo for each line NAME ADDRESS, in all namespaces at once"},
+	{"paced-lookups", run_paced_lookups, "the same, -r lookups per second in all"},
 	{"flood", run_flood, "NETNS: -r DNS queries per second, while -c sockets there flood with missing names"},
 };
 #define N_COMMANDS (sizeof(COMMANDS) / sizeof(*COMMANDS))

@@ -29,6 +29,7 @@ struct pod {
 	const struct options *options;
 	const char *netns;
 	size_t next; /* in `names`; the Pods begin at different places */
+	nanos interval, phase; /* of its lookups; 0: without a pause */
 	struct samples samples;
 };
 
@@ -80,7 +81,13 @@ static void *run_pod(void *argument)
 	struct pod *pod = argument;
 	enter(pod);
 	pthread_barrier_wait(&all_ready);
-	for (nanos began = now(), end = began + pod->options->duration; began < end;) {
+	for (nanos began = now(), due = began + pod->phase, end = began + pod->options->duration; began < end;) {
+		if (pod->interval) {
+			struct timespec at = {due / 1000000000, due % 1000000000};
+			clock_nanosleep(CLOCK_MONOTONIC, TIMER_ABSTIME, &at, NULL);
+			due += pod->interval;
+			began = now();
+		}
 		look_up(&names[pod->next++ % name_count]);
 		nanos ended = now();
 		samples_add(&pod->samples, ended - began);
@@ -89,7 +96,8 @@ static void *run_pod(void *argument)
 	return NULL;
 }
 
-void run_lookups(const struct options *options)
+/* `interval`: between two lookups of any Pods. */
+static void run_pods(const struct options *options, nanos interval)
 {
 	static struct pod pods[MAX_PODS];
 	struct samples all = {0};
@@ -104,6 +112,8 @@ void run_lookups(const struct options *options)
 	pthread_barrier_init(&all_ready, NULL, count + 1);
 	for (unsigned i = 0; i < count; i++) {
 		pods[i] = (struct pod){.options = options, .netns = options->words[1 + i], .next = i * (name_count / count | 1)};
+		pods[i].interval = interval * count;
+		pods[i].phase = interval * i;
 		if (pthread_create(&pods[i].thread, NULL, run_pod, &pods[i]))
 			fail("lookups: cannot start a thread");
 	}
@@ -119,4 +129,14 @@ void run_lookups(const struct options *options)
 	printf("{\"per_s\": %.1f, \"seconds\": %.3f, \"cpu_s\": %.3f", (double)all.count / took, took, cpu);
 	samples_print(&all);
 	puts("}");
+}
+
+void run_lookups(const struct options *options)
+{
+	run_pods(options, 0);
+}
+
+void run_paced_lookups(const struct options *options)
+{
+	run_pods(options, (nanos)(1e9 / options->rate));
 }

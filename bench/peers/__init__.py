@@ -4,15 +4,16 @@ from __future__ import annotations
 
 from typing import Final
 
-from bench.model import ASYNCIO, COMPILED, JUNEAU, UVLOOP, PeerFactory
+from bench.model import ASYNCIO, COMPILED, JUNEAU, NO_KERNEL_CACHE, UVLOOP, PeerFactory
 from bench.peers import dns, gvisor, kernel, pods, pytcp
-from bench.peers.juneau import compiled, juneau
+from bench.peers.juneau import compiled, juneau, without_kernel_cache
 from bench.peers.subnets import many_subnets
 from bench.targets import MANY_SUBNETS
 
 PEERS: Final[dict[str, PeerFactory]] = {
     JUNEAU: juneau,
     COMPILED: compiled,
+    NO_KERNEL_CACHE: without_kernel_cache,
     MANY_SUBNETS: many_subnets,
     UVLOOP: kernel.uvloop,
     ASYNCIO: kernel.asyncio,

@@ -7,14 +7,14 @@ import secrets
 import sys
 import tempfile
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
 from bench import build
 from bench.handler import PORTS
-from bench.model import COMPILED, JUNEAU, ROOT, BenchError, Peer, Settings, Unavailable, run
+from bench.model import COMPILED, JUNEAU, NO_KERNEL_CACHE, ROOT, BenchError, Peer, Settings, Unavailable, run
 from bench.netns import HOST, many_ports, within
 from bench.peers import dns
 from bench.peers.extra import EXTRAS
@@ -52,6 +52,10 @@ def compiled(settings: Settings) -> Iterator[Peer]:
         yield peer
 
 
+def without_kernel_cache(settings: Settings) -> AbstractContextManager[Peer]:
+    return juneau(replace(settings, kernel_dns_cache=False), name=NO_KERNEL_CACHE)
+
+
 @contextmanager
 def _names(upstream: str) -> Iterator[Path]:
     """Write the manifests of the Vpc `bench`, with the Services and Pods of the DNS workloads."""
@@ -77,6 +81,7 @@ def lab(
     up += [word for path in (manifests, *also) for word in ("-f", str(path))]
     up += [word for service in services for word in ("--service", _absolute(service))]
     up += [] if settings.offload else ["--no-offload"]
+    up += [] if settings.kernel_dns_cache else ["--no-kernel-dns-cache"]
     # services may import `bench`
     directories = [*([str(package)] if package else []), str(ROOT), os.environ.get("PYTHONPATH", "")]
     environment = ["env", f"PYTHONPATH={os.pathsep.join(directories).rstrip(os.pathsep)}"]

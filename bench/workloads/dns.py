@@ -7,7 +7,7 @@ import tempfile
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
-from bench.model import COMPILED, JUNEAU, BenchError, Metric, Peer, Workload
+from bench.model import COMPILED, JUNEAU, NO_KERNEL_CACHE, BenchError, Metric, Peer, Workload
 from bench.peers.dns import NAMES, PEERS
 from bench.peers.process import installed
 from bench.workloads import lookups
@@ -83,7 +83,7 @@ def _workload(name: str, measure: Callable[[Peer, float], dict[str, float]], wha
         name=name,
         unit="answers/s",
         better="higher",
-        peers=(JUNEAU, COMPILED, *PEERS),
+        peers=(JUNEAU, COMPILED, NO_KERNEL_CACHE, *PEERS),
         measure=measure,
         what=what,
         also=(Metric(f"{name}-cpu", "µs of server CPU per answer", "lower"),),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from pathlib import Path
 
@@ -127,6 +128,10 @@ def check_lookups(peer: Peer) -> None:
     found = lookups.measure(peer, 0.05)
     assert found["lookups"] > 0
     assert found["lookups-p99"] > 0
+    pinned = [*map(os.sched_getaffinity, peer.server_pids())]
+    for variant in (lookups.measure_unpinned, lookups.measure_one_pod, lookups.measure_paced):
+        assert variant(peer, 0.05) > 0
+    assert [*map(os.sched_getaffinity, peer.server_pids())] == pinned
 
 
 @pytest.mark.root
