@@ -28,7 +28,7 @@ def test_the_services_code_is_the_template():
 
 @pytest.mark.root
 def test_the_first_service_answers(tmp_path: Path):
-    (tmp_path / "configurable_services.py").write_text(block(PAGE, "configurable_services.py", "python"))
+    (tmp_path / "greet.py").write_text(block(PAGE, "greet.py", "python"))
     first, second = block(PAGE, "run", "sh").replace("\\\n", "").splitlines()
     assert run(f"{first} --name {LAB}", tmp_path) == "10.80.0.10 of VPC serve says hello\n"
     assert run(f"{second} --name {LAB}", tmp_path) == "you say hello\n"
