@@ -72,18 +72,18 @@ def lab_settings(
         offload=offload,
         audit_policies=audit_policies,
         kernel_dns_cache=kernel_dns_cache,
-        busy_poll_us=_microseconds(environ, "JUNEAU_BUSY_POLL_US", PlaneSettings().busy_poll_us),
-        slow_send_us=_microseconds(environ, "JUNEAU_SLOW_SEND_US", PlaneSettings().slow_send_us),
+        busy_poll_us=_microseconds(environ, "JUNEAU_BUSY_POLL_US", PlaneSettings().busy_poll_us, digits=5),
+        slow_send_us=_microseconds(environ, "JUNEAU_SLOW_SEND_US", PlaneSettings().slow_send_us, digits=9),
     )
     if name != DEFAULT_LAB:
         plane = replace(plane, tap_name=_tap_name(name), pin_path=f"/sys/fs/bpf/juneau-{name}")
     return LabSettings(name, base, plane)
 
 
-def _microseconds(environ: Mapping[str, str], name: str, default: int) -> int:
+def _microseconds(environ: Mapping[str, str], name: str, default: int, *, digits: int) -> int:
     text = environ.get(name) or str(default)
-    if not (text.isascii() and text.isdigit() and len(text) <= 5):
-        raise ValueError(f"{name} {text!r}: not a number of microseconds, allowed 0..99999")
+    if not (text.isascii() and text.isdigit() and len(text) <= digits):
+        raise ValueError(f"{name} {text!r}: not a number of microseconds, allowed 0..{10**digits - 1}")
     return int(text)
 
 

@@ -117,7 +117,7 @@ class TracedLab:
     def __init__(self, folder: Path, service: str) -> None:
         self.lab = LabCli(folder)
         self.lab.env |= {"PYTHONPATH": str(HERE), "JUNEAU_BUSY_POLL_US": "0"}
-        self.lab.env["JUNEAU_SLOW_SEND_US"] = "99999"  # strace makes every call slow
+        self.lab.env["JUNEAU_SLOW_SEND_US"] = "999999999"  # strace makes every call slow
         self.lab.up(MANIFESTS + pod("client", "v"), "--service", service)
         self.pid = self.lab.json("lab", "status")["workers"][0]["pid"]
 
