@@ -41,9 +41,11 @@ from juneau.services.dns.upstream_replies import Reply, build_from_reply
 
 WINDOW_S: Final = 1.0
 """The following quotas are for each VPC in this time. They bound what the cache adds to a flood's cost."""
-EXAMINED: Final = 4000
+EXAMINED: Final = 500
+EXAMINED_PER_REPEAT: Final = 16
+"""In addition. So a flood of unique names is soon ignored."""
 STORED: Final = 500
-STORED_AT_FIRST_USE: Final = 100
+STORED_AT_FIRST_USE: Final = 50
 """Above this, a reply is stored only when its query is repeated within the window."""
 _TTL_BEFORE_DATA: Final = RR.size - 4
 _EVENTS: Final = ("udp.requests", "udp.responses", "dns.queries_udp", "dns.kernel_cache.hits")
@@ -51,7 +53,7 @@ _EVENTS: Final = ("udp.requests", "udp.responses", "dns.queries_udp", "dns.kerne
 
 @dataclass(slots=True)
 class _Window:
-    examined: int = 0
+    to_examine: int = EXAMINED
     stored: int = 0
     uses: dict[tuple[int, bytes], int] = field(default_factory=dict)
     """By Subnet id and query without its id."""
@@ -71,10 +73,10 @@ class KernelCacheAdmission:
             asyncio.get_running_loop().call_later(WINDOW_S, self.end_window)
         window = self._windows.get(tenant.vpc_id) or self._windows.setdefault(tenant.vpc_id, _Window())
         for message in messages:
-            if window.examined >= EXAMINED or window.stored >= STORED:
+            if not window.to_examine or window.stored >= STORED:
                 self.throttled.add(tenant.vpc_id)
                 return
-            window.examined += 1
+            window.to_examine -= 1
             if len(message) > MAX_QUERY_BYTES:
                 continue
             key = tenant.subnet_id, message[2:]
@@ -82,6 +84,7 @@ class KernelCacheAdmission:
             # Further uses were queued before the reply was stored, or it cannot be stored.
             if uses == 2 or (uses == 1 and window.stored < STORED_AT_FIRST_USE):
                 window.stored += 1
+                window.to_examine += EXAMINED_PER_REPEAT if uses > 1 else 0
                 self._store(message, tenant, events, is_repeated=uses > 1)
 
     def end_window(self) -> None:

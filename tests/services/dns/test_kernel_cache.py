@@ -264,11 +264,15 @@ def test_stale_seconds_of_the_vpc_apply_while_the_service_is_down(rig):
     assert rig.from_bpf(asked) is None
 
 
-def test_a_flood_stores_few_names_and_uses_no_quota_of_others(rig):
+@pytest.mark.parametrize(
+    ("uses", "stored"), [(1, kernel_cache.STORED_AT_FIRST_USE), (2, kernel_cache.STORED)]
+)
+def test_a_flood_stores_few_names_and_uses_no_quota_of_others(rig, uses, stored):
     flood = [packet(query(f"n{n}.{SUFFIX}")) for n in range(kernel_cache.STORED + 100)]
-    for stored in (kernel_cache.STORED_AT_FIRST_USE, kernel_cache.STORED):
-        for asked in flood:
+    for asked in flood:
+        for _ in range(uses):
             rig.ask(asked)
-        assert sum(rig.from_bpf(asked) is not None for asked in flood) == stored
+    assert sum(rig.from_bpf(asked) is not None for asked in flood) == stored
+    assert rig.on.service._admission.throttled == {ALPHA.vpc_id}
     rig.ask(packet(query(WEB)), BETA)
     assert rig.from_bpf(packet(query(WEB)), BETA)
