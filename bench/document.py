@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from bench.model import COMPILED, GVISOR, JUNEAU, ROOT, UVLOOP
+from bench.model import COMPILED, GVISOR, JUNEAU, NO_KERNEL_CACHE, ROOT, UVLOOP
 from bench.report import median_of, ratios_of
 from bench.targets import BRIDGE, COREDNS, ONE_NODE, PYTCP, TWO_NODES, UNBOUND, VXLAN
 
@@ -41,12 +41,17 @@ LINES: Final = (
     Line("udp", "UDP echo"),
     Line("http", "aiohttp"),
     Line("dns", "cached DNS", UNBOUND),
+    Line("dns", "cached DNS, kernel cache off", UNBOUND, of=NO_KERNEL_CACHE),
     Line("dns-missing", "missing names", UNBOUND),
     Line("lookups", "getaddrinfo", UNBOUND, in_readme=True),
+    Line("lookups", "getaddrinfo, kernel cache off", UNBOUND, in_readme=True, of=NO_KERNEL_CACHE),
+    Line("lookups-cpu", "its cost", UNBOUND, of=NO_KERNEL_CACHE),
     Line("lookups", "getaddrinfo", COREDNS),
-    Line("lookups-p99", "its p99", UNBOUND),
-    Line("lookups-cpu", "its cost", UNBOUND),
+    Line("lookups-unpinned", "getaddrinfo on both cores", UNBOUND),
+    Line("lookup-time", "getaddrinfo, median of one Pod", UNBOUND),
+    Line("lookups-paced", "getaddrinfo, p99 at 2,000 a second", UNBOUND),
     Line("dns-beside-flood", "p99 beside another tenant's DNS flood", ""),
+    Line("dns-beside-flood", "the same, kernel cache off", "", of=NO_KERNEL_CACHE),
     Line("pods", "Pod to Pod, one node", BRIDGE, of=ONE_NODE),
     Line("pods", "Pod to Pod, two nodes", VXLAN, in_readme=True, of=TWO_NODES),
     Line("small-alone", "p99 of a tenant alone"),
@@ -77,7 +82,8 @@ def _row(results: dict[str, Any], line: Line) -> dict[str, str]:
     """Return the cells by their columns' titles."""
     samples = results["samples"].get(line.workload, {})
     ours = median_of(samples.get(line.of, []))
-    ratio, compiled = (_ratio(results, line, of) for of in (line.of, COMPILED))
+    ratio = _ratio(results, line, line.of)
+    compiled = _ratio(results, line, COMPILED) if line.of == JUNEAU else None
     return {
         "": f"{line.title}, {results['units'].get(line.workload, 'not measured')}",
         "juneau": _number(ours),
