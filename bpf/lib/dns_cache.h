@@ -30,14 +30,23 @@ static __always_inline __u64 datagram_sum(const struct udp_header *udp, void *pa
 	return (__u64)(__u32)bpf_csum_diff(0, 0, payload, size, 0) + udp->src_port + udp->dst_port + udp->length + udp->check;
 }
 
+/* Without the barriers, the compiler makes one comparison of a copy, from which the verifier of Linux 6.1 learns nothing. */
+static __always_inline int is_dns_length(__u64 *length, __u64 max)
+{
+	asm volatile("" : "+r"(*length));
+	if (*length > max)
+		return 0;
+	asm volatile("" : "+r"(*length));
+	return *length >= DNS_HEADER;
+}
+
 /* Read the query into `key`. Returns 0 unless it is one plain datagram that the stack would accept. */
 static __always_inline int read_dns_query(struct __sk_buff *skb, const struct iphdr *ip, struct udp_header *udp,
 					  struct dns_reply_key *key)
 {
 	__u64 length = (__u64)barrier_ptr(skb)->len - DNS_AT, pseudo;
 
-	asm volatile("" : "+r"(length)); /* so that the verifier sees the bounds on the register that is used */
-	if (length < DNS_HEADER || length > DNS_CACHE_QUERY_BYTES)
+	if (!is_dns_length(&length, DNS_CACHE_QUERY_BYTES))
 		return 0;
 	__builtin_memset(key, 0, sizeof(*key));
 	key->length = length;
@@ -134,8 +143,7 @@ static __always_inline int write_dns_reply(struct __sk_buff *skb, struct udp_hea
 	__u64 length = reply->length;
 	__be32 client;
 
-	asm volatile("" : "+r"(length));
-	if (length < DNS_HEADER || length > DNS_CACHE_REPLY_BYTES || bpf_skb_load_bytes(skb, ETH_HLEN, &ip, sizeof(ip)) ||
+	if (!is_dns_length(&length, DNS_CACHE_REPLY_BYTES) || bpf_skb_load_bytes(skb, ETH_HLEN, &ip, sizeof(ip)) ||
 	    bpf_skb_change_tail(skb, DNS_AT + length, 0))
 		return 0;
 	bpf_skb_store_bytes(skb, DNS_AT, reply->message, length, 0);
