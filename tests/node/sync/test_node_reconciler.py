@@ -125,7 +125,7 @@ async def test_from_the_documents_example_to_the_entries() -> None:
     async with world() as (made, _, _store):
         await made.apply(NODE, GUEST, subnet("guest", "guest"), WEB, SLICE, endpoint("e", "guest"))
         held = made.plane.held
-        await until(lambda: AT in held.endpoints)
+        await until(lambda: AT in held.endpoints and held.services.get(ip("10.96.0.10")))
         assert held.services[ip("10.96.0.10")] == [("10.244.0.9", 8080)]
 
 
