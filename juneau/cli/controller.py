@@ -21,6 +21,7 @@ from juneau.cli.cidr_options import (
     service_cidrs,
 )
 from juneau.cli.lab import Services
+from juneau.cli.service_options import ServiceAddresses, service_addresses
 from juneau.cli.tenancy_options import AllowedServers, AllowSubnetOverlap, Strict, tenancy
 from juneau.cli.terminal_output import FAILED, LogLevel, fail, handled
 from juneau.model.cluster import CLUSTER_DOMAIN
@@ -115,6 +116,7 @@ def webhook(
     servers: AllowedServers = None,
     extra_pod_cidr: ExtraPodCidrs = None,
     overlap: AllowSubnetOverlap = False,
+    service_address: ServiceAddresses = None,
 ) -> None:
     """Serve the admission webhooks of a cluster."""
     from juneau.control.store.cluster_connection import ClusterConnection
@@ -125,6 +127,7 @@ def webhook(
     installation = replace(installation, extra_pod_cidrs=extra_pod_cidrs(extra_pod_cidr))
     installation = replace(installation, tenancy=tenancy(strict, servers, overlap))
     installation = replace(installation, init_image=init_image or installation.init_image)
+    installation = replace(installation, link_local=service_addresses(service_address))
     hosts = host or [f"{NAME}.{namespace}.svc"]
     _run(run(ClusterConnection(kubeconfig), installation, namespace, (address, port), hosts))
 

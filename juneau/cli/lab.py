@@ -25,6 +25,7 @@ from juneau.cli.manifest_files import (
     read_manifests,
     warn_of_pods_outside_vpcs,
 )
+from juneau.cli.service_options import ServiceAddresses, ServiceSecrets, ServiceWorkers, service_options
 from juneau.cli.tenancy_options import AllowedServers, AllowSubnetOverlap, Strict, tenancy
 from juneau.cli.terminal_output import (
     FAILED,
@@ -117,6 +118,9 @@ def up(
     overlap: AllowSubnetOverlap = False,
     namespace: ManifestNamespace = "",
     no_kernel_dns_cache: NoKernelDnsCache = False,
+    service_secret: ServiceSecrets = None,
+    service_workers: ServiceWorkers = None,
+    service_address: ServiceAddresses = None,
 ) -> None:
     """Start a lab; Ctrl-C takes it down."""
     need_root("lab up")
@@ -124,7 +128,9 @@ def up(
     settings = replace(settings, start_timeout_s=seconds(timeout, "--timeout"))
     settings = replace(settings, tenancy=tenancy(strict, servers, overlap), uplink=uplink)
     settings = replace(settings, extra_pod_cidrs=extra_pod_cidrs(extra_pod_cidr))
-    paths, workers = [*files, *(more or [])], worker_settings(settings, allow_read, reload)
+    options = service_options(service_secret, service_workers, service_address)
+    paths = [*files, *(more or [])]
+    workers = replace(worker_settings(settings, allow_read, reload), options=options)
     if detach:
         arguments = _up_arguments(paths, services or [], workers, no_offload, name)
         arguments += ["--uplink"] * uplink
@@ -174,6 +180,9 @@ def run(
     overlap: AllowSubnetOverlap = False,
     namespace: ManifestNamespace = "",
     no_kernel_dns_cache: NoKernelDnsCache = False,
+    service_secret: ServiceSecrets = None,
+    service_workers: ServiceWorkers = None,
+    service_address: ServiceAddresses = None,
 ) -> None:
     """Start a lab, run CMD on the host, take the lab down.
 
@@ -186,7 +195,8 @@ def run(
     settings = replace(settings, tenancy=tenancy(strict, servers, overlap), uplink=uplink)
     settings = replace(settings, extra_pod_cidrs=extra_pod_cidrs(extra_pod_cidr))
     progress = _progress()
-    workers = worker_settings(settings, allow_read, reload)
+    options = service_options(service_secret, service_workers, service_address)
+    workers = replace(worker_settings(settings, allow_read, reload), options=options)
     lab = _lab(settings, files, namespace, services or (), workers, progress)
 
     async def main(lab: Lab) -> int:

@@ -14,6 +14,7 @@ import typer
 from juneau.cli.cidr_options import cidr, with_dns
 from juneau.cli.controller import ClusterDomain, Kubeconfig
 from juneau.cli.lab import AuditPolicies, NoKernelDnsCache, NoOffload, Readable, Reload, Services
+from juneau.cli.service_options import ServiceAddresses, ServiceSecrets, ServiceWorkers, service_options
 from juneau.cli.tenancy_options import AllowedServers, Strict, tenancy
 from juneau.cli.terminal_output import USAGE, LogLevel, fail, handled, need_root
 from juneau.model.cluster import CLUSTER_DOMAIN
@@ -96,7 +97,7 @@ def node(
     ] = False,
     services: Services = None,
     worker_memory: Annotated[
-        int, typer.Option(min=64, help="Memory for each third-party package of services, in MiB.")
+        int, typer.Option(min=64, help="Memory for each worker of third-party services, in MiB.")
     ] = 1024,
     allow_read: Readable = None,
     reload: Reload = False,
@@ -119,6 +120,9 @@ def node(
         Path | None,
         typer.Option(help="Further values of --allowed-server, one on each line. Changes need no restart."),
     ] = None,
+    service_secret: ServiceSecrets = None,
+    service_workers: ServiceWorkers = None,
+    service_address: ServiceAddresses = None,
 ) -> None:
     """Run the node daemon of a cluster or of a lab, which starts it by itself.
 
@@ -128,6 +132,7 @@ def node(
     """
     need_root("node")
     prometheus, tenancy_rules = _metrics_address(metrics), tenancy(strict, servers)
+    options = service_options(service_secret, service_workers, service_address)
     servers_file = None
     if allowed_servers_file:
         servers_file, tenancy_rules = _read_servers(allowed_servers_file, tenancy_rules)
@@ -178,7 +183,7 @@ def node(
         own = own_services() + [service for package in inside for service in load_package(package)]
     control.parent.mkdir(parents=True, exist_ok=True)
     workers = WorkerSettings(
-        control.parent, worker_memory << 20, readable=tuple(allow_read or ()), reload=reload
+        control.parent, worker_memory << 20, readable=tuple(allow_read or ()), reload=reload, options=options
     )
     settings = DaemonSettings(
         name,

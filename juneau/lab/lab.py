@@ -80,12 +80,16 @@ class Lab:
             installation([*services, *in_workers], manifests),
             tenancy=settings.tenancy,
             extra_pod_cidrs=settings.extra_pod_cidrs,
+            link_local=workers.options.addresses if workers else {},
         )
         self.warnings = [str(each) for each in check(manifests, self._installation)]
         """Warnings for the user: what is allowed, but perhaps not intended."""
         others = packages if references is None else load.packages([*map(ServiceReference, references)])
         places, warnings, _ = service_process_assignment.of_packages(others, self._installation, manifests)
         self.warnings += warnings
+        if workers is not None:
+            alone = [package for package in others if package.name not in places]
+            service_process_assignment.check_options(workers.options, alone)
         self.warnings += () if settings.uplink else slirp_egress.unconnected(manifests)
         self._uplink = slirp_egress.Uplink()
         self._packages, inside = load.placed(packages, places)

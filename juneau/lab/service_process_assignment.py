@@ -8,8 +8,9 @@ from typing import NamedTuple
 from juneau.control.api.installation import Installation
 from juneau.control.api.manifest.manifest_errors import Manifest
 from juneau.control.api.resources import Subnet, Vpc
+from juneau.node.workers.service_options import ServiceOptions, normalized, why_one_worker
 from juneau.services.framework import VirtualService
-from juneau.services.load import NODE_DAEMON, ServicePackage, load_package, own_services
+from juneau.services.load import NODE_DAEMON, LoadError, ServicePackage, load_package, own_services
 
 
 class ServicePlacement(NamedTuple):
@@ -55,6 +56,20 @@ def share(
         found.clashes.append(clashes)
         found.warnings.append(f"{clashes}, so {result} (a cluster refuses this: choose another offset)")
     return found
+
+
+def check_options(options: ServiceOptions, packages: Sequence[ServicePackage]) -> None:
+    """Raise LoadError for an option that a node would not honour. `packages`: those that share no process."""
+    if options == ServiceOptions():
+        return
+    loaded = {package: load_package(package) for package in packages}
+    named = [package._replace(names=tuple(each.name for each in loaded[package])) for package in packages]
+    problems = list(options.problems(named))
+    for package, services in loaded.items():
+        if len(options.shards_of(package)) > 1 and (why := why_one_worker(services)):
+            problems.append(f"--service-workers {normalized(package.name)}: {why}")
+    if problems:
+        raise LoadError("; ".join(problems))
 
 
 def _enabled(found: Installation, manifests: Sequence[Manifest]) -> set[str]:

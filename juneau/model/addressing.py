@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 GATEWAY: Final = 1
 DNS: Final = 2
 NTP: Final = 3
+SERVICES_LABEL: Final = "juneau"
+"""`NAME.juneau.DOMAIN` resolves to the address of a service in the client's Subnet."""
 _CLUSTER_DNS: Final = 10
 METADATA: Final = tuple(map(IPv4Network, ("169.254.0.0/16", "100.100.100.200", "168.63.129.16")))
 """Link-local addresses, and the other addresses of clouds' metadata services, which serve credentials."""

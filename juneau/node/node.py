@@ -32,6 +32,7 @@ from juneau.node.linux.host_network import HostNetwork, Repair
 from juneau.node.linux.netns import run_inside
 from juneau.node.linux.probe_routes import Target
 from juneau.node.stacks import Stacks
+from juneau.node.workers.pod_identities import PodIdentities
 from juneau.node.workers.supervisor import Workers
 from juneau.packetplane import Nic, PlaneError, ReturnPath, StackInput
 from juneau.packetplane.plane import PacketPlane
@@ -79,8 +80,9 @@ class Node:
         dns_cache = plane.dns_cache if plane.settings.kernel_dns_cache else None
         self.registry = Registry(plane, self.stacks.get, kernel_dns_cache=dns_cache)
         self.host = ServiceHost(self.registry, services, self.view)
+        self.identities = PodIdentities(plane.path_of)
         self.workers = Workers(
-            plane, self.registry, lambda: self.view, [service.name for service in services]
+            plane, self.registry, lambda: self.view, [service.name for service in services], self.identities
         )
         self._lock, self._syncing = HandoverLock(), asyncio.Lock()
         in_host_netns = partial(_in_host_netns, host_netns) if host else None
@@ -122,6 +124,8 @@ class Node:
                 view.put(nic)
             host = self._host_network.nic(view)
             await self._writer.resync(view, [*nics, host] if host else nics, failed)
+            for nic in nics:
+                self.identities.copy_to_path(nic.ifindex)
             self._start_backlogs()
             with postponed(PlaneError, failed):
                 await self._host_network.update(view, is_resync=True)
@@ -192,6 +196,7 @@ class Node:
             await self._program([nic] if old is None or old == nic else [old, nic])
             if self._is_current(nic):
                 await asyncio.to_thread(self.plane.put_nic, nic)
+                self.identities.copy_to_path(nic.ifindex)
                 await self._host_network.probe(nic)
 
     @uninterrupted
@@ -199,6 +204,7 @@ class Node:
         """Disconnect a Pod's interface, if it is connected."""
         async with self._lock:
             self.plane.remove_nic(ifindex)
+            self.identities.set(ifindex, None)
             if nic := self.view[_NIC_BY_IFINDEX].get(ifindex):
                 self.view.remove(nic)
                 await self._program([nic])

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple, Protocol
 
 from juneau.model.ids import Mac, TenantId
 from juneau.model.ids import Protocol as IpProtocol
+from juneau.model.pod_identity import PodIdentity
 from juneau.netstack.types import Buffer, Micros
 from juneau.netstack.types import Path as ReturnAddress
 from juneau.packetplane.bpf import abi
@@ -225,6 +226,8 @@ class ReturnPath:
     vpc_id: int = field(init=False, repr=False)
     subnet_id: int = field(init=False, repr=False)
     """Both ids are the tenant's, copied because they are read for every packet."""
+    pod: PodIdentity | None = field(default=None, repr=False)
+    """For services. It stays after the interface was removed, because their handlers may still run."""
 
     def __post_init__(self) -> None:
         self.vpc_id, self.subnet_id = self.nic.tenant.vpc_id, self.nic.tenant.subnet_id

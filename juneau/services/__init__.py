@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from juneau.deprecated import forward
 from juneau.model.ids import Protocol
+from juneau.model.pod_identity import PodIdentity
 from juneau.services.framework import (
     FunctionService,
     Listener,
@@ -47,6 +48,7 @@ __all__ = [
     "Metrics",
     "PacketHandler",
     "PacketRequest",
+    "PodIdentity",
     "Protocol",
     "Registry",
     "Responder",

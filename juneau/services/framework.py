@@ -30,6 +30,7 @@ from juneau.model.ids import Mac, Protocol, TenantId
 from juneau.model.kernel_dns_cache import KernelDnsCache
 from juneau.services.limits import TcpLimits, UdpLimits
 from juneau.services.metrics import Metrics
+from juneau.services.secret_files import missing
 from juneau.services.tcp_handler_runner import StreamHandler
 from juneau.services.udp_handler_runner import Answer, BatchHandler, PacketHandler, PacketRequest, Responder
 
@@ -69,6 +70,7 @@ class ServiceContext:
     """Returns the service of this name, if it runs in the same process."""
     kernel_dns_cache: KernelDnsCache | None = None
     """For the built-in DNS service. None: it is turned off, or this process cannot write BPF maps."""
+    read_secret: Callable[[str], bytes] = missing
 
 
 HANDLER_OFFSET: Final = 3
@@ -109,6 +111,9 @@ class VirtualService:
     """True: responses to one client may be sent in another order than they were written, which is faster."""
     stream_limit: int = 2**16
     """The `limit` of the StreamReader, in bytes."""
+    state_per_vpc: bool = False
+    """True: no state is shared between VPCs. If all services of a package declare it, an operator can spread
+    its VPCs over several workers. Each has its own instance, and calls its `start`."""
 
     context: ServiceContext
     """Set by the host before `start`."""
@@ -152,6 +157,13 @@ class VirtualService:
         They may change at any time, so do not keep them for long.
         """
         return self.context.settings_of(tenant)
+
+    def read_secret(self, key: str) -> bytes:
+        """Return a value of the Secret that the operator has given to this package. Raises KeyError.
+
+        It may be rotated at any time, so do not keep it.
+        """
+        return self.context.read_secret(key)
 
     def applies_to(self, subnet: Subnet, vpc: Vpc) -> bool:
         """Return whether the service runs in `subnet`. Override it to choose Subnets.

@@ -11,6 +11,7 @@ from ipaddress import IPv4Address
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from juneau.model.ids import ServiceSpec, TenantId, VirtualAddr
+from juneau.model.pod_identity import PodIdentity
 from juneau.services.limits import UdpLimits
 from juneau.services.log import ErrorReporter
 from juneau.services.udp_jobs import Job, JobQueue
@@ -19,9 +20,7 @@ _tuple: Final = tuple.__new__
 """Creates a NamedTuple twice as fast as its own constructor, which is a Python function."""
 
 
-class PacketRequest(NamedTuple):
-    """One datagram from a Pod to a service."""
-
+class _RequestFields(NamedTuple):
     tenant: TenantId
     """The Pod's VPC and Subnet. Pods of different VPCs may have the same address."""
     service_id: int
@@ -30,6 +29,17 @@ class PacketRequest(NamedTuple):
     client: tuple[str, int]
     """The Pod's address and port."""
     payload: bytes
+
+
+class PacketRequest(_RequestFields):
+    """One datagram from a Pod to a service."""
+
+    _path: object = None  # not a field, because programs unpack a request into five values
+
+    @property
+    def pod(self) -> PodIdentity | None:
+        """The sender; None: it is unknown."""
+        return getattr(self._path, "pod", None)
 
     @property
     def client_ip(self) -> IPv4Address:
@@ -94,6 +104,10 @@ class DatagramBinding(asyncio.DatagramProtocol):
     def datagram_received(self, data: bytes, addr: tuple[str, int]) -> None:
         self.events["udp.requests"] += 1
         request = _tuple(PacketRequest, (self._tenant, self._service_id, self._addr, addr, data))
+        try:
+            request._path = self._transport.last_path
+        except AttributeError:  # a `TenantStack` with asyncio's own transports has no paths
+            pass
         try:
             answer = self._handle(request, _tuple(Responder, (self, addr)))
             if type(answer) is bytes:  # `isawaitable` is slow, so the usual case comes first

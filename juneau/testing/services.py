@@ -15,15 +15,18 @@ import contextlib
 import logging
 import sys
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from ipaddress import IPv4Address, IPv4Network
 from random import Random
 from types import TracebackType
 from typing import Any, Final
+from uuid import UUID
 
 from juneau.model import addressing
 from juneau.model.cluster import ClusterView, Item, Pod, Subnet, Vpc
 from juneau.model.ids import ServiceSpec, Vip
+from juneau.model.link_local import parse_addresses
+from juneau.model.pod_identity import PodIdentity
 from juneau.netstack.aio import AsyncStack
 from juneau.netstack.stack import Stack
 from juneau.netstack.types import Link, Micros, Misuse, TxPacket, format_ip
@@ -35,6 +38,7 @@ from juneau.services import (
     ServiceHost,
     StreamHandler,
     VirtualService,
+    secret_files,
 )
 from juneau.services.runtime import per_vpc_serve_tasks, registry, service_host
 from juneau.services.runtime.asyncio_servers import ServiceLoop
@@ -72,20 +76,35 @@ class ServiceNetwork(Network):
         self,
         *services: VirtualService,
         may_raise: type[Exception] | tuple[type[Exception], ...] = (),
+        secrets: Mapping[str, bytes] | None = None,
+        link_local: Mapping[str, str] | None = None,
         **options: Any,
     ) -> None:
-        """Start the services. If one fails to start, this raises its error."""
+        """Start the services. If one fails to start, this raises its error.
+
+        `link_local`: the link-local addresses of services, by name.
+        """
+        self.secrets = dict(secrets or {})
+        """What `read_secret` returns, by key. Change it to rotate a value."""
+        self.identities: dict[Host, PodIdentity | None] = {}
+        """What services learn about each Pod. Replace an entry to change it; None: the caller is unknown."""
+        self._paths: dict[str, _PodPath] = {}
+        self._link_local = parse_addresses(link_local or {})
         self.view = ClusterView()
         """The services' view of the cluster. Change it with `put`."""
         self.metrics = Metrics()
         self._may_raise = may_raise
         self._claims = tuple(service.claim for service in services)
         self._services_known = {claim.name for claim in self._claims}
+        if unknown := self._link_local.keys() - self._services_known:
+            raise Misuse(f"link_local: no service {', '.join(sorted(unknown))} runs here")
         self._names_of: dict[str, Resolver] = defaultdict(lambda: Resolver(self._names.impairments))
         """By Subnet."""
         self._stacks: dict[int, _VpcStack] = {}
         self._registry = _Registry(_Maps(), self._stack, metrics=self.metrics)
-        self._services = ServiceHost(self._registry, services, self.view)
+        self._services = ServiceHost(
+            self._registry, services, self.view, link_local=self._link_local, read_secret=self._read_secret
+        )
         self._errors = _ErrorFilter(self)
         super().__init__(**{"mtu": Link().mtu, **options})
         self.loop.set_exception_handler(self._on_loop_error)
@@ -114,7 +133,16 @@ class ServiceNetwork(Network):
         self.put(vpc, *subnets)
         return vpc
 
-    def pod(self, vpc: str, address: str | None = None, *, name: str = "") -> Host:
+    def pod(
+        self,
+        vpc: str,
+        address: str | None = None,
+        *,
+        name: str = "",
+        namespace: str = "default",
+        service_account: str = "default",
+        labels: Mapping[str, str] | None = None,
+    ) -> Host:
         """Add a Pod to a VPC, which is created if it does not exist.
 
         By default, its address is the first free one from 10.80.0.10 on, also if Pods of other VPCs have it.
@@ -124,7 +152,12 @@ class ServiceNetwork(Network):
         name = name or f"{vpc}-pod-{sum(pod.vpc == vpc for pod in self.view.pods.values()) + 1}"
         subnet, ip = self._place(vpc, address)
         pod = self._add_host(name, (int(ip),), self._names_of[subnet.name], vpc=vpc)
-        self.put(Pod("default", name, vpc, subnet.name, ip, addressing.pod_mac(ip)))
+        uid = str(UUID(bytes=Random(f"{self.seed}/{name}").randbytes(16), version=4))
+        labels = dict(labels or {})
+        self.identities[pod] = PodIdentity(namespace, name, uid, service_account, self.node.name, labels)
+        path = self._paths[name] = _PodPath(name)
+        path.subnet_id, path.identify = subnet.vni, lambda: self.identities.get(pod)
+        self.put(Pod(namespace, name, vpc, subnet.name, ip, addressing.pod_mac(ip), labels))
         return pod
 
     def put(self, *items: Item) -> None:
@@ -188,6 +221,9 @@ class ServiceNetwork(Network):
 
     # The services
 
+    def _read_secret(self, key: str) -> bytes:
+        return self.secrets[key] if key in self.secrets else secret_files.missing(key)
+
     def _update(self) -> None:
         """Bind the services where they should run. Their errors are raised here, or by the current run."""
         task = self.node.create_task(self._bind())
@@ -207,11 +243,14 @@ class ServiceNetwork(Network):
             await changed.wait()
         for subnet in self.view.subnets.values():
             bound = {
-                b.name: b.spec for b in self._registry.bindings() if b.spec.tenant.subnet_id == subnet.vni
+                b.name: b.spec
+                for b in self._registry.bindings()
+                if b.spec.tenant.subnet_id == subnet.vni and b.spec.addr.ip != self._link_local.get(b.name)
             }
             for claim in self._claims:
                 spec = bound.get(claim.name)
-                self._names_of[subnet.name].put(claim.name, (int(spec.addr.ip),) if spec else ())
+                for name in (claim.name, f"{claim.name}.{addressing.SERVICES_LABEL}.{self.view.domain}"):
+                    self._names_of[subnet.name].put(name, (int(spec.addr.ip),) if spec else ())
         errors = [
             f"{row.service} in {row.subnet}: {row.error}" for row in self._services.status() if row.error
         ]
@@ -304,6 +343,17 @@ class ServiceNetwork(Network):
             stack.close()
 
 
+class _PodPath(str):
+    """A Pod's name on the wire, with what services read from the return path on a node."""
+
+    subnet_id: int
+    identify: Callable[[], PodIdentity | None]
+
+    @property
+    def pod(self) -> PodIdentity | None:
+        return self.identify()
+
+
 class _VpcStack(AsyncStack):
     """The node's stack for one VPC, connected to the wire of this VPC."""
 
@@ -348,7 +398,7 @@ class _VpcStack(AsyncStack):
             self._network.node.boot.run(self._take, packet, source, csum_ok)
 
     def _take(self, packet: bytes, source: str, csum_ok: bool) -> None:
-        self.receive(packet, source, self.clock(), csum_ok=csum_ok)
+        self.receive(packet, self._network._paths.get(source, source), self.clock(), csum_ok=csum_ok)
         self.settle()
 
 

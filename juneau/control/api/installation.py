@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
-from ipaddress import IPv4Network
+from dataclasses import dataclass, field
+from ipaddress import IPv4Address, IPv4Network
 from typing import Any, Final
 
 from juneau.model.addressing import InstalledService
@@ -39,6 +39,8 @@ class Installation:
     tenancy: Tenancy = TRUSTING
     extra_pod_cidrs: Sequence[IPv4Network] = ()
     """Additional Pod CIDRs, such as a second IP pool of the cluster's CNI plugin."""
+    link_local: Mapping[str, IPv4Address] = field(default_factory=dict, hash=False)
+    """The link-local addresses that the operator has given to services, by name."""
 
     @property
     def pod_cidrs(self) -> list[IPv4Network]:

@@ -165,7 +165,7 @@ class PodConfiguration:
             "metadata.labels": _lines(metadata.labels),
             "metadata.annotations": _lines(metadata.annotations),
             "spec.nodeName": spec.node_name,
-            "spec.serviceAccountName": str((spec.model_extra or {}).get("serviceAccountName") or "default"),
+            "spec.serviceAccountName": spec.service_account,
             "status.podIP": self._address,
             "status.podIPs": self._address,
             "status.hostIP": node,

@@ -45,11 +45,11 @@ _OTHERS: Final[dict[type[BaseModel], _UnmodelledFields]] = {
     ),
     supported_pod_fields.LabPodSpec: _UnmodelledFields(
         "nodeName tolerations schedulerName priority priorityClassName preemptionPolicy imagePullSecrets os"
-        " overhead",
+        " overhead serviceAccountName",
         "activeDeadlineSeconds affinity automountServiceAccountToken ephemeralContainers evictionResponders"
         " hostAliases hostIPC hostPID hostUsers hostnameOverride nodeSelector readinessGates resourceClaims"
         " resources runtimeClassName schedulingGates schedulingGroup securityContext serviceAccount"
-        " serviceAccountName setHostnameAsFQDN shareProcessNamespace terminationGracePeriodSeconds"
+        " setHostnameAsFQDN shareProcessNamespace terminationGracePeriodSeconds"
         " topologySpreadConstraints workloadRef",
     ),
     supported_pod_fields.Container: _UnmodelledFields(
@@ -76,7 +76,6 @@ _OTHERS: Final[dict[type[BaseModel], _UnmodelledFields]] = {
 _DEFAULTS: Final = {
     "terminationGracePeriodSeconds": 30,
     "serviceAccount": "default",
-    "serviceAccountName": "default",
     "completionMode": "NonIndexed",
     "mountPropagation": "None",
     "hostUsers": True,

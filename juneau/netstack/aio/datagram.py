@@ -75,6 +75,7 @@ class UdpTransport(asyncio.DatagramTransport):
         "_socket",
         "_started",
         "_woken",
+        "last_path",
     )
 
     def __init__(
@@ -102,6 +103,8 @@ class UdpTransport(asyncio.DatagramTransport):
         self._read_scheduled = False
         self._reading = False
         self._woken = False  # while reading a burst, the driver is woken once for all replies
+        self.last_path: Path = None
+        """During `datagram_received`: the path on which that datagram arrived."""
         udp.user = self
         driver.resources[self] = None
         driver.loop.call_soon(protocol.connection_made, self)
@@ -177,6 +180,7 @@ class UdpTransport(asyncio.DatagramTransport):
                 peer = self._remember(new_tuple(Endpoint, remote), local_ip, path)
             if self._connected is not None and self._connected.remote != remote:
                 continue
+            self.last_path = path
             for payload in payloads:
                 protocol = self._protocol
                 if protocol is None or self._conn_lost:

@@ -96,6 +96,8 @@ class TcpTransport(transports._FlowControlMixin):
                 return conn.info()
             case "tcp_progress":
                 return conn.progress
+            case "pod" if name not in self._info:  # the owner of the stack may attach it to its paths
+                return getattr(conn.path, name, None) or default
         return self._info.get(name, default)
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:

@@ -59,12 +59,14 @@ def oldest(node: Node) -> AsyncIterator[Row]:
 
 async def open_counts(node: Node) -> AsyncIterator[tuple[str, int, int]]:
     """Yield service, Subnet id and the number of connections, for each listener that has some."""
-    counts: Counter[tuple[int, int, int]] = Counter()
+    counts: Counter[tuple[int, int, int, int]] = Counter()
     async for vpc_id, conn in paced_by_count(_each(node, lambda tcp: tcp.connections())):
-        counts[vpc_id, *conn.local] += 1
+        # By Subnet too, because a link-local address is in all Subnets of a VPC.
+        counts[vpc_id, *conn.local, getattr(conn.path, "subnet_id", 0)] += 1
     async for place, binding in _tcp_bindings(node):
-        if place in counts:
-            yield binding.name, binding.spec.tenant.subnet_id, counts[place]
+        subnet_id = binding.spec.tenant.subnet_id
+        if count := counts[*place, subnet_id]:
+            yield binding.name, subnet_id, count
 
 
 async def _tcp_bindings(node: Node) -> AsyncIterator[tuple[tuple[int, int, int], Binding]]:

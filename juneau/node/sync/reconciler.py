@@ -23,6 +23,7 @@ from juneau.control.store.interface import NotFound, Store, StoreError
 from juneau.model import probe_ports
 from juneau.model.cluster import CLUSTER_DOMAIN, DEFAULT_SUBNET, ClusterView
 from juneau.model.ids import Mac
+from juneau.model.pod_identity import PodIdentity
 from juneau.model.tenant_trust import TRUSTING, Tenancy
 from juneau.model.time_slices import checkpoint
 from juneau.node.base.step_failure_handling import postponed
@@ -141,6 +142,8 @@ class NodeReconciler:
             return
         self._tenancy_changes.on_change(old, new)
         self.policy_barrier.on_change(old, new)
+        if isinstance(new, res.Pod):
+            self._node.identities.update(self._identity(new))
         match changed := new or old:
             case res.NetworkInterface():
                 self._queue.add(_pod_of(changed))
@@ -186,7 +189,7 @@ class NodeReconciler:
                 self._queue.add(endpoint.key)  # to report its status, or to retry
                 with suppress(_NotYet):
                     if _is_connected(endpoint) and (nic := self._nic(endpoint)):
-                        self._nics[endpoint.key] = nic
+                        self._add_nic(endpoint, nic)
         for pod in self._informer.objects.all(res.Pod):
             await self._reserve(pod.key, pod)
         await self._compare("connect the interfaces of Pods")
@@ -295,7 +298,9 @@ class NodeReconciler:
         """Connect or disconnect the interface of a Pod, and report it in the NetworkEndpoint's status."""
         wanted = self._nic(endpoint) if endpoint is not None else None
         old = self._nics.get(key)
-        if old is not None and old != wanted:
+        if old is not None and (
+            old != wanted or self._node.identities.is_of_another(old.ifindex, endpoint.spec.pod_ref.uid)
+        ):
             del self._nics[key]
             await self._node.detach(old.ifindex)
         if wanted is None or _is_connected(endpoint):
@@ -303,14 +308,32 @@ class NodeReconciler:
         elif not self.policy_barrier.admits(endpoint):
             return
         if wanted is not None:
-            self._nics[key] = wanted
+            self._add_nic(endpoint, wanted)
             try:
                 await self._node.attach(wanted)
             except PlaneError as error:
                 if not _is_connected(endpoint):  # a Pod that runs stays connected
                     await self._report(endpoint, status="False", reason="NotConnected", message=str(error))
                 raise
+            if not _is_connected(endpoint):
+                await self._node.workers.wait_applied(wanted.tenant.vpc_id)
             await self._report(endpoint, status="True", reason="Connected")
+
+    def _add_nic(self, endpoint: NetworkEndpoint, nic: Nic) -> None:
+        self._node.identities.set(nic.ifindex, self._identity(self._owner(endpoint)))
+        self._nics[endpoint.key] = nic
+
+    def _identity(self, pod: res.Pod) -> PodIdentity:
+        uid, labels = pod.metadata.uid, pod.metadata.labels
+        return PodIdentity(pod.namespace, pod.name, uid, pod.spec.service_account, self._name, labels)
+
+    def _owner(self, endpoint: NetworkEndpoint) -> res.Pod:
+        """Return the Pod for which the interface was made, never another one of the same name."""
+        reference = endpoint.spec.pod_ref
+        pod = self._informer.objects.get(res.Pod, reference.name, endpoint.namespace)
+        if pod is None or pod.metadata.uid != reference.uid:
+            raise _NotYet(f"Pod {endpoint.namespace}/{reference.name} is not known yet")
+        return pod
 
     async def _report(self, endpoint: NetworkEndpoint, **ready: Any) -> None:
         state = res.Condition(type="Ready", **ready)
@@ -336,10 +359,7 @@ class NodeReconciler:
             ip, mac = IPv4Address(spec.address), Mac(spec.mac_address)
         except ValueError as error:
             raise _NotYet(f"{endpoint}: {error}") from error
-        pod = self._informer.objects.get(res.Pod, spec.pod_ref.name, endpoint.namespace)
-        if pod is None or pod.metadata.uid != spec.pod_ref.uid:
-            raise _NotYet(f"Pod {endpoint.namespace}/{spec.pod_ref.name} is not known yet")
-        tenant = view.tenant(subnet)
+        pod, tenant = self._owner(endpoint), view.tenant(subnet)
         ports = probe_ports.read(
             pod.metadata.annotation(probe_ports.ANNOTATION), probe_ports.ports_of(tenant.vpc_id)
         )

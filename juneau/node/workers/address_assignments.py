@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from ipaddress import IPv4Address
 from typing import Final, NamedTuple, TypeAlias
@@ -42,6 +42,8 @@ class AddressAssignments:
         """`peers`: those of all workers. Of several that request an address, the first by name gets it."""
         self.services: frozenset[str] = frozenset()
         """The names of the worker's services. It gets their addresses only."""
+        self.link_local: Mapping[str, IPv4Address] = {}
+        """By service: a further address that the operator allows, in Subnets where the service runs."""
         self._registry, self._view, self._worker = registry, view, worker
         self._tap = self._own_tap = tap
         self._assignments: dict[_SubnetAddress, _Assignment] = {}
@@ -151,14 +153,18 @@ class AddressAssignments:
         subnet = view.subnet_by_vni.get(vip.tenant.subnet_id)
         if subnet is None or subnet.vpc not in view.vpcs or view.tenant(subnet) != vip.tenant:
             raise BindError(f"{vip.ip}: there is no Subnet {vip.tenant}")
-        if not any(name in self.services and ip == vip.ip for name, ip in subnet.services):
+        if not any(name in self.services and ip == vip.ip for name, ip in self._reserved(subnet)):
             names = ", ".join(self.services) or "its services"
             raise BindError(f"{vip.ip} of Subnet {subnet.name} is not reserved for {names}")
+
+    def _reserved(self, subnet: Subnet) -> list[tuple[str, IPv4Address]]:
+        further = [(name, ip) for name, ip in self.link_local.items() if subnet.address_of(name)]
+        return [*subnet.services, *((name, ip) for name, ip in further if ip not in subnet.cidr)]
 
     def subnet_changed(self, before: Subnet) -> None:
         """Revoke the addresses that are no longer reserved for the worker, even if it does not release
         them."""
-        for _, ip in before.services:
+        for _, ip in self._reserved(before):
             if assignment := self._assignments.get((before.vni, ip)) or self._waiting.get((before.vni, ip)):
                 try:
                     self._check(assignment.vip)

@@ -75,6 +75,14 @@ class Session:
         """The services have applied their initial view."""
         return 0 < self._complete_at <= self._followed
 
+    @property
+    def sent(self) -> int:
+        """The number of changes so far."""
+        return self._sent
+
+    def has_applied(self, changes: int) -> bool:
+        return self.is_ready and self._followed >= changes
+
     def write(self, message: object) -> None:
         self._write(messages.packed(message))
 
@@ -181,6 +189,8 @@ class Session:
                         done.set_result(None)
                     elif len(rows) < _MOST_ROWS:
                         rows += message["rows"] or ()
+            case "barrier":  # see `pod_paths`
+                self.write(("barrier", int(message["ifindex"])))
             case "missed":
                 if self._watcher is not None:
                     count = min(max(int(message["count"]), 0), _MOST_MISSED)

@@ -10,9 +10,9 @@ def prefix(tap: str) -> str:
     return "jw" + _digest(tap, 4)
 
 
-def of(tap: str, package: str) -> str:
+def of(tap: str, package: str, shard: int = 0) -> str:
     """Return the name of a worker's TAP and of its control group."""
-    return prefix(tap) + _digest(package, 2)
+    return prefix(tap) + _digest(package, 2) + (f"{shard:x}" if shard else "")
 
 
 def _digest(text: str, size: int) -> str:

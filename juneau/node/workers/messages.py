@@ -18,6 +18,7 @@ from struct import Struct
 from typing import Any, Final, NamedTuple
 
 from juneau.model.ids import Mac, Protocol, ServiceSpec, TenantId, Vip, VirtualAddr
+from juneau.node.workers.service_options import Shard
 from juneau.packetplane.types import PlaneSettings
 from juneau.services.load import ServicePackage
 
@@ -49,6 +50,10 @@ class Sandbox(NamedTuple):
     memory_bytes: int = 1 << 30
     has_network: bool = True
     """False: its ordinary sockets reach nothing."""
+    secret: Path | None = None
+    """The directory with the Secret of its package."""
+    hidden: tuple[Path, ...] = ()
+    """Directories that look empty, also inside those that it may read: the Secrets of all packages."""
 
 
 class WorkerConfig(NamedTuple):
@@ -62,6 +67,13 @@ class WorkerConfig(NamedTuple):
     tap_fds: tuple[int, ...]
     reload: bool = False
     """Exit when a source file of the services has changed."""
+    shard: Shard = Shard()
+    link_local: tuple[tuple[str, IPv4Address], ...] = ()
+    """The link-local addresses of services, with their names."""
+
+    @property
+    def name(self) -> str:
+        return self.shard.worker_name(self.package.name)
 
 
 class TooLong(Exception):

@@ -15,11 +15,10 @@ import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import suppress
-from ipaddress import IPv4Address
 from typing import Any, Final
 
 from juneau.model.cluster import ClusterView
-from juneau.model.ids import Mac, ServiceSpec, Vip
+from juneau.model.ids import ServiceSpec, Vip
 from juneau.model.packet_event_counter import Counts
 from juneau.model.time_slices import paced_by_count
 from juneau.netstack.observer import Direction
@@ -31,12 +30,15 @@ from juneau.node.stacks import Stacks
 from juneau.node.workers import messages, sandbox
 from juneau.node.workers.messages import WorkerConfig
 from juneau.node.workers.output_log import StdoutLogger
+from juneau.node.workers.pod_paths import PodPaths
+from juneau.node.workers.service_options import Shard, why_one_worker
 from juneau.node.workers.view_replica import ViewReplica
-from juneau.packetplane import Nic, ReturnPath
+from juneau.packetplane import ReturnPath
 from juneau.packetplane.io.dispatcher import Dispatcher
 from juneau.packetplane.io.reader import WorkerTapReader
 from juneau.packetplane.io.sender import TapSender
 from juneau.packetplane.io.tap import ReceivedTap
+from juneau.services import secret_files
 from juneau.services.framework import VirtualService
 from juneau.services.load import LoadError, load_package
 from juneau.services.runtime.asyncio_servers import ServiceLoop, ServiceSocket
@@ -95,12 +97,18 @@ class WorkerProcess:
         self._missed: Counter[int] = Counter()
         """Packets that were left out of the captures and not reported yet, by ifindex."""
         self._count = 0
-        self._paths: dict[int, ReturnPath] = {}
         self._sender = TapSender(settings, self._counters, tap.fds[0])
         self.stacks = Stacks(loop, lambda: Link(**config.link), self._sender.send, lambda vpc_id, ip: None)
         self._maps = _RemoteMaps(self._tell)
         self.registry = Registry(self._maps, self.stacks.get)
-        self.host = ServiceHost(self.registry, services)
+        shard = Shard() if why_one_worker(services) else config.shard
+        self.host = ServiceHost(
+            self.registry,
+            services,
+            link_local=dict(config.link_local),
+            serves_vpc=shard.has,
+            read_secret=secret_files.read,
+        )
         self.host.on_settled = self._report
         self.replica = ViewReplica(self.host, self.stacks, self._followed)
         dispatcher = Dispatcher(
@@ -110,7 +118,9 @@ class WorkerProcess:
             quick_us=settings.quick_us,
             turn_us=settings.turn_us,
         )
-        dispatcher.paths, dispatcher.new_path = self._paths, self._new_path
+        self._paths = PodPaths(
+            dispatcher, lambda: self.view, lambda ifindex: self._tell("barrier", ifindex=ifindex)
+        )
         self._reader = WorkerTapReader(tap, dispatcher, settings, self._counters, lambda tap: None)  # type: ignore[arg-type]
         self._tell("services", names=[service.name for service in services])
 
@@ -135,23 +145,18 @@ class WorkerProcess:
     def view(self) -> ClusterView:
         return self.replica.view
 
-    def _new_path(self, ifindex: int, subnet_id: int) -> ReturnPath | None:
-        """Return the return path to a Pod that has sent its first packet. BPF has verified its source."""
-        subnet = self.view.subnet_by_vni.get(subnet_id)
-        if subnet is None or subnet.vpc not in self.view.vpcs:
-            return None
-        nic = Nic(ifindex, str(ifindex), self.view.tenant(subnet), IPv4Address(0), Mac(bytes(6)))
-        path = self._paths[ifindex] = ReturnPath(nic)
-        return path
-
     async def handle(self, message: tuple[Any, ...]) -> None:
         match message:
             # Read the TAP only after this message. Until then BPF may drop our replies, because during a
             # worker's outage its addresses point to the daemon.
             case ("serve",):
                 self._reader.start(asyncio.get_running_loop())
+            case "pod", ifindex, pod:
+                self._paths.identify(ifindex, pod)
+            case "barrier", ifindex:
+                self._paths.release(ifindex)
             case "gone", ifindex:
-                if (path := self._paths.pop(ifindex, None)) is not None:
+                if (path := self._paths.remove(ifindex)) is not None:
                     self._sender.forget([path])
                     self.stacks.path_removed(path)
             case "observe", is_wanted:
@@ -357,7 +362,7 @@ def main(channel_fd: str, beat_fd: str) -> int:
         config = messages.read_config(channel)
     except EOFError:
         return _FAILED
-    form = f"%(asctime)s %(levelname)s [{config.package.name}] %(name)s: %(message)s"
+    form = f"%(asctime)s %(levelname)s [{config.name}] %(name)s: %(message)s"
     log_levels.configure(form)
     sandbox.enter(config.sandbox)
     _debug_with(beat)
@@ -367,6 +372,8 @@ def main(channel_fd: str, beat_fd: str) -> int:
     try:
         services = load_package(config.package)
         check(services)
+        if config.shard.number and (why := why_one_worker(services)):
+            raise ServiceError(f"{why} (remove the package from serviceWorkers)")
     except (LoadError, ServiceError) as error:
         log.error("%s", error, exc_info=error.__cause__)
         channel.sendall(messages.packed_json({"what": "problem", "text": str(error)[:_LONGEST_PROBLEM]}))

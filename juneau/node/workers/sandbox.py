@@ -21,6 +21,7 @@ from juneau.node.base.parent_death import signal_at_end
 from juneau.node.linux import podinit
 from juneau.node.workers import seccomp
 from juneau.node.workers.messages import Sandbox
+from juneau.services import secret_files
 
 _CLONE_NEWIPC: Final = 0x0800_0000
 _PR_SET_DUMPABLE, _PR_SET_KEEPCAPS, _PR_SET_NO_NEW_PRIVS = 4, 8, 38
@@ -56,7 +57,7 @@ def enter(sandbox: Sandbox) -> None:
         podinit.CLONE_NEWNS | _CLONE_NEWIPC | (0 if sandbox.has_network else podinit.CLONE_NEWNET)
     )
     podinit.keep_mounts_here()
-    _build(sandbox.place, shown, resolv_conf)
+    _build(sandbox, shown, resolv_conf)
     os.chroot(sandbox.place)
     os.chdir(cwd if os.path.isdir(cwd) else "/")
     os.environ["HOME"] = "/var/tmp"
@@ -85,8 +86,9 @@ def _nameservers() -> str:
     return ""
 
 
-def _build(root: Path, shown: Collection[Path], resolv_conf: str) -> None:
-    """Make a file system at `root` in which only temporary files can be written."""
+def _build(sandbox: Sandbox, shown: Collection[Path], resolv_conf: str) -> None:
+    """Make a file system at `sandbox.place` in which only temporary files can be written."""
+    root = sandbox.place
     podinit.mount("tmpfs", str(root), "tmpfs", 0, "mode=755,size=1m")
     for directory in _WRITABLE:
         place = root / directory.relative_to("/")
@@ -100,6 +102,7 @@ def _build(root: Path, shown: Collection[Path], resolv_conf: str) -> None:
     for name in _ETC:
         _show(root, Path("/etc", name))
     (root / "etc" / "resolv.conf").write_text(resolv_conf)
+    _mount_secrets(sandbox)
     writable = {f"{root}{directory}" for directory in _WRITABLE if directory not in shown}
     for target in podinit.mount_points():
         if target.startswith(f"{root}/") and target not in writable:
@@ -111,11 +114,19 @@ def _build(root: Path, shown: Collection[Path], resolv_conf: str) -> None:
         podinit.mount("proc", str(root / "proc"), "proc", podinit.MS_RDONLY)
 
 
-def _show(root: Path, path: Path) -> None:
-    """Bind-mount a file or directory at the same place below `root`, if it exists."""
+def _mount_secrets(sandbox: Sandbox) -> None:
+    for directory in sandbox.hidden:
+        if (visible := sandbox.place / directory.relative_to("/")).is_dir():
+            podinit.mount("tmpfs", str(visible), "tmpfs", 0, "mode=755,size=4k")
+    if sandbox.secret is not None:
+        _show(sandbox.place, sandbox.secret, secret_files.DIRECTORY)
+
+
+def _show(root: Path, path: Path, at: Path | None = None) -> None:
+    """Bind-mount a file or directory below `root`, if it exists. `at` None: at the same place."""
     if not path.exists():
         return
-    target = root / path.relative_to("/")
+    target = root / (at or path).relative_to("/")
     target.parent.mkdir(parents=True, exist_ok=True)
     if path.is_dir():
         target.mkdir(exist_ok=True)

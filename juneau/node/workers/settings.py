@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
+
+from juneau.node.workers.service_options import ServiceOptions
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,8 +20,9 @@ class WorkerSettings:
     """Files and directories that workers may read, besides their own code."""
     reload: bool = False
     """Start a worker again when its source files have changed."""
+    options: ServiceOptions = field(default_factory=ServiceOptions)
 
     def arguments(self) -> list[str]:
         """Return the options of `juneau` that users of a lab can choose."""
         found = [part for path in self.readable for part in ("--allow-read", str(path))]
-        return found + (["--reload"] if self.reload else [])
+        return found + self.options.arguments() + (["--reload"] if self.reload else [])

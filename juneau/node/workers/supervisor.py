@@ -6,9 +6,12 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import asdict
+from functools import partial
+from pathlib import Path
 from typing import Any
 
 from juneau.model.cluster import ClusterView, Item, Subnet
+from juneau.model.pod_identity import PodIdentity
 from juneau.model.tenant_trust import Tenancy
 from juneau.node.base.step_failure_handling import attempt, in_thread
 from juneau.node.linux.nftables import Rules
@@ -16,6 +19,8 @@ from juneau.node.workers import egress_rules, kernel_object_names, messages
 from juneau.node.workers.address_assignments import AddressAssignments
 from juneau.node.workers.channel_to_worker import CaptureSink, NoAnswer
 from juneau.node.workers.messages import Sandbox, WorkerConfig
+from juneau.node.workers.pod_identities import PodIdentities
+from juneau.node.workers.service_options import Shard
 from juneau.node.workers.settings import WorkerSettings
 from juneau.node.workers.worker_lifecycle import Counters, Worker, sum_of
 from juneau.packetplane import PlaneError
@@ -35,17 +40,23 @@ class Workers:
         registry: Registry,
         view: Callable[[], ClusterView],
         own: Iterable[str],
+        identities: PodIdentities,
     ) -> None:
         """`own`: the names of the services that run in this process."""
         self._plane, self._registry, self._view = plane, registry, view
+        self._identities = identities.by_ifindex
+        identities.on_change = self._identify
         self._workers: list[Worker] = []
+        self._assignments: list[AddressAssignments] = []
         self._owners = dict.fromkeys(own, "")
         """The package of each service, by name."""
         self.rules: Rules | None = None
         """The nftables rules that block workers' access to the node, if they were written."""
 
     async def start(self, packages: Sequence[ServicePackage], settings: WorkerSettings) -> None:
-        """Start a worker for each package. What fails is logged: the other services are more important."""
+        """Start the workers of each package. What fails is logged: the other services matter more."""
+        for problem in settings.options.problems(packages):
+            log.error("%s", problem)
         if not packages:
             return
         name = self._plane.settings.tap_name
@@ -55,32 +66,40 @@ class Workers:
             self.rules = rules
         except PlaneError as error:
             log.error("%s: third-party services have no egress", error)
-        all_assignments: list[AddressAssignments] = []
         for package in packages:
-            tap_name = kernel_object_names.of(name, package.name)
-            try:
-                tap = await in_thread(lambda tap_name=tap_name: self._plane.open_worker_tap(tap_name))  # type: ignore[misc]
-            except PlaneError as error:
-                log.error("start worker %s: %s", package.name, error)
-                continue
-            directories = {source.parent for each in package.references if (source := each.source)}
-            uid = egress_rules.uid_of(tap.ifindex)
-            sandbox = Sandbox(
-                uid,
-                settings.place,
-                tuple(directories),
-                settings.readable,
-                settings.memory_bytes,
-                has_network=self.rules is not None,
-            )
-            link, fds = asdict(self._plane.link), tuple(tap.fds)
-            config = WorkerConfig(package, sandbox, self._plane.settings, link, fds, settings.reload)
-            worker = Worker(
-                *(config, tap, self._plane, self._registry, self._view, self._claim),
-                kill_after_s=settings.kill_after_s,
-                all_assignments=all_assignments,
-            )
-            self._workers.append(worker)
+            secret = settings.options.secret_of(package, packages)
+            for shard in settings.options.shards_of(package):
+                try:
+                    await self._start_worker(package, shard, secret, settings)
+                except PlaneError as error:
+                    log.error("start worker %s: %s", shard.worker_name(package.name), error)
+
+    async def _start_worker(
+        self, package: ServicePackage, shard: Shard, secret: Path | None, settings: WorkerSettings
+    ) -> None:
+        plane, options = self._plane, settings.options
+        tap_name = kernel_object_names.of(plane.settings.tap_name, package.name, shard.number)
+        tap = await in_thread(partial(plane.open_worker_tap, tap_name))
+        directories = {source.parent for each in package.references if (source := each.source)}
+        sandbox = Sandbox(
+            egress_rules.uid_of(tap.ifindex),
+            settings.place,
+            tuple(directories),
+            settings.readable,
+            settings.memory_bytes,
+            has_network=self.rules is not None,
+            secret=secret,
+            hidden=tuple(options.secrets.values()),
+        )
+        link, fds, link_local = asdict(plane.link), tuple(tap.fds), tuple(options.addresses.items())
+        config = WorkerConfig(package, sandbox, plane.settings, link, fds, settings.reload, shard, link_local)
+        worker = Worker(
+            *(config, tap, plane, self._registry, self._view, self._claim),
+            kill_after_s=settings.kill_after_s,
+            identities=self._identities,
+            all_assignments=self._assignments,
+        )
+        self._workers.append(worker)
 
     def _claim(self, package: ServicePackage, names: Iterable[str]) -> frozenset[str]:
         """Return those `names` of services that the package may have."""
@@ -132,6 +151,14 @@ class Workers:
 
     def set_tenancy(self, tenancy: Tenancy) -> None:
         self._send("tenancy", tenancy)
+
+    def _identify(self, ifindex: int, pod: PodIdentity | None) -> None:
+        for worker in self._workers:
+            worker.identify(ifindex, pod)
+
+    async def wait_applied(self, vpc_id: int) -> None:
+        """Let the workers catch up before a Pod starts: they bind in a VPC only once the node uses it."""
+        await asyncio.gather(*(each.wait_applied() for each in self._workers if each.shard.has(vpc_id)))
 
     def path_removed(self, ifindex: int) -> None:
         for worker in self._workers:

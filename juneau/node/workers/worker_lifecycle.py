@@ -16,6 +16,7 @@ from typing import Any, Final, TypeAlias
 from juneau.model.backoff import HEALTHY_S, RESTARTS
 from juneau.model.cluster import ClusterView, Subnet
 from juneau.model.ids import Protocol, ServiceSpec, Vip
+from juneau.model.pod_identity import PodIdentity
 from juneau.node.workers import messages
 from juneau.node.workers.address_assignments import AddressAssignments
 from juneau.node.workers.cgroup import ControlGroup
@@ -36,6 +37,8 @@ _STOP_S: Final = 7.0
 _EXIT_S: Final = 0.3
 _OUTAGE_S: Final = 1.0
 """After this time without its services, the node daemon refuses connections to them."""
+_NEW_POD_S: Final = 2.0
+"""How long a new Pod waits for the worker to bind its services."""
 _MOST_LOGGED: Final = 10
 _LONGEST_PROBLEM: Final = 1_000
 _MOST_NAMES: Final = 256
@@ -57,19 +60,25 @@ class Worker:
         claim: Callable[[ServicePackage, Iterable[str]], frozenset[str]],
         *,
         kill_after_s: float,
+        identities: Mapping[int, PodIdentity],
         all_assignments: list[AddressAssignments] | None = None,
     ) -> None:
         """`claim` returns the service names that a package may use. All workers share `all_assignments`."""
-        self.name = config.package.name
+        self.name, self.shard = config.name, config.shard
         self.counters: Counter[str] = Counter()
         """How often the process was started again, was blocked or killed, and requested a foreign address."""
         self.problem = ""
         """Why the services do not run; "": they do."""
         self._config, self._tap, self._plane = config, tap, plane
         self._view, self._claim, self._kill_after_s = view, claim, kill_after_s
+        self._identities = identities
+        self._progress = asyncio.Event()
+        self._is_late = False
+        """A new Pod has waited in vain, and the worker has applied no change since."""
         self._group = ControlGroup(tap.name, config.sandbox.memory_bytes)
         all_assignments = [] if all_assignments is None else all_assignments
         self._assignments = AddressAssignments(registry, view, self.name, tap.ifindex, all_assignments)
+        self._assignments.link_local = dict(config.link_local)
         all_assignments.append(self._assignments)
         self._session: Session | None = None
         self._child: ChildProcess | None = None
@@ -106,6 +115,24 @@ class Worker:
 
     def subnet_changed(self, before: Subnet) -> None:
         self._assignments.subnet_changed(before)
+
+    def identify(self, ifindex: int, pod: PodIdentity | None) -> None:
+        if self._session is not None:
+            self._session.write(("pod", ifindex, pod))
+
+    async def wait_applied(self) -> None:
+        """Wait until the services have applied the changes so far, unless they are failing or blocked."""
+        first = self._session
+        changes = first.sent if first else 0
+        try:
+            async with asyncio.timeout(_NEW_POD_S):
+                while not self.problem and not self._is_late:
+                    if self._session and self._session.has_applied(changes if self._session is first else 0):
+                        return
+                    self._progress.clear()
+                    await self._progress.wait()
+        except TimeoutError:
+            self._is_late = True
 
     def path_removed(self, ifindex: int) -> None:
         if self._session is not None:
@@ -213,6 +240,8 @@ class Worker:
             session.write(self._config)
             session.observe(self._watcher)
             self._session = session
+            for ifindex, pod in self._identities.items():
+                self.identify(ifindex, pod)
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(session.send_view(self._view))
                 tasks.create_task(session.listen())
@@ -250,6 +279,8 @@ class Worker:
             case "problem":
                 self.problem = f"worker {self.name}: {str(message['text'])[:_LONGEST_PROBLEM]}"
             case "followed":
+                self._is_late = False
+                self._progress.set()
                 if not self._was_ready and self._session is not None and self._session.is_ready:
                     self._became_ready()
                     self._session.write(("serve",))

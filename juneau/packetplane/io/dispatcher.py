@@ -66,6 +66,8 @@ class Dispatcher:
         """By ifindex. The owner may change the dictionary from another thread."""
         self.new_path: Callable[[int, int], ReturnPath | None] | None = None
         """Called with ifindex and subnet_id of the first frame from an interface that is not in `paths`."""
+        self.defer: Callable[[int, bytes], bool] | None = None
+        """Called with ifindex and frame if there is no path. True: the owner will pass the frame again."""
         self.receiver = receiver
         self.observer: Observer | None = None
         """Called with each dropped frame from its Ethernet header on, and direction `"in"`."""
@@ -204,7 +206,7 @@ class Dispatcher:
             self._drop(frame, "rx.not_ip")
         elif path is None and self.new_path is not None and (new := self.new_path(ifindex, subnet_id)):
             return new
-        else:
+        elif path is not None or self.defer is None or not self.defer(ifindex, frame):
             self._drop(frame, "rx.unknown_nic" if path is None else "rx.wrong_subnet")
         return None
 

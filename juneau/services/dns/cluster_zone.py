@@ -15,6 +15,7 @@ from ipaddress import AddressValueError, IPv4Address
 from itertools import islice
 from typing import Final, NamedTuple, TypeAlias, TypeVar
 
+from juneau.model.addressing import SERVICES_LABEL
 from juneau.model.cluster import ClusterView, Service, SlicePort, Vpc
 from juneau.model.ids import Protocol
 from juneau.model.index import Groups
@@ -24,6 +25,7 @@ from juneau.services.dns.message import U16, Answer, Rcode, Record, Type
 
 SPEC_VERSION: Final = "1.1.0"
 NS_LABELS: Final = (b"ns", b"dns")
+_VIRTUAL: Final = SERVICES_LABEL.encode()
 PROTOCOLS: Final = {b"_tcp": Protocol.TCP, b"_udp": Protocol.UDP}
 BUILT_IN_NAMESPACES: Final = frozenset({"default", "kube-system", "kube-public"})
 """Namespaces of every cluster. Any other exists only for VPCs that have a Pod or a reachable Service in
@@ -155,7 +157,19 @@ class Zone:
                 return None if found is None else self._service_node(name, left, found, caller)
             case [dashed, namespace, b"pod"]:
                 return self._pod_node(name, _text(dashed), _text(namespace), caller)
+            case [*left, last] if last == _VIRTUAL:
+                return self._virtual_service_node(name, _text(b".".join(left)), caller, server)
         return None
+
+    def _virtual_service_node(
+        self, name: bytes, service: str, caller: Vpc, server: IPv4Address | None
+    ) -> Node | None:
+        """It depends on the client's Subnet. Without `server` that is unknown, so the name may exist."""
+        if not service or server is None:
+            return {}
+        subnet = self.view.subnet_at(caller.name, server)
+        ip = subnet.address_of(service) if subnet else None
+        return {Type.A: [self._a(name, ip)]} if ip else None
 
     def surely_lacks(self, name: bytes, caller: Vpc) -> bool:
         """Return True only if `name` is valid, is in this zone, and has no node.

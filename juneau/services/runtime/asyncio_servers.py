@@ -18,6 +18,7 @@ from typing import Any, Final, TypeAlias
 from juneau.model.ids import Protocol
 from juneau.netstack.aio.transport_socket import StackSocket
 from juneau.services.framework import Listener
+from juneau.services.runtime.asgi_pod_state import with_pod_state
 
 _EPHEMERAL: Final = range(49_152, 65_536)
 _ANY: Final = "0.0.0.0"
@@ -253,7 +254,7 @@ class ServiceLoop:
             port = sock.getsockname()[1]
             sock.close()
         used = {key: options[key] for key in _USED if options.get(key) is not None}
-        server = servers.open_tcp(protocol_factory, port or 0, **used)
+        server = servers.open_tcp(with_pod_state(protocol_factory), port or 0, **used)
         if start_serving:
             await server.start_serving()
         return server

@@ -23,6 +23,7 @@ from juneau.model.kernel_dns_cache import KernelDnsCache
 from juneau.services.limits import TcpLimits, UdpLimits
 from juneau.services.log import ErrorReporter
 from juneau.services.metrics import Labels, Metrics
+from juneau.services.runtime.shared_ports import SharedPorts
 from juneau.services.tcp_handler_runner import ConnectionLimiter, StreamBinding, StreamHandler
 from juneau.services.udp_handler_runner import BatchHandler, DatagramBinding, PacketHandler
 
@@ -181,6 +182,12 @@ class Registry:
         self._in_stack: Counter[tuple[int, IPv4Address]] = Counter()
         self._users: Counter[Labels] = Counter()
         """Number of bindings whose events are counted under these labels."""
+        self._shared_addresses: set[IPv4Address] = set()
+        self._shared_ports = SharedPorts()
+
+    def share_address(self, ip: IPv4Address) -> None:
+        """Let several Subnets of one VPC bind the same ports at this address."""
+        self._shared_addresses.add(ip)
 
     def bindings(self) -> tuple[Binding, ...]:
         """Return all bindings, including those that are being made."""
@@ -333,9 +340,7 @@ class Registry:
                 reporter=_reporter(binding),
                 handle_batch=handle_batch,
             )
-            await stack.create_datagram_endpoint(
-                lambda: endpoint, _local(spec), unordered=unordered, extra=info
-            )
+            await self._open_udp(binding, stack, lambda: endpoint, unordered=unordered, extra=info)
             binding._undo.callback(endpoint.close)
             self._program(binding)
             binding._wait = endpoint.wait
@@ -356,7 +361,7 @@ class Registry:
             stack,
             info,
         ):
-            pair = await stack.create_datagram_endpoint(protocol_factory, _local(spec), extra=info)
+            pair = await self._open_udp(binding, stack, protocol_factory, extra=info)
             binding.transport, binding.protocol = pair
             binding._undo.callback(binding.transport.close)
             self._program(binding)
@@ -405,10 +410,26 @@ class Registry:
         factory: Callable[[], asyncio.BaseProtocol],
         **options: Any,
     ) -> Any:
-        server = await stack.create_server(factory, *_local(binding.spec), **options)
+        spec = binding.spec
+        if self._shared_addresses and spec.addr.ip in self._shared_addresses:
+            server = await self._shared_ports.create_server(stack, spec, binding._undo, factory, **options)
+        else:
+            server = await stack.create_server(factory, *_local(spec), **options)
         binding._undo.callback(_close_server, server)
         self._program(binding)
         return server
+
+    def _open_udp(
+        self,
+        binding: Binding,
+        stack: TenantStack,
+        factory: Callable[[], asyncio.BaseProtocol],
+        **options: Any,
+    ) -> Awaitable[Any]:
+        spec = binding.spec
+        if self._shared_addresses and spec.addr.ip in self._shared_addresses:
+            return self._shared_ports.create_datagram_endpoint(stack, spec, binding._undo, factory, **options)
+        return stack.create_datagram_endpoint(factory, _local(spec), **options)
 
     def _program(self, binding: Binding) -> None:
         """The last step: packets arrive from now on."""

@@ -35,6 +35,7 @@ from juneau.services.runtime.asyncio_servers import OpenServers
 from juneau.services.runtime.per_subnet_settings import SettingsReader
 from juneau.services.runtime.per_vpc_serve_tasks import ServeTask
 from juneau.services.runtime.registry import Binding, Registry, ServerBinding
+from juneau.services.secret_files import missing as no_secret
 
 if TYPE_CHECKING:
     from juneau.model.virtual_service_settings import ServiceSettings
@@ -56,6 +57,8 @@ class ListenerId(NamedTuple):
     subnet: str
     proto: Protocol
     port: int
+    is_link_local: bool = False
+    """It is at the service's link-local address, not at its address in the Subnet."""
 
 
 class StartBinding(NamedTuple):
@@ -110,6 +113,7 @@ def desired_bindings(
     *,
     is_enabled: Callable[[Subnet], bool] = lambda subnet: True,
     listeners: Callable[[str], Collection[Listener]] | None = None,
+    link_local: IPv4Address | None = None,
 ) -> DesiredBindings:
     """Return every listener of a service in the Subnets it applies to. `subnets` None means all. Pure.
 
@@ -137,6 +141,13 @@ def desired_bindings(
         for name in names:
             addr = VirtualAddr(ip, name.port, name.proto)
             specs[name] = ServiceSpec(service.service_id, tenant, addr, mac)
+            if link_local is None:
+                continue
+            second = name._replace(is_link_local=True)
+            if link_local in subnet.cidr:
+                refused[second] = f"the link-local address {link_local} is inside subnet {subnet.name}"
+            else:
+                specs[second] = specs[name]._replace(addr=addr._replace(ip=link_local))
     return DesiredBindings(specs, refused, vpcs)
 
 
@@ -222,7 +233,9 @@ class _Binder:
         name = self._hosted.service.name
         subnets = self._hosted.subnets_of(self.vpc)
         return self._host.drain(
-            [ListenerId(name, subnet, listener.proto, listener.port) for subnet in subnets]
+            ListenerId(name, subnet, listener.proto, listener.port, is_link_local)
+            for subnet in subnets
+            for is_link_local in (False, True)
         )
 
     async def reset(self) -> None:
@@ -234,9 +247,20 @@ class ServiceHost:
     """Runs services and binds them with a registry. A service that fails does not affect the others."""
 
     def __init__(
-        self, registry: Registry, services: Sequence[VirtualService], view: ClusterView | None = None
+        self,
+        registry: Registry,
+        services: Sequence[VirtualService],
+        view: ClusterView | None = None,
+        *,
+        link_local: Mapping[str, IPv4Address] | None = None,
+        serves_vpc: Callable[[int], bool] | None = None,
+        read_secret: Callable[[str], bytes] = no_secret,
     ) -> None:
+        """`link_local`: further addresses, by service. `serves_vpc` selects VPCs by id; None: all."""
         check(services)
+        self._link_local, self._serves_vpc = link_local or {}, serves_vpc
+        for ip in self._link_local.values():
+            registry.share_address(ip)
         self._registry = registry
         self._view = view or ClusterView(synced=False)
         self._services = {service.name: _Hosted(service, self) for service in services}
@@ -266,6 +290,7 @@ class ServiceHost:
                 self._services[name].settings.of,
                 self._find,
                 registry.kernel_dns_cache,
+                read_secret,
             )
 
     def _find(self, name: str) -> VirtualService | None:
@@ -387,6 +412,8 @@ class ServiceHost:
         for subnet in subnets:
             self._errors.pop(subnet, None)
         present = [found for each in subnets if (found := view.subnets.get(each))]
+        if (serves := self._serves_vpc) is not None:
+            present = [each for each in present if (vpc := view.vpcs.get(each.vpc)) and serves(vpc.vpc_id)]
         specs: dict[ListenerId, ServiceSpec] = {}
         for service in sorted(self._started | self._failed.keys()):
             hosted = self._services[service]
@@ -397,6 +424,7 @@ class ServiceHost:
                     present,
                     is_enabled=hosted.settings.is_enabled,
                     listeners=hosted.listeners,
+                    link_local=self._link_local.get(service),
                 )
             except Exception as error:  # of the service's own code
                 log.exception("service %s: determine its Subnets", service)

@@ -53,6 +53,16 @@ async def test_an_invalid_message_ends_the_session(sent: bytes) -> None:
         await asyncio.wait_for(session.listen(), 60)
 
 
+async def test_a_barrier_comes_back_after_all_earlier_messages() -> None:
+    async with sessions() as (session, reader, writer):
+        session.write(("pod", 4, None))
+        writer.write(messages.packed_json({"what": "barrier", "ifindex": 5}))
+        writer.write_eof()
+        await session.listen()
+        session.close()
+        assert [each async for each in messages.read_all(reader)] == [("pod", 4, None), ("barrier", 5)]
+
+
 async def test_a_message_longer_than_any_is_not_read() -> None:
     async with sessions() as (session, _, writer):
         writer.write((1 << 31).to_bytes(4, "big"))

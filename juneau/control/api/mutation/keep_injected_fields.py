@@ -36,7 +36,7 @@ def keep_additions(objects: Objects, pod: Pod, old: Pod, installation: Installat
 
     def restored(container: Container) -> Container:
         earlier = before.pop(container.name, container)  # `pop`: duplicate names are not validated yet
-        env = _kept(container.env, earlier.env, lambda each: (each.name, each.value) in ours)
+        env = _kept(container.env, earlier.env, lambda each: pod_creation.is_injected(each, ours))
         mounts = _kept(container.volume_mounts, earlier.volume_mounts, pod_config_files.is_ours)
         return _with(container, env=env, volume_mounts=mounts)
 

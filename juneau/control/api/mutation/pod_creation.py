@@ -6,7 +6,8 @@ idempotent.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import re
+from collections.abc import Collection, Mapping
 from ipaddress import IPv4Address
 from typing import Final
 
@@ -33,6 +34,8 @@ _MAX_NAMESERVERS: Final = 3
 _MAX_SEARCHES, _MAX_SEARCH_CHARACTERS = 32, 2048
 """The API server refuses more, and the kubelet cuts a longer list."""
 CLUSTER_FIRST: Final = ("", "ClusterFirst", "ClusterFirstWithHostNet")
+_NO_PROXY: Final = ("no_proxy", "NO_PROXY")
+_ADDRESS_LIST: Final = re.compile(r"(,[0-9.]+)+")
 _MIRROR: Final = "kubernetes.io/config.mirror"
 
 
@@ -46,8 +49,11 @@ def mutate_pod(objects: Objects, pod: Pod, installation: Installation) -> Pod:
         return pod
     env: dict[str, str] = {}
     files: dict[str, str] = {}
-    for service in services_of(objects, subnet, installation):
+    services = services_of(objects, subnet, installation)
+    for service in services:
         env |= variables(service, subnet, installation.domain)
+        for name in service.pod_env.keys() & _NO_PROXY:
+            env[name] = ",".join([env[name], *_unproxied(service, services, subnet, installation)])
         if service.pod_file is not None:
             files[service.pod_file.path] = service.pod_file.text.replace(
                 "{address}", _address(subnet, service)
@@ -118,6 +124,28 @@ def variables(service: InstalledService, subnet: Subnet, domain: str) -> dict[st
         name: value.replace("{address}", address).replace("{domain}", domain)
         for name, value in service.pod_env.items()
     }
+
+
+def _unproxied(
+    proxy: InstalledService, services: list[InstalledService], subnet: Subnet, installation: Installation
+) -> list[str]:
+    """Return the addresses of third-party services for `no_proxy`, where many clients ignore CIDRs."""
+    others = [each for each in services if each is not proxy]
+    found = [_address(subnet, each) for each in others if each.offset not in (addressing.DNS, addressing.NTP)]
+    found += [str(ip) for each in others if (ip := installation.link_local.get(each.name))]
+    return list(dict.fromkeys(found))
+
+
+def is_injected(variable: EnvVar, ours: Collection[tuple[str, str]]) -> bool:
+    """`ours`: from `variables`. A Pod's `no_proxy` also lists the services that ran at its creation."""
+    text = variable.value or ""
+    return (variable.name, variable.value) in ours or (
+        variable.name in _NO_PROXY
+        and any(
+            name == variable.name and text.startswith(value) and _ADDRESS_LIST.fullmatch(text, len(value))
+            for name, value in ours
+        )
+    )
 
 
 def _with_env(spec: PodSpec, env: Mapping[str, str]) -> PodSpec:

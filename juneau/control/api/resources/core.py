@@ -94,11 +94,17 @@ class PodSpec(LenientModel):
     containers: list[Container] = Field(default_factory=list)
     volumes: list[Volume] = Field(default_factory=list)
     node_name: str = ""
+    service_account_name: str | None = None
     host_network: bool = False
     hostname: str = ""
     subdomain: str = ""
     dns_policy: str = ""
     dns_config: DnsConfig = Field(default_factory=DnsConfig)
+
+    @property
+    def service_account(self) -> str:
+        """An API server fills in the default; a lab does not."""
+        return self.service_account_name or "default"
 
     @property
     def node_labels(self) -> dict[str, str]:

@@ -8,6 +8,7 @@ from typing import NamedTuple
 from juneau.control.api.resources import Key
 from juneau.model.cluster import ClusterView, Pod
 from juneau.node.features.causes import routes
+from juneau.packetplane.bpf.abi import PlaneCounter
 from juneau.packetplane.maps.packet_dry_run import Prediction, TracePacket
 
 
@@ -39,7 +40,10 @@ class TracedPacket:
         self.subnet = view.subnets[pod.subnet]
         self.is_at_node_ports = int(predicted.cluster_ip or 0) in view.vpc_by_id
         """The maps forward it to the node ports of a VPC, so no route of a RouteTable applies."""
-        self.route = None if self.is_at_node_ports else routes.route_to(view, self.subnet, probe.dst)
+        # BPF finds the link-local address of a service before it looks for a route.
+        is_virtual = probe.dst.is_link_local and predicted.counter is PlaneCounter.PASS_TO_SERVICE
+        is_unrouted = self.is_at_node_ports or (is_virtual and not predicted.route)
+        self.route = None if is_unrouted else routes.route_to(view, self.subnet, probe.dst)
         """The route according to the cluster's objects, like the next two fields."""
         self.far = routes.destination(view, self.subnet, probe.dst)
         """The Subnet that the routes select."""

@@ -1,0 +1,26 @@
+"""Link-local addresses that an operator gives to services. Each is the same in every Subnet."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from ipaddress import AddressValueError, IPv4Address, IPv4Network
+from typing import Final
+
+_HOST_LINK: Final = IPv4Network("169.254.77.0/24")
+
+
+def parse_addresses(given: Mapping[str, str]) -> dict[str, IPv4Address]:
+    """Return the addresses by the names of their services. Raises ValueError."""
+    owners: dict[IPv4Address, str] = {}
+    for service, text in given.items():
+        try:
+            ip = IPv4Address(text)
+        except AddressValueError:
+            raise ValueError(f"{service}={text}: not an IPv4 address") from None
+        if not ip.is_link_local:
+            raise ValueError(f"{service}={ip}: not a link-local address (choose one in 169.254.0.0/16)")
+        if ip in _HOST_LINK:
+            raise ValueError(f"{service}={ip}: juneau uses {_HOST_LINK} itself (choose another address)")
+        if owners.setdefault(ip, service) != service:
+            raise ValueError(f"{service}={ip}: service {owners[ip]} has this address already")
+    return {service: ip for ip, service in owners.items()}

@@ -1,0 +1,22 @@
+"""What a service learns about the Pod that calls it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+
+@dataclass(frozen=True, slots=True)
+class PodIdentity:
+    """The Pod behind the interface on which a packet arrived.
+
+    Tenants choose names, labels and ServiceAccounts in their namespaces, so authorize by `namespace` too.
+    """
+
+    namespace: str
+    name: str
+    uid: str
+    service_account: str
+    node: str
+    labels: Mapping[str, str] = field(default_factory=dict, hash=False)
+    """A snapshot. Ask for the Pod again to get later changes."""

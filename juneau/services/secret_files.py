@@ -1,0 +1,26 @@
+"""The Secret of a package, as its workers see it: a directory with a file for each key."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Final, NoReturn
+
+DIRECTORY: Final = Path("/run/secrets/juneau")
+_KEY: Final = re.compile(r"[-._a-zA-Z0-9]{1,253}")
+"""As in Kubernetes. So a key that a client has chosen names no file outside the directory."""
+
+
+def read(key: str) -> bytes:
+    """Not cached, because the kubelet replaces the files when the Secret changes. Raises KeyError."""
+    if not _KEY.fullmatch(key):
+        missing(key)
+    try:
+        return (DIRECTORY / key).read_bytes()
+    except (FileNotFoundError, IsADirectoryError):
+        missing(key)
+
+
+def missing(key: str) -> NoReturn:
+    hint = "see the chart's serviceSecrets, or --service-secret"
+    raise KeyError(f"read secret {key!r:.300}: the package has no Secret with this key ({hint})") from None

@@ -1,0 +1,37 @@
+"""A new Pod's `no_proxy` has the addresses of third-party services."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from ipaddress import IPv4Address
+
+from manifest_text import pod, subnet, vpc
+
+from juneau.control import manifest_reader
+from juneau.control.api.graph.object_index import Objects
+from juneau.control.api.installation import Installation
+from juneau.control.api.mutation.keep_injected_fields import keep_additions
+from juneau.control.api.mutation.pod_creation import mutate_pod
+from juneau.model.addressing import InstalledService
+from juneau.services.proxy.service import ProxyService
+
+PLAIN = Installation([InstalledService("dns", 2), ProxyService().claim])
+EXTENDED = replace(
+    PLAIN,
+    services=[*PLAIN.services, InstalledService("broker", 9), InstalledService("off", 8)],
+    link_local={"broker": IPv4Address("169.254.200.1"), "off": IPv4Address("169.254.200.2")},
+)
+
+
+def test_they_are_added_and_kept_when_the_manifest_is_applied_again_with_other_services():
+    settings = "{virtualServices: {proxy: {enabled: true, allow: [api.example]}, 'off': {enabled: false}}}"
+    texts = vpc("blue", settings), subnet("a", "blue"), pod("p", "a", spec="{containers: [{name: web}]}")
+    *networks, written = (each.resource for each in manifest_reader.parse("---\n".join(texts)))
+    objects = Objects()
+    for each in networks:
+        objects.put(each)
+    plain, extended = (mutate_pod(objects, written, each) for each in (PLAIN, EXTENDED))
+    before, after = ({each.name: each.value for each in p.spec.containers[0].env} for p in (plain, extended))
+    assert after["no_proxy"] == after["NO_PROXY"] == f"{before['no_proxy']},10.80.0.9,169.254.200.1"
+    assert keep_additions(objects, written, plain, EXTENDED).spec == plain.spec
+    assert keep_additions(objects, written, extended, PLAIN).spec == extended.spec
