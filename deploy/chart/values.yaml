@@ -32,6 +32,10 @@ initImage: ""
 # Third-party services: a name, and an image that has the Python packages at its root. Needs Kubernetes 1.35.
 services: {}
 #  tally: registry.example/tally:1.0
+# What single ones get: see docs/services.md. A package has the name that pip shows.
+serviceSecrets: {}  # package: the name of a Secret in juneau-system
+serviceWorkers: {}  # package: its workers on each node, 1 to 16; its services must declare state_per_vpc
+serviceAddresses: {}  # service: a link-local address at which it also answers
 
 node:
   tunnelPort: 14789  # UDP, of the VXLAN tunnel between nodes. A change partitions them until all have the new port.
@@ -42,7 +46,7 @@ node:
   drainSeconds: 20  # how long connections to services may drain before a daemon is replaced
   maxUnavailable: 1  # how many daemons are replaced at once: a number or a percentage
   waitSeconds: 240  # how long Helm waits for all nodes to pull new images, or to remove juneau
-  workerMemoryMiB: 1024  # for each package of third-party services
+  workerMemoryMiB: 1024  # for each worker of third-party services
   resources: {requests: {cpu: 250m, memory: 300Mi}}
   nodeSelector: {kubernetes.io/os: linux}  # Pods of Subnets must not run on other nodes
   tolerations: [{operator: Exists}]

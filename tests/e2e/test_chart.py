@@ -91,6 +91,13 @@ def test_pod_ranges_and_the_overlap_of_subnets_go_to_both_deployments() -> None:
         assert text.count(f"- {flag}\n") == 2
 
 
+def test_the_options_of_services_go_only_to_the_components_that_need_them() -> None:
+    text = template("--set=serviceSecrets.a=keys,serviceWorkers.a=2,serviceAddresses.b=169.254.200.1").stdout
+    for once in ("--service-workers=a=2", "--service-secret=a=/etc/juneau/secrets/a", 'secretName: "keys"'):
+        assert text.count(once) == 1
+    assert text.count("- --service-address=b=169.254.200.1\n") == 2
+
+
 def test_the_kustomize_base_is_the_chart_with_its_defaults(tmp_path: Path) -> None:
     subprocess.run([ROOT / "scripts/manifests", tmp_path], check=True)
     made = {file.name: file.read_text() for file in tmp_path.iterdir()}
@@ -110,6 +117,10 @@ def test_the_kustomize_base_is_the_chart_with_its_defaults(tmp_path: Path) -> No
         ("--set=node.maxUnavailable=0", "maxUnavailable"),
         ("--set=services.My_Service=x", "My_Service"),
         ("--set=services.tally=x --kube-version=1.33.0", "need Kubernetes 1.35"),
+        ("--set=serviceWorkers.a=17", "serviceWorkers"),
+        ("--set=serviceAddresses.a=10.0.0.1", "serviceAddresses"),
+        ("--set=serviceAddresses.a=169.254.77.1", "juneau uses 169.254.77.0/24"),
+        ("--set=serviceAddresses.a=169.254.200.1,serviceAddresses.b=169.254.200.1", "service a has"),
         ("--namespace=default", "--namespace juneau-system"),
     ],
 )

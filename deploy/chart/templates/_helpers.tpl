@@ -84,6 +84,13 @@ metadata:
 {{- end }}
 {{- end }}
 
+{{- /* Arguments for the nodes, which bind these addresses, and for the webhook, which adds them to no_proxy. */}}
+{{- define "juneau.serviceAddresses" }}
+{{- range $service, $address := .Values.serviceAddresses }}
+        - --service-address={{ $service }}={{ $address }}
+{{- end }}
+{{- end }}
+
 {{- /* Prints "true" if the IPv4 address (first argument) is in one of the Service CIDRs in the values (second). */}}
 {{- define "juneau.isClusterIP" }}
 {{- $address := include "juneau.number" (first .) | int64 }}

@@ -14,3 +14,13 @@
 {{- if and $tenancy.allowSubnetOverlap (not $tenancy.strict) }}
 {{- fail "tenancy.allowSubnetOverlap has no effect without tenancy.strict" }}
 {{- end }}
+{{- $owners := dict }}
+{{- range $service, $address := .Values.serviceAddresses }}
+{{- if hasPrefix "169.254.77." $address }}
+{{- fail (printf "serviceAddresses.%s: juneau uses 169.254.77.0/24 itself (choose another address)" $service) }}
+{{- end }}
+{{- if hasKey $owners $address }}
+{{- fail (printf "serviceAddresses.%s: service %s has %s already" $service (get $owners $address) $address) }}
+{{- end }}
+{{- $_ := set $owners $address $service }}
+{{- end }}

@@ -52,6 +52,7 @@ spec:
         readinessProbe: {httpGet: {path: /healthz, port: health}, periodSeconds: 2, timeoutSeconds: 5}
         livenessProbe: {httpGet: {path: /healthz, port: health}, periodSeconds: 30, timeoutSeconds: 15}
         {{- else }}
+        {{- include "juneau.serviceAddresses" $ }}
         {{- with $.Values.initImage }}
         - --init-image={{ . }}
         {{- end }}

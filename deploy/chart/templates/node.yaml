@@ -47,6 +47,13 @@ spec:
         {{- if $strict }}
         - --allowed-servers-file=/etc/juneau/tenancy/allowed-servers
         {{- end }}
+        {{- include "juneau.serviceAddresses" $ }}
+        {{- range $package, $count := $.Values.serviceWorkers }}
+        - --service-workers={{ $package }}={{ int $count }}
+        {{- end }}
+        {{- range $package, $_ := $.Values.serviceSecrets }}
+        - --service-secret={{ $package }}=/etc/juneau/secrets/{{ $package }}
+        {{- end }}
         - --log-level={{ $.Values.logLevel }}
         env:
         - {name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
@@ -64,6 +71,9 @@ spec:
         {{- if $strict }}
         - {name: tenancy, mountPath: /etc/juneau/tenancy, readOnly: true}
         {{- end }}
+        {{- range $package, $_ := $.Values.serviceSecrets }}
+        - {name: secret-{{ $package }}, mountPath: /etc/juneau/secrets/{{ $package }}, readOnly: true}
+        {{- end }}
         {{- range .extraVolumeMounts }}
         - {{ toJson . }}
         {{- end }}
@@ -72,6 +82,10 @@ spec:
       {{- include "juneau.nodeVolumes" $ | nindent 6 }}
       {{- if $strict }}
       - {name: tenancy, configMap: {name: juneau-tenancy}}
+      {{- end }}
+      {{- range $package, $secret := $.Values.serviceSecrets }}
+      # Optional, because a missing Secret must not keep the daemon from starting.
+      - {name: secret-{{ $package }}, secret: {secretName: {{ quote $secret }}, optional: true}}
       {{- end }}
       {{- range .extraVolumes }}
       - {{ toJson . }}
