@@ -26,6 +26,7 @@ def follow(cluster: Client, marker: str, page: str = _PAGE, **values: Any) -> st
     environment = os.environ | {"PATH": path, "KUBECONFIG": str(cluster.kubeconfig)}
     script = f'helm() {{ "{ROOT}/scripts/helm" "$@"; }}\n{block(page, marker, "sh")}'
     given = yaml.safe_load(block(_PAGE, "values", "yaml")) | {"initImage": "localhost/tools:1"}
+    given |= greeting_service.VALUES
     if greeting_service.is_mounted(cluster):
         given["services"] = {"greeting": greeting_service.IMAGE}
     with tempfile.TemporaryDirectory() as folder:

@@ -16,15 +16,17 @@ from e2e.cluster.client import Client, Host
 ADDRESS: Final = "198.51.100.10"
 _ROUTER: Final = "198.51.100.1"
 _SERVER: Final = """
-import http.server, socketserver
+import hashlib, http.server, socketserver
 
 class Handler(http.server.SimpleHTTPRequestHandler):
     def do_GET(self):
-        if self.path != "/client":
+        key = hashlib.sha256(self.headers.get("Authorization", "").encode()).hexdigest()
+        answers = {"/client": self.client_address[0], "/key-digest": key}
+        if self.path not in answers:
             return super().do_GET()
         self.send_response(200)
         self.end_headers()
-        self.wfile.write(self.client_address[0].encode())
+        self.wfile.write(answers[self.path].encode())
 
     def log_message(self, *_):
         pass
@@ -37,7 +39,10 @@ with socketserver.ThreadingTCPServer(("", 80), Handler) as server:
 
 @contextmanager
 def server(cluster: Client, folder: Path, *more: str) -> Iterator[Host]:
-    """Serve `folder` on port 80 of ADDRESS and of `more` addresses. `/client` names the caller."""
+    """Serve `folder` on port 80 of ADDRESS and of `more` addresses.
+
+    `/client` names the caller, and `/key-digest` returns the SHA-256 of the header Authorization.
+    """
     router = cluster.router
     command = ["setpriv", "--pdeathsig", "KILL", "unshare", "--net", sys.executable, "-c", _SERVER]
     with subprocess.Popen(command, cwd=folder, stdout=subprocess.PIPE) as process:

@@ -1,4 +1,4 @@
-"""A service that is not part of juneau, as an installed package."""
+"""Services that are not part of juneau, as installed packages: a greeting, and examples/broker."""
 
 from __future__ import annotations
 
@@ -6,11 +6,15 @@ from pathlib import Path
 from typing import Final
 
 import images
+from doc_blocks import ROOT
 
 from e2e.cluster.client import Client
 
 IMAGE: Final = "localhost/greeting:1"
 PORT: Final = 7000
+BROKER_ADDRESS: Final = "169.254.200.1"
+BROKER_SECRET: Final = "broker-keys"
+VALUES: Final = {"serviceSecrets": {"broker": BROKER_SECRET}, "serviceAddresses": {"broker": BROKER_ADDRESS}}
 _MODULE: Final = f"""
 from juneau.services import VirtualService
 
@@ -26,6 +30,9 @@ _FILES: Final = {
     "greeting.py": _MODULE,
     "greeting-1.0.dist-info/METADATA": "Metadata-Version: 2.1\nName: greeting\nVersion: 1.0\n",
     "greeting-1.0.dist-info/entry_points.txt": "[juneau.services]\ngreeting = greeting:Greeting\n",
+    "broker.py": (ROOT / "examples/broker/broker.py").read_text(),
+    "broker-1.0.dist-info/METADATA": "Metadata-Version: 2.1\nName: broker\nVersion: 1.0\n",
+    "broker-1.0.dist-info/entry_points.txt": "[juneau.services]\nbroker = broker:Broker\n",
 }
 
 

@@ -1,0 +1,86 @@
+"""A credential broker: Pods call an HTTP API at $BROKER_URL without a key, and the broker adds theirs.
+
+The package's Secret has the API's origin under `upstream`, and a key under each `NAMESPACE.SERVICEACCOUNT`
+that may call. The origin is no setting of the Vpc, because its owner could then send the keys elsewhere.
+"""
+
+import asyncio
+import logging
+from functools import partial
+
+from aiohttp import ClientError, ClientSession, ClientTimeout, DummyCookieJar, web
+from yarl import URL
+
+from juneau.services import ServiceSettings, VirtualService
+
+log = logging.getLogger("broker")
+
+METHODS = ("GET", "HEAD", "POST", "PUT", "PATCH", "DELETE")  # not TRACE, which would return the key
+HEADERS = ("Accept", "Content-Type", "Idempotency-Key", "Retry-After")  # the only ones that are passed on
+MOST_REQUEST_BYTES = 1 << 20
+
+
+class BrokerSettings(ServiceSettings):
+    enabled: bool = False
+    """Whether the broker runs."""
+
+
+class Broker(VirtualService):
+    settings_class = BrokerSettings
+    state_per_vpc = True
+    pod_env = {"BROKER_URL": "http://broker.juneau.{domain}"}
+
+    async def serve(self, vpc):
+        timeout = ClientTimeout(connect=30, sock_read=300)
+        async with ClientSession(timeout=timeout, cookie_jar=DummyCookieJar()) as session:
+            app = web.Application(client_max_size=MOST_REQUEST_BYTES)
+            app.router.add_route("*", "/{path:.*}", partial(self.handle, session))
+            app.on_response_prepare.append(log_response)
+            runner = web.AppRunner(app, access_log=None, shutdown_timeout=1)
+            await runner.setup()
+            try:
+                await web.TCPSite(runner, port=80).start()
+                await asyncio.Event().wait()
+            finally:
+                await runner.cleanup()
+
+    async def handle(self, session, request):
+        pod = request.get_extra_info("pod")
+        if pod is None:
+            raise web.HTTPForbidden(text="the caller is unknown\n")
+        try:
+            key = self.read_secret(f"{pod.namespace}.{pod.service_account}").decode().strip()
+        except KeyError:
+            raise web.HTTPForbidden(text=f"no key for {pod.namespace}/{pod.service_account}\n") from None
+        if request.method not in METHODS:
+            raise web.HTTPMethodNotAllowed(request.method, METHODS)
+        origin = URL(self.read_secret("upstream").decode().strip()).origin()
+        url = URL(f"{origin}/{request.rel_url.raw_path_qs.lstrip('/')}", encoded=True)
+        headers = passed_on(request.headers) | {"Authorization": f"Bearer {key}"}
+        body = await request.read() or None
+        log.info("%s calls %s %.200r", caller(pod), request.method, request.path)
+        try:
+            reply = await session.request(
+                request.method, url, headers=headers, data=body, allow_redirects=False
+            )
+        except (ClientError, TimeoutError) as error:
+            raise web.HTTPBadGateway(text=f"call the API: {type(error).__name__}\n") from None
+        async with reply:
+            response = web.StreamResponse(status=reply.status, headers=passed_on(reply.headers))
+            await response.prepare(request)
+            async for chunk in reply.content.iter_any():
+                await response.write(chunk)
+            return response
+
+
+def passed_on(headers):
+    return {name: headers[name] for name in HEADERS if name in headers}
+
+
+def caller(pod):
+    return f"{pod.namespace}/{pod.name} ({pod.service_account})" if pod else "an unknown caller"
+
+
+async def log_response(request, response):
+    who = caller(request.get_extra_info("pod"))
+    log.info("%s got %d for %s %.200r", who, response.status, request.method, request.path)

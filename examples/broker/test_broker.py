@@ -1,0 +1,93 @@
+"""Tests of the broker in a simulated network, with an API that records its requests."""
+
+import asyncio
+import logging
+
+import pytest
+from aiohttp import ClientSession, web
+from broker import MOST_REQUEST_BYTES, Broker
+
+from juneau.testing.services import ServiceNetwork
+
+
+@pytest.fixture
+def seen():
+    """The requests that reached the API: method, path, Authorization, cookies and body."""
+    return []
+
+
+@pytest.fixture
+def net(seen):
+    async def handle(request):
+        keys = request.headers.getall("Authorization")
+        seen.append((request.method, request.path_qs, keys, dict(request.cookies), await request.read()))
+        headers = {"X-Key": keys[0], "Set-Cookie": "session=1", "Location": "/elsewhere"}
+        return web.Response(text="done", status=302 if request.path == "/moved" else 200, headers=headers)
+
+    async def api():
+        await (await asyncio.get_running_loop().create_server(web.Server(handle), port=80)).serve_forever()
+
+    secrets = {"upstream": b"http://api", "shop.web": b"key-1\n", "bank.web": b"key-2"}
+    with ServiceNetwork(Broker(), secrets=secrets) as net:
+        net.host("api", boot=api)
+        for vpc in ("blue", "green"):
+            net.vpc(vpc, settings={"broker": {"enabled": True}})
+        yield net
+
+
+@pytest.fixture
+def shop(net):
+    return net.pod("blue", name="web-0", namespace="shop", service_account="web")
+
+
+async def call(method="GET", path="/", **options):
+    url = f"http://broker.juneau.cluster.local{path}"
+    async with ClientSession() as session, session.request(method, url, **options) as reply:
+        assert "key-" not in str(reply.headers)
+        return reply.status, await reply.text()
+
+
+def test_each_caller_gets_its_own_key_and_is_logged(net, shop, seen, caplog):
+    caplog.set_level(logging.INFO)
+    bank = net.pod("green", namespace="bank", service_account="web")  # with the same address
+    assert net.run(call("POST", "/pay?a=1", data=b"5"), on=shop) == (200, "done")
+    assert net.run(call(headers={"Authorization": "mine"}), on=bank) == (200, "done")
+    assert seen == [("POST", "/pay?a=1", ["Bearer key-1"], {}, b"5"), ("GET", "/", ["Bearer key-2"], {}, b"")]
+    assert "shop/web-0 (web) calls POST '/pay'" in caplog.messages
+    assert "key-" not in caplog.text
+
+
+def test_others_are_refused(net, shop, seen, caplog):
+    caplog.set_level(logging.INFO)
+    assert net.run(call(), on=net.pod("blue", namespace="shop")) == (403, "no key for shop/default\n")
+    assert net.run(call(), on=net.pod("blue", service_account="web")) == (403, "no key for default/web\n")
+    net.identities[shop] = None
+    assert net.run(call(), on=shop) == (403, "the caller is unknown\n")
+    assert "an unknown caller got 403 for GET '/'" in caplog.messages
+    assert seen == []
+
+
+def test_a_rotated_key_is_used_at_once_and_no_cookie_is_kept(net, shop, seen):
+    net.run(call(), on=shop)
+    net.secrets["shop.web"] = b"key-3"
+    net.run(call(), on=shop)
+    assert seen[1] == ("GET", "/", ["Bearer key-3"], {}, b"")
+
+
+def test_the_key_goes_only_to_the_api(net, shop, seen):
+    assert net.run(call("TRACE"), on=shop)[0] == 405
+    assert net.run(call(path="/moved"), on=shop)[0] == 302
+    assert net.run(call(path="//other/x", headers={"Host": "other"}), on=shop)[0] == 200
+    assert [path for _, path, *_ in seen] == ["/moved", "/other/x"]
+
+
+def test_a_large_request_is_refused(net, shop, seen):
+    async def body():
+        yield bytes(MOST_REQUEST_BYTES + 1)
+
+    assert (net.run(call("PUT", data=body()), on=shop)[0], seen) == (413, [])
+
+
+def test_an_api_that_is_down(net, shop):
+    net.secrets["upstream"] = b"http://api:81"
+    assert net.run(call(), on=shop) == (502, "call the API: ClientConnectorError\n")

@@ -1,0 +1,72 @@
+"""examples/broker on a cluster: the caller's identity, the chart's Secret and link-local address."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from hashlib import sha256
+from pathlib import Path
+
+import external_server
+import pytest
+from greeting_service import BROKER_ADDRESS, BROKER_SECRET
+from objects import ours, pod
+from waiting import wait_until
+
+from e2e.cluster.client import Client
+
+pytestmark = pytest.mark.cluster
+
+VPC = "brokered"
+_DAEMONS = ("-n=juneau-system", "-l=app=juneau-node")
+
+
+@pytest.fixture
+def brokered(juneau: Client, namespace: str, tmp_path: Path) -> Iterator[Client]:
+    services = {"broker": {"enabled": True}, "proxy": {"enabled": True, "allow": ["api.example"]}}
+    juneau.apply(
+        ours("Vpc", VPC, virtualServices=services), ours("Subnet", VPC, vpc=VPC, cidr="10.80.0.0/24")
+    )
+    juneau.kubectl("wait", "--for=condition=Ready", f"subnet/{VPC}")
+    juneau.kubectl("create", "serviceaccount", "payer", f"-n={namespace}")
+    with external_server.server(juneau, tmp_path):
+        yield juneau
+    juneau.kubectl("delete", "pod", "--all", f"-n={namespace}")
+    juneau.kubectl("delete", "secret", BROKER_SECRET, "-n=juneau-system", "--ignore-not-found")
+    for kind in ("subnet", "vpc"):
+        juneau.kubectl("delete", kind, VPC)
+
+
+def test_pods_call_an_api_with_a_key_that_they_never_have(brokered: Client, namespace: str) -> None:
+    def call(name: str, host: str = BROKER_ADDRESS) -> str:
+        command = "curl", "-sS", "--max-time", "60", f"http://{host}/key-digest"
+        return brokered.kubectl("exec", f"-n={namespace}", name, "-c=main", "--", *command, check=False)
+
+    def after_kubelet_sync() -> str:
+        """A kubelet refreshes a Pod's Secrets when the Pod changes, and otherwise only every minute."""
+        brokered.kubectl("annotate", "pod", *_DAEMONS, "--overwrite", f"refresh={time.monotonic_ns()}")
+        return call("payer")
+
+    node = brokered.nodes[0].name
+    first = {
+        "name": "first",
+        "image": "localhost/tools:1",
+        "command": ["curl", "-sS", "--noproxy", "*", BROKER_ADDRESS],
+    }
+    brokered.apply(pod("other", node, namespace, subnet=VPC, initContainers=[first]))
+    brokered.kubectl("wait", "--for=condition=Ready", "pod/other", f"-n={namespace}")
+    refusal = f"no key for {namespace}/default\n"
+    assert brokered.kubectl("logs", f"-n={namespace}", "other", "-c=first") == refusal
+
+    brokered.apply(pod("payer", node, namespace, subnet=VPC, serviceAccountName="payer"))
+    brokered.kubectl("wait", "--for=condition=Ready", "pod/payer", f"-n={namespace}")
+    for key in ("invented-1", "invented-2"):
+        data = {"upstream": f"http://{external_server.ADDRESS}", f"{namespace}.payer": key}
+        metadata = {"name": BROKER_SECRET, "namespace": "juneau-system"}
+        brokered.apply({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "stringData": data})
+        digest = sha256(f"Bearer {key}".encode()).hexdigest()
+        wait_until(lambda digest=digest: after_kubelet_sync() == digest)  # `no_proxy` has the address
+    assert call("payer", "broker.juneau.cluster.local") == digest
+    assert call("other", "broker.juneau.cluster.local") == refusal
+    logged = f"{namespace}/payer (payer) calls GET '/key-digest'"
+    wait_until(lambda: logged in brokered.kubectl("logs", *_DAEMONS, "--tail=-1"))
