@@ -73,11 +73,12 @@ def lab(
     *,
     also: Sequence[Path] = (),
     package: Path | None = None,
+    options: Sequence[str] = (),
 ) -> Iterator[LabSettings]:
     """Run a detached lab with a unique name on the server's CPU."""
     name = f"bench-{secrets.token_hex(3)}"
     command = [str(Path(sys.executable).with_name("juneau")), "lab"]
-    up = [*settings.server(), *command, "up", "--detach", "--name", name]
+    up = [*settings.server(), *command, "up", "--detach", "--name", name, *options]
     up += [word for path in (manifests, *also) for word in ("-f", str(path))]
     up += [word for service in services for word in ("--service", _absolute(service))]
     up += [] if settings.offload else ["--no-offload"]
