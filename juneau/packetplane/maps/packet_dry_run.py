@@ -25,7 +25,7 @@ from juneau.packetplane.types import PlaneError
 
 _CHOSEN: Final = (abi.SERVICE_MAP, abi.SLOT_MAP)
 """BPF picks a backend at random. So the copy is run once for each backend, as the Service's only one."""
-_PRIVATE_MAPS: Final = {*abi.WRITTEN_BY_BPF, *abi.PER_CPU, *_CHOSEN}
+_PRIVATE_MAPS: Final = {*abi.WRITTEN_BY_BPF, *abi.PER_CPU, *abi.DNS_CACHE, *_CHOSEN}
 _PRIVATE_ENTRIES: Final = 256
 _OUTCOMES: Final = {abi.u32(n): n for n in PlaneCounter if n.is_drop or n.name.startswith("PASS_")}
 """Each frame increases one of these."""
@@ -196,7 +196,7 @@ class Predictor:
         """Load the copy, or clear the state that the last probe left in its maps."""
         if self._fd < 0:
             self._load()
-        for spec in _PRIVATE_MAPS.difference(abi.PER_CPU):
+        for spec in _PRIVATE_MAPS.difference(abi.PER_CPU, abi.DNS_CACHE):
             for key in list(self._private[spec].keys()):
                 self._private[spec].delete(key)
 
