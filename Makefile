@@ -4,7 +4,7 @@ PY := .venv/bin/python
 JUNEAU := .venv/bin/juneau
 PARALLEL := --dist loadfile --no-loadscope-reorder
 
-.PHONY: help setup setup-test setup-e2e demo test test-newest test-packetdrill test-peers coverage fuzz foreign wheels image release test-compiled test-wheel check check-workflows docs format bench limits scale e2e e2e-policy e2e-kind kind-engine kind-up kind-down test-kernels e2e-api e2e-api-sample soak clean
+.PHONY: help setup setup-test setup-e2e demo test test-newest test-newest-sample test-packetdrill test-peers coverage fuzz foreign wheels image release test-compiled test-compiled-sample test-wheel check check-workflows docs format bench limits scale e2e e2e-policy e2e-kind kind-engine kind-up kind-down test-kernels e2e-api e2e-api-sample soak clean
 
 help:
 	@sed -n 's/^## //p' $(MAKEFILE_LIST)
@@ -31,6 +31,10 @@ test: setup-test
 ## test-newest  the tests that need no root, on the newest Python
 test-newest: setup-test
 	@scripts/test-python $$(scripts/pythons | tail -n 1) $(ARGS)
+
+## test-newest-sample  a shorter test-newest for CI: what depends on Python's internals, the test kit and the stack's asyncio
+test-newest-sample:
+	@$(MAKE) --no-print-directory test-newest ARGS="tests/testing tests/netstack/aio"
 
 ## test-python-VERSION  the same on another Python, such as 3.12, and the tests of the stack and the test kit on its compiled wheel
 test-python-%:
@@ -86,6 +90,11 @@ release:
 test-compiled:
 	@scripts/setup test compile
 	@scripts/test-compiled $(PY) tests/netstack tests/testing tests/packetplane tests/services tests/lab/test_traffic.py
+
+## test-compiled-sample  a shorter test-compiled for CI: the compiled modules' own tests that are not slow, and the lab's traffic
+test-compiled-sample:
+	@scripts/setup test compile
+	@scripts/test-compiled $(PY) -m "not slow and not soak" tests/netstack tests/packetplane/io tests/lab/test_traffic.py
 
 ## test-wheel  the stack's tests against the wheel as users get it: no extras, Python 3.11 and 3.13
 test-wheel: setup-test

@@ -27,8 +27,8 @@ jobs:
           - docs
           - test
           - test-wheel
-          - test-newest
-          - test-compiled
+          - test-newest-sample
+          - test-compiled-sample
           - e2e
           - e2e-api-sample
     uses: ./.github/workflows/make.yaml

@@ -23,6 +23,7 @@ jobs:
           - test-python-3.13
           - test-python-3.14
           - test-python-3.15
+          - test-compiled
           - test-kernels
           - e2e-api
           - e2e-policy

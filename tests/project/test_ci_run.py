@@ -20,7 +20,7 @@ echo "$1 $JUNEAU_REQUIRE_ALL" >>made
 until [ -s build.pid ]; do sleep 0.01; done
 case " $HANGING " in *" $1 "*) sleep 600 & echo $! >"$1.pid"; wait ;; esac
 case $1 in
-  test | e2e-api-sample | test-compiled) echo "SKIPPED [2] tests/of_$1.py:7: no suites" ;;
+  test | e2e-api-sample | test-compiled-sample) echo "SKIPPED [2] tests/of_$1.py:7: no suites" ;;
 esac
 case " $FAILING " in *" $1 "*) echo "== 1 failed in 2.0s of $1 =="; exit 2 ;; esac
 echo "== 5 passed in 1.0s of $1 =="
@@ -94,7 +94,7 @@ def test_the_summary_names_what_did_not_run_and_ends_with_that_of_make_test(ci: 
 
 
 @pytest.mark.parametrize(
-    "failing", ["test", "check-workflows", "test-newest", "e2e-api-sample", "test test-wheel"]
+    "failing", ["test", "check-workflows", "test-newest-sample", "e2e-api-sample", "test test-wheel"]
 )
 def test_a_failed_suite_fails_the_run_and_the_others_still_run_once(ci: Ci, failing: str):
     status, lines = ci.run(FAILING=failing)
@@ -118,10 +118,10 @@ def test_a_failed_build_of_kubernetes_fails_the_run_with_its_output(ci: Ci):
 
 
 def test_a_terminated_run_ends_the_suites_in_the_background(ci: Ci):
-    with ci.start(HANGING="e2e test-newest") as run:
-        wait_until(lambda: ci.is_running("e2e") and ci.is_running("test-newest"))
+    with ci.start(HANGING="e2e test-newest-sample") as run:
+        wait_until(lambda: ci.is_running("e2e") and ci.is_running("test-newest-sample"))
         os.killpg(run.pid, signal.SIGTERM)
-    wait_until(lambda: not ci.is_running("e2e") and not ci.is_running("test-newest"))
+    wait_until(lambda: not ci.is_running("e2e") and not ci.is_running("test-newest-sample"))
 
 
 def test_the_workflows_name_targets_of_the_makefile():
