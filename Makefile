@@ -4,7 +4,7 @@ PY := .venv/bin/python
 JUNEAU := .venv/bin/juneau
 PARALLEL := --dist loadfile --no-loadscope-reorder
 
-.PHONY: help setup setup-test setup-e2e demo test test-newest test-newest-sample test-packetdrill test-peers coverage fuzz foreign wheels image release test-compiled test-compiled-sample test-wheel check check-workflows docs format bench limits scale e2e e2e-policy e2e-kind kind-engine kind-up kind-down test-kernels e2e-api e2e-api-sample soak clean
+.PHONY: help setup setup-test setup-e2e demo test test-newest test-newest-sample test-packetdrill test-peers coverage fuzz foreign wheels image release test-compiled test-compiled-sample test-wheel check check-workflows docs format bench limits scale e2e e2e-sample e2e-policy e2e-kind kind-engine kind-up kind-down test-kernels e2e-api e2e-api-sample soak clean
 
 help:
 	@sed -n 's/^## //p' $(MAKEFILE_LIST)
@@ -137,7 +137,11 @@ scale:
 
 ## e2e     a Kubernetes cluster with two nodes on this machine, and all tests that need one; the first time it builds one
 e2e: setup-e2e
-	@$(PY) -m pytest -v -m cluster --timeout 600 tests/e2e
+	@$(PY) -m pytest -v -m cluster --timeout 600 tests/e2e $(ARGS)
+
+## e2e-sample  a shorter e2e for CI: without Kubernetes' conformance tests and three other long files
+e2e-sample:
+	@$(MAKE) --no-print-directory e2e ARGS="$(patsubst %,--ignore=tests/e2e/test_%.py,conformance operator_faults outages pod_lifecycle)"
 
 ## e2e-policy  all of Kubernetes' own tests of NetworkPolicy, inside a Vpc; `make e2e` runs four of them
 e2e-policy: setup-e2e

@@ -29,7 +29,7 @@ jobs:
           - test-wheel
           - test-newest-sample
           - test-compiled-sample
-          - e2e
+          - e2e-sample
           - e2e-api-sample
     uses: ./.github/workflows/make.yaml
     with:

@@ -25,6 +25,7 @@ jobs:
           - test-python-3.15
           - test-compiled
           - test-kernels
+          - e2e
           - e2e-api
           - e2e-policy
           - e2e-kind

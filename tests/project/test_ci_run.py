@@ -118,10 +118,10 @@ def test_a_failed_build_of_kubernetes_fails_the_run_with_its_output(ci: Ci):
 
 
 def test_a_terminated_run_ends_the_suites_in_the_background(ci: Ci):
-    with ci.start(HANGING="e2e test-newest-sample") as run:
-        wait_until(lambda: ci.is_running("e2e") and ci.is_running("test-newest-sample"))
+    with ci.start(HANGING="e2e-sample test-newest-sample") as run:
+        wait_until(lambda: ci.is_running("e2e-sample") and ci.is_running("test-newest-sample"))
         os.killpg(run.pid, signal.SIGTERM)
-    wait_until(lambda: not ci.is_running("e2e") and not ci.is_running("test-newest-sample"))
+    wait_until(lambda: not ci.is_running("e2e-sample") and not ci.is_running("test-newest-sample"))
 
 
 def test_the_workflows_name_targets_of_the_makefile():
