@@ -65,11 +65,14 @@ _SHORT: Final = ("", "juneau", "compared with", "ratio", "compiled")
 
 def documents(results: dict[str, Any]) -> dict[Path, str]:
     """Return the documents, each with these results after its line `<!-- results -->`."""
-    rows = {line: _row(results, line) for line in LINES}
+    measured = (line for line in LINES if line.of in results["samples"].get(line.workload, {}))
+    rows = {line: _row(results, line) for line in measured}
     short = [{name: row[name] for name in _SHORT} for line, row in rows.items() if line.in_readme]
     machine = "{cores} cores of {cpu}, Linux {kernel}, {python}, {rounds} rounds, {date:.10}:\n\n".format_map(
         results["machine"] | {"kernel": results["machine"]["kernel"].partition("-")[0]}
     )
+    if NO_KERNEL_CACHE not in results["samples"].get("lookups", {}):
+        machine = machine.replace(":\n", ", without the kernel's DNS cache:\n")
     return {
         ROOT / name: re.sub(
             r"(?s)(?<=<!-- results -->\n).*?(?=<!-- end -->)", machine + table, (ROOT / name).read_text()
@@ -85,7 +88,7 @@ def _row(results: dict[str, Any], line: Line) -> dict[str, str]:
     ratio = _ratio(results, line, line.of)
     compiled = _ratio(results, line, COMPILED) if line.of == JUNEAU else None
     return {
-        "": f"{line.title}, {results['units'].get(line.workload, 'not measured')}",
+        "": f"{line.title}, {results['units'][line.workload]}",
         "juneau": _number(ours),
         "compared with": line.against,
         "its result": _number(median_of(samples.get(line.against, []))),
@@ -108,6 +111,8 @@ def _number(value: float | None) -> str:
 
 
 def _table(rows: Sequence[Mapping[str, str]]) -> str:
+    if not rows:
+        return ""
     head, *others = (f"| {' | '.join(cells)} |\n" for cells in (rows[0], *(row.values() for row in rows)))
     return "".join((head, "|---" * len(rows[0]), "|\n", *others))
 
