@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv4Network
 from operator import attrgetter
-from typing import Any, Final, NamedTuple, TypeAlias, TypeVar, get_args
+from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar, get_args
 
 from juneau.deprecated import forward
 from juneau.model.cidr_set import AddressRanges
@@ -24,6 +24,8 @@ TO_OTHER_VPCS: Final = ("vpcPeering", "transitGateway")
 
 Settings: TypeAlias = Mapping[str, Mapping[str, Any]]
 """What operators have set for services, by the service's name."""
+
+FlowLogMode: TypeAlias = Literal["None", "Denials", "DenialsAndEgress"]
 
 _K = TypeVar("_K")
 _T = TypeVar("_T", bound=Named)
@@ -43,6 +45,11 @@ class Vpc:
     settings: Settings = field(default_factory=dict, hash=False)
     api_server: bool = False
     """Pods of this VPC may connect to the API server of Kubernetes."""
+    flow_log: FlowLogMode = "None"
+
+    @property
+    def logs_flows(self) -> bool:
+        return self.flow_log != "None"
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Any, Final
 from juneau.model import addressing
 from juneau.model.addressing import InstalledService, PodFile
 from juneau.model.cluster import DEFAULT_VPC, ClusterView, Subnet, Vpc
+from juneau.model.flow_reports import FlowReports
 from juneau.model.ids import Mac, Protocol, TenantId
 from juneau.model.kernel_dns_cache import KernelDnsCache
 from juneau.services.limits import TcpLimits, UdpLimits
@@ -71,6 +72,8 @@ class ServiceContext:
     kernel_dns_cache: KernelDnsCache | None = None
     """For the built-in DNS service. None: it is turned off, or this process cannot write BPF maps."""
     read_secret: Callable[[str], bytes] = missing
+    flow_reports: FlowReports = field(default_factory=FlowReports)
+    """For the built-in services: their records for the flow log."""
 
 
 HANDLER_OFFSET: Final = 3

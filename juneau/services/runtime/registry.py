@@ -17,6 +17,7 @@ from ipaddress import IPv4Address
 from types import TracebackType
 from typing import Any, NamedTuple, Protocol, Self, TypeVar
 
+from juneau.model.flow_reports import FlowReports
 from juneau.model.ids import MAX_VNI, Bound, ServiceId, ServiceSpec, Vip
 from juneau.model.ids import Protocol as IpProtocol
 from juneau.model.kernel_dns_cache import KernelDnsCache
@@ -170,8 +171,10 @@ class Registry:
         *,
         metrics: Metrics | None = None,
         kernel_dns_cache: KernelDnsCache | None = None,
+        flow_reports: FlowReports | None = None,
     ) -> None:
         self.kernel_dns_cache = kernel_dns_cache
+        self.flow_reports = flow_reports or FlowReports()
         self.metrics = metrics or Metrics()
         self._maps, self._stacks = maps, stacks
         self._bindings: dict[BindingKey, Binding] = {}

@@ -291,6 +291,7 @@ class ServiceHost:
                 self._find,
                 registry.kernel_dns_cache,
                 read_secret,
+                registry.flow_reports,
             )
 
     def _find(self, name: str) -> VirtualService | None:
