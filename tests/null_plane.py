@@ -12,6 +12,7 @@ class NullPlane:
     link = Link(1450, True, True, gso_max_size=65_521, uso=True)
     settings = PlaneSettings()
     tunnel_ifindex = 0
+    name_grants = None
 
     @property
     def maps(self) -> NullPlane:

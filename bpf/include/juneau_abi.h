@@ -616,6 +616,39 @@ struct dns_scratch {
 	struct dns_reply reply;
 };
 
+/* name_pattern_map: the patterns of each rule for domain names. The value, a __u32, is unused. The ids are those of
+ * juneau/model/name_grants.py.
+ */
+struct name_pattern_key {
+	__u64 rule;
+	__u32 pattern;
+	__u32 pad;
+};
+
+/* name_grant_map, which the DNS service writes. */
+struct name_grant_key {
+	__u32 vpc_id;
+	__be32 ip;
+	__u64 rule;
+};
+
+struct name_grant {
+	__u64 until_ns;
+	__u32 pattern; /* that matched the name */
+	__u32 pad;
+};
+
+/* resolved_name_map: the name that a VPC has last resolved to an address. Only user space reads it. */
+struct resolved_name_key {
+	__u32 vpc_id;
+	__be32 ip;
+};
+
+struct resolved_name {
+	__u64 until_ns;
+	__u8 name[256]; /* dotted, and padded with zeros */
+};
+
 /* counter_map, per CPU. The pinned map outlives the process: append counters, never renumber them. */
 enum plane_counter {
 	DROP_UNKNOWN_NIC = 0,

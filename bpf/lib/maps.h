@@ -31,6 +31,10 @@ PINNED("hash", struct dns_reply_key, struct dns_reply, dns_reply_map, BPF_F_NO_P
 PINNED("array", __u32, __u64, dns_hit_map);
 PINNED("percpu_array", __u32, struct dns_scratch, dns_scratch_map);
 
+PINNED("hash", struct name_pattern_key, __u32, name_pattern_map, BPF_F_NO_PREALLOC);
+PINNED("hash", struct name_grant_key, struct name_grant, name_grant_map, BPF_F_NO_PREALLOC);
+PINNED("hash", struct resolved_name_key, struct resolved_name, resolved_name_map, BPF_F_NO_PREALLOC);
+
 PINNED("hash", struct endpoint_key, struct endpoint_value, endpoint_map, BPF_F_NO_PREALLOC);
 PINNED("hash", struct service_key, struct service_value, service_map, BPF_F_NO_PREALLOC);
 PINNED("hash", struct slot_key, struct backend_address, slot_map, BPF_F_NO_PREALLOC);

@@ -13,6 +13,7 @@
 #define JUNEAU_NAT_GATEWAY_H
 
 #include "maps.h"
+#include "name_grants.h"
 #include "packet.h"
 
 /* Returns 0 if a table of gateway_map allows `dst`, or else the drop reason: `closed` if an entry denies it. */

@@ -13,6 +13,7 @@ from juneau.deprecated import forward
 from juneau.model.cidr_set import AddressRanges
 from juneau.model.ids import Mac, Protocol, TenantId
 from juneau.model.index import Groups, Index, Named, name_of
+from juneau.model.name_grants import GatewayNames, PolicyNames
 from juneau.model.tenant_trust import TRUSTING, Tenancy
 
 CLUSTER_DOMAIN: Final = "cluster.local"
@@ -294,6 +295,8 @@ Item: TypeAlias = (
     | TransitTable
     | Attachment
     | NatSource
+    | PolicyNames
+    | GatewayNames
     | Pod
 )
 """The kinds that services see, referenced kinds first. Features of a node may add others."""

@@ -13,6 +13,7 @@ class OriginKind(StrEnum):
     REVERSE_ZONE = "ReverseZone"
     PRIVATE_ZONE = "DNSZone"
     UPSTREAM = "Upstream"
+    NOT_ALLOWED = "NotAllowed"
     NO_UPSTREAM = "NoUpstream"
     TOO_MANY_QUERIES = "TooManyQueries"
 

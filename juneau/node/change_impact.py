@@ -18,6 +18,7 @@ from juneau.model.cluster import (
     VpcEndpoint,
 )
 from juneau.model.index import Named
+from juneau.model.name_grants import EVERY_VPC, NameRules
 from juneau.model.policy import callers_of
 from juneau.packetplane import Nic
 
@@ -82,7 +83,9 @@ def _vpcs(view: ClusterView, item: Named) -> set[Vpc]:
         case DnsRecord():
             zone = view.zones.get(item.zone)
             return _of(view, zone.vpc) if zone else set()
-        case Subnet() | Pod() | VpcEndpoint() | DnsZone():
+        case NameRules() if item.vpc == EVERY_VPC:
+            return set(view.vpcs.values())
+        case Subnet() | Pod() | VpcEndpoint() | DnsZone() | NameRules():
             return _of(view, item.vpc)
         case _:
             return set()

@@ -78,7 +78,9 @@ class Node:
             answers_everywhere=True,
         )
         dns_cache = plane.dns_cache if plane.settings.kernel_dns_cache else None
-        self.registry = Registry(plane, self.stacks.get, kernel_dns_cache=dns_cache)
+        self.registry = Registry(
+            plane, self.stacks.get, kernel_dns_cache=dns_cache, name_grants=plane.name_grants
+        )
         self.host = ServiceHost(self.registry, services, self.view)
         self.identities = PodIdentities(plane.path_of)
         self.workers = Workers(

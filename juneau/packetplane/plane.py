@@ -35,6 +35,7 @@ from juneau.packetplane.io.tap import Tap
 from juneau.packetplane.maps import map_entries, pinned_map_readers
 from juneau.packetplane.maps.dns_cache import SWEEP_SHARE, DnsCache
 from juneau.packetplane.maps.map_entries import MapEntry, OwnedEntries
+from juneau.packetplane.maps.name_grants import NameGrantMaps
 from juneau.packetplane.maps.packet_dry_run import Prediction, Predictor, TracePacket
 from juneau.packetplane.maps.reconciler import Reconciler
 from juneau.packetplane.types import (
@@ -94,6 +95,7 @@ class PacketPlane:
         self._policy_upkeep = PolicyFlowCollector(settings, program.policy_removal_fd)
         self._predictor = Predictor(self.maps.opened, program.compiled)
         self._wakeups = IdleClientWaker(settings, self.counters, self._paths, self.send)
+        self.name_grants = NameGrantMaps(self.maps.opened)
         self.dns_cache = DnsCache(self.maps.opened, settings.mtu)
         if not settings.kernel_dns_cache:
             self.dns_cache.clear()

@@ -29,6 +29,7 @@ from juneau.model.cluster import DEFAULT_VPC, ClusterView, Subnet, Vpc
 from juneau.model.flow_reports import FlowReports
 from juneau.model.ids import Mac, Protocol, TenantId
 from juneau.model.kernel_dns_cache import KernelDnsCache
+from juneau.model.name_grants import NameGrants
 from juneau.services.limits import TcpLimits, UdpLimits
 from juneau.services.metrics import Metrics
 from juneau.services.secret_files import missing
@@ -74,6 +75,8 @@ class ServiceContext:
     read_secret: Callable[[str], bytes] = missing
     flow_reports: FlowReports = field(default_factory=FlowReports)
     """For the built-in services: their records for the flow log."""
+    name_grants: NameGrants | None = None
+    """For the built-in DNS service. None: this process cannot write BPF maps."""
 
 
 HANDLER_OFFSET: Final = 3

@@ -18,7 +18,9 @@ from juneau.packetplane.bpf.maps import BpfMap, create_map
 from juneau.packetplane.maps.packet_dry_run import Prediction, Predictor, TracePacket
 
 _LOADS = abi.ENDPOINT_LOAD_MAP, abi.CONNTRACK_LOAD_MAP, abi.TOTAL_LOAD_MAP
-_READ = [spec for spec in (abi.CONFIG_MAP, *abi.RECONCILED, *_LOADS) if spec not in abi.PER_CPU]
+_READ = [
+    spec for spec in (abi.CONFIG_MAP, *abi.RECONCILED, *abi.NAME_GRANTS, *_LOADS) if spec not in abi.PER_CPU
+]
 
 
 def predict(held: Mapping[str, DictMap], probe: TracePacket) -> Prediction:

@@ -8,6 +8,7 @@ from juneau.node.features import (
     api_server,
     block_egress_to_nodes,
     health_check_ports,
+    name_patterns,
     nat_gateway_allowlists,
     node_port_causes,
     node_port_hairpin_routes,
@@ -26,6 +27,7 @@ from juneau.node.features.base import Feature
 
 FEATURES: Final[tuple[type[Feature[Any]], ...]] = (
     node_port_causes.NodePortCauses,
+    name_patterns.NamePatterns,
     policies.Policies,
     nodes_and_neighbours.Nodes,
     block_egress_to_nodes.NodeAddresses,

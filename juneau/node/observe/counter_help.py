@@ -261,6 +261,10 @@ tcp.idle               connections reset after idle_s seconds without data in ei
 udp.responses_too_late responses not sent, because the service was unbound in the meantime
 dns.cache.stale        queries answered with an expired reply, because no upstream server answered
 dns.unknown_tenant     answered by SERVFAIL: the Subnet is not known (yet)
+dns.denied             answered by NXDOMAIN: the name is not in virtualServices.dns.allow
+dns.grants.untrusted   replies for an allowed domain that opened nothing: not from the node's nameservers
+dns.grants.too_many    replies with so many addresses that only some were opened
+dns.grants.failed      answered by SERVFAIL: the kernel did not accept a grant
 dns.forward.joined     queries not forwarded, because the same one was already in flight
 dns.forward.tcp        queries forwarded again over TCP, because the answer was truncated
 dns.forward.timeouts   upstream servers that did not answer in time

@@ -16,6 +16,7 @@ from struct import Struct
 from typing import Final, NamedTuple
 
 from juneau.packetplane.bpf import abi_dns as dns
+from juneau.packetplane.bpf import abi_names as names
 from juneau.packetplane.bpf import abi_policy as policy
 
 STAMP_TAG: Final = 0x024A
@@ -698,6 +699,10 @@ DNS_REPLY_MAP: Final = MapSpec("dns_reply_map", dns.REPLY_KEY.size, dns.REPLY.si
 DNS_HIT_MAP: Final = MapSpec("dns_hit_map", _U32.size, _U64.size, DNS_REPLY_MAP.max_entries)
 DNS_SCRATCH_MAP: Final = MapSpec("dns_scratch_map", _U32.size, dns.REPLY_KEY.size + dns.REPLY.size, 1)
 
+NAME_PATTERN_MAP: Final = MapSpec("name_pattern_map", names.PATTERN_KEY.size, _U32.size, 131_072)
+NAME_GRANT_MAP: Final = MapSpec("name_grant_map", names.GRANT_KEY.size, names.GRANT.size, 131_072)
+RESOLVED_NAME_MAP: Final = MapSpec("resolved_name_map", names.NAME_KEY.size, names.NAME.size, 65_536)
+
 PER_CPU: Final = (
     DNS_SCRATCH_MAP,
     COUNTER_MAP,
@@ -710,6 +715,7 @@ PER_CPU: Final = (
 """Maps with a value for each CPU."""
 
 RECONCILED: Final = (
+    NAME_PATTERN_MAP,
     POLICY_RULE_MAP,
     POLICY_BLOCK_MAP,
     POLICY_CLASS_MAP,
@@ -765,7 +771,10 @@ WRITTEN_BY_BPF: Final = (
 DNS_CACHE: Final = (DNS_LEASE_MAP, DNS_GENERATION_MAP, DNS_REPLY_MAP, DNS_HIT_MAP, DNS_SCRATCH_MAP)
 """The maps of `DnsCache`. No resync compares them: a missing entry is only a cache miss."""
 
-MAPS: Final = (CONFIG_MAP, *RECONCILED, *WRITTEN_BY_BPF, *DNS_CACHE)
+NAME_GRANTS: Final = (NAME_GRANT_MAP, RESOLVED_NAME_MAP)
+"""The maps of `NameGrantMaps`. Their entries come from DNS answers, so no resync compares them."""
+
+MAPS: Final = (CONFIG_MAP, *RECONCILED, *WRITTEN_BY_BPF, *DNS_CACHE, *NAME_GRANTS)
 
 
 def map_sizes(flow_entries: int) -> dict[str, int]:
@@ -807,6 +816,7 @@ STRUCTS: Final[dict[str, tuple[Struct, tuple[str, ...]]]] = {
     "stamp": (_STAMP, Stamp._fields),
     **policy.STRUCTS,
     **dns.STRUCTS,
+    **names.STRUCTS,
 }
 """Every mirrored struct with the names of its fields."""
 

@@ -145,6 +145,8 @@ class Inspector:
 
     def _server(self, query: Query, caller: QuerySender, events: Counter[str], rcode: int) -> DnsOrigin:
         """Return which upstream server answered a forwarded query, or why none did."""
+        if events["dns.denied"]:
+            return DnsOrigin(OriginKind.NOT_ALLOWED, "denied: the name is not in virtualServices.dns.allow")
         source, rule = self._resolver.source(query.qname, caller), caller.settings.rule_for(query.qname)
         chosen = f"forward rule for {names.text(rule)}" if rule is not None else ""
         if not source.servers:

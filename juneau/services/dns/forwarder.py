@@ -68,7 +68,7 @@ class Forwarder:
         if is_ending and is_popular and not self.refusal(source.vpc_id, ""):
             entry.retry_at = entry.expires
             self._prefetched += 1
-            self._start(query, source, "", _ignore, tcp=False)
+            self._start(query, source, "", uncounted, tcp=False)
         return _hit(entry, now)
 
     def peek(self, query: Query, source: UpstreamConfig) -> tuple[Reply, Freshness] | None:
@@ -224,7 +224,7 @@ class Forwarder:
         return last
 
     async def _probe(self, query: Query, server: Upstream) -> object:
-        return await _exchange_udp(query, server, _ignore)
+        return await _exchange_udp(query, server, uncounted)
 
     async def _try(
         self, query: Query, server: Upstream, vpc_id: int, count: Count, *, tcp: bool
@@ -297,7 +297,7 @@ async def _exchange_tcp(query: Query, server: Upstream) -> Reply:
         writer.close()
 
 
-def _ignore(event: str) -> None: ...
+def uncounted(event: str) -> None: ...
 
 
 def _prefetch_from(entry: CachedReply) -> float:

@@ -53,6 +53,13 @@ def text(name: bytes) -> str:
     return "".join(f"{label}." for label in labels) or "."
 
 
+def dotted(name: bytes) -> str:
+    """As `text`, but without the final dot, and faster for host names."""
+    labels = labels_of(name)
+    is_plain = b"".join(labels).translate(None, b"-_").isalnum()
+    return b".".join(labels).decode() if is_plain else text(name)[:-1]
+
+
 def suffixes(name: bytes) -> Iterator[bytes]:
     """Yield the name and all that are above it, without the root."""
     at = 0

@@ -20,6 +20,7 @@ from juneau.model.cluster import CLUSTER_DOMAIN, ClusterView, Subnet, Vpc
 from juneau.model.dns_answer_source import DnsOrigin, OriginKind
 from juneau.model.ids import TenantId
 from juneau.model.kernel_dns_cache import Freshness
+from juneau.model.name_grants import NameGrants
 from juneau.netstack.types import Malformed
 from juneau.services.dns import names
 from juneau.services.dns.answer_cache import (
@@ -30,8 +31,9 @@ from juneau.services.dns.answer_cache import (
     NxdomainTemplates,
     TenantAnswers,
 )
+from juneau.services.dns.answer_grants import AnswerGrants
 from juneau.services.dns.cluster_zone import Zone, any_answer
-from juneau.services.dns.forwarder import Count, Forwarder, with_qname
+from juneau.services.dns.forwarder import Count, Forwarder, uncounted, with_qname
 from juneau.services.dns.message import (
     CLASS_IN,
     TC,
@@ -59,7 +61,7 @@ from juneau.services.dns.settings import (
 )
 from juneau.services.dns.statistics import Statistics
 from juneau.services.dns.upstream_cache import CacheHit, UpstreamConfig
-from juneau.services.dns.upstream_replies import Reply, build_from_reply, records_of
+from juneau.services.dns.upstream_replies import Reply, aged, build_from_reply, records_of
 from juneau.services.metrics import Family
 
 MAX_CHAIN: Final = 10
@@ -107,6 +109,7 @@ class Resolver:
         *,
         clock: Callable[[], float] = time.monotonic,
         rng: random.Random | None = None,
+        grants: NameGrants | None = None,
     ) -> None:
         """`settings_of`: what operators have set for a Subnet."""
         self._settings, self._view, self._clock = settings, view, clock
@@ -116,6 +119,13 @@ class Resolver:
         self.log = QueryLog()
         self.on_invalidated: Callable[[int], None] = lambda vpc_id: None
         """Called when the answers for a VPC may have changed."""
+        self.on_denied: Callable[[TenantId, str, str], None] = lambda tenant, client, name: None
+        """Called for each query that the allowlist denies."""
+        self._grants: AnswerGrants | None = None
+        self._evicted_grants: Counter[str] = Counter()
+        """By VPC."""
+        if grants is not None:
+            self._grants, grants.on_evicted = AnswerGrants(grants, view, clock), self._on_grant_evicted
         self._use(ClusterView(synced=False))
         self._hot = HotAnswers()
         self._statistics = Statistics()
@@ -127,6 +137,8 @@ class Resolver:
     def families(self) -> Iterator[Family]:
         yield from self._statistics.families(self._view())
         yield from self.forwarder.families()
+        evicted = {(vpc,): number for vpc, number in self._evicted_grants.items()}
+        yield Family("dns_grant_evictions_total", "Unexpired grants evicted by a quota.", ("vpc",), evicted)
 
     def resolve(
         self, message: bytes, tenant: TenantId, client: str, events: Counter[str], *, tcp: bool = False
@@ -177,6 +189,7 @@ class Resolver:
             if vpc.vpc_id not in self._view().vpc_by_id:  # another VPC may get the id
                 self.forwarder.flush(vpc.vpc_id)
                 self._statistics.forget(vpc.vpc_id)
+                del self._evicted_grants[vpc.name]
 
     def flush(self, vpc: Vpc) -> int:
         """Drop all cached replies of upstream servers for a VPC. Return how many there were."""
@@ -186,6 +199,14 @@ class Resolver:
     def _invalidate(self, vpc: Vpc) -> None:
         self._hot.forget(vpc.vpc_id)
         self.on_invalidated(vpc.vpc_id)
+        if self._grants is not None:
+            self._grants.forget(vpc)
+
+    def _on_grant_evicted(self, vpc_id: int) -> None:
+        """No cache may repeat an answer whose address is closed."""
+        if vpc := self._view().vpc_by_id.get(vpc_id):
+            self._evicted_grants[vpc.name] += 1
+            self._invalidate(vpc)
 
     def repeatable(self, query: Query, tenant: TenantId) -> Answer | tuple[Reply, Freshness] | None:
         """Return what every Pod of the Subnet gets for `query` until `on_invalidated`, and count nothing.
@@ -200,10 +221,14 @@ class Resolver:
         local = self._look_up(query.qname, query.qtype, caller)
         if local is not None:
             return local if isinstance(local, Answer) and _is_cacheable(local) else None
+        if not caller.settings.allows(query.qname):
+            return None
         known = self.forwarder.peek(query, self.source(query.qname, caller))
         if known is None or query.qtype == Type.ANY or self._resolve_local_alias(query, known[0], caller):
             return None
-        return known
+        reply, freshness = known
+        age = int(self._clock() - freshness.received)
+        return known if self._grant(query, reply, age, caller, uncounted) else None
 
     def count_repeats(self, tenant: TenantId, shape: bytes, times: int) -> None:
         """Add answers of another cache to the metrics."""
@@ -318,14 +343,20 @@ class Resolver:
             return Answer(Rcode.SERVFAIL)
         local = self._look_up(query.qname, query.qtype, caller)
         if isinstance(local, Alias):
+            if not caller.settings.allows(local.target):
+                return self._deny(local.target, caller, count)._replace(answers=local.records)
             return partial(self._follow, query, local, caller, count, tcp=tcp)
         if local is not None:
             return local
+        if not caller.settings.allows(query.qname):
+            return self._deny(query.qname, caller, count)
         if query.qtype == Type.ANY:
             return any_answer(query.qname)
         source = self.source(query.qname, caller)
-        if (known := self.forwarder.lookup(query, source)) is not None:
+        if (known := self.forwarder.lookup(_outgoing(query, caller), source)) is not None:
             count("dns.cache.hits")
+            if not self._grant(query, known.reply, known.age, caller, count):
+                return Answer(Rcode.SERVFAIL)
             return self._resolve_local_alias(query, known.reply, caller, age=known.age) or known
         count("dns.cache.misses")
         return self._refusal(source, caller, count) or partial(self._forward, query, caller, count, tcp=tcp)
@@ -410,8 +441,22 @@ class Resolver:
         domain = view.domain if settings.domain == CLUSTER_DOMAIN else settings.domain
         self._zone = Zone(view, domain=domain, ttl=settings.ttl_s, serial=serial, rng=self._rng)
         self._private = PrivateNames(view, serial=serial, rng=self._rng)
+        if self._grants is not None:
+            self._grants.clear()
 
     # Upstream servers
+
+    def _deny(self, name: bytes, caller: QuerySender, count: Count) -> Answer:
+        """NXDOMAIN lets a client go on in its search list. Without AA no cache hides a repeat."""
+        count("dns.denied")
+        self.on_denied(TenantId(caller.vpc.vpc_id, caller.subnet.vni), caller.client, names.dotted(name))
+        return Answer(Rcode.NXDOMAIN)
+
+    def _grant(self, query: Query, reply: Reply, age: int, caller: QuerySender, count: Count) -> bool:
+        """Call it before any use of a reply. False: an address that must be open is not."""
+        return self._grants is None or self._grants.open(
+            query, reply, age, caller.vpc, count, is_trusted=reply.server in self._upstreams
+        )
 
     def _refusal(self, source: UpstreamConfig, caller: QuerySender, count: Count) -> Answer | None:
         """Return an error answer if no upstream server may be queried now."""
@@ -455,14 +500,16 @@ class Resolver:
         return None
 
     async def _ask(self, query: Query, caller: QuerySender, count: Count, *, tcp: bool) -> Reply | None:
-        source = self.source(query.qname, caller)
+        query, source = _outgoing(query, caller), self.source(query.qname, caller)
         if (known := self.forwarder.lookup(query, source)) is not None:
-            return known.reply
+            is_open = self._grant(query, known.reply, known.age, caller, count)
+            return aged(known.reply, known.age) if is_open else None
         # checked again, as other queries were sent meanwhile
         if self._refusal(source, caller, count) is not None:
             return None
         count("dns.forward.queries")
-        return await self.forwarder.ask(query, source, caller.client, count, tcp=tcp)
+        reply = await self.forwarder.ask(query, source, caller.client, count, tcp=tcp)
+        return reply if reply is not None and self._grant(query, reply, 0, caller, count) else None
 
     async def _follow(
         self, query: Query, alias: Alias, caller: QuerySender, count: Count, *, tcp: bool
@@ -489,6 +536,11 @@ class Resolver:
         if self._settings.upstreams is None:
             return read_resolv_conf(self._settings.resolv_conf)
         return tuple(map(parse_upstream, self._settings.upstreams))
+
+
+def _outgoing(query: Query, caller: QuerySender) -> Query:
+    """With an allowlist, names are forwarded in lower case: the case of their letters could carry data."""
+    return query if caller.settings.allow is None else with_qname(query, query.qname)
 
 
 def _is_cacheable(answer: Answer) -> bool:

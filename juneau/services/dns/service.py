@@ -12,8 +12,10 @@ from typing import Any
 
 from juneau.model import addressing
 from juneau.model.cluster import Subnet, Vpc
+from juneau.model.flow_reports import Flow
 from juneau.model.ids import Protocol, ServiceId, TenantId
 from juneau.services.dns import names
+from juneau.services.dns.answer_grants import keep_sweeping
 from juneau.services.dns.diagnostic_requests import Inspector
 from juneau.services.dns.kernel_cache import KernelCacheAdmission
 from juneau.services.dns.message import HEADER, U16, Type, build_query
@@ -42,15 +44,25 @@ class DnsService(VirtualService):
         self.udp_limits = UdpLimits(workers=self.settings.in_flight_per_vpc)
         self._resolver: Resolver | None = None
         self._admission: KernelCacheAdmission | None = None
+        self._sweeper: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
-        self._resolver = Resolver(self.settings, self.context.view, self.settings_of)
+        grants = self.context.name_grants if self.service_id == ServiceId.DNS else None
+        self._resolver = Resolver(self.settings, self.context.view, self.settings_of, grants=grants)
+        self._resolver.on_denied = self._report_denial
+        if grants is not None:
+            self._sweeper = asyncio.create_task(keep_sweeping(grants, self.context.view))
         self.context.metrics.collectors[self.name] = self._resolver.families
         cache = self.context.kernel_dns_cache
         if cache is not None and self.service_id == ServiceId.DNS:
             cache.clear()
             if not self._overrides_udp:
                 self._admission = KernelCacheAdmission(cache, self._resolver)
+
+    def _report_denial(self, tenant: TenantId, client: str, name: str) -> None:
+        rule = "spec.virtualServices.dns.allow"
+        flow = Flow("dns", "denied", client, name=name, reason="not_allowed", rule=rule)
+        self.context.flow_reports.add(self.context.view().vpc_by_id.get(tenant.vpc_id), flow)
 
     @property
     def _overrides_udp(self) -> bool:
@@ -60,6 +72,9 @@ class DnsService(VirtualService):
     async def stop(self) -> None:
         if self._resolver is not None:
             self._resolver.close()
+        if self._sweeper is not None:
+            self._sweeper.cancel()
+            await asyncio.wait([self._sweeper])
 
     def questions(self) -> Mapping[str, Callable[..., Awaitable[Any]]]:
         assert self._resolver is not None, "asked before start"

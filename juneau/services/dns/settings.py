@@ -10,9 +10,10 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Annotated, ClassVar, NamedTuple, TypeAlias
 
-from pydantic import BeforeValidator, Field, PlainValidator, WithJsonSchema
+from pydantic import AfterValidator, BeforeValidator, Field, PlainValidator, WithJsonSchema
 
 from juneau.model.cluster import CLUSTER_DOMAIN
+from juneau.model.domain_patterns import parse_pattern, patterns_matching
 from juneau.model.list_limits import DNS_UPSTREAMS
 from juneau.model.virtual_service_settings import ServiceSettings, SettingsPart
 from juneau.services.dns import names
@@ -72,6 +73,18 @@ def _domain(text: object) -> bytes:
         raise ValueError(f"domain {text!r}: write it in ASCII (xn--…)") from None
 
 
+def _pattern(text: str) -> str:
+    try:
+        return parse_pattern(text)
+    except ValueError:
+        raise ValueError(
+            f"{text!r}: allowed example.com, *.example.com or *, in ASCII and without a port"
+        ) from None
+
+
+PatternText: TypeAlias = Annotated[str, AfterValidator(_pattern)]
+
+
 class ForwardRule(SettingsPart):
     domain: Annotated[bytes, PlainValidator(_domain), WithJsonSchema({"type": "string"})]
     """The rule is for this domain and all names below it."""
@@ -80,7 +93,7 @@ class ForwardRule(SettingsPart):
 
 
 class DnsSettings(ServiceSettings):
-    independent_lists: ClassVar[tuple[str, ...]] = ("upstreams", "forward")
+    independent_lists: ClassVar[tuple[str, ...]] = ("upstreams", "forward", "allow")
 
     upstreams: Upstreams | None = None
     """Servers for names outside the cluster, as ADDRESS or ADDRESS:PORT, tried in this order. If the list is
@@ -88,6 +101,9 @@ class DnsSettings(ServiceSettings):
     forward: Annotated[tuple[ForwardRule, ...], Field(max_length=1000)] = ()
     """Other servers for single domains. If several rules match, the one with the longest domain counts.
     Admission accepts 250 rules, with 500 servers in all."""
+    allow: Annotated[frozenset[PatternText], Field(max_length=1000)] | None = None
+    """The names outside the cluster that Pods may resolve: example.com, *.example.com or *. Others get
+    NXDOMAIN, and are not forwarded. Default: all names."""
     cache_seconds: Annotated[int, Field(ge=0, le=86_400)] = 3600
     """Longest time that a reply of these servers is cached."""
     negative_cache_seconds: Annotated[int, Field(ge=0, le=86_400)] = 300
@@ -108,6 +124,10 @@ class DnsSettings(ServiceSettings):
     def rules(self) -> Mapping[bytes, tuple[Upstream, ...]]:
         """The servers of `forward`, by domain."""
         return {rule.domain: rule.upstreams for rule in self.forward}
+
+    def allows(self, name: bytes) -> bool:
+        """Return whether a query for this name may be forwarded."""
+        return self.allow is None or not self.allow.isdisjoint(patterns_matching(names.dotted(name)))
 
     def rule_for(self, name: bytes) -> bytes | None:
         """Return the domain of the rule for a name."""

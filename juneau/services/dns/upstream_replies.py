@@ -62,6 +62,8 @@ class Reply:
     """`ttls` are not all as in `body`."""
     server: Upstream | None = None
     """The server that sent it."""
+    granted_in: object = field(default=None, init=False, compare=False)
+    """For `AnswerGrants`. A copy with other TTLs does not inherit it."""
 
     @property
     def truncated(self) -> bool:
@@ -168,6 +170,11 @@ def _aged(body: bytes, ttls: list[tuple[int, int]], age: int) -> bytes:
         if offset < len(patched):
             patched[offset : offset + 4] = max(0, ttl - age).to_bytes(4, "big")
     return bytes(patched)
+
+
+def aged(reply: Reply, age: int) -> Reply:
+    """Return a copy whose TTLs are reduced by `age` seconds."""
+    return replace(reply, ttls=[(offset, max(0, ttl - age)) for offset, ttl in reply.ttls], is_corrected=True)
 
 
 def stale(reply: Reply, ttl: int) -> Reply:

@@ -10,8 +10,9 @@ from http import HTTPStatus
 from ipaddress import IPv4Address
 from typing import Final, NamedTuple, TypeAlias
 
+from juneau.model.domain_patterns import parse_name, parse_port
 from juneau.services.proxy.errors import Failure, Reason
-from juneau.services.proxy.settings import Host, parse_name, parse_port
+from juneau.services.proxy.settings import Host
 
 Fields: TypeAlias = list[tuple[bytes, bytes]]
 

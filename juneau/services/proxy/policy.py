@@ -10,11 +10,11 @@ from typing import Final
 
 from juneau.model import egress_destinations
 from juneau.model.cluster import ClusterView
+from juneau.model.domain_patterns import WEB_PORTS
 from juneau.model.egress_destinations import AddressOwner
 from juneau.services.proxy.errors import Failure, Reason
 from juneau.services.proxy.settings import Host, ProxySettings, Rule
 
-WEB_PORTS: Final = (80, 443)
 _REASONS: Final = {
     AddressOwner.SPECIAL: Reason.SPECIAL,
     AddressOwner.API: Reason.API,

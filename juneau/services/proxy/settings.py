@@ -9,29 +9,13 @@ from typing import Annotated, ClassVar, Final, NamedTuple, TypeAlias
 
 from pydantic import Field, PlainValidator, WithJsonSchema
 
+from juneau.model.domain_patterns import parse_pattern, parse_port
 from juneau.model.virtual_service_settings import ServiceSettings
 
 Host: TypeAlias = str | IPv4Address
 """A name is in lower case, without a final dot."""
 
 MAX_IDLE_S: Final = 3600
-_NAME: Final = r"(?=.{1,253}$)([a-z0-9_-]{1,63}\.)*[a-z][a-z0-9_-]{0,62}"
-"""The last label begins with a letter, so that `127.1` and `0x7f000001` are no names."""
-
-
-def parse_name(text: str) -> str:
-    """Raises ValueError."""
-    name = text.lower().removesuffix(".")
-    if not re.fullmatch(_NAME, name):
-        raise ValueError("not a host name")
-    return name
-
-
-def parse_port(text: str) -> int:
-    """Raises ValueError."""
-    if not re.fullmatch("[0-9]{1,5}", text) or not 0 < int(text) < 2**16:
-        raise ValueError("not a port")
-    return int(text)
 
 
 class Rule(NamedTuple):
@@ -58,11 +42,7 @@ def _rule(text: str) -> Rule:
 
 
 def _hosts(text: str) -> str | IPv4Network:
-    if text == "*":
-        return text
-    if text.startswith("*."):
-        return f"*.{parse_name(text[2:])}"
-    return IPv4Network(text) if re.fullmatch("[0-9./]+", text) else parse_name(text)
+    return IPv4Network(text) if re.fullmatch("[0-9./]+", text) else parse_pattern(text)
 
 
 RuleText: TypeAlias = Annotated[

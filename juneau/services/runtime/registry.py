@@ -21,6 +21,7 @@ from juneau.model.flow_reports import FlowReports
 from juneau.model.ids import MAX_VNI, Bound, ServiceId, ServiceSpec, Vip
 from juneau.model.ids import Protocol as IpProtocol
 from juneau.model.kernel_dns_cache import KernelDnsCache
+from juneau.model.name_grants import NameGrants
 from juneau.services.limits import TcpLimits, UdpLimits
 from juneau.services.log import ErrorReporter
 from juneau.services.metrics import Labels, Metrics
@@ -172,9 +173,11 @@ class Registry:
         metrics: Metrics | None = None,
         kernel_dns_cache: KernelDnsCache | None = None,
         flow_reports: FlowReports | None = None,
+        name_grants: NameGrants | None = None,
     ) -> None:
         self.kernel_dns_cache = kernel_dns_cache
         self.flow_reports = flow_reports or FlowReports()
+        self.name_grants = name_grants
         self.metrics = metrics or Metrics()
         self._maps, self._stacks = maps, stacks
         self._bindings: dict[BindingKey, Binding] = {}

@@ -292,6 +292,7 @@ class ServiceHost:
                 registry.kernel_dns_cache,
                 read_secret,
                 registry.flow_reports,
+                registry.name_grants,
             )
 
     def _find(self, name: str) -> VirtualService | None:

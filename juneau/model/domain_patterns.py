@@ -1,0 +1,45 @@
+"""Patterns for domain names: `example.com`; `*.example.com` for all names below it, but not itself; and `*`.
+
+Parsed names and patterns are in lower case, without a final dot.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Final
+
+WEB_PORTS: Final = (80, 443)
+"""What an allowed name without a port opens."""
+_NAME: Final = re.compile(r"(?=.{1,253}$)([a-z0-9_-]{1,63}\.)*[a-z][a-z0-9_-]{0,62}")
+"""The last label begins with a letter, so that `127.1` and `0x7f000001` are no names."""
+
+
+def parse_name(text: str) -> str:
+    """Raises ValueError."""
+    name = text.lower().removesuffix(".")
+    if not _NAME.fullmatch(name):
+        raise ValueError("not a host name")
+    return name
+
+
+def parse_pattern(text: str) -> str:
+    """Raises ValueError."""
+    if text == "*":
+        return text
+    return f"*.{parse_name(text[2:])}" if text.startswith("*.") else parse_name(text)
+
+
+def parse_port(text: str) -> int:
+    """Raises ValueError."""
+    if not re.fullmatch("[0-9]{1,5}", text) or not 0 < int(text) < 2**16:
+        raise ValueError("not a port")
+    return int(text)
+
+
+def patterns_matching(name: str) -> Iterator[str]:
+    """Yield every pattern that matches a name, the most specific first."""
+    yield name
+    while name := name.partition(".")[2]:
+        yield f"*.{name}"
+    yield "*"

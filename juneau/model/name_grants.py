@@ -1,0 +1,78 @@
+"""Rules that allow egress by domain name, and the interface through which the DNS service opens addresses.
+
+A *grant* lets a VPC open flows to one address under one rule, until it expires. The reasons are in
+docs/decisions/0059-egress-by-name.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from hashlib import blake2b
+from typing import Final, NamedTuple, Protocol
+
+from juneau.model.interruptible_work import Steps
+
+EVERY_VPC: Final = ""
+
+
+class NameRule(NamedTuple):
+    rule_id: int
+    """From `gateway_rule_id` or `policy_rule_id`. Grants are lost when it changes."""
+    patterns: tuple[str, ...]
+    """From `domain_patterns.parse_pattern`."""
+
+
+@dataclass(frozen=True, slots=True)
+class NameRules:
+    """The rules of one resource. Each kind has a subclass, because a view keys objects by class and name."""
+
+    name: str
+    vpc: str
+    """Whose DNS answers make grants; may be EVERY_VPC."""
+    rules: tuple[NameRule, ...]
+
+
+class PolicyNames(NameRules):
+    """Of a ClusterNetworkPolicy."""
+
+
+class GatewayNames(NameRules):
+    """Of a NATGateway: one rule for each port."""
+
+
+def gateway_rule_id(table_id: int, port: int) -> int:
+    """As `gateway_rule` in bpf/lib/nat_gateway.h."""
+    return table_id << 16 | port
+
+
+def policy_rule_id(identity: str) -> int:
+    return 1 << 63 | _hash(identity, 8)
+
+
+def pattern_id(pattern: str) -> int:
+    """Never 0. It is a hash, so that all processes and releases agree on it."""
+    return _hash(pattern, 4) or 1
+
+
+def _hash(text: str, size: int) -> int:
+    return int.from_bytes(blake2b(text.encode(), digest_size=size).digest())
+
+
+class NameGrants(Protocol):
+    """Each call has taken effect when it returns. Addresses are packed; times are of `time.monotonic`."""
+
+    on_evicted: Callable[[int], None]
+    """Called with the id of a VPC that has lost an unexpired grant to its quota."""
+
+    def grant(self, vpc_id: int, rule_id: int, pattern: int, address: bytes, until: float) -> None:
+        """Open an address until this time at least. `pattern`: a `pattern_id`. Raises OSError."""
+
+    def is_granted(self, vpc_id: int, rule_id: int, address: bytes) -> bool:
+        """Return whether an unexpired grant exists. Its pattern may have been removed from the rule."""
+
+    def record_name(self, vpc_id: int, address: bytes, name: str, until: float) -> None:
+        """Record for diagnostics which name a VPC has last resolved to an address. Raises OSError."""
+
+    def sweep(self, vpc_exists: Callable[[int], bool]) -> Steps[None]:
+        """Delete old entries, and count those of other processes towards the quotas."""

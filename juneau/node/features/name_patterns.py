@@ -1,0 +1,37 @@
+"""Which patterns each rule for domain names has. A grant or a flow is valid only while its pattern is."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TypeAlias
+
+from juneau.model.cluster import ClusterView
+from juneau.model.name_grants import EVERY_VPC, GatewayNames, NameRules, PolicyNames, pattern_id
+from juneau.node import change_impact
+from juneau.node.features.base import Feature
+from juneau.node.features.tracked_lookup import Lookup
+from juneau.packetplane.bpf import abi, abi_names
+from juneau.packetplane.maps.map_entries import MapEntry
+
+_Key: TypeAlias = tuple[type[NameRules], str]
+
+
+class NamePatterns(Feature[_Key]):
+    triggers = (PolicyNames, GatewayNames)
+    is_preemptible = True
+
+    def keys(self, view: ClusterView, item: NameRules) -> Iterator[_Key]:
+        yield type(item), item.name
+
+    def tenant(self, view: ClusterView, key: _Key) -> str:
+        kind, name = key
+        return change_impact.tenant(view, view.all(kind).get(name))
+
+    def entries(self, cluster: Lookup, key: _Key) -> Iterator[MapEntry]:
+        found = cluster.find(*key)
+        if found is None or not (found.vpc == EVERY_VPC or cluster.used_vpc(found.vpc)):
+            return
+        for rule in found.rules:
+            for pattern in rule.patterns:
+                at = abi_names.PATTERN_KEY.pack(rule.rule_id, pattern_id(pattern))
+                yield MapEntry(abi.NAME_PATTERN_MAP, at, abi.u32(1))

@@ -1,0 +1,22 @@
+"""The structs of name grants in bpf/include/juneau_abi.h. `abi` has the conventions, and the maps."""
+
+from __future__ import annotations
+
+from struct import Struct
+from typing import Final
+
+NAME_BYTES: Final = 256
+
+PATTERN_KEY: Final = Struct("=QI4x")
+GRANT_KEY: Final = Struct("=I4sQ")
+GRANT: Final = Struct("=QI4x")
+NAME_KEY: Final = Struct("=I4s")
+NAME: Final = Struct(f"=Q{NAME_BYTES}s")
+
+STRUCTS: Final[dict[str, tuple[Struct, tuple[str, ...]]]] = {
+    "name_pattern_key": (PATTERN_KEY, ("rule", "pattern")),
+    "name_grant_key": (GRANT_KEY, ("vpc_id", "ip", "rule")),
+    "name_grant": (GRANT, ("until_ns", "pattern")),
+    "resolved_name_key": (NAME_KEY, ("vpc_id", "ip")),
+    "resolved_name": (NAME, ("until_ns", "name")),
+}

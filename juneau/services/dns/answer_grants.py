@@ -1,0 +1,138 @@
+"""Opens the addresses of an upstream reply for the rules that allow its name, before it is answered."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import lru_cache
+from itertools import islice, product
+from typing import Final
+
+from juneau.model.cluster import ClusterView, Vpc
+from juneau.model.domain_patterns import patterns_matching
+from juneau.model.index import Groups
+from juneau.model.kernel_dns_cache import MAX_STALE_S
+from juneau.model.name_grants import EVERY_VPC, GatewayNames, NameGrants, NameRules, PolicyNames, pattern_id
+from juneau.model.time_slices import run_paced
+from juneau.netstack.types import Malformed
+from juneau.services.dns import names
+from juneau.services.dns.forwarder import STALE_TTL, Count
+from juneau.services.dns.message import TCP_MAX, Query, Rcode, Record, Type
+from juneau.services.dns.upstream_replies import Reply, build_from_reply, records_of
+
+GRACE_S: Final = MAX_STALE_S + 2 * STALE_TTL
+"""A grant lasts this much longer than the TTL. That covers the kernel cache's last stale answer and its TTL,
+so no cache has to renew a grant."""
+MAX_TTL_S: Final = 86_400
+"""No cache of ours keeps a reply longer."""
+MAX_RECORDS: Final = 256
+MAX_GRANTS: Final = 1024
+"""Both are for one reply, and bound the time for which it blocks the event loop."""
+SWEEP_S: Final = 60.0
+_BY_VPC: Final = tuple(Groups(kind, lambda each: each.vpc) for kind in (PolicyNames, GatewayNames))
+_pattern_id: Final = lru_cache(4096)(pattern_id)
+
+
+class AnswerGrants:
+    def __init__(
+        self, grants: NameGrants, view: Callable[[], ClusterView], clock: Callable[[], float]
+    ) -> None:
+        self._grants, self._view, self._clock = grants, view, clock
+        self._generations: dict[int, object] = {}
+        """By VPC id. A reply that carries the current one has its grants."""
+        self._indexes: dict[str, tuple[list[NameRules], dict[str, list[int]]]] = {}
+        """By `NameRules.vpc`: the objects, and their rule ids by pattern."""
+        self._current: set[str] = set()
+        """The indexes that were compared with the view since it changed."""
+
+    def forget(self, vpc: Vpc) -> None:
+        """The VPC's rules may have changed, or it has lost a grant."""
+        self._generations.pop(vpc.vpc_id, None)
+        self._current -= {vpc.name, EVERY_VPC}
+        if vpc.name not in self._view().vpcs:
+            self._indexes.pop(vpc.name, None)
+
+    def clear(self) -> None:
+        self._generations.clear()
+        self._indexes.clear()
+        self._current.clear()
+
+    def open(self, query: Query, reply: Reply, age: int, vpc: Vpc, count: Count, *, is_trusted: bool) -> bool:
+        """Return False if a grant could not be written. `is_trusted`: no tenant has chosen the server."""
+        if query.qtype != Type.A or reply.negative or reply.rcode != Rcode.NOERROR:
+            return True
+        generation = self._generations.setdefault(vpc.vpc_id, object())
+        if reply.granted_in is not generation and self._is_watched(vpc):
+            try:
+                self._write(query, reply, age, vpc, count, is_trusted=is_trusted)
+            except OSError:
+                count("dns.grants.failed")
+                return False
+        reply.granted_in = generation
+        return True
+
+    def _is_watched(self, vpc: Vpc) -> bool:
+        return vpc.logs_flows or bool(self._index(EVERY_VPC) or self._index(vpc.name))
+
+    def _write(
+        self, query: Query, reply: Reply, age: int, vpc: Vpc, count: Count, *, is_trusted: bool
+    ) -> None:
+        name, start = names.dotted(query.qname), self._clock() - age + GRACE_S
+        addresses = {each.data: start + min(each.ttl, MAX_TTL_S) for each in _addresses(query, reply)}
+        rules = self._rules(name, vpc)
+        if rules and not is_trusted:
+            count("dns.grants.untrusted")
+        elif rules:
+            if len(rules) * len(addresses) > MAX_GRANTS or len(reply.answer_ends) > MAX_RECORDS:
+                count("dns.grants.too_many")
+            for address, rule_id in islice(product(addresses, rules), MAX_GRANTS):
+                self._grants.grant(vpc.vpc_id, rule_id, rules[rule_id], address, addresses[address])
+        with suppress(OSError):  # names are only for diagnostics
+            for address, until in addresses.items():
+                self._grants.record_name(vpc.vpc_id, address, name, until)
+
+    def _rules(self, name: str, vpc: Vpc) -> dict[int, int]:
+        """Return the ids of the rules that allow a name, each with the id of its most specific pattern."""
+        indexes = self._index(EVERY_VPC), self._index(vpc.name)
+        pairs = product(indexes, patterns_matching(name))
+        matches = ((rule_id, pattern) for index, pattern in pairs for rule_id in index.get(pattern, ()))
+        found: dict[int, int] = {}
+        for rule_id, pattern in islice(matches, MAX_GRANTS + 1):
+            found.setdefault(rule_id, _pattern_id(pattern))
+        return found
+
+    def _index(self, vpc: str) -> dict[str, list[int]]:
+        if vpc not in self._current:
+            self._current.add(vpc)
+            owners = [each for by_vpc in _BY_VPC for each in self._view()[by_vpc].get(vpc, {}).values()]
+            if vpc not in self._indexes or self._indexes[vpc][0] != owners:
+                self._indexes[vpc] = owners, _by_pattern(owners)
+        return self._indexes[vpc][1]
+
+
+async def keep_sweeping(grants: NameGrants, view: Callable[[], ClusterView]) -> None:
+    while True:
+        await run_paced(grants.sweep(lambda vpc_id: not view().synced or vpc_id in view().vpc_by_id))
+        await asyncio.sleep(SWEEP_S)
+
+
+def _by_pattern(owners: list[NameRules]) -> dict[str, list[int]]:
+    found: dict[str, list[int]] = {}
+    for rule in (rule for owner in owners for rule in owner.rules):
+        for pattern in rule.patterns:
+            found.setdefault(pattern, []).append(rule.rule_id)
+    return found
+
+
+def _addresses(query: Query, reply: Reply) -> Iterator[Record]:
+    """Yield the A records at the end of the name's CNAME chain. Records of other names open nothing."""
+    try:
+        records = list(islice(records_of(build_from_reply(query, reply, TCP_MAX), Type.A), MAX_RECORDS))
+    except Malformed:
+        return
+    aliases = {each.owner: each.data.lower() for each in records if each.rtype == Type.CNAME}
+    name = query.qname
+    while name in aliases:
+        name = aliases.pop(name)
+    yield from (each for each in records if (each.owner, each.rtype, len(each.data)) == (name, Type.A, 4))
