@@ -57,7 +57,7 @@ def warn_of_pods_outside_vpcs(
     `namespace`: the value of `-n`. `existing`: the Namespaces and Pods of a running lab.
     """
     from juneau.control.api.resources import ANNOTATION, Namespace, Pod
-    from juneau.control.api.resources.workloads import Workload
+    from juneau.control.api.resources.lab_emulated_kinds import Workload
 
     objects = [*existing, *(manifest.resource for manifest in found)]
     subnets = {each.name: each.subnet for each in objects if isinstance(each, Namespace)}

@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 
 from juneau.cli.terminal_output import USAGE, fail
-from juneau.model import link_local
+from juneau.model import link_local_service_addresses
 from juneau.node.workers.service_options import MOST_WORKERS, ServiceOptions, normalized
 
 ServiceSecrets = Annotated[
@@ -56,7 +56,7 @@ def service_options(
 
 def service_addresses(given: list[str] | None) -> dict[str, IPv4Address]:
     try:
-        return link_local.parse_addresses(_pairs("--service-address", given, str))
+        return link_local_service_addresses.parse_addresses(_pairs("--service-address", given, str))
     except ValueError as error:
         fail(f"--service-address {error}", USAGE)
 

@@ -26,7 +26,7 @@ from juneau.lab.kube.pod_service_emulation import (
     LabAdmission,
     api_service,
 )
-from juneau.lab.kube.workloads import WorkloadController
+from juneau.lab.kube.workload_controllers import WorkloadController
 from juneau.lab.kubelet.runtime import PodRuntime
 from juneau.lab.manifest_validation import in_order
 from juneau.lab.network import node_host_network

@@ -18,10 +18,10 @@ from typing import TYPE_CHECKING, Any
 
 from juneau.control.api import resources as res
 from juneau.control.api.manifest.manifest_errors import Manifest
-from juneau.control.api.resources.workloads import Workload
+from juneau.control.api.resources.lab_emulated_kinds import Workload
 from juneau.lab import service_process_assignment
 from juneau.lab.kube.pod_service_emulation import NODE
-from juneau.lab.kube.workloads import numbers
+from juneau.lab.kube.workload_controllers import numbers
 from juneau.lab.manifest_validation import check, installation
 from juneau.lab.network import namespaces, node_host_network, slirp_egress
 from juneau.lab.node_process import NodeProcess, follows

@@ -12,11 +12,11 @@ from juneau.control.api.installation import POD_CIDR, Installation
 from juneau.control.api.manifest import exported_object_cleanup
 from juneau.control.api.manifest.manifest_errors import Manifest, ManifestError, Problem
 from juneau.control.api.mutation.pod_creation import mutate_pod
-from juneau.control.api.resources.workloads import Workload
+from juneau.control.api.resources.lab_emulated_kinds import Workload
 from juneau.control.controllers.bootstrap import resources
 from juneau.lab.kube import validation
 from juneau.lab.kube.pod_service_emulation import LabAdmission, api_service
-from juneau.lab.kube.workloads import numbers, pod_of
+from juneau.lab.kube.workload_controllers import numbers, pod_of
 from juneau.lab.pods.env_and_files import InvalidReference, MissingReference, PodConfiguration
 from juneau.lab.pods.supported_pod_fields import LabPodSpec
 from juneau.lab.settings import NODE_ADDRESS

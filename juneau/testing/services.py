@@ -25,7 +25,7 @@ from uuid import UUID
 from juneau.model import addressing
 from juneau.model.cluster import ClusterView, Item, Pod, Subnet, Vpc
 from juneau.model.ids import ServiceSpec, Vip
-from juneau.model.link_local import parse_addresses
+from juneau.model.link_local_service_addresses import parse_addresses
 from juneau.model.pod_identity import PodIdentity
 from juneau.netstack.aio import AsyncStack
 from juneau.netstack.stack import Stack

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from bench.scale import report
-from juneau.control.api.admission.networks import MAX_SUBNETS
+from juneau.control.api.admission.vpcs_subnets_route_tables import MAX_SUBNETS
 from juneau.packetplane.bpf import abi
 
 

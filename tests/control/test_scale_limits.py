@@ -9,7 +9,7 @@ from cluster import Cluster, parse
 from manifest_text import subnet, vpc
 
 from bench.scale import cluster_objects
-from juneau.control.api.admission.networks import MAX_SUBNETS
+from juneau.control.api.admission.vpcs_subnets_route_tables import MAX_SUBNETS
 from juneau.control.api.discovery import crds
 from juneau.control.api.resources import Node, RouteTable, Vpc
 from juneau.control.store.interface import Refused

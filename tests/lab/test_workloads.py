@@ -13,7 +13,7 @@ from juneau.control import manifest_reader
 from juneau.control.api import resources as res
 from juneau.control.apply import apply
 from juneau.control.store.embedded import EmbeddedStore
-from juneau.lab.kube import workloads
+from juneau.lab.kube import workload_controllers
 
 ONCE = pod_spec(spec={"restartPolicy": "Never"})
 
@@ -21,7 +21,9 @@ ONCE = pod_spec(spec={"restartPolicy": "Never"})
 class WorkloadCluster:
     def __init__(self) -> None:
         self.store = EmbeddedStore()
-        self.workloads = workloads.WorkloadController(self.store, lambda namespace: asyncio.sleep(0))
+        self.workloads = workload_controllers.WorkloadController(
+            self.store, lambda namespace: asyncio.sleep(0)
+        )
 
     @property
     def pods(self) -> dict[str, res.Pod]:
@@ -51,7 +53,7 @@ class WorkloadCluster:
 async def world(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> AsyncIterator[WorkloadCluster]:
-    monkeypatch.setattr(workloads, "_RETRY_S", 0)
+    monkeypatch.setattr(workload_controllers, "_RETRY_S", 0)
     made = WorkloadCluster()
     running = asyncio.create_task(made.workloads.run())
     yield made

@@ -16,7 +16,7 @@ from juneau.cli.kubectl import (
 )
 from juneau.cli.kubectl.cluster_client import Cluster, Forbidden
 from juneau.cli.kubectl.findings_report import Fact, Finding
-from juneau.cli.kubectl.pod_readiness import has_ended, state
+from juneau.cli.kubectl.pod_status_summary import has_ended, state
 from juneau.control import ipam_audit as allocation
 from juneau.control.api import generated_names
 from juneau.control.api import resources as res

@@ -14,7 +14,7 @@ from typing import Any, Final, TypeVar
 from juneau.cli.kubectl import condition_findings, describe, pod_checks, service_checks, service_exposure
 from juneau.cli.kubectl.cluster_client import Cluster, Forbidden, full_name
 from juneau.cli.kubectl.findings_report import UNSEEN, Fact, Finding
-from juneau.cli.kubectl.pod_readiness import has_ended
+from juneau.cli.kubectl.pod_status_summary import has_ended
 from juneau.control.api import resources as res
 from juneau.control.api.resources import ANNOTATION, Pod, R, Resource, Service
 from juneau.control.api.resources.core import NODE_PORTS

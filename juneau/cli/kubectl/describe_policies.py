@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from juneau.cli.kubectl.cluster_client import Cluster
 from juneau.cli.kubectl.findings_report import Fact
-from juneau.cli.kubectl.pod_readiness import has_ended
+from juneau.cli.kubectl.pod_status_summary import has_ended
 from juneau.control.api.conversion.network_policies import policy_of, shortfalls
 from juneau.control.api.resources import NetworkPolicy, Pod
 from juneau.model.cluster import DEFAULT_SUBNET

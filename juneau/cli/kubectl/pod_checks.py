@@ -11,7 +11,7 @@ from juneau.cli.kubectl import condition_findings, system_pod_checks
 from juneau.cli.kubectl.annotation_typos import mistakes
 from juneau.cli.kubectl.cluster_client import SYSTEM, Cluster, Forbidden
 from juneau.cli.kubectl.findings_report import Finding
-from juneau.cli.kubectl.pod_readiness import has_ended, state
+from juneau.cli.kubectl.pod_status_summary import has_ended, state
 from juneau.control.api import generated_names
 from juneau.control.api import resources as res
 from juneau.control.api.resources import ANNOTATION, Pod, Service

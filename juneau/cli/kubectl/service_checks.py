@@ -9,9 +9,9 @@ from juneau.cli.kubectl import condition_findings, pod_checks, service_exposure,
 from juneau.cli.kubectl.annotation_typos import SIMILAR, mistakes, similarity
 from juneau.cli.kubectl.cluster_client import Cluster
 from juneau.cli.kubectl.findings_report import Finding
-from juneau.cli.kubectl.pod_readiness import containers, has_ended, state
+from juneau.cli.kubectl.pod_status_summary import containers, has_ended, state
 from juneau.control.api import resources as res
-from juneau.control.api.admission import vpc_ingress
+from juneau.control.api.admission import node_port_and_ingress
 from juneau.control.api.manifest.manifest_errors import did_you_mean
 from juneau.control.api.resources import ANNOTATION, Pod, Service
 from juneau.model import policy
@@ -33,7 +33,7 @@ def check(cluster: Cluster, service: Service) -> Iterator[Finding]:
     if not policy.has_service_routing(owner.spec) and (owner.name != DEFAULT_VPC or service.shared):
         cause = f"{service} belongs to {owner}, which has no Service routing"
         yield Finding(cause, f"set spec.service.consume: true in {owner}")
-    if closed := vpc_ingress.closed(cluster.objects, service):
+    if closed := node_port_and_ingress.closed(cluster.objects, service):
         yield Finding(f"{service}: {closed.cause}", closed.hint)
     yield from backends(cluster, service)
     yield from service_exposure.denied_clients(cluster, service)

@@ -8,9 +8,9 @@ from typing import Final
 
 from juneau.cli.kubectl.cluster_client import Cluster, Forbidden
 from juneau.cli.kubectl.findings_report import Fact, Finding
-from juneau.cli.kubectl.pod_readiness import has_ended
+from juneau.cli.kubectl.pod_status_summary import has_ended
 from juneau.control.api import resources as res
-from juneau.control.api.admission.vpc_ingress import SERVICE_SUFFIX
+from juneau.control.api.admission.node_port_and_ingress import SERVICE_SUFFIX
 from juneau.control.api.conversion.network_policies import member_of, policy_of
 from juneau.control.api.resources import NetworkPolicy, Pod, Service, Subnet, Vpc
 from juneau.control.api.resources.core import NODE_PORTS, ServicePort

@@ -7,7 +7,7 @@ from typing import Final
 
 from juneau.cli.kubectl.cluster_client import DAEMON, SYSTEM, Cluster
 from juneau.cli.kubectl.findings_report import Finding
-from juneau.cli.kubectl.pod_readiness import state
+from juneau.cli.kubectl.pod_status_summary import state
 
 _CONTROLLER: Final = "juneau-controller"
 _WITHOUT: Final = {

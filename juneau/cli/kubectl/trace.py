@@ -8,16 +8,16 @@ from typing import Any, Final
 
 from juneau.cli.kubectl import (
     dns_query,
-    non_vpc_trace_targets,
     object_checks,
     pod_checks,
     system_pod_checks,
+    trace_from_outside_vpc,
     vxlan_check,
 )
 from juneau.cli.kubectl.cluster_client import Cluster, ClusterError
 from juneau.cli.kubectl.describe import place
 from juneau.cli.kubectl.findings_report import Fact, Finding
-from juneau.cli.kubectl.pod_readiness import has_ended
+from juneau.cli.kubectl.pod_status_summary import has_ended
 from juneau.cli.terminal_output import PARTLY_TRACED
 from juneau.control.api.resources import ANNOTATION, Node, Pod, Service
 from juneau.model.cluster import DEFAULT_VPC
@@ -95,13 +95,13 @@ class Trace:
         if pod is not None:
             return self._untraced(self._misplaced() or [self._no_route(pod)])
         if not _ADDRESS.fullmatch(host):
-            if (service := non_vpc_trace_targets.find_service(cluster, host, self._namespace)) is None:
+            if (service := trace_from_outside_vpc.find_service(cluster, host, self._namespace)) is None:
                 cause = f"no Pod or Service has the name {host}, and other names are resolved only in a Vpc"
                 return self._untraced(self._misplaced() or [Finding(cause, "give the address")])
             if source:
-                host = non_vpc_trace_targets.from_pod(cluster, service)
+                host = trace_from_outside_vpc.from_pod(cluster, service)
             else:
-                host, port = non_vpc_trace_targets.from_outside(cluster, service, port, self._node)
+                host, port = trace_from_outside_vpc.from_outside(cluster, service, port, self._node)
             self.facts.append(("address", f"{service} is at {host}:{port}".rstrip(":")))
         self._node = self._node or self._entry_node(host, service)
         self.facts.append(("enters at", f"node {self._node}"))
@@ -112,14 +112,14 @@ class Trace:
     def _entry_node(self, address: str, service: Service | None) -> str:
         """Return the node that DNATs the packet: the one with this address, or else the first on the path."""
         cluster, source = self._cluster, self._sender
-        if node := non_vpc_trace_targets.node_with(cluster, address) or (
+        if node := trace_from_outside_vpc.node_with(cluster, address) or (
             source.spec.node_name if source else ""
         ):
             return node
         if len(cluster.all(Node)) > 1:
             self.facts.append((_NOT_TRACED, "arrival at other nodes (--node chooses one)"))
-        return non_vpc_trace_targets.default_node(
-            cluster, service or non_vpc_trace_targets.balanced_at(cluster, address)
+        return trace_from_outside_vpc.default_node(
+            cluster, service or trace_from_outside_vpc.balanced_at(cluster, address)
         )
 
     def _misplaced(self) -> list[Finding]:

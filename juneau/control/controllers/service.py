@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from juneau.control.api.admission import service_warnings, tenancy, vpc_ingress
+from juneau.control.api.admission import node_port_and_ingress, service_warnings, tenancy
 from juneau.control.api.mutation.service_labels import with_vpc
 from juneau.control.api.resources import (
     ANNOTATION,
@@ -69,11 +69,11 @@ class ServiceController(Controller[Service]):
     def _node_ports(self, service: Service, problem: Condition | None) -> Condition | None:
         if service.vpc == DEFAULT_VPC or not service.has_node_ports:
             return None
-        if closed := vpc_ingress.closed(self.objects, service):
+        if closed := node_port_and_ingress.closed(self.objects, service):
             return condition(NODE_PORTS, False, "NodePortsNotAllowed", closed.message)
         if problem is not None and problem.reason in _LEFT_OUT:
             return problem
-        ignored = vpc_ingress.ignored(service, self.objects.get(Vpc, service.vpc))
+        ignored = node_port_and_ingress.ignored(service, self.objects.get(Vpc, service.vpc))
         return condition(NODE_PORTS, True, "Open", "; ".join(map(str, ignored)))
 
 

@@ -7,7 +7,12 @@ from ipaddress import IPv4Address
 from typing import Any
 
 from juneau.control.api import generated_names
-from juneau.control.api.admission import cidr_overlaps, cluster_cidrs, networks, virtual_service_settings
+from juneau.control.api.admission import (
+    cidr_overlaps,
+    cluster_cidrs,
+    virtual_service_settings,
+    vpcs_subnets_route_tables,
+)
 from juneau.control.api.graph.cidr_index import OwnedCidr
 from juneau.control.api.resources import (
     AllocationClaim,
@@ -157,7 +162,9 @@ class SubnetController(Controller[Subnet]):
             if other.is_older_than(subnet) and (other.status.vni or not subnet.status.vni):
                 text = f"has addresses of {other}, which is older: delete one of the two"
                 return ready(False, "Overlapping", text)
-        return self.refusal(subnet, "RouteTableForeign", networks.foreign_table(self.objects, subnet))
+        return self.refusal(
+            subnet, "RouteTableForeign", vpcs_subnets_route_tables.foreign_table(self.objects, subnet)
+        )
 
     def _late_refusal(self, subnet: Subnet) -> Condition | None:
         """Check the rules for a new Subnet, now that its Vpc exists."""

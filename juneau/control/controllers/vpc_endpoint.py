@@ -7,7 +7,7 @@ from typing import Final
 
 from juneau.control.api import generated_names
 from juneau.control.api.admission import tenancy
-from juneau.control.api.admission.vpc_ingress import SERVICE_SUFFIX, ingress_service_key
+from juneau.control.api.admission.node_port_and_ingress import SERVICE_SUFFIX, ingress_service_key
 from juneau.control.api.conversion import dns_name_conflicts
 from juneau.control.api.resources import (
     ANNOTATION,

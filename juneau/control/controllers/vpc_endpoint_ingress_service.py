@@ -9,7 +9,7 @@ from __future__ import annotations
 from hashlib import blake2b
 from typing import Final
 
-from juneau.control.api.admission.vpc_ingress import ingress_service_key
+from juneau.control.api.admission.node_port_and_ingress import ingress_service_key
 from juneau.control.api.resources import (
     ANNOTATION,
     GROUP,

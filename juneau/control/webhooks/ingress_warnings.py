@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from juneau.control.api.admission import Refusal, vpc_ingress
+from juneau.control.api.admission import Refusal, node_port_and_ingress
 from juneau.control.api.admission.refusal import first_of
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import Key
@@ -18,7 +18,7 @@ def is_ingress(request: Mapping[str, Any]) -> bool:
 def warnings(objects: Objects, request: Mapping[str, Any]) -> list[Refusal]:
     names = dict.fromkeys(_services(request["object"].get("spec")))
     keys = (Key("Service", name, str(request.get("namespace", ""))) for name in names)
-    return first_of(found for key in keys if (found := vpc_ingress.of_backend(objects, key)))
+    return first_of(found for key in keys if (found := node_port_and_ingress.of_backend(objects, key)))
 
 
 def _services(part: object) -> Iterator[str]:

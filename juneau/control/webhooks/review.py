@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from juneau.control.api.admission import Denied, Refusal, size_limits
 from juneau.control.api.graph.object_index import Objects
-from juneau.control.api.manifest.cidr_warnings import corrections
+from juneau.control.api.manifest.cidr_normalization import corrections
 from juneau.control.api.mutation import copied_pod_probe_ports
 from juneau.control.api.resources import (
     KINDS,

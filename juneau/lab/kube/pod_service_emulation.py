@@ -11,11 +11,11 @@ from juneau.control.api.admission import Admission, Warnings
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.installation import Installation
 from juneau.control.api.resources import EndpointSlice, Key, Pod, Resource, Service
-from juneau.control.api.resources.workloads import Workload
+from juneau.control.api.resources.lab_emulated_kinds import Workload
 from juneau.control.controllers.base import Controller
 from juneau.lab.kube import node_port_allocator
 from juneau.lab.kube.validation import refusals
-from juneau.lab.kube.workloads import numbers, pod_of
+from juneau.lab.kube.workload_controllers import numbers, pod_of
 from juneau.model.addressing import cluster_dns
 
 NODE = "lab"

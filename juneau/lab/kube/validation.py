@@ -12,8 +12,8 @@ from pydantic import ValidationError
 from juneau.control.api.admission import Refusal
 from juneau.control.api.mutation.pod_config_files import WRITER
 from juneau.control.api.resources import ANNOTATION, ConfigMap, Job, Pod, PodSpec, Resource, Secret, Service
-from juneau.control.api.resources.workloads import Workload
-from juneau.lab.kube.workloads import numbers, pod_of
+from juneau.control.api.resources.lab_emulated_kinds import Workload
+from juneau.lab.kube.workload_controllers import numbers, pod_of
 from juneau.lab.pods import unsupported_fields
 from juneau.lab.pods.supported_pod_fields import Container, LabPodSpec, is_inside
 

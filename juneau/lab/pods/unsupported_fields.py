@@ -10,7 +10,7 @@ from pydantic import BaseModel
 
 from juneau.control.api import resources as res
 from juneau.control.api.admission import Refusal
-from juneau.control.api.resources import core, workloads
+from juneau.control.api.resources import core, lab_emulated_kinds
 from juneau.lab.pods import supported_pod_fields
 
 
@@ -32,13 +32,15 @@ _OTHERS: Final[dict[type[BaseModel], _UnmodelledFields]] = {
         "clusterIPs ipFamilies ipFamilyPolicy loadBalancerIP loadBalancerClass trafficDistribution"
     ),
     core.ContainerPort: _UnmodelledFields(ignored="hostPort hostIP"),
-    workloads.TemplateMeta: _UnmodelledFields("name namespace generateName creationTimestamp", "finalizers"),
-    workloads.ClaimTemplate: _UnmodelledFields("apiVersion kind spec status"),
-    workloads.ReplicasSpec: _UnmodelledFields(f"{_REPLICAS} strategy", "minReadySeconds paused"),
-    workloads.StatefulSetSpec: _UnmodelledFields(
+    lab_emulated_kinds.TemplateMeta: _UnmodelledFields(
+        "name namespace generateName creationTimestamp", "finalizers"
+    ),
+    lab_emulated_kinds.ClaimTemplate: _UnmodelledFields("apiVersion kind spec status"),
+    lab_emulated_kinds.ReplicasSpec: _UnmodelledFields(f"{_REPLICAS} strategy", "minReadySeconds paused"),
+    lab_emulated_kinds.StatefulSetSpec: _UnmodelledFields(
         f"{_REPLICAS} updateStrategy persistentVolumeClaimRetentionPolicy", "minReadySeconds"
     ),
-    workloads.JobSpec: _UnmodelledFields(
+    lab_emulated_kinds.JobSpec: _UnmodelledFields(
         "selector manualSelector podReplacementPolicy ttlSecondsAfterFinished",
         "activeDeadlineSeconds completionMode podFailurePolicy successPolicy backoffLimitPerIndex"
         " maxFailedIndexes managedBy scheduling",

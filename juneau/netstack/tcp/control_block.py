@@ -12,8 +12,8 @@ from enum import Enum
 from typing import Final
 
 from juneau.netstack.events import Closed, Connected, Readable, Writable
-from juneau.netstack.tcp.handshake import Handshake
 from juneau.netstack.tcp.header_builder import Emitter
+from juneau.netstack.tcp.negotiated_parameters import Handshake
 from juneau.netstack.tcp.receiver import Receiver
 from juneau.netstack.tcp.sender import Sender
 from juneau.netstack.tcp.shared_state import AccountedConnection, ClientUsage, TcpContext

@@ -14,8 +14,8 @@ from juneau.netstack.seq import extend, low, same
 from juneau.netstack.tcp import cookies
 from juneau.netstack.tcp.connection import TcpConnection
 from juneau.netstack.tcp.cookies import SynCookies
-from juneau.netstack.tcp.handshake import Handshake
 from juneau.netstack.tcp.header_builder import Emitter
+from juneau.netstack.tcp.negotiated_parameters import Handshake
 from juneau.netstack.tcp.segment import Segment
 from juneau.netstack.tcp.shared_state import TableEntry, TcpContext
 from juneau.netstack.tcp.states import CLOSED, SYN_RECEIVED

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from juneau.netstack.tcp.assembler import Assembler
+from juneau.netstack.tcp.out_of_order_queue import Assembler
 from juneau.netstack.tcp.receive_queue import ReceiveQueue
 from juneau.netstack.tcp.settings import TcpSettings
 from juneau.netstack.tcp.timers import NEVER

@@ -14,9 +14,9 @@ from juneau.netstack.events import Event
 from juneau.netstack.limits import KIB, Limits
 from juneau.netstack.path_mtu import PathMtuCache
 from juneau.netstack.tcp.congestion import ALGORITHMS
-from juneau.netstack.tcp.handshake import Handshake, wscale_for
 from juneau.netstack.tcp.header_builder import Emitter
 from juneau.netstack.tcp.isn import IsnGenerator
+from juneau.netstack.tcp.negotiated_parameters import Handshake, wscale_for
 from juneau.netstack.tcp.receiver import ReceiveMemory, Receiver, ReceiveSettings
 from juneau.netstack.tcp.segment import Segment
 from juneau.netstack.tcp.sender import Sender

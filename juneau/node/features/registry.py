@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import Any, Final
 
 from juneau.node.features import (
-    api_server,
+    api_server_access,
     block_egress_to_nodes,
     health_check_ports,
     name_patterns,
     nat_gateway_allowlists,
-    node_port_causes,
     node_port_hairpin_routes,
+    node_port_trace_explanations,
     node_ports,
     nodes_and_neighbours,
     policies,
@@ -26,7 +26,7 @@ from juneau.node.features import (
 from juneau.node.features.base import Feature
 
 FEATURES: Final[tuple[type[Feature[Any]], ...]] = (
-    node_port_causes.NodePortCauses,
+    node_port_trace_explanations.NodePortCauses,
     name_patterns.NamePatterns,
     policies.Policies,
     nodes_and_neighbours.Nodes,
@@ -39,7 +39,7 @@ FEATURES: Final[tuple[type[Feature[Any]], ...]] = (
     nodes_and_neighbours.Neighbours,
     services.Services,
     vpc_endpoints.Endpoints,
-    api_server.ApiServer,
+    api_server_access.ApiServer,
     source_ranges.SourceRanges,
     node_ports.NodePorts,
     node_port_hairpin_routes.InVpcNodePorts,

@@ -23,7 +23,7 @@ from juneau.node import change_impact
 from juneau.node.base.object_warnings import NodeEvents
 from juneau.node.base.step_failure_handling import postponed
 from juneau.node.features.base import Feature, FeatureContext, HostNetnsRunner
-from juneau.node.features.dependencies import EntryOwner
+from juneau.node.features.object_dependency_index import EntryOwner
 from juneau.node.features.registry import FEATURES
 from juneau.node.features.stepwise_entry_updates import EntryOwners, HandOver, LockBudget
 from juneau.node.features.tracked_lookup import dependencies_on, use_of

@@ -22,7 +22,7 @@ from juneau.node.base import python_gc_tuning
 from juneau.node.node import Node
 from juneau.node.observe import connections, denials, metrics, service_and_failure_stats, vpc_endpoint_traffic
 from juneau.node.observe.capture import Captures
-from juneau.node.observe.counter_aggregation import count
+from juneau.node.observe.daemon_and_worker_counters import count
 from juneau.node.observe.health import Checks, Health
 from juneau.node.observe.packet_prediction import Untraceable, trace
 from juneau.node.observe.vpc_endpoint_traffic import UnknownEndpoint

@@ -17,7 +17,7 @@ from juneau.model.cluster import ClusterView
 from juneau.model.time_slices import paced_by_count
 from juneau.node.node import Node
 from juneau.node.observe import service_and_failure_stats, vpc_endpoint_traffic
-from juneau.node.observe.counter_aggregation import NodeCounters, count
+from juneau.node.observe.daemon_and_worker_counters import NodeCounters, count
 from juneau.node.observe.health import Health
 from juneau.services.metrics import Family, Histogram
 

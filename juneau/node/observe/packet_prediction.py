@@ -23,7 +23,7 @@ from juneau.node.features.causes.destination_pods import receivers_of
 from juneau.node.features.causes.dns import NameResolver
 from juneau.node.features.causes.services import key_of
 from juneau.node.features.causes.traced_packet import Stage, Step, TracedPacket
-from juneau.node.features.node_port_causes import dnat_target
+from juneau.node.features.node_port_trace_explanations import dnat_target
 from juneau.node.features.node_ports import NodePortSpec
 from juneau.node.node import Node
 from juneau.node.observe.counter_help import PLANE, explain

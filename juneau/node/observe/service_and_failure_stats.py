@@ -15,8 +15,8 @@ from juneau.model.cluster import ClusterView
 from juneau.model.time_slices import paced_by_count
 from juneau.node.node import Node
 from juneau.node.observe import connections, denials
-from juneau.node.observe.counter_aggregation import NodeCounters, count
 from juneau.node.observe.counter_help import PLANE, SERVICE, STACK, explain, meaning
+from juneau.node.observe.daemon_and_worker_counters import NodeCounters, count
 from juneau.node.observe.health import Health
 from juneau.services.metrics import Labels
 from juneau.services.runtime.service_host import Status

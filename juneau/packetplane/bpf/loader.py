@@ -16,7 +16,7 @@ from typing import Final
 from juneau.packetplane.bpf import (
     abi,
     bpffs,
-    cache,
+    compiled_program_cache,
     compiled_program_format,
     compiler,
     kernel_version,
@@ -135,12 +135,12 @@ def compiled(settings: PlaneSettings) -> CompiledPrograms:
     if found := _shipped(text):
         return found
     key = compiler.key(text, compiler.version())
-    path = (settings.cache_path or cache.default_directory()) / f"{key}.bpf"
-    if found := compiled_program_format.from_bytes(cache.read(path), key):
+    path = (settings.cache_path or compiled_program_cache.default_directory()) / f"{key}.bpf"
+    if found := compiled_program_format.from_bytes(compiled_program_cache.read(path), key):
         return found
     new = _compile(source, text)
     try:
-        cache.write(path, compiled_program_format.to_bytes(new, key))
+        compiled_program_cache.write(path, compiled_program_format.to_bytes(new, key))
     except OSError as err:
         _log.warning("write %s: %s (the next start compiles the BPF programs again)", path, err.strerror)
     return new

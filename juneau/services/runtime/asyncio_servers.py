@@ -18,7 +18,7 @@ from typing import Any, Final, TypeAlias
 from juneau.model.ids import Protocol
 from juneau.netstack.aio.transport_socket import StackSocket
 from juneau.services.framework import Listener
-from juneau.services.runtime.asgi_pod_state import with_pod_state
+from juneau.services.runtime.asgi_caller_identity import with_pod_state
 
 _EPHEMERAL: Final = range(49_152, 65_536)
 _ANY: Final = "0.0.0.0"

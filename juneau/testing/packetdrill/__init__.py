@@ -12,11 +12,11 @@ from collections.abc import Collection
 from pathlib import Path
 
 from juneau.deprecated import forward
-from juneau.testing.packetdrill.model import ScriptError
 from juneau.testing.packetdrill.parser import parse
 from juneau.testing.packetdrill.platform_profiles import PROFILES, Profile
 from juneau.testing.packetdrill.report import Result, summary, to_json, to_junit
 from juneau.testing.packetdrill.runtime import ScriptRunner
+from juneau.testing.packetdrill.script_ast import ScriptError
 
 __all__ = ["PROFILES", "Profile", "Result", "run_script", "run_text", "summary", "to_json", "to_junit"]
 

@@ -6,7 +6,7 @@ import re
 from collections.abc import Collection, Iterator
 from typing import Final, NamedTuple
 
-from juneau.testing.packetdrill.model import ScriptError
+from juneau.testing.packetdrill.script_ast import ScriptError
 
 
 class Token(NamedTuple):

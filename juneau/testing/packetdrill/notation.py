@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from juneau.testing import packets
-from juneau.testing.packetdrill.model import TcpOption, TcpSpec
+from juneau.testing.packetdrill.script_ast import TcpOption, TcpSpec
 
 _ORDER: Final = (
     ("S", 0x02),

@@ -11,9 +11,9 @@ from itertools import pairwise
 
 from juneau.netstack.types import Endpoint
 from juneau.testing import packets
-from juneau.testing.packetdrill.model import TcpOption, TcpSpec
 from juneau.testing.packetdrill.notation import flag_bits, flag_letters, option_bytes, options_of, stream
 from juneau.testing.packetdrill.report import Mismatch
+from juneau.testing.packetdrill.script_ast import TcpOption, TcpSpec
 
 SYN = 0x02
 ACK = 0x10

@@ -8,7 +8,7 @@ from typing import Final
 
 from juneau.netstack.types import SECOND, Micros
 from juneau.testing.packetdrill.lexer import Token, preprocess, tokens
-from juneau.testing.packetdrill.model import (
+from juneau.testing.packetdrill.script_ast import (
     ANYTHING,
     Action,
     Array,

@@ -20,7 +20,9 @@ from juneau.netstack.types import SECOND, Endpoint, Link, Micros, Misuse, is_ipv
 from juneau.testing import packets
 from juneau.testing.packetdrill import packet_translation, shell_commands
 from juneau.testing.packetdrill import platform_profiles as profiles
-from juneau.testing.packetdrill.model import (
+from juneau.testing.packetdrill.notation import show_tcp, stream
+from juneau.testing.packetdrill.report import Mismatch, Result
+from juneau.testing.packetdrill.script_ast import (
     CodeEvent,
     CommandEvent,
     Event,
@@ -33,8 +35,6 @@ from juneau.testing.packetdrill.model import (
     TimeKind,
     UdpSpec,
 )
-from juneau.testing.packetdrill.notation import show_tcp, stream
-from juneau.testing.packetdrill.report import Mismatch, Result
 from juneau.testing.packetdrill.sockets import Blocked, Socket, SocketLayer, SysError
 from juneau.testing.packetdrill.symbols import Unsupported
 from juneau.testing.packetdrill.syscalls import SyscallRunner, agrees, call_text, expected_text, result_text

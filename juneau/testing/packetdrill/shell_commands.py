@@ -6,8 +6,8 @@ import re
 from typing import TYPE_CHECKING, Final
 
 from juneau.netstack.tcp.states import State
-from juneau.testing.packetdrill.model import IcmpSpec
 from juneau.testing.packetdrill.report import Mismatch
+from juneau.testing.packetdrill.script_ast import IcmpSpec
 from juneau.testing.packetdrill.symbols import Unsupported
 
 if TYPE_CHECKING:

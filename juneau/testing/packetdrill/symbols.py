@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 from typing import Final
 
-from juneau.testing.packetdrill.model import Array, Expr, Name, Or, Struct
+from juneau.testing.packetdrill.script_ast import Array, Expr, Name, Or, Struct
 
 _WORDS: Final = """
 AF_INET=2 PF_INET=2 SOCK_STREAM=1 SOCK_DGRAM=2 SOCK_NONBLOCK=2048 IPPROTO_IP=0 IPPROTO_TCP=6 IPPROTO_UDP=17

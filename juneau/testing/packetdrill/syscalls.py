@@ -9,8 +9,17 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from juneau.netstack.types import MILLISECOND, SECOND, Endpoint, Micros, Misuse, Refused, parse_ip, unmap_ipv4
-from juneau.testing.packetdrill.model import ANYTHING, Anything, Array, Expr, Name, Or, Struct, SyscallEvent
 from juneau.testing.packetdrill.report import Mismatch
+from juneau.testing.packetdrill.script_ast import (
+    ANYTHING,
+    Anything,
+    Array,
+    Expr,
+    Name,
+    Or,
+    Struct,
+    SyscallEvent,
+)
 from juneau.testing.packetdrill.sockets import Blocked, Socket, SocketLayer, SysError
 from juneau.testing.packetdrill.symbols import SYMBOLS, Unsupported, errno_name, number, show
 

@@ -12,10 +12,10 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from juneau.netstack import seq
 from juneau.netstack.tcp import cookies
-from juneau.netstack.tcp.assembler import Assembler
 from juneau.netstack.tcp.congestion import ALGORITHMS, Cubic, Reno
 from juneau.netstack.tcp.cookies import SynCookies
 from juneau.netstack.tcp.isn import IsnGenerator
+from juneau.netstack.tcp.out_of_order_queue import Assembler
 from juneau.netstack.tcp.receive_queue import ReceiveQueue
 from juneau.netstack.tcp.recovery.scoreboard import LOST, SACKED, SENT, Scoreboard
 from juneau.netstack.tcp.rtt import RttEstimator

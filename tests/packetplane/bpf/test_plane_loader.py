@@ -16,7 +16,7 @@ import pytest
 from waiting import WAIT_TIMEOUT_S
 
 from juneau.packetplane import PlaneError, PlaneSettings
-from juneau.packetplane.bpf import bpffs, cache, compiled_program_format, compiler, loader
+from juneau.packetplane.bpf import bpffs, compiled_program_cache, compiled_program_format, compiler, loader
 from juneau.packetplane.bpf.compiled_program_format import CompiledPrograms, Program
 from juneau.packetplane.bpf.maps import MapInfo
 
@@ -176,7 +176,7 @@ def test_an_unwritable_cache_is_only_a_warning(
 
 def test_the_cache_keeps_the_latest_files(tmp_path: Path) -> None:
     for number in range(20):
-        cache.write(tmp_path / f"{number}.bpf", b"")
+        compiled_program_cache.write(tmp_path / f"{number}.bpf", b"")
         os.utime(tmp_path / f"{number}.bpf", (number, number))
     assert sorted(int(path.stem) for path in tmp_path.iterdir()) == list(range(12, 20))
 

@@ -4,7 +4,6 @@ import pytest
 
 from juneau.netstack.types import Endpoint
 from juneau.testing import packets
-from juneau.testing.packetdrill.model import TcpOption, TcpSpec
 from juneau.testing.packetdrill.notation import (
     flag_bits,
     flag_letters,
@@ -15,6 +14,7 @@ from juneau.testing.packetdrill.notation import (
 )
 from juneau.testing.packetdrill.packet_translation import Flow, aggregate, differences
 from juneau.testing.packetdrill.report import Mismatch
+from juneau.testing.packetdrill.script_ast import TcpOption, TcpSpec
 
 LOCAL, REMOTE = Endpoint(0xC0A80001, 8080), Endpoint(0xC0000201, 40_001)
 

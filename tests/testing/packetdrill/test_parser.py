@@ -8,7 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from juneau.testing.packetdrill.model import (
+from juneau.testing.packetdrill.parser import parse
+from juneau.testing.packetdrill.script_ast import (
     ANYTHING,
     Array,
     CodeEvent,
@@ -27,7 +28,6 @@ from juneau.testing.packetdrill.model import (
     TimeKind,
     UdpSpec,
 )
-from juneau.testing.packetdrill.parser import parse
 
 
 def one(text: str) -> Event:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from juneau.control.api.admission import cidr_overlaps, private_dns, vpc_ingress
+from juneau.control.api.admission import cidr_overlaps, node_port_and_ingress, private_dns
 from juneau.control.api.admission.refusal import Refusal, existing
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.installation import Installation
@@ -28,7 +28,7 @@ def endpoint(
         hint = "add one with its cidrs to the Vpc first"
         yield Refusal(f"{vpc} has no spec.endpointPool", hint, (vpc.key,))
     yield from private_dns.endpoint(objects, new, old)
-    yield from vpc_ingress.of_endpoint(new, old)
+    yield from node_port_and_ingress.of_endpoint(new, old)
 
 
 def peering(

@@ -12,8 +12,8 @@ from juneau.control.api.admission import (
     copied_pod_warnings,
     nat_gateways,
     netpol_snat_warnings,
+    node_port_and_ingress,
     service_warnings,
-    vpc_ingress,
 )
 from juneau.control.api.admission.refusal import Refusal, existing
 from juneau.control.api.conversion.network_policies import shortfalls
@@ -54,8 +54,8 @@ def find(
             yield from _label(made, "subnet", made.vpc, annotation="vpc")
             yield from _move(objects, given, made, old) if isinstance(old, Service) else ()
             yield from (problem for _, problem in service_warnings.problems(objects, made, installation))
-            yield from filter(None, [vpc_ingress.closed(objects, made)])
-            yield from vpc_ingress.ignored(made, objects.get(Vpc, made.vpc))
+            yield from filter(None, [node_port_and_ingress.closed(objects, made)])
+            yield from node_port_and_ingress.ignored(made, objects.get(Vpc, made.vpc))
         case _, NetworkPolicy():
             yield from map(Refusal, shortfalls(made))
             yield from netpol_snat_warnings.unmatched_clients(objects, made)

@@ -7,22 +7,6 @@ from __future__ import annotations
 
 from typing import Final, TypeVar
 
-from juneau.control.api.resources.allocation import (
-    AllocationClaim,
-    AllocationClaimSpec,
-    AllocationClaimStatus,
-    AllocationLease,
-    AllocationLeaseSpec,
-    AllocationPool,
-    AllocationPoolSpec,
-    AllocationPoolStatus,
-    AllocationValue,
-    ClaimReference,
-    IpRange,
-    NumberRange,
-    PoolReference,
-    ResourceReference,
-)
 from juneau.control.api.resources.core import (
     SERVICE_NAME_LABEL,
     Container,
@@ -62,6 +46,23 @@ from juneau.control.api.resources.dns import (
     PodSource,
     RecordSource,
 )
+from juneau.control.api.resources.ipam import (
+    AllocationClaim,
+    AllocationClaimSpec,
+    AllocationClaimStatus,
+    AllocationLease,
+    AllocationLeaseSpec,
+    AllocationPool,
+    AllocationPoolSpec,
+    AllocationPoolStatus,
+    AllocationValue,
+    ClaimReference,
+    IpRange,
+    NumberRange,
+    PoolReference,
+    ResourceReference,
+)
+from juneau.control.api.resources.lab_emulated_kinds import ConfigMap, Deployment, Job, Secret, StatefulSet
 from juneau.control.api.resources.label_selectors import LabelRequirement, LabelSelector
 from juneau.control.api.resources.meta import (
     ANNOTATION,
@@ -134,7 +135,6 @@ from juneau.control.api.resources.vpc_endpoint import (
     VpcEndpointSpec,
     VpcEndpointStatus,
 )
-from juneau.control.api.resources.workloads import ConfigMap, Deployment, Job, Secret, StatefulSet
 from juneau.deprecated import forward
 from juneau.model import probe_ports
 

@@ -88,7 +88,7 @@ class RouteTable(CustomResource):
     plural: ClassVar[str] = "routetables"
     columns: ClassVar[tuple[Column, ...]] = (Column("Vpc", ".spec.vpc"), READY, _ROUTES, *REASON_AND_AGE)
     registration: ClassVar[Registration] = Registration(
-        admission="juneau.control.api.admission.networks:route_table",
+        admission="juneau.control.api.admission.vpcs_subnets_route_tables:route_table",
         controller="juneau.control.controllers.routes:RouteTableController",
         controller_verbs=("create", "patch", "delete"),
         user_role="juneau-networks",

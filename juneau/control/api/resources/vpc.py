@@ -131,7 +131,7 @@ class Vpc(CustomResource):
         *REASON_AND_AGE,
     )
     registration: ClassVar[Registration] = Registration(
-        admission="juneau.control.api.admission.networks:vpc",
+        admission="juneau.control.api.admission.vpcs_subnets_route_tables:vpc",
         controller="juneau.control.controllers.vpc:VpcController",
         controller_verbs=("create",),
         user_role="juneau-networks",
@@ -215,7 +215,7 @@ class Subnet(CustomResource):
         *REASON_AND_AGE,
     )
     registration: ClassVar[Registration] = Registration(
-        admission="juneau.control.api.admission.networks:subnet",
+        admission="juneau.control.api.admission.vpcs_subnets_route_tables:subnet",
         controller="juneau.control.controllers.subnet:SubnetController",
         controller_verbs=("create",),
         user_role="juneau-networks",

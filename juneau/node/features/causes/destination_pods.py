@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from juneau.model.cluster import Pod, Service
 from juneau.node.features.causes.traced_packet import TracedPacket
-from juneau.node.features.node_port_causes import node_port_backends
+from juneau.node.features.node_port_trace_explanations import node_port_backends
 from juneau.node.features.services import ready_backends
 
 

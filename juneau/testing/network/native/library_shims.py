@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
 from juneau.testing.network.errors import refuse
-from juneau.testing.network.native.import_patches import ImportPatches, Patch
+from juneau.testing.network.native.patch_libraries_on_import import ImportPatches, Patch
 from juneau.testing.network.patching.shims import Shim, method_shim
 from juneau.testing.network.stdlib.per_host_introspection import patch_anyio
 

@@ -10,10 +10,10 @@ from juneau.control.api.admission import (
     cidr_overlaps,
     cluster_cidrs,
     nat_gateways,
+    node_port_and_ingress,
     tenancy,
     virtual_service_settings,
     vpc_api_server_address,
-    vpc_ingress,
 )
 from juneau.control.api.admission.refusal import Refusal
 from juneau.control.api.graph import vpc_connectivity
@@ -49,7 +49,7 @@ def vpc(objects: Objects, new: Vpc, old: Vpc | None, installation: Installation)
         if old is not None:  # VpcEndpoints that were created before their Vpc have no address
             yield from _endpoints(objects, new, cidrs)
     yield from vpc_api_server_address.of_vpc(objects, new, old, installation)
-    yield from vpc_ingress.of_vpc(new)
+    yield from node_port_and_ingress.of_vpc(new)
     yield from tenancy.selector(new)
     yield from virtual_service_settings.of_vpc(objects, new, old, installation)
 
