@@ -97,7 +97,7 @@ def identity(rounds: int, seconds: float) -> float:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("what", choices=TARGETS)
-    parser.add_argument("--rounds", type=int, default=20)
+    parser.add_argument("--rounds", type=int, default=100)
     parser.add_argument("--seconds", type=float, default=0.5, help="for each measurement")
     options = parser.parse_args()
     if options.rounds < 1 or options.seconds <= 0:
