@@ -574,6 +574,50 @@ struct policy_denial {
 	__u64 last_seen_ns;
 };
 
+/* flow_log_mode_map: the VPCs that have a flow log. The key is the vpc_id, the value a __u32. */
+enum flow_log_mode {
+	FLOW_LOG_DENIALS = 1,
+	FLOW_LOG_EGRESS = 2, /* and denials */
+};
+
+/* flow_log_map: the sums that the node has not read yet. */
+struct flow_log_key {
+	__u32 vpc_id;
+	__u32 ifindex;
+	__u32 gateway; /* as in endpoint_flow */
+	__be32 src;
+	__be32 dst;
+	__be16 port;
+	__u8 proto;
+	__u8 reason; /* of the drop; 0: allowed */
+};
+
+struct flow_log_record {
+	__u64 first_seen_ns;
+	__u64 last_seen_ns;
+	__u64 connections;
+	__u64 packets;
+	__u64 bytes;
+	__u64 reply_packets;
+	__u64 reply_bytes;
+};
+
+/* flow_log_quota_map: a VPC's records in flow_log_map. The key is the vpc_id. */
+#define FLOW_LOG_RECORDS 256 /* of each verdict; MAX_RECORDS in juneau/model/flow_reports.py */
+
+struct flow_log_quota {
+	__u32 denied;
+	__u32 allowed;
+	__u64 skipped; /* packets without a record */
+};
+
+/* Per CPU, because it does not fit on the BPF stack. */
+struct flow_log_scratch {
+	struct flow_log_key key;
+	struct flow_log_record empty;
+	struct flow_log_quota empty_quota;
+};
+
 /* The DNS cache. juneau/model/kernel_dns_cache.py has the same limits. */
 #define DNS_CACHE_SERVICE_ID 1
 #define DNS_CACHE_QUERY_BYTES 160
@@ -709,6 +753,7 @@ enum plane_counter {
 	DROP_CONNTRACK_QUOTA = 55,
 	PASS_DNS_CACHED = 56,
 	PASS_DNS_STALE = 57,
+	FLOW_NOT_LOGGED = 62, /* above a VPC's quota in flow_log_map */
 	PLANE_COUNTERS = 64, /* array size, with spare slots for new counters: a pinned map cannot grow */
 };
 

@@ -54,6 +54,11 @@ PINNED("hash", struct conntrack_key, struct conntrack_entry, conntrack_map, BPF_
 PINNED("hash", __u32, struct endpoint_load, conntrack_load_map, BPF_F_NO_PREALLOC);
 PINNED("percpu_hash", struct endpoint_key, struct endpoint_stats, endpoint_stats_map, BPF_F_NO_PREALLOC);
 
+PINNED("hash", __u32, __u32, flow_log_mode_map, BPF_F_NO_PREALLOC);
+PINNED("hash", struct flow_log_key, struct flow_log_record, flow_log_map, BPF_F_NO_PREALLOC);
+PINNED("hash", __u32, struct flow_log_quota, flow_log_quota_map, BPF_F_NO_PREALLOC);
+PINNED("percpu_array", __u32, struct flow_log_scratch, flow_log_scratch_map);
+
 PINNED("hash", __u32, struct policy_nic, policy_nic_map, BPF_F_NO_PREALLOC);
 PINNED("hash", struct arp_key, __u64, policy_class_map, BPF_F_NO_PREALLOC);
 PINNED("hash", struct policy_remote_key, __u64, policy_remote_map, BPF_F_NO_PREALLOC);

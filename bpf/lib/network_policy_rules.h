@@ -125,8 +125,10 @@ static __always_inline int may_record(struct policy_denial_key *key, struct poli
 	if (!bucket)
 		return 0;
 	full_at = (bucket->last_seen_ns > now ? bucket->last_seen_ns : now) + DENIAL_INTERVAL_NS;
-	if (full_at > now + DENIAL_BURST * DENIAL_INTERVAL_NS)
+	if (full_at > now + DENIAL_BURST * DENIAL_INTERVAL_NS) {
+		__sync_fetch_and_add(&bucket->packets, 1); /* the flow log reports them as skipped */
 		return 0;
+	}
 	bucket->last_seen_ns = full_at;
 	return 1;
 }

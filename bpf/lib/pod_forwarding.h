@@ -3,6 +3,7 @@
 #ifndef JUNEAU_POD_FORWARDING_H
 #define JUNEAU_POD_FORWARDING_H
 
+#include "flow_log.h"
 #include "frame_actions.h"
 #include "maps.h"
 #include "policy.h"
@@ -77,7 +78,7 @@ static __always_inline int to_other_pod(struct __sk_buff *skb, const struct nic_
 	int problem = to_gateway ? route_frame(nic, ip, route, &hop) : switch_frame(skb, nic, ip, &hop);
 
 	if (problem)
-		return drop(problem);
+		return log_and_drop(skb, nic, packet, problem);
 	if (hop.ifindex != ifindex_of(skb)) { /* a Pod may always reach itself */
 		demote_unrelated_error(packet, ip);
 		if ((!to_gateway && (problem = check_mac_binding(sender, ifindex_of(skb), nic, ip, packet))) ||

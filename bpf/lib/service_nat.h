@@ -12,6 +12,7 @@
 #define JUNEAU_SERVICE_NAT_H
 
 #include "conntrack.h"
+#include "flow_log.h"
 #include "frame_actions.h"
 #include "nat_gateway.h"
 #include "lb.h"
@@ -172,6 +173,7 @@ static __always_inline int to_backend(struct __sk_buff *skb, const struct nic_va
 	/* The backend would lower its path MTU for all clients of this node, because they share one SNAT address. */
 	if (packet->error == ICMP_TOO_BIG && flow->nat_ip != packet->src && !nic->is_host)
 		return drop(DROP_TOO_BIG_OF_CLIENT);
+	log_egress(skb, barrier_ptr(packet), barrier_ptr(flow));
 	if (!packet->error)
 		track_request(flow, skb, packet, now);
 	if (stats) {
@@ -250,7 +252,7 @@ static __always_inline int to_endpoint(struct __sk_buff *skb, const struct nic_v
 		if (stats)
 			count_new_flow(stats, problem);
 		if (problem)
-			return problem == REFUSED ? to_tap(skb, nic->subnet_id, 0) : drop(problem);
+			return problem == REFUSED ? to_tap(skb, nic->subnet_id, 0) : log_and_drop(skb, nic, packet, problem);
 		flow = endpoint_flow_map.lookup(&key);
 		if (!flow)
 			return drop(DROP_NO_FLOW);
@@ -294,6 +296,7 @@ static __always_inline int to_client(struct __sk_buff *skb, const struct subnet_
 		return drop(DROP_TTL_EXCEEDED);
 	if (!packet->error)
 		track_reply(flow, skb, packet);
+	log_egress_reply(skb, &key, barrier_ptr(flow));
 	stats = stats_of(flow->gateway, flow->vpc_id, &key);
 	if (stats) {
 		stats->reply_packets += packets_in(skb);

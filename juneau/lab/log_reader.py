@@ -11,6 +11,7 @@ from typing import BinaryIO, Final
 
 _RECORD: Final = re.compile(rb"(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d),\d{3} [A-Z]+ (?:\[([^]]+)\] )?")
 """How a record begins: its local time, its level and, if it is of a worker, the worker's name."""
+_FLOW: Final = re.compile(rb'\{"type":"flow\w*","end":"([-\d]+T[:.\d]+Z)"')
 
 
 class LogFile:
@@ -82,6 +83,9 @@ def _records(is_wanted: Callable[[bytes, bytes], bool]) -> Callable[[bytes], boo
         nonlocal is_chosen
         if found := _RECORD.match(line):
             is_chosen = is_wanted(found[1], found[2] or b"")
+        elif found := _FLOW.match(line):
+            local = datetime.fromisoformat(found[1].decode()).astimezone()
+            is_chosen = is_wanted(f"{local:%F %T}".encode(), b"")
         return is_chosen
 
     return choose

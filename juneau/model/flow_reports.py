@@ -38,6 +38,9 @@ class Flow(NamedTuple):
     """NAMESPACE/NAME of the source; for ingress, of the destination."""
     pod_uid: str = ""
 
+    def of_pod(self, pod: PodIdentity | None) -> Flow:
+        return self._replace(pod=f"{pod.namespace}/{pod.name}", pod_uid=pod.uid) if pod else self
+
 
 class Totals(NamedTuple):
     start: float
@@ -57,7 +60,7 @@ class Totals(NamedTuple):
     @property
     def events(self) -> int:
         """The unit in which skipped records are counted."""
-        return self.requests + self.packets + self.reply_packets
+        return max(1, self.requests + self.packets + self.reply_packets)
 
 
 @dataclass(slots=True)
@@ -93,9 +96,7 @@ class FlowReports:
         """Count a request, if the Vpc logs its verdict. Without `pod`, the log finds it by its address."""
         if vpc is None or not vpc.logs_flows or (vpc.flow_log, flow.verdict) == ("Denials", "allowed"):
             return
-        flow = flow._replace(name=flow.name[:_MAX_NAME_CHARS])
-        if pod is not None:
-            flow = flow._replace(pod=f"{pod.namespace}/{pod.name}", pod_uid=pod.uid)
+        flow = flow._replace(name=flow.name[:_MAX_NAME_CHARS]).of_pod(pod)
         now = time.time()
         self._by_vpc[vpc.name].add(flow, Totals(now, now, requests, bytes=bytes, reply_bytes=reply_bytes))
 

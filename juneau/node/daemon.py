@@ -21,6 +21,7 @@ from juneau.node.cni.serve_and_install import CniService
 from juneau.node.cni.settings import CniSettings
 from juneau.node.features.health_check_ports import HealthCheckPorts
 from juneau.node.features.node_ports import NodePorts
+from juneau.node.flow_log.collector import write_flow_log
 from juneau.node.linux import host_link
 from juneau.node.linux.conntrack_quota import ConntrackQuota
 from juneau.node.linux.host_link import HostLink
@@ -85,6 +86,7 @@ class Daemon:
         self._cni: CniService | None = None
         self._reconciling: asyncio.Task[None] | None = None
         self._sweeping: asyncio.Task[None] | None = None
+        self._flow_log: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
         """Take over what an earlier daemon of this node left in the kernel. Raises PlaneError."""
@@ -97,6 +99,7 @@ class Daemon:
         settings = self._settings
         quota = ConntrackQuota(self.node.plane, settings.host_netns)
         self._sweeping = asyncio.create_task(quota.run(), name="sweep the conntrack table")
+        self._flow_log = asyncio.create_task(write_flow_log(self.node), name="write the flow log")
         workers = settings.workers or WorkerSettings(settings.control.parent)
         await self.node.workers.start(self._packages, workers)
         self._reconciler = reconciler = NodeReconciler(
@@ -150,17 +153,16 @@ class Daemon:
         await self.node.plane.wake_clients([spec for spec in specs if spec.addr.proto == Protocol.TCP])
 
     async def wait(self) -> None:
-        """Wait until the reconciler or sweeping the conntrack table fails, which is a defect."""
-        assert self._reconciling is not None  # after `start`
-        assert self._sweeping is not None
-        done, _ = await asyncio.wait([self._reconciling, self._sweeping], return_when=asyncio.FIRST_COMPLETED)
+        """Wait until the reconciler, the conntrack sweep or the flow log fails, which is a defect."""
+        tasks = [task for task in (self._reconciling, self._sweeping, self._flow_log) if task]
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         done.pop().result()
 
     async def close(self, *, keep_kernel_state: bool) -> None:
         """Stop. `keep_kernel_state`: Pods can still reach each other until the next daemon takes over."""
         if self._cni is not None:
             await attempt("stop the CNI server", self._cni.stop())
-        for task in filter(None, (self._reconciling, self._sweeping)):
+        for task in filter(None, (self._reconciling, self._sweeping, self._flow_log)):
             task.cancel()
             await asyncio.wait([task])
         if self._control is not None:

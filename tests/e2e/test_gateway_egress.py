@@ -61,6 +61,19 @@ def test_egress_is_snated_to_the_address_of_the_pods_node(opened):
         wait_until(lambda: source(opened, f"blue{number}") == address_of(opened, node))  # noqa: B023
 
 
+def test_the_flow_log_of_the_node_daemon_names_the_pod(opened):
+    def is_logged():
+        source(opened, CLIENT)
+        logs = opened.kubectl("logs", "-n=juneau-system", "-l=app=juneau-node", "--tail=-1").splitlines()
+        flows = (json.loads(line) for line in logs if line.startswith('{"type":"flow",'))
+        wanted = f"{NAMESPACE}/{CLIENT}", str(external_server.ADDRESS), "allowed"
+        return wanted in ((each.get("pod"), each.get("destination"), each["verdict"]) for each in flows)
+
+    opened.kubectl("patch", f"vpc/{BLUE}", "--type=merge", '-p={"spec": {"flowLog": "DenialsAndEgress"}}')
+    wait_until(is_logged)
+    opened.kubectl("patch", f"vpc/{BLUE}", "--type=merge", '-p={"spec": {"flowLog": null}}')
+
+
 def test_each_address_of_the_cluster_is_refused_and_counted(opened):
     def drops(reason):
         return json.loads(juneau(opened, 0, "drops", "--output=json"))["plane"][reason]

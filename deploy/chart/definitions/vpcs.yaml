@@ -162,6 +162,14 @@ spec:
                     maxItems: 16
                     type: array
                 type: object
+              flowLog:
+                description: 'What each node logs about the Pods of the Vpc, as JSON lines: nothing (the default),
+                  denied traffic, or also the egress through NATGateways and the HTTP proxy.'
+                enum:
+                - None
+                - Denials
+                - DenialsAndEgress
+                type: string
             type: object
           status:
             description: The observed state, written by the controller.

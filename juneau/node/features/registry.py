@@ -7,6 +7,7 @@ from typing import Any, Final
 from juneau.node.features import (
     api_server_access,
     block_egress_to_nodes,
+    flow_log_modes,
     health_check_ports,
     name_patterns,
     nat_gateway_allowlists,
@@ -30,6 +31,7 @@ FEATURES: Final[tuple[type[Feature[Any]], ...]] = (
     name_patterns.NamePatterns,
     policies.Policies,
     nodes_and_neighbours.Nodes,
+    flow_log_modes.FlowLogModes,
     block_egress_to_nodes.NodeAddresses,
     nat_gateway_allowlists.Gateways,
     transit.TransitTables,

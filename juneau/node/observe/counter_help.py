@@ -120,6 +120,7 @@ bpf.removed            connections to endpoints removed: closed, or their backen
 bpf.audited_ingress    flows that the receiver's NetworkPolicies would deny; they pass in audit mode
 bpf.audited_egress     flows that the sender's NetworkPolicies would deny; they pass in audit mode
 bpf.untracked          allowed packets above a VPC's quota of policy flows; replies may be denied
+bpf.not_logged         packets above a VPC's quota of flow log records; forwarding is not affected
 flows.evicted          connections to endpoints evicted because the table was full: the idle ones
 flows.woken            segments to clients that waited for a backend that is deleted, to reset them
 rx.frames              frames read from the TAP

@@ -16,6 +16,7 @@ from struct import Struct
 from typing import Final, NamedTuple
 
 from juneau.packetplane.bpf import abi_dns as dns
+from juneau.packetplane.bpf import abi_flow_log as flow_log
 from juneau.packetplane.bpf import abi_names as names
 from juneau.packetplane.bpf import abi_policy as policy
 
@@ -113,6 +114,7 @@ class PlaneCounter(IntEnum):
     DROP_CONNTRACK_QUOTA = 55
     PASS_DNS_CACHED = 56
     PASS_DNS_STALE = 57
+    FLOW_NOT_LOGGED = 62
 
     @property
     def is_drop(self) -> bool:
@@ -679,6 +681,13 @@ CONNTRACK_MAP: Final = MapSpec("conntrack_map", _CONNTRACK_KEY.size, _CONNTRACK_
 CONNTRACK_LOAD_MAP: Final = MapSpec("conntrack_load_map", _U32.size, _U32.size, NIC_MAP.max_entries)
 ENDPOINT_STATS_MAP: Final = MapSpec("endpoint_stats_map", _ENDPOINT_KEY.size, _ENDPOINT_STATS.size, 65_536)
 
+FLOW_LOG_MODE_MAP: Final = MapSpec("flow_log_mode_map", _U32.size, _U32.size, SUBNET_MAP.max_entries)
+FLOW_LOG_MAP: Final = MapSpec("flow_log_map", flow_log.KEY.size, flow_log.RECORD.size, 65_536)
+FLOW_LOG_QUOTA_MAP: Final = MapSpec(
+    "flow_log_quota_map", _U32.size, flow_log.QUOTA.size, SUBNET_MAP.max_entries
+)
+FLOW_LOG_SCRATCH_MAP: Final = MapSpec("flow_log_scratch_map", _U32.size, flow_log.SCRATCH_BYTES, 1)
+
 POLICY_NIC_MAP: Final = MapSpec("policy_nic_map", _U32.size, policy.NIC.size, 2 * NIC_MAP.max_entries)
 """Sized so that it never fills up: a Pod without an entry would not be isolated."""
 POLICY_CLASS_MAP: Final = MapSpec("policy_class_map", _ARP_KEY.size, _U64.size, ARP_TABLE.max_entries)
@@ -708,6 +717,7 @@ PER_CPU: Final = (
     COUNTER_MAP,
     PACKET_MAP,
     NEW_FLOW_MAP,
+    FLOW_LOG_SCRATCH_MAP,
     ENDPOINT_STATS_MAP,
     GATEWAY_STATS_MAP,
     POLICY_VERDICT_MAP,
@@ -721,6 +731,7 @@ RECONCILED: Final = (
     POLICY_CLASS_MAP,
     POLICY_REMOTE_MAP,
     POLICY_NIC_MAP,
+    FLOW_LOG_MODE_MAP,
     SUBNET_MAP,
     GATEWAY_STATS_MAP,
     GATEWAY_MAP,
@@ -762,6 +773,9 @@ WRITTEN_BY_BPF: Final = (
     TOTAL_LOAD_MAP,
     CONNTRACK_MAP,
     CONNTRACK_LOAD_MAP,
+    FLOW_LOG_MAP,
+    FLOW_LOG_QUOTA_MAP,
+    FLOW_LOG_SCRATCH_MAP,
     POLICY_FLOW_MAP,
     POLICY_LOAD_MAP,
     POLICY_VERDICT_MAP,
@@ -814,6 +828,7 @@ STRUCTS: Final[dict[str, tuple[Struct, tuple[str, ...]]]] = {
     "probe_key": (_PROBE_KEY, ProbeKey._fields),
     "pod_port": (_POD_PORT, PodPort._fields),
     "stamp": (_STAMP, Stamp._fields),
+    **flow_log.STRUCTS,
     **policy.STRUCTS,
     **dns.STRUCTS,
     **names.STRUCTS,

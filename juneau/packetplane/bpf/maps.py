@@ -17,7 +17,7 @@ from juneau.libc import checked, libc
 from juneau.packetplane.bpf.abi import MapSpec
 
 _MAP_CREATE, _MAP_LOOKUP_ELEM, _MAP_UPDATE_ELEM, _MAP_DELETE_ELEM, _MAP_GET_NEXT_KEY = 0, 1, 2, 3, 4
-_OBJ_PIN, _OBJ_GET, _MAP_LOOKUP_BATCH = 6, 7, 24
+_OBJ_PIN, _OBJ_GET, _MAP_LOOKUP_BATCH, _MAP_LOOKUP_AND_DELETE_BATCH = 6, 7, 24, 25
 _CREATE_ATTR: Final = Struct("=5I8x16s")  # MapInfo, inner_map_fd, numa_node, map_name
 _ELEM_ATTR: Final = Struct("=I4xQQQ")  # map_fd, key, value or next_key, flags
 _BATCH_ATTR: Final = Struct("=QQQQIIQQ")  # in, out, keys, values, count, map_fd, elem_flags, flags
@@ -174,7 +174,7 @@ class BpfMap:
                 break
         return found
 
-    def batches(self, entries: int) -> Iterator[tuple[memoryview, memoryview]]:
+    def batches(self, entries: int, *, delete: bool = False) -> Iterator[tuple[memoryview, memoryview]]:
         """Yield the keys and the values of up to `entries` entries. The next step overwrites both arrays.
 
         A hash map may change meanwhile: this yields every entry that exists throughout, and none twice.
@@ -191,7 +191,7 @@ class BpfMap:
                 _BATCH_ATTR.size,
             )
             try:
-                bpf(_MAP_LOOKUP_BATCH, attr)
+                bpf(_MAP_LOOKUP_AND_DELETE_BATCH if delete else _MAP_LOOKUP_BATCH, attr)
             except FileNotFoundError:
                 more = False  # this was the last batch
             [count] = _BATCH_COUNT.unpack(attr.raw)

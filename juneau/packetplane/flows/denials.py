@@ -45,6 +45,14 @@ def denial_records(settings: PlaneSettings) -> Iterator[Denial]:
     return (each for entry in entries.items() if (each := _denial(*entry, now)).ifindex != _TOKEN_BUCKET)
 
 
+def unrecorded_denials(settings: PlaneSettings) -> dict[int, int]:
+    """Return how many denied packets were above the quota of records, by VPC. Raises PlaneError."""
+    with closing(pinned_map_readers.open_map(settings, abi.POLICY_DENIAL_MAP)) as opened:
+        entries, prefix = opened.items(), abi.u32(_TOKEN_BUCKET)
+    buckets = (_denial(key, value, 0) for key, value in entries.items() if key.startswith(prefix))
+    return {abi.from_u32(each.peer.packed): each.packets for each in buckets}
+
+
 def _denial(key: bytes, value: bytes, now: int) -> Denial:
     ifindex, peer, port, proto, direction = abi_policy.DENIAL_KEY.unpack(key)
     packets, audited, last_seen_ns = abi_policy.DENIAL.unpack(value)

@@ -12,6 +12,7 @@ from ipaddress import IPv4Address
 from typing import Final, TypeAlias
 
 from juneau.services.framework import VirtualService
+from juneau.services.proxy import flow_record
 from juneau.services.proxy.buffer_sizing import Buffers
 from juneau.services.proxy.errors import Failure, Reason
 from juneau.services.proxy.message import Framing, Request, Response, Target, own_response
@@ -101,6 +102,8 @@ class Exchange:
         except Failure as failure:
             self._fail(failure)
             self._report(failure.reason.event.removeprefix("proxy."))
+            if flow_record.is_denial(failure):
+                self._log_flow(failure, requests=1)
             self._upstream.close(reset=True)
             return False
         except asyncio.CancelledError:
@@ -126,6 +129,7 @@ class Exchange:
             return
         self._target = request.target()
         self._server = server = await self._upstream.connect(self._target)
+        self._log_flow(requests=1)
         watch = partial(self._watch, request)
         if request.is_tunnel:
             await self._tunnel(server, watch)
@@ -204,7 +208,17 @@ class Exchange:
         self._server.sent = self._client.sent = 0
         self._up, self._down = self._up + up, self._down + down
         self._session.events.update({"proxy.bytes_up": up, "proxy.bytes_down": down})
+        if up or down:
+            self._log_flow(requests=0, bytes=up, reply_bytes=down)
         return up + down
+
+    def _log_flow(self, denial: Failure | None = None, **counts: int) -> None:
+        service, (tenant, client) = self._session.service, self._session.client_id
+        vpc = service.view.vpc_by_id.get(tenant.vpc_id)
+        if vpc and vpc.logs_flows and self._target:
+            flow = flow_record.allowed(client, self._target, self._upstream.address)
+            flow = flow_record.denied(flow, denial) if denial else flow
+            service.context.flow_reports.add(vpc, flow, self._client.writer.get_extra_info("pod"), **counts)
 
     def _report(self, result: str) -> None:
         session = self._session

@@ -48,6 +48,8 @@ def vpc(objects: Objects, new: Vpc, old: Vpc | None, installation: Installation)
         yield from _pool(objects, new, cidrs, installation)
         if old is not None:  # VpcEndpoints that were created before their Vpc have no address
             yield from _endpoints(objects, new, cidrs)
+    if new.name == DEFAULT_VPC and new.spec.flow_log not in (None, "None"):
+        yield Refusal("spec.flowLog: juneau does not see the traffic of the cluster network", "leave it out")
     yield from vpc_api_server_address.of_vpc(objects, new, old, installation)
     yield from node_port_and_ingress.of_vpc(new)
     yield from tenancy.selector(new)

@@ -22,6 +22,7 @@ def vpc_of(vpc: res.Vpc) -> Vpc | None:
         endpoint_pool=spec.endpoint_pool.cidrs if spec.endpoint_pool else (),
         settings=spec.virtual_services,
         api_server=spec.api_server,
+        flow_log=spec.flow_log or "None",
     )
 
 

@@ -27,7 +27,7 @@ from juneau.control.api.resources.meta import (
     StrictModel,
     prefix_in,
 )
-from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
+from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC, FlowLogMode
 
 SUBNET_PREFIX: Final = range(16, 29)
 POOL_PREFIX: Final = range(16, 33)
@@ -94,6 +94,9 @@ class VpcSpec(StrictModel):
     allowed_namespaces: LabelSelector | None = None
     """The namespaces whose Pods and Services may be in the Vpc, by their labels. Default: all; with the
     chart's tenancy.strict, only those whose label juneau.loutres.me/subnet names one of its Subnets."""
+    flow_log: FlowLogMode | None = None
+    """What each node logs about the Pods of the Vpc, as JSON lines: nothing (the default), denied traffic, or
+    also the egress through NATGateways and the HTTP proxy."""
 
     @property
     def nat_source_subnet(self) -> str:

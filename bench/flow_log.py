@@ -1,0 +1,101 @@
+"""Measure new connections through a NATGateway with the flow log on and off: `python -m bench.flow_log`.
+
+Two Vpcs differ only in `spec.flowLog`. The method is that of `bench.policy`: one thread plays both ends,
+and rates are per second of its CPU time, which includes BPF but not the daemon. With 1,000 destinations, the
+Vpc is above its quota of records.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import socket
+import tempfile
+import time
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from ipaddress import IPv4Network
+from itertools import cycle, islice
+from pathlib import Path
+from statistics import median
+from typing import Final
+
+from bench.endpoint import attached
+from bench.model import ROOT, BenchError, Settings
+from bench.netns import ip
+from bench.peers.juneau import lab
+from juneau.lab.pods.launch_plan import node_netns
+from juneau.lab.settings import LabSettings
+from juneau.lab.state import StateDir, find_pod
+from juneau.node.flow_log.collector import INTERVAL_S
+from juneau.node.linux.podinit import set_netns
+
+MODES: Final = {"plain": "None", "logged": "DenialsAndEgress"}
+_SERVERS: Final = IPv4Network("10.9.16.0/20")
+_CONNECTIONS: Final = 1_000
+"""In a round."""
+_PAUSE_S: Final = 0.2
+"""Between rounds, so that closed flows expire before they reach the conntrack quota."""
+
+
+def manifests(name: str) -> str:
+    text = (ROOT / "bench" / "gateway.yaml").read_text().replace("10.9.2.0/24", str(_SERVERS))
+    return text.replace("client", name).replace("kind: Vpc", f"kind: Vpc\nspec: {{flowLog: {MODES[name]}}}")
+
+
+def rate(netns: str, listener: socket.socket, addresses: Sequence[str]) -> float:
+    set_netns(f"/run/netns/{netns}")
+    port, started = listener.getsockname()[1], time.thread_time()
+    for address in islice(cycle(addresses), _CONNECTIONS):
+        with socket.socket() as client:
+            client.connect((address, port))
+            listener.accept()[0].close()
+    return _CONNECTIONS / (time.thread_time() - started)
+
+
+def logged_connections(up: LabSettings, port: int) -> int:
+    time.sleep(INTERVAL_S + 1)
+    lines = StateDir(up.state_dir).node_log.read_text().splitlines()
+    flows = (json.loads(line) for line in lines if line.startswith('{"type":"flow",'))
+    return sum(flow.get("connections", 0) for flow in flows if flow["port"] == port)
+
+
+def measure(up: LabSettings, outside: str, destinations: int, rounds: int) -> None:
+    addresses = [str(each) for each in islice(_SERVERS.hosts(), destinations)]
+    rates: dict[str, list[float]] = {name: [] for name in MODES}
+    set_netns(f"/run/netns/{outside}")
+    with socket.create_server(("", 0)) as listener:
+        for number in range(rounds):
+            for name in sorted(MODES, reverse=bool(number % 2)):
+                rates[name].append(rate(find_pod(up, name).netns, listener, addresses))
+            time.sleep(_PAUSE_S)
+        logged = logged_connections(up, listener.getsockname()[1])
+    if not logged:
+        raise BenchError("the flow log has none of the connections")
+    off, on = rates.values()
+    ratio = median(one / base for one, base in zip(on, off, strict=True))
+    figures = f"{median(off):10,.0f}{median(on):10,.0f}{ratio:7.2f}"
+    print(f"{destinations:12,}{figures}  {logged:,} of {rounds * _CONNECTIONS:,}")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--rounds", type=int, default=30)
+    rounds = parser.parse_args().rounds
+    with tempfile.NamedTemporaryFile("w", suffix=".yaml") as file:
+        file.write("---\n".join(map(manifests, MODES)))
+        file.flush()
+        with (
+            lab(Settings(pin=False), Path(file.name), []) as up,
+            attached(node_netns(up.name), 2) as outside,
+            ThreadPoolExecutor(1) as thread,
+        ):
+            ip(outside, f"route add local {_SERVERS} dev eth0")
+            ip(node_netns(up.name), f"route add {_SERVERS} via 10.9.2.2")
+            print(f"destinations{'off, 1/s':>10}{'on, 1/s':>10}{'ratio':>7}  connections in the log")
+            for destinations in (100, 1_000):
+                thread.submit(measure, up, outside, destinations, rounds).result()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,55 @@
+"""Tells BPF which Vpcs have a flow log. `juneau.node.flow_log` writes it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+
+from juneau.model.cluster import ClusterView, Vpc
+from juneau.model.index import Named
+from juneau.node import change_impact
+from juneau.node.features.base import Feature, FeatureContext
+from juneau.node.features.tracked_lookup import Lookup
+from juneau.packetplane import Nic
+from juneau.packetplane.bpf import abi, abi_flow_log
+from juneau.packetplane.maps.map_entries import MapEntry
+
+
+class FlowLogModes(Feature[int]):
+    """The key is the id of a Vpc."""
+
+    triggers = (Vpc, Nic)
+
+    def __init__(self, context: FeatureContext) -> None:
+        super().__init__(context)
+        self.used = asyncio.Event()
+        """Set from the first Vpc with a flow log on."""
+        self.on_nic: Callable[[Nic], None] = lambda nic: None
+        """Called for each interface that is added, changed, resynced or removed."""
+
+    def keys(self, view: ClusterView, item: Named) -> Iterator[int]:
+        if isinstance(item, Vpc) and item.logs_flows:
+            yield item.vpc_id
+
+    def tenant(self, view: ClusterView, key: int) -> str:
+        return change_impact.tenant(view, view.vpc_by_id.get(key))
+
+    def entries(self, cluster: Lookup, key: int) -> Iterator[MapEntry]:
+        vpc = cluster.view.vpc_by_id.get(key)
+        if vpc and vpc.logs_flows and cluster.uses(vpc.name):
+            yield MapEntry(abi.FLOW_LOG_MODE_MAP, abi.u32(key), abi.u32(abi_flow_log.MODES[vpc.flow_log]))
+
+    async def apply_change(self, view: ClusterView, versions: Sequence[Named]) -> Iterable[int]:
+        for item in versions:
+            if isinstance(item, Nic):
+                self.on_nic(item)
+        return await super().apply_change(view, versions)
+
+    async def apply_all(self, view: ClusterView) -> Iterable[int]:
+        for nic in view.all(Nic).values():
+            self.on_nic(nic)
+        return await super().apply_all(view)
+
+    async def after_write(self, view: ClusterView, keys: Collection[int], *, is_all: bool) -> None:
+        if keys:
+            self.used.set()

@@ -1,0 +1,102 @@
+"""Collects the records of BPF and of services every few seconds, adds names, and has them written."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter, defaultdict
+from contextlib import suppress
+from ipaddress import IPv4Address
+from typing import Final
+
+from juneau.model.flow_reports import Flow, Totals, VpcRecords
+from juneau.model.index import Index
+from juneau.model.time_slices import paced
+from juneau.node.features.flow_log_modes import FlowLogModes
+from juneau.node.features.nat_gateway_allowlists import Gateway
+from juneau.node.flow_log import output
+from juneau.node.flow_log.policy_denials import PolicyDenials
+from juneau.node.flow_log.recent_pods import RecentPod, RecentPods
+from juneau.node.node import Node
+from juneau.packetplane import PlaneError
+from juneau.packetplane.bpf.abi import PlaneCounter
+from juneau.packetplane.flows import flow_log_records
+
+log = logging.getLogger(__name__)
+
+INTERVAL_S: Final = 5.0
+_LAST_WRITE_S: Final = 1.0
+_STDOUT: Final = 1
+_GATEWAY_BY_ID: Final = Index(Gateway, lambda gateway: gateway.table_id)
+_BY_ROUTE_TABLE: Final = (PlaneCounter.DROP_NO_ROUTE.label, PlaneCounter.DROP_BLACKHOLE.label)
+
+
+async def write_flow_log(node: Node) -> None:
+    """Run until cancelled, and then write what is pending. It does nothing until a Vpc has a flow log."""
+    await node.feature(FlowLogModes).used.wait()
+    collector = Collector(node, output.Output(_STDOUT))
+    try:
+        while True:
+            await asyncio.sleep(INTERVAL_S)
+            await collector.flush()
+    finally:
+        with suppress(TimeoutError):
+            await asyncio.wait_for(collector.flush(), _LAST_WRITE_S)
+        await asyncio.to_thread(collector.output.idle.wait, _LAST_WRITE_S)
+
+
+class Collector:
+    def __init__(self, node: Node, to: output.Output) -> None:
+        self._node, self.output = node, to
+        self._pods = RecentPods(node)
+        self._denials = PolicyDenials(node, self._pods)
+        self._pending: defaultdict[str, VpcRecords] = defaultdict(VpcRecords)
+
+    async def flush(self) -> None:
+        """While the reader is blocked, records are summed further, within the quota of their Vpc."""
+        try:
+            await self._collect_from_bpf()
+        except (PlaneError, OSError) as error:
+            log.warning("read the records of the flow log: %s", error)
+        await self._collect_from_services()
+        self._pods.expire()
+        view = self._node.view
+        if self.output.idle.is_set():
+            lines = (line for each in self._pending.items() for line in output.lines(view.node, *each))
+            self.output.start([line async for line in paced(lines)])
+            self._pending.clear()
+        for deleted in [name for name in self._pending if name not in view.vpcs]:
+            del self._pending[deleted]
+
+    async def _collect_from_bpf(self) -> None:
+        view, settings = self._node.view, self._node.plane.settings
+        async for record in paced(flow_log_records.take_records(settings)):
+            pod, vpc = self._pods.by_ifindex.get(record.ifindex), view.vpc_by_id.get(record.vpc_id)
+            if name := pod.vpc if pod else vpc and vpc.name:
+                self._add(name, pod, record.flow._replace(rule=self._rule(record, pod)), record.totals)
+        skipped = Counter(flow_log_records.renew_quotas(settings)) + Counter(self._denials.take_skipped())
+        for vpc_id, packets in skipped.items():
+            if (vpc := view.vpc_by_id.get(vpc_id)) and vpc.logs_flows:
+                self._pending[vpc.name].skipped += packets
+        async for pod, flow, totals in self._denials.take_records():
+            self._add(pod.vpc, pod, flow, totals)
+
+    async def _collect_from_services(self) -> None:
+        for vpc, records in self._node.registry.flow_reports.take_records().items():
+            self._pending[vpc].skipped += records.skipped
+            async for flow, totals in paced(records.flows.items()):
+                pod = None if flow.pod else self._pods.by_address.get((vpc, flow.source))
+                self._pending[vpc].add(flow.of_pod(pod.identity if pod else None), totals)
+
+    def _add(self, vpc: str, pod: RecentPod | None, flow: Flow, totals: Totals) -> None:
+        if flow.direction == "egress" and (found := self._node.view.vpcs.get(vpc)):
+            name = self._node.plane.name_grants.name_of(found.vpc_id, IPv4Address(flow.destination))
+            flow = flow._replace(name=name)
+        self._pending[vpc].add(flow.of_pod(pod.identity if pod else None), totals)
+
+    def _rule(self, record: flow_log_records.Record, pod: RecentPod | None) -> str:
+        view = self._node.view
+        if gateway := view[_GATEWAY_BY_ID].get(record.gateway):
+            return str(gateway.key)
+        subnet = view.subnet_by_vni.get(pod.subnet_id) if pod else None
+        return f"RouteTable {subnet.route_table}" if subnet and record.flow.reason in _BY_ROUTE_TABLE else ""

@@ -1,0 +1,62 @@
+"""The Pods of this node, including those that were deleted before their records were read."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from juneau.model.netpol.semantics import PolicyPod
+from juneau.model.pod_identity import PodIdentity
+from juneau.node.features.flow_log_modes import FlowLogModes
+from juneau.node.features.policies import Policies
+from juneau.node.node import Node
+from juneau.packetplane import Nic
+
+_KEPT_ROUNDS: Final = 3
+"""The records of services arrive late."""
+
+
+class RecentPod(NamedTuple):
+    identity: PodIdentity
+    vpc: str
+    address: str
+    subnet_id: int
+    selected_as: PolicyPod | None
+    """What NetworkPolicies saw of it."""
+
+
+class RecentPods:
+    def __init__(self, node: Node) -> None:
+        self.by_ifindex: dict[int, RecentPod] = {}
+        self.by_address: dict[tuple[str, str], RecentPod] = {}
+        """By Vpc and address: its latest owner."""
+        self._node = node
+        self._rounds_left: dict[int, int] = {}
+        """Of deleted Pods."""
+        node.feature(FlowLogModes).on_nic = self._update
+        for nic in node.view.all(Nic).values():
+            self._update(nic)
+
+    def expire(self) -> None:
+        """Call it after each round of reading."""
+        deleted = self.by_ifindex.keys() - self._node.identities.by_ifindex.keys()
+        self._rounds_left = {each: self._rounds_left.get(each, _KEPT_ROUNDS) - 1 for each in deleted}
+        for ifindex, left in self._rounds_left.items():
+            if not left:
+                self._forget(ifindex)
+
+    def _update(self, nic: Nic) -> None:
+        node = self._node
+        identity, vpc = (
+            node.identities.by_ifindex.get(nic.ifindex),
+            node.view.vpc_by_id.get(nic.tenant.vpc_id),
+        )
+        if identity and vpc:
+            self._forget(nic.ifindex)
+            selected_as = node.feature(Policies).rule_sets.guarded(nic.ifindex)
+            pod = RecentPod(identity, vpc.name, str(nic.ip), nic.tenant.subnet_id, selected_as)
+            self.by_ifindex[nic.ifindex] = self.by_address[pod.vpc, pod.address] = pod
+
+    def _forget(self, ifindex: int) -> None:
+        pod = self.by_ifindex.pop(ifindex, None)
+        if pod and self.by_address.get((pod.vpc, pod.address)) is pod:
+            del self.by_address[pod.vpc, pod.address]

@@ -1,0 +1,59 @@
+"""Removes and decodes the records of bpf/lib/flow_log.h."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import closing
+from socket import inet_ntoa
+from typing import Final, NamedTuple
+
+from juneau.model.flow_reports import Flow, Totals
+from juneau.model.ids import protocol_name
+from juneau.packetplane.bpf import abi, abi_flow_log
+from juneau.packetplane.bpf.maps import cut
+from juneau.packetplane.maps import pinned_map_readers
+from juneau.packetplane.types import PlaneSettings
+
+_BATCH_ENTRIES: Final = 512
+_REASONS: Final = {each.value: each.label for each in abi.PlaneCounter} | {0: ""}
+
+
+class Record(NamedTuple):
+    vpc_id: int
+    ifindex: int
+    gateway: int
+    """The table id of a NATGateway, or 0."""
+    flow: Flow
+    totals: Totals
+
+
+def take_records(settings: PlaneSettings) -> Iterator[Record]:
+    """Raises PlaneError or OSError."""
+    booted = time.time() - time.monotonic()
+    for key, value in _take(settings, abi.FLOW_LOG_MAP):
+        vpc_id, ifindex, gateway, src, dst, port, proto, reason = abi_flow_log.KEY.unpack(key)
+        first_ns, last_ns, *counts = abi_flow_log.RECORD.unpack(value)
+        flow = Flow(
+            "gateway" if gateway else "router",
+            "denied" if reason else "allowed",
+            inet_ntoa(src),
+            inet_ntoa(dst),
+            port=int.from_bytes(port, "big"),
+            protocol=protocol_name(proto),
+            reason=_REASONS.get(reason, str(reason)),  # a later release may have written it
+        )
+        totals = Totals(booted + first_ns / 1e9, booted + last_ns / 1e9, 0, *counts)
+        yield Record(vpc_id, ifindex, gateway, flow, totals)
+
+
+def renew_quotas(settings: PlaneSettings) -> dict[int, int]:
+    """Return the packets without a record since the last call, by VPC. Raises PlaneError or OSError."""
+    taken = _take(settings, abi.FLOW_LOG_QUOTA_MAP)
+    return {abi.from_u32(key): abi_flow_log.QUOTA.unpack(value)[-1] for key, value in taken}
+
+
+def _take(settings: PlaneSettings, spec: abi.MapSpec) -> Iterator[tuple[bytes, bytes]]:
+    with closing(pinned_map_readers.open_map(settings, spec)) as opened:
+        for keys, values in opened.batches(_BATCH_ENTRIES, delete=True):
+            yield from zip(cut(keys, spec.key_size), cut(values, spec.value_size), strict=True)

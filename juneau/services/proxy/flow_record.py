@@ -1,0 +1,26 @@
+"""What the flow log says about a request to the proxy."""
+
+from __future__ import annotations
+
+from ipaddress import IPv4Address
+from typing import Final
+
+from juneau.model.flow_reports import Flow
+from juneau.services.proxy.errors import Failure
+from juneau.services.proxy.message import Target
+
+_FORBIDDEN: Final = ".forbidden."
+_SETTING: Final = "spec.virtualServices.proxy"
+
+
+def allowed(client: str, target: Target, address: IPv4Address | None) -> Flow:
+    name, destination = (target.host, address) if isinstance(target.host, str) else ("", target.host)
+    return Flow("proxy", "allowed", client, str(destination or ""), name, target.port, "tcp", rule=_SETTING)
+
+
+def is_denial(failure: Failure) -> bool:
+    return _FORBIDDEN in failure.reason.event
+
+
+def denied(flow: Flow, failure: Failure) -> Flow:
+    return flow._replace(verdict="denied", reason=failure.reason.event.partition(_FORBIDDEN)[2])
