@@ -80,7 +80,7 @@ def measure(up: LabSettings, outside: str, destinations: int, rounds: int) -> No
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rounds", type=int, default=30)
+    parser.add_argument("--rounds", type=int, default=16)
     rounds = parser.parse_args().rounds
     with tempfile.NamedTemporaryFile("w", suffix=".yaml") as file:
         file.write("---\n".join(map(manifests, MODES)))
