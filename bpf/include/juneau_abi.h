@@ -298,7 +298,7 @@ struct affinity_value {
 	__u64 last_used_ns;
 };
 
-/* endpoint_flow_map, LRU: the flow entry of a connection from a client to a backend. The client's interface is part of
+/* endpoint_flow_map: the flow entry of a connection from a client to a backend. The client's interface is part of
  * the key, because other VPCs may use the same addresses.
  */
 struct endpoint_flow_key {
@@ -351,7 +351,7 @@ struct endpoint_flow {
 
 /* new_flow_map, per CPU: one struct endpoint_flow, in which a new flow is put together. */
 
-/* endpoint_reply_map, LRU: finds the flow of a reply. Its value is the flow's key. An entry whose flow no longer exists
+/* endpoint_reply_map: finds the flow of a reply. Its value is the flow's key. An entry whose flow no longer exists
  * is stale, and is replaced.
  */
 struct endpoint_reply_key {

@@ -69,19 +69,27 @@ static __always_inline __u32 dns_flag(__u8 proto, __be16 port)
 	return proto == IPPROTO_UDP && port == bpf_htons(DNS_PORT) ? FLOW_DNS : 0;
 }
 
-static __always_inline void add_flow(struct endpoint_flow_key *key, struct endpoint_flow *flow)
+/* Returns 0, and frees the flow's source port, if the kernel has no memory or another CPU has just added the flow. */
+static __always_inline int add_flow(struct endpoint_flow_key *key, struct endpoint_flow *flow)
 {
 	__u32 account = account_of(flow);
 	struct endpoint_load *load = endpoint_load_map.lookup(&account), first = {.flows = 1};
 
 	flow->state = dns_flag(key->proto, key->endpoint_port) | dns_flag(key->proto, flow->backend_port);
+	if (endpoint_flow_map.insert(key, flow)) {
+		struct endpoint_reply_key reply = {};
+
+		set_reply_key(&reply, barrier_ptr(flow), key->proto);
+		endpoint_reply_map.delete(&reply);
+		return 0;
+	}
 	if (load)
 		__sync_fetch_and_add(&load->flows, 1);
 	else
 		endpoint_load_map.update(&account, &first);
 	add_to_total(LOAD_ENDPOINT, 1);
-	endpoint_flow_map.update(key, flow);
 	count(FLOW_OPENED);
+	return 1;
 }
 
 static __always_inline void delete_flow(struct endpoint_flow_key *key, __u32 account)
@@ -97,8 +105,8 @@ static __always_inline void delete_flow(struct endpoint_flow_key *key, __u32 acc
 	count(FLOW_REMOVED);
 }
 
-/* Whether the flow still owns its source port. An entry of an LRU map can be evicted while its flow is idle, and
- * another flow can then take the port. */
+/* Whether the flow still owns its source port. The pinned map of an earlier release is an LRU, which can evict the
+ * entry of an idle flow. Another flow can then take the port. */
 static __always_inline int has_port(const struct endpoint_flow_key *key, const struct endpoint_flow *flow)
 {
 	struct endpoint_reply_key reply = {};

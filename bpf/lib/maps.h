@@ -11,8 +11,8 @@
 PINNED("array", __u32, struct plane_config, plane_config_map);
 PINNED("percpu_array", __u32, __u64, counter_map);
 PINNED("percpu_array", __u32, struct packet, packet_map);
-PINNED("hash", __u32, struct nic_value, nic_map);
-PINNED("hash", __u32, struct subnet_value, subnet_map);
+PINNED("hash", __u32, struct nic_value, nic_map, BPF_F_NO_PREALLOC);
+PINNED("hash", __u32, struct subnet_value, subnet_map, BPF_F_NO_PREALLOC);
 PINNED("hash", struct arp_key, struct arp_value, arp_table, BPF_F_NO_PREALLOC);
 PINNED("hash", struct fdb_key, struct fdb_value, fdb_map, BPF_F_NO_PREALLOC);
 PINNED("hash", __u32, struct node_value, node_map, BPF_F_NO_PREALLOC);
@@ -42,8 +42,8 @@ PINNED("hash", struct backend_key, struct backend_value, backend_map, BPF_F_NO_P
 PINNED("hash", __u32, __be32, balancer_map, BPF_F_NO_PREALLOC);
 PINNED("lpm_trie", struct source_range_key, __u32, source_range_map, BPF_F_NO_PREALLOC);
 PINNED("lru_hash", struct affinity_key, struct affinity_value, affinity_map);
-PINNED("lru_hash", struct endpoint_flow_key, struct endpoint_flow, endpoint_flow_map);
-PINNED("lru_hash", struct endpoint_reply_key, struct endpoint_flow_key, endpoint_reply_map);
+PINNED("hash", struct endpoint_flow_key, struct endpoint_flow, endpoint_flow_map, BPF_F_NO_PREALLOC);
+PINNED("hash", struct endpoint_reply_key, struct endpoint_flow_key, endpoint_reply_map, BPF_F_NO_PREALLOC);
 PINNED("percpu_array", __u32, struct endpoint_flow, new_flow_map);
 PINNED("hash", struct probe_key, struct pod_port, probe_map, BPF_F_NO_PREALLOC);
 PINNED("hash", struct pod_port, struct probe_key, probe_reply_map, BPF_F_NO_PREALLOC);

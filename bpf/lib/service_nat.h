@@ -124,7 +124,8 @@ static __always_inline int open_flow(const struct nic_value *nic, const struct s
 	if (!allocate_port(key, flow, is_local ? ENDPOINT_LOCAL_PORT : ENDPOINT_NODE_PORT,
 		       is_local ? ENDPOINT_LOCAL_PORTS : ENDPOINT_NODE_PORTS, now))
 		return DROP_NO_SOURCE_PORT;
-	add_flow(key, flow);
+	if (!add_flow(key, flow))
+		return endpoint_flow_map.lookup(key) ? 0 : DROP_TOO_MANY_FLOWS;
 	/* After the flow is added, or a sweep could treat it as ended. */
 	if (is_charged(barrier_ptr(nic), barrier_ptr(flow), barrier_ptr(config)))
 		charge_conntrack(key, barrier_ptr(flow));

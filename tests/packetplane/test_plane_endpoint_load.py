@@ -74,7 +74,6 @@ def datagrams(wire: Wire, ports: Iterable[int]) -> Iterator[bytes]:
 def test_idle_connections_of_others_survive_a_flood(
     scene: Tenants, flood: Callable[[Wire, range], Iterator[bytes]]
 ) -> None:
-    """When the map of connections is full, the kernel evicts the least recently used."""
     with running(scene.victim.pod, HOLD) as process:
         assert process.stdout is not None
         assert process.stdout.readline().strip() == "open"

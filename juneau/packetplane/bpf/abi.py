@@ -667,7 +667,7 @@ AFFINITY_MAP: Final = MapSpec("affinity_map", 16, 16, 65_536)
 ENDPOINT_FLOW_MAP: Final = MapSpec(
     "endpoint_flow_map", _ENDPOINT_FLOW_KEY.size, _ENDPOINT_FLOW.size, ENDPOINT_FLOWS
 )
-"""VPCs share it by the rule in flow_table_quota.h. 75 MB together with `endpoint_reply_map`."""
+"""VPCs share it by the rule in flow_table_quota.h. Not preallocated, unless an earlier release made it."""
 ENDPOINT_REPLY_MAP: Final = MapSpec(
     "endpoint_reply_map", _ENDPOINT_FLOW_KEY.size, _ENDPOINT_FLOW_KEY.size, ENDPOINT_FLOW_MAP.max_entries
 )

@@ -14,7 +14,7 @@ from juneau.libc import checked, libc
 from juneau.packetplane import private_directories
 from juneau.packetplane.bpf import abi, maps
 from juneau.packetplane.bpf.maps import MapInfo
-from juneau.packetplane.bpf.migration import MapMigration
+from juneau.packetplane.bpf.migration import MapMigration, is_usable
 from juneau.packetplane.types import PlaneError
 
 log = logging.getLogger(__name__)
@@ -85,7 +85,7 @@ def open_maps(
                 if pin_path and os.path.exists(path := f"{pin_path}/{name}"):
                     old[name] = maps.open_pin(path)
                     closing.callback(os.close, old[name])
-                if name not in old or maps.map_info(old[name]) != info:
+                if name not in old or not is_usable(maps.map_info(old[name]), info):
                     new[name] = maps.create_map(name, info)
                     closing.callback(os.close, new[name])
         yield old | new

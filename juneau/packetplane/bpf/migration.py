@@ -12,11 +12,24 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from juneau.packetplane.bpf.abi import MapSpec
-from juneau.packetplane.bpf.maps import BpfMap, cut, map_info, possible_cpus
+from juneau.packetplane.bpf.maps import BpfMap, MapInfo, cut, map_info, possible_cpus
 
 log = logging.getLogger(__name__)
 
 _PER_CPU: Final = (5, 6, 10)  # enum bpf_map_type: hash, array, LRU hash
+_HASH, _LRU_HASH = 1, 9
+_NO_PREALLOC: Final = 1
+
+
+def is_usable(pinned: MapInfo, wanted: MapInfo) -> bool:
+    """Return whether programs can use a pinned map as it is.
+
+    A preallocated hash map only takes more memory. That is not worth a copy, during which new flows can be
+    reset.
+    """
+    if pinned.map_type in (_HASH, _LRU_HASH) and not pinned.map_flags:
+        return wanted in (pinned, pinned._replace(map_type=_HASH, map_flags=_NO_PREALLOC))
+    return pinned == wanted
 
 
 class MapMigration:

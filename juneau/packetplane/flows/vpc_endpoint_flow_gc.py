@@ -126,6 +126,8 @@ class _Totals(NamedTuple):
 class _Evictions:
     """Estimates how many flows the full map has evicted: they were opened, and neither removed nor found.
 
+    Only the pinned map of an earlier release evicts, because it is an LRU.
+
     Flows are added and removed during a pass, so the number of missing flows has a lower and an upper bound.
     """
 

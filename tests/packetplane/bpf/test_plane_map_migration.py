@@ -17,7 +17,7 @@ from juneau.packetplane import (
     PlaneError,
 )
 from juneau.packetplane.bpf import abi, bpffs
-from juneau.packetplane.bpf.maps import BpfMap, MapInfo, possible_cpus
+from juneau.packetplane.bpf.maps import BpfMap, MapInfo, map_info, possible_cpus
 
 pytestmark = pytest.mark.root
 
@@ -86,6 +86,18 @@ def test_a_rollback_leaves_out_keys_that_use_new_fields(pins: str, caplog: pytes
     with take_over(pins, SHORT) as old:
         assert old.items() == {b"key1": b"value--1"}
     assert "1 entries are left out" in caplog.text
+
+
+@pytest.mark.parametrize("map_type", [1, 9], ids=["hash", "lru"])
+def test_a_preallocated_map_is_kept_and_a_rollback_copies_into_one(pins: str, map_type: int) -> None:
+    earlier = SHORT._replace(map_type=map_type, max_entries=4_096)
+    current = earlier._replace(map_type=1, map_flags=1)
+    with take_over(pins, current) as first:
+        first.set(b"key1", b"value--1")
+    with take_over(pins, earlier) as old, take_over(pins, current) as kept:
+        assert map_info(kept.fd) == earlier
+        old.set(b"key2", b"value--2")
+        assert kept.items() == {b"key1": b"value--1", b"key2": b"value--2"}
 
 
 def test_each_cpu_keeps_its_value(pins: str) -> None:

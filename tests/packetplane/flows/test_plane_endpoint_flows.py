@@ -25,7 +25,7 @@ from juneau.packetplane import (
     EndpointFlow,
 )
 from juneau.packetplane.bpf import abi, prog_load
-from juneau.packetplane.bpf.maps import BpfMap
+from juneau.packetplane.bpf.maps import BpfMap, MapInfo, create_map
 from juneau.packetplane.flows import expired_flow_gc
 from juneau.packetplane.maps import pinned_map_readers
 
@@ -107,12 +107,19 @@ class Scene:
 
 
 @pytest.fixture(scope="module")
-def made() -> Iterator[Scene]:
+def made(request: pytest.FixtureRequest) -> Iterator[Scene]:
+    """With the parameter "lru", the flow maps are those of an earlier release."""
+
+    def create_lru(name: str, info: MapInfo) -> int:
+        return create_map(name, info._replace(map_type=9, map_flags=0) if name in small else info)
+
     sizes = abi.map_sizes
     small = dict.fromkeys((abi.ENDPOINT_FLOW_MAP.name, abi.ENDPOINT_REPLY_MAP.name), CAPACITY)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(abi, "map_sizes", lambda flow_entries: sizes(flow_entries) | small)
         patch.setattr("juneau.packetplane.plane.VPC_SHARE", 4)  # a single VPC can fill the map
+        if getattr(request, "param", "") == "lru":
+            patch.setattr("juneau.packetplane.bpf.maps.create_map", create_lru)
         with world() as found:
             guest = found.subnet(GUEST, "10.80.0.1/24")
             provider = found.subnet(PROVIDER, "10.80.0.1/24", nat_source=NAT_SOURCE)
@@ -276,6 +283,17 @@ def test_flows_of_a_deleted_pod_are_removed(scene: Scene) -> None:
         assert scene.ports() == {20_000}
 
 
+def test_a_flow_that_the_kernel_cannot_add_holds_neither_a_port_nor_quota(scene: Scene) -> None:
+    for number in range(CAPACITY - 5):
+        scene.flows.set(number.to_bytes(abi.ENDPOINT_FLOW_MAP.key_size), scene.flows.zero())
+    before = scene.world.counts().get("too_many_flows", 0)
+    scene.send(20_000, 20_020)
+    assert scene.world.counts()["too_many_flows"] == before + 15
+    assert len(scene.replies.items()) == 5
+    assert scene.loads.get(abi.u32(GUEST.vpc_id)) == abi.u32(5)
+
+
+@pytest.mark.parametrize("made", ["lru"], indirect=True)
 def test_flows_that_a_full_map_has_evicted_are_counted(scene: Scene) -> None:
     counters = scene.world.plane.counters
     scene.upkeep()
