@@ -139,6 +139,7 @@ enum route_type {
 	ROUTE_VPC = 7, /* only in transit_map: to the Subnets of a VPC */
 	ROUTE_GATEWAY = 8, /* egress from the cluster, through a NATGateway */
 	ROUTE_BALANCER = 9, /* only in balancer_route_map: to a node port of the VPC, which is the target */
+	ROUTE_BY_NAME = 10, /* only in gateway_map: allowed with a name grant */
 };
 
 struct route_value {
@@ -332,7 +333,7 @@ struct endpoint_flow {
 	__u32 backend_vpc_id;
 	__u32 backend_subnet_id;
 	__u32 backend_ifindex;
-	__be32 cluster_ip;
+	__be32 cluster_ip; /* with `gateway`: no address, but the id of the pattern that allowed the flow, or 0 */
 	__be32 backend_ip;
 	__be32 nat_ip; /* what the backend sees as the source */
 	__be16 backend_port;
@@ -753,6 +754,8 @@ enum plane_counter {
 	DROP_CONNTRACK_QUOTA = 55,
 	PASS_DNS_CACHED = 56,
 	PASS_DNS_STALE = 57,
+	DROP_GATEWAY_DOMAIN = 58,
+	DROP_GATEWAY_EXPIRED = 59,
 	FLOW_NOT_LOGGED = 62, /* above a VPC's quota in flow_log_map */
 	PLANE_COUNTERS = 64, /* array size, with spare slots for new counters: a pinned map cannot grow */
 };

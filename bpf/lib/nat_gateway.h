@@ -7,7 +7,7 @@
  *
  * gateway_map holds tables of destinations, in which ROUTE_GATEWAY means allowed. A destination must be allowed in the
  * table of its gateway, and in GATEWAY_NEVER. A destination without an entry is denied, so a table that is not written
- * yet fails closed.
+ * yet fails closed. A gateway with allowedDomains has ROUTE_BY_NAME instead, which also needs a grant: name_grants.h.
  */
 #ifndef JUNEAU_NAT_GATEWAY_H
 #define JUNEAU_NAT_GATEWAY_H
@@ -24,15 +24,36 @@ static __always_inline int check_in_table(__u32 table_id, __be32 dst, int closed
 
 	if (!found)
 		return DROP_GATEWAY_NOT_READY;
+	if (found->type == ROUTE_BY_NAME)
+		return DROP_GATEWAY_DOMAIN;
 	return found->type == ROUTE_GATEWAY ? 0 : closed;
 }
 
-/* Returns 0 if the gateway allows `dst`, or else the drop reason. */
+/* Returns 0 if the gateway allows `dst`, or else the drop reason. A name can override only DROP_GATEWAY_DOMAIN. */
 static __always_inline int check_destination(__u32 gateway, __be32 dst)
 {
 	int problem = check_in_table(GATEWAY_NEVER, dst, DROP_GATEWAY_FORBIDDEN);
 
 	return problem ? problem : check_in_table(gateway, dst, DROP_GATEWAY_PRIVATE);
+}
+
+/* As `gateway_rule_id` in juneau/model/name_grants.py. An echo request has the port 0, which no rule has. */
+static __always_inline __u64 gateway_rule(__u32 gateway, __be16 port)
+{
+	return (__u64)gateway << 16 | bpf_ntohs(port);
+}
+
+/* Returns 0 if a grant allows the new flow, which then gets its pattern, or else the drop reason. */
+static __always_inline int check_grant(struct endpoint_flow *flow, __u64 rule, __be32 dst)
+{
+	struct name_grant *grant = find_grant(flow->vpc_id, rule, dst);
+
+	if (!grant || !lists_pattern(rule, grant->pattern))
+		return DROP_GATEWAY_DOMAIN;
+	if (grant->until_ns <= flow->first_seen_ns)
+		return DROP_GATEWAY_EXPIRED;
+	flow->cluster_ip = grant->pattern;
+	return 0;
 }
 
 /* Send a new flow through a gateway. Returns 0, REFUSED, or the drop reason. */
@@ -43,6 +64,9 @@ static __always_inline int target_gateway(const struct packet *packet, struct en
 	__u32 link = config->host_ifindex;
 	struct nic_value *host;
 
+	flow->gateway = gateway;
+	if (problem == DROP_GATEWAY_DOMAIN)
+		problem = check_grant(flow, gateway_rule(gateway, packet->dst_port), packet->dst);
 	if (problem)
 		return problem;
 	/* Only ports distinguish the flows of different Pods. An echo request has its identifier; an echo reply opens no
@@ -57,7 +81,6 @@ static __always_inline int target_gateway(const struct packet *packet, struct en
 	host = nic_map.lookup(&link);
 	if (!host)
 		return DROP_GATEWAY_NOT_READY;
-	flow->gateway = gateway;
 	flow->backend_vpc_id = JUNEAU_DEFAULT_VPC;
 	flow->backend_subnet_id = host->subnet_id;
 	flow->backend_ip = packet->dst;
@@ -69,7 +92,14 @@ static __always_inline int target_gateway(const struct packet *packet, struct en
 /* Whether the client still has an egress route to the flow's server, possibly through another gateway. */
 static __always_inline int has_egress_route(struct endpoint_flow *flow, const struct route_value *route)
 {
-	if (route->type != ROUTE_GATEWAY || check_destination(route->target, flow->backend_ip))
+	int problem;
+
+	if (route->type != ROUTE_GATEWAY)
+		return 0;
+	problem = check_destination(route->target, flow->backend_ip);
+	if (problem == DROP_GATEWAY_DOMAIN)
+		problem = !lists_pattern(gateway_rule(route->target, flow->backend_port), flow->cluster_ip);
+	if (problem)
 		return 0;
 	flow->gateway = route->target;
 	return 1;

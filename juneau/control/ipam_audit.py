@@ -26,6 +26,7 @@ from juneau.control.api.resources import (
     Vpc,
     VpcEndpoint,
 )
+from juneau.control.api.resources.nat_gateway import ROLLBACK_GUARD
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 
 _LISTED: Final = 5
@@ -90,7 +91,7 @@ def _claims(objects: Objects) -> Iterator[str]:
     for claim in objects.all(AllocationClaim):
         reference = claim.spec.resource_ref
         owner = objects.at(Key(reference.kind, reference.name, reference.namespace))
-        if owner is None or not claim.is_owned_by(owner):
+        if owner is None or not (claim.is_owned_by(owner) or claim.spec.attribute == ROLLBACK_GUARD):
             yield f"{claim} has no owner: {reference} {'is another one' if owner else 'does not exist'}"
         leases = [lease for lease in objects.owned(claim.metadata.uid) if isinstance(lease, AllocationLease)]
         if claim.status.value and not any(lease.spec.value == claim.status.value for lease in leases):
@@ -119,7 +120,7 @@ def _statuses(objects: Objects, uses: list[_Use]) -> Iterator[str]:
     claims = {
         (str(claim.spec.resource_ref), claim.spec.attribute): claim
         for claim in objects.all(AllocationClaim)
-        if claim.status.value
+        if claim.status.value and claim.spec.attribute != ROLLBACK_GUARD
     }
     for use in uses:
         claim = claims.pop((str(use.user), use.field), None)
@@ -143,6 +144,7 @@ def _uses(objects: Objects) -> Iterator[_Use]:
         yield _Use(table, "status.tableID", str(table.status.table_id), "tableID")
     for gateway in objects.all(NATGateway):
         yield _Use(gateway, "status.tableID", str(gateway.status.table_id), "tableID")
+        yield _Use(gateway, "status.domainTableID", str(gateway.status.domain_table_id), "tableID")
     for transit in objects.all(TransitGatewayRouteTable):
         yield _Use(transit, "status.tableID", str(transit.status.table_id), "tableID of TransitGateways")
     for endpoint in objects.all(VpcEndpoint):

@@ -37,6 +37,17 @@ def parse_port(text: str) -> int:
     return int(text)
 
 
+def parse_with_ports(text: str) -> tuple[str, tuple[int, ...]]:
+    """Parse `PATTERN[:PORT]`. Raises ValueError."""
+    pattern, colon, port = text.partition(":")
+    try:
+        return parse_pattern(pattern), (parse_port(port),) if colon else WEB_PORTS
+    except ValueError:
+        raise ValueError(
+            f"{text!r}: allowed example.com, *.example.com or *, in ASCII, each also with :PORT"
+        ) from None
+
+
 def patterns_matching(name: str) -> Iterator[str]:
     """Yield every pattern that matches a name, the most specific first."""
     yield name

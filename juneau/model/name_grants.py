@@ -46,6 +46,10 @@ def gateway_rule_id(table_id: int, port: int) -> int:
     return table_id << 16 | port
 
 
+def gateway_port(rule_id: int) -> int:
+    return rule_id & 0xFFFF
+
+
 def policy_rule_id(identity: str) -> int:
     return 1 << 63 | _hash(identity, 8)
 

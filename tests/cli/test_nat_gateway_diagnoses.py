@@ -40,3 +40,11 @@ def test_a_default_route_does_not_hide_the_right_advice():
         assert "VpcPeering" in said(cluster, "default/web:80")
         assert "spec.apiServer: true in Vpc blue" in said(cluster, "10.96.0.1:443")
         assert "because it is a node's" in said(cluster, f"{NODES['two']}:10250")
+
+
+def test_both_lists_of_names_are_explained():
+    with world(*BLUE, API, ours("NATGateway", "out", vpc="blue", allowedDomains=["a.org"]), TABLE) as cluster:
+        cluster.apply(ours("Vpc", "blue", virtualServices={"dns": {"allow": []}}))
+        assert "add it to allow in spec.virtualServices.dns of Vpc blue" in said(cluster, "b.org:443")
+        assert "connect by a listed name" in said(cluster, "11.0.0.10:443")
+        assert "only by spec.allowedDomains (1)" in cluster.run("describe vpc blue").facts["nat gateway"][0]

@@ -78,6 +78,15 @@ spec:
                     rule: isCIDR(self) && cidr(self).ip().family() == 4 && string(cidr(self).masked()) == self
                 maxItems: 64
                 type: array
+              allowedDomains:
+                description: 'If set, Pods reach only the addresses that the node''s nameservers have given out
+                  for these names: example.com, *.example.com or *, each also with :PORT. Without a port: 80 and
+                  443. An empty list allows nothing. A private address must also be in allowedPrivateCIDRs.'
+                items:
+                  maxLength: 262
+                  type: string
+                maxItems: 1000
+                type: array
             required:
             - vpc
             type: object
@@ -133,6 +142,12 @@ spec:
                 x-kubernetes-list-type: map
               tableID:
                 description: 'The id of its destination table in the data path; 0: not allocated yet.'
+                maximum: 4294967295
+                minimum: 0
+                type: integer
+              domainTableID:
+                description: Replaces tableID if the gateway has allowedDomains, so that nodes of earlier releases
+                  fail closed.
                 maximum: 4294967295
                 minimum: 0
                 type: integer

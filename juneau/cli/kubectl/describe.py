@@ -248,7 +248,9 @@ def _vpc(cluster: Cluster, vpc: Vpc) -> Iterator[Fact]:
         yield "attachment", f"{attachment.name}, to TransitGateway {attachment.spec.transit_gateway}"
     for gateway in objects.referring(res.NATGateway, vpc):
         private = "".join(f", {cidr}" for cidr in gateway.spec.allowed_private_cidrs)
-        yield "nat gateway", f"{gateway.name}, to public addresses{private}"
+        domains = gateway.spec.allowed_domains
+        only = "" if domains is None else f", only by spec.allowedDomains ({len(domains)})"
+        yield "nat gateway", f"{gateway.name}, to public addresses{private}{only}"
     for zone in objects.referring(res.DNSZone, vpc):
         yield "dns zone", f"{zone.name}, {zone.spec.domain}"
 

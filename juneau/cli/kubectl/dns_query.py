@@ -100,7 +100,7 @@ def why_not(cluster: Cluster, pod: Pod, answer: DnsResult) -> list[Finding]:
         return found
     similar = cluster.get(res.Service, name.partition(".")[0], pod.namespace)
     hint = f"; for {similar}, write {similar.name}" if similar else ""
-    if answer.rcode == "NXDOMAIN":
+    if answer.rcode == "NXDOMAIN" and answer.origin.kind != OriginKind.NOT_ALLOWED:
         return [Finding(f"{name} does not exist (source: {answer.source})", f"check its spelling{hint}")]
     cause = f"{name}: {answer.source.removeprefix('none: ')}"
     return [Finding(cause, (_about_servers(cluster, pod, answer.origin) + hint).removeprefix("; "))]
@@ -110,6 +110,8 @@ def _about_servers(cluster: Cluster, pod: Pod, origin: DnsOrigin) -> str:
     settings = f"spec.virtualServices.dns of Vpc {cluster.vpc_of(pod)} or Subnet {pod.subnet}"
     if origin.kind == OriginKind.TOO_MANY_QUERIES:
         return f"kubectl juneau dns cache --node {pod.spec.node_name} shows whether a server does not reply"
+    if origin.kind == OriginKind.NOT_ALLOWED:
+        return f"add it to allow in {settings}"
     if origin.kind == OriginKind.NO_UPSTREAM:
         return f"name servers in {settings}"
     if origin.kind == OriginKind.UPSTREAM:

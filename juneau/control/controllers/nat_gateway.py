@@ -4,21 +4,28 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import takewhile
+from typing import Final
 
 from juneau.control.api import generated_names
 from juneau.control.api.admission import nat_gateways
 from juneau.control.api.resources import (
     AUTOMATIC,
+    AllocationClaim,
     Condition,
     Key,
     NATGateway,
+    ObjectMeta,
     Resource,
     RouteTable,
     Subnet,
     Via,
     Vpc,
 )
+from juneau.control.api.resources.nat_gateway import ROLLBACK_GUARD
 from juneau.control.controllers.base import Controller, claimed_id, condition, pending, ready
+
+_TABLE_ID, _DOMAIN_TABLE_ID = "status.tableID", "status.domainTableID"
+_LOST: Final = "a rollback has removed spec.allowedDomains: set it again, or recreate the gateway without it"
 
 
 class NATGatewayController(Controller[NATGateway]):
@@ -30,9 +37,28 @@ class NATGatewayController(Controller[NATGateway]):
                 yield from self.objects.referring(NATGateway, changed)
             case RouteTable() | Subnet():
                 yield from self.objects.referring(NATGateway, Key("Vpc", changed.spec.vpc))
+            case AllocationClaim() if changed.spec.attribute == ROLLBACK_GUARD:
+                yield Key("NATGateway", changed.spec.resource_ref.name)
 
     async def reconcile(self, gateway: NATGateway) -> None:
-        claim = await self.claim(gateway, generated_names.ROUTE_TABLE_IDS, "status.tableID")
+        guard = self.objects.get(AllocationClaim, _guard_name(gateway))
+        if gateway.spec.allowed_domains is not None:
+            claim = await self._allocate(gateway, _DOMAIN_TABLE_ID)
+            if claim is not None and claimed_id(claim):
+                spec = claim.spec.model_copy(update={"attribute": ROLLBACK_GUARD})
+                await self.own(
+                    claim, AllocationClaim(metadata=ObjectMeta(name=_guard_name(gateway)), spec=spec)
+                )
+        elif guard is None or guard.spec.attribute != ROLLBACK_GUARD:
+            await self._allocate(gateway, _TABLE_ID)
+        elif gateway.status.domain_table_id or guard.spec.resource_ref.uid != gateway.metadata.uid:
+            await self.disown(guard)
+        else:  # an earlier CRD has pruned both fields; a user would have removed only that of the spec
+            await self.report(gateway, ready(False, "DomainsLost", _LOST), self._routed(gateway))
+
+    async def _allocate(self, gateway: NATGateway, attribute: str) -> AllocationClaim | None:
+        """Give the gateway an id in one of its two fields, and report its conditions."""
+        claim = await self.claim(gateway, generated_names.ROUTE_TABLE_IDS, attribute)
         table_id = claimed_id(claim)
         refusals = nat_gateways.gateway(self.objects, gateway, None, self.installation)
         state = (
@@ -40,7 +66,10 @@ class NATGatewayController(Controller[NATGateway]):
             or self.refusal(gateway, "NotAllowed", refusals)
             or (ready(True, "ReconcileSucceeded") if table_id else ready(False, "NotReady", pending(claim)))
         )
-        await self.report(gateway, state, self._routed(gateway), table_id=table_id)
+        plain, by_name = (table_id, 0) if attribute == _TABLE_ID else (0, table_id)
+        await self.report(gateway, state, self._routed(gateway), table_id=plain, domain_table_id=by_name)
+        await self.release(gateway, claim)
+        return claim
 
     def _routed(self, gateway: NATGateway) -> Condition:
         tables = (
@@ -54,6 +83,10 @@ class NATGatewayController(Controller[NATGateway]):
         named = min(filter(None, (each.spec.route_table for each in subnets)), default=gateway.spec.vpc)
         hint = f"add {route} to spec.routes of RouteTable {named}"
         return condition("Routed", False, "NoRoute", f"no route points to it: {hint}")
+
+
+def _guard_name(gateway: NATGateway) -> str:
+    return generated_names.claim(generated_names.ROUTE_TABLE_IDS, gateway.key, _TABLE_ID)
 
 
 def _written_routes(table: RouteTable) -> Iterator[Via]:

@@ -12,12 +12,14 @@ from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import Key
 from juneau.model import egress_destinations
 from juneau.model.cluster import ClusterView, EndpointSlice, Route, RouteTable, Service, Subnet, Vpc
+from juneau.model.domain_patterns import parse_with_ports
 from juneau.model.egress_destinations import AddressOwner
 from juneau.model.index import Groups, Index, Named
+from juneau.model.name_grants import GatewayNames, NameRule, gateway_rule_id
 from juneau.node import change_impact
 from juneau.node.features import nat_flow_metrics
 from juneau.node.features.base import Feature, FeatureContext, Kind
-from juneau.node.features.causes import BY_SERVICE, WRONG_MAPS, Cause, Reason
+from juneau.node.features.causes import BY_SERVICE, WRONG_MAPS, Cause, Reason, domains
 from juneau.node.features.causes.routes import blackhole
 from juneau.node.features.causes.services import denied
 from juneau.node.features.causes.traced_packet import Stage, Step, TracedPacket
@@ -39,6 +41,8 @@ class Gateway:
     table_id: int
     private: tuple[IPv4Network, ...] = ()
     """The private CIDRs that it allows."""
+    by_name: bool = False
+    """It allows only the addresses of its `GatewayNames`."""
 
     @property
     def key(self) -> Key:
@@ -51,10 +55,30 @@ _BY_VPC: Final = Groups(Gateway, lambda gateway: gateway.vpc)
 
 def _gateway(gateway: res.NATGateway, _: Objects, view: ClusterView) -> Gateway | None:
     """A CIDR that the operator forbids is blocked here at once, before the controller has rejected it."""
-    if gateway.is_deleted or not gateway.status.table_id:
+    if not (table_id := _table_id(gateway)):
         return None
     private = tuple(filter(view.tenancy.allows_range, gateway.spec.allowed_private_cidrs))
-    return Gateway(gateway.name, gateway.spec.vpc, gateway.status.table_id, private)
+    return Gateway(
+        gateway.name, gateway.spec.vpc, table_id, private, gateway.spec.allowed_domains is not None
+    )
+
+
+def _names(gateway: res.NATGateway, *_: object) -> GatewayNames | None:
+    if gateway.spec.allowed_domains is None or not (table_id := _table_id(gateway)):
+        return None
+    by_port: dict[int, list[str]] = {}
+    for pattern, ports in map(parse_with_ports, gateway.spec.allowed_domains):
+        for port in ports:
+            by_port.setdefault(port, []).append(pattern)
+    rules = (NameRule(gateway_rule_id(table_id, port), tuple(each)) for port, each in by_port.items())
+    return GatewayNames(gateway.name, gateway.spec.vpc, tuple(rules))
+
+
+def _table_id(gateway: res.NATGateway) -> int:
+    """0: the gateway is closed, also from a change between its two modes until the controller has seen it."""
+    if gateway.is_deleted:
+        return 0
+    return gateway.status.table_id if gateway.spec.allowed_domains is None else gateway.status.domain_table_id
 
 
 class Gateways(Feature[int]):
@@ -63,7 +87,7 @@ class Gateways(Feature[int]):
     `NodeAddresses` writes the entries of GATEWAY_NEVER for the nodes' addresses.
     """
 
-    kinds = (Kind(res.NATGateway, Gateway, _gateway),)
+    kinds = (Kind(res.NATGateway, GatewayNames, _names), Kind(res.NATGateway, Gateway, _gateway))
     triggers = (Gateway, Vpc, Subnet, RouteTable, Service, EndpointSlice)
     via = ("natGateway",)
 
@@ -94,7 +118,10 @@ class Gateways(Feature[int]):
         closed = [
             cidr for cidr in egress_destinations.PRIVATE if not any(map(cidr.subnet_of, gateway.private))
         ]
-        return MapEntry(abi.GATEWAY_STATS_MAP, abi.u32(key), COUNTERS), *_table(key, gateway.private, closed)
+        table = _table(
+            key, gateway.private, closed, RouteType.BY_NAME if gateway.by_name else RouteType.GATEWAY
+        )
+        return MapEntry(abi.GATEWAY_STATS_MAP, abi.u32(key), COUNTERS), *table
 
     def route(self, cluster: Lookup, vpc: Vpc, route: Route) -> RouteEntry | None:
         gateway = cluster.find(Gateway, route.target)
@@ -119,9 +146,12 @@ class Gateways(Feature[int]):
 
     def path(self, packet: TracedPacket) -> Iterator[Step]:
         if gateway := _on_route(packet):
-            yield Step(
-                Stage.GATEWAY, f"{gateway.key}: from the address of node {packet.view.node}", gateway.key
-            )
+            text = f"{gateway.key}: from the address of node {packet.view.node}"
+            name = self._resolved_name(packet) if gateway.by_name else ""
+            yield Step(Stage.GATEWAY, f"{text}, to {name}" if name else text, gateway.key)
+
+    def _resolved_name(self, packet: TracedPacket) -> str:
+        return self.plane.name_grants.name_of(packet.view.vpcs[packet.pod.vpc].vpc_id, packet.probe.dst)
 
     def cause(self, packet: TracedPacket) -> Cause | None:
         gateway, address = _on_route(packet), packet.probe.dst
@@ -135,6 +165,11 @@ class Gateways(Feature[int]):
                 return _forbidden(packet)
             case PlaneCounter.DROP_GATEWAY_PRIVATE:
                 return _private(packet, gateway)
+            case PlaneCounter.DROP_GATEWAY_DOMAIN | PlaneCounter.DROP_GATEWAY_EXPIRED:
+                listed = packet.view.all(GatewayNames).get(gateway.name)
+                return (
+                    domains.of_address(packet, listed, self._resolved_name(packet)) if listed else WRONG_MAPS
+                )
             case PlaneCounter.DROP_GATEWAY_NOT_READY if not egress_destinations.is_known(packet.view):
                 text = "the node has not synced the cluster's addresses, so NATGateway egress fails closed"
                 return Cause(text, "it needs Service default/kubernetes, and a ready Subnet default")
@@ -143,14 +178,19 @@ class Gateways(Feature[int]):
         return None
 
 
-def _table(table_id: int, opened: Iterable[IPv4Network], closed: Iterable[IPv4Network]) -> Iterator[MapEntry]:
+def _table(
+    table_id: int,
+    opened: Iterable[IPv4Network],
+    closed: Iterable[IPv4Network],
+    allowed: RouteType = RouteType.GATEWAY,
+) -> Iterator[MapEntry]:
     """The default route is written last, so a half-written table fails closed."""
     routes = [
-        *(RouteEntry(cidr, RouteType.GATEWAY) for cidr in opened),
+        *(RouteEntry(cidr, allowed) for cidr in opened),
         *(RouteEntry(cidr, RouteType.BLACKHOLE) for cidr in closed),
     ]
     if all(route.dst != _EVERYWHERE for route in routes):
-        routes.append(RouteEntry(_EVERYWHERE, RouteType.GATEWAY))
+        routes.append(RouteEntry(_EVERYWHERE, allowed))
     return map_entries.of_routes(abi.GATEWAY_MAP, table_id, routes)
 
 

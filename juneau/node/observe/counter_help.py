@@ -75,6 +75,8 @@ bpf.policy_ingress     drop: NetworkPolicies isolate the receiver, and none allo
 bpf.policy_egress      drop: NetworkPolicies isolate the sender, and none allows the packet
 bpf.gateway_forbidden  drop: NATGateway egress to nodes, the API server, ordinary Pods, Services or metadata
 bpf.gateway_private    drop: a private address that the NATGateway does not list in spec.allowedPrivateCIDRs
+bpf.gateway_domain     drop: no DNS answer for the NATGateway's spec.allowedDomains opened address and port
+bpf.gateway_expired    drop: the DNS answer that opened the address has expired; the client must ask again
 bpf.gateway_protocol   drop: a NATGateway carries only TCP, UDP and ping
 bpf.gateway_not_ready  drop: the node has not synced the cluster's addresses or the NATGateway yet
 nft.gateway_to_node    drop: from a NATGateway to an address of the node itself

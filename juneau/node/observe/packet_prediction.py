@@ -79,7 +79,7 @@ def trace(node: Node, source: str, target: str, vpc: str = "", *, view_age_s: fl
     try:
         address = IPv4Address(to.host)
     except AddressValueError:
-        found = _resolve(view, pod, to.host)
+        found = _resolve(view, pod, to.host, to.port)
         if isinstance(found, Cause):
             return answer | _result("unknown name", found)
         address = found
@@ -186,11 +186,11 @@ def _not_carried(view: ClusterView, address: IPv4Address) -> Cause:
     return Cause(text, f"if the target is in a Vpc, {BY_SERVICE}" if address in view.vpc_addresses else "")
 
 
-def _resolve(view: ClusterView, pod: Pod, name: str) -> IPv4Address | Cause:
+def _resolve(view: ClusterView, pod: Pod, name: str, port: int) -> IPv4Address | Cause:
     if pod.vpc == DEFAULT_VPC and view.service_cidr is None:
         raise Untraceable(f"{name}: only the cluster DNS resolves this name (give its address)")
     try:
-        return NameResolver(view, pod).resolve(name)
+        return NameResolver(view, pod, port).resolve(name)
     except ValueError as error:
         raise Untraceable(f"{name}: {error}") from None
 

@@ -114,6 +114,8 @@ class PlaneCounter(IntEnum):
     DROP_CONNTRACK_QUOTA = 55
     PASS_DNS_CACHED = 56
     PASS_DNS_STALE = 57
+    DROP_GATEWAY_DOMAIN = 58
+    DROP_GATEWAY_EXPIRED = 59
     FLOW_NOT_LOGGED = 62
 
     @property
@@ -281,6 +283,7 @@ class RouteType(IntEnum):
     VPC = 7
     GATEWAY = 8
     BALANCER = 9
+    BY_NAME = 10
 
 
 class BalancerRouteKey(NamedTuple):

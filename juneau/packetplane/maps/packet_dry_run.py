@@ -185,7 +185,7 @@ class Predictor:
         return Prediction(
             counter,
             is_refused=counter is PlaneCounter.PASS_TO_SERVICE and not is_served,
-            cluster_ip=_address(flow.cluster_ip),
+            cluster_ip=None if flow.gateway else _address(flow.cluster_ip),
             backend=_address(flow.backend_ip) if counter.is_drop else None,
             verdicts=tuple(_verdict(raw) for at in (1, 0) if (raw := self._take(abi.POLICY_VERDICT_MAP, at))),
         )

@@ -131,7 +131,7 @@ def endpoint_flow(key: abi.EndpointFlowKey, value: abi.EndpointFlowValue, now: i
         endpoint=IPv4Address(key.endpoint_ip),
         endpoint_port=key.endpoint_port,
         proto=key.proto,
-        cluster_ip=IPv4Address(value.cluster_ip),
+        cluster_ip=IPv4Address(0 if value.gateway else value.cluster_ip),
         backend_vpc_id=value.backend_vpc_id,
         backend=IPv4Address(value.backend_ip),
         backend_port=value.backend_port,

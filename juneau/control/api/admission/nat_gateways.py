@@ -9,7 +9,7 @@ from typing import Final
 from juneau.control.api.admission.refusal import Refusal
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.installation import Installation
-from juneau.control.api.resources import NATGateway, RouteTable
+from juneau.control.api.resources import NATGateway, RouteTable, Vpc
 from juneau.model import egress_destinations
 from juneau.model.cluster import DEFAULT_VPC
 from juneau.model.egress_destinations import AddressOwner, BlockedCidr
@@ -42,6 +42,14 @@ def without_effect(new: NATGateway, installation: Installation) -> Iterator[Refu
         elif not any(map(cidr.overlaps, egress_destinations.PRIVATE)):
             hint = "to limit what Pods reach, narrow the dst of the route"
             yield Refusal(f"{_FIELD}: {cidr} is public, and public addresses are allowed anyway", hint)
+
+
+def untrusted_upstreams(objects: Objects, new: NATGateway) -> Iterator[Refusal]:
+    """Yield a warning if the Vpc's own DNS servers resolve the allowed domains."""
+    vpc = objects.get(Vpc, new.spec.vpc)
+    if vpc and new.spec.allowed_domains and vpc.spec.virtual_services.get("dns", {}).get("upstreams"):
+        cause = f"spec.allowedDomains: only the node's nameservers open addresses, but {vpc} names its own"
+        yield Refusal(cause, "remove its spec.virtualServices.dns.upstreams")
 
 
 def _owner(never: list[BlockedCidr], cidr: IPv4Network) -> AddressOwner | None:

@@ -65,6 +65,7 @@ def find(
             yield from cluster_cidrs.with_hosts(objects, "spec.cidr", made.spec.cidr, installation)
         case _, NATGateway():
             yield from nat_gateways.without_effect(made, installation)
+            yield from nat_gateways.untrusted_upstreams(objects, made)
         case _, Vpc() if made.name == DEFAULT_VPC and made.spec.endpoint_pool:
             for cidr in made.spec.endpoint_pool.cidrs:
                 yield from cluster_cidrs.with_hosts(objects, "endpoint pool", cidr, installation)

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Annotated, ClassVar, Literal
+from typing import Annotated, ClassVar, Final, Literal, TypeAlias
 
-from pydantic import Field
+from pydantic import AfterValidator, Field
 
 from juneau.control.api.resources.meta import (
     IMMUTABLE,
@@ -20,6 +20,19 @@ from juneau.control.api.resources.meta import (
     Status,
     StrictModel,
 )
+from juneau.model.domain_patterns import parse_with_ports
+
+ROLLBACK_GUARD: Final = "rollbackGuard"
+"""The attribute of an AllocationClaim that keeps the controller of release 129327f from opening a gateway
+with `allowedDomains`: see docs/decisions/0059-egress-by-name.md."""
+
+
+def _domain(text: str) -> str:
+    parse_with_ports(text)
+    return text
+
+
+_Domain: TypeAlias = Annotated[str, Field(max_length=262), AfterValidator(_domain)]
 
 
 class NATGatewaySpec(StrictModel):
@@ -29,11 +42,17 @@ class NATGatewaySpec(StrictModel):
     """Private addresses outside the cluster that Pods may reach, such as 192.168.7.0/24. All other private
     addresses are denied. Nodes, the API server, ordinary Pods, Services and metadata addresses are denied
     even if they are listed."""
+    allowed_domains: Annotated[tuple[_Domain, ...], Field(max_length=1000)] | None = None
+    """If set, Pods reach only the addresses that the node's nameservers have given out for these names:
+    example.com, *.example.com or *, each also with :PORT. Without a port: 80 and 443. An empty list allows
+    nothing. A private address must also be in allowedPrivateCIDRs."""
 
 
 class NATGatewayStatus(Status):
     table_id: Annotated[int, Field(alias="tableID", ge=0, le=2**32 - 1)] = 0
     """The id of its destination table in the data path; 0: not allocated yet."""
+    domain_table_id: Annotated[int, Field(alias="domainTableID", ge=0, le=2**32 - 1)] = 0
+    """Replaces tableID if the gateway has allowedDomains, so that nodes of earlier releases fail closed."""
 
 
 class NATGateway(CustomResource):

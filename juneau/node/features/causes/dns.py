@@ -10,7 +10,7 @@ from typing import Final
 from juneau.control.api.manifest.manifest_errors import did_you_mean
 from juneau.control.api.resources import Key
 from juneau.model.cluster import ClusterView, Pod, Service
-from juneau.node.features.causes import Cause, Reason, services
+from juneau.node.features.causes import Cause, Reason, domains, services
 from juneau.services.dns import names
 from juneau.services.dns.cluster_zone import Zone
 from juneau.services.dns.message import Answer, Rcode, Type
@@ -24,7 +24,9 @@ _ASK: Final = "trace asks no DNS server: give the address that juneau dns query 
 class NameResolver:
     """Resolves names as a Pod with the usual search list does."""
 
-    def __init__(self, view: ClusterView, pod: Pod) -> None:
+    def __init__(self, view: ClusterView, pod: Pod, port: int = 0) -> None:
+        """`port`: to which the Pod connects; 0: it pings."""
+        self._port = port
         self._view, self._pod, self._vpc = view, pod, view.vpcs[pod.vpc]
         self._zone = Zone(view, domain=view.domain, ttl=0, serial=0, rng=Random())
         self._private = PrivateNames(view, serial=0, rng=Random())
@@ -94,7 +96,8 @@ class NameResolver:
                 return Cause(f"there is no Service {namespace}/{service_name}", advice)
         if answer is not None:
             return Cause(f"{name} has no address", "check its spelling")
-        return Cause(f"no Service, VpcEndpoint or DNSZone has the name {name}", _ASK)
+        denied = domains.of_name(view, view.subnets[self._pod.subnet], name, self._port)
+        return denied or Cause(f"no Service, VpcEndpoint or DNSZone has the name {name}", _ASK)
 
     def _labels(self, full: str) -> list[str]:
         """Return the labels in front of `svc`, if there are enough for a Service and its namespace."""

@@ -1,0 +1,72 @@
+"""Explains why a NATGateway with `allowedDomains`, or the DNS allowlist, denies a destination."""
+
+from __future__ import annotations
+
+from juneau.control.api.resources import Key
+from juneau.model.cluster import ClusterView, Subnet
+from juneau.model.domain_patterns import patterns_matching
+from juneau.model.name_grants import GatewayNames, gateway_port
+from juneau.model.virtual_service_settings import InvalidSettings
+from juneau.node.features.causes import Cause
+from juneau.node.features.causes.traced_packet import TracedPacket
+from juneau.packetplane.bpf.abi import PlaneCounter
+from juneau.services.dns import names
+from juneau.services.dns.settings import DnsSettings
+from juneau.services.runtime.per_subnet_settings import SettingsReader
+
+
+def of_name(view: ClusterView, subnet: Subnet, name: str, port: int) -> Cause | None:
+    """Return why Pods of a Subnet cannot reach an outside name, whatever its address is."""
+    if not _dns_settings(view, subnet).allows(names.encode(name)):
+        is_own = "allow" in subnet.settings.get("dns", {})
+        owner = Key("Subnet", subnet.name) if is_own else Key("Vpc", subnet.vpc)
+        text = f"{name} gets NXDOMAIN, because the DNS allowlist of {owner} does not have it"
+        return Cause(text, "add it to spec.virtualServices.dns.allow")
+    table = view.route_tables.get(subnet.route_table)
+    routes = [each for each in (table.routes if table else ()) if each.via == "natGateway"]
+    widest_first = sorted(routes, key=lambda route: route.dst.prefixlen)
+    gateways = (view.all(GatewayNames).get(route.target) for route in widest_first)
+    causes = [_not_listed(each, name, port) if each else None for each in gateways]
+    return causes[0] if causes and all(causes) else None
+
+
+def of_address(packet: TracedPacket, gateway: GatewayNames, name: str) -> Cause:
+    """`name`: what the VPC has last resolved to the destination on this node, if anything."""
+    view, address, port = packet.view, packet.probe.dst, packet.probe.port
+    key = Key("NATGateway", gateway.name)
+    if port and not name:
+        text = f"{key} allows only spec.allowedDomains, and no nameserver of node {view.node} has given out"
+        advice = "connect by a listed name, through the Subnet's DNS; the addresses of a DNSZone do not count"
+        return Cause(f"{text} {address} for one", advice)
+    if packet.predicted.counter is PlaneCounter.DROP_GATEWAY_EXPIRED:
+        text = f"the DNS answer that opened {address} for {name} has expired"
+        return Cause(text, "the client must resolve the name again: shorten its DNS cache")
+    if found := _not_listed(gateway, name, port):
+        return found
+    text = f"{key} allows {name}, but no DNS answer has opened {address} lately"
+    settings = _dns_settings(view, packet.subnet)
+    if settings.upstreams or settings.forward:
+        advice = "only the node's nameservers count: check upstreams and forward in spec.virtualServices.dns"
+        return Cause(text, advice)
+    return Cause(text, "the client must resolve the name again")
+
+
+def _not_listed(gateway: GatewayNames, name: str, port: int) -> Cause | None:
+    key, matching = Key("NATGateway", gateway.name), set(patterns_matching(name))
+    if not port:
+        return Cause(f"{key} has spec.allowedDomains, so it carries no ping", "trace a TCP or UDP port")
+    ports = [gateway_port(rule.rule_id) for rule in gateway.rules if matching.intersection(rule.patterns)]
+    if port in ports:
+        return None
+    listed = ", ".join(map(str, sorted(ports)))
+    text = f"{key} allows {name} only at port {listed}" if ports else f"{key} does not allow {name}"
+    return Cause(text, f"add {name}:{port} to its spec.allowedDomains")
+
+
+def _dns_settings(view: ClusterView, subnet: Subnet) -> DnsSettings:
+    try:
+        found = SettingsReader("dns", DnsSettings, lambda: view).of(view.tenant(subnet))
+    except InvalidSettings:  # the Subnet's conditions report that
+        return DnsSettings()
+    assert isinstance(found, DnsSettings)
+    return found

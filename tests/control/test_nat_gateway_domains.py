@@ -1,0 +1,96 @@
+"""`allowedDomains` of a NATGateway: admission, its id, and what release 129327f makes of it."""
+
+import asyncio
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from cluster import Cluster, parse
+from doc_blocks import ROOT
+from manifest_text import ours, vpc
+
+from juneau.control.api.resources import AllocationClaim, NATGateway
+from juneau.control.ipam_audit import audit
+from juneau.control.store.server import ApiServer
+
+
+def gateway(domains=None, name="out"):
+    return ours(
+        "NATGateway",
+        name,
+        f"{{vpc: blue, allowedDomains: {domains}}}" if domains is not None else "{vpc: blue}",
+    )
+
+
+def ids(cluster):
+    status = cluster.get(NATGateway, "out").status
+    return bool(status.table_id), bool(status.domain_table_id)
+
+
+def claims(cluster):
+    return {
+        each.name: each.spec for each in cluster.objects.all(AllocationClaim) if "natgateway" in each.name
+    }
+
+
+@pytest.mark.parametrize(
+    "text", ["", "a.org:0", "a.org:", "192.0.2.1", "a.*.org", "bücher.de", "https://a.org"]
+)
+def test_a_wrong_domain_is_refused(text):
+    with pytest.raises(Exception, match=r"allowedDomains.*allowed example\.com"):
+        parse(gateway([text]))
+
+
+async def test_the_id_moves_between_its_two_fields_and_no_claim_is_left(cluster: Cluster):
+    await cluster.apply(vpc("blue"))
+    for domains in (["a.org"], None, [], ["a.org:22"]):
+        await cluster.apply(gateway(domains))
+        assert ids(cluster) == (domains is None, domains is not None)
+        assert (cluster.state(NATGateway, "out").status, audit(cluster.objects)) == ("True", [])
+    await cluster.delete(NATGateway, "out")
+    assert not claims(cluster)
+
+
+async def test_a_vpc_with_its_own_upstreams_causes_a_warning():
+    cluster = Cluster()
+    cluster.admits = False  # its DNS service has no settings
+    await cluster.write(vpc("blue", "{virtualServices: {dns: {upstreams: [192.0.2.53]}}}"))
+    cluster.admits = True
+    [warning] = cluster.warn(cluster.objects, *parse(gateway(["a.org"])), None)
+    assert "only the node's nameservers" in warning.message
+    assert not cluster.warn(cluster.objects, *parse(gateway()), None)
+
+
+def run_earlier(folder, socket):
+    archive = subprocess.run(["git", "archive", "129327f", "juneau"], cwd=ROOT, capture_output=True)
+    if archive.returncode:
+        pytest.skip("this clone lacks release 129327f (try: git fetch --unshallow)")
+    subprocess.run(["tar", "-x"], input=archive.stdout, cwd=folder, check=True)
+    script = Path(__file__).with_name("earlier_gateway.py").read_text()
+    return subprocess.check_output([sys.executable, "-c", script, socket], cwd=folder, text=True, timeout=100)
+
+
+async def test_it_is_closed_on_a_node_of_129327f_after_a_rollback_and_after_the_next_upgrade(tmp_path):
+    cluster = Cluster()
+    server = ApiServer(cluster.store)
+    await cluster.start()
+    await cluster.apply(vpc("blue"), gateway(name="open"), gateway())
+    await cluster.apply(gateway(["a.org"]))
+    await cluster.stop()
+    before = claims(cluster)
+    await server.start(tmp_path / "api")
+    try:
+        assert await asyncio.to_thread(run_earlier, tmp_path, tmp_path / "api") == "open\nopen\n"
+    finally:
+        await server.stop()
+    assert claims(cluster) == before, "with a claim of its own, that controller would get an id"
+    assert ids(cluster) == (False, False)
+
+    await cluster.write(gateway())  # as the earlier CRD prunes it
+    await cluster.start()
+    await cluster.settled()
+    assert (cluster.state(NATGateway, "out").reason, ids(cluster)) == ("DomainsLost", (False, False))
+    await cluster.apply(gateway(["a.org"]))
+    assert (cluster.state(NATGateway, "out").status, ids(cluster)) == ("True", (False, True))
+    assert await cluster.stop() is None
