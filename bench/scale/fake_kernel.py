@@ -36,6 +36,11 @@ class DictMap:
         self.held[key] = value
         self.writes += 1
 
+    def add(self, key: bytes, value: bytes) -> bool:
+        if is_new := key not in self.held:
+            self.set(key, value)
+        return is_new
+
     def delete(self, key: bytes) -> bool:
         self.writes += 1
         return self.held.pop(key, None) is not None

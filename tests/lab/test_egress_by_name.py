@@ -28,9 +28,14 @@ pytestmark = pytest.mark.root
 _LABELS = ["udp", "tcp", "kernel", "expiring", "ssh", "restart", "own"]
 HOSTS = {
     **{f"{label}.allowed.test": f"11.1.0.{n}" for n, label in enumerate(_LABELS, 1)},
-    "cdn.test": "11.1.1.1", "other.test": "11.1.1.2", "removed.test": "11.1.1.3", "git.test": "11.1.1.4",
-    "node.allowed.test": NODE, "metadata.allowed.test": METADATA,
-    "listed.allowed.test": LISTED, "unlisted.allowed.test": UNLISTED,
+    "cdn.test": "11.1.1.1",
+    "other.test": "11.1.1.2",
+    "removed.test": "11.1.1.3",
+    "git.test": "11.1.1.4",
+    "node.allowed.test": NODE,
+    "metadata.allowed.test": METADATA,
+    "listed.allowed.test": LISTED,
+    "unlisted.allowed.test": UNLISTED,
 }
 DOMAINS = ["*.Allowed.test.", "git.test:22"]
 

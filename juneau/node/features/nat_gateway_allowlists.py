@@ -87,7 +87,7 @@ class Gateways(Feature[int]):
     `NodeAddresses` writes the entries of GATEWAY_NEVER for the nodes' addresses.
     """
 
-    kinds = (Kind(res.NATGateway, GatewayNames, _names), Kind(res.NATGateway, Gateway, _gateway))
+    kinds = (Kind(res.NATGateway, Gateway, _gateway), Kind(res.NATGateway, GatewayNames, _names))
     triggers = (Gateway, Vpc, Subnet, RouteTable, Service, EndpointSlice)
     via = ("natGateway",)
 

@@ -9,6 +9,7 @@ import ctypes
 import errno
 import os
 import platform
+from array import array
 from collections.abc import Iterator
 from struct import Struct
 from typing import Final, NamedTuple
@@ -18,6 +19,7 @@ from juneau.packetplane.bpf.abi import MapSpec
 
 _MAP_CREATE, _MAP_LOOKUP_ELEM, _MAP_UPDATE_ELEM, _MAP_DELETE_ELEM, _MAP_GET_NEXT_KEY = 0, 1, 2, 3, 4
 _OBJ_PIN, _OBJ_GET, _MAP_LOOKUP_BATCH, _MAP_LOOKUP_AND_DELETE_BATCH = 6, 7, 24, 25
+_NOEXIST: Final = 1
 _CREATE_ATTR: Final = Struct("=5I8x16s")  # MapInfo, inner_map_fd, numa_node, map_name
 _ELEM_ATTR: Final = Struct("=I4xQQQ")  # map_fd, key, value or next_key, flags
 _BATCH_ATTR: Final = Struct("=QQQQIIQQ")  # in, out, keys, values, count, map_fd, elem_flags, flags
@@ -127,6 +129,19 @@ class BpfMap:
             raise ValueError(f"{self.spec.name} value: got {len(value)} bytes, allowed {self._value_size}")
         buffer = ctypes.create_string_buffer(value, len(value))
         self._call(_MAP_UPDATE_ELEM, key, ctypes.addressof(buffer))
+
+    def add(self, key: bytes, value: bytes) -> bool:
+        """Insert an entry. Return False, and change nothing, if the key exists."""
+        sizes, allowed = (len(key), len(value)), (self.spec.key_size, self._value_size)
+        if sizes != allowed:
+            raise ValueError(f"{self.spec.name} key and value: got {sizes} bytes, allowed {allowed}")
+        both = array("B", key + value)  # several times cheaper than buffers of ctypes
+        address, _ = both.buffer_info()
+        try:
+            bpf(_MAP_UPDATE_ELEM, _ELEM_ATTR.pack(self.fd, address, address + len(key), _NOEXIST))
+        except FileExistsError:
+            return False
+        return True
 
     def delete(self, key: bytes) -> bool:
         """Return whether the key existed."""

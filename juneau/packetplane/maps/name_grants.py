@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import errno
 import time
-from collections import OrderedDict
+from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Mapping
 from ipaddress import IPv4Address
 from struct import Struct
@@ -70,16 +70,14 @@ class _ExpiringMap:
 
     def __init__(self, opened: BpfMap, on_evicted: Callable[[int, float], None]) -> None:
         self.map, self._on_evicted = opened, on_evicted
-        self._keys: dict[int, OrderedDict[bytes, None]] = {}
+        self._keys: defaultdict[int, OrderedDict[bytes, None]] = defaultdict(OrderedDict)
         """By VPC, the least recently written first. Another process may have deleted some."""
 
     def put(self, key: bytes, value: bytes) -> None:
         """Never shortens the life of an entry: a client may still use an earlier answer."""
-        old = self.map.get(key)
-        if old is not None and _until(old) > _until(value):
-            value = old[: _UNTIL_NS.size] + value[_UNTIL_NS.size :]
-        if value != old:
-            self._set(key, value)
+        if not self._add(key, value):
+            expiry = max(value, self.map.get(key) or value, key=_until)[: _UNTIL_NS.size]
+            self.map.set(key, expiry + value[_UNTIL_NS.size :])
         self._track(key, is_newest=True)
 
     def sweep(self, vpc_exists: Callable[[int], bool], expired_before: float) -> Steps[None]:
@@ -94,17 +92,17 @@ class _ExpiringMap:
                     self._track(key, is_newest=False)
             yield
 
-    def _set(self, key: bytes, value: bytes) -> None:
+    def _add(self, key: bytes, value: bytes) -> bool:
         while True:
             try:
-                return self.map.set(key, value)
+                return self.map.add(key, value)
             except OSError as error:
                 if error.errno != errno.E2BIG or not self._keys:
                     raise
             self._evict(max(self._keys.values(), key=len))
 
     def _track(self, key: bytes, *, is_newest: bool) -> None:
-        keys = self._keys.setdefault(_vpc_id(key), OrderedDict())
+        keys = self._keys[_vpc_id(key)]
         keys[key] = None
         keys.move_to_end(key, last=is_newest)
         if len(keys) > self.map.max_entries * VPC_SHARE:

@@ -30,6 +30,8 @@ MAX_RECORDS: Final = 256
 MAX_GRANTS: Final = 1024
 """Both are for one reply, and bound the time for which it blocks the event loop."""
 SWEEP_S: Final = 60.0
+_PLAIN_A, _PLAIN_A_BYTES = bytes.fromhex("c00c 0001 0001"), 16
+"""The start and the size of an A record whose owner points to the question. It needs no parsing."""
 _BY_VPC: Final = tuple(Groups(kind, lambda each: each.vpc) for kind in (PolicyNames, GatewayNames))
 _pattern_id: Final = lru_cache(4096)(pattern_id)
 
@@ -79,7 +81,7 @@ class AnswerGrants:
         self, query: Query, reply: Reply, age: int, vpc: Vpc, count: Count, *, is_trusted: bool
     ) -> None:
         name, start = names.dotted(query.qname), self._clock() - age + GRACE_S
-        addresses = {each.data: start + min(each.ttl, MAX_TTL_S) for each in _addresses(query, reply)}
+        addresses = {address: start + min(ttl, MAX_TTL_S) for address, ttl in _addresses(query, reply)}
         rules = self._rules(name, vpc)
         if rules and not is_trusted:
             count("dns.grants.untrusted")
@@ -94,12 +96,11 @@ class AnswerGrants:
 
     def _rules(self, name: str, vpc: Vpc) -> dict[int, int]:
         """Return the ids of the rules that allow a name, each with the id of its most specific pattern."""
-        indexes = self._index(EVERY_VPC), self._index(vpc.name)
-        pairs = product(indexes, patterns_matching(name))
-        matches = ((rule_id, pattern) for index, pattern in pairs for rule_id in index.get(pattern, ()))
         found: dict[int, int] = {}
-        for rule_id, pattern in islice(matches, MAX_GRANTS + 1):
-            found.setdefault(rule_id, _pattern_id(pattern))
+        for index in filter(None, (self._index(EVERY_VPC), self._index(vpc.name))):
+            for pattern in filter(index.__contains__, patterns_matching(name)):
+                for rule_id in index[pattern][: MAX_GRANTS + 1 - len(found)]:
+                    found.setdefault(rule_id, _pattern_id(pattern))
         return found
 
     def _index(self, vpc: str) -> dict[str, list[int]]:
@@ -125,8 +126,18 @@ def _by_pattern(owners: list[NameRules]) -> dict[str, list[int]]:
     return found
 
 
-def _addresses(query: Query, reply: Reply) -> Iterator[Record]:
-    """Yield the A records at the end of the name's CNAME chain. Records of other names open nothing."""
+def _addresses(query: Query, reply: Reply) -> list[tuple[bytes, int]]:
+    """Return the addresses at the end of the name's CNAME chain, with TTLs. Other records open nothing."""
+    found, body = list[tuple[bytes, int]](), reply.body
+    for end, (_, ttl) in zip(reply.answer_ends[:MAX_RECORDS], reply.ttls, strict=False):
+        start = len(found) * _PLAIN_A_BYTES
+        if end != start + _PLAIN_A_BYTES or not body.startswith(_PLAIN_A, start):
+            return [(each.data, each.ttl) for each in _at_end_of_chain(query, reply)]
+        found.append((body[end - 4 : end], ttl))
+    return found
+
+
+def _at_end_of_chain(query: Query, reply: Reply) -> Iterator[Record]:
     try:
         records = list(islice(records_of(build_from_reply(query, reply, TCP_MAX), Type.A), MAX_RECORDS))
     except Malformed:

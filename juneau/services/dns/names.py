@@ -7,6 +7,7 @@ lower than all letters.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
+from functools import lru_cache
 from typing import Final
 
 from juneau.netstack.types import Malformed
@@ -53,6 +54,7 @@ def text(name: bytes) -> str:
     return "".join(f"{label}." for label in labels) or "."
 
 
+@lru_cache(64)  # one query needs it several times
 def dotted(name: bytes) -> str:
     """As `text`, but without the final dot, and faster for host names."""
     labels = labels_of(name)

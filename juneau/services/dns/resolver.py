@@ -540,7 +540,9 @@ class Resolver:
 
 def _outgoing(query: Query, caller: QuerySender) -> Query:
     """With an allowlist, names are forwarded in lower case: the case of their letters could carry data."""
-    return query if caller.settings.allow is None else with_qname(query, query.qname)
+    if caller.settings.allow is None or query.question.startswith(query.qname):
+        return query
+    return with_qname(query, query.qname)
 
 
 def _is_cacheable(answer: Answer) -> bool:
