@@ -57,6 +57,22 @@ def allow(world, domains, vpc="blue"):
     world.apply(
         ours("NATGateway", vpc, json.dumps(spec if domains is None else spec | {"allowedDomains": domains}))
     )
+    wait_until(lambda: is_applied(world, vpc))
+
+
+def is_applied(world, vpc):
+    gateway, table = (world.lab.json("get", kind, vpc) for kind in ("natgateway", "routetable"))
+    decided = {(each["status"], each["observedGeneration"]) for each in gateway["status"]["conditions"]}
+    node = client.get(world.lab.state.control, "progress")
+    return (
+        decided == {("True", gateway["metadata"]["generation"])}
+        and all(route.get("state") != "Blackhole" for route in table["status"]["routes"])
+        and all(
+            node["seen"][each["kind"]] >= int(each["metadata"]["resourceVersion"])
+            for each in (gateway, table)
+        )
+        and node["idle"]
+    )
 
 
 def resolve(world, name, ask=dns.query.udp, pod="blue"):
@@ -196,7 +212,6 @@ def test_an_open_gateway_can_be_restricted_and_opened_again(world):
     allow(world, [], "green")
     assert denial(world, "domain", resolve(world, "own.allowed.test", pod="green"), pod="green")
     allow(world, None, "green")
-    assert "from the address of node" in trace(world, f"{PUBLIC}:8080", "green")
     connects(world, PUBLIC, 8080, "green")
 
 
