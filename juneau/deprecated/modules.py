@@ -182,6 +182,7 @@ MOVED_MODULES: Final = {
     "juneau.node.features.names": "juneau.node.features.private_dns",
     "juneau.node.features.neighbours": "juneau.node.features.nodes_and_neighbours",
     "juneau.node.features.node_port_causes": "juneau.node.features.node_port_trace_explanations",
+    "juneau.node.features.policies": "juneau.node.features.network_policies",
     "juneau.node.features.table": "juneau.node.features.registry",
     "juneau.node.features.traffic": "juneau.node.features.nat_flow_metrics",
     "juneau.node.follower": "juneau.node.sync.reconciler",

@@ -21,7 +21,7 @@ from juneau.control.store.client import ApiStore
 from juneau.control.store.cluster_connection import ClusterConnection
 from juneau.control.store.interface import Unavailable
 from juneau.model.netpol.semantics import Direction
-from juneau.node.features.policies import Policies
+from juneau.node.features.network_policies import Policies
 from juneau.node.node import Node
 from juneau.node.sync.reconciler import NodeReconciler
 

@@ -17,7 +17,7 @@ from juneau.control.api.resources import NetworkPolicy
 from juneau.control.api.resources.network_interface import NamedPort
 from juneau.model.ids import Protocol
 from juneau.model.netpol.semantics import Policy
-from juneau.node.features.policies import NamespaceLabels, Peer
+from juneau.node.features.network_policies import NamespaceLabels, Peer
 from juneau.packetplane.bpf import abi, prog_load
 
 TCP, UDP, ICMP = Protocol.TCP, Protocol.UDP, Protocol.ICMP

@@ -12,7 +12,14 @@ from plane_policies import TCP, Policies, frame_to, new_port, send, transport
 
 from juneau.model.cluster import Machine, Pod
 from juneau.model.ids import Mac, TenantId
-from juneau.node.features import nodes_and_neighbours, policies, routes, services, subnets, vpc_endpoints
+from juneau.node.features import (
+    network_policies,
+    nodes_and_neighbours,
+    routes,
+    services,
+    subnets,
+    vpc_endpoints,
+)
 
 pytestmark = pytest.mark.root
 
@@ -53,7 +60,7 @@ def made() -> Iterator[PlaneHarness]:
         (services.Services, ENDPOINT, "to_backend", "to_service"),
         (vpc_endpoints.Endpoints, ENDPOINT, "to_backend", "to_service"),
         (nodes_and_neighbours.Neighbours, FAR, "routed", "foreign_vip"),
-        (policies.Policies, ISOLATED, "policy_ingress", "routed"),
+        (network_policies.Policies, ISOLATED, "policy_ingress", "routed"),
     ],
     ids=lambda value: getattr(value, "__name__", ""),
 )

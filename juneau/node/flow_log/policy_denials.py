@@ -11,7 +11,7 @@ from juneau.model.flow_reports import Flow, Totals
 from juneau.model.ids import protocol_name
 from juneau.model.netpol.semantics import Direction
 from juneau.model.time_slices import paced
-from juneau.node.features.policies import Policies
+from juneau.node.features.network_policies import Policies
 from juneau.node.flow_log.recent_pods import RecentPod, RecentPods
 from juneau.node.node import Node
 from juneau.packetplane.flows.denials import Denial, denial_records, unrecorded_denials

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 from juneau.model.netpol.semantics import PolicyPod
 from juneau.model.pod_identity import PodIdentity
 from juneau.node.features.flow_log_modes import FlowLogModes
-from juneau.node.features.policies import Policies
+from juneau.node.features.network_policies import Policies
 from juneau.node.node import Node
 from juneau.packetplane import Nic
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from juneau.model.ids import protocol_name
 from juneau.model.time_slices import paced_by_count
-from juneau.node.features.policies import Policies
+from juneau.node.features.network_policies import Policies
 from juneau.node.node import Node
 from juneau.packetplane import Nic
 from juneau.packetplane.flows.denials import read_denials

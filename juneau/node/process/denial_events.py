@@ -20,7 +20,7 @@ from juneau.model.netpol.denial_event_reasons import reason_of
 from juneau.model.netpol.semantics import Direction
 from juneau.model.time_slices import paced
 from juneau.node.base.object_warnings import REPEAT_S
-from juneau.node.features.policies import Policies
+from juneau.node.features.network_policies import Policies
 from juneau.node.node import Node
 from juneau.packetplane import Nic, PlaneError
 from juneau.packetplane.flows.denials import Denial, denial_records

@@ -18,8 +18,8 @@ from juneau.control.api.graph.object_index import Objects
 from juneau.model import time_slices
 from juneau.model.netpol import pod_class_grants
 from juneau.model.netpol.semantics import PolicyPod
-from juneau.node.features import policies
-from juneau.node.features.policies import Peer
+from juneau.node.features import network_policies
+from juneau.node.features.network_policies import Peer
 from juneau.node.node import Node
 from juneau.packetplane import PlaneError
 from juneau.packetplane.bpf import abi
@@ -122,7 +122,7 @@ async def test_the_loop_runs_while_a_large_policy_is_compiled(monkeypatch):
     async with node_with(peer("web", 10), nics=[WEB]) as node:
         node.view.put(large := policy_of(resource(exceptions(10, 200))))
         change, passed = (
-            asyncio.create_task(node.feature(policies.Policies).apply_change(node.view, [large])),
+            asyncio.create_task(node.feature(network_policies.Policies).apply_change(node.view, [large])),
             0,
         )
         while not change.done():

@@ -26,7 +26,7 @@ from juneau.model.cluster import (
 from juneau.model.ids import TenantId
 from juneau.model.netpol import pod_class_grants
 from juneau.model.netpol.semantics import PolicyPod
-from juneau.node.features.policies import Peer
+from juneau.node.features.network_policies import Peer
 from juneau.node.node import Node
 from juneau.packetplane import PlaneError
 from juneau.packetplane.bpf import abi, abi_policy
