@@ -348,6 +348,8 @@ struct endpoint_flow {
 	__u64 reply_bytes;
 	__u64 first_seen_ns; /* CLOCK_MONOTONIC */
 	__u64 last_seen_ns; /* in either direction */
+	__u32 policy_pattern; /* the domain name under which a ClusterNetworkPolicy has accepted it: see name_grants.h */
+	__u32 pad;
 };
 
 /* new_flow_map, per CPU: one struct endpoint_flow, in which a new flow is put together. */
@@ -475,8 +477,8 @@ struct fragment_value {
 	__be16 dst_port;
 };
 
-/* policy_nic_map: the Pods that a NetworkPolicy isolates. The key is that of nic_map. The node chooses the ids of rule
- * sets and classes.
+/* policy_nic_map: the Pods that a NetworkPolicy isolates, or a ClusterNetworkPolicy selects. The key is that of nic_map.
+ * The node chooses the ids of rule sets and classes.
  */
 struct policy_nic {
 	__u64 ingress; /* a rule set; 0: the Pod is not isolated in this direction */
@@ -546,20 +548,6 @@ struct policy_flow {
 	__u64 last_seen_ns;
 };
 
-/* policy_verdict_map, per CPU: input and result of the last rule lookup for ingress (0) and egress (1). */
-struct policy_verdict {
-	__u64 rule_set;
-	__u64 peer_class;
-	__u32 ifindex;
-	__be32 peer_ip;
-	__be16 port; /* the destination port, for blocks */
-	__be16 class_port; /* for classes: that of the backend, also if it is in another VPC */
-	__u8 proto;
-	__u8 direction;
-	__u8 audit;
-	__u8 allowed;
-};
-
 /* policy_denial_map, LRU: recent denials, for diagnostics only. */
 struct policy_denial_key {
 	__u32 ifindex;
@@ -573,6 +561,128 @@ struct policy_denial {
 	__u64 packets; /* dropped */
 	__u64 audited; /* only counted */
 	__u64 last_seen_ns;
+	__u32 cluster_rule; /* of the last verdict */
+	__u32 pad;
+};
+
+/* policy_verdict_map, per CPU: input and result of the last rule lookup for ingress (0) and egress (1). */
+struct policy_verdict {
+	__u64 rule_set;
+	__u64 peer_class;
+	__u32 ifindex;
+	__be32 peer_ip;
+	__be16 port; /* the destination port, for blocks */
+	__be16 class_port; /* for classes: that of the backend, also if it is in another VPC */
+	__u8 proto;
+	__u8 direction;
+	__u8 audit;
+	__u8 allowed;
+	__u32 cluster_rule; /* the id of the ClusterNetworkPolicy rule that has decided; 0: none has */
+	__u32 backend_subnet_id; /* this and the next two are those of the endpoint flow, unless `via` is 0 */
+	__be32 backend_ip;
+	__u32 name_pattern;
+	__u8 via; /* enum policy_via */
+	__u8 is_unrecorded; /* there is no packet, so a denial is not recorded */
+	__u8 pad[6];
+	/* Variables of the decision, for which the stack is too small. */
+	struct policy_rule_key rule_key;
+	struct policy_block_key block_key;
+	struct policy_denial no_denial; /* always zero */
+	struct policy_denial_key denial_key;
+	__u32 pad_end;
+};
+
+enum policy_via {
+	VIA_SERVICE = 1,
+	VIA_SERVICE_SNAT = 2,
+	VIA_GATEWAY = 3,
+};
+
+/* ClusterNetworkPolicy. A set of rules has CLUSTER_RULES bits for ingress, then as many for egress; in each, the Admin
+ * tier comes before Baseline. juneau/model/netpol/cluster_policy.py has the same limits.
+ */
+#define CLUSTER_RULES 1024
+#define CLUSTER_ADMIN_RULES 768
+#define CLUSTER_NAME_RULES 32
+#define CLUSTER_WORDS (2 * CLUSTER_RULES / 64)
+#define CLUSTER_PREFIX_BITS 96
+
+/* cluster_pod_map: the rules that select an address of a Subnet. With a port: in `as_peer`, those that have its name. */
+struct cluster_pod_key {
+	__u64 generation;
+	__u32 subnet_id;
+	__be32 ip;
+	__be16 port;
+	__u8 proto;
+	__u8 pad[5];
+};
+
+struct cluster_pod {
+	__u64 as_subject[CLUSTER_WORDS];
+	__u64 as_peer[CLUSTER_WORDS];
+	__u16 name_rules[CLUSTER_NAME_RULES]; /* the indexes of its rules with domainNames, ascending; then 0 */
+	__u32 has_unknown_ports;
+	__u32 pad;
+};
+
+/* The only entry of cluster_policy_map. */
+struct cluster_policies {
+	__u64 generation; /* of the entries that are in effect */
+	__u32 audit;
+	__u32 pad;
+	__u64 named_port_denials[CLUSTER_WORDS]; /* they match every port of a Pod with `has_unknown_ports` */
+	struct cluster_pod unknown;
+};
+
+enum cluster_prefix_kind {
+	CLUSTER_NETWORKS = 0,
+	CLUSTER_PORTS = 1, /* the value is protocol << 16 | port */
+};
+
+/* cluster_prefix_map, a trie: the rules that match an address or a port. */
+struct cluster_prefix_key {
+	__u32 prefix_len;
+	__u32 kind;
+	__u64 generation;
+	__be32 value;
+	__u32 pad;
+};
+
+struct cluster_rules {
+	__u64 bits[CLUSTER_WORDS];
+};
+
+enum cluster_action {
+	CLUSTER_DENY = 0,
+	CLUSTER_ACCEPT = 1,
+	CLUSTER_PASS = 2,
+};
+
+/* cluster_rule_map: the rule that a bit stands for. */
+struct cluster_rule_key {
+	__u64 generation;
+	__u32 index;
+	__u32 pad;
+};
+
+struct cluster_rule {
+	__u64 name_rule; /* its id in name_grant_map, if it has domainNames */
+	__u32 id;
+	__u32 action;
+};
+
+/* cluster_scratch_map, per CPU: the variables of one decision, for which the stack is too small. */
+struct cluster_scratch {
+	struct cluster_pod_key own;
+	struct cluster_pod_key peer;
+	struct cluster_prefix_key prefix;
+	struct cluster_rule_key rule;
+	__u64 ports[CLUSTER_WORDS];
+	__u64 matches[CLUSTER_WORDS];
+	__u32 first;
+	__u32 vpc_id;
+	__u32 is_incomplete; /* an entry of the generation is missing */
+	__u32 pad;
 };
 
 /* flow_log_mode_map: the VPCs that have a flow log. The key is the vpc_id, the value a __u32. */

@@ -9,11 +9,6 @@
 #define NEXT TC_ACT_UNSPEC /* what a step returns if the packet is not for it */
 #define REFUSED (-1) /* instead of a drop reason: the VPC's stack refuses the packet */
 
-/* An optimization barrier: returns the same pointer, hidden from the compiler. Otherwise it computes the address of
- * each field once, and keeps all of them on the BPF stack until their last use.
- */
-#define barrier_ptr(pointer) ({ __typeof__(pointer) same = (pointer); asm volatile("" : "+r"(same)); same; })
-
 struct ether_pair {
 	__u8 dst[JUNEAU_MAC_LEN];
 	__u8 src[JUNEAU_MAC_LEN];

@@ -10,7 +10,6 @@
 #include "maps.h"
 #include "kernel_conntrack_quota.h"
 #include "policy.h"
-#include "network_policy_rules.h"
 
 #define TUPLE_AT(index) (ETH_HLEN + sizeof(struct conntrack_batch) + (index) * sizeof(struct conntrack_key))
 
@@ -49,15 +48,7 @@ static __always_inline struct endpoint_flow *flow_with_tuple(const struct conntr
 /* As `check_flow`, but without a packet: it records no denial, and leaves the flow's state as it is. */
 static __always_inline int is_permitted(const struct endpoint_flow_key *key, struct endpoint_flow *flow)
 {
-	struct policy_nic *isolation = isolation_of(key->ifindex);
-	struct policy_verdict *verdict;
-
-	if (!is_routed(key, flow))
-		return 0;
-	if (!isolation || !is_enforced(isolation, EGRESS))
-		return 1;
-	verdict = service_egress_verdict(isolation, key, flow);
-	return verdict && is_allowed(verdict);
+	return is_routed(key, flow) && !decide_service_egress(key, flow, 1);
 }
 
 /* Whether the kernel's conntrack entry no longer has a flow. This also removes idle flows, which no packet would cause

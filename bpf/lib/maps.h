@@ -5,6 +5,12 @@
 
 #include "juneau_abi.h"
 
+/* An optimization barrier: returns the same pointer, hidden from the compiler. Otherwise it computes the address of
+ * each field once, and keeps all of them on the BPF stack until their last use. source_inliner.py adds it to most
+ * field accesses.
+ */
+#define barrier_ptr(pointer) ({ __typeof__(pointer) same = (pointer); asm volatile("" : "+r"(same)); same; })
+
 /* The optional last argument is flags. */
 #define PINNED(type, key, value, name, ...) BPF_F_TABLE(type, key, value, name, 1, __VA_ARGS__ + 0)
 
@@ -68,5 +74,11 @@ PINNED("hash", struct policy_flow_key, struct policy_flow, policy_flow_map, BPF_
 PINNED("hash", __u32, struct endpoint_load, policy_load_map, BPF_F_NO_PREALLOC);
 PINNED("percpu_array", __u32, struct policy_verdict, policy_verdict_map);
 PINNED("lru_hash", struct policy_denial_key, struct policy_denial, policy_denial_map);
+
+PINNED("hash", __u32, struct cluster_policies, cluster_policy_map);
+PINNED("hash", struct cluster_rule_key, struct cluster_rule, cluster_rule_map, BPF_F_NO_PREALLOC);
+PINNED("hash", struct cluster_pod_key, struct cluster_pod, cluster_pod_map, BPF_F_NO_PREALLOC);
+PINNED("lpm_trie", struct cluster_prefix_key, struct cluster_rules, cluster_prefix_map, BPF_F_NO_PREALLOC);
+PINNED("percpu_array", __u32, struct cluster_scratch, cluster_scratch_map);
 
 #endif

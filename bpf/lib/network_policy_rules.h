@@ -27,11 +27,6 @@ static __always_inline __u64 rule_set_of(const struct policy_nic *isolation, __u
 	return direction == INGRESS ? isolation->ingress : isolation->egress;
 }
 
-static __always_inline int is_enforced(const struct policy_nic *isolation, __u32 direction)
-{
-	return rule_set_of(isolation, direction) && !isolation->audit;
-}
-
 static __always_inline __u64 class_at(__u32 subnet_id, __be32 ip)
 {
 	struct arp_key key = {.subnet_id = subnet_id, .ip = ip};
@@ -69,37 +64,47 @@ static __always_inline __u64 class_of_peer(const struct nic_value *nic, __be32 i
 	return route.type == ROUTE_CONNECTED ? class_at(route.target, ip) : 0;
 }
 
-/* Return a verdict for `decide`, in which the caller sets the peer. */
-static __always_inline struct policy_verdict *new_verdict(const struct policy_nic *isolation, __u32 ifindex, __u32 direction)
+static __always_inline struct policy_verdict *verdict_for(__u32 direction)
 {
 	__u32 index = direction == EGRESS;
-	struct policy_verdict *verdict = policy_verdict_map.lookup(&index);
 
-	if (verdict)
-		*verdict = (struct policy_verdict){.rule_set = rule_set_of(isolation, direction),
-						   .ifindex = ifindex,
-						   .direction = direction,
-						   .audit = isolation->audit};
+	return policy_verdict_map.lookup(&index);
+}
+
+/* Return a verdict for `decide`, in which the caller sets the peer. `isolation` may be 0. */
+static __always_inline struct policy_verdict *new_verdict(const struct policy_nic *isolation, __u32 ifindex, __u32 direction)
+{
+	struct policy_verdict *verdict = verdict_for(direction);
+
+	if (!verdict)
+		return 0;
+	__builtin_memset(verdict, 0, offsetof(struct policy_verdict, rule_key));
+	verdict->ifindex = ifindex;
+	verdict->direction = direction;
+	if (isolation) {
+		verdict->rule_set = rule_set_of(isolation, direction);
+		verdict->audit = isolation->audit;
+	}
 	return verdict;
 }
 
-static __always_inline int has_rule(const struct policy_verdict *verdict, __u64 peer, __be16 port)
+static __always_inline int has_rule(struct policy_verdict *verdict, __u64 peer, __be16 port)
 {
-	struct policy_rule_key key = {.prefix_len = BITS_UP_TO(policy_rule_key, port),
-				      .rule_set = verdict->rule_set,
-				      .peer = peer,
-				      .proto = verdict->proto,
-				      .port = port};
-
-	return peer && policy_rule_map.lookup(&key);
+	verdict->rule_key = (struct policy_rule_key){.prefix_len = BITS_UP_TO(policy_rule_key, port),
+						     .rule_set = verdict->rule_set,
+						     .peer = peer,
+						     .proto = verdict->proto,
+						     .port = port};
+	return peer && policy_rule_map.lookup(&verdict->rule_key);
 }
 
-static __always_inline __u64 block_of(const struct policy_verdict *verdict)
+static __always_inline __u64 block_of(struct policy_verdict *verdict)
 {
-	struct policy_block_key key = {
-		.prefix_len = BITS_UP_TO(policy_block_key, ip), .rule_set = verdict->rule_set, .ip = verdict->peer_ip};
-	__u64 *found = policy_block_map.lookup(&key);
+	__u64 *found;
 
+	verdict->block_key = (struct policy_block_key){
+		.prefix_len = BITS_UP_TO(policy_block_key, ip), .rule_set = verdict->rule_set, .ip = verdict->peer_ip};
+	found = policy_block_map.lookup(&verdict->block_key);
 	return found ? *found : 0;
 }
 
@@ -143,21 +148,21 @@ static __always_inline void set_denial_key(struct policy_denial_key *key, const 
 }
 
 /* Record a denial. Returns the drop reason, or 0 if denials are only counted. */
-static __always_inline int deny(const struct policy_verdict *verdict)
+static __always_inline int deny(struct policy_verdict *verdict)
 {
-	struct policy_denial_key key;
-	struct policy_denial *denial, first = {};
+	struct policy_denial *denial;
 
-	set_denial_key(&key, verdict);
-	denial = policy_denial_map.lookup(&key);
-	if (!denial && may_record(&key, &first, bpf_ktime_get_ns())) {
-		set_denial_key(&key, verdict);
-		policy_denial_map.insert(&key, &first);
-		denial = policy_denial_map.lookup(&key);
+	set_denial_key(&verdict->denial_key, verdict);
+	denial = policy_denial_map.lookup(&verdict->denial_key);
+	if (!denial && may_record(&verdict->denial_key, &verdict->no_denial, bpf_ktime_get_ns())) {
+		set_denial_key(&verdict->denial_key, verdict);
+		policy_denial_map.insert(&verdict->denial_key, &verdict->no_denial);
+		denial = policy_denial_map.lookup(&verdict->denial_key);
 	}
 	if (denial) {
 		__sync_fetch_and_add(verdict->audit ? &denial->audited : &denial->packets, 1);
 		denial->last_seen_ns = bpf_ktime_get_ns();
+		denial->cluster_rule = verdict->cluster_rule;
 	}
 	if (!verdict->audit)
 		return denial_of(verdict->direction);
@@ -165,16 +170,15 @@ static __always_inline int deny(const struct policy_verdict *verdict)
 	return 0;
 }
 
-static __always_inline int is_allowed(const struct policy_verdict *verdict)
+static __always_inline int is_allowed(struct policy_verdict *verdict)
 {
-	return has_rule(verdict, verdict->peer_class, verdict->class_port) || has_rule(verdict, block_of(verdict), verdict->port);
-}
+	struct nic_value *nic = nic_map.lookup(&verdict->ifindex);
 
-/* Returns 0, or the drop reason. */
-static __always_inline int decide(struct policy_verdict *verdict)
-{
-	verdict->allowed = is_allowed(verdict);
-	return verdict->allowed ? 0 : deny(verdict);
+	if (!nic)
+		return 0;
+	verdict->peer_class = verdict->via ? class_seen_from(nic->vpc_id, verdict->backend_subnet_id, verdict->backend_ip) :
+					     class_of_peer(nic, verdict->peer_ip);
+	return has_rule(verdict, verdict->peer_class, verdict->class_port) || has_rule(verdict, block_of(verdict), verdict->port);
 }
 
 #endif

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: (GPL-2.0 OR BSD-2-Clause)
-/* NetworkPolicy enforcement. Egress is checked on the sender's node, ingress on the receiver's.
+/* Policy enforcement. Egress is checked on the sender's node, ingress on the receiver's.
  *
  * Each isolated Pod has its own flow entries, so the sender's verdict does not affect the receiver's. A flow entry
  * records the direction in which it was opened: after a change, all its packets are checked as the first one would be.
@@ -13,6 +13,7 @@
 #include "packet.h"
 #include "flow_table_quota.h"
 #include "network_policy_rules.h"
+#include "policy_decision.h"
 
 #define EPHEMERAL_PORT 32768 /* start of Linux's default ip_local_port_range */
 
@@ -39,32 +40,27 @@ static __always_inline __u32 guess_direction(const struct policy_flow_key *key, 
 }
 
 static __always_inline int check_direction(const struct policy_nic *isolation, const struct policy_flow_key *key,
-					   __u64 peer_class, __u8 proto, __u32 direction)
+					   __u8 proto, __u32 direction)
 {
 	struct policy_verdict *verdict = new_verdict(isolation, key->ifindex, direction);
 
 	if (!verdict)
 		return denial_of(direction);
-	verdict->peer_class = peer_class;
 	verdict->peer_ip = key->peer_ip;
 	verdict->port = verdict->class_port = direction == INGRESS ? key->own_port : key->peer_port;
 	verdict->proto = proto;
-	return decide(verdict);
+	return decide(direction);
 }
 
 /* Check a flow against the rules of the directions `opened`. Returns 0, or the drop reason. */
-static __always_inline int check_new_flow(const struct policy_nic *isolation, const struct nic_value *nic,
-					 const struct policy_flow_key *key, __u8 proto, __u32 opened)
+static __always_inline int check_new_flow(const struct policy_nic *isolation, const struct policy_flow_key *key,
+					  __u8 proto, __u32 opened)
 {
-	__u64 peer_class;
-
-	opened &= (isolation->ingress ? INGRESS : 0) | (isolation->egress ? EGRESS : 0);
-	if (!opened)
-		return 0;
-	peer_class = class_of_peer(nic, key->peer_ip);
-	if ((opened & INGRESS) && check_direction(isolation, key, peer_class, proto, INGRESS))
+	if (!get_cluster_policies())
+		opened &= (isolation->ingress ? INGRESS : 0) | (isolation->egress ? EGRESS : 0);
+	if ((opened & INGRESS) && check_direction(isolation, key, proto, INGRESS))
 		return DROP_POLICY_INGRESS;
-	return opened & EGRESS ? check_direction(isolation, key, peer_class, proto, EGRESS) : 0;
+	return opened & EGRESS ? check_direction(isolation, key, proto, EGRESS) : 0;
 }
 
 static __always_inline void remove_policy_flow(struct policy_flow_key *key, __u32 account)
@@ -165,11 +161,11 @@ static __always_inline int check_policy(const struct policy_nic *isolation, __u3
 	is_known = flow && !is_syn(packet) && !is_expired(flow->state, key.proto, flow->last_seen_ns, now);
 	epoch = config->epoch; /* before the rules are read: they may change meanwhile */
 	if (!is_known || flow->epoch != epoch) {
-		nic = nic_map.lookup(&ifindex);
+		opened = is_known ? flow->opened : packet->error ? direction : guess_direction(&key, packet, direction);
+		problem = check_new_flow(isolation, &key, packet->error && !is_known ? IPPROTO_ICMP : key.proto, opened);
+		nic = nic_map.lookup(&key.ifindex);
 		if (!nic)
 			return DROP_UNKNOWN_NIC;
-		opened = is_known ? flow->opened : packet->error ? direction : guess_direction(&key, packet, direction);
-		problem = check_new_flow(isolation, nic, &key, packet->error && !is_known ? IPPROTO_ICMP : key.proto, opened);
 		if (problem) {
 			if (is_known) /* keep it for a while, or its next reply would count as a request */
 				flow->state = 0;
@@ -216,26 +212,44 @@ static __always_inline struct policy_verdict *service_egress_verdict(const struc
 	/* Addresses of another VPC are not matched against the client's rules. Those of the cluster network are. */
 	by_backend = flow->backend_vpc_id == flow->vpc_id ||
 		     (flow->backend_vpc_id == JUNEAU_DEFAULT_VPC && key->endpoint_ip == flow->cluster_ip);
-	verdict->peer_class = class_seen_from(flow->vpc_id, flow->backend_subnet_id, flow->backend_ip);
 	verdict->class_port = flow->backend_port;
 	verdict->peer_ip = by_backend ? flow->backend_ip : key->endpoint_ip;
 	verdict->port = by_backend ? flow->backend_port : key->endpoint_port;
 	verdict->proto = key->proto;
+	verdict->via = flow->gateway ? VIA_GATEWAY : flow->nat_ip == key->client_ip ? VIA_SERVICE : VIA_SERVICE_SNAT;
+	verdict->backend_subnet_id = flow->backend_subnet_id;
+	verdict->backend_ip = flow->backend_ip;
+	verdict->name_pattern = flow->policy_pattern;
 	return verdict;
 }
 
 /* Check the egress of a flow to a Service against its backend, also if that is on another node. Its endpoint flow
  * tracks it. Returns 0, or the drop reason.
  */
-static __always_inline int check_service_egress(const struct endpoint_flow_key *key, const struct endpoint_flow *flow)
+static __always_inline int decide_service_egress(const struct endpoint_flow_key *key, struct endpoint_flow *flow,
+						 int is_unrecorded)
 {
 	struct policy_nic *isolation = isolation_of(key->ifindex);
 	struct policy_verdict *verdict;
 
-	if (!isolation || !isolation->egress || flow->backend_ifindex == key->ifindex)
+	if (flow->backend_ifindex == key->ifindex)
+		return 0;
+	/* A client that no policy selects may still be the peer of the backend's Admin rules. */
+	if (!(isolation && isolation->egress) && (flow->vpc_id == JUNEAU_DEFAULT_VPC || !get_cluster_policies()))
 		return 0;
 	verdict = service_egress_verdict(isolation, key, flow);
-	return verdict ? decide(verdict) : DROP_POLICY_EGRESS;
+	if (!verdict)
+		return DROP_POLICY_EGRESS;
+	verdict->is_unrecorded = is_unrecorded;
+	if (decide(EGRESS))
+		return DROP_POLICY_EGRESS;
+	flow->policy_pattern = verdict->name_pattern;
+	return 0;
+}
+
+static __always_inline int check_service_egress(const struct endpoint_flow_key *key, struct endpoint_flow *flow)
+{
+	return decide_service_egress(key, flow, 0);
 }
 
 /* A frame inside a Subnet goes to its MAC address, but rules match its IP address: both must belong to one Pod. Returns
@@ -248,7 +262,7 @@ static __always_inline int check_mac_binding(const struct policy_nic *isolation,
 	struct policy_verdict *verdict;
 	struct arp_value *owner;
 
-	if (!isolation || !isolation->egress)
+	if (!has_rules(isolation, EGRESS))
 		return 0;
 	owner = arp_table.lookup(&at);
 	if (owner && same_mac(owner->mac, destination_mac(ip)))

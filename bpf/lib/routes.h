@@ -30,11 +30,11 @@ static __always_inline struct route_value find_route(const struct subnet_value *
 	return none;
 }
 
-/* As `find_route`, for one port: that may be a load balancer of the Subnet's VPC. */
-static __always_inline struct route_value find_port_route(const struct subnet_value *subnet, __be32 dst, __be16 port,
-							  __u8 proto)
+/* Refine a result of `find_route` for one port: that may be a load balancer of the Subnet's VPC. */
+static __always_inline struct route_value route_for_port(struct route_value route, const struct subnet_value *subnet,
+							 __be32 dst, __be16 port, __u8 proto)
 {
-	struct route_value route = find_route(subnet, dst), *balancer;
+	struct route_value *balancer;
 
 	if (route.type == ROUTE_CONNECTED || route.type == ROUTE_PEER || route.type == ROUTE_SERVICE)
 		return route;
@@ -42,6 +42,12 @@ static __always_inline struct route_value find_port_route(const struct subnet_va
 
 	balancer = balancer_route_map.lookup(&at);
 	return balancer ? *balancer : route;
+}
+
+static __always_inline struct route_value find_port_route(const struct subnet_value *subnet, __be32 dst, __be16 port,
+							  __u8 proto)
+{
+	return route_for_port(find_route(subnet, dst), subnet, dst, port, proto);
 }
 
 /* Whether the other VPC has a return route to the sender. Without one, even one-way traffic is dropped. */

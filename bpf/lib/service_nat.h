@@ -42,7 +42,8 @@ static __always_inline int is_routed(const struct endpoint_flow_key *key, struct
 
 	if (!subnet)
 		return 0;
-	route = find_port_route(subnet, key->endpoint_ip, key->endpoint_port, key->proto);
+	route = find_route(subnet, key->endpoint_ip); /* in two steps, so that the port is not kept on the stack */
+	route = route_for_port(route, subnet, key->endpoint_ip, key->endpoint_port, key->proto);
 	return flow->gateway ? has_egress_route(flow, &route) : has_backend(nic, key, flow, &route);
 }
 
@@ -52,12 +53,14 @@ static __always_inline int is_routed(const struct endpoint_flow_key *key, struct
 static __always_inline int check_flow(const struct endpoint_flow_key *key, struct endpoint_flow *flow,
 				      const struct plane_config *config)
 {
-	__u32 ifindex = flow->backend_ifindex, node = flow->backend_node;
+	__u32 ifindex, node;
 	__u32 epoch = config->epoch; /* before the maps are read: they may change meanwhile */
 	int denied;
 
 	if (!is_routed(key, flow))
 		return DROP_NO_FLOW;
+	ifindex = flow->backend_ifindex;
+	node = flow->backend_node;
 	if (resolve_backend(flow, config) != ifindex || flow->backend_node != node)
 		return DROP_NO_FLOW; /* another Pod has the backend's address */
 	denied = check_service_egress(key, barrier_ptr(flow));

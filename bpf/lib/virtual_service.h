@@ -83,13 +83,13 @@ static __always_inline int check_virtual_egress(const struct __sk_buff *skb, con
 	struct policy_flow_key key = {.ifindex = ifindex_of(skb), .peer_ip = ip->daddr};
 	struct policy_nic *isolation = isolation_of(key.ifindex);
 
-	if (!isolation || !isolation->egress || is_reply_to_stack(nic, packet))
+	if (!has_rules(isolation, EGRESS) || is_reply_to_stack(nic, packet))
 		return 0;
 	if (packet->problem)
 		return is_enforced(isolation, EGRESS) ? packet->problem : 0;
 	demote_unrelated_error(packet, ip);
 	key.peer_port = packet->dst_port;
-	return check_direction(isolation, &key, class_at(nic->subnet_id, key.peer_ip), packet->proto, EGRESS);
+	return check_direction(isolation, &key, packet->proto, EGRESS);
 }
 
 static __always_inline int to_virtual(struct __sk_buff *skb, const struct nic_value *nic, const struct iphdr *ip,

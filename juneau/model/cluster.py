@@ -14,6 +14,7 @@ from juneau.model.cidr_set import AddressRanges
 from juneau.model.ids import Mac, Protocol, TenantId
 from juneau.model.index import Groups, Index, Named, name_of
 from juneau.model.name_grants import GatewayNames, PolicyNames
+from juneau.model.netpol.cluster_policy import ClusterPolicy, NamespaceLabels, PolicyAudit
 from juneau.model.tenant_trust import TRUSTING, Tenancy
 
 CLUSTER_DOMAIN: Final = "cluster.local"
@@ -295,6 +296,9 @@ Item: TypeAlias = (
     | TransitTable
     | Attachment
     | NatSource
+    | NamespaceLabels
+    | ClusterPolicy
+    | PolicyAudit
     | PolicyNames
     | GatewayNames
     | Pod

@@ -1,6 +1,7 @@
 """`kubectl juneau` names the NetworkPolicies of a Pod, also if the Pod is on another node."""
 
 import pytest
+from cluster_policies import ALL_PODS, app, ingress, manifest
 from simulated_cluster import network, pod, service, world
 
 BLUE = [
@@ -35,6 +36,25 @@ def test_trace_names_the_policy_that_allows_or_those_that_isolate(node):
         assert (facts["result"], facts["counter"]) == (["dropped"], ["bpf.policy_ingress"])
         assert "Pod default/web is isolated for ingress by NetworkPolicy closed, open" in problem["cause"]
         assert problem["advice"] == "add an ingress rule that allows packets from 10.80.0.11 with port 8080"
+
+
+@pytest.mark.parametrize("node", ["one", "two"])
+def test_trace_names_the_deciding_rule_of_a_cluster_network_policy(node):
+    admin = manifest(ingress("Accept", app("client"), name="clients"), ingress("Deny", ALL_PODS, 22))
+    baseline = manifest(ingress("Deny", ALL_PODS), name="closed", tier="Baseline")
+    with world(*BLUE, pod("web", "blue", "10.80.0.20", node=node), admin, baseline) as cluster:
+        facts, problems = cluster.run("trace --from client --to web:80")
+        assert problems == []
+        rule = "ClusterNetworkPolicy policy, ingress rule"
+        assert f"ingress of Pod default/web: accepted by {rule} 1 (clients)" in facts["through"]
+        facts, [problem] = cluster.run("trace --from guest --to default/web:22")
+        assert (facts["result"], facts["counter"]) == (["dropped"], ["bpf.policy_ingress"])
+        assert f"ingress of Pod default/web is denied by {rule} 2" in problem["cause"]
+        assert "operator" in problem["advice"]
+        _, [problem] = cluster.run("trace --from guest --to default/web:8080")
+        assert "ClusterNetworkPolicy closed" in problem["cause"]
+        assert problem["advice"].startswith("allow it in a NetworkPolicy")
+        assert cluster.run("describe clusternetworkpolicy closed").problems == []
 
 
 def test_describe_says_what_isolates_a_pod_and_whom_a_policy_selects():

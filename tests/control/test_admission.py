@@ -399,7 +399,8 @@ VPCS = {
     "security groups": Case(
         (),
         vpc("blue", "{enforceSecurityGroups: true}"),
-        "Vpc blue: spec.enforceSecurityGroups: security groups are not supported (leave it out)",
+        "Vpc blue: spec.enforceSecurityGroups: security groups are not supported"
+        " (use a ClusterNetworkPolicy)",
         vpc("blue", "{enforceSecurityGroups: false}"),
     ),
     "service routing with a subnet in the service cidr": Case(
@@ -553,7 +554,7 @@ SUBNETS = {
     "network acl": Case(
         (BLUE,),
         subnet("a", "blue", more=", networkACL: web"),
-        "Subnet a: spec.networkACL: network ACLs are not supported (leave it out)",
+        "Subnet a: spec.networkACL: network ACLs are not supported (use a ClusterNetworkPolicy)",
         subnet("a", "blue", more=", networkACL: ''"),
     ),
 }
@@ -772,7 +773,8 @@ PODS = {
     "security groups": Case(
         (BLUE, A),
         annotated(pod("p", "a"), "security-groups: web"),
-        f"{_WHERE}security-groups: security groups are not supported (leave it out)",
+        f"{_WHERE}security-groups: security groups are not supported"
+        " (use a NetworkPolicy or a ClusterNetworkPolicy)",
         annotated(pod("p", "a"), "security-groups: ''"),
     ),
     "additional networks": Case(

@@ -33,6 +33,14 @@ _CONTAINER = (
     "readinessProbe",
     "startupProbe",
 )
+_SELECTORS = [
+    "spec.egress[].to[].nodes",
+    *(
+        f"spec.{place}.{selector}"
+        for place in ("subject", "ingress[].from[]", "egress[].to[]")
+        for selector in ("namespaces", "pods.namespaceSelector", "pods.podSelector")
+    ),
+]
 LINEAR = {
     "*": ("metadata.labels", "metadata.annotations", "metadata.finalizers", "metadata.ownerReferences"),
     "Pod": (
@@ -44,6 +52,19 @@ LINEAR = {
     ),
     "Service": ("spec.selector", "spec.externalIPs", "status.conditions", "status.loadBalancer.ingress"),
     "NetworkPolicy": ("spec.policyTypes",),
+    # Only operators write these. Nodes bound the rules and prefixes.
+    "ClusterNetworkPolicy": (
+        *(
+            f"{each}.match{field}"
+            for each in _SELECTORS
+            for field in ("Labels", "Expressions", "Expressions[].values")
+        ),
+        *(f"spec.ingress{field}" for field in ("", "[].from", "[].protocols")),
+        *(
+            f"spec.egress{field}"
+            for field in ("", "[].to", "[].protocols", "[].to[].networks", "[].to[].domainNames")
+        ),
+    ),
     # No webhook sees these. Nodes bound ports times addresses.
     "EndpointSlice": (
         "ports",

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 from cluster import Cluster, parse
+from cluster_policies import ALL_PODS, egress, resource
 from faulty_proxy import FaultyProxy
 from manifest_text import subnet, vpc
 from waiting import until
@@ -24,6 +25,7 @@ from juneau.model.netpol.semantics import Direction
 from juneau.node.features.network_policies import Policies
 from juneau.node.node import Node
 from juneau.node.sync.reconciler import NodeReconciler
+from juneau.packetplane.bpf import abi
 
 KEY = res.Key("NetworkEndpoint", "new.eth0", "default")
 DENY = """
@@ -150,6 +152,19 @@ async def test_a_pod_waits_for_a_policy_that_the_watch_has_not_delivered(cluster
         assert await scene.connected() == 1
 
 
+async def test_a_pod_waits_for_a_cluster_network_policy(cluster, running):
+    if isinstance(cluster.store, ApiStore):
+        pytest.skip("this API server lacks the CRD: see tests/e2e/test_cluster_network_policy.py")
+    async with running() as scene:
+        scene.link.interrupt(res.ClusterNetworkPolicy, "silent")
+        await cluster.store.create(resource(egress("Deny", ALL_PODS)))
+        await scene.start_pod()
+        await scene.assert_held_back()
+        scene.link.restore()
+        await scene.connected()
+        assert scene.node.plane.maps.opened[abi.POLICY_NIC_MAP].get(abi.u32(7))
+
+
 async def test_a_pod_waits_for_the_deletion_of_a_policy(cluster, running):
     """The policy may have allowed something."""
     await cluster.store.create(*parse(DENY))
@@ -187,13 +202,13 @@ async def test_a_pod_with_policies_waits_for_the_watch_of_namespaces(cluster, ru
         assert await scene.connected() == 1
 
 
-async def test_a_pod_whose_policies_are_known_costs_one_request_and_needs_no_watch(cluster, running):
+async def test_a_pod_whose_policies_are_known_costs_one_request_per_kind_and_needs_no_watch(cluster, running):
     await cluster.store.create(*parse(DENY))
     async with running() as scene:
         scene.link.interrupt(res.NetworkPolicy, "killed")
         await scene.start_pod()
         assert await scene.connected() == 1
-        assert scene.link.calls == {"versions": 1}
+        assert scene.link.calls == {"versions": 2}
 
 
 async def test_a_running_pod_needs_no_request_and_a_new_one_waits_for_the_answer(cluster, running):

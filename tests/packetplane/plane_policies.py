@@ -12,12 +12,15 @@ import yaml
 from frames import ethernet, ipv4
 from plane_harness import GATEWAY_MAC, PlaneHarness, Pod
 
+from juneau.control.api.conversion.cluster_network_policies import cluster_policy_of, names_of
 from juneau.control.api.conversion.network_policies import member_of, policy_of
-from juneau.control.api.resources import NetworkPolicy
+from juneau.control.api.resources import ClusterNetworkPolicy, NetworkPolicy
 from juneau.control.api.resources.network_interface import NamedPort
 from juneau.model.ids import Protocol
+from juneau.model.name_grants import PolicyNames
+from juneau.model.netpol.cluster_policy import ClusterPolicy, NamespaceLabels
 from juneau.model.netpol.semantics import Policy
-from juneau.node.features.network_policies import NamespaceLabels, Peer
+from juneau.node.features.network_policies import Peer
 from juneau.packetplane.bpf import abi, prog_load
 
 TCP, UDP, ICMP = Protocol.TCP, Protocol.UDP, Protocol.ICMP
@@ -56,10 +59,15 @@ class Policies:
             else:
                 made.put(policy_of(NetworkPolicy.model_validate(given)))
 
+    def cluster(self, manifest: dict) -> None:
+        given = ClusterNetworkPolicy.model_validate(manifest)
+        for made in self._worlds:
+            made.put(*filter(None, (names_of(given), cluster_policy_of(given))))
+
 
 def reset(made: PlaneHarness, *, audit: bool = False) -> None:
     """Remove all policies and labels, and the flows of the Pods that were isolated."""
-    for kind in (Policy, Peer, NamespaceLabels):
+    for kind in (Policy, ClusterPolicy, PolicyNames, Peer, NamespaceLabels):
         for item in list(made.view.all(kind).values()):
             made.view.remove(item)
     made.plane.settings = replace(made.plane.settings, audit_policies=audit)

@@ -355,8 +355,9 @@ def test_when_no_source_port_is_free_it_is_counted_and_ends_by_itself(scene: Sce
     after = scene.world.counts()
     assert after["no_source_port"] > before["no_source_port"]
     opened = pinned_map_readers.open_map(scene.world.settings, abi.ENDPOINT_FLOW_MAP)
+    at = abi.place("endpoint_flow", "last_seen_ns")[0]
     for key, value in opened.items().items():  # as if a minute had passed
-        opened.set(key, value[:-8] + bytes(8))
+        opened.set(key, value[:at] + bytes(8) + value[at + 8 :])
     opened.close()
     flood(scene.other_client, TO_PROVIDER, range(500, 1_000))
     assert scene.world.counts()["no_source_port"] == after["no_source_port"]

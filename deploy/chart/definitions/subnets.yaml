@@ -87,7 +87,7 @@ spec:
                 maxLength: 253
                 type: string
               networkACL:
-                description: 'Must be empty: network ACLs are not supported.'
+                description: 'Must be empty: network ACLs are not supported. Use a ClusterNetworkPolicy.'
                 maxLength: 253
                 type: string
               virtualServices:

@@ -82,7 +82,7 @@ spec:
                   nothing else.
                 type: boolean
               enforceSecurityGroups:
-                description: 'Must be false: security groups are not supported.'
+                description: 'Must be false: security groups are not supported. Use a ClusterNetworkPolicy.'
                 type: boolean
               endpointPool:
                 description: The IPAM pool for the addresses of VpcEndpoints.

@@ -180,6 +180,9 @@ rules:
 - apiGroups: [networking.k8s.io]
   resources: [networkpolicies]
   verbs: [list, watch]
+- apiGroups: [policy.networking.k8s.io]
+  resources: [clusternetworkpolicies]
+  verbs: [list, watch]
 - apiGroups: [juneau.loutres.me]
   resources:  # generated: node-watch
   - dnsrecords

@@ -39,6 +39,7 @@ except client.NodeError as error:
 _FORBIDDEN: Final = re.compile(
     r'cannot (\w+) resource "([^"]+)" in API group "[^"]*"(?: in the namespace "([^"]+)")?'
 )
+_NO_SUCH_KIND: Final = "have a resource type"
 
 T = TypeVar("T")
 
@@ -49,6 +50,10 @@ class ClusterError(Exception):
 
 class Forbidden(ClusterError):
     """The user lacks an RBAC permission. The object may exist or not."""
+
+
+class NoSuchKind(ClusterError):
+    """The cluster lacks a CRD."""
 
 
 class Cluster:
@@ -75,6 +80,8 @@ class Cluster:
         except subprocess.TimeoutExpired:
             text = f"no response within {TIMEOUT_S} s (try kubectl get nodes)"
             raise ClusterError(f"kubectl {arguments[0]}: {text}") from None
+        if done.returncode and _NO_SUCH_KIND in done.stderr:
+            raise NoSuchKind(last_error(done.stderr))
         if done.returncode:
             raise (Forbidden if _FORBIDDEN.search(done.stderr) else ClusterError)(last_error(done.stderr))
         return done.stdout
@@ -92,13 +99,13 @@ class Cluster:
     def read(self, namespace: str = "") -> None:
         """Read the objects of a namespace, unless they are cached; "": the cluster-scoped objects."""
         if namespace not in self._read and "*" not in self._read:
-            kinds = (k for k in res.ALL if k.namespaced == bool(namespace) and k not in _NUMEROUS)
+            kinds = (k for k in res.ALWAYS_SERVED if k.namespaced == bool(namespace) and k not in _NUMEROUS)
             self._put(self.items(",".join(map(full_name, kinds)), f"--namespace={namespace}"))
             self._read.add(namespace)
 
     def read_all(self) -> None:
         self.objects, self._read = Objects(), {"*"}
-        self._put(self.items(",".join(map(full_name, res.ALL)), "--all-namespaces"))
+        self._put(self.items(",".join(map(full_name, res.ALWAYS_SERVED)), "--all-namespaces"))
 
     def _put(self, items: Iterable[dict[str, Any]]) -> None:
         for item in items:
@@ -119,6 +126,8 @@ class Cluster:
         """Return the object that a user names as NAME or NAMESPACE/NAME. Raises ClusterError."""
         written, _, name = text.rpartition("/")
         place = (written or self.namespace) if kind.namespaced else ""
+        if kind.optional_versions:  # `read` leaves it out
+            self._put(self.items(full_name(kind)))
         if found := self.get(kind, name, place):
             return found
         if place and self.get(kind, name, self.namespace):
@@ -171,7 +180,7 @@ def last_error(printed: str) -> str:
     if refusals := _FORBIDDEN.findall(printed):
         return _missing_permissions(refusals)
     lines = [line for line in printed.splitlines() if line and not line.startswith("command terminated")]
-    hint = " (is juneau installed in this cluster?)" if "have a resource type" in printed else ""
+    hint = " (is juneau installed in this cluster?)" if _NO_SUCH_KIND in printed else ""
     return lines[-1].removeprefix("error: ") + hint if lines else "kubectl exited without output"
 
 

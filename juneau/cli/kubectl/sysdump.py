@@ -14,7 +14,15 @@ from zipfile import ZIP_DEFLATED, ZipFile
 
 from juneau import __version__
 from juneau.cli.kubectl import describe
-from juneau.cli.kubectl.cluster_client import DAEMON, SYSTEM, Cluster, ClusterError, for_each, full_name
+from juneau.cli.kubectl.cluster_client import (
+    DAEMON,
+    SYSTEM,
+    Cluster,
+    ClusterError,
+    NoSuchKind,
+    for_each,
+    full_name,
+)
 from juneau.control.api.discovery.table_row_formatter import values
 from juneau.control.api.resources import ALL, ANNOTATION, API_VERSION, Pod, Resource
 
@@ -63,7 +71,12 @@ def _sources(cluster: Cluster) -> Iterator[tuple[str, Callable[[], object]]]:
 
 
 def _objects(cluster: Cluster, kind: type[Resource]) -> list[dict[str, Any]]:
-    return list(map(without_secrets, cluster.items(full_name(kind), "--all-namespaces")))
+    try:
+        return list(map(without_secrets, cluster.items(full_name(kind), "--all-namespaces")))
+    except NoSuchKind:
+        if kind.optional_versions:
+            return []
+        raise
 
 
 def without_secrets(item: dict[str, Any]) -> dict[str, Any]:

@@ -14,7 +14,14 @@ from juneau.control.api.graph.object_index import only_status_differs
 from juneau.control.api.graph.references import targets
 from juneau.control.api.graph.tenant_attribution import tenant_of
 from juneau.control.api.installation import Installation
-from juneau.control.api.resources import ALL, CustomResource, Key, NetworkPolicy, Resource, is_namespaced
+from juneau.control.api.resources import (
+    ALWAYS_SERVED,
+    CustomResource,
+    Key,
+    NetworkPolicy,
+    Resource,
+    is_namespaced,
+)
 from juneau.control.controllers.base import Controller, TryAgain, ready
 from juneau.control.controllers.fair_queue import WorkQueue
 from juneau.control.store.informer import Informer, OnChange
@@ -30,7 +37,7 @@ _IN_ORDER: Final = 32
 """Without a backlog, ids and addresses are allocated in the order of creation, so a lab is reproducible."""
 _BATCH: Final = 64
 """Objects that are added to the queue at once. One change may concern all objects of a Vpc."""
-_KINDS: Final = tuple(kind for kind in ALL if kind is not NetworkPolicy)  # only nodes read these
+_KINDS: Final = tuple(kind for kind in ALWAYS_SERVED if kind is not NetworkPolicy)  # only nodes read these
 
 
 class Manager:

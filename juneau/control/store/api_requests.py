@@ -13,7 +13,7 @@ from typing import Any, Final, Self
 from aiohttp import ClientError, ClientResponse, ClientSession, ClientTimeout, StreamReader, UnixConnector
 
 from juneau.control.store import nonblocking_decoding
-from juneau.control.store.interface import Busy, StoreError, Unavailable, on_watch_open
+from juneau.control.store.interface import Busy, StoreError, Unavailable, UnknownPath, on_watch_open
 from juneau.control.store.status_error_conversion import to_error
 
 APPLY: Final = "application/apply-patch+yaml"
@@ -141,7 +141,8 @@ async def _check(response: ClientResponse) -> None:
         error = to_error({"code": response.status} | json.loads(text))
     else:  # the server does not know the path, or is a proxy
         hint = "are juneau's CRDs installed?" if response.status == 404 else "see the server's log"
-        error = StoreError(f"{response.method} {response.url.path}: HTTP status {response.status} ({hint})")
+        kind = UnknownPath if response.status == 404 else StoreError
+        error = kind(f"{response.method} {response.url.path}: HTTP status {response.status} ({hint})")
     seconds = response.headers.get("Retry-After", "")
     raise Busy(str(error), float(seconds)) if seconds.isdecimal() else error
 

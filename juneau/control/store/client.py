@@ -13,7 +13,16 @@ from juneau.control.api.resources import BuiltinResource, R, Resource
 from juneau.control.api.watch_selectors import EVERYTHING, Selector
 from juneau.control.store import nonblocking_decoding, paths
 from juneau.control.store.api_requests import APPLY, JSON, MERGE, ONLY_METADATA, Connection
-from juneau.control.store.interface import Event, Expired, Listing, StoreError, Versions
+from juneau.control.store.interface import (
+    NOT_SERVED,
+    Event,
+    Expired,
+    Listing,
+    NotFound,
+    StoreError,
+    UnknownPath,
+    Versions,
+)
 from juneau.control.store.status_error_conversion import to_error
 
 log = logging.getLogger(__name__)
@@ -36,6 +45,8 @@ class ApiStore:
         """
         self._connection = connection
         self._lean = lean
+        self._served: dict[type[Resource], str] = {}
+        """The apiVersion in which each kind was last listed; "": its only one."""
 
     async def __aenter__(self) -> Self:
         await self._connection.__aenter__()
@@ -51,15 +62,31 @@ class ApiStore:
 
     async def list(self, kind: type[R], selector: Selector = EVERYTHING) -> Listing[R]:
         items: list[R] = []
-        async for page in self._pages(paths.collection(kind), selector, JSON):
+        async for page in self._served_pages(kind, "", selector, JSON):
             items += await self._readable(kind, page["items"])
         return Listing(items, _version(page))
 
     async def versions(self, kind: type[R], namespace: str) -> Versions:
         found: dict[str, int] = {}
-        async for page in self._pages(paths.collection(kind, namespace), EVERYTHING, ONLY_METADATA):
+        async for page in self._served_pages(kind, namespace, EVERYTHING, ONLY_METADATA):
             found |= {each["metadata"]["name"]: _version(each) for each in page["items"] or ()}
         return Versions(found, _version(page))
+
+    async def _served_pages(
+        self, kind: type[R], namespace: str, selector: Selector, accept: str
+    ) -> AsyncGenerator[Any, None]:
+        for version in kind.optional_versions or [""]:
+            try:
+                async for page in self._pages(paths.collection(kind, namespace, version), selector, accept):
+                    if accept == JSON:  # a watch continues this list
+                        self._served[kind] = version
+                    yield page
+            except (NotFound, UnknownPath):
+                if not kind.optional_versions:
+                    raise
+            else:
+                return
+        yield {"items": [], "metadata": {"resourceVersion": NOT_SERVED}}
 
     async def _pages(self, path: str, selector: Selector, accept: str) -> AsyncGenerator[Any, None]:
         query = {"limit": str(_PAGE)} | selector.query()
@@ -121,7 +148,8 @@ class ApiStore:
             "allowWatchBookmarks": "true",
             "timeoutSeconds": str(random.randint(*_WATCH_S)),
         } | selector.query()
-        async for event in self._connection.watch(paths.collection(kind), query):
+        path = paths.collection(kind, served=self._served.get(kind, ""))
+        async for event in self._connection.watch(path, query):
             type_, found = event["type"], event["object"]
             # Usually 410 Gone; relist for others too, as the same watch would fail again.
             if type_ == "ERROR":

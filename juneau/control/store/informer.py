@@ -10,17 +10,19 @@ from contextlib import aclosing
 from dataclasses import dataclass, field
 from functools import partial
 from math import inf
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias, TypeVar
 
 from juneau.control.api.graph.object_index import Objects
-from juneau.control.api.resources import BY_KIND, Key, NetworkPolicy, Resource
+from juneau.control.api.resources import BY_KIND, ClusterNetworkPolicy, Key, NetworkPolicy, Resource
 from juneau.control.api.watch_selectors import EVERYTHING, Selector
 from juneau.control.store.interface import (
+    NOT_SERVED,
     BadRequest,
     Expired,
     NotFound,
     Store,
     StoreError,
+    UnknownPath,
     on_watch_open,
 )
 from juneau.model.backoff import Backoff
@@ -31,9 +33,12 @@ log = logging.getLogger(__name__)
 _RETRIES: Final = Backoff(0.2, 30.0)
 _HEALTHY_S: Final = 5.0
 """After a watch that lasted so long, the backoff is reset."""
+_CRD_POLL_S: Final = 10.0
+"""How often to look for an optional kind whose CRD is absent."""
 _REPORT_S: Final = 10.0
 """The least time between two log lines about the age of the cache."""
 
+_Policy = TypeVar("_Policy", NetworkPolicy, ClusterNetworkPolicy)
 OnChange: TypeAlias = Callable[[Resource | None, Resource | None], None]
 """Called with the old and the new version of an object; None: it did not exist, or no longer exists."""
 
@@ -110,14 +115,14 @@ class Informer:
                 await self._drop(watch, Selector(labels=old - new), lambda _: True)
         await self._until(lambda: all(watch.listed == watch.selector for watch in watches))
 
-    async def catch_up(self, kind: type[NetworkPolicy], namespace: str) -> None:
+    async def catch_up(self, kind: type[_Policy], namespace: str) -> None:
         """Wait until the cache has every change that was made to a namespace's objects before this call.
 
         It costs one small request, and waits only if there are such changes that have not arrived. The
         kind must have no selectors. Raises StoreError.
         """
         by_name, at = await self._store.versions(kind, namespace)
-        newest = max(by_name.values(), default=0)
+        newest = max(by_name.values(), default=NOT_SERVED if kind.optional_versions else 0)
         await self._until(lambda: self.seen.get(kind, -1) >= newest)
         for known in self.objects.inside(kind, namespace):
             if known.name not in by_name and _version(known) <= at:  # deleted
@@ -180,6 +185,9 @@ class Informer:
             least, was_listed, watching_since = 0.0, watch.listed is not None, inf
             try:
                 await self._complete(watch)
+                while watch.seen == NOT_SERVED:
+                    await asyncio.sleep(_CRD_POLL_S)
+                    self._advance(watch, await self._list(watch, watch.selector))
                 watching_since = clock()
                 await self._watch(watch)
             except Expired as error:
@@ -189,6 +197,8 @@ class Informer:
                 least = error.seconds
                 log.warning("watch %s: %s", watch.kind.plural, error)
                 self._report_age()
+                if isinstance(error, NotFound | UnknownPath) and watch.kind.optional_versions:
+                    watch.listed = None  # its CRD has changed
                 if isinstance(error, BadRequest) and watch.selector.node:  # CRDs without selectableFields
                     log.warning("watch the %s of all nodes instead (update the CRDs)", watch.kind.plural)
                     watch.selector, watch.listed = EVERYTHING, None
@@ -238,7 +248,8 @@ class Informer:
             found.add(resource.key)
             self._put(resource)
         # Objects of a later version were created after the list.
-        await self._drop(watch, selector, lambda known: known.key not in found and _version(known) <= version)
+        newest = inf if version == NOT_SERVED else version
+        await self._drop(watch, selector, lambda known: known.key not in found and _version(known) <= newest)
         return version
 
     async def _drop(self, watch: _Watch, part: Selector, is_gone: Callable[[Resource], bool]) -> None:

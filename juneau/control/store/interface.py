@@ -4,13 +4,17 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextvars import ContextVar
-from typing import Generic, Literal, NamedTuple, Protocol
+from typing import Final, Generic, Literal, NamedTuple, Protocol
 
 from juneau.control.api.resources import R
 from juneau.control.api.watch_selectors import EVERYTHING, Selector
 
 on_watch_open: ContextVar[Callable[[], None]] = ContextVar("on_watch_open", default=lambda: None)
 """Called in the task of a watch when a server has accepted it. Its first event may come a minute later."""
+
+
+NOT_SERVED: Final = -1
+"""The resource version of the empty list of an optional kind whose CRD is absent."""
 
 
 class StoreError(Exception):
@@ -34,6 +38,10 @@ class Busy(StoreError):
 
 class NotFound(StoreError):
     pass
+
+
+class UnknownPath(StoreError):
+    """The server does not have the kind, in this version."""
 
 
 class AlreadyExists(StoreError):

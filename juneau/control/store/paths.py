@@ -14,9 +14,9 @@ def version(name: str) -> str:
     return f"/apis/{name}" if "/" in name else f"/api/{name}"
 
 
-def collection(kind: type[Resource], namespace: str = "") -> str:
-    """Return the path of all objects, or of those in a namespace."""
-    start = version(api_version(kind))
+def collection(kind: type[Resource], namespace: str = "", served: str = "") -> str:
+    """Return the path of all objects, or of those in a namespace. `served`: another apiVersion."""
+    start = version(served or api_version(kind))
     return f"{start}/namespaces/{namespace}/{kind.plural}" if namespace else f"{start}/{kind.plural}"
 
 

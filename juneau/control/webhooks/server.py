@@ -15,7 +15,7 @@ from aiohttp import web
 
 from juneau.control.api.admission import Admission
 from juneau.control.api.installation import Installation
-from juneau.control.api.resources import ALL, EndpointSlice, ServiceNATAttachment
+from juneau.control.api.resources import ALWAYS_SERVED, EndpointSlice, ServiceNATAttachment
 from juneau.control.http_connection_limits import RUNNER_OPTIONS, QuotaListener
 from juneau.control.store.api_requests import Connection
 from juneau.control.store.client import ApiStore
@@ -28,7 +28,7 @@ from juneau.control.webhooks.review import TIMEOUT_S, Reviewer
 
 log = logging.getLogger(__name__)
 
-KINDS: Final = tuple(kind for kind in ALL if kind not in (EndpointSlice, ServiceNATAttachment))
+KINDS: Final = tuple(kind for kind in ALWAYS_SERVED if kind not in (EndpointSlice, ServiceNATAttachment))
 """The kinds that admission rules read."""
 _MAX_BODY: Final = 8 << 20
 """A review has the new and the old object, of up to 3 MiB each."""

@@ -16,6 +16,7 @@ from juneau.model import cluster as model
 from juneau.model.cluster import DEFAULT_VPC, ClusterView, EndpointSlice, Service, Subnet, VpcEndpoint
 from juneau.model.index import Groups, Named
 from juneau.model.interruptible_work import Steps
+from juneau.model.netpol.cluster_policy import NamespaceLabels
 from juneau.model.netpol.compiled_policy_parts import Layer, PolicyChanges, PolicyPart
 from juneau.model.netpol.peer_classes import peer_key_of, split_peer_key
 from juneau.model.netpol.rule_set_compiler import RuleSets
@@ -41,12 +42,6 @@ class Peer:
     name: str
     subnet: str
     member: PolicyPod
-
-
-@dataclass(frozen=True, slots=True)
-class NamespaceLabels:
-    name: str
-    labels: dict[str, str]
 
 
 class _Attaching(NamedTuple):

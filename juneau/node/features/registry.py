@@ -7,6 +7,7 @@ from typing import Any, Final
 from juneau.node.features import (
     api_server_access,
     block_egress_to_nodes,
+    cluster_network_policies,
     flow_log_modes,
     health_check_ports,
     name_patterns,
@@ -30,6 +31,7 @@ FEATURES: Final[tuple[type[Feature[Any]], ...]] = (
     node_port_trace_explanations.NodePortCauses,
     name_patterns.NamePatterns,
     network_policies.Policies,
+    cluster_network_policies.ClusterNetworkPolicies,
     nodes_and_neighbours.Nodes,
     flow_log_modes.FlowLogModes,
     block_egress_to_nodes.NodeAddresses,

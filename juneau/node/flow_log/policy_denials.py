@@ -11,6 +11,7 @@ from juneau.model.flow_reports import Flow, Totals
 from juneau.model.ids import protocol_name
 from juneau.model.netpol.semantics import Direction
 from juneau.model.time_slices import paced
+from juneau.node.features.cluster_network_policies import ClusterNetworkPolicies
 from juneau.node.features.network_policies import Policies
 from juneau.node.flow_log.recent_pods import RecentPod, RecentPods
 from juneau.node.node import Node
@@ -37,6 +38,7 @@ class PolicyDenials:
     async def take_records(self) -> AsyncIterator[tuple[RecentPod, Flow, Totals]]:
         denials, isolating = denial_records(self._node.plane.settings), cache(self._isolating)
         start, self._read_at = self._read_at, time.time()
+        rule_name = self._node.feature(ClusterNetworkPolicies).rule_name
         evicted = set(self._counts)
         async for denial in paced(denials):
             key, pod = _key(denial), self._pods.by_ifindex.get(denial.ifindex)
@@ -44,7 +46,7 @@ class PolicyDenials:
             self._counts[key] = _count(denial)
             evicted.discard(key)
             if packets and pod and (vpc := self._node.view.vpcs.get(pod.vpc)) and vpc.logs_flows:
-                rule = isolating(denial.ifindex, denial.direction)
+                rule = rule_name(denial.cluster_rule) or isolating(denial.ifindex, denial.direction)
                 totals = Totals(start, max(start, self._read_at - denial.idle_s), packets=packets)
                 yield pod, self._flow(pod, denial, rule), totals
         for key in evicted:

@@ -71,8 +71,8 @@ bpf.conntrack_quota    drop: a new connection of a VPC that is at its quota of t
 bpf.no_backend_link    drop: the backend of an endpoint is not connected (yet)
 bpf.too_big_of_client  drop: a client's ICMP fragmentation needed, which would lower the MTU for others too
 bpf.no_way_back        drop: the other VPC has no return route to the sender
-bpf.policy_ingress     drop: NetworkPolicies isolate the receiver, and none allows the packet
-bpf.policy_egress      drop: NetworkPolicies isolate the sender, and none allows the packet
+bpf.policy_ingress     drop: the receiver's NetworkPolicies, or a ClusterNetworkPolicy, deny the packet
+bpf.policy_egress      drop: the sender's NetworkPolicies, or a ClusterNetworkPolicy, deny the packet
 bpf.gateway_forbidden  drop: NATGateway egress to nodes, the API server, ordinary Pods, Services or metadata
 bpf.gateway_private    drop: a private address that the NATGateway does not list in spec.allowedPrivateCIDRs
 bpf.gateway_domain     drop: no DNS answer for the NATGateway's spec.allowedDomains opened address and port
@@ -119,8 +119,8 @@ bpf.to_backend         packets passed from clients of endpoints to backends
 bpf.to_client          packets passed from backends to clients of endpoints
 bpf.opened             connections to endpoints opened; for UDP, flows between two ports
 bpf.removed            connections to endpoints removed: closed, or their backend is deleted
-bpf.audited_ingress    flows that the receiver's NetworkPolicies would deny; they pass in audit mode
-bpf.audited_egress     flows that the sender's NetworkPolicies would deny; they pass in audit mode
+bpf.audited_ingress    flows that the receiver's policies would deny; they pass in audit mode
+bpf.audited_egress     flows that the sender's policies would deny; they pass in audit mode
 bpf.untracked          allowed packets above a VPC's quota of policy flows; replies may be denied
 bpf.not_logged         packets above a VPC's quota of flow log records; forwarding is not affected
 flows.evicted          connections to endpoints evicted because the table was full: the idle ones
@@ -233,6 +233,7 @@ syslog.dropped_queue_full drop: the oldest message, because too many wait for th
 syslog.dropped_in_transit drop: messages that were being written when the connection to the sink ended
 syslog.dropped_stopped drop: messages that still waited for the sink when the service stopped
 proxy.forbidden.not_allowed refused (403): the server is not in `allow`, or is in `deny`
+proxy.forbidden.cluster_policy refused (403): an Admin rule of a ClusterNetworkPolicy denies the server
 proxy.forbidden.special refused (403): a loopback, link-local, metadata, multicast or IPv6 address
 proxy.forbidden.api    refused (403): an address of the API server
 proxy.forbidden.node   refused (403): an address of a node
@@ -286,6 +287,7 @@ syslog.parse_errors    messages with a missing or wrong header; they are forward
 syslog.slowed          pauses of TCP connections, because the Pod sends faster than it may
 syslog.interrupted     connections of Pods that were reset, or ended before all their data was read
 proxy.status.*         responses with such a status code, from servers or from the proxy
+proxy.audited          connections that a ClusterNetworkPolicy would deny; they pass in audit mode
 proxy.slowed           transfers that had to go on with small buffers, because the Pod or its VPC has many
 proxy.client_gone      requests and tunnels whose client ended the connection too early
 proxy.not_logged       lines left out of the access log, because there were too many

@@ -1,4 +1,4 @@
-"""The flows that NetworkPolicies have denied recently: for `juneau denials` and the status page."""
+"""The flows that policies have denied recently: for `juneau denials` and the status page."""
 
 from __future__ import annotations
 
@@ -8,23 +8,29 @@ from typing import Any
 
 from juneau.model.ids import protocol_name
 from juneau.model.time_slices import paced_by_count
+from juneau.node.features.cluster_network_policies import ClusterNetworkPolicies
 from juneau.node.features.network_policies import Policies
 from juneau.node.node import Node
 from juneau.packetplane import Nic
-from juneau.packetplane.flows.denials import read_denials
+from juneau.packetplane.flows.denials import Denial, read_denials
 
 
 async def rows(node: Node, most: int | None = None) -> AsyncIterator[dict[str, Any]]:
     """Yield the latest first. Those of Pods that are deleted, or no longer isolated, are left out."""
     rule_sets, view = node.feature(Policies).rule_sets, node.view
-    if not rule_sets.has_rules:
+    cluster_rules = node.feature(ClusterNetworkPolicies).table.by_id
+    if not rule_sets.has_rules and not cluster_rules:
         return
     nics = {nic.ifindex: nic for nic in view.all(Nic).values()}
     found = await asyncio.to_thread(read_denials, node.plane.settings)
     isolating: dict[tuple[int, str], list[str]] = {}
-    async for denial in paced_by_count(
-        [each for each in found if each.direction in rule_sets.guard(each.ifindex)][:most]
-    ):
+
+    def is_current(denial: Denial) -> bool:
+        if denial.cluster_rule:
+            return denial.cluster_rule in cluster_rules
+        return denial.direction in rule_sets.guard(denial.ifindex)
+
+    async for denial in paced_by_count(list(filter(is_current, found))[:most]):
         pod, nic = rule_sets.guarded(denial.ifindex), nics.get(denial.ifindex)
         subnet = view.subnet_by_vni.get(nic.tenant.subnet_id) if nic else None
         if pod is None or subnet is None:
@@ -44,5 +50,7 @@ async def rows(node: Node, most: int | None = None) -> AsyncIterator[dict[str, A
             "dropped": denial.packets,
             "audited": denial.audited,
             "idle_s": denial.idle_s,
-            "policies": isolating[side],
+            "policies": [cluster_rules[denial.cluster_rule].title]
+            if denial.cluster_rule
+            else isolating[side],
         }

@@ -1,4 +1,4 @@
-"""Summarizes what NetworkPolicies have denied as Events on the isolated Pods, which their tenant can read.
+"""Summarizes what policies have denied as Events on the isolated Pods, which their tenant can read.
 
 An Event names only objects of the Pod's namespace. Any other peer is an address or a CIDR.
 """
@@ -20,6 +20,7 @@ from juneau.model.netpol.denial_event_reasons import reason_of
 from juneau.model.netpol.semantics import Direction
 from juneau.model.time_slices import paced
 from juneau.node.base.object_warnings import REPEAT_S
+from juneau.node.features.cluster_network_policies import ClusterNetworkPolicies
 from juneau.node.features.network_policies import Policies
 from juneau.node.node import Node
 from juneau.packetplane import Nic, PlaneError
@@ -44,6 +45,7 @@ _NAME: Final = 63
 class _IsolatedSide(NamedTuple):
     ifindex: int
     direction: Direction
+    by_cluster_policy: bool
 
 
 class DenialEvents:
@@ -66,7 +68,8 @@ class DenialEvents:
 
     async def poll(self) -> None:
         records: Iterable[Denial] = ()
-        if self._node.feature(Policies).rule_sets.has_rules:
+        feature = self._node.feature
+        if feature(Policies).rule_sets.has_rules or feature(ClusterNetworkPolicies).table.rules:
             records = await asyncio.to_thread(denial_records, self._node.plane.settings)
         await self.report(records, time.monotonic())
 
@@ -75,7 +78,8 @@ class DenialEvents:
         sides: dict[_IsolatedSide, list[Denial]] = {}
         async for each in paced(records):
             if each.idle_s < RECENT_S:
-                sides.setdefault(_IsolatedSide(each.ifindex, each.direction), []).append(each)
+                side = _IsolatedSide(each.ifindex, each.direction, bool(each.cluster_rule))
+                sides.setdefault(side, []).append(each)
         nics = {nic.ifindex: nic for nic in self._node.view.all(Nic).values()} if sides else {}
         # The longest wait first, so that one Pod cannot use up its namespace's quota.
         async for side in paced(sorted(sides, key=self._last_event)):
@@ -96,14 +100,16 @@ class DenialEvents:
         reported = self._reported.get(side, {})
         new = [flow for flow, _ in flows.most_common() if flow not in reported]
         policies = [each.name[:_NAME] for each in rule_sets.isolating(pod, side.direction)] if new else []
-        if not policies:
+        if not (new if side.by_cluster_policy else policies):
             return
         self._refilled_at[pod.namespace] = refilled_at
         self._reported[side] = reported | dict.fromkeys(new[:_LISTED], now)
         audit = self._node.plane.settings.audit_policies
         verb = "would be denied, but the node only audits" if audit else "denied"
         cause = f"no rule of NetworkPolicy {_listed(policies, ', ')} allows it"
-        if rule_sets.problem(side.ifindex, side.direction, remote=True):
+        if side.by_cluster_policy:
+            cause = "a ClusterNetworkPolicy denies it (ask the cluster's operator)"
+        elif rule_sets.problem(side.ifindex, side.direction, remote=True):
             cause += ", or enforcement fails closed (see the Event PolicyQuotaExceeded)"
         message = f"{side.direction} {verb}: {_listed(new, '; ')}: {cause}"
         self._sink(Key("Pod", pod.name, pod.namespace), reason_of(side.direction, audit=audit), message)

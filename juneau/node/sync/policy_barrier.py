@@ -1,4 +1,4 @@
-"""Delays a new Pod until the node enforces all NetworkPolicies that are older (decision 0041)."""
+"""Delays a new Pod until the node enforces all policies that are older (decision 0041)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,14 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final
 
-from juneau.control.api.resources import Key, Namespace, NetworkEndpoint, NetworkPolicy, Resource
+from juneau.control.api.resources import (
+    ClusterNetworkPolicy,
+    Key,
+    Namespace,
+    NetworkEndpoint,
+    NetworkPolicy,
+    Resource,
+)
 from juneau.control.store.informer import Informer
 from juneau.control.store.interface import StoreError
 from juneau.model.backoff import Backoff
@@ -34,7 +41,7 @@ class PolicyBarrier:
         self._informer, self._on_open = informer, on_open
         self._waits: dict[Key, _Wait] = {}
         self._queued: dict[str, dict[Key, asyncio.Event]] = {}
-        """Changes that the node has not begun to apply, by namespace. Those of Namespaces are under ""."""
+        """Changes that the node has not begun to apply, by namespace. Cluster-scoped ones are under ""."""
         self._running: dict[Key, asyncio.Event] = {}
 
     def on_change(self, old: Resource | None, new: Resource | None) -> None:
@@ -42,7 +49,9 @@ class PolicyBarrier:
         changed = new or old
         # A Namespace that is not in the view yet matches no requirement of a selector.
         is_relabelled = isinstance(old, Namespace) and (not new or new.metadata.labels != old.metadata.labels)
-        if changed is not None and (is_relabelled or isinstance(changed, NetworkPolicy)):
+        if changed is not None and (
+            is_relabelled or isinstance(changed, NetworkPolicy | ClusterNetworkPolicy)
+        ):
             self._queued.setdefault(changed.namespace, {}).setdefault(changed.key, asyncio.Event())
 
     @contextmanager
@@ -95,6 +104,7 @@ class PolicyBarrier:
         while True:
             try:
                 await self._informer.catch_up(NetworkPolicy, key.namespace)
+                await self._informer.catch_up(ClusterNetworkPolicy, "")
                 break
             except Exception as error:  # nothing awaits this task, so a defect must be logged here too
                 wait.error, is_defect = str(error), not isinstance(error, StoreError)
@@ -102,8 +112,9 @@ class PolicyBarrier:
                 await asyncio.sleep(delay + (error.seconds if isinstance(error, StoreError) else 0))
                 wait.error, delay = "", _RETRIES.after(delay)
         await self._applied(key.namespace)
-        if self._informer.objects.inside(NetworkPolicy, key.namespace):  # they may select Namespaces
-            await self._informer.wait_watching(Namespace)
+        objects = self._informer.objects
+        if objects.inside(NetworkPolicy, key.namespace) or any(objects.keys(ClusterNetworkPolicy)):
+            await self._informer.wait_watching(Namespace)  # they may select Namespaces
             await self._applied("")
         wait.task = None
         self._on_open(key)

@@ -23,6 +23,7 @@ from juneau.control.store.interface import NotFound, Store, StoreError
 from juneau.model import probe_ports
 from juneau.model.cluster import CLUSTER_DOMAIN, DEFAULT_SUBNET, ClusterView
 from juneau.model.ids import Mac
+from juneau.model.netpol.cluster_policy import PolicyAudit
 from juneau.model.pod_identity import PodIdentity
 from juneau.model.tenant_trust import TRUSTING, Tenancy
 from juneau.model.time_slices import checkpoint
@@ -176,6 +177,8 @@ class NodeReconciler:
                 domain=self._domain,
                 tenancy=self.tenancy,
             )
+            if self._node.plane.settings.audit_policies:
+                view.put(PolicyAudit())
             await view_builder.fill(view, self._informer.objects)
             # A change during `fill` may have required more watches.
             if not self._only_used or not await self._selection.complete():

@@ -15,6 +15,7 @@ from itertools import accumulate
 from struct import Struct
 from typing import Final, NamedTuple
 
+from juneau.packetplane.bpf import abi_cluster_policy as cluster
 from juneau.packetplane.bpf import abi_dns as dns
 from juneau.packetplane.bpf import abi_flow_log as flow_log
 from juneau.packetplane.bpf import abi_names as names
@@ -154,7 +155,7 @@ _BACKEND_VALUE: Final = Struct("=III")
 _PROBE_KEY: Final = Struct("=4s2s2x")
 _POD_PORT: Final = Struct("=I2s2x")
 _ENDPOINT_FLOW_KEY: Final = Struct("=I4s4s2s2sB3x")
-_ENDPOINT_FLOW: Final = Struct("=IIIIII4s4s4s2s2s12s12sIIQQQQQQ")
+_ENDPOINT_FLOW: Final = Struct("=IIIIII4s4s4s2s2s12s12sIIQQQQQQI4x")
 _ENDPOINT_STATS: Final = Struct("=QQQQQQQQQQ")
 _FLOW_KEY: Final = Struct("=I4s4s2s2sB3x")
 _FLOW_VALUE: Final = Struct("=III6s6sQQQQ")
@@ -503,6 +504,7 @@ class EndpointFlowValue(NamedTuple):
     reply_bytes: int
     first_seen_ns: int
     last_seen_ns: int
+    policy_pattern: int = 0
 
     @classmethod
     def unpack(cls, raw: bytes) -> EndpointFlowValue:
@@ -704,6 +706,15 @@ POLICY_LOAD_MAP: Final = MapSpec("policy_load_map", _U32.size, _U32.size, NIC_MA
 POLICY_VERDICT_MAP: Final = MapSpec("policy_verdict_map", _U32.size, policy.VERDICT.size, 2)
 POLICY_DENIAL_MAP: Final = MapSpec("policy_denial_map", policy.DENIAL_KEY.size, policy.DENIAL.size, 4_096)
 
+CLUSTER_POLICY_MAP: Final = MapSpec("cluster_policy_map", _U32.size, cluster.POLICIES.size, 2)
+CLUSTER_RULE_MAP: Final = MapSpec("cluster_rule_map", cluster.RULE_KEY.size, cluster.RULE.size, 8_192)
+CLUSTER_PREFIX_MAP: Final = MapSpec(
+    "cluster_prefix_map", cluster.PREFIX_KEY.size, cluster.RULES.size, 131_072
+)
+CLUSTER_POD_MAP: Final = MapSpec("cluster_pod_map", cluster.POD_KEY.size, cluster.POD.size, 131_072)
+CLUSTER_SCRATCH_MAP: Final = MapSpec("cluster_scratch_map", _U32.size, cluster.SCRATCH.size, 1)
+_CLUSTER_TABLES: Final = (CLUSTER_RULE_MAP, CLUSTER_PREFIX_MAP, CLUSTER_POD_MAP)
+
 DNS_LEASE_MAP: Final = MapSpec("dns_lease_map", _U32.size, dns.LEASE.size, 1)
 DNS_GENERATION_MAP: Final = MapSpec("dns_generation_map", _U32.size, _U64.size, SUBNET_MAP.max_entries)
 DNS_REPLY_MAP: Final = MapSpec("dns_reply_map", dns.REPLY_KEY.size, dns.REPLY.size, 32_768)
@@ -724,6 +735,7 @@ PER_CPU: Final = (
     ENDPOINT_STATS_MAP,
     GATEWAY_STATS_MAP,
     POLICY_VERDICT_MAP,
+    CLUSTER_SCRATCH_MAP,
 )
 """Maps with a value for each CPU."""
 
@@ -733,6 +745,8 @@ RECONCILED: Final = (
     POLICY_BLOCK_MAP,
     POLICY_CLASS_MAP,
     POLICY_REMOTE_MAP,
+    *_CLUSTER_TABLES,
+    CLUSTER_POLICY_MAP,
     POLICY_NIC_MAP,
     FLOW_LOG_MODE_MAP,
     SUBNET_MAP,
@@ -759,7 +773,14 @@ RECONCILED: Final = (
 """The maps whose entries only the node adds, in the order of writing: BPF never finds an entry without the
 entries that it refers to. Entries are deleted in the reverse order."""
 
-DELETED_LAST: Final = (POLICY_RULE_MAP, POLICY_BLOCK_MAP, POLICY_CLASS_MAP, GATEWAY_MAP, SOURCE_RANGE_MAP)
+DELETED_LAST: Final = (
+    *_CLUSTER_TABLES,
+    POLICY_RULE_MAP,
+    POLICY_BLOCK_MAP,
+    POLICY_CLASS_MAP,
+    GATEWAY_MAP,
+    SOURCE_RANGE_MAP,
+)
 """In these maps a resync deletes stale entries after it has written all new ones, if both fit: a new entry
 may allow or deny the same packets under another key. In other maps, it deletes first."""
 
@@ -781,6 +802,7 @@ WRITTEN_BY_BPF: Final = (
     FLOW_LOG_SCRATCH_MAP,
     POLICY_FLOW_MAP,
     POLICY_LOAD_MAP,
+    CLUSTER_SCRATCH_MAP,
     POLICY_VERDICT_MAP,
     POLICY_DENIAL_MAP,
 )
@@ -832,6 +854,7 @@ STRUCTS: Final[dict[str, tuple[Struct, tuple[str, ...]]]] = {
     "pod_port": (_POD_PORT, PodPort._fields),
     "stamp": (_STAMP, Stamp._fields),
     **flow_log.STRUCTS,
+    **cluster.STRUCTS,
     **policy.STRUCTS,
     **dns.STRUCTS,
     **names.STRUCTS,

@@ -15,9 +15,9 @@ BLOCK_KEY: Final = Struct("=I4xQ4s4x")
 RULE_KEY: Final = Struct("=I4xQQxB2s4x")
 FLOW_KEY: Final = Struct("=I4s2s2sB3x")
 FLOW: Final = Struct("=IIIIQ")
-VERDICT: Final = Struct("=QQI4s2s2sBBBB")
+VERDICT: Final = Struct("=QQI4s2s2sBBBBII4sIBB6x32s24s32s12s4x")
 DENIAL_KEY: Final = Struct("=I4s2sBB")
-DENIAL: Final = Struct("=QQQ")
+DENIAL: Final = Struct("=QQQI4x")
 
 BLOCK_BITS: Final = 96
 """Bits of `BlockKey.prefix_len` before the address."""
@@ -72,9 +72,11 @@ STRUCTS: Final[dict[str, tuple[Struct, tuple[str, ...]]]] = {
         VERDICT,
         (
             *("rule_set", "peer_class", "ifindex", "peer_ip", "port", "class_port"),
-            *("proto", "direction", "audit", "allowed"),
+            *("proto", "direction", "audit", "allowed", "cluster_rule"),
+            *("backend_subnet_id", "backend_ip", "name_pattern", "via", "is_unrecorded"),
+            *("rule_key", "block_key", "no_denial", "denial_key"),
         ),
     ),
     "policy_denial_key": (DENIAL_KEY, ("ifindex", "peer_ip", "port", "proto", "direction")),
-    "policy_denial": (DENIAL, ("packets", "audited", "last_seen_ns")),
+    "policy_denial": (DENIAL, ("packets", "audited", "last_seen_ns", "cluster_rule")),
 }

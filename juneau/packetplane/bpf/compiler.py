@@ -18,7 +18,7 @@ from importlib.util import module_from_spec
 from pathlib import Path
 from typing import Any, Final
 
-from juneau.packetplane.bpf import compiled_program_format, kernel_headers
+from juneau.packetplane.bpf import compiled_program_format, global_function, kernel_headers
 from juneau.packetplane.bpf.compiled_program_format import PROGRAMS, CompiledPrograms, Program
 from juneau.packetplane.bpf.maps import map_info
 from juneau.packetplane.bpf.prog_load import tail
@@ -26,7 +26,7 @@ from juneau.packetplane.types import PlaneError
 
 INSTALL: Final = "apt install python3-bpfcc, or install a wheel of a release; PyPI's bcc is another package"
 
-_FORMAT: Final = 1
+_FORMAT: Final = 2
 """Increase it when this module or `compiled_program_format` makes another result of the same source."""
 _FLAGS: Final = ("-Wno-macro-redefined",)  # bcc's headers redefine macros of the kernel headers
 _LOAD_64_BITS, _MAP_FD = 0x18, 1
@@ -110,10 +110,11 @@ def _compile(bcc: Any, text: bytes) -> CompiledPrograms:
     except Exception as err:  # bcc raises plain Exception
         raise PlaneError(str(err)) from err
     fds = dict(_maps(bcc, module))
+    codes = {name: global_function.linked(name, module.dump_func) for name in PROGRAMS}
     return CompiledPrograms(
         bcc.lib.bpf_module_license(module.module).decode(),
         {name: map_info(fd) for fd, name in fds.items()},
-        {name: _program(module.dump_func(name.encode()), fds) for name in PROGRAMS},
+        {name: _program(code, fds) for name, code in codes.items()},
     )
 
 

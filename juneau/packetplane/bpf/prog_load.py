@@ -11,12 +11,14 @@ from contextlib import suppress
 from struct import Struct
 from typing import Final, NamedTuple
 
+from juneau.packetplane.bpf import global_function
 from juneau.packetplane.bpf.compiled_program_format import PROGRAMS, CompiledPrograms
 from juneau.packetplane.bpf.maps import NAME_BYTES, bpf
 from juneau.packetplane.types import PlaneError
 
 _PROG_LOAD, _PROG_TEST_RUN = 5, 10
-_LOAD_ATTR: Final = Struct("=IIQQIIQ8x16s")  # type, count, code, license, log: level, size, buffer; name
+_LOAD_ATTR: Final = Struct("=IIQQIIQ8x16s8xIIQI")
+"""type, count, code, license; log: level, size, buffer; name; BTF; func_info: size, address, count."""
 _RUN_ATTR: Final = Struct("=I4xIIQQI4xI4xQ8x")
 """fd; the frame's sizes and addresses, in and out; repeat; the context's size and address."""
 _CONTEXT: Final = Struct("=40xI")  # struct __sk_buff up to its ifindex
@@ -94,6 +96,11 @@ class _Loading:
 
     def load(self, *log: int) -> int:
         """`log`: level, size and address of the buffer. Raises OSError."""
+        with global_function.described(self._name, self._code.raw) as (btf, functions):
+            return self._load(log, btf, ctypes.create_string_buffer(functions, len(functions)))
+
+    def _load(self, log: tuple[int, ...], btf: int, functions: ctypes.Array[ctypes.c_char]) -> int:
+        size = global_function.INFO.size
         attr = _LOAD_ATTR.pack(
             PROGRAMS[self._name],
             len(self._code) // _INSTRUCTION_BYTES,
@@ -101,6 +108,7 @@ class _Loading:
             ctypes.addressof(self._license),
             *(log or (0, 0, 0)),
             self._name[:NAME_BYTES].encode(),
+            *(btf, size, ctypes.addressof(functions), len(functions) // size),
         )
         for _ in range(_ATTEMPTS - 1):
             with suppress(BlockingIOError):  # a signal interrupted the verifier

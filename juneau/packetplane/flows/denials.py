@@ -30,6 +30,8 @@ class Denial(NamedTuple):
     audited: int
     """Flows that audit mode counted but did not drop."""
     idle_s: float
+    cluster_rule: int = 0
+    """The id of the ClusterNetworkPolicy rule that has denied it; 0: none has."""
 
 
 def read_denials(settings: PlaneSettings) -> list[Denial]:
@@ -55,7 +57,7 @@ def unrecorded_denials(settings: PlaneSettings) -> dict[int, int]:
 
 def _denial(key: bytes, value: bytes, now: int) -> Denial:
     ifindex, peer, port, proto, direction = abi_policy.DENIAL_KEY.unpack(key)
-    packets, audited, last_seen_ns = abi_policy.DENIAL.unpack(value)
+    packets, audited, last_seen_ns, cluster_rule = abi_policy.DENIAL.unpack(value)
     call = IPv4Address(peer), int.from_bytes(port, "big"), proto
     idle_s = max(0, now - last_seen_ns) / 1e9
-    return Denial(ifindex, abi_policy.DIRECTIONS[direction], *call, packets, audited, idle_s)
+    return Denial(ifindex, abi_policy.DIRECTIONS[direction], *call, packets, audited, idle_s, cluster_rule)

@@ -65,6 +65,8 @@ class Verdict(NamedTuple):
     allowed: bool
     audit: bool
     """The packet passes even if it is not allowed."""
+    cluster_rule: int = 0
+    """The id of the ClusterNetworkPolicy rule that has decided; 0: none has."""
 
 
 class Prediction(NamedTuple):
@@ -255,7 +257,8 @@ def _address(packed: bytes) -> IPv4Address | None:
 
 
 def _verdict(raw: bytes) -> Verdict:
-    rule_set, number, ifindex, peer, *ports, proto, direction, audit, allowed = abi_policy.VERDICT.unpack(raw)
+    fields = abi_policy.VERDICT.unpack(raw)
+    rule_set, number, ifindex, peer, *ports, proto, direction, audit, allowed, rule = fields[:11]
     port, class_port = (int.from_bytes(each, "big") if proto != Protocol.ICMP else 0 for each in ports)
     about = abi_policy.DIRECTIONS[direction], ifindex, rule_set, number
-    return Verdict(*about, IPv4Address(peer), port, class_port, proto, bool(allowed), bool(audit))
+    return Verdict(*about, IPv4Address(peer), port, class_port, proto, bool(allowed), bool(audit), rule)

@@ -12,6 +12,7 @@ class Reason(Enum):
     SLOW_REQUEST = "proxy.slow_request", 408, "http_request_error"
     LARGE_HEADER = "proxy.large_header", 431, "http_request_error"
     NOT_ALLOWED = "proxy.forbidden.not_allowed", 403, "http_request_denied"
+    CLUSTER_POLICY = "proxy.forbidden.cluster_policy", 403, "http_request_denied"
     SPECIAL = "proxy.forbidden.special", 403, "destination_ip_prohibited"
     API = "proxy.forbidden.api", 403, "destination_ip_prohibited"
     NODE = "proxy.forbidden.node", 403, "destination_ip_prohibited"
@@ -36,6 +37,8 @@ class Reason(Enum):
 class Failure(Exception):
     """The client gets the text, unless the response has begun."""
 
-    def __init__(self, reason: Reason, text: str) -> None:
+    def __init__(self, reason: Reason, text: str, rule: str = "") -> None:
         super().__init__(text)
         self.reason = reason
+        self.rule = rule
+        """The rule of a ClusterNetworkPolicy that has denied the request. The client does not learn it."""

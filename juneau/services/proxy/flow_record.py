@@ -23,4 +23,9 @@ def is_denial(failure: Failure) -> bool:
 
 
 def denied(flow: Flow, failure: Failure) -> Flow:
-    return flow._replace(verdict="denied", reason=failure.reason.event.partition(_FORBIDDEN)[2])
+    reason = failure.reason.event.partition(_FORBIDDEN)[2]
+    return flow._replace(verdict="denied", reason=reason, rule=failure.rule or flow.rule)
+
+
+def audited(flow: Flow, rule: str) -> Flow:
+    return flow._replace(verdict="audited", reason="cluster_policy", rule=rule)

@@ -217,6 +217,8 @@ class Exchange:
         vpc = service.view.vpc_by_id.get(tenant.vpc_id)
         if vpc and vpc.logs_flows and self._target:
             flow = flow_record.allowed(client, self._target, self._upstream.address)
+            if not denial and (admin := self._upstream.admin_rules) and admin.audited:
+                flow = flow_record.audited(flow, admin.audited)
             flow = flow_record.denied(flow, denial) if denial else flow
             service.context.flow_reports.add(vpc, flow, self._client.writer.get_extra_info("pod"), **counts)
 
@@ -259,13 +261,14 @@ async def _pipe(source: Peer, to: Peer) -> None:
 
 async def _run(needed: Sequence[_Work], *helpers: _Work) -> None:
     """Run all of them until the `needed` ones have returned, or one raises Failure."""
-    results = asyncio.Queue[tuple[Reason, str] | None]()
+    results = asyncio.Queue[tuple[Reason, str, str] | None]()
 
     async def run(work: _Work) -> None:
         try:
             await work()
         except Failure as failure:
-            results.put_nowait((failure.reason, str(failure)))  # the exception would make a reference cycle
+            # Not the exception itself, which would make a reference cycle.
+            results.put_nowait((failure.reason, str(failure), failure.rule))
         except asyncio.CancelledError:
             pass  # Since Python 3.12, raising it would make a cycle too: task → exception → traceback → task.
         else:

@@ -16,6 +16,7 @@ from typing import Final
 from juneau.services.dns.service import DnsService
 from juneau.services.framework import VirtualService
 from juneau.services.proxy import policy
+from juneau.services.proxy.admin_rules import AdminRules
 from juneau.services.proxy.buffer_sizing import SMALL, Buffers, SizedReads, set_option, unsent
 from juneau.services.proxy.errors import Failure, Reason
 from juneau.services.proxy.message import Target
@@ -40,6 +41,8 @@ class Upstream:
         self._target: Target | None = None
         self.address: IPv4Address | None = None
         """The one that was checked last."""
+        self.admin_rules: AdminRules | None = None
+        """For that address."""
         self.is_reused = False
 
     @property
@@ -90,17 +93,19 @@ class Upstream:
     def _check(self, address: IPv4Address, port: int) -> None:
         self.address = address
         policy.check_address(self.settings, self._service.view, address, port)
+        assert self.admin_rules is not None
+        self.admin_rules.check(port)
 
     async def _open(self, target: Target) -> Peer:
         addresses = await self._resolve(target.host)
         timeout_s = CONNECT_S / len(addresses)
         for address in addresses[:-1]:
             try:
-                return await self._connect_to(address, target.port, timeout_s)
+                return await self._connect_to(address, target, timeout_s)
             except Failure as failure:
                 if failure.reason not in (Reason.CONNECT_FAILED, Reason.CONNECT_TIMEOUT):
                     raise
-        return await self._connect_to(addresses[-1], target.port, timeout_s)
+        return await self._connect_to(addresses[-1], target, timeout_s)
 
     async def _resolve(self, host: Host) -> list[IPv4Address]:
         """Not with getaddrinfo: a few slow names of one Pod would occupy the threads of the whole node."""
@@ -113,7 +118,9 @@ class Upstream:
             return found
         raise Failure(Reason.NO_ADDRESS, "the VPC's DNS finds no IPv4 address (see `juneau dns query`)")
 
-    async def _connect_to(self, address: IPv4Address, port: int, timeout_s: float) -> Peer:
+    async def _connect_to(self, address: IPv4Address, target: Target, timeout_s: float) -> Peer:
+        host, port = target
+        self.admin_rules = AdminRules(self._service, self._client, host, address)
         wait_for_slot = partial(self._quotas.scheduler.wait, self._client)
         await wait_for_slot()
         self._check(address, port)

@@ -46,8 +46,8 @@ def ports_of(*slices: res.EndpointSlice, zone: str = "east", **fields: Any) -> l
     of = replace(WEB, **fields)
     view = view_of(of, endpoint("to-web", "guest", "10.80.255.2", "web"))
     for resource in (node, *slices):
-        [kind] = (kind for kind in KINDS if kind.resource is type(resource))
-        view.put(kind.make(resource, Objects(), view))
+        for kind in (kind for kind in KINDS if kind.resource is type(resource)):
+            view.put(kind.make(resource, Objects(), view))
     return [port.backends for port in service_entry(Lookup(view), of).ports]
 
 

@@ -51,6 +51,12 @@ async def test_the_snat_addresses_of_all_nodes_are_one_cidr():
     }
 
 
+async def test_a_cluster_network_policy_is_reported_without_its_name():
+    async with node_with(peer("web", 10), nics=[interface(10)]) as node:
+        found = await reporter(node)(0, denial(10)._replace(cluster_rule=7))
+    assert found["web"].endswith(f"{OUTSIDE}: a ClusterNetworkPolicy denies it (ask the cluster's operator)")
+
+
 async def test_a_flow_is_repeated_rarely_and_a_new_one_follows_soon():
     async with node_with(policy(), peer("web", 10), nics=[interface(10)]) as node:
         report, old, new = reporter(node), denial(10, packets=9), denial(10, 81)

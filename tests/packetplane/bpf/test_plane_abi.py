@@ -14,8 +14,9 @@ import pytest
 
 from juneau.model import kernel_dns_cache
 from juneau.model.ids import DEFAULT_VPC_ID, ServiceId
+from juneau.model.netpol import cluster_policy
 from juneau.packetplane import PlaneSettings
-from juneau.packetplane.bpf import abi, loader
+from juneau.packetplane.bpf import abi, abi_cluster_policy, loader
 from juneau.services.dns.forwarder import STALE_TTL
 
 HEADER = loader.source_directory() / "include" / "juneau_abi.h"
@@ -109,6 +110,16 @@ def test_the_dns_cache_has_the_limits_of_the_resolver() -> None:
         "REPLY_BYTES": kernel_dns_cache.MAX_REPLY_BYTES,
         "RECORDS": kernel_dns_cache.MAX_RECORDS,
         "STALE_TTL": STALE_TTL,
+    }
+
+
+def test_cluster_network_policies_have_the_same_limits() -> None:
+    in_c = re.findall(r"#define CLUSTER_(\w+) (\d+)", HEADER.read_text())
+    assert {name: int(value) for name, value in in_c} == {
+        "RULES": cluster_policy.DIRECTION_RULES,
+        "ADMIN_RULES": cluster_policy.ADMIN_RULES,
+        "NAME_RULES": cluster_policy.POD_NAME_RULES,
+        "PREFIX_BITS": abi_cluster_policy.PREFIX_BITS,
     }
 
 

@@ -1,4 +1,4 @@
-"""The BPF program and a plain reading of the NetworkPolicy specification agree on every pair and port.
+"""The BPF program and a plain reading of NetworkPolicy and ClusterNetworkPolicy agree on every connection.
 
 The reading below works on the manifests themselves, and shares no code with juneau.
 """
@@ -59,7 +59,47 @@ def is_port(entry, receiver, protocol, port):
     return entry["port"] <= port <= entry.get("endPort", entry["port"])
 
 
-def denied_by(policies, namespaces, sender, receiver, protocol, port):
+def is_cluster_peer(peer, pod, namespaces):
+    if "networks" in peer:
+        return any(ip_address(pod["ip"]) in ip_network(each) for each in peer["networks"])
+    if "namespaces" in peer:
+        return matches(peer["namespaces"], namespaces[pod["namespace"]])
+    if "pods" in peer:
+        is_there = matches(peer["pods"].get("namespaceSelector", {}), namespaces[pod["namespace"]])
+        return is_there and matches(peer["pods"]["podSelector"], pod["labels"])
+    return False  # a node
+
+
+def is_protocol(entry, receiver, protocol, port):
+    if name := entry.get("destinationNamedPort"):
+        return {"name": name, "protocol": protocol, "port": port} in receiver["ports"]
+    if protocol.lower() not in entry:
+        return False
+    wanted = entry[protocol.lower()]["destinationPort"]
+    return (
+        port == wanted["number"]
+        if "number" in wanted
+        else wanted["range"]["start"] <= port <= wanted["range"]["end"]
+    )
+
+
+def action_of(tier, side, namespaces, sender, receiver, protocol, port):
+    """`tier`: its policies. Among equal priorities, the specification allows any order."""
+    peers, pod, other = ("to", sender, receiver) if side == "egress" else ("from", receiver, sender)
+    for spec in sorted(tier, key=lambda spec: spec["priority"]):
+        for rule in spec[side] if is_cluster_peer(spec["subject"], pod, namespaces) else []:
+            if {} in rule[peers]:  # a peer of a later version of the API
+                if rule["action"] != "Accept":
+                    return "Deny"
+            elif any(is_cluster_peer(each, other, namespaces) for each in rule[peers]) and (
+                "protocols" not in rule
+                or any(is_protocol(p, receiver, protocol, port) for p in rule["protocols"])
+            ):
+                return rule["action"]
+    return "Pass"
+
+
+def denied_by(policies, of_cluster, namespaces, sender, receiver, protocol, port):
     """Return the first side that does not allow the connection, or None."""
     if sender is receiver:
         return None
@@ -75,6 +115,22 @@ def denied_by(policies, namespaces, sender, receiver, protocol, port):
             and side.title()
             in spec.get("policyTypes", ["Ingress", "Egress"] if spec.get("egress") else ["Ingress"])
         ]
+        admin, baseline = (
+            action_of(
+                [s for s in of_cluster if s["tier"] == tier],
+                side,
+                namespaces,
+                sender,
+                receiver,
+                protocol,
+                port,
+            )
+            for tier in ("Admin", "Baseline")
+        )
+        if admin == "Accept":
+            continue
+        if admin == "Deny" or (not selecting and baseline == "Deny"):
+            return side
         if selecting and not any(
             (not rule.get(peers) or any(is_peer(p, other, pod["namespace"], namespaces) for p in rule[peers]))
             and (not rule.get("ports") or any(is_port(p, receiver, protocol, port) for p in rule["ports"]))
@@ -143,6 +199,31 @@ policies = st.tuples(st.sampled_from(NAMESPACES), specs)
 named_ports = some({"name": names, "protocol": st.sampled_from(["TCP", "UDP"]), "port": numbers})
 pods = some({"namespace": st.sampled_from(NAMESPACES), "labels": labels, "ports": few(named_ports)})
 
+subjects = some({"namespaces": selectors}) | some(
+    {"pods": some({"podSelector": selectors}, namespaceSelector=selectors)}
+)
+networks = some({"networks": few(st.sampled_from([*CIDRS, "::/0"]), 1)})
+destinations = some({"number": numbers}) | ends.map(lambda e: {"range": {"start": e[0], "end": e[1]}})
+cluster_protocols = some({"destinationNamedPort": names}) | st.dictionaries(
+    st.sampled_from(["tcp", "udp", "sctp"]), some({"destinationPort": destinations}), min_size=1, max_size=1
+)
+
+
+def cluster_rules(field, peers):
+    required = {"action": st.sampled_from(["Deny", "Accept", "Pass"]), field: few(peers, 1)}
+    return st.lists(some(required, protocols=few(cluster_protocols, 1)), max_size=3)
+
+
+cluster_specs = some(
+    {
+        "tier": st.sampled_from(["Admin", "Baseline"]),
+        "priority": st.integers(0, 3),
+        "subject": subjects,
+        "ingress": cluster_rules("from", subjects),
+        "egress": cluster_rules("to", subjects | networks | st.sampled_from([{"nodes": {}}, {}])),
+    }
+)
+
 
 def cluster_ip(number):
     return IPv4Address("10.96.0.1") + number
@@ -180,19 +261,20 @@ def calls(made):
             yield Flow(made, client, server, port, proto), one, other, proto, port
 
 
-@settings(max_examples=settings().max_examples // 3)
+@settings(max_examples=settings().max_examples // 2)
 @given(
     namespaces=st.fixed_dictionaries(dict.fromkeys(NAMESPACES, labels)),
     drawn=st.lists(pods, min_size=len(ADDRESSES), max_size=len(ADDRESSES)),
     before=st.lists(policies, min_size=1, max_size=4),
-    change=st.tuples(policies, pods, labels),
+    of_cluster=st.lists(cluster_specs, max_size=4),
+    change=st.tuples(policies, pods, labels, st.none() | cluster_specs),
 )
-def test_the_program_agrees_with_the_specification(made, namespaces, drawn, before, change):
+def test_the_program_agrees_with_the_specification(made, namespaces, drawn, before, of_cluster, change):
     members = [pod | {"ip": ip} for pod, ip in zip(drawn, ADDRESSES, strict=True)]
     written, current = Policies(made), list(before)
 
     def expected(one, other, proto, port):
-        return denied_by(current, namespaces, members[one], members[other], proto.name, port)
+        return denied_by(current, of_cluster, namespaces, members[one], members[other], proto.name, port)
 
     def write_pod(number):
         pod = members[number]
@@ -213,13 +295,18 @@ def test_the_program_agrees_with_the_specification(made, namespaces, drawn, befo
         write_pod(number)
     for number, (home, spec) in enumerate(before):
         written.put(spec, f"p{number}", home)
+    for number, spec in enumerate(of_cluster):
+        written.cluster({"metadata": {"name": f"c{number}"}, "spec": spec})
     running = list(open_flows())
 
-    # A policy, a Pod and a namespace change. Running connections get the same verdict as new ones.
+    # Policies, a Pod and a namespace change. Running connections get the same verdict as new ones.
     written.put(None, "p0", before[0][0])
     current[0], members[0] = change[0], change[1] | {"ip": ADDRESSES[0]}
     namespaces = namespaces | {"x": change[2]}
     written.put(current[0][1], "p0", current[0][0])
+    if change[3]:
+        of_cluster = [change[3], *of_cluster[1:]]
+        written.cluster({"metadata": {"name": "c0"}, "spec": change[3]})
     write_pod(0)
     written.namespace("x", change[2])
     for flow, call in running:

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from juneau.control.api.admission import size_limits, tenancy
 from juneau.control.api.admission import warnings as admission_warnings
+from juneau.control.api.admission.cluster_network_policies import cluster_network_policy
 from juneau.control.api.admission.network_policy_limits import network_policy
 from juneau.control.api.admission.refusal import (
     Denied,
@@ -33,6 +34,7 @@ from juneau.control.api.mutation.pod_creation import mutate_pod
 from juneau.control.api.mutation.service_labels import mutate_service
 from juneau.control.api.resources import (
     ALL,
+    ClusterNetworkPolicy,
     CustomResource,
     Key,
     Namespace,
@@ -156,6 +158,8 @@ def _review(
         return
     if isinstance(new, NetworkPolicy):  # not in RULES: an API server checks it without our webhooks
         yield from ((None, refusal) for refusal in network_policy(new))
+    if isinstance(new, ClusterNetworkPolicy):
+        yield from ((None, refusal) for refusal in cluster_network_policy(new))
     rule = RULES.get(new.kind)
     if rule is None and not new.registration.user_role:
         return

@@ -61,7 +61,7 @@ def _items(policy: NetworkPolicy) -> int:
 
 def network_policy(new: NetworkPolicy) -> Iterator[Refusal]:
     spec = new.spec
-    yield from _selector("spec.podSelector", spec.pod_selector)
+    yield from selector_errors("spec.podSelector", spec.pod_selector)
     for each in spec.policy_types:
         if each not in ("Ingress", "Egress"):
             yield Refusal(f"spec.policyTypes: {each!r} is unknown", "write Ingress or Egress")
@@ -98,7 +98,7 @@ def _peer(field: str, peer: PolicyPeer) -> Iterator[Refusal]:
     selectors = {"podSelector": peer.pod_selector, "namespaceSelector": peer.namespace_selector}
     given = {name: selector for name, selector in selectors.items() if selector is not None}
     for name, selector in given.items():
-        yield from _selector(f"{field}.{name}", selector)
+        yield from selector_errors(f"{field}.{name}", selector)
     if peer.ip_block is None:
         if not given:
             yield Refusal(f"{field}: names no peer", "give it podSelector, namespaceSelector or ipBlock")
@@ -128,7 +128,7 @@ def _network(text: str) -> IPv4Network | IPv6Network | None:
         return None
 
 
-def _selector(field: str, selector: PolicySelector) -> Iterator[Refusal]:
+def selector_errors(field: str, selector: PolicySelector) -> Iterator[Refusal]:
     for key, value in selector.match_labels.items():
         yield from _label(f"{field}.matchLabels", key, (value,))
     for index, each in enumerate(selector.match_expressions):

@@ -25,9 +25,9 @@ from juneau.model import addressing, probe_ports
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 
 _UNSUPPORTED = {
-    "security-groups": "security groups",
-    "networks": "additional networks",
-    "elastic-ip": "elastic IPs",
+    "security-groups": ("security groups", "use a NetworkPolicy or a ClusterNetworkPolicy"),
+    "networks": ("additional networks", "leave it out"),
+    "elastic-ip": ("elastic IPs", "leave it out"),
 }
 
 
@@ -40,9 +40,9 @@ def pod(objects: Objects, new: Pod, old: Pod | None, installation: Installation)
                 cause = f"annotation {ANNOTATION}{key} cannot be changed {change}"
                 yield Refusal(cause, "delete the Pod and create it again")
         return
-    for key, what in _UNSUPPORTED.items():
+    for key, (what, hint) in _UNSUPPORTED.items():
         if new.metadata.annotation(key):
-            yield Refusal(f"annotation {ANNOTATION}{key}: {what} are not supported", "leave it out")
+            yield Refusal(f"annotation {ANNOTATION}{key}: {what} are not supported", hint)
     place = DEFAULT_SUBNET if new.spec.host_network else new.subnet
     if refusal := tenancy.into_subnet(
         objects, tenancy.namespace_of(objects, new), place, installation.tenancy

@@ -30,7 +30,9 @@ MAX_SUBNETS: Final = 3500
 
 def vpc(objects: Objects, new: Vpc, old: Vpc | None, installation: Installation) -> Iterator[Refusal]:
     if new.spec.enforce_security_groups:
-        yield Refusal("spec.enforceSecurityGroups: security groups are not supported", "leave it out")
+        yield Refusal(
+            "spec.enforceSecurityGroups: security groups are not supported", "use a ClusterNetworkPolicy"
+        )
     table = objects.get(RouteTable, new.name) if old is None else None
     if table is not None and table.spec.vpc != new.name:
         cause = f"{table} of Vpc {table.spec.vpc} has the name that the main table of this Vpc needs"
@@ -108,7 +110,7 @@ def subnet(
     else:
         yield from foreign_table(objects, new)
     if new.spec.network_acl:
-        yield Refusal("spec.networkACL: network ACLs are not supported", "leave it out")
+        yield Refusal("spec.networkACL: network ACLs are not supported", "use a ClusterNetworkPolicy")
     yield from tenancy.selector(new)
     yield from virtual_service_settings.of_subnet(objects, new, old, installation)
 

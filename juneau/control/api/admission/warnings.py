@@ -16,6 +16,7 @@ from juneau.control.api.admission import (
     service_warnings,
 )
 from juneau.control.api.admission.refusal import Refusal, existing
+from juneau.control.api.conversion.cluster_network_policies import cluster_policy_of
 from juneau.control.api.conversion.network_policies import shortfalls
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.installation import Installation
@@ -23,6 +24,7 @@ from juneau.control.api.mutation import probe_finder
 from juneau.control.api.mutation.pod_creation import subnet_of
 from juneau.control.api.resources import (
     ANNOTATION,
+    ClusterNetworkPolicy,
     Container,
     Key,
     Namespace,
@@ -56,6 +58,8 @@ def find(
             yield from (problem for _, problem in service_warnings.problems(objects, made, installation))
             yield from filter(None, [node_port_and_ingress.closed(objects, made)])
             yield from node_port_and_ingress.ignored(made, objects.get(Vpc, made.vpc))
+        case _, ClusterNetworkPolicy():
+            yield from map(Refusal, cluster_policy_of(made).shortfalls)
         case _, NetworkPolicy():
             yield from map(Refusal, shortfalls(made))
             yield from netpol_snat_warnings.unmatched_clients(objects, made)

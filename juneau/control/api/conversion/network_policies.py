@@ -58,7 +58,7 @@ def policy_of(given: NetworkPolicy) -> Policy:
     """Only `podSelector` and `policyTypes` are converted here; the rules are converted on first use."""
     spec = given.spec
     directions = frozenset(each for each in Direction if each.title() in spec.directions)
-    return Policy(given.namespace, given.name, _selector(spec.pod_selector), directions, _Body(given))
+    return Policy(given.namespace, given.name, selector_of(spec.pod_selector), directions, _Body(given))
 
 
 def member_of(
@@ -130,15 +130,15 @@ def _pods(peer: PolicyPeer, namespace: str) -> PeerSelector | None:
     """None: it matches no peer."""
     if peer.namespace_selector is None and peer.pod_selector is None:
         return None
-    namespaces = namespace if peer.namespace_selector is None else _selector(peer.namespace_selector)
-    return PeerSelector(namespaces, _selector(peer.pod_selector) if peer.pod_selector else EVERYTHING)
+    namespaces = namespace if peer.namespace_selector is None else selector_of(peer.namespace_selector)
+    return PeerSelector(namespaces, selector_of(peer.pod_selector) if peer.pod_selector else EVERYTHING)
 
 
 def _block(given: IpBlock) -> Steps[Block | None]:
     """None: it matches no peer."""
     ranges = []
     for text in (given.cidr, *given.without):
-        found = _range(text)
+        found = range_of(text)
         if found is None:
             return None
         ranges.append(found)
@@ -146,7 +146,7 @@ def _block(given: IpBlock) -> Steps[Block | None]:
     return (yield from block(ranges[0], ranges[1:]))
 
 
-def _range(cidr: str) -> tuple[int, int] | None:
+def range_of(cidr: str) -> tuple[int, int] | None:
     """Return the first and the last address; None: it is not an IPv4 CIDR."""
     found = _CIDR.fullmatch(cidr)
     if found is None:
@@ -158,7 +158,7 @@ def _range(cidr: str) -> tuple[int, int] | None:
     return address & ~hosts, address | hosts
 
 
-def _selector(given: PolicySelector) -> Selector:
+def selector_of(given: PolicySelector) -> Selector:
     """Selectors that differ only in their order are equal."""
     found = {Requirement(key, "In", (value,)) for key, value in given.match_labels.items()}
     found |= {Requirement(r.key, r.operator, tuple(sorted(r.values))) for r in given.match_expressions}

@@ -10,7 +10,9 @@ from juneau.control.api.manifest.manifest_errors import did_you_mean
 from juneau.control.api.resources import API_VERSION, GROUP, LAB_KINDS, Resource
 
 READ: Final[dict[tuple[str, str], type[Resource]]] = {
-    (model.model_fields["api_version"].default, model.__name__): model for model in LAB_KINDS
+    (version, model.__name__): model
+    for model in LAB_KINDS
+    for version in model.optional_versions or [model.model_fields["api_version"].default]
 }
 """The kinds that juneau reads from manifests, by apiVersion and kind."""
 
@@ -24,6 +26,7 @@ _OF_KUBERNETES: Final = {
     "extensions": "DaemonSet Ingress PodSecurityPolicy ReplicaSet",
     "networking.k8s.io": "IPAddress Ingress IngressClass ServiceCIDR",
     "policy": "Eviction PodDisruptionBudget PodSecurityPolicy",
+    "policy.networking.k8s.io": "AdminNetworkPolicy BaselineAdminNetworkPolicy",
     "rbac.authorization.k8s.io": "ClusterRole ClusterRoleBinding Role RoleBinding",
 }
 """The other kinds of common API groups. Any kind is possible in further groups, whose names have a dot."""
@@ -37,6 +40,8 @@ def mistake(version: object, kind: object) -> tuple[str, str] | None:
     group, _, number = str(version).rpartition("/")
     if _VERSION.fullmatch(number) and (kind in _OF_KUBERNETES.get(group, "").split() or _is_foreign(group)):
         return None
+    if "juneau" in group and kind in ("SecurityGroup", "NetworkACL"):
+        return f"{kind} is not supported", "use a NetworkPolicy or a ClusterNetworkPolicy"
     if right := [v for v, k in READ if k == kind]:
         return f"apiVersion {version} has no kind {kind}", f"write apiVersion: {right[0]}"
     if groups := [name for name, kinds in _OF_KUBERNETES.items() if kind in kinds.split()]:

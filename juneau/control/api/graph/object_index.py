@@ -15,6 +15,7 @@ from juneau.control.api.graph.references import targets
 from juneau.control.api.resources import (
     LAB_KINDS,
     SUBNET_PREFIX,
+    ClusterNetworkPolicy,
     DNSRecord,
     DNSZone,
     Key,
@@ -34,7 +35,7 @@ from juneau.model import probe_ports
 
 _K = TypeVar("_K")
 _KINDS = {kind.__name__: kind for kind in LAB_KINDS}
-_Inside = TypeVar("_Inside", Service, NetworkInterface, NetworkPolicy)
+_Inside = TypeVar("_Inside", Service, NetworkInterface, NetworkPolicy, ClusterNetworkPolicy)
 _EVALUATED: Final = 32
 """DNSRecords whose selectors are evaluated for one change of a Pod."""
 
@@ -146,7 +147,7 @@ class Objects:
             self._referring.setdefault((target, type(new)), {})[new.key] = None
         for owner in new.owners:
             self._owned.setdefault(owner.uid, {})[new.key] = None
-        if isinstance(new, Service | NetworkInterface | NetworkPolicy):
+        if isinstance(new, Service | NetworkInterface | NetworkPolicy | ClusterNetworkPolicy):
             self._inside.setdefault((type(new), new.namespace), {})[new.key] = None
         if isinstance(new, Pod) and new.pinned_address:
             self._pinned.setdefault((new.subnet, new.pinned_address), {})[new.key] = None

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import Final, TypeVar
 
+from juneau.control.api.resources.cluster_network_policy import ClusterNetworkPolicy
 from juneau.control.api.resources.core import (
     SERVICE_NAME_LABEL,
     Container,
@@ -172,6 +173,7 @@ ALL: Final[tuple[type[Resource], ...]] = (
     VpcEndpoint,
     DNSZone,
     DNSRecord,
+    ClusterNetworkPolicy,
     NetworkPolicy,
     Pod,
     EndpointSlice,
@@ -183,6 +185,9 @@ ALL: Final[tuple[type[Resource], ...]] = (
     ServiceNATAttachment,
 )
 """In the order in which the objects of a manifest are created: a kind comes after those it refers to."""
+
+ALWAYS_SERVED: Final = tuple(kind for kind in ALL if not kind.optional_versions)
+"""The kinds that every cluster with juneau has."""
 
 USER_KINDS: Final = ALL[1 : ALL.index(Pod) + 1]
 """The kinds that users write in manifests. Controllers and nodes create the others."""
@@ -221,6 +226,7 @@ def is_namespaced(kind: str) -> bool:
 
 __all__ = [
     "ALL",
+    "ALWAYS_SERVED",
     "ANNOTATION",
     "ANNOTATIONS",
     "APEX",
@@ -250,6 +256,7 @@ __all__ = [
     "AllocationValue",
     "BuiltinResource",
     "ClaimReference",
+    "ClusterNetworkPolicy",
     "Column",
     "Condition",
     "ConfigMap",

@@ -308,6 +308,8 @@ class Resource(BaseModel):
     columns: ClassVar[tuple[Column, ...]] = (AGE,)
     """The printer columns of `get`, after the name."""
     namespaced: ClassVar[bool] = False
+    optional_versions: ClassVar[tuple[str, ...]] = ()
+    """For another project's CRD, which a cluster may lack: its apiVersions, the preferred one first."""
     registration: ClassVar[Registration] = Registration()
     _omits_defaults: ClassVar[bool] = False
     api_version: str

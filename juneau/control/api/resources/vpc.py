@@ -86,7 +86,7 @@ class VpcSpec(StrictModel):
     """Lets Pods connect to the Kubernetes API server, at its usual address and name. It allows nothing
     else."""
     enforce_security_groups: bool = False
-    """Must be false: security groups are not supported."""
+    """Must be false: security groups are not supported. Use a ClusterNetworkPolicy."""
     endpoint_pool: EndpointPool | None = None
     """The IPAM pool for the addresses of VpcEndpoints."""
     virtual_services: ServiceSettingsMap = Field(default_factory=dict)
@@ -164,7 +164,7 @@ class SubnetSpec(StrictModel):
     route_table: OptionalName = ""
     """A RouteTable of the same Vpc. Default: the main table of the Vpc."""
     network_acl: Annotated[str, Field(alias="networkACL", max_length=253)] = ""
-    """Must be empty: network ACLs are not supported."""
+    """Must be empty: network ACLs are not supported. Use a ClusterNetworkPolicy."""
     virtual_services: ServiceSettingsMap = Field(default_factory=dict)
     """Settings of services in this Subnet, by the name of the service. A field that is not set here has the
     value of the Vpc."""

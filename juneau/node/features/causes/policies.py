@@ -1,4 +1,4 @@
-"""Which NetworkPolicies allow a packet, or isolate a Pod against it."""
+"""Which NetworkPolicies and ClusterNetworkPolicies allow or deny a packet."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ from typing import Final, NamedTuple
 
 from juneau.control.api.resources import Key
 from juneau.model.ids import Protocol
+from juneau.model.netpol.cluster_policy import Action, ClusterPolicy, ClusterRule, Tier
+from juneau.model.netpol.cluster_rule_table import PodRules, RuleTable, table_of
 from juneau.model.netpol.peer_classes import peer_key_of
 from juneau.model.netpol.rule_set_compiler import RuleSets
 from juneau.model.netpol.semantics import Direction, Policy, PolicyFlow, PolicyPod
@@ -26,6 +28,8 @@ class _Verdict(NamedTuple):
     is_allowed: bool
     problem: str = ""
     """The exceeded quota because of which enforcement fails closed for the Pod."""
+    rule: ClusterRule | None = None
+    """The rule of a ClusterNetworkPolicy that has decided."""
 
 
 def listed(policies: Sequence[Policy]) -> str:
@@ -36,21 +40,46 @@ def listed(policies: Sequence[Policy]) -> str:
 
 def path(rule_sets: RuleSets, packet: TracedPacket, *, audit: bool) -> Iterator[Step]:
     examples = {(each.direction, each.is_allowed): each for each in _verdicts(rule_sets, packet)}
-    for direction, pod, call, is_allowed, _ in examples.values():  # a Service may have many backends
+    for direction, pod, call, is_allowed, _, rule in examples.values():  # a Service has many backends
         stage = Stage.SENDER if direction is Direction.EGRESS else Stage.RECEIVER
         start = f"{direction} of {_key(pod)}"
-        if is_allowed and (allowing := rule_sets.allowing(pod, direction, call)):
+        if rule and is_allowed:
+            yield Step(stage, f"{start}: accepted by {rule.title}")
+        elif is_allowed and (allowing := rule_sets.allowing(pod, direction, call)):
             yield Step(stage, f"{start}: allowed by {listed(allowing)}")
         elif audit and not is_allowed and pod.name:
-            isolating = listed(rule_sets.isolating(pod, direction))
-            yield Step(stage, f"{start}: {isolating} would deny it, but this node only audits")
+            denying = rule.title if rule else listed(rule_sets.isolating(pod, direction))
+            yield Step(stage, f"{start}: {denying} would deny it, but this node only audits")
 
 
 def cause(rule_sets: RuleSets, packet: TracedPacket) -> Cause | None:
     denied = next((each for each in _verdicts(rule_sets, packet) if not each.is_allowed), None)
     if denied is None:
         return None
-    direction, pod, call, _, problem = denied
+    if denied.rule and denied.pod.name:
+        return _denied_by_rule(rule_sets, packet, denied, denied.rule)
+    return _isolated(rule_sets, packet, denied)
+
+
+def _denied_by_rule(rule_sets: RuleSets, packet: TracedPacket, denied: _Verdict, rule: ClusterRule) -> Cause:
+    table, side = _table(packet), f"{denied.direction} of {_key(denied.pod)}"
+    advice = "the cluster's operator can put an Accept or Pass rule before it"
+    if rule.direction is not denied.direction:
+        side = f"ingress of the backend {packet.predicted.backend}"
+    elif table.tier_of(rule) is Tier.BASELINE:
+        advice = "allow it in a NetworkPolicy, which takes precedence over the Baseline tier"
+    elif (
+        packet.route
+        and packet.route.via == "natGateway"
+        and table.name_slots(_rules(rule_sets, table, denied.pod))
+    ):
+        advice += "; domainNames match an address only after the Vpc's DNS has answered with it"
+    reason = Reason.ISOLATED if denied.direction is Direction.INGRESS else Reason.OTHER
+    return Cause(f"{side} is denied by {rule.title}", advice, reason)
+
+
+def _isolated(rule_sets: RuleSets, packet: TracedPacket, denied: _Verdict) -> Cause:
+    direction, pod, call, _, problem, _ = denied
     if not pod.name:
         text = f"this node lacks the labels of the Pod at {pod.address}, so it denies all its traffic"
         return Cause(text, "juneau get networkinterfaces -A: the Pod needs one")
@@ -88,7 +117,8 @@ def _verdicts(rule_sets: RuleSets, packet: TracedPacket) -> Iterator[_Verdict]:
             peer = rule_sets.example(verdict.ifindex, verdict.peer_class)
             call = PolicyFlow(verdict.peer, peer, verdict.proto, verdict.port, verdict.class_port)
             problem = rule_sets.problem(verdict.ifindex, verdict.direction, remote=True)
-            yield _Verdict(verdict.direction, pod, call, verdict.allowed, problem)
+            rule = _table(packet).by_id.get(verdict.cluster_rule)
+            yield _Verdict(verdict.direction, pod, call, verdict.allowed, problem, rule)
     if not packet.predicted.counter.is_drop:
         yield from _elsewhere(rule_sets, packet)
 
@@ -100,11 +130,28 @@ def _elsewhere(rule_sets: RuleSets, packet: TracedPacket) -> Iterator[_Verdict]:
     for receiver, port in receivers_of(packet).pods:
         subnet = view.subnet(receiver.subnet) if view.is_elsewhere(receiver) else None
         pod = rule_sets.peer(peer_key_of(subnet.vni, receiver.ip)) if subnet else None
-        if pod is not None and rule_sets.isolating(pod, Direction.INGRESS):
-            call = PolicyFlow(source, caller, probe.proto, port, port)
-            yield _Verdict(
-                Direction.INGRESS, pod, call, bool(rule_sets.allowing(pod, Direction.INGRESS, call))
+        if pod is not None:
+            yield from _ingress(
+                rule_sets, _table(packet), pod, PolicyFlow(source, caller, probe.proto, port, port)
             )
+
+
+def _ingress(rule_sets: RuleSets, table: RuleTable, pod: PolicyPod, call: PolicyFlow) -> Iterator[_Verdict]:
+    ends = _rules(rule_sets, table, pod), _rules(rule_sets, table, call.peer)
+    matching = table.matching(*ends, call.address, call.protocol, call.port)
+    rule = table.deciding(matching, Direction.INGRESS, Tier.ADMIN)
+    if rule is None and rule_sets.isolating(pod, Direction.INGRESS):
+        yield _Verdict(Direction.INGRESS, pod, call, bool(rule_sets.allowing(pod, Direction.INGRESS, call)))
+    elif rule := rule or table.deciding(matching, Direction.INGRESS, Tier.BASELINE):
+        yield _Verdict(Direction.INGRESS, pod, call, rule.action is Action.ACCEPT, rule=rule)
+
+
+def _table(packet: TracedPacket) -> RuleTable:
+    return table_of(*packet.view.all(ClusterPolicy).values())
+
+
+def _rules(rule_sets: RuleSets, table: RuleTable, pod: PolicyPod | None) -> PodRules:
+    return table.of_pod(rule_sets.labels_of(pod.namespace), pod) if pod else PodRules()
 
 
 def _snat_address(packet: TracedPacket) -> IPv4Address | None:

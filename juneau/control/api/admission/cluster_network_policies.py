@@ -1,0 +1,119 @@
+"""The validation that the CRD of ClusterNetworkPolicy does on a cluster, for a lab and `juneau validate`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sized
+from ipaddress import ip_network
+from typing import Final
+
+from juneau.control.api.admission.network_policy_limits import selector_errors
+from juneau.control.api.admission.refusal import Refusal
+from juneau.control.api.resources.cluster_network_policy import (
+    ClusterEgressPeer,
+    ClusterEgressRule,
+    ClusterIngressRule,
+    ClusterNetworkPolicy,
+    ClusterPods,
+    ClusterPort,
+    ClusterProtocol,
+)
+from juneau.control.api.resources.meta import StrictModel
+from juneau.model.netpol.cluster_policy import Action, Tier
+
+_ITEMS: Final = 25
+_LABEL: Final = "[a-zA-Z0-9]([-a-zA-Z0-9_]{0,61}[a-zA-Z0-9])?"
+_DOMAIN_NAME: Final = re.compile(rf"(\*\.)?{_LABEL}(\.{_LABEL})+\.?")
+
+
+def cluster_network_policy(new: ClusterNetworkPolicy) -> Iterator[Refusal]:
+    spec = new.spec
+    if spec.tier not in tuple(Tier):
+        yield Refusal(f"spec.tier: {spec.tier!r} is unknown", "write Admin or Baseline")
+    if not 0 <= spec.priority <= 1000:
+        yield Refusal(f"spec.priority: {spec.priority} is not between 0 and 1000")
+    yield from _peer("spec.subject", spec.subject)
+    for direction, peers in (("ingress", "from"), ("egress", "to")):
+        rules = getattr(spec, direction)
+        yield from _length(f"spec.{direction}", rules or None)
+        for number, rule in enumerate(rules):
+            yield from _rule(f"spec.{direction}.{number}", peers, rule)
+
+
+def _rule(field: str, peers: str, rule: ClusterIngressRule | ClusterEgressRule) -> Iterator[Refusal]:
+    if rule.action not in tuple(Action):
+        yield Refusal(f"{field}.action: {rule.action!r} is unknown", "write Accept, Deny or Pass")
+    if len(rule.name) > 100:
+        yield Refusal(f"{field}.name: has more than 100 characters")
+    yield from _length(f"{field}.{peers}", rule.peers)
+    yield from _length(f"{field}.protocols", rule.protocols)
+    for index, peer in enumerate(rule.peers):
+        yield from _peer(f"{field}.{peers}.{index}", peer)
+    for index, protocol in enumerate(rule.protocols or ()):
+        yield from _protocol(f"{field}.protocols.{index}", protocol)
+    has_names = any(each.destination_named_port for each in rule.protocols or ())
+    if has_names and not all(each.namespaces or each.pods for each in rule.peers):
+        yield Refusal(f"{field}: only Pods have a destinationNamedPort", "make two rules of it")
+
+
+def _peer(field: str, peer: ClusterPods) -> Iterator[Refusal]:
+    yield from _exactly_one(field, peer)
+    if peer.namespaces:
+        yield from selector_errors(f"{field}.namespaces", peer.namespaces)
+    if peer.pods and peer.pods.pod_selector:
+        yield from selector_errors(f"{field}.pods.namespaceSelector", peer.pods.namespace_selector)
+        yield from selector_errors(f"{field}.pods.podSelector", peer.pods.pod_selector)
+    elif peer.pods:
+        yield Refusal(f"{field}.pods: needs a podSelector", "{} selects all Pods")
+    if isinstance(peer, ClusterEgressPeer):
+        yield from _outside(field, peer)
+
+
+def _outside(field: str, peer: ClusterEgressPeer) -> Iterator[Refusal]:
+    if peer.nodes:
+        yield from selector_errors(f"{field}.nodes", peer.nodes)
+    yield from _length(f"{field}.networks", peer.networks)
+    yield from _length(f"{field}.domainNames", peer.domain_names)
+    for text in peer.networks or ():
+        if not _is_cidr(text):
+            yield Refusal(
+                f"{field}.networks: {text!r} is not a CIDR", "write 10.80.0.0/24, without host bits"
+            )
+    for text in peer.domain_names or ():
+        if not _DOMAIN_NAME.fullmatch(text):
+            yield Refusal(
+                f"{field}.domainNames: {text!r} is not a name", "write example.com or *.example.com"
+            )
+
+
+def _is_cidr(text: str) -> bool:
+    try:
+        return text.endswith(f"/{ip_network(text).prefixlen}")
+    except ValueError:
+        return False
+
+
+def _protocol(field: str, protocol: ClusterProtocol) -> Iterator[Refusal]:
+    yield from _exactly_one(field, protocol)
+    for name in ("tcp", "udp", "sctp"):
+        if transport := getattr(protocol, name):
+            yield from _port(f"{field}.{name}.destinationPort", transport.destination_port or ClusterPort())
+
+
+def _port(field: str, port: ClusterPort) -> Iterator[Refusal]:
+    yield from _exactly_one(field, port)
+    if port.number is not None and not 1 <= port.number <= 65535:
+        yield Refusal(f"{field}.number: {port.number} is not between 1 and 65535")
+    if port.range and not 1 <= port.range.start < port.range.end <= 65535:
+        yield Refusal(f"{field}.range: needs 1 <= start < end <= 65535")
+
+
+def _exactly_one(field: str, given: StrictModel) -> Iterator[Refusal]:
+    if sum(value is not None for _, value in given) != 1:
+        names = ", ".join(str(each.alias) for each in type(given).model_fields.values())
+        yield Refusal(f"{field}: needs exactly one of {names}")
+
+
+def _length(field: str, items: Sized | None) -> Iterator[Refusal]:
+    if items is not None and not 1 <= len(items) <= _ITEMS:
+        yield Refusal(f"{field}: has {len(items)} items", f"give it 1 to {_ITEMS}")

@@ -1,0 +1,159 @@
+"""Converts ClusterNetworkPolicies to the types of `model.netpol.cluster_policy`. It fails closed."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from typing import Final
+
+from juneau.control.api.conversion.network_policies import range_of, selector_of
+from juneau.control.api.resources.cluster_network_policy import (
+    ClusterEgressPeer,
+    ClusterEgressRule,
+    ClusterIngressRule,
+    ClusterNetworkPolicy,
+    ClusterPods,
+    ClusterProtocol,
+    ClusterTransport,
+)
+from juneau.control.api.resources.network_policy import PolicySelector
+from juneau.model.domain_patterns import parse_pattern
+from juneau.model.ids import Protocol
+from juneau.model.name_grants import EVERY_VPC, NameRule, PolicyNames, policy_rule_id
+from juneau.model.netpol.cluster_policy import (
+    Action,
+    ClusterPolicy,
+    ClusterRule,
+    PodSelection,
+    Prefix,
+    Tier,
+    deny_all,
+    port_number,
+)
+from juneau.model.netpol.port_sets import cut
+from juneau.model.netpol.semantics import EVERYTHING, Direction, Selector
+
+_ALL_SCTP: Final = (port_number(132, 0), 16)
+
+
+class _Unsupported(Exception):
+    """The message names the part of a policy."""
+
+
+def cluster_policy_of(given: ClusterNetworkPolicy) -> ClusterPolicy:
+    spec, reader = given.spec, _RuleReader(given)
+    rules = list(reader.rules())
+    try:
+        tier, subject = Tier(spec.tier), _selection(spec.subject)
+    except (ValueError, _Unsupported):
+        reader.shortfalls.append("the tier or subject is not supported, so its Deny rules apply to all Pods")
+        tier = Tier.BASELINE if spec.tier == Tier.BASELINE else Tier.ADMIN
+        subject = PodSelection(EVERYTHING, EVERYTHING)
+        rules = [each for each in rules if each.action is Action.DENY]
+    return ClusterPolicy(given.name, tier, spec.priority, subject, tuple(rules), tuple(reader.shortfalls))
+
+
+def names_of(given: ClusterNetworkPolicy) -> PolicyNames | None:
+    """Return the names for which DNS must write grants."""
+    rules = tuple(each.domain_names for each in cluster_policy_of(given).rules if each.domain_names)
+    return PolicyNames(given.name, EVERY_VPC, rules) if rules else None
+
+
+class _RuleReader:
+    def __init__(self, policy: ClusterNetworkPolicy) -> None:
+        self._policy = policy
+        self.shortfalls: list[str] = []
+        self._name_rules: Counter[tuple[Prefix, ...]] = Counter()
+
+    def rules(self) -> Iterator[ClusterRule]:
+        for direction in Direction:
+            for number, given in enumerate(getattr(self._policy.spec, direction), 1):
+                place = f"{direction} rule {number}" + (f" ({given.name})" if given.name else "")
+                title = f"{self._policy}, {place}"
+                try:
+                    yield self._rule(given, title, direction)
+                except _Unsupported as error:  # the API prescribes this for unknown peers
+                    effect = "matches nothing" if given.action == Action.ACCEPT else "denies everything"
+                    self.shortfalls.append(f"in a Subnet, {place} {effect}: {error} is not supported")
+                    if given.action != Action.ACCEPT:
+                        yield deny_all(title, direction)
+                if any(each.sctp for each in given.protocols or ()):
+                    ports = "every" if given.action == Action.DENY else "no"
+                    self.shortfalls.append(f"in a Subnet, {place} matches {ports} SCTP port")
+
+    def _rule(
+        self, given: ClusterIngressRule | ClusterEgressRule, title: str, direction: Direction
+    ) -> ClusterRule:
+        if given.action not in tuple(Action):
+            raise _Unsupported(f"the action {given.action!r}")
+        rule = ClusterRule(title, direction, Action(given.action))
+        if given.protocols:
+            rule = rule._replace(
+                ports=tuple(prefix for each in given.protocols for prefix in _ports(each, rule.action)),
+                port_names=tuple(filter(None, (each.destination_named_port for each in given.protocols))),
+            )
+        names: list[str] = []
+        for peer in given.peers:
+            match peer:
+                case ClusterEgressPeer(networks=tuple(cidrs)):
+                    ranges = filter(None, map(range_of, cidrs))  # a Vpc has no IPv6
+                    rule = rule._replace(networks=(*rule.networks, *(next(cut(*r, 32)) for r in ranges)))
+                case ClusterEgressPeer(nodes=PolicySelector() as nodes):
+                    rule = rule._replace(nodes=(*rule.nodes, _selector(nodes)))
+                case ClusterEgressPeer(domain_names=tuple(listed)):
+                    names += listed
+                case _:
+                    rule = rule._replace(pods=(*rule.pods, _selection(peer)))
+        return rule._replace(domain_names=self._name_rule(rule, names)) if names else rule
+
+    def _name_rule(self, rule: ClusterRule, names: list[str]) -> NameRule:
+        """Its id, and so its grants, outlast changes of its names and of rules for other ports."""
+        if rule.action is not Action.ACCEPT or self._policy.spec.tier != Tier.ADMIN:
+            raise _Unsupported("domainNames outside an Accept rule of the Admin tier")
+        self._name_rules[rule.ports] += 1
+        rule_id = policy_rule_id(f"{self._policy.name} {rule.ports} {self._name_rules[rule.ports]}")
+        return NameRule(rule_id, tuple(map(_pattern, names)))
+
+
+def _pattern(name: str) -> str:
+    try:
+        return parse_pattern(name)
+    except ValueError:
+        raise _Unsupported(f"the domain name {name!r}") from None
+
+
+def _selection(given: ClusterPods) -> PodSelection:
+    if given.namespaces is not None:
+        return PodSelection(_selector(given.namespaces), EVERYTHING)
+    if given.pods is None or given.pods.pod_selector is None:
+        raise _Unsupported("a peer's type")
+    return PodSelection(_selector(given.pods.namespace_selector), _selector(given.pods.pod_selector))
+
+
+def _selector(given: PolicySelector) -> Selector:
+    """The CRD does not validate operators."""
+    for each in given.match_expressions:
+        if each.operator not in (("In", "NotIn") if each.values else ("Exists", "DoesNotExist")):
+            raise _Unsupported(f"the operator {each.operator!r} with {len(each.values)} values")
+    return selector_of(given)
+
+
+def _ports(given: ClusterProtocol, action: Action) -> Iterator[Prefix]:
+    if given.tcp:
+        yield from _numbers(Protocol.TCP, given.tcp)
+    elif given.udp:
+        yield from _numbers(Protocol.UDP, given.udp)
+    elif not given.sctp and not given.destination_named_port:
+        raise _Unsupported("a protocol")
+    elif action is Action.DENY:  # BPF does not read the ports of SCTP, and a name may stand for one
+        yield _ALL_SCTP
+
+
+def _numbers(protocol: Protocol, given: ClusterTransport) -> Iterator[Prefix]:
+    port = given.destination_port
+    if port is None:
+        raise _Unsupported(f"{protocol.name} without destinationPort")
+    first, last = (port.range.start, port.range.end) if port.range else (port.number or 0, port.number or 0)
+    if not 0 < first <= last < 1 << 16:
+        raise _Unsupported("a destinationPort")
+    return cut(port_number(protocol, first), port_number(protocol, last), 32)

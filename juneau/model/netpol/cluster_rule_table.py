@@ -1,0 +1,199 @@
+"""Orders the rules of all ClusterNetworkPolicies, and finds those that match a Pod, address or port. Pure.
+
+A set of rules is an integer, with one bit for each slot of the table. Within a tier, the lowest bit decides.
+Labels that are None are not known. A selector that depends on them matches only in Deny rules.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+from functools import lru_cache
+from ipaddress import IPv4Address
+from itertools import islice
+from typing import Final, NamedTuple, TypeAlias
+
+from juneau.model.netpol.cluster_policy import (
+    ADMIN_RULES,
+    ANY,
+    DIRECTION_RULES,
+    POD_NAME_RULES,
+    POD_NAMED_PORTS,
+    PREFIXES,
+    Action,
+    ClusterPolicy,
+    ClusterRule,
+    PodSelection,
+    Prefix,
+    Tier,
+    deny_all,
+    port_number,
+)
+from juneau.model.netpol.port_sets import content_id
+from juneau.model.netpol.semantics import Direction, PolicyPod, Selector
+
+Labels: TypeAlias = Mapping[str, str] | None
+
+_SLOTS: Final = {
+    (direction, tier): range(start + first, start + end)
+    for direction, start in ((Direction.INGRESS, 0), (Direction.EGRESS, DIRECTION_RULES))
+    for tier, first, end in ((Tier.ADMIN, 0, ADMIN_RULES), (Tier.BASELINE, ADMIN_RULES, DIRECTION_RULES))
+}
+
+
+class PodRules(NamedTuple):
+    """The rules that match one end of a connection. Without arguments: an address that is no Pod."""
+
+    as_subject: int = 0
+    as_peer: int = 0
+    by_port: Mapping[tuple[int, int], int] | None = {}
+    """Protocol and port → the rules that have its name. None: its ports are not known."""
+
+
+class PrefixRules:
+    def __init__(self) -> None:
+        self.listed: dict[Prefix, int] = {ANY: 0}
+        self._lengths = {0}
+
+    def add(self, prefixes: Iterable[Prefix], rules: int) -> None:
+        for prefix in prefixes:
+            self.listed[prefix] = self.listed.get(prefix, 0) | rules
+            self._lengths.add(prefix[1])
+
+    def containing(self, value: int, length: int = 32) -> int:
+        found = 0
+        for each in self._lengths:
+            if each <= length:
+                found |= self.listed.get((value >> 32 - each << 32 - each, each), 0)
+        return found
+
+
+class _SelectionRules:
+    """Indexed by a label that the namespace must have, so other tenants' policies cost a Pod nothing."""
+
+    def __init__(self) -> None:
+        self._by_label: defaultdict[tuple[str, str] | None, dict[PodSelection, int]] = defaultdict(dict)
+
+    def add(self, selection: PodSelection, rules: int) -> None:
+        needed = next((each for each in selection.namespaces.requirements if each.operator == "In"), None)
+        for label in [(needed.key, value) for value in needed.values] if needed else [None]:
+            self._by_label[label][selection] = self._by_label[label].get(selection, 0) | rules
+
+    def matching(self, namespace: Labels, pod: Labels, denials: int) -> int:
+        found = 0
+        for label in self._by_label if namespace is None else (None, *namespace.items()):
+            for each, rules in self._by_label.get(label, {}).items():
+                found |= rules & _mask(each.namespaces, namespace, denials) & _mask(each.pods, pod, denials)
+        return found
+
+
+class RuleTable:
+    def __init__(self, policies: Iterable[ClusterPolicy] = ()) -> None:
+        ordered = sorted(policies, key=lambda each: (each.tier, each.priority, each.name))
+        self.generation = content_id(repr([each.number for each in ordered]))
+        self.rules: dict[int, ClusterRule] = {}
+        """By slot."""
+        self.networks, self.ports = PrefixRules(), PrefixRules()
+        self.over_quota: set[str] = set()
+        """The policies with rules that do not fit."""
+        self.named_port_denials = self._denials = self._with_domain_names = 0
+        self._subjects, self._peers = _SelectionRules(), _SelectionRules()
+        self._nodes: defaultdict[Selector, int] = defaultdict(int)
+        self._port_names: defaultdict[str, int] = defaultdict(int)
+        for direction, tier in _SLOTS:
+            self._fill(direction, tier, (each for each in ordered if each.tier is tier))
+        self.by_id = {rule.id: rule for rule in self.rules.values()}
+        self.unknown = self.of_pod(None, None)
+
+    def of_pod(self, namespace: Labels, pod: PolicyPod | None) -> PodRules:
+        """`namespace`: the labels of its namespace."""
+        labels = pod.labels if pod else None
+        by_port: dict[tuple[int, int], int] = {}
+        for (protocol, name), port in pod.ports if pod else ():
+            if name in self._port_names:
+                by_port[protocol, port] = by_port.get((protocol, port), 0) | self._port_names[name]
+        return PodRules(
+            self._subjects.matching(namespace, labels, self._denials),
+            self._peers.matching(namespace, labels, self._denials),
+            None if labels is None or len(by_port) > POD_NAMED_PORTS else by_port,
+        )
+
+    def of_node(self, labels: Labels) -> PodRules:
+        found = 0
+        for selector, rules in self._nodes.items():
+            found |= rules & _mask(selector, labels, self._denials)
+        return PodRules(as_peer=found)
+
+    def name_slots(self, subject: PodRules, most: int = POD_NAME_RULES) -> list[int]:
+        """Return the slots of the first rules with `domainNames` that select a Pod."""
+        return list(islice(_slots(subject.as_subject & self._with_domain_names), most))
+
+    def matching(
+        self, subject: PodRules, peer: PodRules, address: IPv4Address, protocol: int, port: int
+    ) -> int:
+        """Return the rules of both directions that match a connection. `address`: of the peer."""
+        ports = self.ports.containing(port_number(protocol, port))
+        ingress = (1 << DIRECTION_RULES) - 1
+        for server, rules in ((subject, ingress), (peer, ~ingress)) if port else ():
+            named = server.by_port
+            ports |= rules & (self.named_port_denials if named is None else named.get((protocol, port), 0))
+        return subject.as_subject & ports & (peer.as_peer | self.networks.containing(int(address)))
+
+    def deciding(self, matching: int, direction: Direction, tier: Tier) -> ClusterRule | None:
+        """Return the rule of a tier that accepts or denies; None: the next tier decides."""
+        rule = next((self.rules[each] for each in _slots(matching) if each in _SLOTS[direction, tier]), None)
+        return rule if rule and rule.action is not Action.PASS else None
+
+    def tier_of(self, rule: ClusterRule) -> Tier:
+        is_admin = any(self.rules.get(slot) is rule for slot in _SLOTS[rule.direction, Tier.ADMIN])
+        return Tier.ADMIN if is_admin else Tier.BASELINE
+
+    def _fill(self, direction: Direction, tier: Tier, policies: Iterable[ClusterPolicy]) -> None:
+        """From the first rule that does not fit, all share the last slot, which denies everything."""
+        slot, last = _SLOTS[direction, tier][0], _SLOTS[direction, tier][-1]
+        excess = deny_all(f"ClusterNetworkPolicies above the quota of {tier} {direction} rules", direction)
+        for policy in policies:
+            for rule in (each for each in policy.rules if each.direction is direction):
+                prefixes = self.networks.listed, self.ports.listed, rule.networks, rule.ports
+                if slot == last or sum(map(len, prefixes)) > PREFIXES:
+                    slot = last
+                    self.over_quota.add(policy.name)
+                    self._add(last, policy.subject, excess)
+                else:
+                    self._add(slot, policy.subject, rule)
+                    slot += 1
+
+    def _add(self, slot: int, subject: PodSelection, rule: ClusterRule) -> None:
+        self.rules[slot], bit = rule, 1 << slot
+        self._subjects.add(subject, bit)
+        self.networks.add(rule.networks, bit)
+        self.ports.add(rule.ports, bit)
+        for selection in rule.pods:
+            self._peers.add(selection, bit)
+        for selector in rule.nodes:
+            self._nodes[selector] |= bit
+        for name in rule.port_names:
+            self._port_names[name] |= bit
+        if rule.domain_names:
+            self._with_domain_names |= bit
+        if rule.action is Action.DENY:
+            self._denials |= bit
+            self.named_port_denials |= bit if rule.port_names else 0
+
+
+@lru_cache(maxsize=1)
+def table_of(*policies: ClusterPolicy) -> RuleTable:
+    return RuleTable(policies)
+
+
+def _mask(selector: Selector, labels: Labels, denials: int) -> int:
+    """Return the rules in which a selector would match."""
+    if selector.matches(labels):
+        return -1
+    return denials if labels is None else 0
+
+
+def _slots(rules: int) -> Iterator[int]:
+    while rules:
+        yield (rules & -rules).bit_length() - 1
+        rules &= rules - 1

@@ -1,0 +1,195 @@
+"""Writes ClusterNetworkPolicies into the BPF maps (decision 0060).
+
+A change of a policy writes all entries under a new generation, switches to it, and then deletes the old one.
+A change of a Pod writes only that Pod's entries.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any, Final, NamedTuple
+
+from juneau.control.api import resources as res
+from juneau.control.api.conversion.cluster_network_policies import cluster_policy_of, names_of
+from juneau.model.cluster import (
+    DEFAULT_SUBNET,
+    DEFAULT_VPC,
+    ClusterView,
+    EndpointSlice,
+    NatSource,
+    Service,
+    SliceAddress,
+    Subnet,
+)
+from juneau.model.ids import DEFAULT_VPC_ID
+from juneau.model.index import Index, Named, name_of
+from juneau.model.name_grants import PolicyNames
+from juneau.model.netpol.cluster_policy import POD_NAME_RULES, ClusterPolicy, NamespaceLabels
+from juneau.model.netpol.cluster_rule_table import Labels, PodRules, RuleTable, table_of
+from juneau.model.netpol.rule_set_compiler import RuleSets
+from juneau.model.netpol.semantics import dns_server
+from juneau.model.policy import is_api_server, subnet_of
+from juneau.node import change_impact
+from juneau.node.features.base import Feature, FeatureContext, Kind
+from juneau.node.features.network_policies import Peer, Policies
+from juneau.node.features.tracked_lookup import Lookup
+from juneau.packetplane import Nic
+from juneau.packetplane.bpf.abi_policy import Isolation
+from juneau.packetplane.maps import cluster_policy, policy
+from juneau.packetplane.maps.map_entries import MapEntry
+
+
+@dataclass(frozen=True, slots=True)
+class NodeLabels:
+    name: str
+    labels: dict[str, str]
+
+
+class _Key(NamedTuple):
+    kind: type[Any]
+    """Of the object whose addresses it describes. RuleTable: the rules. ClusterPolicy: the switch."""
+    name: Any = None
+    generation: int = 0
+    """0: it belongs to none. With Nic, that is the entry which makes BPF check the Pod's packets."""
+
+
+_WITH_ADDRESSES: Final[tuple[type[Named], ...]] = (Subnet, NatSource, Peer, EndpointSlice, Nic)
+_PEER_AT: Final = Index(Peer, lambda peer: (peer.subnet, peer.member.address))
+
+
+class ClusterNetworkPolicies(Feature[_Key]):
+    kinds = (
+        Kind(res.Node, NodeLabels, lambda found, *_: NodeLabels(found.name, found.metadata.labels)),
+        Kind(res.ClusterNetworkPolicy, PolicyNames, lambda found, *_: names_of(found)),
+        Kind(res.ClusterNetworkPolicy, ClusterPolicy, lambda found, *_: cluster_policy_of(found)),
+    )
+    triggers = (ClusterPolicy, *_WITH_ADDRESSES)
+    is_preemptible = True
+
+    def __init__(self, context: FeatureContext) -> None:
+        super().__init__(context)
+        self.table = RuleTable()
+
+    def rule_name(self, rule_id: int) -> str:
+        """Return the title of the rule in a verdict or a denial record; "": there is no such rule now."""
+        rule = self.table.by_id.get(rule_id)
+        return rule.title if rule else ""
+
+    def keys(self, view: ClusterView, item: Named) -> Iterator[_Key]:
+        if self.table.rules:
+            yield _Key(type(item), name_of(item), self.table.generation)
+            if isinstance(item, Nic):
+                yield _Key(Nic, item.name)
+
+    async def all_keys(self, view: ClusterView) -> list[_Key]:
+        if not self.table.rules:
+            return []
+        items = (item for kind in _WITH_ADDRESSES for item in view.all(kind).values())
+        addresses = (key for item in items for key in self.keys(view, item))
+        return [_Key(RuleTable, None, self.table.generation), *addresses, _Key(ClusterPolicy)]
+
+    async def apply_change(self, view: ClusterView, versions: Sequence[Named]) -> Iterable[_Key]:
+        if not isinstance(versions[0], ClusterPolicy):
+            return await super().apply_change(view, versions)
+        old = await self.all_keys(view)
+        return [*await self.apply_all(view), *old]
+
+    async def apply_all(self, view: ClusterView) -> list[_Key]:
+        policies = view.all(ClusterPolicy).values()
+        self.table = table_of(*policies)
+        for each in policies:
+            key = res.Key("ClusterNetworkPolicy", each.name)
+            if each.shortfalls:
+                self.events.warn(key, "UnsupportedRule", "; ".join(each.shortfalls))
+            if each.name in self.table.over_quota:
+                text = (
+                    "the cluster has too many rules, networks or ports: the rest deny all traffic in Subnets"
+                )
+                self.events.warn(key, "PolicyQuotaExceeded", text)
+        return await self.all_keys(view)
+
+    def tenant(self, view: ClusterView, key: _Key) -> str:
+        has_addresses = key.generation and key.kind in _WITH_ADDRESSES
+        return change_impact.tenant(view, view.all(key.kind).get(key.name)) if has_addresses else ""
+
+    def entries(self, cluster: Lookup, key: _Key) -> Iterator[MapEntry]:
+        table, audit = self.table, self.plane.settings.audit_policies
+        if not table.rules or key.generation not in (0, table.generation):
+            return
+        if key.kind is RuleTable:
+            yield from cluster_policy.of_table(table)
+        elif key.kind is ClusterPolicy:
+            yield cluster_policy.of_current(table, audit=audit)
+        elif key.generation:
+            yield from self._of_addresses(cluster, table, cluster.view.all(key.kind).get(key.name))
+        elif (nic := cluster.view.all(Nic).get(key.name)) and self._of_nic(cluster, nic).as_subject:
+            # It yields to the entry of a Pod that NetworkPolicies isolate.
+            yield policy.of_isolation(nic.ifindex, Isolation(audit=audit))._replace(rank=-1)
+
+    def _of_addresses(self, cluster: Lookup, table: RuleTable, item: Named | None) -> Iterator[MapEntry]:
+        """Addresses that are no Pods need entries too, or BPF takes them for Pods that it does not know."""
+        match item:
+            case Nic() if item.tenant.vpc_id != DEFAULT_VPC_ID:
+                rules = self._of_nic(cluster, item)
+                yield from cluster_policy.of_address(table, item.tenant.subnet_id, item.ip, rules, rank=2)
+            case Peer() if item.subnet != DEFAULT_SUBNET and (subnet := cluster.subnet(item.subnet)):
+                rules = table.of_pod(self._labels(cluster, item.namespace), item.member)
+                yield from cluster_policy.of_address(table, subnet.vni, item.member.address, rules, rank=1)
+            case Subnet() if item.vpc != DEFAULT_VPC and cluster.uses(item.vpc):
+                virtual = dict.fromkeys((item.gateway, *(at for _, at in item.services)), PodRules())
+                if item.dns:
+                    dns = dns_server(item.dns)
+                    virtual[item.dns] = table.of_pod(self._labels(cluster, dns.namespace), dns)
+                for address, rules in virtual.items():
+                    yield from cluster_policy.of_address(table, item.vni, address, rules)
+            case NatSource() if subnet := cluster.subnet_at(item.vpc, item.address):
+                yield from cluster_policy.of_address(table, subnet.vni, item.address, PodRules())
+            case EndpointSlice() if _is_exported(cluster, item):
+                for each in item.addresses:
+                    if subnet := subnet_of(cluster, DEFAULT_VPC, each):
+                        rules, rank = self._of_backend(cluster, table, each), 0 if each.pod else -1
+                        yield from cluster_policy.of_address(table, subnet.vni, each.ip, rules, rank)
+
+    def _of_nic(self, cluster: Lookup, nic: Nic) -> PodRules:
+        """`RuleSets` keeps the labels of a Pod that still runs when its objects are deleted."""
+        subnet = cluster.at(ClusterView.subnet_by_vni, nic.tenant.subnet_id)
+        if subnet is None or subnet.name == DEFAULT_SUBNET:
+            return PodRules()
+        cluster.at(_PEER_AT, (subnet.name, nic.ip))  # records the dependency
+        pod = self._rule_sets.guarded(nic.ifindex)
+        rules = self.table.of_pod(self._labels(cluster, pod.namespace) if pod else None, pod)
+        if pod and pod.name and len(self.table.name_slots(rules, POD_NAME_RULES + 1)) > POD_NAME_RULES:
+            text = f"only the first {POD_NAME_RULES} ClusterNetworkPolicy rules with domainNames match names"
+            cluster.warn(res.Key("Pod", pod.name, pod.namespace), "PolicyQuotaExceeded", text)
+        return rules
+
+    def _of_backend(self, cluster: Lookup, table: RuleTable, backend: SliceAddress) -> PodRules:
+        """Of an ordinary Pod, a node knows only the namespace."""
+        machine = cluster.at(ClusterView.machine_by_address, backend.ip)
+        if machine or backend.ip in cluster.view.node_addresses:
+            node = cluster.find(NodeLabels, machine.name) if machine else None
+            return table.of_node(node.labels if node else None)
+        return table.of_pod(self._labels(cluster, backend.pod[0]), None) if backend.pod else PodRules()
+
+    def _labels(self, cluster: Lookup, namespace: str) -> Labels:
+        cluster.find(NamespaceLabels, namespace)  # records the dependency
+        return self._rule_sets.labels_of(namespace)
+
+    @cached_property
+    def _rule_sets(self) -> RuleSets:
+        return next(each for each in self.features if isinstance(each, Policies)).rule_sets
+
+
+def _is_exported(cluster: Lookup, found: EndpointSlice) -> bool:
+    """Return whether its Service is in the cluster network, and Pods in Subnets may connect to it."""
+    name = found.namespace, found.service
+    service = cluster.find(Service, name)
+    if service is None or service.vpc != DEFAULT_VPC:
+        return False
+    return (
+        service.shared
+        or is_api_server(service)
+        or bool(cluster.group(ClusterView.endpoints_by_service, name))
+    )

@@ -1,0 +1,53 @@
+"""Packs the rule table of ClusterNetworkPolicies into entries of the BPF maps. All functions are pure."""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Iterator
+from ipaddress import IPv4Address
+
+from juneau.model.netpol.cluster_rule_table import PodRules, RuleTable
+from juneau.packetplane.bpf import abi
+from juneau.packetplane.bpf import abi_cluster_policy as layout
+from juneau.packetplane.maps.map_entries import MapEntry
+
+
+def of_table(table: RuleTable) -> Iterator[MapEntry]:
+    for slot, rule in table.rules.items():
+        name_rule = rule.domain_names.rule_id if rule.domain_names else 0
+        value = layout.RULE.pack(name_rule, rule.id, layout.ACTIONS[rule.action])
+        yield MapEntry(abi.CLUSTER_RULE_MAP, layout.RULE_KEY.pack(table.generation, slot), value)
+    for kind, prefixes in ((layout.NETWORKS, table.networks), (layout.PORTS, table.ports)):
+        # The longest first, and deleted last: a lookup in an incomplete table is right, or finds nothing.
+        for first, length in sorted(prefixes.listed, key=lambda prefix: -prefix[1]):
+            key = layout.PREFIX_KEY.pack(
+                layout.PREFIX_BITS + length, kind, table.generation, first.to_bytes(4)
+            )
+            yield MapEntry(abi.CLUSTER_PREFIX_MAP, key, _bits(prefixes.containing(first, length)))
+
+
+def of_address(
+    table: RuleTable, subnet_id: int, address: IPv4Address, rules: PodRules, rank: int = 0
+) -> Iterator[MapEntry]:
+    """The address itself comes last. So it is evicted before its named ports, which fails closed."""
+    named = ((port, PodRules(as_peer=each)) for port, each in (rules.by_port or {}).items())
+    for (protocol, port), value in (*named, ((0, 0), rules)):
+        key = layout.POD_KEY.pack(table.generation, subnet_id, address.packed, port.to_bytes(2), protocol)
+        yield MapEntry(abi.CLUSTER_POD_MAP, key, _pod(table, value), rank)
+
+
+def of_current(table: RuleTable, *, audit: bool) -> MapEntry:
+    """Return the entry that puts a table into effect."""
+    fallbacks = _bits(table.named_port_denials), _pod(table, table.unknown)
+    return MapEntry(
+        abi.CLUSTER_POLICY_MAP, abi.u32(0), layout.POLICIES.pack(table.generation, audit, *fallbacks)
+    )
+
+
+def _pod(table: RuleTable, rules: PodRules) -> bytes:
+    names = array("H", table.name_slots(rules)).tobytes()
+    return layout.POD.pack(_bits(rules.as_subject), _bits(rules.as_peer), names, rules.by_port is None)
+
+
+def _bits(rules: int) -> bytes:
+    return rules.to_bytes(layout.RULES.size, "little")

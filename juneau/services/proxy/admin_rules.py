@@ -1,0 +1,74 @@
+"""Applies the Admin tier of ClusterNetworkPolicies to the proxy's servers: BPF sees only the proxy."""
+
+from __future__ import annotations
+
+from ipaddress import IPv4Address
+
+from juneau.model.domain_patterns import patterns_matching
+from juneau.model.ids import Protocol
+from juneau.model.name_grants import NameRule
+from juneau.model.netpol.cluster_policy import (
+    Action,
+    ClusterPolicy,
+    ClusterRule,
+    NamespaceLabels,
+    PolicyAudit,
+    Tier,
+)
+from juneau.model.netpol.cluster_rule_table import PodRules, RuleTable, table_of
+from juneau.model.netpol.semantics import Direction, PolicyPod
+from juneau.services.framework import VirtualService
+from juneau.services.proxy.errors import Failure, Reason
+from juneau.services.proxy.quotas import Client
+from juneau.services.proxy.settings import Host
+
+
+class AdminRules:
+    """For one connection to a server."""
+
+    def __init__(self, service: VirtualService, client: Client, host: Host, address: IPv4Address) -> None:
+        self._service, self._client, self._address = service, client, address
+        self._patterns = set(patterns_matching(host) if isinstance(host, str) else ())
+        self._had_grant = False
+        """A connection outlives its grant, but not the removal of its name."""
+        self.audited = ""
+        """The rule that would have denied it."""
+
+    def check(self, port: int) -> None:
+        """Raises Failure."""
+        rule = self._deciding(port)
+        if rule is None or rule.action is not Action.DENY:
+            return
+        if not self._service.view.all(PolicyAudit):
+            text = "denied by a ClusterNetworkPolicy (ask the cluster's operator)"
+            raise Failure(Reason.CLUSTER_POLICY, text, rule.title)
+        if not self.audited:
+            self._service.events_of(self._client.tenant)["proxy.audited"] += 1
+        self.audited = rule.title
+
+    def _deciding(self, port: int) -> ClusterRule | None:
+        policies = self._service.view.all(ClusterPolicy)
+        if not policies:
+            return None
+        table = table_of(*policies.values())
+        subject = self._subject(table)
+        slots = (slot for slot in table.name_slots(subject) if self._is_named(table.rules[slot].domain_names))
+        server = PodRules(as_peer=sum(1 << slot for slot in slots))
+        matching = table.matching(subject, server, self._address, Protocol.TCP, port)
+        return table.deciding(matching, Direction.EGRESS, Tier.ADMIN)
+
+    def _subject(self, table: RuleTable) -> PodRules:
+        view, (tenant, address) = self._service.view, self._client
+        pod = view.pod_at(tenant.vpc_id, IPv4Address(address))
+        namespace = view.all(NamespaceLabels).get(pod.namespace) if pod else None
+        if pod is None or namespace is None:
+            return table.unknown
+        return table.of_pod(namespace.labels, PolicyPod(pod.namespace, pod.ip, pod.labels))
+
+    def _is_named(self, rule: NameRule | None) -> bool:
+        """The grant shows that no tenant's zone or upstream server has chosen the address."""
+        grants, vpc_id = self._service.context.name_grants, self._client.tenant.vpc_id
+        if rule is None or grants is None or self._patterns.isdisjoint(rule.patterns):
+            return False
+        self._had_grant = self._had_grant or grants.is_granted(vpc_id, rule.rule_id, self._address.packed)
+        return self._had_grant

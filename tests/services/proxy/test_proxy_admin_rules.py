@@ -1,0 +1,59 @@
+"""The proxy applies the Admin tier of ClusterNetworkPolicies. tests/lab has the cases with domainNames."""
+
+import pytest
+from cluster_policies import ALL_PODS, ANYWHERE, app, converted, egress
+from proxy_network import WEB, ProxyNetwork, connect, get, opened
+
+from juneau.model.netpol.cluster_policy import NamespaceLabels, PolicyAudit
+
+CLOSED = egress("Deny", ANYWHERE)
+
+
+@pytest.fixture
+def network():
+    with ProxyNetwork() as made:
+        made.put(NamespaceLabels("default", {}))
+        yield made
+
+
+@pytest.mark.parametrize(
+    ("policy", "status"),
+    [
+        (converted(CLOSED), 403),
+        (converted(egress("Deny", {"networks": [f"{WEB}/32"]}, 80)), 403),
+        (converted(egress("Deny", ANYWHERE, 443)), 200),
+        (converted(egress("Deny", ALL_PODS)), 200),
+        (converted(egress("Pass", ANYWHERE, 80), CLOSED), 200),
+        (converted(CLOSED, subject=app("other")), 200),
+        (converted(CLOSED, tier="Baseline"), 200),
+    ],
+)
+def test_the_first_admin_rule_for_the_server_decides(network, policy, status):
+    network.put(policy)
+    assert {network.status(each) for each in (get(), get(WEB), connect("web.example:80"))} == {status}
+    assert (network.connections, network.count("forbidden.cluster_policy")) == (
+        (0, 3) if status == 403 else (3, 0)
+    )
+
+
+def test_a_client_whose_namespace_is_not_known_matches_deny_rules(network):
+    network.remove(NamespaceLabels("default", {}))
+    network.put(converted(CLOSED, subject={"namespaces": {"matchLabels": {"a": "b"}}}))
+    assert network.status(get()) == 403
+
+
+def test_a_new_rule_resets_an_open_tunnel(network):
+    async def tunnel():
+        async with opened(connect()) as (reader, _):
+            await reader.readuntil(b"\r\n\r\n")
+            network.view.put(converted(CLOSED))
+            with pytest.raises(ConnectionResetError):
+                await reader.read()
+
+    network.run(tunnel(), on=network.blue, timeout=1000)
+    assert network.count("forbidden.cluster_policy") == 1
+
+
+def test_audit_mode_only_counts(network):
+    network.put(PolicyAudit(), converted(CLOSED))
+    assert (network.status(get()), network.count("audited")) == (200, 1)
