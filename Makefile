@@ -4,7 +4,7 @@ PY := .venv/bin/python
 JUNEAU := .venv/bin/juneau
 PARALLEL := --dist loadfile --no-loadscope-reorder
 
-.PHONY: help setup setup-test setup-e2e demo test test-newest test-newest-sample test-packetdrill test-peers coverage fuzz foreign wheels image release test-compiled test-compiled-sample test-wheel check check-workflows docs format bench limits scale e2e e2e-sample e2e-policy e2e-kind kind-engine kind-up kind-down test-kernels e2e-api e2e-api-sample soak clean
+.PHONY: help setup setup-test setup-e2e demo test test-newest test-newest-sample test-packetdrill test-peers coverage fuzz foreign wheels image release test-compiled test-compiled-sample test-wheel check check-workflows docs format bench limits scale e2e e2e-sample e2e-policy e2e-cluster-policy e2e-kind kind-engine kind-up kind-down test-kernels e2e-api e2e-api-sample soak clean
 
 help:
 	@sed -n 's/^## //p' $(MAKEFILE_LIST)
@@ -146,6 +146,10 @@ e2e-sample:
 ## e2e-policy  all of Kubernetes' own tests of NetworkPolicy, inside a Vpc; `make e2e` runs four of them
 e2e-policy: setup-e2e
 	@JUNEAU_ALL_POLICY_TESTS=1 $(PY) -m pytest -v -m cluster --timeout 900 tests/e2e/test_network_policy.py
+
+## e2e-cluster-policy  the conformance suite of ClusterNetworkPolicy, inside a Vpc; `make e2e` runs two of its tests
+e2e-cluster-policy: setup-e2e
+	@JUNEAU_ALL_POLICY_TESTS=1 $(PY) -m pytest -v -m cluster tests/e2e/test_cluster_network_policy.py
 
 ## e2e-kind  the same tests on kind, with the oldest Kubernetes and Helm; needs Docker or Podman (see e2e/README.md)
 e2e-kind: kind-engine setup-e2e

@@ -28,6 +28,7 @@ jobs:
           - e2e
           - e2e-api
           - e2e-policy
+          - e2e-cluster-policy
           - e2e-kind
           - foreign
           - fuzz
