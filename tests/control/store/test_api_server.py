@@ -37,6 +37,7 @@ from juneau.control.store.interface import (
     NotFound,
     Refused,
     StoreError,
+    UnknownPath,
 )
 from juneau.control.store.server import ApiServer
 
@@ -308,7 +309,7 @@ async def test_a_server_without_our_kinds_is_not_an_empty_one(tmp_path):
     async with ApiStore(SocketConnection(tmp_path / "x")) as client:
         with pytest.raises(StoreError, match="CRDs") as caught:
             await client.get(Vpc, "blue")
-    assert type(caught.value) is StoreError
+    assert type(caught.value) is UnknownPath
     await runner.cleanup()
 
 
