@@ -21,7 +21,7 @@ from juneau.model.ids import Bound, ServiceSpec, Vip
 from juneau.model.packet_event_counter import Counts
 from juneau.netstack.observer import Observer
 from juneau.netstack.types import Endpoint, Link, TxPacket
-from juneau.packetplane import tc_filters, tunnel
+from juneau.packetplane import interfaces, tc_filters, tunnel
 from juneau.packetplane.background import BackgroundJob
 from juneau.packetplane.bpf import abi, bpffs, loader
 from juneau.packetplane.flows import expired_flow_gc, removed_backend_reset, wakeup_segment
@@ -431,7 +431,7 @@ class PacketPlane:
         """
         self.stop()
         self._sender.close()
-        if self._reader is not None or not tap_handover.exists(self.tap_ifindex):
+        if self._reader is not None or not interfaces.name_of(self.tap_ifindex):
             self.maps.configure(tap_ifindex=0)  # BPF drops packets for services
         if not keep_pins:
             tc_filters.detach(tc_filters.attached(self.settings))

@@ -7,13 +7,13 @@ kernel removes with its process. See bpf/lib/tap_handover.h. Use it on one event
 from __future__ import annotations
 
 import logging
-import socket
 from collections.abc import Callable, Iterator
 from typing import Final
 
 from juneau.model.ids import Vip
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.bpf.maps import cut
+from juneau.packetplane.interfaces import name_of
 from juneau.packetplane.maps.map_entries import MapEntry, vip_key
 from juneau.packetplane.maps.reconciler import Reconciler
 
@@ -82,7 +82,7 @@ class TapHandover:
 
     def _drain(self, key: bytes, successor: int) -> None:
         earlier, taps = self._latest(key), self._draining.get(key, [])
-        if earlier != successor and earlier not in taps and exists(earlier):
+        if earlier != successor and earlier not in taps and name_of(earlier):
             self._write(key, [*taps, earlier][-abi.MAX_DRAINING_TAPS :])
 
     def _latest(self, key: bytes) -> int:
@@ -110,7 +110,7 @@ class TapHandover:
         return self._delete_flows() if self._has_flows else None
 
     def _end_drains(self) -> Iterator[None]:
-        gone = {tap for tap in set[int]().union(*self._draining.values()) if not exists(tap)}
+        gone = {tap for tap in set[int]().union(*self._draining.values()) if not name_of(tap)}
         for key in list(self._draining):
             if (taps := self._draining.get(key)) is not None:
                 left = [tap for tap in taps if tap not in gone]
@@ -130,10 +130,3 @@ class TapHandover:
             for key in cut(keys, self._flows.spec.key_size):
                 self._flows.delete(key)
             yield
-
-
-def exists(ifindex: int) -> bool:
-    try:
-        return bool(socket.if_indextoname(ifindex))
-    except OSError:
-        return False
