@@ -139,6 +139,7 @@ enum route_type {
 	ROUTE_VPC = 7, /* only in transit_map: to the Subnets of a VPC */
 	ROUTE_GATEWAY = 8, /* egress from the cluster, through a NATGateway */
 	ROUTE_BALANCER = 9, /* only in balancer_route_map: to a node port of the VPC, which is the target */
+	ROUTE_BY_NAME = 10, /* only in gateway_map: allowed with a name grant */
 };
 
 struct route_value {
@@ -311,7 +312,7 @@ struct affinity_value {
 	__u64 last_used_ns;
 };
 
-/* endpoint_flow_map, LRU: the flow entry of a connection from a client to a backend. The client's interface is part of
+/* endpoint_flow_map: the flow entry of a connection from a client to a backend. The client's interface is part of
  * the key, because other VPCs may use the same addresses.
  */
 struct endpoint_flow_key {
@@ -345,7 +346,7 @@ struct endpoint_flow {
 	__u32 backend_vpc_id;
 	__u32 backend_subnet_id;
 	__u32 backend_ifindex;
-	__be32 cluster_ip;
+	__be32 cluster_ip; /* with `gateway`: no address, but the id of the pattern that allowed the flow, or 0 */
 	__be32 backend_ip;
 	__be32 nat_ip; /* what the backend sees as the source */
 	__be16 backend_port;
@@ -360,11 +361,13 @@ struct endpoint_flow {
 	__u64 reply_bytes;
 	__u64 first_seen_ns; /* CLOCK_MONOTONIC */
 	__u64 last_seen_ns; /* in either direction */
+	__u32 policy_pattern; /* the domain name under which a ClusterNetworkPolicy has accepted it: see name_grants.h */
+	__u32 pad;
 };
 
 /* new_flow_map, per CPU: one struct endpoint_flow, in which a new flow is put together. */
 
-/* endpoint_reply_map, LRU: finds the flow of a reply. Its value is the flow's key. An entry whose flow no longer exists
+/* endpoint_reply_map: finds the flow of a reply. Its value is the flow's key. An entry whose flow no longer exists
  * is stale, and is replaced.
  */
 struct endpoint_reply_key {
@@ -487,8 +490,8 @@ struct fragment_value {
 	__be16 dst_port;
 };
 
-/* policy_nic_map: the Pods that a NetworkPolicy isolates. The key is that of nic_map. The node chooses the ids of rule
- * sets and classes.
+/* policy_nic_map: the Pods that a NetworkPolicy isolates, or a ClusterNetworkPolicy selects. The key is that of nic_map.
+ * The node chooses the ids of rule sets and classes.
  */
 struct policy_nic {
 	__u64 ingress; /* a rule set; 0: the Pod is not isolated in this direction */
@@ -558,20 +561,6 @@ struct policy_flow {
 	__u64 last_seen_ns;
 };
 
-/* policy_verdict_map, per CPU: input and result of the last rule lookup for ingress (0) and egress (1). */
-struct policy_verdict {
-	__u64 rule_set;
-	__u64 peer_class;
-	__u32 ifindex;
-	__be32 peer_ip;
-	__be16 port; /* the destination port, for blocks */
-	__be16 class_port; /* for classes: that of the backend, also if it is in another VPC */
-	__u8 proto;
-	__u8 direction;
-	__u8 audit;
-	__u8 allowed;
-};
-
 /* policy_denial_map, LRU: recent denials, for diagnostics only. */
 struct policy_denial_key {
 	__u32 ifindex;
@@ -585,6 +574,172 @@ struct policy_denial {
 	__u64 packets; /* dropped */
 	__u64 audited; /* only counted */
 	__u64 last_seen_ns;
+	__u32 cluster_rule; /* of the last verdict */
+	__u32 pad;
+};
+
+/* policy_verdict_map, per CPU: input and result of the last rule lookup for ingress (0) and egress (1). */
+struct policy_verdict {
+	__u64 rule_set;
+	__u64 peer_class;
+	__u32 ifindex;
+	__be32 peer_ip;
+	__be16 port; /* the destination port, for blocks */
+	__be16 class_port; /* for classes: that of the backend, also if it is in another VPC */
+	__u8 proto;
+	__u8 direction;
+	__u8 audit;
+	__u8 allowed;
+	__u32 cluster_rule; /* the id of the ClusterNetworkPolicy rule that has decided; 0: none has */
+	__u32 backend_subnet_id; /* this and the next two are those of the endpoint flow, unless `via` is 0 */
+	__be32 backend_ip;
+	__u32 name_pattern;
+	__u8 via; /* enum policy_via */
+	__u8 is_unrecorded; /* there is no packet, so a denial is not recorded */
+	__u8 pad[6];
+	/* Variables of the decision, for which the stack is too small. */
+	struct policy_rule_key rule_key;
+	struct policy_block_key block_key;
+	struct policy_denial no_denial; /* always zero */
+	struct policy_denial_key denial_key;
+	__u32 pad_end;
+};
+
+enum policy_via {
+	VIA_SERVICE = 1,
+	VIA_SERVICE_SNAT = 2,
+	VIA_GATEWAY = 3,
+};
+
+/* ClusterNetworkPolicy. A set of rules has CLUSTER_RULES bits for ingress, then as many for egress; in each, the Admin
+ * tier comes before Baseline. juneau/model/netpol/cluster_policy.py has the same limits.
+ */
+#define CLUSTER_RULES 1024
+#define CLUSTER_ADMIN_RULES 768
+#define CLUSTER_NAME_RULES 32
+#define CLUSTER_WORDS (2 * CLUSTER_RULES / 64)
+#define CLUSTER_PREFIX_BITS 96
+
+/* cluster_pod_map: the rules that select an address of a Subnet. With a port: in `as_peer`, those that have its name. */
+struct cluster_pod_key {
+	__u64 generation;
+	__u32 subnet_id;
+	__be32 ip;
+	__be16 port;
+	__u8 proto;
+	__u8 pad[5];
+};
+
+struct cluster_pod {
+	__u64 as_subject[CLUSTER_WORDS];
+	__u64 as_peer[CLUSTER_WORDS];
+	__u16 name_rules[CLUSTER_NAME_RULES]; /* the indexes of its rules with domainNames, ascending; then 0 */
+	__u32 has_unknown_ports;
+	__u32 pad;
+};
+
+/* The only entry of cluster_policy_map. */
+struct cluster_policies {
+	__u64 generation; /* of the entries that are in effect */
+	__u32 audit;
+	__u32 pad;
+	__u64 named_port_denials[CLUSTER_WORDS]; /* they match every port of a Pod with `has_unknown_ports` */
+	struct cluster_pod unknown;
+};
+
+enum cluster_prefix_kind {
+	CLUSTER_NETWORKS = 0,
+	CLUSTER_PORTS = 1, /* the value is protocol << 16 | port */
+};
+
+/* cluster_prefix_map, a trie: the rules that match an address or a port. */
+struct cluster_prefix_key {
+	__u32 prefix_len;
+	__u32 kind;
+	__u64 generation;
+	__be32 value;
+	__u32 pad;
+};
+
+struct cluster_rules {
+	__u64 bits[CLUSTER_WORDS];
+};
+
+enum cluster_action {
+	CLUSTER_DENY = 0,
+	CLUSTER_ACCEPT = 1,
+	CLUSTER_PASS = 2,
+};
+
+/* cluster_rule_map: the rule that a bit stands for. */
+struct cluster_rule_key {
+	__u64 generation;
+	__u32 index;
+	__u32 pad;
+};
+
+struct cluster_rule {
+	__u64 name_rule; /* its id in name_grant_map, if it has domainNames */
+	__u32 id;
+	__u32 action;
+};
+
+/* cluster_scratch_map, per CPU: the variables of one decision, for which the stack is too small. */
+struct cluster_scratch {
+	struct cluster_pod_key own;
+	struct cluster_pod_key peer;
+	struct cluster_prefix_key prefix;
+	struct cluster_rule_key rule;
+	__u64 ports[CLUSTER_WORDS];
+	__u64 matches[CLUSTER_WORDS];
+	__u32 first;
+	__u32 vpc_id;
+	__u32 is_incomplete; /* an entry of the generation is missing */
+	__u32 pad;
+};
+
+/* flow_log_mode_map: the VPCs that have a flow log. The key is the vpc_id, the value a __u32. */
+enum flow_log_mode {
+	FLOW_LOG_DENIALS = 1,
+	FLOW_LOG_EGRESS = 2, /* and denials */
+};
+
+/* flow_log_map: the sums that the node has not read yet. */
+struct flow_log_key {
+	__u32 vpc_id;
+	__u32 ifindex;
+	__u32 gateway; /* as in endpoint_flow */
+	__be32 src;
+	__be32 dst;
+	__be16 port;
+	__u8 proto;
+	__u8 reason; /* of the drop; 0: allowed */
+};
+
+struct flow_log_record {
+	__u64 first_seen_ns;
+	__u64 last_seen_ns;
+	__u64 connections;
+	__u64 packets;
+	__u64 bytes;
+	__u64 reply_packets;
+	__u64 reply_bytes;
+};
+
+/* flow_log_quota_map: a VPC's records in flow_log_map. The key is the vpc_id. */
+#define FLOW_LOG_RECORDS 256 /* of each verdict; MAX_RECORDS in juneau/model/flow_reports.py */
+
+struct flow_log_quota {
+	__u32 denied;
+	__u32 allowed;
+	__u64 skipped; /* packets without a record */
+};
+
+/* Per CPU, because it does not fit on the BPF stack. */
+struct flow_log_scratch {
+	struct flow_log_key key;
+	struct flow_log_record empty;
+	struct flow_log_quota empty_quota;
 };
 
 /* The DNS cache. juneau/model/kernel_dns_cache.py has the same limits. */
@@ -722,6 +877,9 @@ enum plane_counter {
 	DROP_CONNTRACK_QUOTA = 55,
 	PASS_DNS_CACHED = 56,
 	PASS_DNS_STALE = 57,
+	DROP_GATEWAY_DOMAIN = 58,
+	DROP_GATEWAY_EXPIRED = 59,
+	FLOW_NOT_LOGGED = 62, /* above a VPC's quota in flow_log_map */
 	PLANE_COUNTERS = 64, /* array size, with spare slots for new counters: a pinned map cannot grow */
 };
 

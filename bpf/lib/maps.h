@@ -5,14 +5,20 @@
 
 #include "juneau_abi.h"
 
+/* An optimization barrier: returns the same pointer, hidden from the compiler. Otherwise it computes the address of
+ * each field once, and keeps all of them on the BPF stack until their last use. source_inliner.py adds it to most
+ * field accesses.
+ */
+#define barrier_ptr(pointer) ({ __typeof__(pointer) same = (pointer); asm volatile("" : "+r"(same)); same; })
+
 /* The optional last argument is flags. */
 #define PINNED(type, key, value, name, ...) BPF_F_TABLE(type, key, value, name, 1, __VA_ARGS__ + 0)
 
 PINNED("array", __u32, struct plane_config, plane_config_map);
 PINNED("percpu_array", __u32, __u64, counter_map);
 PINNED("percpu_array", __u32, struct packet, packet_map);
-PINNED("hash", __u32, struct nic_value, nic_map);
-PINNED("hash", __u32, struct subnet_value, subnet_map);
+PINNED("hash", __u32, struct nic_value, nic_map, BPF_F_NO_PREALLOC);
+PINNED("hash", __u32, struct subnet_value, subnet_map, BPF_F_NO_PREALLOC);
 PINNED("hash", struct arp_key, struct arp_value, arp_table, BPF_F_NO_PREALLOC);
 PINNED("hash", struct fdb_key, struct fdb_value, fdb_map, BPF_F_NO_PREALLOC);
 PINNED("hash", __u32, struct node_value, node_map, BPF_F_NO_PREALLOC);
@@ -44,8 +50,8 @@ PINNED("hash", struct backend_key, struct backend_value, backend_map, BPF_F_NO_P
 PINNED("hash", __u32, __be32, balancer_map, BPF_F_NO_PREALLOC);
 PINNED("lpm_trie", struct source_range_key, __u32, source_range_map, BPF_F_NO_PREALLOC);
 PINNED("lru_hash", struct affinity_key, struct affinity_value, affinity_map);
-PINNED("lru_hash", struct endpoint_flow_key, struct endpoint_flow, endpoint_flow_map);
-PINNED("lru_hash", struct endpoint_reply_key, struct endpoint_flow_key, endpoint_reply_map);
+PINNED("hash", struct endpoint_flow_key, struct endpoint_flow, endpoint_flow_map, BPF_F_NO_PREALLOC);
+PINNED("hash", struct endpoint_reply_key, struct endpoint_flow_key, endpoint_reply_map, BPF_F_NO_PREALLOC);
 PINNED("percpu_array", __u32, struct endpoint_flow, new_flow_map);
 PINNED("hash", struct probe_key, struct pod_port, probe_map, BPF_F_NO_PREALLOC);
 PINNED("hash", struct pod_port, struct probe_key, probe_reply_map, BPF_F_NO_PREALLOC);
@@ -56,6 +62,11 @@ PINNED("hash", struct conntrack_key, struct conntrack_entry, conntrack_map, BPF_
 PINNED("hash", __u32, struct endpoint_load, conntrack_load_map, BPF_F_NO_PREALLOC);
 PINNED("percpu_hash", struct endpoint_key, struct endpoint_stats, endpoint_stats_map, BPF_F_NO_PREALLOC);
 
+PINNED("hash", __u32, __u32, flow_log_mode_map, BPF_F_NO_PREALLOC);
+PINNED("hash", struct flow_log_key, struct flow_log_record, flow_log_map, BPF_F_NO_PREALLOC);
+PINNED("hash", __u32, struct flow_log_quota, flow_log_quota_map, BPF_F_NO_PREALLOC);
+PINNED("percpu_array", __u32, struct flow_log_scratch, flow_log_scratch_map);
+
 PINNED("hash", __u32, struct policy_nic, policy_nic_map, BPF_F_NO_PREALLOC);
 PINNED("hash", struct arp_key, __u64, policy_class_map, BPF_F_NO_PREALLOC);
 PINNED("hash", struct policy_remote_key, __u64, policy_remote_map, BPF_F_NO_PREALLOC);
@@ -65,5 +76,11 @@ PINNED("hash", struct policy_flow_key, struct policy_flow, policy_flow_map, BPF_
 PINNED("hash", __u32, struct endpoint_load, policy_load_map, BPF_F_NO_PREALLOC);
 PINNED("percpu_array", __u32, struct policy_verdict, policy_verdict_map);
 PINNED("lru_hash", struct policy_denial_key, struct policy_denial, policy_denial_map);
+
+PINNED("hash", __u32, struct cluster_policies, cluster_policy_map);
+PINNED("hash", struct cluster_rule_key, struct cluster_rule, cluster_rule_map, BPF_F_NO_PREALLOC);
+PINNED("hash", struct cluster_pod_key, struct cluster_pod, cluster_pod_map, BPF_F_NO_PREALLOC);
+PINNED("lpm_trie", struct cluster_prefix_key, struct cluster_rules, cluster_prefix_map, BPF_F_NO_PREALLOC);
+PINNED("percpu_array", __u32, struct cluster_scratch, cluster_scratch_map);
 
 #endif

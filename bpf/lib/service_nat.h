@@ -12,6 +12,7 @@
 #define JUNEAU_SERVICE_NAT_H
 
 #include "conntrack.h"
+#include "flow_log.h"
 #include "frame_actions.h"
 #include "nat_gateway.h"
 #include "lb.h"
@@ -41,7 +42,8 @@ static __always_inline int is_routed(const struct endpoint_flow_key *key, struct
 
 	if (!subnet)
 		return 0;
-	route = find_port_route(subnet, key->endpoint_ip, key->endpoint_port, key->proto);
+	route = find_route(subnet, key->endpoint_ip); /* in two steps, so that the port is not kept on the stack */
+	route = route_for_port(route, subnet, key->endpoint_ip, key->endpoint_port, key->proto);
 	return flow->gateway ? has_egress_route(flow, &route) : has_backend(nic, key, flow, &route);
 }
 
@@ -51,12 +53,14 @@ static __always_inline int is_routed(const struct endpoint_flow_key *key, struct
 static __always_inline int check_flow(const struct endpoint_flow_key *key, struct endpoint_flow *flow,
 				      const struct plane_config *config)
 {
-	__u32 ifindex = flow->backend_ifindex, node = flow->backend_node;
+	__u32 ifindex, node;
 	__u32 epoch = config->epoch; /* before the maps are read: they may change meanwhile */
 	int denied;
 
 	if (!is_routed(key, flow))
 		return DROP_NO_FLOW;
+	ifindex = flow->backend_ifindex;
+	node = flow->backend_node;
 	if (resolve_backend(flow, config) != ifindex || flow->backend_node != node)
 		return DROP_NO_FLOW; /* another Pod has the backend's address */
 	denied = check_service_egress(key, barrier_ptr(flow));
@@ -123,7 +127,8 @@ static __always_inline int open_flow(const struct nic_value *nic, const struct s
 	if (!allocate_port(key, flow, is_local ? ENDPOINT_LOCAL_PORT : ENDPOINT_NODE_PORT,
 		       is_local ? ENDPOINT_LOCAL_PORTS : ENDPOINT_NODE_PORTS, now))
 		return DROP_NO_SOURCE_PORT;
-	add_flow(key, flow);
+	if (!add_flow(key, flow))
+		return endpoint_flow_map.lookup(key) ? 0 : DROP_TOO_MANY_FLOWS;
 	/* After the flow is added, or a sweep could treat it as ended. */
 	if (is_charged(barrier_ptr(nic), barrier_ptr(flow), barrier_ptr(config)))
 		charge_conntrack(key, barrier_ptr(flow));
@@ -172,6 +177,7 @@ static __always_inline int to_backend(struct __sk_buff *skb, const struct nic_va
 	/* The backend would lower its path MTU for all clients of this node, because they share one SNAT address. */
 	if (packet->error == ICMP_TOO_BIG && flow->nat_ip != packet->src && !nic->is_host)
 		return drop(DROP_TOO_BIG_OF_CLIENT);
+	log_egress(skb, barrier_ptr(packet), barrier_ptr(flow));
 	if (!packet->error)
 		track_request(flow, skb, packet, now);
 	if (stats) {
@@ -250,7 +256,7 @@ static __always_inline int to_endpoint(struct __sk_buff *skb, const struct nic_v
 		if (stats)
 			count_new_flow(stats, problem);
 		if (problem)
-			return problem == REFUSED ? to_tap(skb, nic->subnet_id, 0) : drop(problem);
+			return problem == REFUSED ? to_tap(skb, nic->subnet_id, 0) : log_and_drop(skb, nic, packet, problem);
 		flow = endpoint_flow_map.lookup(&key);
 		if (!flow)
 			return drop(DROP_NO_FLOW);
@@ -294,6 +300,7 @@ static __always_inline int to_client(struct __sk_buff *skb, const struct subnet_
 		return drop(DROP_TTL_EXCEEDED);
 	if (!packet->error)
 		track_reply(flow, skb, packet);
+	log_egress_reply(skb, &key, barrier_ptr(flow));
 	stats = stats_of(flow->gateway, flow->vpc_id, &key);
 	if (stats) {
 		stats->reply_packets += packets_in(skb);

@@ -73,7 +73,11 @@ def services_lab(folder, *arguments):
             server = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE))
             stack.callback(server.terminate)
             assert server.stdout.readline() == b"ready\n"
-        manifests = vpc("blue", json.dumps({"virtualServices": _SERVICES})) + "---\n" + subnet("blue", "blue")
+        manifests = (
+            vpc("blue", json.dumps({"virtualServices": _SERVICES, "flowLog": "DenialsAndEgress"}))
+            + "---\n"
+            + subnet("blue", "blue")
+        )
         lab.up(
             manifests + pod("a", "blue"), "--service", f"{HERE}/well_behaved_service.py:Neighbour", *arguments
         )

@@ -141,6 +141,7 @@ def test_an_upgrade_loses_no_query_and_no_connection(node):
         with no_connection_lost(lab):  # these begin during the drain, and outlast it
             assert old.process.wait(120) == 0
             wait_until_gone(node.draining)
+    assert '"reporter":"proxy"' in old.log().partition("exiting when")[2].replace(" ", "")
     measure("handover.slowest", figures["slowest_ms"])
     wait_until_gone(lambda: node.draining(abi.HANDOVER_FLOW_MAP))
 

@@ -82,7 +82,7 @@ spec:
                   nothing else.
                 type: boolean
               enforceSecurityGroups:
-                description: 'Must be false: security groups are not supported.'
+                description: 'Must be false: security groups are not supported. Use a ClusterNetworkPolicy.'
                 type: boolean
               endpointPool:
                 description: The IPAM pool for the addresses of VpcEndpoints.
@@ -162,6 +162,14 @@ spec:
                     maxItems: 16
                     type: array
                 type: object
+              flowLog:
+                description: 'What each node logs about the Pods of the Vpc, as JSON lines: nothing (the default),
+                  denied traffic, or also the egress through NATGateways and the HTTP proxy.'
+                enum:
+                - None
+                - Denials
+                - DenialsAndEgress
+                type: string
             type: object
           status:
             description: The observed state, written by the controller.

@@ -16,7 +16,7 @@ from juneau.cli.kubectl import (
 )
 from juneau.cli.kubectl.cluster_client import Cluster, Forbidden
 from juneau.cli.kubectl.findings_report import Fact, Finding
-from juneau.cli.kubectl.pod_readiness import has_ended, state
+from juneau.cli.kubectl.pod_status_summary import has_ended, state
 from juneau.control import ipam_audit as allocation
 from juneau.control.api import generated_names
 from juneau.control.api import resources as res
@@ -248,7 +248,9 @@ def _vpc(cluster: Cluster, vpc: Vpc) -> Iterator[Fact]:
         yield "attachment", f"{attachment.name}, to TransitGateway {attachment.spec.transit_gateway}"
     for gateway in objects.referring(res.NATGateway, vpc):
         private = "".join(f", {cidr}" for cidr in gateway.spec.allowed_private_cidrs)
-        yield "nat gateway", f"{gateway.name}, to public addresses{private}"
+        domains = gateway.spec.allowed_domains
+        only = "" if domains is None else f", only by spec.allowedDomains ({len(domains)})"
+        yield "nat gateway", f"{gateway.name}, to public addresses{private}{only}"
     for zone in objects.referring(res.DNSZone, vpc):
         yield "dns zone", f"{zone.name}, {zone.spec.domain}"
 

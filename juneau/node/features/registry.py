@@ -5,16 +5,18 @@ from __future__ import annotations
 from typing import Any, Final
 
 from juneau.node.features import (
-    api_server,
+    api_server_access,
     block_egress_to_nodes,
+    cluster_network_policies,
+    flow_log_modes,
     health_check_ports,
     name_patterns,
     nat_gateway_allowlists,
-    node_port_causes,
+    network_policies,
     node_port_hairpin_routes,
+    node_port_trace_explanations,
     node_ports,
     nodes_and_neighbours,
-    policies,
     private_dns,
     routes,
     services,
@@ -26,10 +28,12 @@ from juneau.node.features import (
 from juneau.node.features.base import Feature
 
 FEATURES: Final[tuple[type[Feature[Any]], ...]] = (
-    node_port_causes.NodePortCauses,
+    node_port_trace_explanations.NodePortCauses,
     name_patterns.NamePatterns,
-    policies.Policies,
+    network_policies.Policies,
+    cluster_network_policies.ClusterNetworkPolicies,
     nodes_and_neighbours.Nodes,
+    flow_log_modes.FlowLogModes,
     block_egress_to_nodes.NodeAddresses,
     nat_gateway_allowlists.Gateways,
     transit.TransitTables,
@@ -39,7 +43,7 @@ FEATURES: Final[tuple[type[Feature[Any]], ...]] = (
     nodes_and_neighbours.Neighbours,
     services.Services,
     vpc_endpoints.Endpoints,
-    api_server.ApiServer,
+    api_server_access.ApiServer,
     source_ranges.SourceRanges,
     node_ports.NodePorts,
     node_port_hairpin_routes.InVpcNodePorts,

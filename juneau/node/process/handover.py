@@ -17,6 +17,7 @@ from juneau.control.store.interface import StoreError
 from juneau.node.base import python_gc_tuning
 from juneau.node.base.step_failure_handling import finish, first_of, until
 from juneau.node.daemon import Daemon
+from juneau.node.flow_log.collector import write_drained_records
 from juneau.node.node import Node
 from juneau.node.process.drain import drain
 from juneau.node.process.node_lock import NodeLock
@@ -60,6 +61,7 @@ class Handovers:
             if self._daemon is not None:
                 await self._daemon.close(keep_kernel_state=True, keep_services=is_crash)
             if self._node is not None and not is_crash:
+                await write_drained_records(self._node)
                 await self._node.workers.close(keep_rules=True)
         return CRASHED if is_crash else 0
 

@@ -90,6 +90,14 @@ class BuiltInWorker(Worker):
         except (NoAnswer, *MALFORMED):
             return []
 
+    async def fetch_flow_reports(self) -> None:
+        """Move the services' records for the flow log to the daemon's registry."""
+        try:
+            if self.serving is not None:
+                self._context.registry.flow_reports.merge(await self.call("flow reports"))
+        except (NoAnswer, *MALFORMED) as error:
+            log.warning("read the flow records of the built-in services: %s (they are lost)", error)
+
     async def question(self, **query: str) -> Any:
         """As `ServiceHost.ask`."""
         try:

@@ -196,7 +196,12 @@ class BuiltInProcess(ServiceRunner):
         self._dns_cache.set_bypass(observer is not None)
 
     def _answers(self) -> Mapping[str, Callable[..., Any]]:
-        own = {"counters": self._all_counters, "families": self._families, "question": self._question}
+        own = {
+            "counters": self._all_counters,
+            "families": self._families,
+            "question": self._question,
+            "flow reports": lambda: _in_pieces(self.registry.flow_reports.take()),
+        }
         return {**super()._answers(), **own}  # type: ignore[dict-item]
 
     async def _all_counters(self) -> AsyncIterator[object]:

@@ -15,7 +15,9 @@ from itertools import accumulate
 from struct import Struct
 from typing import Final, NamedTuple
 
+from juneau.packetplane.bpf import abi_cluster_policy as cluster
 from juneau.packetplane.bpf import abi_dns as dns
+from juneau.packetplane.bpf import abi_flow_log as flow_log
 from juneau.packetplane.bpf import abi_names as names
 from juneau.packetplane.bpf import abi_policy as policy
 
@@ -113,6 +115,9 @@ class PlaneCounter(IntEnum):
     DROP_CONNTRACK_QUOTA = 55
     PASS_DNS_CACHED = 56
     PASS_DNS_STALE = 57
+    DROP_GATEWAY_DOMAIN = 58
+    DROP_GATEWAY_EXPIRED = 59
+    FLOW_NOT_LOGGED = 62
 
     @property
     def is_drop(self) -> bool:
@@ -150,7 +155,7 @@ _BACKEND_VALUE: Final = Struct("=III")
 _PROBE_KEY: Final = Struct("=4s2s2x")
 _POD_PORT: Final = Struct("=I2s2x")
 _ENDPOINT_FLOW_KEY: Final = Struct("=I4s4s2s2sB3x")
-_ENDPOINT_FLOW: Final = Struct("=IIIIII4s4s4s2s2s12s12sIIQQQQQQ")
+_ENDPOINT_FLOW: Final = Struct("=IIIIII4s4s4s2s2s12s12sIIQQQQQQI4x")
 _ENDPOINT_STATS: Final = Struct("=QQQQQQQQQQ")
 _FLOW_KEY: Final = Struct("=I4s4s2s2sB3x")
 _FLOW_VALUE: Final = Struct("=III6s6sQQQQ")
@@ -279,6 +284,7 @@ class RouteType(IntEnum):
     VPC = 7
     GATEWAY = 8
     BALANCER = 9
+    BY_NAME = 10
 
 
 class BalancerRouteKey(NamedTuple):
@@ -503,6 +509,7 @@ class EndpointFlowValue(NamedTuple):
     reply_bytes: int
     first_seen_ns: int
     last_seen_ns: int
+    policy_pattern: int = 0
 
     @classmethod
     def unpack(cls, raw: bytes) -> EndpointFlowValue:
@@ -674,7 +681,7 @@ AFFINITY_MAP: Final = MapSpec("affinity_map", 16, 16, 65_536)
 ENDPOINT_FLOW_MAP: Final = MapSpec(
     "endpoint_flow_map", _ENDPOINT_FLOW_KEY.size, _ENDPOINT_FLOW.size, ENDPOINT_FLOWS
 )
-"""VPCs share it by the rule in flow_table_quota.h. 75 MB together with `endpoint_reply_map`."""
+"""VPCs share it by the rule in flow_table_quota.h. Not preallocated, unless an earlier release made it."""
 ENDPOINT_REPLY_MAP: Final = MapSpec(
     "endpoint_reply_map", _ENDPOINT_FLOW_KEY.size, _ENDPOINT_FLOW_KEY.size, ENDPOINT_FLOW_MAP.max_entries
 )
@@ -688,6 +695,13 @@ CONNTRACK_MAP: Final = MapSpec("conntrack_map", _CONNTRACK_KEY.size, _CONNTRACK_
 CONNTRACK_LOAD_MAP: Final = MapSpec("conntrack_load_map", _U32.size, _U32.size, NIC_MAP.max_entries)
 ENDPOINT_STATS_MAP: Final = MapSpec("endpoint_stats_map", _ENDPOINT_KEY.size, _ENDPOINT_STATS.size, 65_536)
 
+FLOW_LOG_MODE_MAP: Final = MapSpec("flow_log_mode_map", _U32.size, _U32.size, SUBNET_MAP.max_entries)
+FLOW_LOG_MAP: Final = MapSpec("flow_log_map", flow_log.KEY.size, flow_log.RECORD.size, 65_536)
+FLOW_LOG_QUOTA_MAP: Final = MapSpec(
+    "flow_log_quota_map", _U32.size, flow_log.QUOTA.size, SUBNET_MAP.max_entries
+)
+FLOW_LOG_SCRATCH_MAP: Final = MapSpec("flow_log_scratch_map", _U32.size, flow_log.SCRATCH_BYTES, 1)
+
 POLICY_NIC_MAP: Final = MapSpec("policy_nic_map", _U32.size, policy.NIC.size, 2 * NIC_MAP.max_entries)
 """Sized so that it never fills up: a Pod without an entry would not be isolated."""
 POLICY_CLASS_MAP: Final = MapSpec("policy_class_map", _ARP_KEY.size, _U64.size, ARP_TABLE.max_entries)
@@ -700,6 +714,15 @@ POLICY_FLOW_MAP: Final = MapSpec(
 POLICY_LOAD_MAP: Final = MapSpec("policy_load_map", _U32.size, _U32.size, NIC_MAP.max_entries)
 POLICY_VERDICT_MAP: Final = MapSpec("policy_verdict_map", _U32.size, policy.VERDICT.size, 2)
 POLICY_DENIAL_MAP: Final = MapSpec("policy_denial_map", policy.DENIAL_KEY.size, policy.DENIAL.size, 4_096)
+
+CLUSTER_POLICY_MAP: Final = MapSpec("cluster_policy_map", _U32.size, cluster.POLICIES.size, 2)
+CLUSTER_RULE_MAP: Final = MapSpec("cluster_rule_map", cluster.RULE_KEY.size, cluster.RULE.size, 8_192)
+CLUSTER_PREFIX_MAP: Final = MapSpec(
+    "cluster_prefix_map", cluster.PREFIX_KEY.size, cluster.RULES.size, 131_072
+)
+CLUSTER_POD_MAP: Final = MapSpec("cluster_pod_map", cluster.POD_KEY.size, cluster.POD.size, 131_072)
+CLUSTER_SCRATCH_MAP: Final = MapSpec("cluster_scratch_map", _U32.size, cluster.SCRATCH.size, 1)
+_CLUSTER_TABLES: Final = (CLUSTER_RULE_MAP, CLUSTER_PREFIX_MAP, CLUSTER_POD_MAP)
 
 DNS_LEASE_MAP: Final = MapSpec("dns_lease_map", _U32.size, dns.LEASE.size, 1)
 DNS_GENERATION_MAP: Final = MapSpec("dns_generation_map", _U32.size, _U64.size, SUBNET_MAP.max_entries)
@@ -717,9 +740,11 @@ PER_CPU: Final = (
     COUNTER_MAP,
     PACKET_MAP,
     NEW_FLOW_MAP,
+    FLOW_LOG_SCRATCH_MAP,
     ENDPOINT_STATS_MAP,
     GATEWAY_STATS_MAP,
     POLICY_VERDICT_MAP,
+    CLUSTER_SCRATCH_MAP,
 )
 """Maps with a value for each CPU."""
 
@@ -729,7 +754,10 @@ RECONCILED: Final = (
     POLICY_BLOCK_MAP,
     POLICY_CLASS_MAP,
     POLICY_REMOTE_MAP,
+    *_CLUSTER_TABLES,
+    CLUSTER_POLICY_MAP,
     POLICY_NIC_MAP,
+    FLOW_LOG_MODE_MAP,
     SUBNET_MAP,
     GATEWAY_STATS_MAP,
     GATEWAY_MAP,
@@ -754,7 +782,14 @@ RECONCILED: Final = (
 """The maps whose entries only the node adds, in the order of writing: BPF never finds an entry without the
 entries that it refers to. Entries are deleted in the reverse order."""
 
-DELETED_LAST: Final = (POLICY_RULE_MAP, POLICY_BLOCK_MAP, POLICY_CLASS_MAP, GATEWAY_MAP, SOURCE_RANGE_MAP)
+DELETED_LAST: Final = (
+    *_CLUSTER_TABLES,
+    POLICY_RULE_MAP,
+    POLICY_BLOCK_MAP,
+    POLICY_CLASS_MAP,
+    GATEWAY_MAP,
+    SOURCE_RANGE_MAP,
+)
 """In these maps a resync deletes stale entries after it has written all new ones, if both fit: a new entry
 may allow or deny the same packets under another key. In other maps, it deletes first."""
 
@@ -772,8 +807,12 @@ WRITTEN_BY_BPF: Final = (
     TOTAL_LOAD_MAP,
     CONNTRACK_MAP,
     CONNTRACK_LOAD_MAP,
+    FLOW_LOG_MAP,
+    FLOW_LOG_QUOTA_MAP,
+    FLOW_LOG_SCRATCH_MAP,
     POLICY_FLOW_MAP,
     POLICY_LOAD_MAP,
+    CLUSTER_SCRATCH_MAP,
     POLICY_VERDICT_MAP,
     POLICY_DENIAL_MAP,
 )
@@ -824,6 +863,8 @@ STRUCTS: Final[dict[str, tuple[Struct, tuple[str, ...]]]] = {
     "probe_key": (_PROBE_KEY, ProbeKey._fields),
     "pod_port": (_POD_PORT, PodPort._fields),
     "stamp": (_STAMP, Stamp._fields),
+    **flow_log.STRUCTS,
+    **cluster.STRUCTS,
     **policy.STRUCTS,
     **dns.STRUCTS,
     **names.STRUCTS,

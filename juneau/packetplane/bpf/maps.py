@@ -9,6 +9,7 @@ import ctypes
 import errno
 import os
 import platform
+from array import array
 from collections.abc import Iterator
 from struct import Struct
 from typing import Final, NamedTuple
@@ -17,7 +18,8 @@ from juneau.libc import checked, libc
 from juneau.packetplane.bpf.abi import MapSpec
 
 _MAP_CREATE, _MAP_LOOKUP_ELEM, _MAP_UPDATE_ELEM, _MAP_DELETE_ELEM, _MAP_GET_NEXT_KEY = 0, 1, 2, 3, 4
-_OBJ_PIN, _OBJ_GET, _MAP_LOOKUP_BATCH = 6, 7, 24
+_OBJ_PIN, _OBJ_GET, _MAP_LOOKUP_BATCH, _MAP_LOOKUP_AND_DELETE_BATCH = 6, 7, 24, 25
+_NOEXIST: Final = 1
 ELEMENT_COMMANDS: Final = (
     _MAP_LOOKUP_ELEM,
     _MAP_UPDATE_ELEM,
@@ -25,7 +27,7 @@ ELEMENT_COMMANDS: Final = (
     _MAP_GET_NEXT_KEY,
     _MAP_LOOKUP_BATCH,
 )
-"""What `BpfMap` uses. They need no capability since Linux 5.19."""
+"""To read and write entries. They need no capability since Linux 5.19."""
 _CREATE_ATTR: Final = Struct("=5I8x16s")  # MapInfo, inner_map_fd, numa_node, map_name
 _ELEM_ATTR: Final = Struct("=I4xQQQ")  # map_fd, key, value or next_key, flags
 _BATCH_ATTR: Final = Struct("=QQQQIIQQ")  # in, out, keys, values, count, map_fd, elem_flags, flags
@@ -136,6 +138,19 @@ class BpfMap:
         buffer = ctypes.create_string_buffer(value, len(value))
         self._call(_MAP_UPDATE_ELEM, key, ctypes.addressof(buffer))
 
+    def add(self, key: bytes, value: bytes) -> bool:
+        """Insert an entry. Return False, and change nothing, if the key exists."""
+        sizes, allowed = (len(key), len(value)), (self.spec.key_size, self._value_size)
+        if sizes != allowed:
+            raise ValueError(f"{self.spec.name} key and value: got {sizes} bytes, allowed {allowed}")
+        both = array("B", key + value)  # several times cheaper than buffers of ctypes
+        address, _ = both.buffer_info()
+        try:
+            bpf(_MAP_UPDATE_ELEM, _ELEM_ATTR.pack(self.fd, address, address + len(key), _NOEXIST))
+        except FileExistsError:
+            return False
+        return True
+
     def delete(self, key: bytes) -> bool:
         """Return whether the key existed."""
         try:
@@ -182,7 +197,7 @@ class BpfMap:
                 break
         return found
 
-    def batches(self, entries: int) -> Iterator[tuple[memoryview, memoryview]]:
+    def batches(self, entries: int, *, delete: bool = False) -> Iterator[tuple[memoryview, memoryview]]:
         """Yield the keys and the values of up to `entries` entries. The next step overwrites both arrays.
 
         A hash map may change meanwhile: this yields every entry that exists throughout, and none twice.
@@ -199,7 +214,7 @@ class BpfMap:
                 _BATCH_ATTR.size,
             )
             try:
-                bpf(_MAP_LOOKUP_BATCH, attr)
+                bpf(_MAP_LOOKUP_AND_DELETE_BATCH if delete else _MAP_LOOKUP_BATCH, attr)
             except FileNotFoundError:
                 more = False  # this was the last batch
             [count] = _BATCH_COUNT.unpack(attr.raw)

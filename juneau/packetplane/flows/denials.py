@@ -30,6 +30,8 @@ class Denial(NamedTuple):
     audited: int
     """Flows that audit mode counted but did not drop."""
     idle_s: float
+    cluster_rule: int = 0
+    """The id of the ClusterNetworkPolicy rule that has denied it; 0: none has."""
 
 
 def read_denials(settings: PlaneSettings) -> list[Denial]:
@@ -45,9 +47,17 @@ def denial_records(settings: PlaneSettings) -> Iterator[Denial]:
     return (each for entry in entries.items() if (each := _denial(*entry, now)).ifindex != _TOKEN_BUCKET)
 
 
+def unrecorded_denials(settings: PlaneSettings) -> dict[int, int]:
+    """Return how many denied packets were above the quota of records, by VPC. Raises PlaneError."""
+    with closing(pinned_map_readers.open_map(settings, abi.POLICY_DENIAL_MAP)) as opened:
+        entries, prefix = opened.items(), abi.u32(_TOKEN_BUCKET)
+    buckets = (_denial(key, value, 0) for key, value in entries.items() if key.startswith(prefix))
+    return {abi.from_u32(each.peer.packed): each.packets for each in buckets}
+
+
 def _denial(key: bytes, value: bytes, now: int) -> Denial:
     ifindex, peer, port, proto, direction = abi_policy.DENIAL_KEY.unpack(key)
-    packets, audited, last_seen_ns = abi_policy.DENIAL.unpack(value)
+    packets, audited, last_seen_ns, cluster_rule = abi_policy.DENIAL.unpack(value)
     call = IPv4Address(peer), int.from_bytes(port, "big"), proto
     idle_s = max(0, now - last_seen_ns) / 1e9
-    return Denial(ifindex, abi_policy.DIRECTIONS[direction], *call, packets, audited, idle_s)
+    return Denial(ifindex, abi_policy.DIRECTIONS[direction], *call, packets, audited, idle_s, cluster_rule)

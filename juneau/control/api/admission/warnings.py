@@ -12,10 +12,11 @@ from juneau.control.api.admission import (
     copied_pod_warnings,
     nat_gateways,
     netpol_snat_warnings,
+    node_port_and_ingress,
     service_warnings,
-    vpc_ingress,
 )
 from juneau.control.api.admission.refusal import Refusal, existing
+from juneau.control.api.conversion.cluster_network_policies import cluster_policy_of
 from juneau.control.api.conversion.network_policies import shortfalls
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.installation import Installation
@@ -23,6 +24,7 @@ from juneau.control.api.mutation import probe_finder
 from juneau.control.api.mutation.pod_creation import subnet_of
 from juneau.control.api.resources import (
     ANNOTATION,
+    ClusterNetworkPolicy,
     Container,
     Key,
     Namespace,
@@ -54,8 +56,10 @@ def find(
             yield from _label(made, "subnet", made.vpc, annotation="vpc")
             yield from _move(objects, given, made, old) if isinstance(old, Service) else ()
             yield from (problem for _, problem in service_warnings.problems(objects, made, installation))
-            yield from filter(None, [vpc_ingress.closed(objects, made)])
-            yield from vpc_ingress.ignored(made, objects.get(Vpc, made.vpc))
+            yield from filter(None, [node_port_and_ingress.closed(objects, made)])
+            yield from node_port_and_ingress.ignored(made, objects.get(Vpc, made.vpc))
+        case _, ClusterNetworkPolicy():
+            yield from map(Refusal, cluster_policy_of(made).shortfalls)
         case _, NetworkPolicy():
             yield from map(Refusal, shortfalls(made))
             yield from netpol_snat_warnings.unmatched_clients(objects, made)
@@ -65,6 +69,7 @@ def find(
             yield from cluster_cidrs.with_hosts(objects, "spec.cidr", made.spec.cidr, installation)
         case _, NATGateway():
             yield from nat_gateways.without_effect(made, installation)
+            yield from nat_gateways.untrusted_upstreams(objects, made)
         case _, Vpc() if made.name == DEFAULT_VPC and made.spec.endpoint_pool:
             for cidr in made.spec.endpoint_pool.cidrs:
                 yield from cluster_cidrs.with_hosts(objects, "endpoint pool", cidr, installation)

@@ -7,22 +7,7 @@ from __future__ import annotations
 
 from typing import Final, TypeVar
 
-from juneau.control.api.resources.allocation import (
-    AllocationClaim,
-    AllocationClaimSpec,
-    AllocationClaimStatus,
-    AllocationLease,
-    AllocationLeaseSpec,
-    AllocationPool,
-    AllocationPoolSpec,
-    AllocationPoolStatus,
-    AllocationValue,
-    ClaimReference,
-    IpRange,
-    NumberRange,
-    PoolReference,
-    ResourceReference,
-)
+from juneau.control.api.resources.cluster_network_policy import ClusterNetworkPolicy
 from juneau.control.api.resources.core import (
     SERVICE_NAME_LABEL,
     Container,
@@ -62,6 +47,23 @@ from juneau.control.api.resources.dns import (
     PodSource,
     RecordSource,
 )
+from juneau.control.api.resources.ipam import (
+    AllocationClaim,
+    AllocationClaimSpec,
+    AllocationClaimStatus,
+    AllocationLease,
+    AllocationLeaseSpec,
+    AllocationPool,
+    AllocationPoolSpec,
+    AllocationPoolStatus,
+    AllocationValue,
+    ClaimReference,
+    IpRange,
+    NumberRange,
+    PoolReference,
+    ResourceReference,
+)
+from juneau.control.api.resources.lab_emulated_kinds import ConfigMap, Deployment, Job, Secret, StatefulSet
 from juneau.control.api.resources.label_selectors import LabelRequirement, LabelSelector
 from juneau.control.api.resources.meta import (
     ANNOTATION,
@@ -134,7 +136,6 @@ from juneau.control.api.resources.vpc_endpoint import (
     VpcEndpointSpec,
     VpcEndpointStatus,
 )
-from juneau.control.api.resources.workloads import ConfigMap, Deployment, Job, Secret, StatefulSet
 from juneau.deprecated import forward
 from juneau.model import probe_ports
 
@@ -172,6 +173,7 @@ ALL: Final[tuple[type[Resource], ...]] = (
     VpcEndpoint,
     DNSZone,
     DNSRecord,
+    ClusterNetworkPolicy,
     NetworkPolicy,
     Pod,
     EndpointSlice,
@@ -183,6 +185,9 @@ ALL: Final[tuple[type[Resource], ...]] = (
     ServiceNATAttachment,
 )
 """In the order in which the objects of a manifest are created: a kind comes after those it refers to."""
+
+ALWAYS_SERVED: Final = tuple(kind for kind in ALL if not kind.optional_versions)
+"""The kinds that every cluster with juneau has."""
 
 USER_KINDS: Final = ALL[1 : ALL.index(Pod) + 1]
 """The kinds that users write in manifests. Controllers and nodes create the others."""
@@ -221,6 +226,7 @@ def is_namespaced(kind: str) -> bool:
 
 __all__ = [
     "ALL",
+    "ALWAYS_SERVED",
     "ANNOTATION",
     "ANNOTATIONS",
     "APEX",
@@ -250,6 +256,7 @@ __all__ = [
     "AllocationValue",
     "BuiltinResource",
     "ClaimReference",
+    "ClusterNetworkPolicy",
     "Column",
     "Condition",
     "ConfigMap",

@@ -27,7 +27,7 @@ from juneau.control.api.resources.meta import (
     StrictModel,
     prefix_in,
 )
-from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
+from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC, FlowLogMode
 
 SUBNET_PREFIX: Final = range(16, 29)
 POOL_PREFIX: Final = range(16, 33)
@@ -86,7 +86,7 @@ class VpcSpec(StrictModel):
     """Lets Pods connect to the Kubernetes API server, at its usual address and name. It allows nothing
     else."""
     enforce_security_groups: bool = False
-    """Must be false: security groups are not supported."""
+    """Must be false: security groups are not supported. Use a ClusterNetworkPolicy."""
     endpoint_pool: EndpointPool | None = None
     """The IPAM pool for the addresses of VpcEndpoints."""
     virtual_services: ServiceSettingsMap = Field(default_factory=dict)
@@ -94,6 +94,9 @@ class VpcSpec(StrictModel):
     allowed_namespaces: LabelSelector | None = None
     """The namespaces whose Pods and Services may be in the Vpc, by their labels. Default: all; with the
     chart's tenancy.strict, only those whose label juneau.loutres.me/subnet names one of its Subnets."""
+    flow_log: FlowLogMode | None = None
+    """What each node logs about the Pods of the Vpc, as JSON lines: nothing (the default), denied traffic, or
+    also the egress through NATGateways and the HTTP proxy."""
 
     @property
     def nat_source_subnet(self) -> str:
@@ -131,7 +134,7 @@ class Vpc(CustomResource):
         *REASON_AND_AGE,
     )
     registration: ClassVar[Registration] = Registration(
-        admission="juneau.control.api.admission.networks:vpc",
+        admission="juneau.control.api.admission.vpcs_subnets_route_tables:vpc",
         controller="juneau.control.controllers.vpc:VpcController",
         controller_verbs=("create",),
         user_role="juneau-networks",
@@ -161,7 +164,7 @@ class SubnetSpec(StrictModel):
     route_table: OptionalName = ""
     """A RouteTable of the same Vpc. Default: the main table of the Vpc."""
     network_acl: Annotated[str, Field(alias="networkACL", max_length=253)] = ""
-    """Must be empty: network ACLs are not supported."""
+    """Must be empty: network ACLs are not supported. Use a ClusterNetworkPolicy."""
     virtual_services: ServiceSettingsMap = Field(default_factory=dict)
     """Settings of services in this Subnet, by the name of the service. A field that is not set here has the
     value of the Vpc."""
@@ -215,7 +218,7 @@ class Subnet(CustomResource):
         *REASON_AND_AGE,
     )
     registration: ClassVar[Registration] = Registration(
-        admission="juneau.control.api.admission.networks:subnet",
+        admission="juneau.control.api.admission.vpcs_subnets_route_tables:subnet",
         controller="juneau.control.controllers.subnet:SubnetController",
         controller_verbs=("create",),
         user_role="juneau-networks",

@@ -10,10 +10,10 @@ from juneau.control.api.admission import (
     cidr_overlaps,
     cluster_cidrs,
     nat_gateways,
+    node_port_and_ingress,
     tenancy,
     virtual_service_settings,
     vpc_api_server_address,
-    vpc_ingress,
 )
 from juneau.control.api.admission.refusal import Refusal
 from juneau.control.api.graph import vpc_connectivity
@@ -30,7 +30,9 @@ MAX_SUBNETS: Final = 3500
 
 def vpc(objects: Objects, new: Vpc, old: Vpc | None, installation: Installation) -> Iterator[Refusal]:
     if new.spec.enforce_security_groups:
-        yield Refusal("spec.enforceSecurityGroups: security groups are not supported", "leave it out")
+        yield Refusal(
+            "spec.enforceSecurityGroups: security groups are not supported", "use a ClusterNetworkPolicy"
+        )
     table = objects.get(RouteTable, new.name) if old is None else None
     if table is not None and table.spec.vpc != new.name:
         cause = f"{table} of Vpc {table.spec.vpc} has the name that the main table of this Vpc needs"
@@ -48,8 +50,10 @@ def vpc(objects: Objects, new: Vpc, old: Vpc | None, installation: Installation)
         yield from _pool(objects, new, cidrs, installation)
         if old is not None:  # VpcEndpoints that were created before their Vpc have no address
             yield from _endpoints(objects, new, cidrs)
+    if new.name == DEFAULT_VPC and new.spec.flow_log not in (None, "None"):
+        yield Refusal("spec.flowLog: juneau does not see the traffic of the cluster network", "leave it out")
     yield from vpc_api_server_address.of_vpc(objects, new, old, installation)
-    yield from vpc_ingress.of_vpc(new)
+    yield from node_port_and_ingress.of_vpc(new)
     yield from tenancy.selector(new)
     yield from virtual_service_settings.of_vpc(objects, new, old, installation)
 
@@ -106,7 +110,7 @@ def subnet(
     else:
         yield from foreign_table(objects, new)
     if new.spec.network_acl:
-        yield Refusal("spec.networkACL: network ACLs are not supported", "leave it out")
+        yield Refusal("spec.networkACL: network ACLs are not supported", "use a ClusterNetworkPolicy")
     yield from tenancy.selector(new)
     yield from virtual_service_settings.of_subnet(objects, new, old, installation)
 
