@@ -9,6 +9,7 @@ import gc
 import importlib.util
 import os
 import shutil
+import sys
 from collections.abc import Callable, Generator
 from functools import cache
 from pathlib import Path
@@ -146,6 +147,8 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 
 def pytest_sessionfinish() -> None:
+    if (coverage := sys.modules.get("coverage")) and (running := coverage.Coverage.current()):
+        running.save()  # at exit it may be too late: xdist kills a worker that takes 10 s to end
     gc.unfreeze()  # pytest's last collections then report all resources that were never closed
     if not missing_requirement() and not MOUNTED_BEFORE:  # remove the mount on /run/netns that the tests made
         from juneau.lab.network.namespaces import release_directory
