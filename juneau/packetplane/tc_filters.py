@@ -147,9 +147,5 @@ def remove_link(name: str) -> bool:
     with IPRoute() as netlink:
         found = netlink.link_lookup(ifname=name)
         for ifindex in found:
-            try:
-                netlink.link("del", index=ifindex)
-            except NetlinkError as err:
-                if err.code != errno.ENODEV:  # a TAP goes with its process
-                    raise
+            netlink.link("del", index=ifindex)
         return bool(found)

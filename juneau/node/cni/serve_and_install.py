@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import socket
 
 from juneau.control.store.interface import Store
 from juneau.node.cni.container_records import Records
@@ -26,11 +25,11 @@ class CniService:
         self._attachments = Attachments(
             store, reconciler, node, records, mtu=mtu, timeout_s=settings.timeout_s
         )
-        self.server = CniServer(self._attachments)
+        self._server = CniServer(self._attachments)
         self._tasks: list[asyncio.Task[None]] = []
 
-    def start(self, listener: socket.socket | None = None) -> None:
-        self.server.start(self._settings.socket, listener)
+    def start(self) -> None:
+        self._server.start(self._settings.socket)
         self._tasks = [
             asyncio.create_task(self._attachments.run(), name="remove leftover interfaces"),
             asyncio.create_task(self._install(), name="install the CNI plugin"),
@@ -42,7 +41,7 @@ class CniService:
             task.cancel()
         if self._tasks:
             await asyncio.wait(self._tasks)
-        await self.server.stop()
+        await self._server.stop()
 
     async def _install(self) -> None:
         await self._reconciler.wait_synced()
