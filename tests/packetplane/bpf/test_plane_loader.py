@@ -266,6 +266,7 @@ def test_a_pinned_map_is_kept_unless_it_differs(settings: PlaneSettings) -> None
     hash_map = MapInfo(map_type=1, key_size=4, value_size=8, max_entries=16, map_flags=0)
     first = map_id(hash_map)
     assert map_id(hash_map) == first
-    for change in ({"map_type": 9}, {"value_size": 4}, {"max_entries": 32}, {"map_flags": 1}):
+    assert map_id(hash_map._replace(map_flags=1)) == first  # BPF_F_NO_PREALLOC: see migration.is_usable
+    for change in ({"map_type": 9}, {"value_size": 4}, {"max_entries": 32}, {"map_flags": 64}):
         other = hash_map._replace(**change)
         assert map_id(other) != map_id(hash_map)
