@@ -80,8 +80,8 @@ spec:
                 type: array
               allowedDomains:
                 description: 'If set, Pods reach only the addresses that the node''s nameservers have given out
-                  for these names: example.com, *.example.com or *, each also with :PORT. Without a port: 80 and
-                  443. An empty list allows nothing. A private address must also be in allowedPrivateCIDRs.'
+                  for these names: example.com, `*.example.com` or `*`, each also with :PORT. Without a port: 80
+                  and 443. An empty list allows nothing. A private address must also be in allowedPrivateCIDRs.'
                 items:
                   maxLength: 262
                   type: string

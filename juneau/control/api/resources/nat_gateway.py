@@ -44,8 +44,8 @@ class NATGatewaySpec(StrictModel):
     even if they are listed."""
     allowed_domains: Annotated[tuple[_Domain, ...], Field(max_length=1000)] | None = None
     """If set, Pods reach only the addresses that the node's nameservers have given out for these names:
-    example.com, *.example.com or *, each also with :PORT. Without a port: 80 and 443. An empty list allows
-    nothing. A private address must also be in allowedPrivateCIDRs."""
+    example.com, `*.example.com` or `*`, each also with :PORT. Without a port: 80 and 443. An empty list
+    allows nothing. A private address must also be in allowedPrivateCIDRs."""
 
 
 class NATGatewayStatus(Status):
