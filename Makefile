@@ -139,9 +139,9 @@ scale:
 e2e: setup-e2e
 	@$(PY) -m pytest -v -m cluster --timeout 600 tests/e2e $(ARGS)
 
-## e2e-sample  a shorter e2e for CI: without Kubernetes' conformance tests and three other long files
+## e2e-sample  a shorter e2e for CI: without Kubernetes' conformance tests and four other long files
 e2e-sample:
-	@$(MAKE) --no-print-directory e2e ARGS="$(patsubst %,--ignore=tests/e2e/test_%.py,conformance operator_faults outages pod_lifecycle)"
+	@$(MAKE) --no-print-directory e2e ARGS="$(patsubst %,--ignore=tests/e2e/test_%.py,conformance operator_faults outages pod_lifecycle rollouts)"
 
 ## e2e-policy  all of Kubernetes' own tests of NetworkPolicy, inside a Vpc; `make e2e` runs four of them
 e2e-policy: setup-e2e

@@ -40,6 +40,8 @@ LIMITS: Final = {
     "change.many_backends": Limit(2, "s", "longest wait of 200 clients, 10 new backends a second"),
     "change.beside_stubborn_handler": Limit(0.5, "s", "a new Pod, while a handler ignores its cancellation"),
     "restart.download_pause": Limit(1, "s", "pause of a download while the node daemon restarts"),
+    "handover.slowest": Limit(100, "ms", "slowest of 1,000 uncached DNS queries a second during an upgrade"),
+    "stopped_daemon.slowest": Limit(100, "ms", "slowest answer while the daemon is stopped for a minute"),
     "node.restored": Limit(2, "s", "until rules, routes and tables that others removed are back"),
     "api.dead_connection": Limit(20, "s", "until a watch on a dead connection delivers changes again"),
     "pod_attack.p99": Limit(20, "ms", "another VPC's requests while a Pod attacks a service"),
@@ -78,7 +80,8 @@ LIMITS: Final = {
     "cluster.pause": Limit(1, "s", "pause of Pods' traffic while node daemons restart (-m cluster)"),
     "cluster.drain": Limit(18, "s", "end of a node daemon whose last client stays for 5 s (-m cluster)"),
     "cluster.dns_killed": Limit(3, "s", "pause of DNS if they are killed (-m cluster)"),
-    "cluster.dns_new_pod": Limit(30, "s", "pause of DNS during an upgrade (-m cluster)"),
+    "cluster.dns_new_pod": Limit(30, "s", "pause of DNS during an upgrade without a handover (-m cluster)"),
+    "cluster.handover": Limit(100, "ms", "slowest DNS query during helm upgrade and rollback (-m cluster)"),
 }
 
 Figures = Mapping[str, Sequence[float]]

@@ -3,16 +3,16 @@ apiVersion: v1
 kind: ServiceAccount
 metadata: {name: juneau-node, namespace: juneau-system}
 ---
-# The node daemon. While one is replaced, Pods still reach each other and VpcEndpoints; services pause, except cached DNS.
+# The node daemon. docs/install.md says what happens while one is replaced.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata: {name: juneau-node, namespace: juneau-system}
 spec:
   selector: {matchLabels: {app: juneau-node}}
-  updateStrategy: {rollingUpdate: {maxUnavailable: 1}}
+  updateStrategy: {rollingUpdate: {maxUnavailable: 0, maxSurge: 1}}
   minReadySeconds: 5  # a daemon that fails soon after its start stops the upgrade
   template:
-    metadata: {labels: {app: juneau-node}}
+    metadata: {labels: {app: juneau-node}, annotations: {kubectl.kubernetes.io/default-container: node}}
     spec:
       serviceAccountName: juneau-node
       automountServiceAccountToken: true
@@ -22,6 +22,23 @@ spec:
       hostNetwork: true
       dnsPolicy: Default  # names outside the cluster are resolved as the node resolves them
       terminationGracePeriodSeconds: 35
+      # A port of the daemon's container would be a host port, and no second daemon could be scheduled on the node.
+      # The scheduler ignores the ports of an init container, but Prometheus' Pod discovery finds them.
+      initContainers:
+      - name: metrics-port
+        image: juneau:0.2.0
+        imagePullPolicy: IfNotPresent
+        terminationMessagePolicy: FallbackToLogsOnError
+        securityContext:
+          runAsNonRoot: true
+          runAsUser: 65532
+          allowPrivilegeEscalation: false
+          readOnlyRootFilesystem: true
+          capabilities: {drop: [ALL]}
+          seccompProfile: {type: RuntimeDefault}
+        command: ["true"]
+        ports: [{name: metrics, containerPort: 9477}]
+        resources: {"requests":{"cpu":"250m","memory":"300Mi"}}
       containers:
       - name: node
         image: juneau:0.2.0
@@ -39,16 +56,18 @@ spec:
         - --worker-memory=1024
         - --drain=20
         - --respawn
+        - --take-over
+        - --ready-file=/tmp/ready
         - --log-level=info
         env:
         - {name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
         - {name: ADDRESS, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
-        ports: [{name: metrics, containerPort: 9477}]
         # Kubernetes allows only a privileged container to mount for the node (Bidirectional), and to write /proc/sys.
-        # It applies no seccomp profile to such a container. Third-party services get one from the daemon.
+        # It applies no seccomp profile to such a container. Services get one from the daemon.
         securityContext: {privileged: true, readOnlyRootFilesystem: true}
-        readinessProbe: {httpGet: {path: /readyz, port: metrics}, periodSeconds: 2, timeoutSeconds: 5}
-        livenessProbe: {httpGet: {path: /livez, port: metrics}, periodSeconds: 30, timeoutSeconds: 15, failureThreshold: 4}
+        # Not /readyz and /livez, because only one of a node's two daemons has the port.
+        readinessProbe: {exec: {command: [flock, --shared, --nonblock, --conflict-exit-code=0, /tmp/ready, "false"]}, periodSeconds: 2, timeoutSeconds: 5}
+        livenessProbe: {exec: {command: [sh, -c, "find /tmp/ready -mmin -0.25 | grep -q ."]}, periodSeconds: 30, timeoutSeconds: 15, failureThreshold: 4}
         resources: {"requests":{"cpu":"250m","memory":"300Mi"}}
         volumeMounts:
         - {name: tmp, mountPath: /tmp}

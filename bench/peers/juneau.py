@@ -113,7 +113,7 @@ def pod(
     netns = find_pod(lab, name).netns
     many_ports(netns)
     status = client.get(StateDir(lab.state_dir).control, "status")
-    pids = [status["pid"], *(worker["pid"] for worker in status["workers"])]
+    pids = [status["pid"], status["servicesPid"], *(worker["pid"] for worker in status["workers"])]
     return Peer(
         name=peer,
         address=vip,

@@ -184,7 +184,20 @@ struct virtual_service_value {
 	__u32 service_id;
 	__u8 service_mac[JUNEAU_MAC_LEN];
 	__u8 pad[2];
-	__u32 tap_ifindex; /* of the worker process that serves the address; 0: the node daemon serves it */
+	__u32 tap_ifindex; /* of the worker process that serves the address; 0: that of plane_config */
+};
+
+#define MAX_DRAINING_TAPS 8
+#define HANDOVER_FLOWS_PER_VPC 32768
+
+/* draining_tap_map: the TAPs of an address's earlier processes, oldest first, then zeros. The key is that of the address
+ * in virtual_service_map; zeros stand for all addresses that use the TAP of plane_config.
+ *
+ * handover_flow_map: the TAP of each connection that began during a drain, by struct flow_key. A key with only a vpc_id,
+ * in place of the subnet_id, has the number of that VPC's entries.
+ */
+struct draining_taps {
+	__u32 ifindex[MAX_DRAINING_TAPS];
 };
 
 /* virtual_service_flow_map, LRU: statistics for `juneau flows`, not used to forward packets. Ports are 0 for

@@ -201,7 +201,7 @@ static __always_inline int answer_from_dns_cache(struct __sk_buff *skb, const st
 	hits = dns_hit_map.lookup(&scratch->reply.slot);
 	if (hits)
 		__sync_fetch_and_add(hits, 1);
-	/* Through the egress qdisc, like the node daemon's packets. */
+	/* Through the egress qdisc, like the resolver's packets. */
 	return redirect(ifindex_of(skb), counter);
 }
 

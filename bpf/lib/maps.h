@@ -30,6 +30,8 @@ PINNED("percpu_hash", __u32, struct endpoint_stats, gateway_stats_map, BPF_F_NO_
 
 PINNED("hash", struct virtual_service_key, struct virtual_service_value, virtual_service_map, BPF_F_NO_PREALLOC);
 PINNED("lru_hash", struct flow_key, struct flow_value, virtual_service_flow_map);
+PINNED("hash", struct virtual_service_key, struct draining_taps, draining_tap_map, BPF_F_NO_PREALLOC);
+PINNED("hash", struct flow_key, __u32, handover_flow_map, BPF_F_NO_PREALLOC);
 
 PINNED("array", __u32, struct dns_lease, dns_lease_map);
 PINNED("hash", __u32, __u64, dns_generation_map, BPF_F_NO_PREALLOC);

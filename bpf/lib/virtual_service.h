@@ -8,6 +8,7 @@
 #include "maps.h"
 #include "packet.h"
 #include "policy.h"
+#include "tap_handover.h"
 
 /* Find the service at a port of a virtual address; with 0 for `port` and `proto`, the entry of the address itself. */
 static __always_inline struct virtual_service_value *find_virtual(const struct nic_value *nic, __be32 ip, __be16 port,
@@ -92,6 +93,23 @@ static __always_inline int check_virtual_egress(const struct __sk_buff *skb, con
 	return check_direction(isolation, &key, packet->proto, EGRESS);
 }
 
+static __always_inline __u32 choose_tap(const struct nic_value *nic, const struct packet *packet, __u32 tap_ifindex)
+{
+	struct draining_taps *taps;
+	struct plane_config *config;
+
+	if (packet->proto != IPPROTO_TCP || packet->error)
+		return tap_ifindex;
+	if (tap_ifindex) {
+		taps = draining_at(nic->subnet_id, packet->dst);
+	} else {
+		config = get_config(); /* before draining_tap_map, which the node writes first */
+		tap_ifindex = config ? config->tap_ifindex : 0;
+		taps = draining_at(0, 0);
+	}
+	return taps && tap_ifindex ? tap_of_connection(nic, packet, taps, tap_ifindex) : tap_ifindex;
+}
+
 static __always_inline int to_virtual(struct __sk_buff *skb, const struct nic_value *nic, const struct iphdr *ip,
 				      struct packet *packet, const struct virtual_service_value *service)
 {
@@ -102,7 +120,7 @@ static __always_inline int to_virtual(struct __sk_buff *skb, const struct nic_va
 	record_flow(skb, nic, ip, packet, service);
 	if ((verdict = answer_from_dns_cache(skb, nic, ip, service)) != NEXT)
 		return verdict;
-	return to_tap(skb, nic->subnet_id, service->tap_ifindex);
+	return to_tap(skb, nic->subnet_id, choose_tap(nic, packet, service->tap_ifindex));
 }
 
 /* A packet that a worker process wrote to its TAP. The stamp names the Pod that gets it. A worker can send only to Pods,
@@ -111,6 +129,7 @@ static __always_inline int to_virtual(struct __sk_buff *skb, const struct nic_va
 static __always_inline int from_worker(struct __sk_buff *skb, const struct stamp *stamp)
 {
 	struct virtual_service_value *service;
+	struct draining_taps *taps;
 	struct iphdr *ip = find_ipv4(skb);
 	__u32 ifindex = bpf_ntohl(stamp->ifindex);
 	struct nic_value *nic = nic_map.lookup(&ifindex);
@@ -120,10 +139,15 @@ static __always_inline int from_worker(struct __sk_buff *skb, const struct stamp
 	if (!nic || nic->is_host || nic->ip != ip->daddr)
 		return drop(DROP_UNKNOWN_NIC);
 	service = find_virtual(nic, ip->saddr, 0, 0);
-	if (!service || service->tap_ifindex != ifindex_of(skb))
+	if (!service)
 		return drop(DROP_FOREIGN_SERVICE);
+	if (service->tap_ifindex != ifindex_of(skb)) {
+		taps = draining_at(nic->subnet_id, ip->saddr);
+		if (!taps || !is_draining(taps, ifindex_of(skb)))
+			return drop(DROP_FOREIGN_SERVICE);
+	}
 	set_ether(skb, nic->mac, service->service_mac);
-	/* Through the egress qdisc, like the node daemon's packets. */
+	/* Through the egress qdisc, like the built-in services' packets. */
 	return redirect(ifindex, PASS_FROM_WORKER);
 }
 

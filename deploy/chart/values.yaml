@@ -43,7 +43,8 @@ node:
   mtu: 0  # of Pods in Subnets; 0: that of the node's interface, less 50
   cniConfDir: /etc/cni/net.d
   cniBinDir: /opt/cni/bin
-  drainSeconds: 20  # how long connections to services may drain before a daemon is replaced
+  drainSeconds: 20  # how long connections to services may stay with a daemon that is replaced
+  updateStrategy: Handover  # the new daemon starts beside the old one; Recreate: after it, and services pause
   maxUnavailable: 1  # how many daemons are replaced at once: a number or a percentage
   waitSeconds: 240  # how long Helm waits for all nodes to pull new images, or to remove juneau
   workerMemoryMiB: 1024  # for each worker of third-party services

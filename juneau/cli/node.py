@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import json
+import os
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from ipaddress import AddressValueError, IPv4Address
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
@@ -25,6 +26,10 @@ if TYPE_CHECKING:
     from juneau.control.store.api_requests import Connection
     from juneau.model.tenant_trust import Tenancy
     from juneau.node.process.allowed_servers_reload import AllowedServersFile
+    from juneau.node.process.readiness_file import ReadinessFile
+
+_RESTART_WAIT_S: Final = 30.0
+"""How long a restarted daemon waits for the lock before its container exits. Its services drain meanwhile."""
 
 
 def register(app: typer.Typer) -> None:
@@ -90,7 +95,7 @@ def node(
     ] = 0,
     respawn: Annotated[
         bool,
-        typer.Option("--respawn", help="Run in a child process, and replace it at once if it is killed."),
+        typer.Option("--respawn", help="Run in a child process, and replace it at once if it crashes."),
     ] = False,
     uninstall: Annotated[
         bool, typer.Option("--uninstall", help="Remove what this command has created on the node, and exit.")
@@ -123,6 +128,16 @@ def node(
     service_secret: ServiceSecrets = None,
     service_workers: ServiceWorkers = None,
     service_address: ServiceAddresses = None,
+    take_over: Annotated[
+        bool,
+        typer.Option(
+            "--take-over", help="If a daemon runs on this node, replace it without a pause of services."
+        ),
+    ] = False,
+    ready_file: Annotated[
+        Path | None,
+        typer.Option(help="Lock this file (flock) while the daemon is ready, and touch it each second."),
+    ] = None,
 ) -> None:
     """Run the node daemon of a cluster or of a lab, which starts it by itself.
 
@@ -142,6 +157,8 @@ def node(
     with no_collections():
         from juneau.node.base.parent_death import exit_with
         from juneau.node.cni.settings import CniSettings
+        from juneau.node.process.node_lock import NodeLock
+        from juneau.packetplane.bpf import loader
         from juneau.packetplane.plane import PacketPlane
         from juneau.packetplane.types import PlaneSettings
 
@@ -170,20 +187,38 @@ def node(
     if parent:
         exit_with(parent)
     log_levels.configure()
-    if respawn:
-        _respawn(api, kubeconfig)
+    supervisor = os.getpid() if respawn else parent
+    is_restart = respawn and _respawn(api, kubeconfig)
+    readiness = _readiness(ready_file)
+    control.parent.mkdir(parents=True, exist_ok=True)
+    lock = NodeLock(tap, control)
+    if is_restart or not take_over:  # a daemon that has crashed must not replace one that works
+        lock.acquire(_RESTART_WAIT_S if is_restart else 0)
+    else:
+        lock.try_acquire()
+
+    def open_plane() -> PacketPlane | None:
+        if lock.is_held:
+            return PacketPlane.open_without_tap(plane)
+        loader.verify(plane)
+        return None
+
     with no_collections(), ThreadPoolExecutor(1) as pool:
-        opening = pool.submit(PacketPlane.open, plane)  # it may compile: import our own modules meanwhile
+        opening = pool.submit(open_plane)  # it may compile: import our own modules meanwhile
         from juneau.node.daemon import DaemonSettings
         from juneau.node.process.run import run
         from juneau.node.workers.settings import WorkerSettings
-        from juneau.services.load import ServiceReference, load_package, own_services, packages, placed
+        from juneau.services.load import ServiceReference, built_in, packages, placed
 
         found, inside = placed(packages(list(map(ServiceReference, services or ()))), json.loads(places))
-        own = own_services() + [service for package in inside for service in load_package(package)]
-    control.parent.mkdir(parents=True, exist_ok=True)
     workers = WorkerSettings(
-        control.parent, worker_memory << 20, readable=tuple(allow_read or ()), reload=reload, options=options
+        control.parent,
+        worker_memory << 20,
+        readable=tuple(allow_read or ()),
+        reload=reload,
+        options=options,
+        built_in=built_in(inside),
+        supervisor=supervisor,
     )
     settings = DaemonSettings(
         name,
@@ -198,18 +233,26 @@ def node(
         cluster_domain,
         tenancy_rules,
     )
-    run(settings, _connection(api, kubeconfig), own, found, opening.result(), servers_file)
+    connection = _connection(api, kubeconfig)
+    raise typer.Exit(run(settings, connection, found, lock, opening.result(), readiness, servers_file))
 
 
-def _respawn(api: Path | None, kubeconfig: Path | None) -> None:
-    """Import the daemon's modules once, then fork a daemon for each (re)start. Returns only in the child."""
+def _respawn(api: Path | None, kubeconfig: Path | None) -> bool:
+    """Import the daemon's modules once, then fork a daemon for each (re)start. See `continue_in_child`."""
     import juneau.node.process.run  # noqa: F401
     from juneau.node.process.respawn import continue_in_child
-    from juneau.services.load import own_services
 
-    own_services()
     _connection(api, kubeconfig)
-    continue_in_child()
+    return continue_in_child()
+
+
+def _readiness(path: Path | None) -> ReadinessFile:
+    from juneau.node.process.readiness_file import ReadinessFile
+
+    try:
+        return ReadinessFile(path)
+    except OSError as error:
+        fail(f"--ready-file {path}: {error.strerror}", USAGE)
 
 
 def _read_servers(path: Path, flags: Tenancy) -> tuple[AllowedServersFile, Tenancy]:

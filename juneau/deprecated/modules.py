@@ -229,7 +229,7 @@ MOVED_MODULES: Final = {
     "juneau.node.workers.child": "juneau.node.workers.child_process",
     "juneau.node.workers.cleanup": "juneau.node.workers.kernel_leftover_cleanup",
     "juneau.node.workers.follower": "juneau.node.workers.view_replica",
-    "juneau.node.workers.loans": "juneau.node.workers.address_assignments",
+    "juneau.node.workers.loans": "juneau.node.workers.service_vip_ownership",
     "juneau.node.workers.names": "juneau.node.workers.kernel_object_names",
     "juneau.node.workers.patience": "juneau.node.workers.cpu_aware_timeouts",
     "juneau.node.workers.printed": "juneau.node.workers.output_log",

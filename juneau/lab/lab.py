@@ -287,7 +287,13 @@ class Lab:
             empty: dict[str, Any] = {
                 key: [] for key in ("vpcs", "subnets", "services", "workers", "clusterServices")
             }
-            return {"pid": 0, "tap": self.settings.plane.tap_name, "nodeError": str(error), **empty}
+            return {
+                "pid": 0,
+                "servicesPid": 0,
+                "tap": self.settings.plane.tap_name,
+                "nodeError": str(error),
+                **empty,
+            }
         return found
 
     def _pod_rows(self) -> Iterator[dict[str, Any]]:

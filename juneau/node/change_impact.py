@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import Final
 
 from juneau.model.cluster import (
     DEFAULT_VPC,
@@ -21,6 +22,9 @@ from juneau.model.index import Named
 from juneau.model.name_grants import EVERY_VPC, NameRules
 from juneau.model.policy import callers_of
 from juneau.packetplane import Nic
+
+SUBNETS_AT_ONCE: Final = 8
+"""The number of Subnets whose services are started or stopped before other changes get their turn."""
 
 
 def vpcs(view: ClusterView, versions: Iterable[Named]) -> set[Vpc]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import socket
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -14,9 +15,8 @@ from typing import Any
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.store.interface import Store
 from juneau.model.cluster import CLUSTER_DOMAIN
-from juneau.model.ids import Protocol
 from juneau.model.tenant_trust import TRUSTING, Tenancy
-from juneau.node.base.step_failure_handling import attempt, in_thread
+from juneau.node.base.step_failure_handling import attempt, first_of, in_thread
 from juneau.node.cni.serve_and_install import CniService
 from juneau.node.cni.settings import CniSettings
 from juneau.node.features.health_check_ports import HealthCheckPorts
@@ -29,6 +29,7 @@ from juneau.node.node import Node
 from juneau.node.observe.control_socket import ControlSocket
 from juneau.node.sync.reconciler import NodeReconciler
 from juneau.node.workers.settings import WorkerSettings
+from juneau.node.workers.supervisor import Workers
 from juneau.packetplane.plane import PacketPlane
 from juneau.packetplane.types import PlaneSettings
 from juneau.services.framework import VirtualService
@@ -51,7 +52,7 @@ class DaemonSettings:
     cni: CniSettings | None = None
     """Connect the Pods that kubelet starts. None: a lab starts them."""
     workers: WorkerSettings | None = None
-    """For third-party services. None: the defaults."""
+    """For the processes of services. None: the defaults."""
     metrics: tuple[str, int] | None = None
     """Address and TCP port for Prometheus. None: only the control socket has metrics."""
     drain_s: float = 0.0
@@ -88,8 +89,40 @@ class Daemon:
         self._sweeping: asyncio.Task[None] | None = None
         self._flow_log: asyncio.Task[None] | None = None
 
-    async def start(self) -> None:
-        """Take over what an earlier daemon of this node left in the kernel. Raises PlaneError."""
+    async def prefetch(self) -> None:
+        """Read the cluster's objects before `start`, while another daemon still has the node."""
+        listed = self._watch().wait_listed()
+        assert self._reconciling is not None
+        await first_of(listed, asyncio.shield(self._reconciling))
+
+    def _watch(self) -> NodeReconciler:
+        if self._reconciling is None:
+            settings = self._settings
+            self._reconciler = NodeReconciler(
+                self._store,
+                None,
+                settings.name,
+                settings.service_cidr,
+                only_used=bool(settings.plane.tunnel_name),
+                domain=settings.domain,
+                tenancy=settings.tenancy,
+            )
+            self._reconciling = asyncio.create_task(
+                self._reconciler.run(), name="reconcile the store's objects"
+            )
+        return self._reconciler
+
+    async def start(
+        self,
+        *,
+        earlier: Workers | None = None,
+        is_takeover: bool = False,
+        cni_listener: socket.socket | None = None,
+    ) -> None:
+        """Take over what an earlier daemon of this node left in the kernel. Raises PlaneError.
+
+        The arguments are for a handover: see `Workers.start` and `finish_cni_requests`.
+        """
         if self._plane is None:
             await in_thread(self._open_plane)
         assert self._plane is not None
@@ -101,17 +134,9 @@ class Daemon:
         self._sweeping = asyncio.create_task(quota.run(), name="sweep the conntrack table")
         self._flow_log = asyncio.create_task(write_flow_log(self.node), name="write the flow log")
         workers = settings.workers or WorkerSettings(settings.control.parent)
-        await self.node.workers.start(self._packages, workers)
-        self._reconciler = reconciler = NodeReconciler(
-            self._store,
-            self.node,
-            settings.name,
-            settings.service_cidr,
-            only_used=bool(settings.plane.tunnel_name),
-            domain=settings.domain,
-            tenancy=settings.tenancy,
-        )
-        self._reconciling = asyncio.create_task(reconciler.run(), name="reconcile the store's objects")
+        await self.node.workers.start(self._packages, workers, earlier=earlier, is_takeover=is_takeover)
+        reconciler = self._watch()
+        reconciler.attach(self.node)
         self._control = ControlSocket(self.node, progress=self.progress)
         await self._control.start(settings.control)
         if settings.metrics is not None:
@@ -124,8 +149,14 @@ class Daemon:
             self._cni = CniService(
                 self._settings.cni, self._store, reconciler, node=self._settings.name, mtu=mtu
             )
-            self._cni.start()
+            self._cni.start(cni_listener)
+        elif cni_listener is not None:
+            cni_listener.close()
         log.info("node %s runs", self._settings.name)
+
+    @property
+    def settings(self) -> DaemonSettings:
+        return self._settings
 
     @property
     def objects(self) -> Objects:
@@ -146,11 +177,13 @@ class Daemon:
         parts = self.node, self.node.workers, self.node.feature(NodePorts)
         return found | {"idle": found["idle"] and all(part.is_idle for part in parts)}
 
-    async def wake_clients(self) -> None:
-        """Reset the connections of Pods that still wait for data from an earlier daemon."""
-        await self._reconciler.wait_synced()
-        specs = [binding.spec for binding in self.node.registry.bindings()]
-        await self.node.plane.wake_clients([spec for spec in specs if spec.addr.proto == Protocol.TCP])
+    @property
+    def is_ready(self) -> bool:
+        return self._control is not None and not any(self._control.health.ready().values())
+
+    async def finish_cni_requests(self) -> socket.socket | None:
+        """Accept no more, and return the listener for the next daemon."""
+        return await self._cni.server.detach() if self._cni is not None else None
 
     async def wait(self) -> None:
         """Wait until the reconciler, the conntrack sweep or the flow log fails, which is a defect."""
@@ -158,8 +191,11 @@ class Daemon:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         done.pop().result()
 
-    async def close(self, *, keep_kernel_state: bool) -> None:
-        """Stop. `keep_kernel_state`: Pods can still reach each other until the next daemon takes over."""
+    async def close(self, *, keep_kernel_state: bool, keep_services: bool = False) -> None:
+        """Stop. `keep_kernel_state`: Pods can still reach each other until the next daemon takes over.
+
+        `keep_services`: their processes go on too, until `node.workers.close`.
+        """
         if self._cni is not None:
             await attempt("stop the CNI server", self._cni.stop())
         for task in filter(None, (self._reconciling, self._sweeping, self._flow_log)):
@@ -175,7 +211,7 @@ class Daemon:
         elif hasattr(self, "node"):
             await self.node.feature(HealthCheckPorts).close()
             await self.node.feature(NodePorts).close()
-            await self.node.close(keep_kernel_state=keep_kernel_state)
+            await self.node.close(keep_kernel_state=keep_kernel_state, keep_workers=keep_services)
         if not keep_kernel_state:
             name, netns = host_link.ifname(self._settings.plane.tap_name), self._settings.host_netns
             await attempt("remove the host link", in_thread(lambda: host_link.remove(name, netns)))
@@ -185,4 +221,7 @@ class Daemon:
         return host_link.connect(host_link.ifname(settings.tap_name), self._settings.host_netns, settings.mtu)
 
     def _open_plane(self) -> None:
-        self._plane = PacketPlane.open(self._settings.plane)
+        is_separate = self._settings.workers is not None and self._settings.workers.built_in is not None
+        self._plane = (PacketPlane.open_without_tap if is_separate else PacketPlane.open)(
+            self._settings.plane
+        )

@@ -1,5 +1,7 @@
 """A node: packet plane, one stack for each VPC, registry and services, on one event loop.
 
+`juneau node` runs all services in other processes (`workers`); the stacks here then get no packets.
+
 `sync` reconciles the kernel and the services with a whole view of the cluster. `put`, `remove`, `attach` and
 `detach` change one object or one Pod's interface, and cost the same however many others there are. Long
 changes hand the lock over between their steps, so short ones overtake them.
@@ -42,8 +44,6 @@ from juneau.services.runtime.service_host import ServiceHost
 
 log = logging.getLogger(__name__)
 
-_SUBNETS_AT_ONCE: Final = 8
-"""The number of Subnets whose services are started or stopped without releasing the lock."""
 _NIC_BY_IFINDEX: Final = Index(Nic, lambda nic: nic.ifindex)
 _T = TypeVar("_T")
 _F = TypeVar("_F", bound=Feature[Any])
@@ -273,10 +273,10 @@ class Node:
 
     async def _update_services(self, subnets: Collection[str]) -> None:
         names = sorted(subnets)
-        for start in range(0, len(names), _SUBNETS_AT_ONCE):
+        for start in range(0, len(names), change_impact.SUBNETS_AT_ONCE):
             if start:
                 await self._lock.hand_over()
-            await self.host.update(self.view, names[start : start + _SUBNETS_AT_ONCE])
+            await self.host.update(self.view, names[start : start + change_impact.SUBNETS_AT_ONCE])
 
     def _start_backlogs(self) -> None:
         for tenant in self._writer.backlog.keys() - self._catching_up.keys():
@@ -294,9 +294,11 @@ class Node:
 
     async def status(self) -> dict[str, Any]:
         """Return what `juneau lab status` shows of the node, ready for JSON."""
+        built_in = self.workers.built_in
         return {
             "pid": os.getpid(),
-            "tap": self.plane.settings.tap_name,
+            "servicesPid": built_in.pid if built_in else os.getpid(),
+            "tap": (built_in and built_in.tap_name) or self.plane.settings.tap_name,
             "vpcs": [{"name": v.name, "vpcID": v.vpc_id} for v in self.view.vpcs.values()],
             "subnets": [_subnet_row(subnet) for subnet in self.view.subnets.values()],
             "services": sorted(
@@ -321,17 +323,18 @@ class Node:
 
     # Shutdown
 
-    async def close(self, *, keep_kernel_state: bool = False) -> None:
+    async def close(self, *, keep_kernel_state: bool = False, keep_workers: bool = False) -> None:
         """Unbind services, reset connections and close the packet plane. Steps that fail are logged.
 
-        `keep_kernel_state`: leave TAP, maps and filters for the next process.
+        `keep_kernel_state`: leave TAP, maps and filters for the next process. `keep_workers`: also leave
+        the processes of services running.
         """
         for task in self._catching_up.values():
             task.cancel()
         await asyncio.gather(*self._catching_up.values(), return_exceptions=True)
-        await self.workers.close()
         if keep_kernel_state:
             self.plane.keep_bindings()
+        await (self.workers.release() if keep_workers else self.workers.close(keep_rules=keep_kernel_state))
         await attempt("stop the services", self.host.close())
         await attempt("unbind the remaining listeners", self.registry.close())
         await asyncio.sleep(0)  # the stacks send their last RSTs and FINs in this loop iteration

@@ -21,7 +21,7 @@ from juneau.model.ids import Bound, ServiceSpec, Vip
 from juneau.model.packet_event_counter import Counts
 from juneau.netstack.observer import Observer
 from juneau.netstack.types import Endpoint, Link, TxPacket
-from juneau.packetplane import tc_filters, tunnel
+from juneau.packetplane import interfaces, tc_filters, tunnel
 from juneau.packetplane.background import BackgroundJob
 from juneau.packetplane.bpf import abi, bpffs, loader
 from juneau.packetplane.flows import expired_flow_gc, removed_backend_reset, wakeup_segment
@@ -31,13 +31,14 @@ from juneau.packetplane.flows.vpc_endpoint_flow_gc import EndpointFlowCollector
 from juneau.packetplane.io.dispatcher import Dispatcher, Receiver
 from juneau.packetplane.io.reader import TapReader
 from juneau.packetplane.io.sender import Sender
-from juneau.packetplane.io.tap import Tap
-from juneau.packetplane.maps import map_entries, pinned_map_readers
+from juneau.packetplane.io.tap import Tap, is_persistent
+from juneau.packetplane.maps import map_entries, pinned_map_readers, tap_handover
 from juneau.packetplane.maps.dns_cache import SWEEP_SHARE, DnsCache
 from juneau.packetplane.maps.map_entries import MapEntry, OwnedEntries
 from juneau.packetplane.maps.name_grants import NameGrantMaps
 from juneau.packetplane.maps.packet_dry_run import Prediction, Predictor, TracePacket
 from juneau.packetplane.maps.reconciler import Reconciler
+from juneau.packetplane.maps.tap_handover import TapHandover
 from juneau.packetplane.types import (
     EndpointFlow,
     EndpointStatus,
@@ -60,12 +61,15 @@ _WOKEN_PER_S: Final = 800
 
 
 class PacketPlane:
-    def __init__(self, settings: PlaneSettings, program: loader.LoadedProgram, tap: Tap) -> None:
+    def __init__(self, settings: PlaneSettings, program: loader.LoadedProgram, tap: Tap | None) -> None:
+        """`tap` None: other processes read the TAPs."""
         self.settings = settings
         self.counters: Counter[str] = Counts()
         """The counters of user space: `rx.*` and `tx.*`. `drops()` includes those of dropped packets."""
         self.on_path_removed: Callable[[ReturnPath], None] = lambda path: None
         """Called on the event loop after a Pod's interface was removed."""
+        self.on_path_changed: Callable[[int], None] = lambda ifindex: None
+        """Called in any thread after a path was added or removed, and before a new one has packets."""
         self._program = program
         self.tunnel_ifindex = tunnel.open_tunnel(settings, program.tunnel_fd) if settings.tunnel_name else 0
         """The VXLAN interface to other nodes; 0: there is none."""
@@ -86,7 +90,7 @@ class PacketPlane:
         self._dispatcher = Dispatcher(
             _no_stacks,
             self.counters,
-            vnet_header=tap.vnet_header,
+            vnet_header=settings.offload,
             quick_us=settings.quick_us,
             turn_us=settings.turn_us,
         )
@@ -100,15 +104,21 @@ class PacketPlane:
         if not settings.kernel_dns_cache:
             self.dns_cache.clear()
         self._keeps_bindings = False
+        self.handover = TapHandover(self.maps)
         self._background = (
+            BackgroundJob(self.handover.begin_sweep, tap_handover.SWEEP_SHARE),
             BackgroundJob(self.dns_cache.renew_lease, SWEEP_SHARE),
             BackgroundJob(self.dns_cache.begin_sweep, SWEEP_SHARE),
             BackgroundJob(self._upkeep.begin, expired_flow_gc.SHARE),
             BackgroundJob(self._policy_upkeep.begin, expired_flow_gc.SHARE),
             BackgroundJob(self._wakeups.begin, removed_backend_reset.SHARE),
         )
-        self._reader = TapReader(tap, self._dispatcher, settings, self.counters, self._use_tap)
-        self._use_tap(tap)
+        self._reader: TapReader | None = None
+        if tap is None:
+            self.handover.inherit()
+        else:
+            self._reader = TapReader(tap, self._dispatcher, settings, self.counters, self._use_tap)
+            self._use_tap(tap)
 
     @classmethod
     def open(cls, settings: PlaneSettings) -> PacketPlane:
@@ -131,11 +141,26 @@ class PacketPlane:
             tap.close()
             raise
 
+    @classmethod
+    def open_without_tap(cls, settings: PlaneSettings) -> PacketPlane:
+        """As `open`, for a process that reads no packets. It must hold `claim_device(settings.tap_name)`."""
+        program = loader.load(settings, partial(_switch, settings))
+        try:
+            if is_persistent(settings.tap_name):  # from `open`
+                tc_filters.remove_link(settings.tap_name)
+            return cls(settings, program, None)
+        except BaseException:
+            program.close()
+            raise
+
     @property
     def link(self) -> Link:
         """The MTU and the offloads that the stacks can use."""
+        return self.link_of(self._reader.tap if self._reader else None)
+
+    def link_of(self, tap: Tap | None) -> Link:
         offload = self.settings.offload
-        uso = self._reader.tap.uso  # packet sockets support it since the same kernel release
+        uso = tap is not None and tap.uso  # packet sockets support it since the same kernel release
         return Link(self.settings.mtu, offload, offload, gso_max_size=_GSO_MAX_SIZE, uso=uso)
 
     @property
@@ -144,12 +169,12 @@ class PacketPlane:
 
     @property
     def tap_ifindex(self) -> int:
-        return self._reader.tap.ifindex
+        return self.maps.config.tap_ifindex
 
     @property
     def is_reading(self) -> bool:
         """The TAP is attached, and the event loop reads it."""
-        return self._loop is not None and bool(self._reader.tap.fds)
+        return self._loop is not None and self._reader is not None and bool(self._reader.tap.fds)
 
     def without_filter(self) -> list[str]:
         """Return the interfaces of Pods that still exist, but to which the program could not be attached."""
@@ -169,6 +194,7 @@ class PacketPlane:
 
         def everything() -> Iterator[OwnedEntries]:
             yield from owners
+            yield tap_handover.INHERITED, self.handover.inherited
             yield from ((nic.ifindex, map_entries.of_nic(nic)) for nic in nics)
             yield from map_entries.of_bound(bound())  # while the maps are locked: nothing is bound meanwhile
 
@@ -241,6 +267,7 @@ class PacketPlane:
     def remove_vip(self, vip: Vip) -> None:
         """Idempotent."""
         if not self._keeps_bindings:
+            self.handover.revoke(vip)
             self._replace_vip(vip, ())
 
     def _replace_vip(self, vip: Vip, entries: Iterable[MapEntry]) -> None:
@@ -267,12 +294,10 @@ class PacketPlane:
 
         Blocking. Raises PlaneError.
         """
-        # An orphaned worker of a killed daemon may still hold queues of this TAP.
-        tc_filters.remove_link(name)
         tap = Tap.open(replace(self.settings, tap_name=name), persistent=False)
         try:
             tap.steer(self._program.steering_fd)
-            tc_filters.attach_program(tap.ifindex, self._program.worker_fd, f"{name}:worker_ingress")
+            tc_filters.attach_program(tap.ifindex, self._program.worker_fd, _worker_filter(self.settings))
         except BaseException:
             tap.close()
             raise
@@ -301,7 +326,8 @@ class PacketPlane:
         """
         self._loop = loop
         self._dispatcher.receiver = receiver
-        self._reader.start(loop)
+        if self._reader is not None:
+            self._reader.start(loop)
         for work in self._background:
             work.start(loop)
 
@@ -316,6 +342,11 @@ class PacketPlane:
     def path_of(self, ifindex: int) -> ReturnPath | None:
         """Return the path to the Pod with this interface."""
         return self._paths.get(ifindex)
+
+    @property
+    def ifindexes(self) -> list[int]:
+        """The interfaces that have a path."""
+        return list(self._paths)
 
     # Counters and flows
 
@@ -334,7 +365,7 @@ class PacketPlane:
         `tap.overflow` counts from the creation of the TAP, which may be older than this process.
         """
         found = {f"bpf.{which.label}": n for which, n in self._bpf_counters().items() if which.is_drop}
-        found["tap.overflow"] = self._reader.tap.kernel_drops()
+        found["tap.overflow"] = self._reader.tap.kernel_drops() if self._reader else 0
         return found | {name: n for name, n in self.counters.items() if self.is_drop(name)}
 
     @staticmethod
@@ -383,7 +414,8 @@ class PacketPlane:
         """Stop reading the TAP. Once its queues are full, packets for services are lost (`tap.overflow`)."""
         for work in self._background:
             work.stop()
-        self._reader.stop()
+        if self._reader is not None:
+            self._reader.stop()
         self._loop = None
 
     def keep_bindings(self) -> None:
@@ -399,14 +431,17 @@ class PacketPlane:
         """
         self.stop()
         self._sender.close()
-        self.maps.configure(tap_ifindex=0)  # BPF drops packets for services
+        if self._reader is not None or not interfaces.name_of(self.tap_ifindex):
+            self.maps.configure(tap_ifindex=0)  # BPF drops packets for services
         if not keep_pins:
             tc_filters.detach(tc_filters.attached(self.settings))
-            self._reader.tap.destroy()
+            if self._reader is not None:
+                self._reader.tap.destroy()
             if self.settings.tunnel_name:
                 tc_filters.remove_link(self.settings.tunnel_name)
             bpffs.remove_pins(self.settings.pin_path)
-        self._reader.tap.close()
+        if self._reader is not None:
+            self._reader.tap.close()
         self._program.close()
         self._upkeep.close()
         self._policy_upkeep.close()
@@ -434,6 +469,7 @@ class PacketPlane:
         path = self._paths[nic.ifindex] = ReturnPath(nic)
         self._path_by_address[nic.tenant.vpc_id, nic.ip] = path
         self._paths_by_subnet.setdefault(nic.tenant.subnet_id, {})[nic.ifindex] = path
+        self.on_path_changed(nic.ifindex)
 
     def _remove_path(self, ifindex: int) -> None:
         self._filtered.discard(ifindex)
@@ -447,6 +483,7 @@ class PacketPlane:
         del beside[ifindex]
         if not beside:
             del self._paths_by_subnet[tenant.subnet_id]
+        self.on_path_changed(ifindex)
         if self._loop is not None:
             self._loop.call_soon_threadsafe(self._forget, path)
         else:
@@ -482,8 +519,16 @@ def _no_stacks(_vpc_id: int) -> None:
 def _switch(settings: PlaneSettings, program: loader.LoadedProgram) -> None:
     """Replace the programs of an earlier process on all interfaces. This does not need the API server."""
     tc_filters.replace_all(
-        {tc_filters.filter_name(settings): program.fd, tunnel.filter_name(settings): program.tunnel_fd}
+        {
+            tc_filters.filter_name(settings): program.fd,
+            tunnel.filter_name(settings): program.tunnel_fd,
+            _worker_filter(settings): program.worker_fd,
+        }
     )
+
+
+def _worker_filter(settings: PlaneSettings) -> str:
+    return f"{settings.tap_name}:worker_ingress"
 
 
 def cleanup(settings: PlaneSettings) -> list[str]:

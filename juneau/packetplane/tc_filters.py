@@ -147,5 +147,9 @@ def remove_link(name: str) -> bool:
     with IPRoute() as netlink:
         found = netlink.link_lookup(ifname=name)
         for ifindex in found:
-            netlink.link("del", index=ifindex)
+            try:
+                netlink.link("del", index=ifindex)
+            except NetlinkError as err:
+                if err.code != errno.ENODEV:  # a TAP goes with its process
+                    raise
         return bool(found)

@@ -25,7 +25,8 @@ from juneau.services.framework import (
 
 GROUP: Final = "juneau.services"
 NODE_DAEMON: Final = 0
-"""The process number of a package that runs in the node daemon, without a worker."""
+"""The process number of a package that runs with the built-in services, without a worker."""
+BUILT_IN: Final = "built-in"
 _ASGI: Final = 3
 """Arguments of an ASGI application: scope, receive, send."""
 
@@ -90,6 +91,12 @@ def own_services() -> list[VirtualService]:
     """Return the built-in services."""
     found = {point.name: point.load() for point in _points() if _is_own(point)}
     return [_make(f"entry point {name}", target) for name, target in found.items()]
+
+
+def built_in(beside: Sequence[ServicePackage] = ()) -> ServicePackage:
+    """Describe the process of the built-in services: their names, and what else a lab has placed there."""
+    references = tuple(reference for each in beside for reference in each.references)
+    return ServicePackage(BUILT_IN, references, tuple(point.name for point in _points() if _is_own(point)))
 
 
 def packages(references: Sequence[ServiceReference] = (), *, installed: bool = True) -> list[ServicePackage]:

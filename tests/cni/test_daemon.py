@@ -16,8 +16,10 @@ from waiting import until
 from juneau.control.api import resources as res
 from juneau.control.store.interface import Unavailable
 from juneau.node.base.step_failure_handling import in_thread
+from juneau.node.base.unix_sockets import readable
 from juneau.node.cni import pod_setup
 from juneau.node.cni.container_records import IFNAME_PREFIX, host_ifname
+from juneau.node.daemon import Daemon
 from juneau.node.observe.client import NodeError
 from juneau.node.process.uninstall import remove
 
@@ -223,3 +225,17 @@ def make_link(name: str) -> None:
 
     with IPRoute() as ipr:
         ipr.link("add", ifname=name, kind="veth", peer={"ifname": f"p{name}"[:15]})
+
+
+async def test_a_request_between_two_daemons_waits_for_the_second(node: FakeNode):
+    async with cni_harness(node) as world:
+        await world.apply(*BLUE, pod("a", "blue", "10.80.0.10"))
+        successor = Daemon(world.settings, world.store, [])
+        await successor.prefetch()
+        listener = await world.daemon.finish_cni_requests()
+        await world.stop()
+        world.daemon = successor
+        adding = asyncio.create_task(start(world, "a1", "a"))
+        await readable(listener.fileno())
+        await successor.start(cni_listener=listener)
+        assert await adding == "10.80.0.10"

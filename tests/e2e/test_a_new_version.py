@@ -1,4 +1,4 @@
-"""An upgrade from the latest release, with kustomize. It runs first, in the order of the files' names.
+"""An upgrade from the latest release and back, with kustomize. It runs first, because of its name.
 
 With JUNEAU_KEEP_STORED=FOLDER, it also writes there what the release has stored (CONTRIBUTING.md).
 """
@@ -60,8 +60,9 @@ def earlier(cluster: Client, image: Path, untouched: set[str], tmp_path: Path) -
 
 
 @pytest.mark.measures
+@pytest.mark.timeout(900)  # it also starts the cluster, and builds the earlier image
 def test_an_upgrade_interrupts_no_traffic_and_keeps_what_was_stored(
-    earlier: Client, say: Callable[[str], None]
+    earlier: Client, say: Callable[[str], None], tmp_path: Path
 ) -> None:
     traffic.create(earlier)
     manifests = str(Path(__file__).with_name("every_kind.yaml"))
@@ -83,6 +84,7 @@ def test_an_upgrade_interrupts_no_traffic_and_keeps_what_was_stored(
     with traffic.undisturbed(earlier, say, new_pods=True):
         follow(earlier, "kustomize install")
         _wait_for_rollouts(earlier)
+        traffic.wait_for_daemons(earlier)
     assert "timed out" in traffic.call_back(earlier)
     logs = earlier.kubectl("logs", "-n=juneau-system", "-l=app=juneau-node", "--tail=-1").splitlines()
     assert sum("converted" in line and "plane_config_map" in line for line in logs) == len(earlier.nodes)
@@ -94,6 +96,11 @@ def test_an_upgrade_interrupts_no_traffic_and_keeps_what_was_stored(
     for node in earlier.nodes:  # the route and the SNAT rule of NATGateways
         assert "juneau0" in node.run("ip", "route", "show", "169.254.77.4").stdout
         assert "169.254.77.4" in node.run("nft", "list", "chain", "ip", "juneau", "gateway_source").stdout
+    with traffic.undisturbed(earlier, say, new_pods=True):  # the rollback
+        earlier.kubectl("apply", "--server-side", "-k", str(tmp_path / "source/deploy"))
+        _wait_for_rollouts(earlier)
+        traffic.wait_for_daemons(earlier)
+    assert _records(earlier) == records
 
 
 def _nat_attachments(cluster: Client) -> list[str]:

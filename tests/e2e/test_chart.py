@@ -65,6 +65,17 @@ def test_policies_are_only_audited_on_request() -> None:
     assert "--audit-policies" not in default
 
 
+@pytest.mark.parametrize(
+    ("strategy", "unavailable", "surge"), [("Handover", 0, "10%"), ("null", 0, "10%"), ("Recreate", "10%", 0)]
+)
+def test_max_unavailable_is_the_number_of_nodes_with_both_strategies(strategy, unavailable, surge) -> None:
+    text = template(f"--set=node.updateStrategy={strategy},node.maxUnavailable=10%", "-s=templates/node.yaml")
+    [spec] = (each["spec"] for each in yaml.safe_load_all(text.stdout) if each["kind"] == "DaemonSet")
+    assert spec["updateStrategy"] == {"rollingUpdate": {"maxUnavailable": unavailable, "maxSurge": surge}}
+    [container] = spec["template"]["spec"]["containers"]
+    assert ("--take-over" in container["args"], "ports" in container) == (bool(surge), not surge)
+
+
 def test_one_value_turns_the_kernel_dns_cache_off() -> None:
     assert "- --no-kernel-dns-cache" in template("--set=dns.kernelCache=false").stdout
     without_the_value = template("--set=dns=null").stdout  # as after `helm upgrade --reuse-values`

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
@@ -13,6 +14,7 @@ import pytest
 import traffic
 from doc_commands import follow
 from measurements import measure_seconds
+from objects import pod
 from waiting import wait_until
 
 from e2e.cluster.client import Client
@@ -21,7 +23,7 @@ pytestmark = pytest.mark.cluster
 
 _DAEMONS: Final = ("pod", "-n=juneau-system", "-l=app=juneau-node")
 _KILL: Final = 'kill -9 $(grep -lx "PPid:.1" /proc/[0-9]*/status | cut -d/ -f3)'
-"""The daemon is the child of the container's first process."""
+"""The daemon is the child of the container's first process. So are the built-in services after a kill."""
 _CONNECT: Final = """
 import socket, time
 link = socket.create_connection(("10.80.0.2", 53), timeout=150)
@@ -32,6 +34,9 @@ ask()
 print("started", flush=True)
 """
 _WAIT: Final = "try: link.recv(1)\nexcept OSError as error: print(type(error).__name__)"
+_UNTIL_TOLD: Final = (
+    "import select\nwhile not select.select([0], [], [], 0.1)[0]: ask()\nprint('all answered')"
+)
 _GO_ON: Final = "for _ in range(50): ask(); time.sleep(0.1)\nprint('all answered')"
 
 
@@ -44,20 +49,28 @@ def busy(juneau: Client) -> Iterator[Client]:
 
 @pytest.mark.measures
 def test_killed_daemons_interrupt_no_traffic(busy: Client, say: Callable[[str], None]) -> None:
-    """Twice, because the kubelet would wait ten seconds the second time. A waiting client gets a reset."""
+    """Twice, because the kubelet would wait ten seconds the second time.
+
+    A connection to DNS outlives the daemon. If the services are killed too, a waiting client gets a reset.
+    """
     daemons = busy.kubectl("get", *_DAEMONS, "-o=name").split()
     with traffic.undisturbed(busy, say, new_pods=False):
-        for kills in (1, 2):
-            with traffic.running(busy, "red", "python3", "-c", _CONNECT + _WAIT) as waiting:
+        for kills, code, end in (1, _UNTIL_TOLD, "all answered"), (2, _WAIT, "ConnectionResetError"):
+            with traffic.running(busy, "red", "python3", "-c", _CONNECT + code) as waiting:
                 for daemon in daemons:
                     busy.kubectl("exec", "-n=juneau-system", daemon, "--", "sh", "-c", _KILL, check=False)
                     wait_until(lambda: _kills(busy, daemon) == kills)  # noqa: B023
-                assert waiting.communicate(timeout=180)[0] == "ConnectionResetError\n"
+                    wait_until(lambda: _logged(busy, daemon, "services of this daemon answer") > kills)  # noqa: B023
+                assert waiting.communicate("\n", timeout=180)[0] == f"{end}\n"
     assert [_kills(busy, daemon) for daemon in daemons] == [2, 2]
 
 
 def _kills(cluster: Client, daemon: str) -> int:
-    return cluster.kubectl("logs", "-n=juneau-system", daemon).count("daemon was killed by signal 9")
+    return _logged(cluster, daemon, "daemon was killed by signal 9")
+
+
+def _logged(cluster: Client, daemon: str, text: str) -> int:
+    return cluster.kubectl("logs", "-n=juneau-system", daemon).count(text)
 
 
 @pytest.mark.measures
@@ -67,8 +80,7 @@ def test_a_daemon_that_terminates_waits_for_open_connections(busy: Client) -> No
         with measure_seconds("cluster.drain"):
             busy.kubectl("delete", *first)
         assert client.communicate(timeout=180)[0] == "all answered\n"
-    answers = "until dig +time=1 cluster.local; do sleep 0.2; done"  # the next daemon starts
-    busy.kubectl("exec", f"-n={traffic.NAMESPACE}", "red", "--", "timeout", "180", "sh", "-c", answers)
+    traffic.wait_for_daemons(busy)
 
 
 def test_known_names_resolve_while_the_daemons_container_is_down(busy: Client) -> None:
@@ -96,7 +108,21 @@ def test_helm_upgrade_interrupts_no_traffic(busy: Client, image: Path, say: Call
     name, digest = images.manifest(image)
     for node in busy.nodes:
         node.run("ctr", "-n=k8s.io", "images", "tag", "--force", name, f"{name.rpartition(':')[0]}@{digest}")
-    with traffic.undisturbed(busy, say, new_pods=True):
-        follow(busy, "upgrade", image={"digest": digest})
+    with (
+        traffic.undisturbed(busy, say, new_pods=True),
+        traffic.no_query_lost(busy, say),
+        ThreadPoolExecutor() as pool,
+    ):
+        upgrade = pool.submit(follow, busy, "upgrade", image={"digest": digest})
+        logs = "logs", "-n=juneau-system", "-l=app=juneau-node", "--tail=5", "--ignore-errors"
+        wait_until(lambda: upgrade.done() or "another daemon asks" in busy.kubectl(*logs, check=False))
+        busy.apply(*(pod(node.name, node.name, traffic.NAMESPACE, subnet="gold") for node in busy.nodes))
+        upgrade.result()
+        traffic.wait_for_daemons(busy)
+    for node in busy.nodes:  # these Pods have started during the handover
+        busy.kubectl("wait", "--for=condition=Ready", f"-n={traffic.NAMESPACE}", f"pod/{node.name}")
+        assert "10.80.0.12" in busy.kubectl(
+            "exec", f"-n={traffic.NAMESPACE}", node.name, "--", "getent", "ahosts", "gold"
+        )
     running = busy.kubectl("get", *_DAEMONS, "-o=jsonpath={.items[*].spec.containers[0].image}")
     assert running.split() == [f"juneau@{digest}"] * len(busy.nodes)

@@ -15,6 +15,7 @@ from typing import Final
 
 from measurements import measure
 from objects import Object, ours, pod, service
+from waiting import wait_until
 
 from e2e.cluster.client import Client
 
@@ -91,6 +92,30 @@ def undisturbed(cluster: Client, say: Callable[[str], None], *, new_pods: bool) 
     say("longest time without an answer: " + ", ".join(f"{kind} {s:.1f} s" for kind, s in gaps.items()))
     measure("cluster.dns_new_pod" if new_pods else "cluster.dns_killed", gaps.pop("dig"))
     measure("cluster.pause", max(gaps.values()))
+
+
+@contextmanager
+def no_query_lost(cluster: Client, say: Callable[[str], None]) -> Iterator[None]:
+    """Pods on both nodes send uncached DNS queries, over UDP and TCP: together 1,000 a second."""
+    program = (Path(__file__).parents[1] / "steady_queries.py").read_text()
+    command = "python3", "-c", program, "500", f"{NAMESPACE}.svc.cluster.local", "10.80.0.2:53"
+    with running(cluster, "red", *command) as one, running(cluster, "gold-server", *command) as other:
+        yield
+        for client in (one, other):
+            found = json.loads(client.communicate("\n", timeout=180)[0])
+            say(f"DNS queries: {found}")
+            assert found["errors"] == []
+            measure("cluster.handover", found["slowest_ms"])
+
+
+def wait_for_daemons(cluster: Client) -> None:
+    """Wait until the rollout is complete, the old daemons are gone, and the new ones answer."""
+    cluster.kubectl("rollout", "status", "-n=juneau-system", "daemonset/juneau-node")
+    daemons = "get", "pod", "-n=juneau-system", "-l=app=juneau-node", "-o=name"
+    wait_until(lambda: len(cluster.kubectl(*daemons).split()) == len(cluster.nodes))
+    for name in ("red", "red-server"):
+        answers = "until dig +time=1 cluster.local; do sleep 0.2; done"
+        cluster.kubectl("exec", f"-n={NAMESPACE}", name, "--", "timeout", "180", "sh", "-c", answers)
 
 
 @contextmanager

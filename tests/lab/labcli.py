@@ -192,9 +192,9 @@ def clock():
 """
 
     def pids(self) -> list[int]:
-        """Return the processes that have stacks: the node daemon and its workers."""
+        """Return the node daemon, the process of the built-in services, and the workers."""
         status = self.status()
-        return [status["nodePid"], *(worker["pid"] for worker in status["workers"])]
+        return [status["nodePid"], status["servicesPid"], *(worker["pid"] for worker in status["workers"])]
 
     def log(self) -> str:
         """Return the logs of the lab and of its node daemon."""

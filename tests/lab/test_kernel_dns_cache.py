@@ -90,11 +90,11 @@ def cache(lab):
 
 @contextmanager
 def without_daemon(lab, number):
-    """End the node daemon with this signal. The lab is stopped meanwhile, so that it starts no other."""
+    """End the node daemon and its services with this signal. The lab is stopped, and starts no other."""
     daemon, supervisor = lab.status()["nodePid"], find(lab.settings).pid
     os.kill(supervisor, signal.SIGSTOP)
     try:
-        os.kill(daemon, number)
+        os.killpg(daemon, number)
         wait_until(lambda: "zombie" in read_if_there(Path(f"/proc/{daemon}/status")))
         yield
     finally:

@@ -49,6 +49,8 @@ def test_kill_9_then_down_leaves_nothing(lab: LabCli):
     os.kill(status["pid"], signal.SIGKILL)
     wait_until(lambda: not lab.state.busy)
     assert lab.leftovers(), "a killed lab leaves things behind"
+    wait_until(lambda: not alive(status["servicesPid"]))
+    wait_until(lambda: f"interface {status['tap']}" not in lab.leftovers())  # it goes with that process
 
     late = lab.run("lab", "status")
     assert late.returncode == 1
@@ -58,7 +60,7 @@ def test_kill_9_then_down_leaves_nothing(lab: LabCli):
     assert lab.leftovers() == []
     assert not [pid for pid in inside if alive(pid)]
     kinds = {what.split()[0] for what in removed}
-    assert {"veth", "network", "tap", "pin"} <= kinds, removed
+    assert {"veth", "network", "pin"} <= kinds, removed
 
 
 def sleeping(seconds: int) -> list[int]:

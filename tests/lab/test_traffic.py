@@ -155,7 +155,7 @@ s.settimeout(30)
 s.connect(("10.80.0.2", 53))
 queries = [n.to_bytes(2, "big") + bytes.fromhex("01000001000000000000") + b"\\x03%03d" % n
            + b"\\x03svc\\x07cluster\\x05local\\0\\0\\x01\\0\\x01" for n in range(200)]
-os.kill(int(sys.argv[1]), signal.SIGSTOP)  # so that the node daemon finds several at once
+os.kill(int(sys.argv[1]), signal.SIGSTOP)  # so that the resolver finds several at once
 try:
     for query in queries:
         s.send(query)
@@ -169,7 +169,7 @@ assert all(a[12:].startswith(queries[int.from_bytes(a[:2], "big")][12:]) for a i
 
 def test_a_burst_of_queries_from_one_socket_is_answered_in_gso_packets(shared: LabCli):
     answers, packets = stack_count(shared, "udp.sent"), stack_count(shared, "ip.sent")
-    done = shared.in_pod("blue", "python3", "-c", BURST, str(shared.status()["nodePid"]))
+    done = shared.in_pod("blue", "python3", "-c", BURST, str(shared.status()["servicesPid"]))
     assert done.returncode == 0, done.stderr
     answers, packets = stack_count(shared, "udp.sent") - answers, stack_count(shared, "ip.sent") - packets
     assert answers == 200

@@ -329,6 +329,36 @@ def test_serve_reloads_a_changed_file(lab: LabCli, tmp_path: Path) -> None:
     assert "b'new'" in output, errors
 
 
+_RELOADED: Final = """
+import pathlib, socket, sys, time
+source, server = pathlib.Path(sys.argv[1]), ("10.80.0.3", 7000)
+def ask(link):
+    with link:
+        link.send(b"?")
+        return link.recv(9).decode()
+early, code = socket.create_connection(server, 100), source.read_text()
+source.write_text("a typo")
+while "SyntaxError" not in pathlib.Path(sys.argv[2]).read_text():
+    assert ask(socket.create_connection(server, 100)) == "old"
+    time.sleep(0.01)
+source.write_text(code.replace("old", "new"))
+while (answer := ask(socket.create_connection(server, 100))) == "old":
+    time.sleep(0.002)
+print(answer, ask(early))
+"""
+
+
+def test_no_request_fails_during_a_reload_or_after_a_typo(lab: LabCli, tmp_path: Path) -> None:
+    code = "async def handle(reader, writer):\n    await reader.read(1)\n    writer.write(b'old')\n"
+    source, log = lab.write(code, "greeting.py"), tmp_path / "log"
+    client = f"{sys.executable} {lab.write(_RELOADED, 'client.py')} {source} {log}"
+    with log.open("w") as errors:
+        serving = lab.start(
+            "serve", f"{source}:handle", "--tcp=7000", "--reload", "--exec", client, stderr=errors
+        )
+    assert serving.communicate(timeout=150)[0] == "new old\n", log.read_text()
+
+
 def test_a_worker_that_cannot_start_is_reported_and_retried_with_backoff(lab: LabCli, tmp_path: Path) -> None:
     source, good = tmp_path / "eval_service.py", (_HERE / "eval_service.py").read_text()
     source.write_text(good)

@@ -1,19 +1,24 @@
 {{- $strict := dig "strict" false (.Values.tenancy | default dict) }}
 {{- with .Values.node -}}
+{{- $handover := ne (.updateStrategy | default "Handover") "Recreate" -}}
 apiVersion: v1
 kind: ServiceAccount
 metadata: {name: juneau-node, namespace: juneau-system}
 ---
-# The node daemon. While one is replaced, Pods still reach each other and VpcEndpoints; services pause, except cached DNS.
+# The node daemon. docs/install.md says what happens while one is replaced.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata: {name: juneau-node, namespace: juneau-system}
 spec:
   selector: {matchLabels: {app: juneau-node}}
-  updateStrategy: {rollingUpdate: {maxUnavailable: {{ toJson .maxUnavailable }}}}
+  {{- if $handover }}
+  updateStrategy: {rollingUpdate: {maxUnavailable: 0, maxSurge: {{ toJson (.maxUnavailable | default 1) }}}}
+  {{- else }}
+  updateStrategy: {rollingUpdate: {maxUnavailable: {{ toJson .maxUnavailable }}, maxSurge: 0}}
+  {{- end }}
   minReadySeconds: 5  # a daemon that fails soon after its start stops the upgrade
   template:
-    metadata: {labels: {app: juneau-node}}
+    metadata: {labels: {app: juneau-node}, annotations: {kubectl.kubernetes.io/default-container: node}}
     spec:
       serviceAccountName: juneau-node
       automountServiceAccountToken: true
@@ -22,6 +27,17 @@ spec:
       hostNetwork: true
       dnsPolicy: Default  # names outside the cluster are resolved as the node resolves them
       terminationGracePeriodSeconds: {{ add .drainSeconds 15 }}
+      {{- if $handover }}
+      # A port of the daemon's container would be a host port, and no second daemon could be scheduled on the node.
+      # The scheduler ignores the ports of an init container, but Prometheus' Pod discovery finds them.
+      initContainers:
+      - name: metrics-port
+        {{- include "juneau.image" $ | nindent 8 }}
+        {{- include "juneau.restricted" $ | nindent 8 }}
+        command: ["true"]
+        ports: [{name: metrics, containerPort: {{ .metricsPort }}}]
+        resources: {{ toJson .resources }}
+      {{- end }}
       containers:
       - name: node
         {{- include "juneau.image" $ | nindent 8 }}
@@ -37,6 +53,10 @@ spec:
         - --worker-memory={{ int .workerMemoryMiB }}
         - --drain={{ int .drainSeconds }}
         - --respawn
+        {{- if $handover }}
+        - --take-over
+        - --ready-file=/tmp/ready
+        {{- end }}
         {{- if dig "audit" false ($.Values.networkPolicy | default dict) }}
         - --audit-policies
         {{- end }}
@@ -58,12 +78,18 @@ spec:
         env:
         - {name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
         - {name: ADDRESS, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
-        ports: [{name: metrics, containerPort: {{ .metricsPort }}}]
         # Kubernetes allows only a privileged container to mount for the node (Bidirectional), and to write /proc/sys.
-        # It applies no seccomp profile to such a container. Third-party services get one from the daemon.
+        # It applies no seccomp profile to such a container. Services get one from the daemon.
         securityContext: {privileged: true, readOnlyRootFilesystem: true}
+        {{- if $handover }}
+        # Not /readyz and /livez, because only one of a node's two daemons has the port.
+        readinessProbe: {exec: {command: [flock, --shared, --nonblock, --conflict-exit-code=0, /tmp/ready, "false"]}, periodSeconds: 2, timeoutSeconds: 5}
+        livenessProbe: {exec: {command: [sh, -c, "find /tmp/ready -mmin -0.25 | grep -q ."]}, periodSeconds: 30, timeoutSeconds: 15, failureThreshold: 4}
+        {{- else }}
+        ports: [{name: metrics, containerPort: {{ .metricsPort }}}]
         readinessProbe: {httpGet: {path: /readyz, port: metrics}, periodSeconds: 2, timeoutSeconds: 5}
         livenessProbe: {httpGet: {path: /livez, port: metrics}, periodSeconds: 30, timeoutSeconds: 15, failureThreshold: 4}
+        {{- end }}
         resources: {{ toJson .resources }}
         volumeMounts:
         {{- include "juneau.volumeMounts" $ | nindent 8 }}

@@ -34,6 +34,19 @@ async def until(condition: Callable[[], bool]) -> None:
         await asyncio.sleep(_POLL_S)
 
 
+async def first_of(*steps: Awaitable[object]) -> None:
+    """Run all until one ends, then cancel the others and wait for them. Raises that one's error."""
+    tasks = [asyncio.ensure_future(step) for step in steps]
+    try:
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+    for task in done:
+        task.result()
+
+
 async def attempt(what: str, step: Awaitable[object]) -> None:
     """Await `step`, and log its error instead of raising it, so that a tear-down continues."""
     try:

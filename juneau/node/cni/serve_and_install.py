@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 
 from juneau.control.store.interface import Store
 from juneau.node.cni.container_records import Records
@@ -25,11 +26,11 @@ class CniService:
         self._attachments = Attachments(
             store, reconciler, node, records, mtu=mtu, timeout_s=settings.timeout_s
         )
-        self._server = CniServer(self._attachments)
+        self.server = CniServer(self._attachments)
         self._tasks: list[asyncio.Task[None]] = []
 
-    def start(self) -> None:
-        self._server.start(self._settings.socket)
+    def start(self, listener: socket.socket | None = None) -> None:
+        self.server.start(self._settings.socket, listener)
         self._tasks = [
             asyncio.create_task(self._attachments.run(), name="remove leftover interfaces"),
             asyncio.create_task(self._install(), name="install the CNI plugin"),
@@ -41,7 +42,7 @@ class CniService:
             task.cancel()
         if self._tasks:
             await asyncio.wait(self._tasks)
-        await self._server.stop()
+        await self.server.stop()
 
     async def _install(self) -> None:
         await self._reconciler.wait_synced()

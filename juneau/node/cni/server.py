@@ -12,6 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
+from juneau.node.base import unix_sockets
 from juneau.node.cni import cni_spec_messages
 from juneau.node.cni.cni_spec_messages import CniError, Request
 from juneau.node.cni.pod_setup import Attachments
@@ -19,7 +20,7 @@ from juneau.node.cni.pod_setup import Attachments
 log = logging.getLogger(__name__)
 
 _MAX_REQUEST: Final = 1 << 18
-_REQUEST_S: Final = 5.0
+_REQUEST_S = _FINISH_S = 5.0
 
 
 class CniServer:
@@ -28,18 +29,20 @@ class CniServer:
         self._tasks: set[asyncio.Task[None]] = set()
         self._socket: socket.socket | None = None
 
-    def start(self, path: Path) -> None:
-        """Only root can open the socket."""
+    def start(self, path: Path, listener: socket.socket | None = None) -> None:
+        """Only root can open the socket. `listener`: the one at `path`, from another daemon's `detach`."""
         path.parent.mkdir(parents=True, exist_ok=True)
-        path.unlink(missing_ok=True)
-        self._socket = listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
-        old = os.umask(0o177)
-        try:
-            listener.bind(str(path))
-        finally:
-            os.umask(old)
-        listener.listen(socket.SOMAXCONN)
+        self._socket = listener = listener or unix_sockets.listen(path)
         asyncio.get_running_loop().add_reader(listener, self._accept, listener)
+
+    async def detach(self) -> socket.socket | None:
+        """Accept no more requests, give the running ones some time, and return the listener."""
+        listener, self._socket = self._socket, None
+        if listener is not None:
+            asyncio.get_running_loop().remove_reader(listener)
+        if self._tasks:
+            await asyncio.wait(self._tasks, timeout=_FINISH_S)
+        return listener
 
     async def stop(self) -> None:
         """Cancel all requests. The container runtime retries ADD."""
@@ -109,12 +112,6 @@ class CniServer:
 
 async def _receive(client: socket.socket) -> tuple[bytes, list[int]]:
     """Return a message and the file descriptors that came with it."""
-    loop = asyncio.get_running_loop()
-    readable = asyncio.Event()
-    loop.add_reader(client, readable.set)
-    try:
-        await readable.wait()
-    finally:
-        loop.remove_reader(client)
+    await unix_sockets.readable(client.fileno())
     data, descriptors, _, _ = socket.recv_fds(client, _MAX_REQUEST, 1)
     return data, descriptors

@@ -45,6 +45,16 @@ async def write_flow_log(node: Node) -> None:
         await asyncio.to_thread(collector.output.idle.wait, _LAST_WRITE_S)
 
 
+async def write_drained_records(node: Node) -> None:
+    """Write what the services of a closed node have recorded since it handed over."""
+    if (built_in := node.workers.built_in) is not None:
+        await built_in.fetch_flow_reports()
+    if records := node.registry.flow_reports.take_records():
+        to = output.Output(_STDOUT)
+        to.start([line for each in records.items() for line in output.lines(node.view.node, *each)])
+        await asyncio.to_thread(to.idle.wait, _LAST_WRITE_S)
+
+
 class Collector:
     def __init__(self, node: Node, to: output.Output) -> None:
         self._node, self.output = node, to
@@ -82,6 +92,8 @@ class Collector:
             self._add(pod.vpc, pod, flow, totals)
 
     async def _collect_from_services(self) -> None:
+        if (built_in := self._node.workers.built_in) is not None:
+            await built_in.fetch_flow_reports()
         for vpc, records in self._node.registry.flow_reports.take_records().items():
             self._pending[vpc].skipped += records.skipped
             async for flow, totals in paced(records.flows.items()):

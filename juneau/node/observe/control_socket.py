@@ -53,7 +53,7 @@ class ControlSocket:
         self._node = node
         self._progress = progress
         self._captures = Captures(node)
-        self._health = Health(node)
+        self.health = Health(node)
         self._scraping = asyncio.Lock()
         """Scrapes are unauthenticated. Serialised, they cannot starve the Pods' packets."""
         self._runners: list[web.AppRunner] = []
@@ -66,7 +66,7 @@ class ControlSocket:
 
     async def start(self, path: Path) -> None:
         """Only root can open the socket, because it shows all tenants."""
-        self._health.start()
+        self.health.start()
         app, answers = self._public(), self._answers() | {"status": partial(self._status, path)}
         app.add_routes([web.get(f"/v1/{name}", _json(answer)) for name, answer in answers.items()])
         app.router.add_get("/v1/capture", self._captures.stream)
@@ -83,7 +83,7 @@ class ControlSocket:
     def _public(self) -> web.Application:
         app = web.Application(middlewares=[_free_answer])
         app.router.add_get("/metrics", self._metrics_text)
-        app.add_routes([web.get(path, _probe(checks)) for path, checks in self._health.probes().items()])
+        app.add_routes([web.get(path, _probe(checks)) for path, checks in self.health.probes().items()])
         return app
 
     def _new_runner(self, app: web.Application, **options: Any) -> web.AppRunner:
@@ -94,7 +94,7 @@ class ControlSocket:
         return runner
 
     async def stop(self) -> None:
-        self._health.stop()
+        self.health.stop()
         self._captures.close()
         self._port.close()
         for runner in self._runners:
@@ -105,13 +105,15 @@ class ControlSocket:
         return {
             "node": self._node.status,
             "services": self.services,
-            "overview": lambda: service_and_failure_stats.page(self._node, self._health),
+            "overview": lambda: service_and_failure_stats.page(self._node, self.health),
             "progress": self._progress,
             "drops": self.drops,
             "denials": lambda: denials.rows(self._node),
             "flows": self.flows,
             "trace": self._trace,
-            "service": self._node.host.ask,
+            "service": built_in.question
+            if (built_in := self._node.workers.built_in)
+            else self._node.host.ask,
             "endpoint": lambda name: vpc_endpoint_traffic.summary(self._node, name),
             "conns": lambda: rows("conns", connections.established(self._node)),
             "listeners": lambda: rows("listeners", connections.listeners(self._node)),
@@ -163,7 +165,7 @@ class ControlSocket:
 
     async def _metrics_text(self, _: web.Request) -> web.Response:
         async with self._scraping:
-            body = await metrics.text(self._node, self._health)
+            body = await metrics.text(self._node, self.health)
         return web.Response(body=body, headers={"Content-Type": metrics.CONTENT_TYPE})
 
 

@@ -48,5 +48,4 @@ async def count(node: Node) -> NodeCounters:
     passed = {f"bpf.{name}": number for name, number in node.plane.passes().items()}
     for name, number in (plane + node.plane.counters).items():
         (dropped if node.plane.is_drop(name) else passed)[name] = number
-    workers = {row["name"]: row["events"] for row in node.workers.rows()}
-    return NodeCounters(dropped, passed, stacks, services, workers)
+    return NodeCounters(dropped, passed, stacks, services, node.workers.events())

@@ -55,9 +55,15 @@ class Health:
         bare = ", ".join(plane.without_filter())
         return {
             "caches": "" if self._node.has_synced else "not all objects were read from the API server yet",
-            "tap": "" if plane.is_reading else f"{plane.settings.tap_name} cannot be read (see the log)",
+            "tap": self._why_unread(),
             "bpf": bare and f"the program could not be attached to {bare} (see the log)",
         }
+
+    def _why_unread(self) -> str:
+        plane, built_in = self._node.plane, self._node.workers.built_in
+        if built_in is not None:
+            return "" if built_in.serving else built_in.problem or "the built-in services are starting"
+        return "" if plane.is_reading else f"{plane.settings.tap_name} cannot be read (see the log)"
 
     def live(self) -> Checks:
         lag_s = self.lag_s

@@ -49,6 +49,7 @@ async def text(node: Node, health: Health) -> bytes:
         *[family async for family in _of_services(node, counted)],
         *await vpc_endpoint_traffic.families(node),
         *(family for collect in node.registry.metrics.collectors.values() for family in collect()),
+        *(await node.workers.built_in.families() if node.workers.built_in else ()),
     ]
     return generate_latest(PROCESS_COLLECTOR) + await written(families)
 

@@ -18,6 +18,7 @@ from juneau.node.observe import connections, denials
 from juneau.node.observe.counter_help import PLANE, SERVICE, STACK, explain, meaning
 from juneau.node.observe.daemon_and_worker_counters import NodeCounters, count
 from juneau.node.observe.health import Health
+from juneau.node.workers.cpu_aware_timeouts import cpu_seconds
 from juneau.services.metrics import Labels
 from juneau.services.runtime.service_host import Status
 
@@ -129,7 +130,7 @@ async def page(node: Node, health: Health) -> AsyncIterator[tuple[str, Row]]:
     whole = {
         "name": view.node,
         "clock_s": time.monotonic(),
-        "cpu_s": time.process_time(),
+        "cpu_s": time.process_time() + (cpu_seconds(own.pid) if (own := node.workers.built_in) else 0),
         "lag_s": health.lag_s,
         "problems": [problem for problem in (health.ready() | health.live()).values() if problem],
         "packets": sum(counted.passed.get(f"bpf.{name}", 0) for name in _PACKETS),

@@ -18,7 +18,7 @@ _ENDS: Final = ("vpc", "local", "remote")
 async def drain(node: Node, seconds: float) -> None:
     """Wait until the connections that are open now have closed, but at most `seconds`.
 
-    New clients are served meanwhile, because the node has no other server for them.
+    New clients are served meanwhile, unless another daemon has taken over.
     """
     left = await _open(node, set()) if seconds else set()
     if left:

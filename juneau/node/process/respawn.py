@@ -1,6 +1,7 @@
-"""Replaces a node daemon that was killed, in a fraction of the time that a new container needs.
+"""Replaces a node daemon that has crashed, in a fraction of the time that a new container needs.
 
-The first process imports all modules and then only waits. The daemon is a fork of it.
+The first process imports all modules and then only waits. The daemon is a fork of it. The built-in services
+go on meanwhile.
 """
 
 from __future__ import annotations
@@ -16,16 +17,19 @@ from juneau.node.base.parent_death import exit_with
 
 log = logging.getLogger(__name__)
 
+CRASHED: Final = os.EX_TEMPFAIL
+"""The exit status after an unexpected error in a daemon that had started. It counts like a kill."""
 _ENDING: Final = frozenset({signal.SIGTERM, signal.SIGINT})
 _AWAITED: Final = _ENDING | {signal.SIGCHLD}
 _MOST_KILLS, _WITHIN_S = 5, 60.0
 """After this many kills in this time, the container exits, so that Kubernetes shows the failure."""
 
 
-def continue_in_child() -> None:
+def continue_in_child() -> bool:
     """Return in a child process, and in a new one whenever that is killed. No thread may run yet.
 
-    This process passes SIGTERM and SIGINT on, and exits with the status of the last child.
+    The result is True in all but the first child. This process passes SIGTERM and SIGINT on, and exits
+    with the status of the last child.
     """
     parent = os.getpid()
     kills: list[float] = []
@@ -35,11 +39,13 @@ def continue_in_child() -> None:
         status, is_ending = _wait_for(child)
         now = time.monotonic()
         kills = [at for at in kills if now - at < _WITHIN_S] + [now]
-        if status >= 0 or is_ending or len(kills) >= _MOST_KILLS:
+        if (status >= 0 and status != CRASHED) or is_ending or len(kills) >= _MOST_KILLS:
             raise SystemExit(status if status >= 0 else 128 - status)
-        log.error("the node daemon was killed by signal %d: starting it again", -status)
+        how = "has crashed" if status == CRASHED else f"was killed by signal {-status}"
+        log.error("the node daemon %s: starting it again", how)
     exit_with(parent)
     signal.pthread_sigmask(signal.SIG_SETMASK, before)
+    return bool(kills)
 
 
 def _wait_for(child: int) -> tuple[int, bool]:

@@ -6,7 +6,9 @@ import asyncio
 import logging
 import resource
 import signal
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Sequence
+from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import Final
 
@@ -14,7 +16,7 @@ from juneau.control.api.resources import NetworkEndpoint, NetworkEndpointSpec, O
 from juneau.control.store import paths
 from juneau.control.store.api_requests import Connection, SocketConnection
 from juneau.control.store.client import ApiStore
-from juneau.control.store.interface import Refused, StoreError
+from juneau.control.store.interface import Refused, Store, StoreError
 from juneau.node.base import python_gc_tuning
 from juneau.node.base.step_failure_handling import contain_exits
 from juneau.node.cni.startup_taint import admit_pods
@@ -22,10 +24,11 @@ from juneau.node.daemon import Daemon, DaemonSettings
 from juneau.node.process import wireguard_bypass_warning
 from juneau.node.process.allowed_servers_reload import AllowedServersFile
 from juneau.node.process.denial_events import DenialEvents
-from juneau.node.process.drain import drain
 from juneau.node.process.event_writer import EventWriter
+from juneau.node.process.handover import Handovers
+from juneau.node.process.node_lock import NodeLock
+from juneau.node.process.readiness_file import ReadinessFile
 from juneau.packetplane.plane import PacketPlane
-from juneau.services.framework import VirtualService
 from juneau.services.load import ServicePackage
 
 log = logging.getLogger(__name__)
@@ -39,69 +42,61 @@ _FILES: Final = 2**16
 def run(
     settings: DaemonSettings,
     connection: Connection,
-    services: Sequence[VirtualService],
     packages: Sequence[ServicePackage],
-    plane: PacketPlane,
+    lock: NodeLock,
+    plane: PacketPlane | None,
+    readiness: ReadinessFile,
     servers_file: AllowedServersFile | None = None,
-) -> None:
-    """Watch the store until SIGTERM or SIGINT. Pods stay connected afterwards."""
+) -> int:
+    """Watch the store until SIGTERM or SIGINT, and return the exit status. Pods stay connected afterwards.
+
+    `plane` None: another daemon has the lock, and is asked for it.
+    """
     import uvloop
+
+    async def main() -> int:
+        loop = asyncio.get_running_loop()
+        contain_exits(loop)
+        signalled = asyncio.Event()
+        for number in (signal.SIGTERM, signal.SIGINT):
+            loop.add_signal_handler(number, signalled.set)
+        async with ApiStore(connection, lean=True) as store:
+            if plane is None and not isinstance(connection, SocketConnection):
+                await check_permissions(connection, settings.name)
+            follow = partial(_follow, connection, servers_file)
+            return await Handovers(lock, readiness, partial(make, store), follow, settings.drain_s).run(
+                signalled
+            )
+
+    def make(store: Store) -> Daemon:
+        nonlocal plane, settings
+        if servers_file:
+            with suppress(ValueError):  # `watch` logs it
+                settings = replace(settings, tenancy=servers_file.read())
+        opened, plane = plane, None
+        return Daemon(settings, store, (), opened, packages)
 
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(_FILES, hard)), hard))
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        make = partial(Daemon, settings, services=services, packages=packages, plane=plane)
-        runner.run(_main(connection, settings, make, servers_file))
+        return runner.run(main())
 
 
-async def _main(
-    connection: Connection,
-    settings: DaemonSettings,
-    make: Callable[..., Daemon],
-    servers_file: AllowedServersFile | None = None,
-) -> None:
-    loop = asyncio.get_running_loop()
-    contain_exits(loop)
-    ended = asyncio.Event()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, ended.set)
-    async with ApiStore(connection, lean=True) as store:
-        daemon = make(store=store)
-
-        async def follow() -> None:
-            others: list[Awaitable[None]] = []
-            if not isinstance(connection, SocketConnection):  # a lab has neither RBAC nor Events
-                events = EventWriter(connection, daemon.objects, settings.name)
-                daemon.node.events.sink = events.add
-                await check_permissions(connection, settings.name)
-                others += events.run(), wireguard_bypass_warning.run(daemon.node.events, settings.name)
-                others.append(DenialEvents(daemon.node, events.add).run())
-            if settings.cni:
-                others.append(
-                    admit_pods(connection, settings.name, settings.cni, labels=settings.tenancy.strict)
-                )
-            if servers_file:
-                others.append(servers_file.watch(settings.tenancy, daemon.set_allowed_servers))
-            await asyncio.gather(daemon.wait(), daemon.wake_clients(), *others)
-
-        try:
-            await daemon.start()
-            with python_gc_tuning.rare_collections():
-                await _first(ended.wait(), follow(), python_gc_tuning.trim_regularly())
-                ended.clear()  # a second signal terminates the process at once
-                await _first(ended.wait(), drain(daemon.node, settings.drain_s))
-        finally:
-            await daemon.close(keep_kernel_state=True)
-
-
-async def _first(*steps: Awaitable[object]) -> None:
-    """Run all until one ends. Raises its error."""
-    tasks = [asyncio.ensure_future(step) for step in steps]
-    done, running = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-    for task in running:
-        task.cancel()
-    for task in done:
-        task.result()
+async def _follow(connection: Connection, servers_file: AllowedServersFile | None, daemon: Daemon) -> None:
+    """The background work of an active daemon."""
+    settings = daemon.settings
+    others: list[Awaitable[None]] = []
+    if not isinstance(connection, SocketConnection):  # a lab has neither RBAC nor Events
+        events = EventWriter(connection, daemon.objects, settings.name)
+        daemon.node.events.sink = events.add
+        await check_permissions(connection, settings.name)
+        others += events.run(), wireguard_bypass_warning.run(daemon.node.events, settings.name)
+        others.append(DenialEvents(daemon.node, events.add).run())
+    if settings.cni:
+        others.append(admit_pods(connection, settings.name, settings.cni, labels=settings.tenancy.strict))
+    if servers_file:
+        others.append(servers_file.watch(settings.tenancy, daemon.set_allowed_servers))
+    await asyncio.gather(daemon.wait(), python_gc_tuning.trim_regularly(), *others)
 
 
 async def check_permissions(connection: Connection, name: str) -> None:

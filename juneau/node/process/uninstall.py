@@ -12,6 +12,8 @@ from juneau.node.cni.container_records import IFNAME_PREFIX
 from juneau.node.cni.settings import CniSettings
 from juneau.node.linux import host_link, node_port_rules, probe_routes, veth
 from juneau.node.observe.client import NodeError
+from juneau.node.process import node_lock
+from juneau.node.workers import adoption_socket
 from juneau.node.workers import kernel_leftover_cleanup as workers
 from juneau.packetplane.io import tap
 from juneau.packetplane.plane import cleanup
@@ -25,7 +27,8 @@ def remove(plane: PlaneSettings, cni: CniSettings | None, control: Path) -> list
     """
     if _is_in_use(plane):
         raise NodeError("uninstall: the node daemon runs (end it first; in a cluster, delete its DaemonSet)")
-    control.unlink(missing_ok=True)
+    for path in (control, node_lock.socket_path(control), *control.parent.glob(adoption_socket.PATTERN)):
+        path.unlink(missing_ok=True)
     removed = install.uninstall(cni) if cni else []
     ifnames = [name for _, name in socket.if_nameindex() if cni and name.startswith(IFNAME_PREFIX)]
     removed += [f"interface {name}" for name in veth.remove(ifnames)]

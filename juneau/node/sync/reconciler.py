@@ -58,7 +58,7 @@ class NodeReconciler:
     def __init__(
         self,
         store: Store,
-        node: Node,
+        node: Node | None,
         name: str,
         service_cidr: IPv4Network | None = None,
         *,
@@ -66,8 +66,11 @@ class NodeReconciler:
         domain: str = CLUSTER_DOMAIN,
         tenancy: Tenancy = TRUSTING,
     ) -> None:
-        """`name`: of the node. It decides which interfaces are here. Others: as in ClusterView."""
-        self._store, self._node, self._name = store, node, name
+        """`name`: of the node. It decides which interfaces are here. Others: as in ClusterView.
+
+        `node` None: `run` only fills the informer cache until `attach`.
+        """
+        self._store, self._name = store, name
         self._service_cidr, self._only_used, self._domain = service_cidr, only_used, domain
         self.tenancy = tenancy
         selectors = watch_scope.selectors(name) if only_used else None
@@ -81,7 +84,6 @@ class NodeReconciler:
         self._selection = WatchUpdater(self._informer, self._scope, self._queue)
         self._tenancy_changes = TenancyChanges(self._informer.objects, tenancy, self._queue.add)
         self.policy_barrier = PolicyBarrier(self._informer, self._queue.add)
-        node.registry.metrics.collectors["reconciler"] = self._families
         self._nics: dict[Key, Nic] = {}
         self._reserving: set[Key] = set()
         """Ordinary Pods that use ports from the range of probe ports."""
@@ -89,6 +91,14 @@ class NodeReconciler:
         self._synced = asyncio.Event()
         self.on_change: OnChange = lambda old, new: None
         """Called with each change of an object, before the node applies it."""
+        self._listed, self._attached = asyncio.Event(), asyncio.Event()
+        if node is not None:
+            self.attach(node)
+
+    def attach(self, node: Node) -> None:
+        self._node = node
+        node.registry.metrics.collectors["reconciler"] = self._families
+        self._attached.set()
 
     @property
     def informer(self) -> Informer:
@@ -100,6 +110,10 @@ class NodeReconciler:
         async with asyncio.TaskGroup() as group:
             group.create_task(self._informer.run())
             await self._informer.wait_synced()
+            if self._only_used and not self._attached.is_set():
+                await self._selection.complete()
+            self._listed.set()
+            await self._attached.wait()
             await self._sync()
             for _ in range(_WORKERS):
                 group.create_task(self._work())
@@ -109,6 +123,10 @@ class NodeReconciler:
                 await self._keep_restoring()
             finally:
                 self.policy_barrier.close()
+
+    async def wait_listed(self) -> None:
+        """Wait until the informer cache has the objects that the node needs."""
+        await self._listed.wait()
 
     async def wait_synced(self) -> None:
         """Wait until all Pods are connected that an earlier daemon has connected."""

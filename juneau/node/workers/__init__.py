@@ -1,7 +1,8 @@
-"""Worker processes: each package of third-party services runs in one, with stacks of its own.
+"""The processes that run services, each with a TAP and stacks of its own: one for the built-in services, and
+a worker for each package of third-party services.
 
 The node daemon starts them (`supervisor`), and assigns them the virtual addresses of their services
-(`address_assignments`). A worker (`process`) can neither change the node (`sandbox`) nor connect to it
+(`service_vip_ownership`). None can change the node (`sandbox`), and a worker cannot connect to it
 (`egress_rules`).
 """
 

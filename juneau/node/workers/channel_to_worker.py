@@ -24,6 +24,8 @@ _ITEMS: Final = 100
 """Objects of the cluster in one message."""
 _MOST_UNSENT: Final = 256 << 20
 """Bytes that may wait for a worker that does not read."""
+_QUESTION_S: Final = 30.0
+"""A diagnostic query to a service may wait for an upstream server."""
 _MOST_ROWS: Final = 200_000
 _MOST_MISSED: Final = 1 << 32
 
@@ -103,6 +105,10 @@ class Session:
 
     # The cluster
 
+    def forget_view(self) -> None:
+        """Another node will send its view. The process is not ready until it has applied that."""
+        self._view, self._waiting, self._complete_at = None, None, 0
+
     def send_change(self, packed: bytes) -> None:
         if self._waiting is not None:
             self._waiting.append(packed)
@@ -133,14 +139,17 @@ class Session:
 
     # Diagnostics
 
-    async def ask(self, what: str) -> list[Any]:
+    async def ask(self, what: str, *arguments: object) -> list[Any]:
         """Return the rows of a response. Raises NoAnswer."""
         self._asked += 1
         number, rows, done = self._asked, list[Any](), asyncio.get_running_loop().create_future()
         self._questions[number] = rows, done
-        self.write(("ask", number, what))
+        self.write(("ask", number, what, *arguments))
         try:
-            has_come = await cpu_aware_timeouts.in_time(done, self._pid, self._longest_s)
+            if what == "question":
+                has_come = bool((await asyncio.wait([done], timeout=_QUESTION_S))[0])
+            else:
+                has_come = await cpu_aware_timeouts.in_time(done, self._pid, self._longest_s, rows.__len__)
         finally:
             del self._questions[number]
         self._longest_s = cpu_aware_timeouts.LONGEST_S if has_come else cpu_aware_timeouts.ANSWER_S

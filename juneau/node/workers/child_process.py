@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import signal
 import subprocess
 import sys
 import time
@@ -12,6 +13,7 @@ from contextlib import suppress
 from threading import Thread
 from typing import Final
 
+from juneau.node.base.unix_sockets import readable
 from juneau.node.linux import podinit
 
 _CLONE_NEWPID: Final = 0x2000_0000
@@ -23,7 +25,9 @@ _PIECE: Final = 1 << 16
 class ChildProcess:
     """A process in its own PID namespace: its descendants are killed when it exits."""
 
-    def __init__(self, arguments: Sequence[str], fds: tuple[int, ...]) -> None:
+    def __init__(self, arguments: Sequence[str], fds: tuple[int, ...], *, limits_output: bool = True) -> None:
+        """`limits_output` False: it inherits stdout and stderr, so it does not depend on this process."""
+        self._output = (subprocess.PIPE, subprocess.STDOUT) if limits_output else (None, None)
         loop = asyncio.get_running_loop()
         self.started: asyncio.Future[int] = loop.create_future()
         """The process id."""
@@ -48,7 +52,7 @@ class ChildProcess:
         try:
             podinit.unshare(_CLONE_NEWPID)
             self._process = process = subprocess.Popen(
-                self._arguments, pass_fds=self._fds, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
+                self._arguments, pass_fds=self._fds, stdout=self._output[0], stderr=self._output[1]
             )
         except OSError as error:
             self._report(self.started, error)
@@ -57,9 +61,9 @@ class ChildProcess:
             process.kill()
         self.pid = process.pid
         self._report(self.started, process.pid)
-        assert process.stdout is not None
-        with process.stdout as output:
-            _pass_on(output.fileno())
+        if process.stdout is not None:
+            with process.stdout as output:
+                _pass_on(output.fileno())
         code = process.wait()
         self.pid = 0
         self._report(self.ended, code)
@@ -67,6 +71,25 @@ class ChildProcess:
     def _report(self, future: asyncio.Future[int], outcome: int | OSError) -> None:
         with suppress(RuntimeError):  # the loop is closed
             self._loop.call_soon_threadsafe(_resolve, future, outcome)
+
+
+class AdoptedProcess:
+    """The child of an earlier daemon. Raises ProcessLookupError if it has exited."""
+
+    def __init__(self, pid: int) -> None:
+        self.pid, self._pidfd = pid, os.pidfd_open(pid)
+        self.ended = asyncio.create_task(self._wait())
+        """Only its parent learns the exit status."""
+
+    def kill(self) -> None:
+        if self.pid:
+            with suppress(ProcessLookupError):
+                signal.pidfd_send_signal(self._pidfd, signal.SIGKILL)
+
+    async def _wait(self) -> None:
+        await readable(self._pidfd)
+        self.pid = 0
+        os.close(self._pidfd)
 
 
 def _resolve(future: asyncio.Future[int], outcome: int | OSError) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import os
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
@@ -48,14 +49,26 @@ class HeartbeatTimeout:
         return self._own_time.after(step_s) > self._allowed_s or time.monotonic() > self._end
 
 
-async def in_time(answer: asyncio.Future[Any], pid: int, longest_s: float = LONGEST_S) -> bool:
-    """Wait for the response of process `pid`, and return whether it has arrived."""
+async def in_time(
+    answer: asyncio.Future[Any], pid: int, longest_s: float = LONGEST_S, progress: Callable[[], int] = int
+) -> bool:
+    """Wait for the response of process `pid`, and return whether it has arrived.
+
+    `progress` returns how much of it has. Only time without progress counts towards `ANSWER_S`.
+    """
     clock = asyncio.get_running_loop().time
     end, spent_s, own_time = clock() + longest_s, 0.0, UnstarvedTime(pid)
     while not answer.done() and spent_s < ANSWER_S and clock() < end:
+        before = progress()
         await asyncio.wait([answer], timeout=_STEP_S)
+        if progress() != before:
+            own_time = UnstarvedTime(pid)
         spent_s = own_time.after(_STEP_S)
     return answer.done()
+
+
+def cpu_seconds(pid: int) -> float:
+    return _state(pid)[1]
 
 
 def _state(pid: int) -> tuple[bool, float]:

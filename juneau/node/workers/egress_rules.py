@@ -13,6 +13,8 @@ from juneau.node.linux import host_link, nftables
 from juneau.node.workers import kernel_object_names
 
 FIRST_UID: Final = 2_000_000_000
+BUILT_IN_UID: Final = FIRST_UID - 1
+"""No rule names it: upstream servers may run on the node, and the proxy has rules of its own."""
 _UIDS: Final = 1 << 20
 _INTERFACES: Final = ("lo", host_link.IFNAME, '"jv*"', '"jc*"')
 """Those of the node itself, and of VPCs' Pods."""

@@ -2,10 +2,17 @@
 
 from __future__ import annotations
 
+import socket
+
 from juneau.node.workers import cgroup, egress_rules, kernel_object_names
+from juneau.packetplane import tc_filters
 
 
 def cleanup(tap: str) -> None:
     """`tap`: of the packet plane. Blocking; raises PlaneError."""
     egress_rules.unprotect(tap)
-    cgroup.remove(kernel_object_names.prefix(tap))
+    prefix = kernel_object_names.prefix(tap)
+    for _, name in socket.if_nameindex():
+        if name.startswith(prefix):
+            tc_filters.remove_link(name)  # a process that still reads it exits
+    cgroup.remove(prefix)

@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+import socket
 from hashlib import blake2b
+from itertools import chain, count, filterfalse
 
 
 def prefix(tap: str) -> str:
     """`tap`: of the packet plane."""
-    return "jw" + _digest(tap, 4)
+    return "jw" + blake2b(tap.encode(), digest_size=4).hexdigest()
 
 
-def of(tap: str, package: str, shard: int = 0) -> str:
-    """Return the name of a worker's TAP and of its control group."""
-    return prefix(tap) + _digest(package, 2) + (f"{shard:x}" if shard else "")
+def unused(tap: str, *preferred: str) -> str:
+    """Return a name for a new process's TAP and cgroup. A draining process still has its own."""
+    return next(filterfalse(_is_interface, chain(preferred, (f"{prefix(tap)}-{n}" for n in count()))))
 
 
-def _digest(text: str, size: int) -> str:
-    return blake2b(text.encode(), digest_size=size).hexdigest()
+def _is_interface(name: str) -> bool:
+    try:
+        return socket.if_nametoindex(name) > 0
+    except OSError:
+        return False

@@ -19,6 +19,7 @@ from typing import Any, Final, NamedTuple
 
 from juneau.model.ids import Mac, Protocol, ServiceSpec, TenantId, Vip, VirtualAddr
 from juneau.node.workers.service_options import Shard
+from juneau.packetplane.bpf.abi import MapSpec
 from juneau.packetplane.types import PlaneSettings
 from juneau.services.load import ServicePackage
 
@@ -29,12 +30,7 @@ PACKET: Final = Struct("!cBIQ")
 of a drop follows, a zero byte, and the packet."""
 _PACKET_MARK: Final = b"P"
 _MOST_PACKET_BYTES: Final = 70_000
-BEAT_S: Final = 0.25
-"""The heartbeat interval: a worker's event loop writes a byte to a pipe this often."""
-BLOCKED_S: Final = 1.0
-"""Without a heartbeat for so long, it counts as blocked. After twice this time, its stack is logged."""
-BEAT, PAUSED = b"b", b"p"
-"""PAUSED: a debugger stops the event loop."""
+LONGEST_PROBLEM: Final = 1_000
 _LENGTH: Final = Struct("!I")
 
 
@@ -56,6 +52,17 @@ class Sandbox(NamedTuple):
     """Directories that look empty, also inside those that it may read: the Secrets of all packages."""
 
 
+class BuiltInConfig(NamedTuple):
+    """The file descriptors that only the process of the built-in services inherits."""
+
+    listener: int
+    """See `adoption_socket`."""
+    supervisor: int
+    """A pidfd. The process exits with that one."""
+    maps: tuple[tuple[MapSpec, int, int], ...]
+    """Each with its descriptor and its size."""
+
+
 class WorkerConfig(NamedTuple):
     """The first message to a new worker."""
 
@@ -66,10 +73,18 @@ class WorkerConfig(NamedTuple):
     """The fields of a `Link`, which cannot be pickled when the stack is compiled."""
     tap_fds: tuple[int, ...]
     reload: bool = False
-    """Exit when a source file of the services has changed."""
+    """Ask for a successor when a source file of the services has changed."""
     shard: Shard = Shard()
     link_local: tuple[tuple[str, IPv4Address], ...] = ()
     """The link-local addresses of services, with their names."""
+    built_in: BuiltInConfig | None = None
+
+    @property
+    def fds(self) -> tuple[int, ...]:
+        """The file descriptors that it names."""
+        if (given := self.built_in) is None:
+            return self.tap_fds
+        return *self.tap_fds, given.listener, given.supervisor, *(fd for _, fd, _ in given.maps)
 
     @property
     def name(self) -> str:

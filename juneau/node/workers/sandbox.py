@@ -1,4 +1,4 @@
-"""Sandboxes a worker process before it loads the code of third-party services.
+"""Sandboxes a process before it loads services. Workers and the built-in services have a profile each.
 
 Afterwards it is an ordinary user in a file system of its own. It sees no other process.
 It keeps the file descriptors that it has.
@@ -21,6 +21,7 @@ from juneau.node.base.parent_death import signal_at_end
 from juneau.node.linux import podinit
 from juneau.node.workers import seccomp
 from juneau.node.workers.messages import Sandbox
+from juneau.packetplane.bpf.maps import ELEMENT_COMMANDS
 from juneau.services import secret_files
 
 _CLONE_NEWIPC: Final = 0x0800_0000
@@ -31,6 +32,8 @@ _ETC: Final = (
     ("ssl", "ca-certificates", "pki", "alternatives", "ld.so.cache", "localtime", "timezone", "mime.types")
     + ("passwd", "group", "hosts", "nsswitch.conf", "host.conf", "gai.conf", "services", "protocols")
 )  # fmt: skip
+_MOUNTED: Final = ("/etc/juneau/tls",)
+_PATH_VARIABLES: Final = ("JUNEAU_TLS_DIR", "SSL_CERT_FILE", "SSL_CERT_DIR")
 _DEVICES: Final = ("null", "zero", "full", "random", "urandom")
 _RESOLV_CONF: Final = Path("/etc/resolv.conf")
 _REAL_RESOLV_CONF: Final = Path("/run/systemd/resolve/resolv.conf")
@@ -47,23 +50,41 @@ _NICENESS: Final = 5
 
 
 def enter(sandbox: Sandbox) -> None:
-    """Raises OSError."""
-    os.umask(0o022)
+    """For a worker. Raises OSError."""
     os.nice(_NICENESS)
     Path("/proc/self/oom_score_adj").write_text(_OOM_SCORE)
-    resolv_conf, cwd = _nameservers(), os.getcwd()
+    _isolate(sandbox, _nameservers())
+    signal_at_end(signal.SIGKILL)  # only now, as setresuid clears PR_SET_PDEATHSIG
+    _set_limits(sandbox.memory_bytes)
+    seccomp.restrict()
+
+
+def enter_as_built_in(sandbox: Sandbox) -> None:
+    """The built-in services keep the daemon's limits, nameservers and certificates. Raises OSError.
+
+    They can use the maps whose descriptors they have, but open no other.
+    """
+    resolv_conf = ""
+    with suppress(OSError):
+        resolv_conf = _RESOLV_CONF.read_text(errors="replace")
+    mounted = [*_MOUNTED, *(part for name in _PATH_VARIABLES for part in os.environ.get(name, "").split(":"))]
+    _isolate(sandbox, resolv_conf, [Path(each).absolute() for each in mounted if each])
+    seccomp.restrict(ELEMENT_COMMANDS)
+
+
+def _isolate(sandbox: Sandbox, resolv_conf: str, mounted: Iterable[Path] = ()) -> None:
+    os.umask(0o022)
+    cwd = os.getcwd()
     shown = _shown((*sandbox.sources, *sandbox.readable))
     podinit.unshare(
         podinit.CLONE_NEWNS | _CLONE_NEWIPC | (0 if sandbox.has_network else podinit.CLONE_NEWNET)
     )
     podinit.keep_mounts_here()
-    _build(sandbox, shown, resolv_conf)
+    _build(sandbox, shown, resolv_conf, mounted)
     os.chroot(sandbox.place)
     os.chdir(cwd if os.path.isdir(cwd) else "/")
     os.environ["HOME"] = "/var/tmp"
     _drop_privileges(sandbox.uid)
-    _set_limits(sandbox.memory_bytes)
-    seccomp.restrict()
 
 
 def _shown(more: Iterable[Path]) -> list[Path]:
@@ -86,7 +107,7 @@ def _nameservers() -> str:
     return ""
 
 
-def _build(sandbox: Sandbox, shown: Collection[Path], resolv_conf: str) -> None:
+def _build(sandbox: Sandbox, shown: Collection[Path], resolv_conf: str, mounted: Iterable[Path]) -> None:
     """Make a file system at `sandbox.place` in which only temporary files can be written."""
     root = sandbox.place
     podinit.mount("tmpfs", str(root), "tmpfs", 0, "mode=755,size=1m")
@@ -98,10 +119,13 @@ def _build(sandbox: Sandbox, shown: Collection[Path], resolv_conf: str) -> None:
         os.symlink(os.readlink(link), root / link[1:])
     for path in shown:
         _show(root, path)
-    (root / "etc").mkdir()
+    (root / "etc").mkdir(exist_ok=True)
     for name in _ETC:
         _show(root, Path("/etc", name))
     (root / "etc" / "resolv.conf").write_text(resolv_conf)
+    for path in sorted(mounted):
+        if not os.path.lexists(root / path.relative_to("/")):
+            _show(root, path)
     _mount_secrets(sandbox)
     writable = {f"{root}{directory}" for directory in _WRITABLE if directory not in shown}
     for target in podinit.mount_points():
@@ -148,7 +172,6 @@ def _drop_privileges(uid: int) -> None:
     _keep_only(_CAP_DAC_READ_SEARCH)
     libc.prctl(_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
     libc.prctl(_PR_SET_DUMPABLE, 1, 0, 0, 0)  # otherwise /proc/self would belong to root
-    signal_at_end(signal.SIGKILL)  # as setresuid clears PR_SET_PDEATHSIG
 
 
 def _keep_only(capability: int) -> None:

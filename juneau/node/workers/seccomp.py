@@ -7,6 +7,7 @@ import errno
 import logging
 import platform
 import socket
+from collections.abc import Sequence
 from struct import Struct
 from typing import Final, NamedTuple
 
@@ -40,7 +41,7 @@ class _Machine(NamedTuple):
     audit: int
     """AUDIT_ARCH of linux/audit.h."""
     refused: tuple[int, ...]
-    """unshare, ptrace, process_vm_readv, process_vm_writev, bpf, perf_event_open, userfaultfd, add_key,
+    """unshare, ptrace, process_vm_readv, process_vm_writev, perf_event_open, userfaultfd, add_key,
     request_key, keyctl, listen, open_by_handle_at"""
     missing: tuple[int, ...]
     """clone3, whose flags no filter can read, and io_uring_setup. Libraries do without them."""
@@ -49,42 +50,45 @@ class _Machine(NamedTuple):
     socket: int
     prctl: int
     socketpair: int
+    bpf: int
 
 
 _MACHINES: Final = {
     "x86_64": _Machine(
         0xC000_003E,
-        refused=(272, 101, 310, 311, 321, 298, 323, 248, 249, 250, 50, 304),
+        refused=(272, 101, 310, 311, 298, 323, 248, 249, 250, 50, 304),
         missing=(435, 425),
         clone=56,
         ioctl=16,
         socket=41,
         prctl=157,
         socketpair=53,
+        bpf=321,
     ),
     "aarch64": _Machine(
         0xC000_00B7,
-        refused=(97, 117, 270, 271, 280, 241, 282, 217, 218, 219, 201, 265),
+        refused=(97, 117, 270, 271, 241, 282, 217, 218, 219, 201, 265),
         missing=(435, 425),
         clone=220,
         ioctl=29,
         socket=198,
         prctl=167,
         socketpair=199,
+        bpf=280,
     ),
 }
 
 
-def restrict() -> None:
+def restrict(bpf_commands: Sequence[int] = ()) -> None:
     """Refuse what a service does not need, and what only the node daemon may do. Raises OSError.
 
-    The process must have set PR_SET_NO_NEW_PRIVS.
+    The process must have set PR_SET_NO_NEW_PRIVS. `bpf_commands`: those of bpf(2) that it may use.
     """
     machine = _MACHINES.get(platform.machine())
     if machine is None:
         log.warning("system calls are not restricted on %s", platform.machine())
         return
-    program = b"".join(_INSTRUCTION.pack(*each) for each in _program(machine))
+    program = b"".join(_INSTRUCTION.pack(*each) for each in _program(machine, bpf_commands))
     code = ctypes.create_string_buffer(program, len(program))
     described = Struct("=H6xQ").pack(len(program) // _INSTRUCTION.size, ctypes.addressof(code))
     checked(
@@ -92,7 +96,7 @@ def restrict() -> None:
     )
 
 
-def _program(machine: _Machine) -> list[tuple[int, int, int, int]]:
+def _program(machine: _Machine, bpf_commands: Sequence[int] = ()) -> list[tuple[int, int, int, int]]:
     """Each instruction is: operation, instructions to skip if true and if false, operand."""
     refuse = (_RETURN, 0, 0, _REFUSE | errno.EPERM)
     missing = (_RETURN, 0, 0, _REFUSE | errno.ENOSYS)
@@ -111,6 +115,7 @@ def _program(machine: _Machine) -> list[tuple[int, int, int, int]]:
     found += [(_IS, 0, 6 + len(terminal), machine.ioctl)]
     found += [(_LOAD, 0, 0, _ARGUMENTS + 8), (_AND, 0, 0, 0xFFFF), *terminal]
     found += [(_IS_AT_LEAST, 0, 2, _TUN_IOCTLS.start), (_IS_AT_LEAST, 1, 0, _TUN_IOCTLS.stop), refuse, number]
-    families = [(_IS, len(_FAMILIES) - place, 0, family) for place, family in enumerate(_FAMILIES)]
-    found += [(_IS, 0, len(_FAMILIES) + 2, machine.socket), argument, *families, refuse]
+    for call, allowed in ((machine.bpf, bpf_commands), (machine.socket, _FAMILIES)):
+        values = [(_IS, len(allowed) - place, 0, value) for place, value in enumerate(allowed)]
+        found += [(_IS, 0, len(allowed) + 2, call), argument, *values, refuse, number]
     return [*found, (_RETURN, 0, 0, _ALLOW)]

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from juneau.services.load import ServicePackage
 
 MOST_WORKERS: Final = 16
-"""Of one package. The name of a TAP has room for one more hexadecimal digit."""
+"""Of one package."""
 
 
 class Shard(NamedTuple):

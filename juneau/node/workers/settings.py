@@ -4,8 +4,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from juneau.node.workers.service_options import ServiceOptions
+
+if TYPE_CHECKING:
+    from juneau.services.load import ServicePackage
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,6 +25,10 @@ class WorkerSettings:
     reload: bool = False
     """Start a worker again when its source files have changed."""
     options: ServiceOptions = field(default_factory=ServiceOptions)
+    built_in: ServicePackage | None = None
+    """From `load.built_in`: run the built-in services in a process of their own."""
+    supervisor: int = 0
+    """The pid of what restarts this daemon. The built-in services exit with it; 0: with the daemon."""
 
     def arguments(self) -> list[str]:
         """Return the options of `juneau` that users of a lab can choose."""

@@ -1,34 +1,43 @@
-"""All workers of a node."""
+"""All processes of a node that run services: the workers, and that of the built-in services."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import asdict
-from functools import partial
+from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from juneau.model.cluster import ClusterView, Item, Subnet
 from juneau.model.pod_identity import PodIdentity
 from juneau.model.tenant_trust import Tenancy
 from juneau.node.base.step_failure_handling import attempt, in_thread
 from juneau.node.linux.nftables import Rules
-from juneau.node.workers import egress_rules, kernel_object_names, messages
-from juneau.node.workers.address_assignments import AddressAssignments
+from juneau.node.workers import egress_rules, messages
+from juneau.node.workers.built_in_lifecycle import BuiltInWorker
 from juneau.node.workers.channel_to_worker import CaptureSink, NoAnswer
 from juneau.node.workers.messages import Sandbox, WorkerConfig
 from juneau.node.workers.pod_identities import PodIdentities
 from juneau.node.workers.service_options import Shard
 from juneau.node.workers.settings import WorkerSettings
-from juneau.node.workers.worker_lifecycle import Counters, Worker, sum_of
+from juneau.node.workers.worker_lifecycle import Worker, WorkerContext
+from juneau.node.workers.worker_metrics import Counters, sum_of
 from juneau.packetplane import PlaneError
 from juneau.packetplane.plane import PacketPlane
-from juneau.services.load import ServicePackage
+from juneau.services.load import BUILT_IN, ServicePackage
 from juneau.services.runtime.registry import Registry
 
 log = logging.getLogger(__name__)
+
+_VERIFY_S: Final = 300.0
+_FIRST_START_S: Final = 30.0
+"""How long a new Pod waits for the built-in services of a daemon that has just started."""
+
+
+class TakeoverError(PlaneError):
+    """The services of this daemon must not replace those of the running one."""
 
 
 class Workers:
@@ -43,70 +52,117 @@ class Workers:
         identities: PodIdentities,
     ) -> None:
         """`own`: the names of the services that run in this process."""
-        self._plane, self._registry, self._view = plane, registry, view
-        self._identities = identities.by_ifindex
+        self._plane = plane
+        self._context = WorkerContext(
+            plane, registry, view, self._claim, identities.by_ifindex, [], asyncio.Lock()
+        )
         identities.on_change = self._identify
         self._workers: list[Worker] = []
-        self._assignments: list[AddressAssignments] = []
+        self.built_in: BuiltInWorker | None = None
+        """None: the built-in services run in this process."""
+        self._synced = asyncio.Event()
+        self._activation: asyncio.Task[None] | None = None
         self._owners = dict.fromkeys(own, "")
         """The package of each service, by name."""
         self.rules: Rules | None = None
         """The nftables rules that block workers' access to the node, if they were written."""
 
-    async def start(self, packages: Sequence[ServicePackage], settings: WorkerSettings) -> None:
-        """Start the workers of each package. What fails is logged: the other services matter more."""
+    async def start(
+        self,
+        packages: Sequence[ServicePackage],
+        settings: WorkerSettings,
+        *,
+        earlier: Workers | None = None,
+        is_takeover: bool = False,
+    ) -> None:
+        """Start the processes. They serve after the first `sync`. What fails is logged, and retried.
+
+        `earlier`: after its `release`; its processes go on. `is_takeover`: another daemon serves, and keeps
+        doing so unless all services of this one start.
+        """
         for problem in settings.options.problems(packages):
             log.error("%s", problem)
-        if not packages:
-            return
-        name = self._plane.settings.tap_name
-        rules = egress_rules.rules(name, self._plane.settings.tunnel_port)
+        if (package := settings.built_in) is not None:
+            self._owners |= dict.fromkeys(package.names, package.name)
+            config = self._config(package, Shard(), None, settings)
+            sandbox = config.sandbox._replace(uid=egress_rules.BUILT_IN_UID, has_network=True)
+            config = config._replace(sandbox=sandbox, reload=False, link_local=())
+            self.built_in = BuiltInWorker(config, self._context, settings)
+            self._add(self.built_in, earlier)
+        if packages:
+            await self._write_rules()
+        for package in packages:
+            secret = settings.options.secret_of(package, packages)
+            for shard in settings.options.shards_of(package):
+                config = self._config(package, shard, secret, settings)
+                self._add(Worker(config, self._context, settings.kill_after_s), earlier)
+        if self._workers:
+            self._plane.handover.on_drained = self._wake_clients
+            self._activation = asyncio.create_task(self._activate(is_takeover), name="activate the services")
+
+    def _add(self, worker: Worker, earlier: Workers | None) -> None:
+        same = (each for each in (earlier._workers if earlier else ()) if each.name == worker.name)
+        worker.start(next((each.pass_on() for each in same), None))
+        self._workers.append(worker)
+
+    async def _write_rules(self) -> None:
+        rules = egress_rules.rules(self._plane.settings.tap_name, self._plane.settings.tunnel_port)
         try:
             await in_thread(rules.write)
             self.rules = rules
         except PlaneError as error:
             log.error("%s: third-party services have no egress", error)
-        for package in packages:
-            secret = settings.options.secret_of(package, packages)
-            for shard in settings.options.shards_of(package):
-                try:
-                    await self._start_worker(package, shard, secret, settings)
-                except PlaneError as error:
-                    log.error("start worker %s: %s", shard.worker_name(package.name), error)
 
-    async def _start_worker(
+    def _config(
         self, package: ServicePackage, shard: Shard, secret: Path | None, settings: WorkerSettings
-    ) -> None:
-        plane, options = self._plane, settings.options
-        tap_name = kernel_object_names.of(plane.settings.tap_name, package.name, shard.number)
-        tap = await in_thread(partial(plane.open_worker_tap, tap_name))
+    ) -> WorkerConfig:
         directories = {source.parent for each in package.references if (source := each.source)}
         sandbox = Sandbox(
-            egress_rules.uid_of(tap.ifindex),
+            egress_rules.FIRST_UID,
             settings.place,
             tuple(directories),
             settings.readable,
             settings.memory_bytes,
             has_network=self.rules is not None,
             secret=secret,
-            hidden=tuple(options.secrets.values()),
+            hidden=tuple(settings.options.secrets.values()),
         )
-        link, fds, link_local = asdict(plane.link), tuple(tap.fds), tuple(options.addresses.items())
-        config = WorkerConfig(package, sandbox, plane.settings, link, fds, settings.reload, shard, link_local)
-        worker = Worker(
-            *(config, tap, plane, self._registry, self._view, self._claim),
-            kill_after_s=settings.kill_after_s,
-            identities=self._identities,
-            all_assignments=self._assignments,
+        link_local = tuple(settings.options.addresses.items())
+        return WorkerConfig(
+            package, sandbox, self._plane.settings, {}, (), settings.reload, shard, link_local
         )
-        self._workers.append(worker)
+
+    async def _activate(self, is_takeover: bool) -> None:
+        if is_takeover:
+            try:
+                async with asyncio.timeout(_VERIFY_S):
+                    await self._synced.wait()
+                    problems = await asyncio.gather(*(each.verify() for each in self._workers))
+            except TimeoutError:
+                problems = [f"the services have not started within {_VERIFY_S:g} s"]
+            if text := "; ".join(filter(None, problems)):
+                raise TakeoverError(f"take over the node: {text} (the running daemon goes on)")
+        await self._synced.wait()
+        await asyncio.gather(*(each.serve() for each in self._workers))
+        self._plane.handover.drop_inherited()
+
+    async def wait_serving(self) -> None:
+        """Wait until each process has its addresses, or has failed once. Raises TakeoverError."""
+        if self._activation is not None:
+            await asyncio.shield(self._activation)
+
+    def _wake_clients(self) -> None:
+        for worker in self._workers:
+            worker.wake_clients()
 
     def _claim(self, package: ServicePackage, names: Iterable[str]) -> frozenset[str]:
         """Return those `names` of services that the package may have."""
         for name in [name for name, owner in self._owners.items() if owner == package.name]:
             del self._owners[name]
         wanted = frozenset(names)
-        granted = {name for name in wanted if not package.names or name in package.names}
+        granted = {
+            name for name in wanted if package.name == BUILT_IN or not package.names or name in package.names
+        }
         granted -= self._owners.keys()
         if wanted - granted:
             refused = ", ".join(sorted(wanted - granted))
@@ -114,12 +170,21 @@ class Workers:
         self._owners |= dict.fromkeys(granted, package.name)
         return frozenset(granted)
 
-    async def close(self) -> None:
-        if self._workers:
-            await asyncio.gather(*(attempt("stop a worker", worker.stop()) for worker in self._workers))
-            name, self.rules = self._plane.settings.tap_name, None
+    async def release(self) -> None:
+        """Leave the maps to another daemon. The processes serve until that moves their addresses."""
+        if self._activation is not None:
+            self._activation.cancel()
+        await asyncio.gather(*(worker.release() for worker in self._workers))
+
+    async def close(self, *, keep_rules: bool = False) -> None:
+        """`keep_rules`: the workers of another daemon may need them."""
+        if self._activation is not None:
+            self._activation.cancel()
+        await asyncio.gather(*(attempt("stop a worker", worker.stop()) for worker in self._workers))
+        rules, self.rules, self._workers = self.rules, None, []
+        if rules is not None and not keep_rules:
+            name = self._plane.settings.tap_name
             await attempt("remove the rules for workers", in_thread(lambda: egress_rules.unprotect(name)))
-            self._workers = []
 
     @property
     def is_idle(self) -> bool:
@@ -130,7 +195,8 @@ class Workers:
 
     async def sync(self) -> None:
         """The node has a new view."""
-        await asyncio.gather(*(worker.send_view() for worker in self._workers))
+        await asyncio.gather(*(worker.sync() for worker in self._workers))
+        self._synced.set()
 
     def put(self, item: Item, before: Item | None) -> None:
         """`before`: the object that `item` replaced."""
@@ -158,6 +224,9 @@ class Workers:
 
     async def wait_applied(self, vpc_id: int) -> None:
         """Let the workers catch up before a Pod starts: they bind in a VPC only once the node uses it."""
+        if self.built_in is not None:  # the process of an earlier daemon has no socket for the Pod
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self.built_in.wait_started(), _FIRST_START_S)
         await asyncio.gather(*(each.wait_applied() for each in self._workers if each.shard.has(vpc_id)))
 
     def path_removed(self, ifindex: int) -> None:
@@ -212,7 +281,14 @@ class Workers:
         """Return how many packets were lost because workers did not read them in time."""
         return sum(worker.overflows() for worker in self._workers)
 
+    def events(self) -> dict[str, Counter[str]]:
+        """Return what has happened to the processes, by worker."""
+        return {
+            each.name: each.counters for each in self._workers if each is not self.built_in or each.counters
+        }
+
     def rows(self) -> list[dict[str, Any]]:
+        """One for each worker of third-party services."""
         return [
             {
                 "name": worker.name,
@@ -221,4 +297,5 @@ class Workers:
                 "events": worker.counters,
             }
             for worker in self._workers
+            if worker is not self.built_in
         ]

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any
 
 from juneau.model.cluster import ClusterView, Item, Vpc
+from juneau.model.time_slices import checkpoint
 from juneau.node import change_impact
+from juneau.node.change_impact import SUBNETS_AT_ONCE
 from juneau.node.stacks import Stacks
 from juneau.services.runtime.service_host import ServiceHost
 
@@ -21,18 +23,36 @@ class ViewReplica:
         self._uses = change_impact.UsedVpcs(self.view)
         self._new: ClusterView | None = None
         """A view that is not complete yet."""
+        self._count = 0
+        self._backlog: dict[frozenset[str], list[str]] = {}
+        """The Subnets of large changes whose services are not updated yet, by the VPCs of the change."""
+        self.on_subnets: Callable[[Collection[str] | None], None] = lambda subnets: None
+        """Called before the services of these Subnets are updated; None: of all."""
 
     def add(self, kind: str, change: Any) -> None:
         self._changes.put_nowait((kind, change))
 
+    def restart_count(self) -> None:
+        """A new daemon begins with its whole view."""
+        self._count = 0
+        while not self._changes.empty():
+            self._changes.get_nowait()
+
     async def run(self) -> None:
-        count = 0
+        """Small changes alternate with the steps of large ones, so no tenant waits for another's."""
         while True:
-            kind, change = await self._changes.get()
-            await self._apply(kind, change)
-            count += 1
-            if self._changes.empty():
-                self._followed(count)
+            if not self._backlog or not self._changes.empty():
+                kind, change = await self._changes.get()
+                self._count += 1
+                await self._apply(kind, change)
+            if self._backlog:
+                subnets = self._backlog.pop(vpcs := next(iter(self._backlog)))
+                if rest := subnets[SUBNETS_AT_ONCE:]:
+                    self._backlog[vpcs] = rest
+                await self._update_services(subnets[:SUBNETS_AT_ONCE])
+            if self._changes.empty() and not self._backlog:
+                self._followed(self._count)
+            await checkpoint()
 
     async def _apply(self, kind: str, change: Any) -> None:
         match kind:
@@ -47,7 +67,7 @@ class ViewReplica:
                 self._new.synced = True
                 self.view, self._new = self._new, None
                 self._uses = change_impact.UsedVpcs(self.view)
-                await self._host.update(self.view)
+                await self._update_services(None)
                 self._stacks.keep(self.view.vpc_by_id.keys())
             case "put":
                 old = self.view.put(change)
@@ -61,12 +81,20 @@ class ViewReplica:
             case "tenancy":
                 self.view.tenancy = change
                 self._host.view_changed(set(self.view.vpcs.values()))
-                await self._host.update(self.view)
+                self._backlog[frozenset()] = sorted(self._host.subnets)
 
     async def _update(self, versions: list[Item]) -> None:
         if vpcs := change_impact.vpcs(self.view, versions):
             self._host.view_changed(vpcs)
-        if subnets := change_impact.subnets(self.view, versions, self._uses.update(versions)):
-            await self._host.update(self.view, subnets)
+        subnets = change_impact.subnets(self.view, versions, self._uses.update(versions))
+        vpcs_now = frozenset(each.vpc for name in subnets if (each := self.view.subnets.get(name)))
+        if len(subnets) > SUBNETS_AT_ONCE and vpcs_now <= self.view.vpcs.keys():
+            self._backlog[vpcs_now] = list(dict.fromkeys((*self._backlog.get(vpcs_now, ()), *subnets)))
+        elif subnets:
+            await self._update_services(subnets)
         if any(isinstance(item, Vpc) for item in versions):
             self._stacks.keep(self.view.vpc_by_id.keys())
+
+    async def _update_services(self, subnets: Collection[str] | None) -> None:
+        self.on_subnets(subnets)
+        await self._host.update(self.view, subnets)

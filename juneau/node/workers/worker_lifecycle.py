@@ -1,352 +1,428 @@
-"""Starts, watches and replaces the process of one worker."""
+"""Starts and replaces the processes of one worker, and moves its addresses from each to the next.
+
+A new process gets no packet until its services have applied the whole view. The one that it replaces, of this
+daemon or of another, then keeps only its open connections.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import os
-import socket
 import sys
 import time
-from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
-from typing import Any, Final, TypeAlias
+from collections import Counter
+from collections.abc import Callable, Coroutine, Iterable, Mapping
+from contextlib import ExitStack, suppress
+from dataclasses import asdict
+from typing import Any, Final, NamedTuple
 
 from juneau.model.backoff import HEALTHY_S, RESTARTS
 from juneau.model.cluster import ClusterView, Subnet
-from juneau.model.ids import Protocol, ServiceSpec, Vip
+from juneau.model.ids import Protocol
 from juneau.model.pod_identity import PodIdentity
-from juneau.node.workers import messages
-from juneau.node.workers.address_assignments import AddressAssignments
+from juneau.node.base.step_failure_handling import in_thread
+from juneau.node.workers import egress_rules, kernel_object_names
 from juneau.node.workers.cgroup import ControlGroup
-from juneau.node.workers.channel_to_worker import CaptureSink, NoAnswer, Session
+from juneau.node.workers.channel_to_worker import CaptureSink, NoAnswer
 from juneau.node.workers.child_process import ChildProcess
-from juneau.node.workers.cpu_aware_timeouts import HeartbeatTimeout
-from juneau.node.workers.messages import BEAT_S, BLOCKED_S, PAUSED, WorkerConfig
-from juneau.packetplane.io.tap import Tap
+from juneau.node.workers.messages import WorkerConfig
+from juneau.node.workers.process_handle import Connection, ProcessHandle, Request
+from juneau.node.workers.service_vip_ownership import AddressAssignments
+from juneau.node.workers.worker_metrics import MALFORMED, Counters, counters_of, sum_of
+from juneau.packetplane import ReturnPath
+from juneau.packetplane.interfaces import name_of
+from juneau.packetplane.io.tap import Tap, kernel_drops
 from juneau.packetplane.plane import PacketPlane
 from juneau.services.load import ServicePackage
-from juneau.services.runtime.registry import BindError, Registry
+from juneau.services.runtime.registry import AlreadyBound, BindError, Registry
 
 log = logging.getLogger(__name__)
 
-START_S: Final = 60.0
-"""Time to load the code of the services."""
-_STOP_S: Final = 7.0
-_EXIT_S: Final = 0.3
+IN_FLIGHT_S: Final = 5.0
+"""A replaced process stays at least so long, to answer the datagrams that it has got."""
+_RELOAD_DRAIN_S: Final = 20.0
+_POLL_S: Final = 0.25
 _OUTAGE_S: Final = 1.0
-"""After this time without its services, the node daemon refuses connections to them."""
+"""After this time without its services, connections to them are refused."""
 _NEW_POD_S: Final = 2.0
 """How long a new Pod waits for the worker to bind its services."""
 _MOST_LOGGED: Final = 10
-_LONGEST_PROBLEM: Final = 1_000
-_MOST_NAMES: Final = 256
-_MOST_COUNTERS: Final = 100_000
 
-Source: TypeAlias = tuple[str, int, int, str]
-"""The origin of counters: `plane`, `stack` or `service`; VPC id, Subnet id, and name of the service."""
-Counters: TypeAlias = Mapping[Source, Counter[str]]
+
+class WorkerContext(NamedTuple):
+    """What all workers of a node share."""
+
+    plane: PacketPlane
+    registry: Registry
+    view: Callable[[], ClusterView]
+    claim: Callable[[ServicePackage, Iterable[str]], frozenset[str]]
+    """Returns the service names that a package may use."""
+    identities: Mapping[int, PodIdentity]
+    assignments: list[AddressAssignments]
+    tap_names: asyncio.Lock
 
 
 class Worker:
-    def __init__(
-        self,
-        config: WorkerConfig,
-        tap: Tap,
-        plane: PacketPlane,
-        registry: Registry,
-        view: Callable[[], ClusterView],
-        claim: Callable[[ServicePackage, Iterable[str]], frozenset[str]],
-        *,
-        kill_after_s: float,
-        identities: Mapping[int, PodIdentity],
-        all_assignments: list[AddressAssignments] | None = None,
-    ) -> None:
-        """`claim` returns the service names that a package may use. All workers share `all_assignments`."""
-        self.name, self.shard = config.name, config.shard
+    """Call `start` once, and `stop` in any case."""
+
+    _PROGRAM = "juneau.node.workers.process"
+
+    def __init__(self, config: WorkerConfig, context: WorkerContext, kill_after_s: float) -> None:
+        """`config` lacks what depends on a process's TAP."""
+        self.name, self.shard, self.kill_after_s = config.name, config.shard, kill_after_s
         self.counters: Counter[str] = Counter()
         """How often the process was started again, was blocked or killed, and requested a foreign address."""
         self.problem = ""
-        """Why the services do not run; "": they do."""
-        self._config, self._tap, self._plane = config, tap, plane
-        self._view, self._claim, self._kill_after_s = view, claim, kill_after_s
-        self._identities = identities
+        """Why the latest process does not serve; "": it does, or is still starting."""
+        self.serving: ProcessHandle | None = None
+        """The process that has the addresses."""
+        self._config, self._context, self._plane = config, context, context.plane
+        self._latest: ProcessHandle | None = None
+        self._processes: list[ProcessHandle] = []
+        """Also those that drain."""
+        self._spare_tap: Tap | None = None
+        """That of a process that has exited. It queues packets for the next one."""
+        self._is_supervising = True
+        self._may_serve = self._is_late = False
+        """`_is_late`: a new Pod has waited in vain, and the worker has applied no change since."""
         self._progress = asyncio.Event()
-        self._is_late = False
-        """A new Pod has waited in vain, and the worker has applied no change since."""
-        self._group = ControlGroup(tap.name, config.sandbox.memory_bytes)
-        all_assignments = [] if all_assignments is None else all_assignments
-        self._assignments = AddressAssignments(registry, view, self.name, tap.ifindex, all_assignments)
+        peers = context.assignments
+        self._assignments = AddressAssignments(context.registry, context.view, self.name, 0, peers)
         self._assignments.link_local = dict(config.link_local)
-        all_assignments.append(self._assignments)
-        self._session: Session | None = None
-        self._child: ChildProcess | None = None
+        self._assignments.before_move = self._plane.handover.prepare_move
+        peers.append(self._assignments)
         self._watcher: CaptureSink | None = None
-        self._was_ready = self._has_claimed = False
-        self._outage_timer: asyncio.TimerHandle | None = None
-        """Set from the exit of a process until the services of the next one run."""
-        self._waking: asyncio.Task[None] | None = None
         self._past: Counters = {}
-        """The counters of processes that have exited, as they were read the last time."""
-        self._current: Counters = {}
-        self._stopping = asyncio.Event()
-        self._task = asyncio.create_task(self._run(), name=f"worker {self.name}")
+        """The counters of processes that have exited."""
+        self._tasks: set[asyncio.Task[None]] = set()
 
     @property
     def pid(self) -> int:
         """0: there is no process."""
-        return self._child.pid if self._child is not None else 0
+        return process.child.pid if (process := self.serving or self._latest) else 0
+
+    @property
+    def tap_name(self) -> str:
+        """Empty if there is no process."""
+        return name_of(process.tap_ifindex) if (process := self.serving or self._latest) else ""
 
     @property
     def is_idle(self) -> bool:
         """The services have applied all changes, or cannot start."""
-        return bool(self.problem) or (self._session is not None and self._session.is_idle)
+        return bool(self.problem) or (self.serving is not None and self.serving.session.is_idle)
 
     # The cluster
 
-    async def send_view(self) -> None:
-        if self._session is not None:
-            await self._session.send_view(self._view)
+    async def sync(self) -> None:
+        """The node has resynced, perhaps with a new view."""
+        for process in list(self._processes):
+            await process.session.send_view(self._context.view)
 
     def send_change(self, packed: bytes) -> None:
-        if self._session is not None:
-            self._session.send_change(packed)
+        for process in self._processes:
+            process.session.send_change(packed)
 
     def subnet_changed(self, before: Subnet) -> None:
         self._assignments.subnet_changed(before)
 
     def identify(self, ifindex: int, pod: PodIdentity | None) -> None:
-        if self._session is not None:
-            self._session.write(("pod", ifindex, pod))
+        for process in self._processes:
+            process.identify(ifindex, pod)
+
+    def path_removed(self, ifindex: int) -> None:
+        for process in self._processes:
+            process.session.write(("gone", ifindex))
 
     async def wait_applied(self) -> None:
         """Wait until the services have applied the changes so far, unless they are failing or blocked."""
-        first = self._session
-        changes = first.sent if first else 0
+        sent = {each: each.session.sent for each in self._processes}
+
+        def is_done() -> bool:
+            if self.serving is None:
+                return bool(self.problem)
+            return self.serving.session.has_applied(sent.get(self.serving, 0))
+
         try:
             async with asyncio.timeout(_NEW_POD_S):
-                while not self.problem and not self._is_late:
-                    if self._session and self._session.has_applied(changes if self._session is first else 0):
-                        return
-                    self._progress.clear()
-                    await self._progress.wait()
+                await self._until(lambda: self._is_late or is_done())
         except TimeoutError:
             self._is_late = True
 
-    def path_removed(self, ifindex: int) -> None:
-        if self._session is not None:
-            self._session.write(("gone", ifindex))
+    async def _until(self, condition: Callable[[], object]) -> None:
+        while not condition():
+            self._progress.clear()
+            await self._progress.wait()
 
     # Diagnostics
 
-    async def ask(self, what: str) -> list[Any]:
+    async def ask(self, what: str, *arguments: object) -> list[Any]:
         """Return the rows of a response. Raises NoAnswer."""
-        if self._session is None or not self._was_ready:
+        if self.serving is None:
             raise NoAnswer(self.problem or f"worker {self.name}: its services are being loaded")
-        rows = await self._session.ask(what)
-        # the worker assumes that they are bound
-        if what == "status" and (refused := self._assignments.refused):
+        rows = await self.serving.session.ask(what, *arguments)
+        if what == "status" and (refused := self._refusals()):  # the worker assumes that they are bound
             for row in (row for row in rows if isinstance(row, dict)):
                 place = str(row.get("subnet")), str(row.get("address")).partition(":")[0]
                 row["error"] = refused.get(place, row.get("error"))
         return rows
 
+    def _refusals(self) -> dict[tuple[str, str], str]:
+        return self._assignments.refused
+
     async def read_counters(self) -> Counters:
-        """Return the counters of all processes so far. If the last one does not respond, they are older."""
-        with suppress(NoAnswer, ValueError, TypeError, AttributeError, OverflowError):
-            self._current = _counters_of(await self.ask("counters"))
-        return sum_of(self._past, self._current)
+        """Return the counters of all processes so far. If one does not respond, they are older."""
+        for process in [each for each in self._processes if each.has_served]:
+            with suppress(NoAnswer, *MALFORMED):
+                process.counters = counters_of(await process.session.ask("counters"))
+        return sum_of(self._past, *(each.counters for each in self._processes))
 
     def overflows(self) -> int:
         """Return how many packets were lost because the worker did not read its TAP in time."""
-        return self._tap.kernel_drops()
+        return kernel_drops(self.tap_name)
 
     def observe(self, watcher: CaptureSink | None) -> None:
         """Pass each packet of the worker's stacks to `watcher`."""
         self._watcher = watcher
-        if self._session is not None:
-            self._session.observe(watcher)
+        for process in self._processes:
+            process.session.observe(watcher)
 
-    # The process
+    # Handover
+
+    async def verify(self) -> str:
+        """Wait until a process could serve. Return why it must not replace another daemon's, or ""."""
+        await self._until(lambda: self.problem or (self._latest and self._latest.session.is_ready))
+        failed = self._latest.failed if self._latest else {}
+        regressed = failed.keys() & self._plane.handover.inherited_services
+        return self.problem or "; ".join(failed[each] for each in sorted(regressed))
+
+    async def serve(self) -> None:
+        """Give the addresses to each process that gets ready. Returns when the first has them, or fails."""
+        self._may_serve = True
+        if self._latest is not None:
+            self.on_progress(self._latest)
+        await self.wait_started()
+
+    async def wait_started(self) -> None:
+        await self._until(lambda: self.problem or self.serving)
+
+    async def release(self) -> None:
+        """Write no map and start no process from now on. A process that has served goes on."""
+        await self._stop_supervising()
+        if self.serving is None and self._latest is not None and self._latest.has_served:
+            self.serving = self._latest
+        await asyncio.gather(*(each.stop() for each in self._processes if each is not self.serving))
+
+    async def _stop_supervising(self) -> None:
+        self._may_serve = self._is_supervising = False
+        self.observe(None)
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        if self._spare_tap is not None:
+            await in_thread(self._spare_tap.close)
+
+    def pass_on(self) -> ProcessHandle | None:
+        """After `release`: return the serving process, for `start` of another Worker."""
+        process, self.serving, self._latest, self._processes = self.serving, None, None, []
+        return process
 
     async def stop(self) -> None:
-        self._stopping.set()
-        if self._session is not None:
-            self._session.write(("stop",))
-            await asyncio.wait([self._task], timeout=_STOP_S)
-        self._kill()
-        self._task.cancel()
-        await asyncio.wait([self._task])
-        for step in (self._outage_timer, self._waking):
-            if step is not None:
-                step.cancel()
+        await self._stop_supervising()
+        await asyncio.gather(*(each.stop() for each in self._processes))
         self._assignments.clear()
-        self._tap.close()
-        self._group.close()
 
-    def _kill(self) -> None:
-        if self._child is not None:
-            self._child.kill()
+    def _promote(self, process: ProcessHandle) -> None:
+        earlier, self.serving, self.problem, process.has_served = self.serving, process, "", True
+        for ifindex in process.identified - self._context.identities.keys():  # from its last owner
+            process.session.write(("gone", ifindex))
+            process.identify(ifindex, None)
+        self._assignments.services = self._context.claim(self._config.package, process.services or ())
+        self._move_addresses(process)
+        if earlier is not None:
+            self._in_background(_drain(earlier))
+            return
+        if self.counters["worker.restarts"]:
+            log.info("worker %s: its services run again", self.name)
+        self.wake_clients()
 
-    async def _run(self) -> None:
-        delay = 0.0
-        while not self._stopping.is_set():
+    def _move_addresses(self, process: ProcessHandle) -> None:
+        self._assignments.move_to(process.tap_ifindex)
+        process.session.write(("serve",))
+        self._assign_all(process)
+
+    def _assign_all(self, process: ProcessHandle) -> None:
+        self._assignments.begin()
+        for request in list(process.requests):
+            self.on_request(process, request)
+        self._assignments.finish()
+
+    def wake_clients(self) -> None:
+        """Reset the TCP connections that clients still have with a process that has exited."""
+        specs = [s for s in self._assignments.specs if s.addr.proto == Protocol.TCP]
+        self._in_background(self._plane.wake_clients(specs))
+
+    # ProcessOwner
+
+    def path_of(self, ifindex: int) -> ReturnPath | None:
+        return self._plane.path_of(ifindex)
+
+    def on_request(self, process: ProcessHandle, request: Request) -> None:
+        if process is not self.serving or not self._may_serve:
+            return
+        if request not in process.requests:
+            self._assignments.unassign(request)
+            return
+        try:
+            self._assignments.assign(request)
+        except BindError as error:
+            self._on_refused(process, request, error)
+            self.counters["worker.refused_addresses"] += 1
+            if self.counters["worker.refused_addresses"] <= _MOST_LOGGED:
+                log.error("worker %s: %s", self.name, error)
+
+    def _on_refused(self, process: ProcessHandle, request: Request, error: BindError) -> None:
+        if not isinstance(error, AlreadyBound):
+            del process.requests[request]
+
+    def on_progress(self, process: ProcessHandle) -> None:
+        if process is self._latest and process is not self.serving:
+            if process.problem:
+                self.problem = f"worker {self.name}: {process.problem}"
+            elif self._may_serve and process.session.is_ready:
+                self._promote(process)
+        self._is_late = False
+        self._progress.set()
+
+    def on_exit(self, process: ProcessHandle) -> None:
+        self._processes.remove(process)
+        self._past = sum_of(self._past, process.counters)
+        if process is self._latest and self._is_supervising:
+            self._spare_tap = process.tap
+        elif process.tap is not None:
+            process.tap.close()
+        if process is self._latest:
+            self._latest = None
+        if process is self.serving:
+            self.serving = None
+            if self._may_serve:
+                self._in_background(self._refuse_during_outage())
+        self._progress.set()
+
+    async def _refuse_during_outage(self) -> None:
+        try:
+            await asyncio.wait_for(self._until(lambda: self.serving), _OUTAGE_S)
+        except TimeoutError:
+            self._assignments.pause()
+            self.wake_clients()
+
+    # Starting processes
+
+    def start(self, running: ProcessHandle | None = None) -> None:
+        """`running`: from `pass_on`."""
+        if running is not None:
+            running.session.forget_view()
+            self._own(running)
+        self._in_background(self._keep_running())
+
+    def _in_background(self, work: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.create_task(work, name=f"worker {self.name}")
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    def _own(self, process: ProcessHandle) -> ProcessHandle:
+        process.owner, self._latest = self, process
+        self._processes.append(process)
+        process.session.observe(self._watcher)
+        for ifindex, pod in self._context.identities.items():
+            process.identify(ifindex, pod)
+        self._in_background(process.session.send_view(self._context.view))
+        return process
+
+    async def _keep_running(self) -> None:
+        delay, process = 0.0, self._latest
+        while True:
             began = time.monotonic()
-            self._was_ready = self._has_claimed = False
-            if self._outage_timer is None:
-                self._outage_timer = asyncio.get_running_loop().call_later(_OUTAGE_S, self._pause)
             try:
-                code = await self._live()
-                how = f"ended with status {code}" if code >= 0 else f"was ended by signal {-code}"
+                process = process or self._own(await self._start_process())
+                status = await self._until_replaced(process)
+                how = _ending(status)
             except Exception as error:  # it must be tried again
-                code, how = -1, f"failed: {error!r}"
+                status, how = -1, f"failed: {error!r}"
                 log.debug("worker %s", self.name, exc_info=True)
-            if self._stopping.is_set():
-                return
-            if self._was_ready and (not code or time.monotonic() - began > HEALTHY_S):
+            has_served, process = process is not None and process.has_served, None
+            if has_served and (status == 0 or time.monotonic() - began > HEALTHY_S):
                 delay = 0.0
             self.counters["worker.restarts"] += 1
-            if not code and self._config.reload:
+            if status == 0 and self._config.reload:
                 log.info("worker %s: a source file has changed: loaded again", self.name)
             else:
                 log.warning("worker %s %s: started again in %.1f s", self.name, how, delay)
-            if not self._was_ready and not self.problem:
+            if not has_served and not self.problem:
                 self.problem = f"worker {self.name} {how} before its services ran (see the log)"
+                self._progress.set()
             await asyncio.sleep(delay)
             delay = RESTARTS.after(delay)
 
-    async def _live(self) -> int:
-        """Run one process until it exits, and return its exit status."""
-        ours, theirs = socket.socketpair()
-        beat, write_beat = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-        arguments = [str(theirs.fileno()), str(write_beat)]
-        program = [sys.executable, "-u", "-P", "-m", "juneau.node.workers.process", *arguments]
-        try:
-            self._child = child = ChildProcess(program, (theirs.fileno(), write_beat, *self._tap.fds))
-            self._group.add(await child.started)  # it waits for its WorkerConfig
-        except BaseException:
-            ours.close()
-            os.close(beat)
-            raise
-        finally:
-            theirs.close()
-            os.close(write_beat)
-        watch = asyncio.create_task(self._watch(beat, child.pid))
-        reader, writer = await asyncio.open_unix_connection(sock=ours)
-        session = Session(self.name, reader, writer, self._handle, self._plane.path_of, child.pid)
-        self._assignments.begin()
-        try:
-            session.write(self._config)
-            session.observe(self._watcher)
-            self._session = session
-            for ifindex, pod in self._identities.items():
-                self.identify(ifindex, pod)
-            async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(session.send_view(self._view))
-                tasks.create_task(session.listen())
-            await asyncio.wait([child.ended], timeout=_EXIT_S)  # for its exit status
-        finally:
-            self._session = None
-            session.close()
-            watch.cancel()
-            os.close(beat)
-            self._past, self._current = sum_of(self._past, self._current), {}
-            self._kill()
-        return await child.ended
+    async def _until_replaced(self, process: ProcessHandle) -> int | None:
+        """Return its exit status; 0 if it is outdated, and serves until the next one does."""
+        await self._until(
+            lambda: process is not self._latest or (process.is_outdated and self._config.reload)
+        )
+        if process is self.serving:
+            self._latest = None
+            return 0
+        await process.stop()
+        return await asyncio.shield(process.ended)
 
-    def _pause(self) -> None:
-        self._assignments.pause()
-        self._wake_clients()
+    async def _start_process(self) -> ProcessHandle:
+        tap = await self._prepare_tap()
+        config = self._config._replace(
+            sandbox=self._config.sandbox._replace(uid=egress_rules.uid_of(tap.ifindex))
+        )
+        with ExitStack() as resources:
+            group = ControlGroup(tap.name, config.sandbox.memory_bytes)
+            resources.callback(group.close)
+            return await self._spawn(config, tap, resources, on_started=group.add)
 
-    def _handle(self, what: str, message: dict[str, Any]) -> None:
-        match what:
-            case "assign":
-                try:
-                    self._assignments.assign(_address(message))
-                except BindError as error:
-                    self.counters["worker.refused_addresses"] += 1
-                    if self.counters["worker.refused_addresses"] <= _MOST_LOGGED:
-                        log.error("worker %s: %s", self.name, error)
-            case "unassign":
-                self._assignments.unassign(_address(message))
-            case "services":
-                if self._has_claimed:
-                    raise ValueError("a second claim")
-                self._has_claimed = True
-                names = [str(name) for name in message["names"]][:_MOST_NAMES]
-                self._assignments.services = self._claim(self._config.package, names)
-            case "problem":
-                self.problem = f"worker {self.name}: {str(message['text'])[:_LONGEST_PROBLEM]}"
-            case "followed":
-                self._is_late = False
-                self._progress.set()
-                if not self._was_ready and self._session is not None and self._session.is_ready:
-                    self._became_ready()
-                    self._session.write(("serve",))
+    async def _prepare_tap(self, *preferred: str) -> Tap:
+        def make() -> None:
+            if self._spare_tap is not None:  # somebody has deleted the device
+                self._spare_tap.close()
+            name = kernel_object_names.unused(self._plane.settings.tap_name, *preferred)
+            self._spare_tap = self._plane.open_worker_tap(name)
 
-    def _became_ready(self) -> None:
-        self._was_ready, self.problem = True, ""
-        if self.counters["worker.restarts"]:
-            log.info("worker %s: its services run again", self.name)
-        if self._outage_timer is not None:
-            self._outage_timer.cancel()
-            self._outage_timer = None
-        self._assignments.finish()
-        self._wake_clients()  # also the first time: the last process may have been one of an earlier daemon
+        if self._spare_tap is None or not name_of(self._spare_tap.ifindex):
+            async with self._context.tap_names:
+                await in_thread(make)
+        assert self._spare_tap is not None
+        return self._spare_tap
 
-    def _wake_clients(self) -> None:
-        """Reset the TCP connections that clients still have with the previous process."""
-        specs = [spec for spec in self._assignments.specs if spec.addr.proto == Protocol.TCP]
-        self._waking = asyncio.create_task(self._plane.wake_clients(specs))
-
-    async def _watch(self, beat: int, pid: int) -> None:
-        """Kill the process if its event loop is blocked for too long."""
-        last, allowed, is_blocked = time.monotonic(), START_S, False
-        silence: HeartbeatTimeout | None = None
-        while True:
-            await asyncio.sleep(BEAT_S)
-            beats = b""
-            with suppress(BlockingIOError):
-                beats = os.read(beat, 1 << 16)
-            now = time.monotonic()
-            if beats:
-                if is_blocked:
-                    log.warning("worker %s was blocked for %.1f s", self.name, now - last)
-                last, is_blocked, silence = now, False, None
-                allowed = float("inf") if beats.endswith(PAUSED) else self._kill_after_s
-            elif (silence := silence or HeartbeatTimeout(pid, allowed)).is_too_long(BEAT_S):
-                log.error("worker %s: blocked for %.0f s, it is killed", self.name, now - last)
-                self.counters["worker.killed"] += 1
-                self._kill()
-                return
-            elif now - last > BLOCKED_S and allowed == self._kill_after_s and not is_blocked:
-                is_blocked = True
-                self.counters["worker.blocked"] += 1
+    async def _spawn(
+        self, config: WorkerConfig, tap: Tap, resources: ExitStack, *, on_started: Callable[[int], None]
+    ) -> ProcessHandle:
+        """`on_started` gets the pid while the process waits for `config`. The handle takes `resources`."""
+        config = config._replace(link=asdict(self._plane.link_of(tap)), tap_fds=tuple(tap.fds))
+        with ExitStack() as theirs:
+            connection, fds = await Connection.open(resources, theirs)
+            program = [sys.executable, "-u", "-P", "-m", self._PROGRAM, *map(str, fds)]
+            child = ChildProcess(program, (*fds, *config.fds), limits_output=config.built_in is None)
+            resources.callback(child.kill)
+            on_started(await child.started)
+        process, self._spare_tap = ProcessHandle(self, child, connection, tap, resources.pop_all()), None
+        process.session.write(config)
+        return process
 
 
-def _counters_of(rows: list[Any]) -> Counters:
-    """Parse a worker's counter rows. Malformed rows raise built-in errors such as TypeError or ValueError."""
-    found = {}
-    count = 0
-    for source, vpc_id, subnet_id, service, events in rows:
-        counted = Counter({str(event): int(number) % 2**63 for event, number in events.items()})
-        found[str(source), int(vpc_id), int(subnet_id), str(service)] = counted
-        count += len(counted)
-        if count > _MOST_COUNTERS:
-            raise ValueError("too many counters")
-    return found
+async def _drain(process: ProcessHandle) -> None:
+    with suppress(TimeoutError, NoAnswer):
+        async with asyncio.timeout(_RELOAD_DRAIN_S):
+            await asyncio.sleep(IN_FLIGHT_S)
+            while await process.session.ask("oldest"):  # noqa: ASYNC110 - another process has the state
+                await asyncio.sleep(_POLL_S)
+    await process.stop()
 
 
-def sum_of(*counted: Counters) -> Counters:
-    total: defaultdict[Source, Counter[str]] = defaultdict(Counter)
-    for each in counted:
-        for source, events in each.items():
-            total[source].update(events)
-    return total
-
-
-def _address(message: dict[str, Any]) -> Vip | ServiceSpec:
-    if "vip" in message:
-        return messages.vip_from_json(message["vip"])
-    return messages.spec_from_json(message["port"])
+def _ending(status: int | None) -> str:
+    if status is None:
+        return "ended"
+    return f"ended with status {status}" if status >= 0 else f"was ended by signal {-status}"

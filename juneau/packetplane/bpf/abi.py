@@ -320,6 +320,11 @@ class VirtualServiceKey(NamedTuple):
     def pack(self) -> bytes:
         return _VIRTUAL_SERVICE_KEY.pack(self.subnet_id, self.dst_ip, _port(self.dst_port), self.proto)
 
+    @classmethod
+    def unpack(cls, raw: bytes) -> VirtualServiceKey:
+        subnet_id, dst_ip, dst_port, proto = _VIRTUAL_SERVICE_KEY.unpack(raw)
+        return cls(subnet_id, dst_ip, int.from_bytes(dst_port, "big"), proto)
+
 
 class VirtualServiceValue(NamedTuple):
     service_id: int
@@ -656,6 +661,10 @@ VIRTUAL_SERVICE_MAP: Final = MapSpec(
     "virtual_service_map", _VIRTUAL_SERVICE_KEY.size, _VIRTUAL_SERVICE_VALUE.size, 131_072
 )
 FLOW_MAP: Final = MapSpec("virtual_service_flow_map", _FLOW_KEY.size, _FLOW_VALUE.size, 131_072)
+MAX_DRAINING_TAPS, HANDOVER_FLOWS_PER_VPC = 8, 32_768
+DRAINING_TAPS: Final = Struct(f"={MAX_DRAINING_TAPS}I")
+DRAINING_TAP_MAP: Final = MapSpec("draining_tap_map", _VIRTUAL_SERVICE_KEY.size, DRAINING_TAPS.size, 32_768)
+HANDOVER_FLOW_MAP: Final = MapSpec("handover_flow_map", _FLOW_KEY.size, _U32.size, 4 * HANDOVER_FLOWS_PER_VPC)
 """The oldest flows are evicted when it is full."""
 
 ENDPOINT_MAP: Final = MapSpec("endpoint_map", _ENDPOINT_KEY.size, _U32.size, 262_144)
@@ -788,6 +797,7 @@ WRITTEN_BY_BPF: Final = (
     COUNTER_MAP,
     PACKET_MAP,
     FLOW_MAP,
+    HANDOVER_FLOW_MAP,
     AFFINITY_MAP,
     ENDPOINT_FLOW_MAP,
     ENDPOINT_REPLY_MAP,
@@ -813,7 +823,7 @@ DNS_CACHE: Final = (DNS_LEASE_MAP, DNS_GENERATION_MAP, DNS_REPLY_MAP, DNS_HIT_MA
 NAME_GRANTS: Final = (NAME_GRANT_MAP, RESOLVED_NAME_MAP)
 """The maps of `NameGrantMaps`. Their entries come from DNS answers, so no resync compares them."""
 
-MAPS: Final = (CONFIG_MAP, *RECONCILED, *WRITTEN_BY_BPF, *DNS_CACHE, *NAME_GRANTS)
+MAPS: Final = (CONFIG_MAP, DRAINING_TAP_MAP, *RECONCILED, *WRITTEN_BY_BPF, *DNS_CACHE, *NAME_GRANTS)
 
 
 def map_sizes(flow_entries: int) -> dict[str, int]:

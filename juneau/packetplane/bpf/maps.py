@@ -20,6 +20,14 @@ from juneau.packetplane.bpf.abi import MapSpec
 _MAP_CREATE, _MAP_LOOKUP_ELEM, _MAP_UPDATE_ELEM, _MAP_DELETE_ELEM, _MAP_GET_NEXT_KEY = 0, 1, 2, 3, 4
 _OBJ_PIN, _OBJ_GET, _MAP_LOOKUP_BATCH, _MAP_LOOKUP_AND_DELETE_BATCH = 6, 7, 24, 25
 _NOEXIST: Final = 1
+ELEMENT_COMMANDS: Final = (
+    _MAP_LOOKUP_ELEM,
+    _MAP_UPDATE_ELEM,
+    _MAP_DELETE_ELEM,
+    _MAP_GET_NEXT_KEY,
+    _MAP_LOOKUP_BATCH,
+)
+"""To read and write entries. They need no capability since Linux 5.19."""
 _CREATE_ATTR: Final = Struct("=5I8x16s")  # MapInfo, inner_map_fd, numa_node, map_name
 _ELEM_ATTR: Final = Struct("=I4xQQQ")  # map_fd, key, value or next_key, flags
 _BATCH_ATTR: Final = Struct("=QQQQIIQQ")  # in, out, keys, values, count, map_fd, elem_flags, flags

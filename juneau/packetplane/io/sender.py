@@ -1,7 +1,7 @@
 """Writes packets of the stacks directly to the Pods' interfaces, with one system call each.
 
 Each interface has its own packet socket, which is bound to it: passing the interface in each call would cost
-CPython a look-up, 0.7 of 4 µs. The sockets have protocol 0, so that they receive nothing.
+CPython a look-up, 0.7 of 4 µs.
 """
 
 from __future__ import annotations
@@ -13,23 +13,20 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from functools import lru_cache, partial
-from struct import Struct
 from typing import Final, cast
 
-from juneau.libc import checked, libc
 from juneau.netstack.aio.io_scheduler import monotonic_us
 from juneau.netstack.mypyc_attr import mypyc_attr
 from juneau.netstack.observer import Observer, complete_pieces
 from juneau.netstack.types import Path, TxPacket
 from juneau.netstack.wire import tcp, udp, vnet
 from juneau.packetplane.bpf import abi
+from juneau.packetplane.io import packet_socket
 from juneau.packetplane.io.slow_pod_sender import FrameSocket, SlowCalls, SlowLink
 from juneau.packetplane.types import PlaneSettings, ReturnPath
 
 _ETHERNET_BYTES: Final = 14
 _ETHERTYPE_IPV4: Final = b"\x08\x00"
-_SOL_PACKET, _PACKET_VNET_HDR, _SO_SNDBUFFORCE = 263, 15, 32
-_SOCKADDR_LL: Final = Struct("=HHiHBB8s")
 _REASONS: Final = {
     errno.EAGAIN: "tx.would_block",
     errno.ENOBUFS: "tx.no_buffers",
@@ -58,6 +55,8 @@ class Sender:
         self._sockets: dict[ReturnPath, FrameSocket] = {}
         self._slow_ns = settings.slow_send_us * 1_000
         self._slow_calls = SlowCalls()
+        self.open_socket: Callable[[int], socket.socket] = partial(packet_socket.bound_to, settings)
+        """Returns the socket for an ifindex. A process without CAP_NET_RAW replaces it."""
         self.observer: Observer | None = None
         """Called with each dropped packet and direction `"out"`. The stack has reported it as sent before."""
 
@@ -115,16 +114,7 @@ class Sender:
         return self._open(path) if isinstance(path, ReturnPath) and path.alive else None
 
     def _open(self, path: ReturnPath) -> FrameSocket:
-        link = socket.socket(socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, 0)
-        try:
-            link.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, self._settings.send_buffer_bytes)
-            if self._settings.offload:
-                link.setsockopt(_SOL_PACKET, _PACKET_VNET_HDR, 1)
-            _bind(link, path.ifindex)
-        except OSError:
-            link.close()
-            raise
-        self._sockets[path] = link
+        link = self._sockets[path] = self.open_socket(path.ifindex)
         return link
 
     def forget(self, paths: list[ReturnPath]) -> None:
@@ -170,15 +160,6 @@ class _TapLink:
 
 def _reason(error: OSError) -> str:
     return _REASONS.get(error.errno or 0, "tx.error")
-
-
-def _bind(link: socket.socket, ifindex: int) -> None:
-    """Bind to an interface by its index. Raises OSError.
-
-    Python's `bind` takes a name, which by now may be that of another Pod's interface.
-    """
-    address = _SOCKADDR_LL.pack(socket.AF_PACKET, 0, ifindex, 0, 0, 0, bytes(8))
-    checked(libc.bind(link.fileno(), address, len(address)))
 
 
 @lru_cache(maxsize=256)

@@ -29,7 +29,7 @@ _TUNSETIFF, _TUNSETPERSIST, _TUNSETOFFLOAD, _TUNSETVNETHDRSZ = 0x400454CA, 0x400
 _TUNSETOWNER, _TUNSETSTEERINGEBPF = 0x400454CC, 0x800454E0
 _SIOCGIFFLAGS, _SIOCSIFFLAGS, _SIOCSIFMTU, _SIOCSIFTXQLEN = 0x8913, 0x8914, 0x8922, 0x8943
 _IFF_TUN, _IFF_TAP, _IFF_NO_PI, _IFF_VNET_HDR, _IFF_UP = 0x0001, 0x0002, 0x1000, 0x4000, 0x1
-_IFF_MULTI_QUEUE: Final = 0x0100
+_IFF_MULTI_QUEUE, _IFF_PERSIST, _IFF_TUN_EXCL = 0x0100, 0x0800, 0x8000
 _TUN_F_CSUM, _TUN_F_TSO4, _TUN_F_TSO_ECN, _TUN_F_USO = 0x01, 0x02, 0x08, 0x20 | 0x40
 _IFNAMSIZ: Final = 16
 _IFREQ: Final = Struct("16sI20x")
@@ -50,15 +50,18 @@ class Tap:
 
     @classmethod
     def open(cls, settings: PlaneSettings, *, persistent: bool = True) -> Tap:
-        """Create the device, or attach to the one that an earlier process left. Raises PlaneError."""
+        """Create the device, or attach to the one that an earlier process left. Raises PlaneError.
+
+        One that is not `persistent` must be new, and exists until all its queues are closed.
+        """
         name = settings.tap_name
         if not 0 < len(name.encode()) < _IFNAMSIZ:
             raise PlaneError(f"open tap {name!r}: got {len(name)} characters, allowed 1..{_IFNAMSIZ - 1}")
         fds: list[int] = []
         claimed = -1
         try:
-            claimed = claim_device(name)
-            fds.append(_attach(name, settings.offload))
+            claimed = claim_device(name) if persistent else -1
+            fds.append(_attach(name, settings.offload, 0 if persistent else _IFF_TUN_EXCL))
             fcntl.ioctl(fds[0], _TUNSETOWNER, 0)  # without an owner, every user could attach and read frames
             uso = _set_offload(fds[0], settings.offload)
             fcntl.ioctl(fds[0], _TUNSETPERSIST, int(persistent))
@@ -103,10 +106,7 @@ class Tap:
 
     def kernel_drops(self) -> int:
         """Return how many frames the kernel dropped because a queue was full."""
-        try:
-            return int(Path("/sys/class/net", self.name, "statistics/tx_dropped").read_text())
-        except OSError:
-            return 0
+        return kernel_drops(self.name)
 
 
 class ReceivedTap:
@@ -120,6 +120,22 @@ class ReceivedTap:
     def reads(self) -> list[tuple[int, Callable[[], bytes | None]]]:
         """As `Tap.reads`."""
         return [(fd, partial(FileIO(fd, closefd=False).read, READ_BYTES)) for fd in self.fds]
+
+
+def kernel_drops(name: str) -> int:
+    return _attribute(name, "statistics/tx_dropped")
+
+
+def is_persistent(name: str) -> bool:
+    return bool(_attribute(name, "tun_flags") & _IFF_PERSIST)
+
+
+def _attribute(name: str, attribute: str) -> int:
+    """0 if the device does not exist."""
+    try:
+        return int(Path("/sys/class/net", name, attribute).read_text(), 0)
+    except OSError:
+        return 0
 
 
 def claim_device(name: str) -> int:
@@ -137,8 +153,9 @@ def claim(name: str) -> int:
     return _open_queue(ifname, _IFF_TUN | _IFF_NO_PI)
 
 
-def _attach(name: str, offload: bool) -> int:
-    return _open_queue(name, _IFF_TAP | _IFF_NO_PI | _IFF_MULTI_QUEUE | (_IFF_VNET_HDR if offload else 0))
+def _attach(name: str, offload: bool, flags: int = 0) -> int:
+    flags |= _IFF_TAP | _IFF_NO_PI | _IFF_MULTI_QUEUE | (_IFF_VNET_HDR if offload else 0)
+    return _open_queue(name, flags)
 
 
 def _open_queue(name: str, flags: int) -> int:

@@ -79,6 +79,8 @@ class DnsCache:
         self._free_slots: list[int] = []
         self._serials = count(secrets.randbits(63))
         self._bypass = self._has_warned = False
+        self.is_frozen = False
+        """Another process may be about to use the maps: nothing is stored or swept."""
 
     def store(
         self,
@@ -90,7 +92,7 @@ class DnsCache:
         is_repeated: bool,
     ) -> None:
         is_large = len(reply.message) > self._max_reply or len(reply.ttl_offsets) > MAX_RECORDS
-        if is_large or len(query) > MAX_QUERY_BYTES:
+        if is_large or len(query) > MAX_QUERY_BYTES or self.is_frozen:
             return
         try:
             vpc = self._vpcs.get(tenant.vpc_id) or self._new_generation(tenant.vpc_id)
@@ -125,7 +127,7 @@ class DnsCache:
 
     def renew_lease(self, seconds: float = LEASE_S) -> None:
         """Tell BPF that the DNS service runs. The lease of an earlier process is not extended."""
-        if self._vpcs:
+        if self._vpcs and (seconds or not self.is_frozen):
             now = self._clock()
             lease = abi_dns.LEASE.pack(_ns(now + seconds), _ns(now + MAX_STALE_S), self._bypass)
             self._lease.set(abi.u32(0), lease)
@@ -147,6 +149,8 @@ class DnsCache:
         if self._has_orphans:
             self._has_orphans = False
             for keys, _ in self._replies.batches(_AT_ONCE):
+                if self.is_frozen:
+                    return
                 valid = {vpc.number for vpc in self._vpcs.values()}
                 for key in cut(keys, abi_dns.REPLY_KEY.size):
                     if abi_dns.NUMBER.unpack_from(key)[0] not in valid:

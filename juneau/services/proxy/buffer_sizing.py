@@ -19,15 +19,21 @@ from __future__ import annotations
 
 import asyncio
 import fcntl
+import logging
+import os
 import sys
 import termios
 from collections import Counter
 from contextlib import suppress
+from functools import cache
+from pathlib import Path
 from socket import IPPROTO_TCP, SO_RCVBUF, SO_SNDBUF, SOL_SOCKET, TCP_INFO, TCP_WINDOW_CLAMP
 from typing import Any, Final, NamedTuple
 
 from juneau.services.proxy.errors import Failure, Reason
 from juneau.services.proxy.quotas import Client, MemoryQuota
+
+log = logging.getLogger(__name__)
 
 KIB: Final = 1024
 CONNECTION_BYTES: Final = 448 * KIB
@@ -228,6 +234,18 @@ def set_option(transport: asyncio.BaseTransport, level: int, option: int, value:
 def _set_buffer(transport: asyncio.BaseTransport, option: int, size: int) -> None:
     for each in (option, _FORCED[option]):
         set_option(transport, SOL_SOCKET, each, size // 2)  # the kernel doubles it
+    if size > SMALL.from_server:
+        _warn_if_capped(option, size // 2)
+
+
+@cache
+def _warn_if_capped(option: int, size: int) -> None:
+    name = "rmem_max" if option == SO_RCVBUF else "wmem_max"
+    with suppress(OSError):  # older kernels have it only in the initial network namespace
+        if os.geteuid() and int(Path("/proc/sys/net/core", name).read_text()) < size:
+            log.warning(
+                "net.core.%s is below %d, which slows down transfers with distant servers", name, size
+            )
 
 
 def _no_memory(what: str) -> Failure:

@@ -461,13 +461,17 @@ class Registry:
                 raise
 
     def _bring_up(self, held: _HeldVip) -> None:
-        stack = self._stacks(held.vip.tenant.vpc_id)
-        address = held.vip.tenant.vpc_id, held.vip.ip
-        self._in_stack[address] += 1  # another Subnet of the VPC may have the same address for a moment
-        stack.add_address(int(held.vip.ip))
-        held.undo.callback(self._leave_stack, stack, address)
+        held.undo.callback(self.add_to_stack(held.vip))
         self._maps.add_vip(held.vip)
         held.undo.callback(self._maps.remove_vip, held.vip)
+
+    def add_to_stack(self, vip: Vip) -> Callable[[], None]:
+        """Let the VPC's stack answer at an address, without a map entry. Return what undoes it."""
+        stack = self._stacks(vip.tenant.vpc_id)
+        address = vip.tenant.vpc_id, vip.ip
+        self._in_stack[address] += 1  # another Subnet of the VPC may have the same address for a moment
+        stack.add_address(int(vip.ip))
+        return lambda: self._leave_stack(stack, address)
 
     def _leave_stack(self, stack: TenantStack, address: tuple[int, IPv4Address]) -> None:
         self._in_stack[address] -= 1

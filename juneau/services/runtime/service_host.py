@@ -308,6 +308,11 @@ class ServiceHost:
         return {*self._view.subnets, *self._running, *self._retry}
 
     @property
+    def failed(self) -> dict[int, str]:
+        """Why services could not start, by service id."""
+        return {self._services[name].service.service_id: why for name, why in self._failed.items()}
+
+    @property
     def is_starting(self) -> bool:
         """The `serve` of a service has not opened its first server yet."""
         return any(p.is_starting for hosted in self._services.values() for p in hosted.serve_tasks.values())

@@ -15,8 +15,8 @@ from juneau.services.runtime.registry import AlreadyBound, BindError, Registry
 
 log = logging.getLogger(__name__)
 
-_NODE_DAEMON: Final = 0
-"""The TAP of the node daemon."""
+_DEFAULT_TAP: Final = 0
+"""That of the built-in services."""
 _SubnetAddress: TypeAlias = tuple[int, IPv4Address]
 """Subnet id and address."""
 
@@ -28,7 +28,7 @@ class _Assignment(NamedTuple):
 
 
 class AddressAssignments:
-    """During a longer outage of the worker, its addresses point to the node daemon, which refuses
+    """During a longer outage of the worker, its addresses point to the default TAP, whose stacks refuse
     connections."""
 
     def __init__(
@@ -44,6 +44,10 @@ class AddressAssignments:
         """The names of the worker's services. It gets their addresses only."""
         self.link_local: Mapping[str, IPv4Address] = {}
         """By service: a further address that the operator allows, in Subnets where the service runs."""
+        self.is_built_in = False
+        """The built-in services win each conflict, and need no reservation in a Subnet's status."""
+        self.before_move: Callable[[Vip], None] = lambda vip: None
+        """Called before an address is pointed to a TAP, unless it is taken from another worker."""
         self._registry, self._view, self._worker = registry, view, worker
         self._tap = self._own_tap = tap
         self._assignments: dict[_SubnetAddress, _Assignment] = {}
@@ -75,7 +79,7 @@ class AddressAssignments:
             assignment = self._assignments.get(key) or self._waiting.get(key)
             if assignment is None or assignment.vip.tenant != requested.tenant:
                 raise BindError(f"{requested.addr}: the address is not assigned")
-            if requested.service_id < FIRST_FOREIGN_ID:
+            if requested.service_id < FIRST_FOREIGN_ID and not self.is_built_in:
                 raise BindError(f"service id {requested.service_id}, allowed {FIRST_FOREIGN_ID} and up")
             if key in self._assignments:
                 self._registry.program(requested._replace(tap=self._tap))
@@ -91,10 +95,16 @@ class AddressAssignments:
             known = self._assignments.get(key) or self._waiting.get(key)
             self._take(key, _Assignment(requested, known.specs if known else set()))
 
+    @property
+    def _precedence(self) -> tuple[bool, str]:
+        return not self.is_built_in, self._worker
+
     def _take(self, key: _SubnetAddress, assignment: _Assignment) -> None:
         holder = self._holder(key)
-        if holder is not None and holder._worker > self._worker:
+        if holder is not None and holder._precedence > self._precedence:
             holder._waiting[key] = holder._release(key)
+        elif holder is None and self._tap != _DEFAULT_TAP:
+            self.before_move(assignment.vip._replace(tap=self._tap))
         try:
             self._registry.assign(assignment.vip._replace(tap=self._tap), self._worker)
         except AlreadyBound:
@@ -120,7 +130,8 @@ class AddressAssignments:
     def _clash(self, key: _SubnetAddress) -> str:
         subnet, ip = self._view().subnet_by_vni.get(key[0]), key[1]
         names = [name for name, address in (subnet.services if subnet else ()) if address == ip]
-        owner = self._registry.owner(*key)
+        holder = self._holder(key)
+        owner = "the node daemon" if holder and holder.is_built_in else self._registry.owner(*key)
         return (
             f"services {' and '.join(names)} ask for {ip}, which belongs to {owner} (choose another offset)"
         )
@@ -143,7 +154,7 @@ class AddressAssignments:
             self._pass_on(key)
 
     def _pass_on(self, key: _SubnetAddress) -> None:
-        for peer in sorted((p for p in self._peers if key in p._waiting), key=lambda p: p._worker):
+        for peer in sorted((p for p in self._peers if key in p._waiting), key=lambda p: p._precedence):
             with suppress(BindError):  # the address may no longer be reserved for this worker either
                 peer._check(peer._waiting[key].vip)
                 peer._take(key, peer._waiting[key])
@@ -153,6 +164,8 @@ class AddressAssignments:
         subnet = view.subnet_by_vni.get(vip.tenant.subnet_id)
         if subnet is None or subnet.vpc not in view.vpcs or view.tenant(subnet) != vip.tenant:
             raise BindError(f"{vip.ip}: there is no Subnet {vip.tenant}")
+        if self.is_built_in:
+            return
         if not any(name in self.services and ip == vip.ip for name, ip in self._reserved(subnet)):
             names = ", ".join(self.services) or "its services"
             raise BindError(f"{vip.ip} of Subnet {subnet.name} is not reserved for {names}")
@@ -171,6 +184,12 @@ class AddressAssignments:
                 except BindError:
                     self.unassign(assignment.vip)
 
+    def move_to(self, tap: int) -> None:
+        """Each address moves to this TAP when it is requested again; after `pause`, all move now."""
+        if self._tap == _DEFAULT_TAP:
+            self._point(tap)
+        self._tap = self._own_tap = tap
+
     def begin(self) -> None:
         """A new process starts: it requests its addresses again."""
         self._waiting.clear()
@@ -184,8 +203,8 @@ class AddressAssignments:
         self._point(self._own_tap)
 
     def pause(self) -> None:
-        """Point the addresses to the node daemon until the worker serves again."""
-        self._point(_NODE_DAEMON)
+        """Point the addresses to the default TAP until the worker serves again."""
+        self._point(_DEFAULT_TAP)
 
     def clear(self) -> None:
         self._waiting.clear()

@@ -1,0 +1,127 @@
+"""The states of a daemon's process: waiting for the node's lock, active, standing by, and draining.
+
+Only an active one has a `Daemon`. The processes of its services outlive that, and serve until those of the
+next active daemon do. See decision 0058.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Final
+
+from juneau.control.store.interface import StoreError
+from juneau.node.base import python_gc_tuning
+from juneau.node.base.step_failure_handling import finish, first_of, until
+from juneau.node.daemon import Daemon
+from juneau.node.flow_log.collector import write_drained_records
+from juneau.node.node import Node
+from juneau.node.process.drain import drain
+from juneau.node.process.node_lock import NodeLock
+from juneau.node.process.readiness_file import ReadinessFile
+from juneau.node.process.respawn import CRASHED
+from juneau.node.workers.worker_lifecycle import IN_FLIGHT_S
+
+log = logging.getLogger(__name__)
+
+_HEALTH_POLL_S: Final = 0.25
+
+
+class Handovers:
+    def __init__(
+        self,
+        lock: NodeLock,
+        readiness: ReadinessFile,
+        make: Callable[[], Daemon],
+        follow: Callable[[Daemon], Awaitable[None]],
+        drain_s: float,
+    ) -> None:
+        """`follow` runs while a daemon is active, and raises the error that stops it."""
+        self._lock, self._readiness, self._drain_s = lock, readiness, drain_s
+        self._make, self._follow = make, follow
+        self._daemon: Daemon | None = None
+        self._node: Node | None = None
+        """That of the latest daemon which has started. Its workers are the running ones."""
+        self._has_served = False
+
+    async def run(self, signalled: asyncio.Event) -> int:
+        """Return the exit status, after `signalled` and the drain. A second signal ends the drain."""
+        is_crash = False
+        try:
+            await first_of(self._take_turns(), self._terminate(signalled), self._readiness.keep_touching())
+        except Exception as error:
+            is_crash = self._has_served and not isinstance(error, StoreError)
+            if not is_crash:
+                raise
+            log.exception("the node daemon has failed")
+        finally:
+            if self._daemon is not None:
+                await self._daemon.close(keep_kernel_state=True, keep_services=is_crash)
+            if self._node is not None and not is_crash:
+                await write_drained_records(self._node)
+                await self._node.workers.close(keep_rules=True)
+        return CRASHED if is_crash else 0
+
+    async def _take_turns(self) -> None:
+        lock = self._lock
+        while True:
+            self._daemon = daemon = self._make()
+            if not lock.is_held:
+                await daemon.prefetch()
+                log.info("asking the running daemon for the node")
+                await lock.take_over(self._wait_for_earlier_release)
+                log.info("this daemon has the node's lock")
+                self._readiness.set(self._has_served)
+            earlier = self._node.workers if self._node else None
+            await daemon.start(
+                earlier=earlier, is_takeover=lock.has_predecessor, cni_listener=lock.cni_listener
+            )
+            self._node = daemon.node
+            with python_gc_tuning.rare_collections():
+                await first_of(self._follow(daemon), self._report(daemon), lock.wait_for_successor())
+            log.info("another daemon asks for the node")
+            lock.cni_listener = await daemon.finish_cni_requests()
+            self._daemon = None
+            await finish(daemon.close(keep_kernel_state=True, keep_services=True))
+            lock.hand_over()
+            # It stays ready: Kubernetes would delete an old Pod that is not, whatever the new one does.
+            log.info("standing by")
+            await lock.stand_by()
+            log.warning("the other daemon has failed or exits: this one takes the node back")
+
+    def _wait_for_earlier_release(self) -> None:
+        log.warning("the running daemon cannot hand over: reporting ready, so that Kubernetes stops it")
+        self._readiness.set(True)
+
+    async def _report(self, daemon: Daemon) -> None:
+        await daemon.node.workers.wait_serving()
+        self._has_served = True
+        self._lock.report_serving()
+        log.info("the services of this daemon answer")
+        while True:
+            self._readiness.set(daemon.is_ready)
+            await asyncio.sleep(_HEALTH_POLL_S)
+
+    async def _terminate(self, signalled: asyncio.Event) -> None:
+        await signalled.wait()
+        signalled.clear()
+        self._lock.leave()
+        await first_of(signalled.wait(), self._drain())
+
+    async def _drain(self) -> None:
+        deadline = time.monotonic() + self._drain_s
+        await self._wait_until_replaced(deadline)
+        if self._node is not None:
+            await drain(self._node, round(max(0.0, deadline - time.monotonic()), 1))
+        await self._wait_until_replaced(deadline)  # a successor may have come meanwhile
+
+    async def _wait_until_replaced(self, deadline: float) -> None:
+        """Return at once if no other daemon runs."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(deadline - time.monotonic()):
+                await until(lambda: self._lock.is_settled)
+                if self._lock.replaced_at is not None:
+                    await asyncio.sleep(self._lock.replaced_at + IN_FLIGHT_S - time.monotonic())

@@ -1,0 +1,180 @@
+"""The lock of the one daemon that may write to a node, and its handover to the next. See decision 0058.
+
+The lock is a file descriptor, so the kernel releases it after a crash. Its holder listens on a Unix socket.
+Daemons of different versions speak this protocol, and ignore messages that they do not know:
+
+1. The successor connects. The holder stops writing.
+2. The holder sends `lock`, with the lock, its listener and perhaps the CNI listener, and closes its own.
+3. The successor sends `serving` when its services have the addresses, and `leaving` if it is told to exit.
+4. The predecessor stands by until it exits. It takes the lock again if that is free, or after `leaving`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import socket
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from juneau.node.base import unix_sockets
+from juneau.packetplane import PlaneError
+from juneau.packetplane.io import tap
+
+_LOCK, _SERVING, _LEAVING = b"lock", b"serving", b"leaving"
+_POLL_S: Final = 0.02
+_SILENT_S: Final = 2.0
+"""A holder that does not listen for so long is of a release without a handover."""
+
+
+def socket_path(control: Path) -> Path:
+    return control.with_name(f"{control.name}.handover")
+
+
+class NodeLock:
+    def __init__(self, tap_name: str, control: Path) -> None:
+        """`control`: the path of the control socket."""
+        self.cni_listener: socket.socket | None = None
+        """It passes with the lock, so that the requests of the container runtime wait in its backlog."""
+        self.replaced_at: float | None = None
+        """When the successor began to serve, or exited; of `time.monotonic`."""
+        self._tap_name, self._path = tap_name, socket_path(control)
+        self._fd = -1
+        self._listener: socket.socket | None = None
+        self._predecessor: socket.socket | None = None
+        self._successor: socket.socket | None = None
+        self._is_leaving = False
+
+    @property
+    def is_held(self) -> bool:
+        return self._fd >= 0
+
+    @property
+    def has_predecessor(self) -> bool:
+        """The daemon that has handed over stands by."""
+        return self._predecessor is not None and _receive(self._predecessor) != b""
+
+    @property
+    def is_settled(self) -> bool:
+        """No other daemon is about to serve in place of this one."""
+        return not self.has_predecessor if self._successor is None else self.replaced_at is not None
+
+    def _error(self, cause: OSError) -> PlaneError:
+        return PlaneError(f"open tap {self._tap_name}: {cause.strerror} ({tap.remedy(cause)})")
+
+    # The successor
+
+    def try_acquire(self) -> bool:
+        """Raises PlaneError."""
+        try:
+            fd = tap.claim_device(self._tap_name)
+        except OSError as error:
+            if error.errno == errno.EBUSY:
+                return False
+            raise self._error(error) from error
+        self._hold(fd, unix_sockets.listen(self._path))
+        return True
+
+    def acquire(self, timeout_s: float) -> None:
+        """Block until the lock is free. Raises PlaneError."""
+        deadline = time.monotonic() + timeout_s
+        while not self.try_acquire():
+            if time.monotonic() >= deadline:
+                raise self._error(OSError(errno.EBUSY, os.strerror(errno.EBUSY)))
+            time.sleep(_POLL_S)
+
+    async def take_over(self, on_silence: Callable[[], None]) -> None:
+        """Ask the holder for the lock. If it does not listen, call `on_silence` once, and await its exit."""
+        silent_at = time.monotonic() + _SILENT_S
+        while not self.try_acquire():
+            try:
+                link = unix_sockets.connect(self._path)
+            except OSError:
+                if time.monotonic() >= silent_at:
+                    silent_at = float("inf")
+                    on_silence()
+            else:
+                if await self._receive_lock(link):
+                    return
+                silent_at = time.monotonic() + _SILENT_S
+            await asyncio.sleep(_POLL_S)
+
+    async def _receive_lock(self, link: socket.socket) -> bool:
+        with link, suppress(ConnectionError):
+            await unix_sockets.readable(link.fileno())
+            message, fds, _, _ = socket.recv_fds(link, 64, 3)
+            if message == _LOCK:
+                listeners = [socket.socket(fileno=fd) for fd in fds[1:]]
+                self._hold(fds[0], *listeners)
+                self._predecessor = link.dup()
+        return self.is_held
+
+    def _hold(self, fd: int, listener: socket.socket, cni: socket.socket | None = None) -> None:
+        if self._successor is not None:
+            self._successor.close()
+        self._fd, self._listener, self.cni_listener = fd, listener, cni
+        self._successor = self.replaced_at = None
+
+    def report_serving(self) -> None:
+        _send(self._predecessor, _SERVING)
+
+    # The predecessor
+
+    async def wait_for_successor(self) -> None:
+        assert self._listener is not None  # while the lock is held
+        while self._successor is None:
+            await unix_sockets.readable(self._listener.fileno())
+            with suppress(BlockingIOError), self._listener.accept()[0] as link:
+                if _receive(link) != b"":  # otherwise it has exited while it waited
+                    self._successor = link.dup()
+
+    def hand_over(self) -> None:
+        """Call it after `wait_for_successor`, once this process writes nothing more."""
+        assert self._successor is not None
+        listeners = list(filter(None, (self._listener, self.cni_listener)))
+        with suppress(ConnectionError):
+            socket.send_fds(self._successor, [_LOCK], [self._fd, *(each.fileno() for each in listeners)])
+        for each in filter(None, (*listeners, self._predecessor)):
+            each.close()
+        os.close(self._fd)
+        self._fd, self._listener, self.cni_listener, self._predecessor = -1, None, None, None
+        if self._is_leaving:
+            self.leave()
+
+    async def stand_by(self) -> None:
+        """Return with the lock if the successor has exited, and without it if that is leaving."""
+        while not self.try_acquire():
+            assert self._successor is not None  # after `hand_over`
+            message = _receive(self._successor)
+            if message == _LEAVING and not self._is_leaving:
+                return
+            if message in (_SERVING, b""):
+                self.replaced_at = self.replaced_at or time.monotonic()
+            await asyncio.sleep(_POLL_S)
+
+    def leave(self) -> None:
+        """This daemon is told to exit: a predecessor should take over, and a successor not count on it."""
+        self._is_leaving = True
+        _send(self._predecessor, _LEAVING)
+        if self._successor is not None and not self.is_held:
+            self._successor.shutdown(socket.SHUT_WR)
+
+
+def _send(link: socket.socket | None, message: bytes) -> None:
+    if link is not None:
+        with suppress(ConnectionError):
+            link.send(message)
+
+
+def _receive(link: socket.socket) -> bytes | None:
+    """Return None if no message is waiting, and b"" if none will come."""
+    try:
+        return link.recv(64, socket.MSG_DONTWAIT)
+    except BlockingIOError:
+        return None
+    except ConnectionError:
+        return b""

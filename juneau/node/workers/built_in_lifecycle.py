@@ -1,0 +1,212 @@
+"""The daemon's side of the process of the built-in services. See decision 0058.
+
+It is supervised like a worker. But its TAP is the default one, it gets a packet socket for each Pod
+and a few maps, and it outlives a crash of the daemon, whose successor adopts it.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import socket
+import threading
+from collections.abc import Sequence
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any, Final
+
+from juneau.model.ids import Vip
+from juneau.node.base import unix_sockets
+from juneau.node.workers import adoption_socket, dns_self_test, fd_passing
+from juneau.node.workers.channel_to_worker import NoAnswer
+from juneau.node.workers.child_process import AdoptedProcess
+from juneau.node.workers.messages import BuiltInConfig, WorkerConfig
+from juneau.node.workers.process_handle import Connection, ProcessHandle, Request
+from juneau.node.workers.settings import WorkerSettings
+from juneau.node.workers.worker_lifecycle import Worker, WorkerContext
+from juneau.node.workers.worker_metrics import MALFORMED, family_from_json
+from juneau.packetplane.bpf import abi
+from juneau.packetplane.interfaces import name_of
+from juneau.packetplane.io import packet_socket
+from juneau.services.framework import QuestionError
+from juneau.services.metrics import Family
+from juneau.services.runtime.registry import BindError
+
+log = logging.getLogger(__name__)
+
+WRITABLE_MAPS: Final = (
+    abi.DNS_LEASE_MAP,
+    abi.DNS_GENERATION_MAP,
+    abi.DNS_REPLY_MAP,
+    abi.DNS_HIT_MAP,
+    *abi.NAME_GRANTS,
+)
+
+
+class BuiltInWorker(Worker):
+    _PROGRAM = "juneau.node.workers.built_in_process"
+
+    def __init__(self, config: WorkerConfig, context: WorkerContext, settings: WorkerSettings) -> None:
+        super().__init__(config, context, settings.kill_after_s)
+        self._directory, self._supervisor = settings.place, settings.supervisor or os.getpid()
+        self._assignments.is_built_in = True
+        self._maps = [self._plane.maps.opened[spec] for spec in WRITABLE_MAPS]
+        self._refused: dict[Request, str] = {}
+        """For example because a map was full. Each resync tries them again."""
+        self._sending = threading.Lock()
+        self._plane.on_path_changed = self._send_path
+
+    async def sync(self) -> None:
+        await super().sync()
+        refused, self._refused = self._refused, {}
+        for request in refused:
+            if self.serving is not None:
+                self.on_request(self.serving, request)
+
+    def _on_refused(self, process: ProcessHandle, request: Request, error: BindError) -> None:
+        self._refused[request] = str(error)
+
+    def _refusals(self) -> dict[tuple[str, str], str]:
+        subnets = self._context.view().subnet_by_vni
+        return {
+            (subnet.name, str(each.ip if isinstance(each, Vip) else each.addr.ip)): why
+            for each, why in reversed(self._refused.items())
+            if self.serving
+            and each in self.serving.requests
+            and (subnet := subnets.get(each.tenant.subnet_id))
+        }
+
+    # Diagnostics
+
+    async def call(self, what: str, *arguments: object) -> Any:
+        """Return a response that is one JSON value. Raises NoAnswer, or one of `MALFORMED`."""
+        return json.loads("".join(await self.ask(what, *arguments)))
+
+    async def families(self) -> list[Family]:
+        """Return the services' own metrics; none if the process does not respond."""
+        try:
+            return list(map(family_from_json, await self.call("families")))
+        except (NoAnswer, *MALFORMED):
+            return []
+
+    async def fetch_flow_reports(self) -> None:
+        """Move the services' records for the flow log to the daemon's registry."""
+        try:
+            if self.serving is not None:
+                self._context.registry.flow_reports.merge(await self.call("flow reports"))
+        except (NoAnswer, *MALFORMED) as error:
+            log.warning("read the flow records of the built-in services: %s (they are lost)", error)
+
+    async def question(self, **query: str) -> Any:
+        """As `ServiceHost.ask`."""
+        try:
+            error, answer = await self.call("question", query)
+        except NoAnswer as cause:
+            error = f"the built-in services do not respond: {cause}"
+        if error:
+            raise QuestionError(error)
+        return answer
+
+    # Handover
+
+    async def verify(self) -> str:
+        if (problem := await super().verify()) or (process := self._latest) is None:
+            return problem
+        process.session.write(("serve",))
+        return await dns_self_test.run(process, self._plane.settings, self._context.view().domain)
+
+    async def release(self) -> None:
+        await super().release()
+        if self.serving is not None:  # the next daemon's process will use the DNS cache
+            self.serving.session.write(("freeze",))
+
+    def _move_addresses(self, process: ProcessHandle) -> None:
+        _send(process, ("prune",))
+        process.session.write(("serve",))
+        self._assign_all(process)
+        self._plane.handover.set_default_tap(process.tap_ifindex)
+
+    async def _refuse_during_outage(self) -> None:
+        """No other process could. The TAP queues the packets for the next one."""
+
+    # Starting and adopting
+
+    def _own(self, process: ProcessHandle) -> ProcessHandle:
+        _send(process, ("maps",), [each.fd for each in self._maps])  # a migration may have replaced them
+        process.session.write(("thaw",))
+        super()._own(process)
+        for ifindex in self._plane.ifindexes:
+            self._send_path(ifindex)
+        if not name_of(self._plane.tap_ifindex):  # no other process serves
+            self._plane.handover.set_default_tap(process.tap_ifindex)
+        return process
+
+    async def _start_process(self) -> ProcessHandle:
+        with ExitStack() as resources:
+            found = adoption_socket.find(self._directory, self._supervisor)
+            if found is None:
+                process, path = await self._start_new(resources)
+                _connect(process, path)
+                return process
+            path, pid, tap_ifindex = found
+            with ExitStack() as theirs:
+                connection, fds = await Connection.open(resources, theirs)
+                process = ProcessHandle(
+                    self, AdoptedProcess(pid), connection, tap_ifindex, resources.pop_all()
+                )
+                process.has_served = True
+                _connect(process, path)
+                _send(process, ("attach",), fds)
+        log.info("the built-in services go on in process %d", pid)
+        return process
+
+    async def _start_new(self, resources: ExitStack) -> tuple[ProcessHandle, Path]:
+        tap = await self._prepare_tap(self._plane.settings.tap_name)
+        path = adoption_socket.path(self._directory, self._supervisor, 0, tap.ifindex)
+
+        def publish(pid: int) -> None:
+            nonlocal path
+            path = path.replace(adoption_socket.path(self._directory, self._supervisor, pid, tap.ifindex))
+
+        resources.callback(os.close, parent := os.pidfd_open(self._supervisor))
+        with unix_sockets.listen(path) as listener:
+            maps = tuple((each.spec, each.fd, each.max_entries) for each in self._maps)
+            config = self._config._replace(built_in=BuiltInConfig(listener.fileno(), parent, maps))
+            return await self._spawn(config, tap, resources, on_started=publish), path
+
+    def _send_path(self, ifindex: int) -> None:
+        """Give the process a packet socket for an interface, or take it away. Any thread may call this."""
+        with self._sending:
+            if (process := self._latest) is None:
+                return
+            if (path := self._plane.path_of(ifindex)) is None:
+                _send(process, ("no path", ifindex))
+                return
+            try:
+                link = packet_socket.bound_to(self._plane.settings, ifindex)
+            except OSError as error:
+                log.warning("open a packet socket for %s: %s", path.nic.ifname, error.strerror)
+                return
+            with link:
+                packet_socket.forbid_receiving(link)
+                _send(process, ("path", path.nic._replace(probes=())), [link.fileno()])
+
+
+def _connect(process: ProcessHandle, path: Path) -> None:
+    process.resources.callback(path.unlink, missing_ok=True)
+    with suppress(OSError):  # it has exited already
+        process.fd_channel = channel = process.resources.enter_context(unix_sockets.connect(path))
+        channel.setsockopt(socket.SOL_SOCKET, packet_socket.SO_SNDBUFFORCE, fd_passing.QUEUE_BYTES)
+
+
+def _send(process: ProcessHandle, message: tuple[object, ...], fds: Sequence[int] = ()) -> None:
+    """A process that would miss a message is replaced."""
+    try:
+        if process.fd_channel is None:
+            raise BrokenPipeError
+        fd_passing.send(process.fd_channel, message, fds)
+    except OSError as error:
+        if not isinstance(error, ConnectionError):
+            log.error("send to the built-in services: %s (their process is replaced)", error.strerror)
+        process.child.kill()

@@ -1,0 +1,258 @@
+"""The main module of the process of the built-in services. See decision 0058.
+
+It also answers at the gateways, and rejects packets without a backend: the daemon parses no packet of a Pod.
+Without a daemon it serves from its last view, until another one attaches or the supervisor exits.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import os
+import socket
+import sys
+from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping
+from contextlib import suppress
+from typing import Any, Final
+
+from juneau.model.ids import Vip
+from juneau.model.time_slices import paced, run_paced
+from juneau.netstack.observer import Observer
+from juneau.node.base import log_levels, python_gc_tuning, unix_sockets
+from juneau.node.base.step_failure_handling import first_of
+from juneau.node.workers import fd_passing, sandbox, service_runner
+from juneau.node.workers.heartbeat import Heartbeat
+from juneau.node.workers.messages import BuiltInConfig, WorkerConfig
+from juneau.node.workers.pod_sockets import PodSockets
+from juneau.node.workers.service_runner import ServiceRunner
+from juneau.node.workers.worker_metrics import family_to_json
+from juneau.packetplane import ReturnPath
+from juneau.packetplane.background import BackgroundJob
+from juneau.packetplane.bpf.maps import BpfMap
+from juneau.packetplane.io.sender import Sender
+from juneau.packetplane.maps.dns_cache import SWEEP_SHARE, DnsCache
+from juneau.packetplane.maps.name_grants import NameGrantMaps
+from juneau.services.framework import QuestionError, VirtualService
+from juneau.services.load import LoadError, load_package, own_services
+from juneau.services.runtime.registry import Registry
+from juneau.services.runtime.service_host import ServiceError, check
+
+log = logging.getLogger("juneau.node.workers.built_in_process")  # __name__ is __main__
+
+_PIECE: Final = 4096
+"""Characters of a long JSON value in one row of a response."""
+
+
+class BuiltInProcess(ServiceRunner):
+    _ANSWERS_EVERYWHERE = True  # BPF also sends it the packets for which a Service has no backend
+
+    def __init__(
+        self,
+        config: WorkerConfig,
+        given: BuiltInConfig,
+        services: list[VirtualService],
+        channel: asyncio.StreamWriter,
+        beat: Heartbeat,
+    ) -> None:
+        self._bpf_maps = {spec: BpfMap(fd, spec, max_entries=size) for spec, fd, size in given.maps}
+        self._dns_cache = DnsCache(self._bpf_maps, config.settings.mtu)
+        super().__init__(config, services, channel)
+        self._beat, self._loop = beat, asyncio.get_running_loop()
+        self._pods = PodSockets(self._dispatcher.paths, self._path_removed)
+        self._sender.open_socket, self._dispatcher.new_path = self._pods.socket_of, self._new_path
+        self._dispatcher.receiver = self._receiver
+        self._gateways: dict[str, Callable[[], None]] = {}
+        """By Subnet: what removes the address from its stack. The daemon writes the map entries."""
+        self.replica.on_subnets = self._update_gateways
+        self._listener = socket.socket(fileno=given.listener)
+        self._fd_channels: list[socket.socket] = []
+        self._daemons: asyncio.Queue[socket.socket] = asyncio.Queue()
+        self._loop.add_reader(given.listener, self._accept)
+        cache = self._dns_cache
+        self._jobs = [BackgroundJob(each, SWEEP_SHARE) for each in (cache.renew_lease, cache.begin_sweep)]
+        for job in self._jobs:
+            job.start(self._loop)
+
+    def _new_sender(self, config: WorkerConfig) -> Sender:
+        return Sender(config.settings, self._counters, self._source_mac)
+
+    def _new_registry(self, config: WorkerConfig) -> Registry:
+        cache = self._dns_cache if config.settings.kernel_dns_cache else None
+        return Registry(
+            self._maps, self.stacks.get, kernel_dns_cache=cache, name_grants=NameGrantMaps(self._bpf_maps)
+        )
+
+    # Packets
+
+    def _receiver(self, vpc_id: int) -> Any:
+        return self.stacks.find(vpc_id) or (
+            self.stacks.get(vpc_id) if vpc_id in self.view.vpc_by_id else None
+        )
+
+    def _new_path(self, ifindex: int, subnet_id: int) -> ReturnPath | None:
+        """The daemon sends a path before it connects the interface, so the message is waiting."""
+        self._read_fd_channels()
+        path = self._dispatcher.paths.get(ifindex)
+        return path if path is not None and path.subnet_id == subnet_id else None
+
+    def _source_mac(self, path: ReturnPath, source: bytes) -> bytes:
+        """The gateway's for an address that is not bound here."""
+        subnet = self.view.subnet_by_vni.get(path.subnet_id)
+        return self._maps.macs.get((path.subnet_id, source)) or (
+            subnet.gateway_mac if subnet else path.nic.mac
+        )
+
+    def _update_gateways(self, subnets: Collection[str] | None) -> None:
+        view = self.view
+        for name in {*view.subnets, *self._gateways} if subnets is None else subnets:
+            subnet, remove_old = view.subnets.get(name), self._gateways.pop(name, None)
+            if subnet is not None and subnet.vpc in view.vpcs and view.uses(subnet.vpc):
+                gateway = Vip(view.tenant(subnet), subnet.gateway, subnet.gateway_mac)
+                self._gateways[name] = self.registry.add_to_stack(gateway)
+            if remove_old is not None:
+                remove_old()
+
+    # The daemon
+
+    async def follow_daemons(self, reader: asyncio.StreamReader) -> None:
+        """Return when one of them says `stop`."""
+        while not await self.follow(reader):
+            self._dns_cache.is_frozen = True
+            self._observe(None)
+            self._channel.close()
+            log.warning("the node daemon has exited: the built-in services go on with its last view")
+            reader, writer = await asyncio.open_unix_connection(sock=await self._daemons.get())
+            self.attach(writer)
+
+    async def handle(self, message: tuple[Any, ...]) -> None:
+        match message:
+            case "pod", ifindex, pod:
+                self._pods.identities.set(ifindex, pod)
+            case "gone", _:
+                pass  # paths come and go in order on the other socket
+            case ("freeze",):
+                self._dns_cache.is_frozen = True
+            case ("thaw",):
+                self._thaw()
+            case _:
+                await super().handle(message)
+
+    def _thaw(self) -> None:
+        self._read_fd_channels()  # for the maps
+        if self._dns_cache.is_frozen:
+            self._dns_cache.is_frozen = False
+            self._dns_cache.clear()
+
+    def _accept(self) -> None:
+        with suppress(BlockingIOError):
+            channel, _ = self._listener.accept()
+            channel.setblocking(False)
+            self._fd_channels.append(channel)
+            self._loop.add_reader(channel.fileno(), self._read_fd_channels)
+
+    def _read_fd_channels(self) -> None:
+        for channel in list(self._fd_channels):
+            try:
+                while True:
+                    self._handle_fds(*fd_passing.receive(channel))
+            except BlockingIOError:
+                pass
+            except EOFError:
+                self._loop.remove_reader(channel.fileno())
+                self._fd_channels.remove(channel)
+                channel.close()
+
+    def _handle_fds(self, message: tuple[Any, ...], fds: list[int]) -> None:
+        match message:
+            case "path", nic:
+                self._pods.put(nic, socket.socket(fileno=fds[0]))
+            case "no path", ifindex:
+                self._pods.remove(ifindex)
+            case ("prune",):
+                self._pods.prune()
+            case ("attach",):
+                self._daemons.put_nowait(socket.socket(fileno=fds[0]))
+                os.close(self._beat.fd)
+                self._beat.fd = fds[1]
+            case ("maps",):  # the first message of each new owner
+                self._pods.expect_all()
+                for opened, fd in zip(self._bpf_maps.values(), fds, strict=True):
+                    opened.close()
+                    opened.fd = fd
+
+    async def close(self) -> None:
+        self._reader.stop()  # clients retry a lost query, but not a rejected one
+        for job in self._jobs:
+            job.stop()
+        self._dns_cache.renew_lease(0)
+        await super().close()
+
+    # Diagnostics
+
+    def _observe(self, observer: Observer | None) -> None:
+        super()._observe(observer)
+        self._dispatcher.observer = self._sender.observer = observer
+        self._dns_cache.set_bypass(observer is not None)
+
+    def _answers(self) -> Mapping[str, Callable[..., Any]]:
+        own = {
+            "counters": self._all_counters,
+            "families": self._families,
+            "question": self._question,
+            "flow reports": lambda: _in_pieces(self.registry.flow_reports.take()),
+        }
+        return {**super()._answers(), **own}  # type: ignore[dict-item]
+
+    async def _all_counters(self) -> AsyncIterator[object]:
+        if not self._dns_cache.is_frozen:
+            await run_paced(self._dns_cache.report_hits())
+        async for row in paced(self._counter_rows()):
+            yield row
+
+    def _families(self) -> Iterator[str]:
+        collectors = self.registry.metrics.collectors.values()
+        return _in_pieces([family_to_json(family) for collect in collectors for family in collect()])
+
+    async def _question(self, query: dict[str, str]) -> AsyncIterator[str]:
+        try:
+            result = "", await self.host.ask(**query)
+        except QuestionError as error:
+            result = str(error), None
+        async for piece in paced(_in_pieces(result)):
+            yield piece
+
+
+def _in_pieces(value: object) -> Iterator[str]:
+    text = json.dumps(value)
+    return (text[at : at + _PIECE] for at in range(0, len(text), _PIECE))
+
+
+async def _main(
+    config: WorkerConfig, services: list[VirtualService], channel: socket.socket, beat: Heartbeat
+) -> None:
+    assert config.built_in is not None
+    reader, writer = await asyncio.open_unix_connection(sock=channel)
+    process = BuiltInProcess(config, config.built_in, services, writer, beat)
+    supervisor_exit = unix_sockets.readable(config.built_in.supervisor)
+    await process.run(beat, first_of(process.follow_daemons(reader), supervisor_exit))
+
+
+def main(config: WorkerConfig, channel: socket.socket, beat: Heartbeat) -> int:
+    import uvloop
+
+    log_levels.configure()
+    sandbox.enter_as_built_in(config.sandbox)
+    try:
+        with python_gc_tuning.no_collections():
+            services = own_services() + load_package(config.package)
+        check(services)
+    except (LoadError, ServiceError) as error:
+        return service_runner.report_problem(channel, error)
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        runner.run(_main(config, services, channel, beat))
+    return 0
+
+
+if __name__ == "__main__":
+    service_runner.run_program(main, *sys.argv[1:])

@@ -1,0 +1,65 @@
+"""Sends one DNS query through the TAP of a new process, before the process gets the Pods' packets.
+
+The client is an interface that does not exist. Its "packet socket" is one end of a socket pair.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from dataclasses import replace
+from ipaddress import IPv4Address
+from struct import Struct
+from typing import Final
+
+from juneau.model.ids import Mac, Protocol, ServiceId, ServiceSpec
+from juneau.netstack.wire import udp, vnet
+from juneau.node.workers import fd_passing
+from juneau.node.workers.process_handle import ProcessHandle
+from juneau.packetplane import Nic, PlaneSettings
+from juneau.packetplane.bpf import abi
+from juneau.packetplane.io import packet_socket
+from juneau.services.dns import names
+from juneau.services.dns.message import Rcode, Type, build_query
+
+TIMEOUT_S: Final = 15.0
+_IFINDEX: Final = 0xFFFF_FFFF
+_CLIENT, _PORT, _ID = IPv4Address("192.0.0.8"), 5353, 0x6A75  # RFC 7600: the IPv4 dummy address
+_ETHERTYPE_IPV4: Final = b"\x08\x00"
+_ANSWER: Final = Struct("!42xHxB2xH")
+"""Of a frame with a DNS reply: its id, the byte with the response code, and the number of answers."""
+
+
+async def run(process: ProcessHandle, settings: PlaneSettings, domain: str) -> str:
+    """Return what is wrong; "": it answers, or no Subnet of this node has DNS."""
+    ports = (each for each in process.requests if isinstance(each, ServiceSpec))
+    dns = next((s for s in ports if (s.service_id, s.addr.proto) == (ServiceId.DNS, Protocol.UDP)), None)
+    if dns is None or process.fd_channel is None:
+        return ""
+    client = Nic(_IFINDEX, "self-test", dns.tenant, _CLIENT, Mac(bytes(6)))
+    ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
+    try:
+        with (
+            ours,
+            theirs,
+            packet_socket.bound_to(replace(settings, offload=False), process.tap_ifindex) as tap,
+        ):
+            fd_passing.send(process.fd_channel, ("path", client), [theirs.fileno()])
+            tap.send(_query(dns, domain))
+            frame = await asyncio.wait_for(asyncio.get_running_loop().sock_recv(ours, 1 << 16), TIMEOUT_S)
+            fd_passing.send(process.fd_channel, ("no path", _IFINDEX))
+    except OSError as error:
+        return f"DNS does not answer: {str(error) or f'no reply within {TIMEOUT_S:g} s'}"
+    ident, flags, answers = _ANSWER.unpack_from(
+        frame[vnet.HEADER_BYTES * settings.offload :].ljust(_ANSWER.size)
+    )
+    if (ident, flags & 0x0F) != (_ID, Rcode.NOERROR) or not answers:
+        return f"DNS does not resolve dns-version.{domain}: response code {flags & 0x0F}"
+    return ""
+
+
+def _query(dns: ServiceSpec, domain: str) -> bytes:
+    query = build_query(names.encode(f"dns-version.{domain}"), Type.TXT, _ID)
+    headers = udp.build_offloaded(int(_CLIENT), int(dns.addr.ip), _PORT, dns.addr.port, len(query), 0)
+    stamp = abi.Stamp(abi.STAMP_TAG, dns.tenant.subnet_id, abi.STAMP_TAG, _IFINDEX)
+    return stamp.pack() + _ETHERTYPE_IPV4 + headers[:-2] + bytes(2) + query  # without a UDP checksum

@@ -1,0 +1,74 @@
+"""The event loop of a process of services writes heartbeats to a pipe, and the daemon watches them."""
+
+from __future__ import annotations
+
+import asyncio
+import faulthandler
+import logging
+import os
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from juneau.node.workers.cpu_aware_timeouts import HeartbeatTimeout
+
+log = logging.getLogger(__name__)
+
+BEAT_S: Final = 0.25
+BLOCKED_S: Final = 1.0
+"""Without a heartbeat for so long, a process counts as blocked. After twice as long, its stack is logged."""
+START_S: Final = 60.0
+"""Time to load the code of the services."""
+_BEAT, _PAUSED = b"b", b"p"
+
+
+class Heartbeat:
+    def __init__(self, fd: int) -> None:
+        self.fd, self._armed_at = fd, 0.0
+
+    async def run(self) -> None:
+        while True:
+            self.beat()
+            await asyncio.sleep(BEAT_S)
+
+    def beat(self) -> None:
+        self._write(_BEAT)
+        if (now := time.monotonic()) - self._armed_at >= BLOCKED_S:
+            self._armed_at = now
+            # A thread in C writes the dump, also if Python code never lets other threads run.
+            faulthandler.dump_traceback_later(2 * BLOCKED_S)
+
+    def pause(self) -> None:
+        """A debugger stops the event loop."""
+        faulthandler.cancel_dump_traceback_later()
+        self._armed_at = 0.0
+        self._write(_PAUSED)
+
+    def _write(self, byte: bytes) -> None:
+        with suppress(BlockingIOError, BrokenPipeError):  # the daemon is busy, or has exited
+            os.write(self.fd, byte)
+
+
+async def watch(name: str, fd: int, pid: int, kill_after_s: float, count: Callable[[str], None]) -> None:
+    """Return when the process has been blocked for so long that it must be killed."""
+    last, allowed, is_blocked = time.monotonic(), START_S, False
+    silence: HeartbeatTimeout | None = None
+    while True:
+        await asyncio.sleep(BEAT_S)
+        beats = b""
+        with suppress(BlockingIOError):
+            beats = os.read(fd, 1 << 16)
+        now = time.monotonic()
+        if beats:
+            if is_blocked:
+                log.warning("worker %s was blocked for %.1f s", name, now - last)
+            last, is_blocked, silence = now, False, None
+            allowed = float("inf") if beats.endswith(_PAUSED) else kill_after_s
+        elif (silence := silence or HeartbeatTimeout(pid, allowed)).is_too_long(BEAT_S):
+            log.error("worker %s: blocked for %.0f s, it is killed", name, now - last)
+            count("worker.killed")
+            return
+        elif now - last > BLOCKED_S and allowed == kill_after_s and not is_blocked:
+            is_blocked = True
+            count("worker.blocked")

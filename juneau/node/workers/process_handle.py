@@ -1,0 +1,164 @@
+"""The daemon's handle of one running process of services, with all that the process has requested.
+
+It writes no map. So a process can start beside the one that it replaces, and can pass from one owner to the
+next.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+from collections import Counter
+from contextlib import ExitStack
+from typing import Any, Final, NamedTuple, Protocol, TypeAlias
+
+from juneau.model.ids import ServiceSpec, Vip
+from juneau.model.pod_identity import PodIdentity
+from juneau.node.workers import heartbeat, messages
+from juneau.node.workers.channel_to_worker import Session
+from juneau.node.workers.child_process import AdoptedProcess, ChildProcess
+from juneau.node.workers.worker_metrics import Counters
+from juneau.packetplane import ReturnPath
+from juneau.packetplane.bpf import abi
+from juneau.packetplane.io.tap import Tap
+
+_STOP_S: Final = 7.0
+_EXIT_S: Final = 0.3
+_MOST_NAMES: Final = 256
+
+Request: TypeAlias = Vip | ServiceSpec
+
+
+class ProcessOwner(Protocol):
+    name: str
+    counters: Counter[str]
+    kill_after_s: float
+
+    def path_of(self, ifindex: int) -> ReturnPath | None: ...
+    def on_request(self, process: ProcessHandle, request: Request) -> None: ...
+    def on_progress(self, process: ProcessHandle) -> None: ...
+    def on_exit(self, process: ProcessHandle) -> None: ...
+
+
+class Connection(NamedTuple):
+    """The daemon's ends of the channel and of the heartbeat pipe."""
+
+    reader: asyncio.StreamReader
+    writer: asyncio.StreamWriter
+    beat: int
+
+    @classmethod
+    async def open(cls, ours: ExitStack, theirs: ExitStack) -> tuple[Connection, tuple[int, int]]:
+        """Return it with the process's ends. The two stacks close the ends."""
+        channel, other = socket.socketpair()
+        theirs.enter_context(other)
+        reader, writer = await asyncio.open_unix_connection(sock=channel)
+        ours.callback(writer.close)
+        beat, write_beat = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+        ours.callback(os.close, beat)
+        theirs.callback(os.close, write_beat)
+        return cls(reader, writer, beat), (other.fileno(), write_beat)
+
+
+class ProcessHandle:
+    def __init__(
+        self,
+        owner: ProcessOwner,
+        child: ChildProcess | AdoptedProcess,
+        connection: Connection,
+        tap: Tap | int,
+        resources: ExitStack,
+    ) -> None:
+        """`tap`: its ifindex, if only the process has its queues. `resources` are closed at its exit."""
+        self.owner, self.child, self.resources = owner, child, resources
+        self.tap = None if isinstance(tap, int) else tap
+        self.tap_ifindex = tap if isinstance(tap, int) else tap.ifindex
+        self.fd_channel: socket.socket | None = None
+        """Only to the built-in services: see `fd_passing`."""
+        self.services: list[str] | None = None
+        self.requests: dict[Request, None] = {}
+        """The addresses and ports that it wants now. An address comes before its ports."""
+        self.failed: dict[int, str] = {}
+        """Why services could not start, by service id."""
+        self.problem = ""
+        """Why the package could not be loaded."""
+        self.is_outdated = False
+        """A source file has changed."""
+        self.has_served = False
+        self.identified: set[int] = set()
+        """The interfaces whose Pods it knows."""
+        self.counters: Counters = {}
+        """As they were read the last time."""
+        reader, writer, beat = connection
+        self.session = Session(owner.name, reader, writer, self._handle, self._path_of, child.pid)
+        self.ended = asyncio.create_task(self._run(beat), name=f"process of {owner.name}")
+        """Its result is that of `child.ended`."""
+
+    def identify(self, ifindex: int, pod: PodIdentity | None) -> None:
+        (self.identified.discard if pod is None else self.identified.add)(ifindex)
+        self.session.write(("pod", ifindex, pod))
+
+    async def stop(self) -> None:
+        """It resets its connections and exits."""
+        self.session.write(("stop",))
+        await asyncio.wait([self.ended], timeout=_STOP_S)
+        self.child.kill()
+        await asyncio.wait([self.ended], timeout=_STOP_S)
+
+    async def _run(self, beat: int) -> int | None:
+        """If this is cancelled, the daemon is exiting, and leaves the process to the next one."""
+        watch = asyncio.create_task(self._watch(beat))
+        try:
+            await self.session.listen()
+        finally:
+            watch.cancel()
+            self.session.close()
+        await asyncio.wait([self.child.ended], timeout=_EXIT_S)  # for its exit status
+        self.child.kill()
+        status = await self.child.ended
+        self.resources.close()
+        self.owner.on_exit(self)
+        return status
+
+    async def _watch(self, beat: int) -> None:
+        await heartbeat.watch(self.owner.name, beat, self.child.pid, self.owner.kill_after_s, self._count)
+        self.child.kill()
+
+    def _count(self, event: str) -> None:
+        self.owner.counters[event] += 1
+
+    def _path_of(self, ifindex: int) -> ReturnPath | None:
+        return self.owner.path_of(ifindex)
+
+    def _handle(self, what: str, message: dict[str, Any]) -> None:
+        match what:
+            case "assign" | "unassign":
+                self._request(_address(message), is_wanted=what == "assign")
+                return
+            case "services":
+                if self.services is not None:
+                    raise ValueError("a second claim")
+                self.services = [str(name) for name in message["names"]][:_MOST_NAMES]
+            case "problem":
+                self.problem = str(message["text"])[: messages.LONGEST_PROBLEM]
+            case "outdated":
+                self.is_outdated = True
+            case "followed":
+                self.failed = {int(number): str(why) for number, why in message.get("failed", ())}
+        self.owner.on_progress(self)
+
+    def _request(self, request: Request, *, is_wanted: bool) -> None:
+        if not is_wanted:
+            self.requests.pop(request, None)
+        elif len(self.requests) >= abi.VIRTUAL_SERVICE_MAP.max_entries:
+            raise ValueError("more addresses and ports than the node's map has entries")
+        else:
+            self.requests[request] = None
+        self.owner.on_request(self, request)
+
+
+def _address(message: dict[str, Any]) -> Request:
+    if "vip" in message:
+        return messages.vip_from_json(message["vip"])
+    return messages.spec_from_json(message["port"])

@@ -1,0 +1,306 @@
+"""What a worker and the process of the built-in services share: stacks, services, and the channel."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import os
+import signal
+import socket
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from typing import Any, Final, NoReturn
+
+from juneau.model.cluster import ClusterView
+from juneau.model.ids import ServiceSpec, Vip
+from juneau.model.packet_event_counter import Counts
+from juneau.model.time_slices import checkpoint, paced_by_count
+from juneau.netstack.observer import Direction, Observer
+from juneau.netstack.types import Buffer, Link, Micros, Path
+from juneau.node.base import python_gc_tuning
+from juneau.node.base.step_failure_handling import contain_exits, first_of
+from juneau.node.observe import connections
+from juneau.node.stacks import Stacks
+from juneau.node.workers import messages
+from juneau.node.workers.heartbeat import Heartbeat
+from juneau.node.workers.messages import WorkerConfig
+from juneau.node.workers.service_options import Shard, why_one_worker
+from juneau.node.workers.view_replica import ViewReplica
+from juneau.packetplane import ReturnPath
+from juneau.packetplane.io.dispatcher import Dispatcher
+from juneau.packetplane.io.reader import WorkerTapReader
+from juneau.packetplane.io.sender import Sender
+from juneau.packetplane.io.tap import ReceivedTap
+from juneau.services import secret_files
+from juneau.services.framework import VirtualService
+from juneau.services.runtime.registry import Registry
+from juneau.services.runtime.service_host import ServiceHost
+
+log = logging.getLogger(__name__)
+
+_ANSWER_BYTES: Final = messages.MOST_BYTES // 2
+"""A longer response is sent in several messages."""
+_UNSENT_PACKETS: Final = 4 << 20
+"""Bytes of captured packets that may wait for the node daemon."""
+_FAILED: Final = 1
+_MOST_FAILED: Final = 16
+
+
+class _RemoteMaps:
+    """Requests address assignments from the node daemon, which logs those that it refuses."""
+
+    def __init__(self, tell: Callable[..., None]) -> None:
+        self._tell = tell
+        self.is_ending = False
+        """The addresses stay for the next process."""
+        self.macs: dict[tuple[int, bytes], bytes] = {}
+        """By Subnet id and address."""
+
+    def add_vip(self, vip: Vip, /) -> None:
+        self.macs[vip.tenant.subnet_id, vip.ip.packed] = vip.mac
+        self._ask("assign", vip=messages.vip_to_json(vip))
+
+    def remove_vip(self, vip: Vip, /) -> None:
+        self.macs.pop((vip.tenant.subnet_id, vip.ip.packed), None)
+        self._ask("unassign", vip=messages.vip_to_json(vip))
+
+    def bind_service(self, spec: ServiceSpec, /) -> None:
+        self._ask("assign", port=messages.spec_to_json(spec))
+
+    def unbind_service(self, spec: ServiceSpec, /) -> None:
+        self._ask("unassign", port=messages.spec_to_json(spec))
+
+    def _ask(self, what: str, **address: object) -> None:
+        if not self.is_ending:
+            self._tell(what, **address)
+
+
+class ServiceRunner:
+    """The services of one process, with their stacks."""
+
+    _ANSWERS_EVERYWHERE = False
+
+    def __init__(
+        self,
+        config: WorkerConfig,
+        services: list[VirtualService],
+        channel: asyncio.StreamWriter,
+    ) -> None:
+        """`channel`: to the node daemon."""
+        loop, settings = asyncio.get_running_loop(), config.settings
+        tap = ReceivedTap(config.tap_fds)
+        self._channel = channel
+        self._counters: Counter[str] = Counts()
+        self._missed: Counter[int] = Counter()
+        """Packets that were left out of the captures and not reported yet, by ifindex."""
+        self._count = 0
+        self._names = [service.name for service in services]
+        self._answering: set[asyncio.Task[None]] = set()
+        self._sender = self._new_sender(config)
+        self.stacks = Stacks(
+            loop,
+            lambda: Link(**config.link),
+            self._sender.send,
+            lambda vpc_id, ip: None,
+            answers_everywhere=self._ANSWERS_EVERYWHERE,
+        )
+        self._maps = _RemoteMaps(self._tell)
+        self.registry = self._new_registry(config)
+        shard = Shard() if why_one_worker(services) else config.shard
+        self.host = ServiceHost(
+            self.registry,
+            services,
+            link_local=dict(config.link_local),
+            serves_vpc=shard.has,
+            read_secret=secret_files.read,
+        )
+        self.host.on_settled = self._report
+        self.replica = ViewReplica(self.host, self.stacks, self._followed)
+        self._dispatcher = dispatcher = Dispatcher(
+            self.stacks.find,
+            self._counters,
+            vnet_header=settings.offload,
+            quick_us=settings.quick_us,
+            turn_us=settings.turn_us,
+        )
+        self._reader = WorkerTapReader(tap, dispatcher, settings, self._counters, lambda tap: None)  # type: ignore[arg-type]
+        self.attach(channel)
+
+    def _new_sender(self, config: WorkerConfig) -> Sender:
+        raise NotImplementedError
+
+    def _new_registry(self, config: WorkerConfig) -> Registry:
+        return Registry(self._maps, self.stacks.get)
+
+    async def run(self, beat: Heartbeat, until: Awaitable[object]) -> None:
+        contain_exits(asyncio.get_running_loop())
+        beating = asyncio.create_task(beat.run())
+        with python_gc_tuning.rare_collections():
+            await first_of(until, self.replica.run(), python_gc_tuning.trim_regularly())
+            await self.close()
+        beating.cancel()
+
+    def attach(self, channel: asyncio.StreamWriter) -> None:
+        """Tell a daemon the services, and all addresses and ports that they have."""
+        self._channel, self._count = channel, 0
+        self.replica.restart_count()
+        for task in self._answering:
+            task.cancel()
+        self._tell("services", names=self._names)
+        vips, ports = self.registry.bound()
+        for vip in vips:
+            self._maps.add_vip(vip)
+        for spec in ports:
+            self._maps.bind_service(spec)
+
+    async def follow(self, reader: asyncio.StreamReader) -> bool:
+        """Handle the daemon's messages. Return True if it says `stop`, and False if it exits."""
+        async for message in messages.read_all(reader):
+            if message == ("stop",):
+                return True
+            await self.handle(message)
+            await checkpoint()
+        return False
+
+    def _followed(self, count: int) -> None:
+        self._count = count
+        self._report()
+
+    def _report(self) -> None:
+        """Report to the daemon how many changes the services have applied, once their servers are open."""
+        if not self.host.is_starting:
+            failed = [(number, why[:200]) for number, why in self.host.failed.items()][:_MOST_FAILED]
+            self._tell("followed", count=self._count, failed=failed)
+
+    def _tell(self, what: str, **values: object) -> None:
+        self._send(messages.packed_json({"what": what} | values))
+
+    def _send(self, packed: bytes) -> None:
+        """After the daemon has exited, asyncio would ignore a write, but uvloop raises RuntimeError."""
+        if not self._channel.is_closing():
+            self._channel.write(packed)
+
+    @property
+    def view(self) -> ClusterView:
+        return self.replica.view
+
+    async def handle(self, message: tuple[Any, ...]) -> None:
+        match message:
+            # Read the TAP only after this message. Until then BPF may drop our replies, because during a
+            # worker's outage its addresses point to the default TAP.
+            case ("serve",):
+                self._reader.start(asyncio.get_running_loop())
+            case "observe", is_wanted:
+                self._observe(self._see if is_wanted else None)
+            case "ask", number, what, *arguments:
+                task = asyncio.create_task(self._answer(number, what, *arguments))  # changes do not wait
+                self._answering.add(task)
+                task.add_done_callback(self._answering.discard)
+            case kind, change:
+                self.replica.add(kind, change)
+
+    def _path_removed(self, path: ReturnPath) -> None:
+        self._sender.forget([path])
+        self.stacks.path_removed(path)
+
+    async def close(self) -> None:
+        """Reset all connections. The next process takes over the addresses."""
+        self._maps.is_ending = True
+        await self.host.close()
+        await self.registry.close()
+        await asyncio.sleep(0)  # the stacks send their last RSTs and FINs in this loop iteration
+        self.stacks.close()
+
+    # Diagnostics
+
+    def _observe(self, observer: Observer | None) -> None:
+        if observer is None:
+            self._missed.clear()
+        self.stacks.on_new = lambda stack: stack.observe(observer)
+        for _, stack in self.stacks:
+            stack.observe(observer)
+
+    def _see(
+        self, direction: Direction, pieces: tuple[Buffer, ...], path: Path, now: Micros, reason: str | None
+    ) -> None:
+        """Send a packet to the captures in the node daemon."""
+        ifindex = path.ifindex if isinstance(path, ReturnPath) else 0
+        if self._channel.transport.get_write_buffer_size() > _UNSENT_PACKETS:
+            self._counters["capture.lost"] += 1
+            self._missed[ifindex] += 1
+            return
+        self._tell_missed()
+        packed = messages.packed_packet(
+            b"".join(pieces), ifindex, now, reason or "", is_outgoing=direction == "out"
+        )
+        self._send(packed)
+
+    def _tell_missed(self) -> tuple[()]:
+        """Report how many packets the captures have lost. As a response, this has no rows."""
+        while self._missed:
+            ifindex, count = self._missed.popitem()
+            self._tell("missed", ifindex=ifindex, count=count)
+        return ()
+
+    async def _answer(self, number: int, what: str, *arguments: object) -> None:
+        """Respond in chunks: neither process should be busy for long."""
+        piece: list[object] = []
+        size = 0
+        found = self._answers()[what](*arguments)
+        async for row in found if isinstance(found, AsyncIterator) else paced_by_count(found):
+            length = len(json.dumps(row))
+            if length > _ANSWER_BYTES:
+                continue  # the daemon would refuse it
+            if size + length > _ANSWER_BYTES:
+                self._tell("answer", number=number, rows=piece)
+                piece, size = [], 0
+            piece.append(row)
+            size += length
+        self._tell("answer", number=number, rows=piece)
+        self._tell("answer", number=number, rows=None)
+
+    def _answers(self) -> Mapping[str, Callable[..., Any]]:
+        node: Any = self
+        return {
+            "status": lambda: (
+                row._asdict() for each in sorted(self.host.subnets) for row in self.host.status([each])
+            ),
+            "counters": self._counter_rows,
+            "captured": self._tell_missed,
+            "conns": lambda: connections.established(node),
+            "oldest": lambda: connections.oldest(node),
+            "open": lambda: connections.open_counts(node),
+            "listeners": lambda: connections.listeners(node),
+            "remnants": lambda: connections.remnants(node),
+        }
+
+    def _counter_rows(self) -> Iterator[tuple[str, int, int, str, dict[str, int]]]:
+        """Yield source, VPC, Subnet, service, and counters."""
+        yield "plane", 0, 0, "", dict(self._counters)
+        for vpc_id, stack in self.stacks:
+            yield "stack", vpc_id, 0, "", stack.stack.counters.snapshot()
+        for labels, events in self.registry.metrics.snapshot().items():
+            yield "service", *labels.tenant, labels.service, events
+
+
+def report_problem(channel: socket.socket, error: Exception) -> int:
+    """Tell the daemon why the services cannot be loaded. Return the exit status."""
+    log.error("%s", error, exc_info=error.__cause__)
+    channel.sendall(messages.packed_json({"what": "problem", "text": str(error)[: messages.LONGEST_PROBLEM]}))
+    return _FAILED
+
+
+def run_program(
+    main: Callable[[WorkerConfig, socket.socket, Heartbeat], int], channel_fd: str, beat_fd: str
+) -> NoReturn:
+    # Ctrl-C is for the program in the foreground. Blocked, because servers may install a handler for it.
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
+    channel = socket.socket(fileno=int(channel_fd))
+    try:
+        config = messages.read_config(channel)
+    except EOFError:
+        os._exit(_FAILED)
+    status = main(config, channel, Heartbeat(int(beat_fd)))
+    logging.shutdown()
+    os._exit(status)  # threads of services must not delay the next process

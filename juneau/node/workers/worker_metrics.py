@@ -1,0 +1,62 @@
+"""The counters and metrics that a process of services reports to the daemon, which does not trust them.
+
+Malformed ones raise one of `MALFORMED`.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Mapping
+from typing import Any, Final, TypeAlias
+
+from juneau.services.metrics import Family, Histogram
+
+MALFORMED: Final = (ValueError, TypeError, AttributeError, OverflowError)
+_MOST_COUNTERS: Final = 300_000
+
+Source: TypeAlias = tuple[str, int, int, str]
+"""The origin of counters: `plane`, `stack` or `service`; VPC id, Subnet id, and name of the service."""
+Counters: TypeAlias = Mapping[Source, Counter[str]]
+
+
+def counters_of(rows: list[Any]) -> Counters:
+    found = {}
+    count = 0
+    for source, vpc_id, subnet_id, service, events in rows:
+        counted = Counter({str(event): int(number) % 2**63 for event, number in events.items()})
+        found[str(source), int(vpc_id), int(subnet_id), str(service)] = counted
+        count += len(counted)
+        if count > _MOST_COUNTERS:
+            raise ValueError("too many counters")
+    return found
+
+
+def sum_of(*counted: Counters) -> Counters:
+    total: defaultdict[Source, Counter[str]] = defaultdict(Counter)
+    for each in counted:
+        for source, events in each.items():
+            total[source].update(events)
+    return total
+
+
+def family_to_json(family: Family) -> list[Any]:
+    samples = [
+        (labels, (value.bounds, value.counts, value.sum) if isinstance(value, Histogram) else value)
+        for labels, value in family.values.items()
+    ]
+    return [family.name, family.help, family.labels, samples]
+
+
+def family_from_json(raw: Any) -> Family:
+    name, text, labels, samples = raw
+    values = {tuple(map(str, key)): _sample(value) for key, value in samples}
+    return Family(str(name), str(text), tuple(map(str, labels)), values)
+
+
+def _sample(raw: Any) -> float | Histogram:
+    if isinstance(raw, int | float):
+        return raw
+    bounds, counts, total = raw
+    histogram = Histogram(bounds)
+    histogram.counts, histogram.sum = list(map(int, counts)), float(total)
+    return histogram

@@ -1,0 +1,13 @@
+"""Looks up network interfaces without netlink, so the event loop may do it."""
+
+from __future__ import annotations
+
+import socket
+
+
+def name_of(ifindex: int) -> str:
+    """Return "" if there is no such interface."""
+    try:
+        return socket.if_indextoname(ifindex)
+    except OSError:
+        return ""

@@ -1,0 +1,132 @@
+"""Moves virtual addresses to the TAP of a new process, while the earlier one drains its TCP connections.
+
+All state is in the maps, so the next daemon continues a drain. A drain ends when its TAP is gone, which the
+kernel removes with its process. See bpf/lib/tap_handover.h. Use it on one event loop only.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from juneau.model.ids import Vip
+from juneau.packetplane.bpf import abi
+from juneau.packetplane.bpf.maps import cut
+from juneau.packetplane.interfaces import name_of
+from juneau.packetplane.maps.map_entries import MapEntry, vip_key
+from juneau.packetplane.maps.reconciler import Reconciler
+
+log = logging.getLogger(__name__)
+
+SWEEP_SHARE: Final = 0.2
+INHERITED: Final = b"bindings of an earlier daemon"
+"""Their owner in the maps."""
+_DEFAULT_TAP: Final = vip_key(0, bytes(4))
+"""Stands for all addresses whose entries name no TAP."""
+_BELOW_ALL: Final = -1
+_AT_ONCE: Final = 64
+
+
+class TapHandover:
+    def __init__(self, maps: Reconciler) -> None:
+        self.on_drained: Callable[[], None] = lambda: None
+        """Called after a draining process has exited."""
+        self.inherited: list[MapEntry] = []
+        self._maps = maps
+        self._tap_map, self._flows = maps.opened[abi.DRAINING_TAP_MAP], maps.opened[abi.HANDOVER_FLOW_MAP]
+        self._services = maps.opened[abi.VIRTUAL_SERVICE_MAP]
+        self._draining = {
+            key: [*filter(None, abi.DRAINING_TAPS.unpack(self._tap_map.get(key) or self._tap_map.zero()))]
+            for key in list(self._tap_map.keys())
+        }
+        """By address: the ifindexes of the TAPs, oldest first."""
+        self._has_flows = True
+
+    # Bindings of an earlier daemon
+
+    def inherit(self) -> None:
+        """Keep its bindings in the maps, so that its processes serve until ours replace them."""
+        for key, raw in self._services.items().items():
+            self.inherited.append(MapEntry(abi.VIRTUAL_SERVICE_MAP, key, raw, _BELOW_ALL))
+            if not (at := abi.VirtualServiceKey.unpack(key)).proto:
+                arp = abi.ArpKey(at.subnet_id, at.dst_ip).pack()
+                mac = abi.ArpValue(0, abi.VirtualServiceValue.unpack(raw).service_mac).pack()
+                self.inherited.append(MapEntry(abi.ARP_TABLE, arp, mac, _BELOW_ALL))
+
+    @property
+    def inherited_services(self) -> set[int]:
+        """Their service ids."""
+        bindings = (each for each in self.inherited if each.spec == abi.VIRTUAL_SERVICE_MAP)
+        return {abi.VirtualServiceValue.unpack(each.value).service_id for each in bindings}
+
+    def drop_inherited(self) -> None:
+        self.inherited = []
+        self._maps.replace(INHERITED, (), ends_flows=False)
+
+    # Draining
+
+    def set_default_tap(self, ifindex: int) -> None:
+        """Send the packets of all addresses that no worker has to this TAP."""
+        self._drain(_DEFAULT_TAP, ifindex)
+        self._maps.configure(tap_ifindex=ifindex)
+
+    def prepare_move(self, vip: Vip) -> None:
+        """Call it right before an address is pointed to `vip.tap`."""
+        self._drain(vip_key(vip.tenant.subnet_id, vip.ip.packed), vip.tap)
+
+    def revoke(self, vip: Vip) -> None:
+        """End the drain at an address that is removed."""
+        if (key := vip_key(vip.tenant.subnet_id, vip.ip.packed)) in self._draining:
+            self._write(key, [])
+
+    def _drain(self, key: bytes, successor: int) -> None:
+        earlier, taps = self._latest(key), self._draining.get(key, [])
+        if earlier != successor and earlier not in taps and name_of(earlier):
+            self._write(key, [*taps, earlier][-abi.MAX_DRAINING_TAPS :])
+
+    def _latest(self, key: bytes) -> int:
+        if key == _DEFAULT_TAP:
+            return self._maps.config.tap_ifindex
+        found = self._services.get(key)
+        return abi.VirtualServiceValue.unpack(found).tap_ifindex if found else 0
+
+    def _write(self, key: bytes, taps: list[int]) -> None:
+        self._has_flows = True
+        if not taps:
+            del self._draining[key]
+            self._tap_map.delete(key)
+            return
+        try:
+            self._tap_map.set(key, abi.DRAINING_TAPS.pack(*taps, *[0] * (abi.MAX_DRAINING_TAPS - len(taps))))
+            self._draining[key] = taps
+        except OSError as error:
+            log.error("write %s: %s (open connections are reset)", self._tap_map.spec.name, error.strerror)
+
+    def begin_sweep(self) -> Iterator[None] | None:
+        """For a `BackgroundJob`."""
+        if self._draining:
+            return self._end_drains()
+        return self._delete_flows() if self._has_flows else None
+
+    def _end_drains(self) -> Iterator[None]:
+        gone = {tap for tap in set[int]().union(*self._draining.values()) if not name_of(tap)}
+        for key in list(self._draining):
+            if (taps := self._draining.get(key)) is not None:
+                left = [tap for tap in taps if tap not in gone]
+                if left in ([], [self._latest(key)]):  # the latter: the address has returned to its process
+                    self._write(key, [])
+                elif left != taps:
+                    self._write(key, left)
+            yield
+        if gone:
+            self.on_drained()
+
+    def _delete_flows(self) -> Iterator[None]:
+        self._has_flows = False
+        for keys, _ in self._flows.batches(_AT_ONCE):
+            if self._draining:
+                return
+            for key in cut(keys, self._flows.spec.key_size):
+                self._flows.delete(key)
+            yield

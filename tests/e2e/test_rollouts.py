@@ -1,0 +1,71 @@
+"""Rollouts of the node daemon that go back, go wrong, or find a full node."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+import traffic
+from doc_commands import follow
+from objects import pod
+from waiting import wait_until
+
+pytestmark = pytest.mark.cluster
+
+_SET = ("-n=juneau-system", "daemonset/juneau-node")
+
+
+@pytest.fixture(scope="module")
+def busy(juneau):
+    traffic.create(juneau)
+    yield juneau
+    traffic.delete(juneau)
+
+
+def _daemons(cluster):
+    listed = cluster.kubectl("get", "pod", "-n=juneau-system", "-l=app=juneau-node", "-o=json")
+    return {each["metadata"]["name"]: each["status"] for each in json.loads(listed)["items"]}
+
+
+@pytest.mark.measures
+def test_helm_rollback_loses_no_query_and_preempts_on_a_full_node(busy, say):
+    """The way there has the strategy Recreate, which needs no room."""
+    node = busy.nodes[1].name
+    described = busy.kubectl("describe", "node", node).partition("Allocated resources")[2]
+    requested = int(described.partition("memory")[2].split()[0].removesuffix("Mi")) << 10
+    allocatable = busy.kubectl("get", "node", node, "-o=jsonpath={.status.allocatable.memory}")
+    filler = pod("filler", node, traffic.NAMESPACE)
+    free = int(allocatable.removesuffix("Ki")) - requested
+    filler["spec"]["containers"][0]["resources"] = {"requests": {"memory": f"{free - 200_000}Ki"}}
+    busy.apply(filler)
+    its = f"-n={traffic.NAMESPACE}", "pod/filler"
+    busy.kubectl("wait", "--for=condition=Ready", *its)
+    follow(busy, "upgrade", node={"updateStrategy": "Recreate"})
+    traffic.wait_for_daemons(busy)
+    assert busy.kubectl("get", *its, "-o=jsonpath={.status.phase}") == "Running"
+    before = _daemons(busy)
+    with traffic.no_query_lost(busy, say):
+        follow(busy, "rollback")
+        traffic.wait_for_daemons(busy)
+    assert before.keys().isdisjoint(_daemons(busy))
+    assert "Preempted" in busy.kubectl("events", its[0], f"--for={its[1]}")
+
+
+@pytest.mark.measures
+def test_a_broken_version_stops_at_the_first_node(busy, say):
+    before = _daemons(busy).keys()
+    change = {"op": "add", "path": "/spec/template/spec/containers/0/args/-", "value": "--service=missing:X"}
+
+    def restarts():
+        new = (status for name, status in _daemons(busy).items() if name not in before)
+        return [each["restartCount"] for status in new for each in status.get("containerStatuses", ())]
+
+    with traffic.no_query_lost(busy, say):
+        busy.kubectl("patch", *_SET, "--type=json", f"--patch={json.dumps([change])}")
+        try:
+            wait_until(lambda: max(restarts(), default=0) >= 2)
+            assert len(restarts()) == 1
+        finally:
+            busy.kubectl("rollout", "undo", *_SET)
+            traffic.wait_for_daemons(busy)
+    assert _daemons(busy).keys() == before

@@ -1,0 +1,29 @@
+"""Injects faults into the daemons of test_handover.py, which have this folder in PYTHONPATH."""
+
+import logging
+import os
+import signal
+import sys
+from pathlib import Path
+
+FAULT, STOP_AT = os.environ["FAULT"], Path(os.environ["STOP_AT"])
+
+
+def at_step(record):
+    """Stop before the step whose log message has the text of a file. The fault `exception` raises there."""
+    if STOP_AT.exists() and STOP_AT.read_text() in f"{record.name}: {record.getMessage()}":
+        STOP_AT.unlink()
+        if FAULT == "exception":
+            raise RuntimeError("a planted defect")
+        signal.raise_signal(signal.SIGSTOP)
+    return True
+
+
+logging.getLogger("juneau.node.process.handover").addFilter(at_step)
+
+if FAULT == "worker" and "juneau.node.workers.process" in sys.orig_argv:
+    os._exit(9)
+if FAULT == "resolver" and "juneau.node.workers.built_in_process" in sys.orig_argv:
+    from juneau.services.dns.service import DnsService
+
+    DnsService.handle_udp = lambda self, request, _: request.payload[:2] + b"\x81\x82" + request.payload[4:]

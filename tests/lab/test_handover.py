@@ -1,0 +1,211 @@
+"""A second node daemon replaces the first, as in a DaemonSet with `maxSurge`.
+
+The test plays the kubelet. A process group stands for a container.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import time
+from contextlib import nullcontext, suppress
+from pathlib import Path
+
+import pytest
+import yaml
+from doc_blocks import ROOT
+from labcli import pod, read_if_there
+from measurements import effort, measure
+from services_lab import DNS, ECHO, HERE, check_new_pod, no_connection_lost, no_query_lost, services_lab
+from waiting import wait_until, wait_until_gone
+
+from juneau.node.process.node_lock import socket_path
+from juneau.packetplane.bpf import abi
+from juneau.packetplane.maps.pinned_map_readers import open_map
+
+pytestmark = [pytest.mark.root, pytest.mark.slow]
+
+_, _DAEMON_SET = yaml.safe_load_all((ROOT / "deploy/node.yaml").read_text())
+[_CONTAINER] = _DAEMON_SET["spec"]["template"]["spec"]["containers"]
+SERVING = "handover: the services of this daemon answer"
+STEPS = {
+    "before": ("new", "asking the running daemon"),
+    "asked": ("old", "another daemon asks"),
+    "locked": ("new", "has the node's lock"),
+    "after": ("new", SERVING),
+}
+"""Which daemon stops, and before which line of its log."""
+
+
+class Container:
+    def __init__(self, node, *options, fault=""):
+        self._folder = node.lab.folder / f"daemon{len(node.containers)}"
+        self._folder.mkdir()
+        env = {
+            "PYTHONPATH": str(HERE / "daemon_faults"),
+            "FAULT": fault,
+            "STOP_AT": f"{node.lab.folder}/stop",
+        }
+        command = *node.command, "--take-over", "--drain=150", f"--ready-file={self._folder}/ready", *options
+        with (self._folder / "log").open("w") as log:
+            self.process = node.lab.inside(
+                lambda: subprocess.Popen(
+                    command, env=os.environ | env, stdout=log, stderr=log, process_group=0
+                )
+            )
+        node.containers.append(self)
+
+    def log(self):
+        return (self._folder / "log").read_text()
+
+    def is_ready(self):
+        assert self.process.poll() is None, self.log()
+        return self.passes("readinessProbe")
+
+    def passes(self, probe):
+        command = _CONTAINER[probe]["exec"]["command"]
+        return not subprocess.call([word.replace("/tmp/", f"{self._folder}/") for word in command])
+
+    def backdate_heartbeat(self):
+        os.utime(self._folder / "ready", (0, time.time() - 30))
+
+    def is_stopped(self):
+        return "(stopped)" in read_if_there(Path(f"/proc/{self.process.pid}/status"))
+
+    def kill(self):
+        if self.process.returncode is None:
+            with suppress(ProcessLookupError):
+                os.killpg(self.process.pid, signal.SIGKILL)
+            self.process.wait()
+
+
+class Node:
+    def __init__(self, lab):
+        """The lab's own daemon hands over and is then stopped, because the lab would restart a killed one."""
+        self.lab, self.containers = lab, []
+        self.first, *self._services = lab.pids()
+        self.command = Path(f"/proc/{self.first}/cmdline").read_text().split("\0")[:-1]
+        self.command[self.command.index("--parent") + 1] = "0"
+
+    def start(self):
+        self.active = Container(self)
+        wait_until(self.active.is_ready)
+        for pid in self._services:
+            os.kill(pid, signal.SIGKILL)
+        wait_until_gone(self.draining)
+        os.kill(self.first, signal.SIGSTOP)
+
+    def draining(self, spec=abi.DRAINING_TAP_MAP):
+        opened = open_map(self.lab.settings.plane, spec)
+        try:
+            return opened.items()
+        finally:
+            opened.close()
+
+
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory):
+    with services_lab(tmp_path_factory.mktemp("handover")) as lab:
+        node = Node(lab)
+        try:
+            node.start()
+            yield node
+        finally:
+            for container in node.containers:
+                container.kill()
+            os.kill(node.first, signal.SIGKILL)
+
+
+@pytest.fixture
+def node(shared):
+    known = [each for each in shared.containers if each is not shared.active]
+    yield shared
+    for container in (each for each in shared.containers if each not in known):
+        print(log := container.log())
+        assert log.count("Traceback") == log.count("RuntimeError: a planted defect")
+
+
+@pytest.mark.measures
+def test_an_upgrade_loses_no_query_and_no_connection(node):
+    lab, old = node.lab, node.active
+    with no_query_lost(lab, ECHO), no_query_lost(lab, DNS, rate=effort(test=200, bench=1000)) as figures:
+        with no_connection_lost(lab):
+            node.active = new = Container(node)
+            wait_until(new.is_ready)
+            assert old.is_ready(), "Kubernetes deletes an old Pod that is not ready"
+            old.backdate_heartbeat()
+            wait_until(lambda: old.passes("livenessProbe"))
+            old.process.terminate()
+            wait_until(lambda: "exiting when 2 connections" in old.log())
+        with no_connection_lost(lab):  # these begin during the drain, and outlast it
+            assert old.process.wait(120) == 0
+            wait_until_gone(node.draining)
+    assert '"reporter":"proxy"' in old.log().partition("exiting when")[2].replace(" ", "")
+    measure("handover.slowest", figures["slowest_ms"])
+    wait_until_gone(lambda: node.draining(abi.HANDOVER_FLOW_MAP))
+
+
+@pytest.mark.parametrize(
+    ("fault", "error"), [("resolver", "DNS does not resolve"), ("worker", "ended with status 9")]
+)
+def test_a_broken_version_gets_no_packet(node, fault, error):
+    old, pids = node.active, node.lab.pids()
+    served = old.log().count(SERVING)
+    with no_query_lost(node.lab, DNS, ECHO), no_connection_lost(node.lab):
+        new = Container(node, fault=fault)
+        assert new.process.wait(150) == 1
+        assert old.is_ready()
+        wait_until(lambda: old.log().count(SERVING) > served)
+    assert error in new.log().partition("error: take over the node: ")[2]
+    assert node.lab.pids() == pids
+
+
+def test_a_new_daemon_that_is_deleted_gives_the_node_back(node):
+    pids = node.lab.pids()
+    with no_query_lost(node.lab, DNS, ECHO), no_connection_lost(node.lab):
+        new = Container(node)
+        wait_until(new.is_ready)
+        new.process.terminate()
+        assert new.process.wait(120) == 0
+    assert node.lab.pids() == pids
+
+
+@pytest.mark.parametrize("victim", ["new", "old"])
+@pytest.mark.parametrize("step", STEPS)
+def test_the_node_serves_after_either_side_is_killed(node, step, victim):
+    """Nothing is lost, unless the victim's services have the addresses."""
+    lab, (stopping, line), name = node.lab, STEPS[step], f"{step}-{victim}"
+    served = node.active.log().count(SERVING) - (step == "before") if victim == "new" else 0
+    lab.write(line, "stop")
+    with (
+        no_query_lost(lab, DNS, ECHO) if victim == "new" and step != "after" else nullcontext(),
+        no_connection_lost(lab) if victim == "new" else nullcontext(),
+    ):
+        sides = {"old": node.active, "new": Container(node)}
+        wait_until(sides[stopping].is_stopped)
+        assert not sides["new"].is_ready()
+        sides[stopping].backdate_heartbeat()
+        assert not sides[stopping].passes("livenessProbe")
+        lab.ok("apply", "-f", lab.write(pod(name, "blue"), "pod.yaml"))
+        sides.pop(victim).kill()
+        [node.active] = sides.values()
+        node.active.process.send_signal(signal.SIGCONT)
+        wait_until(lambda: node.active.is_ready() and node.active.log().count(SERVING) > served)
+    check_new_pod(lab, name)
+    lab.ok("delete", "pod", name, "--no-wait")
+
+
+def test_beside_a_release_without_a_handover_it_is_ready_and_waits_and_a_defect_spares_the_services(node):
+    """Such a daemon holds the same lock, but has no socket. tests/e2e has a real one."""
+    socket_path(node.lab.state.control).unlink()
+    node.lab.write(SERVING, "stop")
+    old, node.active = node.active, Container(node, "--respawn", fault="exception")
+    wait_until(node.active.is_ready)
+    assert node.lab.status()["nodePid"] == old.process.pid
+    old.process.terminate()
+    assert old.process.wait(120) == 0
+    wait_until(lambda: SERVING in node.active.log())
+    assert "has crashed: starting it again" in node.active.log()
+    assert f"go on in process {node.lab.status()['servicesPid']}" in node.active.log()
+    check_new_pod(node.lab, "last")
