@@ -1,6 +1,6 @@
 """Steady traffic in two VPCs with the same addresses, from the first node to the second.
 
-ping, curl and dig ask ten times a second, beside a download through a VpcEndpoint.
+ping, curl and a DNS client ask ten times a second, beside a download through a VpcEndpoint.
 """
 
 from __future__ import annotations
@@ -90,7 +90,7 @@ def undisturbed(cluster: Client, say: Callable[[str], None], *, new_pods: bool) 
             for kind, gap in _check(vpc, json.loads(client.communicate("\n", timeout=180)[0])):
                 gaps[kind] = max(gap, gaps.get(kind, 0))
     say("longest time without an answer: " + ", ".join(f"{kind} {s:.1f} s" for kind, s in gaps.items()))
-    measure("cluster.dns_new_pod" if new_pods else "cluster.dns_killed", gaps.pop("dig"))
+    measure("cluster.dns_new_pod" if new_pods else "cluster.dns_killed", gaps.pop("DNS"))
     measure("cluster.pause", max(gaps.values()))
 
 
@@ -136,7 +136,7 @@ def _check(vpc: str, found: Object) -> Iterator[tuple[str, float]]:
     """Check the answers of a VPC's clients, and yield the longest pause of each."""
     assert found["received"] == found["sent"]
     right = {"ping": _SERVER, "curl to a Pod": f"{vpc}-server", "curl to an endpoint": _BACKENDS[vpc]}
-    for kind, answer in (right | {"dig": _SERVER}).items():
+    for kind, answer in (right | {"DNS": _SERVER}).items():
         lines = {line for _, line in found["seen"][kind]}
         assert lines == {answer}, f"{kind} in {vpc}: {lines}"
         times = [at for at, _ in found["seen"][kind]] + [found["end"]]

@@ -9,6 +9,7 @@ import subprocess
 import sys
 import threading
 import time
+from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 enough, sent = threading.Event(), []
@@ -46,21 +47,45 @@ def note(process, lines):
         lines.append((time.monotonic(), line.strip()))
 
 
+def resolve(name):
+    """Return the addresses of a name. The query has a new cookie, so the kernel's cache does not answer it."""
+    labels = b"".join(bytes([len(each)]) + each for each in f"{name}.".encode().split(b"."))
+    question = bytes.fromhex("0001 0100 0001 0000 0000 0001") + labels + b"\0\1\0\1"
+    with socket.socket(type=socket.SOCK_DGRAM) as link:
+        link.settimeout(1)
+        link.connect(("10.80.0.2", 53))
+        link.send(question + bytes.fromhex("00 0029 04d0 00000000 000c 000a 0008") + os.urandom(8))
+        reply = link.recv(999)
+    records = reply[len(question) :]  # 16 bytes each, with a compressed name
+    return [socket.inet_ntoa(records[16 * n + 12 : 16 * n + 16]) for n in range(reply[7])]
+
+
+def look_up(names, lines):
+    """Ask ten times a second, also while queries are unanswered. As many runs of dig would take half a CPU."""
+
+    def once():
+        with suppress(TimeoutError, ConnectionRefusedError):
+            found = " ".join(address for name in names for address in resolve(name))
+            lines.append((time.monotonic(), found))
+
+    while True:
+        threading.Thread(target=once, daemon=True).start()
+        time.sleep(0.1)
+
+
 def call(peer, endpoint, names):
     """Run all clients until a line comes on stdin. Then print each line of theirs with its time."""
     curl = "curl -sSN --max-time 30"
     # Five take turns, so that requests go on while one waits a second to repeat a lost SYN.
     curls = f"for n in 1 2 3 4 5; do {curl} --rate 2/s 'http://%s/[1-99999]' & sleep 0.1; done; wait"
-    # If a query gets no answer, dig prints a line with ;;.
-    dig = f"(a=$(dig +short +tries=1 +time=1 {names}); case $a in *';;'*) ;; *) echo $a; esac)"
     clients = {
         "ping": start(f"ping -n -i 0.1 {peer} | sed -un 's/.*bytes from \\(.*\\):.*/\\1/p'"),
         "curl to a Pod": start(curls % f"{peer}:8080"),
         "curl to an endpoint": start(curls % endpoint),
-        "dig": start(f"while sleep 0.1; do {dig} & done"),
     }
     download = start(f"curl -sS http://{endpoint}/download | sha256sum")
-    seen = {kind: [] for kind in clients}
+    seen = {kind: [] for kind in (*clients, "DNS")}
+    threading.Thread(target=look_up, args=(names.split(), seen["DNS"]), daemon=True).start()
     for kind, process in clients.items():
         threading.Thread(target=note, args=(process, seen[kind]), daemon=True).start()
     while not all(seen.values()):
