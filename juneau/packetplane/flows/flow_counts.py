@@ -14,16 +14,11 @@ def read(loads: BpfMap) -> dict[int, int]:
 
 
 def correct(loads: BpfMap, before: Mapping[int, int], counted: Mapping[int, int]) -> Iterator[None]:
-    """Correct the counts, in short steps. `before`: the counts at the start of the scan.
-
-    BPF has changed them since. The scan's result corrects a count only if it lies outside the interval
-    between the old and the current value.
-    """
+    """Correct the counts, in short steps. `before`: the counts at the start of the scan."""
     for account in before.keys() | counted.keys():
         key, found = abi.u32(account), counted.get(account, 0)
-        now = _signed(loads.get(key) or bytes(4))
-        low, high = sorted((before.get(account, 0), now))
-        right = max(0, now + found - min(max(found, low), high))
+        now = _signed(loads.get(key))
+        right = _corrected(before.get(account, 0), now, found)
         if not right and not found:
             loads.delete(key)
         elif right != now:
@@ -32,10 +27,20 @@ def correct(loads: BpfMap, before: Mapping[int, int], counted: Mapping[int, int]
 
 
 def correct_total(totals: BpfMap, table: abi.LoadTable, loads: BpfMap) -> None:
-    """Set the total of a table to the sum of its accounts, `loads`."""
-    totals.set(abi.u32(table), abi.u32(sum(max(0, load) for load in read(loads).values())))
+    """Correct the total of a table by the sum of its accounts, `loads`."""
+    before = _signed(totals.get(key := abi.u32(table)))
+    found = sum(max(0, load) for load in read(loads).values())
+    now = _signed(totals.get(key))
+    if (right := _corrected(before, now, found)) != now:
+        totals.set(key, abi.u32(right))
 
 
-def _signed(raw: bytes) -> int:
+def _corrected(before: int, now: int, found: int) -> int:
+    """BPF changes a count during the scan, so only a result outside `before`..`now` shows drift."""
+    low, high = sorted((before, now))
+    return max(0, now + found - min(max(found, low), high))
+
+
+def _signed(raw: bytes | None) -> int:
     """Read a count that BPF may have decremented below 0."""
-    return int.from_bytes(raw, sys.byteorder, signed=True)
+    return int.from_bytes(raw or b"", sys.byteorder, signed=True)
