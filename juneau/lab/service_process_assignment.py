@@ -44,7 +44,7 @@ def share(
         services = [service for name in group for service in packages[name]]
         built_in = [service for service in own if service.offset in _offsets(services)]
         if built_in and all(map(_has_only_handlers, services)):
-            place, result = NODE_DAEMON, "they run in the node daemon, without a sandbox and without --reload"
+            place, result = NODE_DAEMON, "they run with the built-in services, without --reload"
         elif built_in:
             place, result = number, "the built-in one keeps the address"
         elif len(group) > 1:
