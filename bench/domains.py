@@ -32,7 +32,7 @@ from bench.peers.nameserver import node_nameserver
 from juneau.lab.network import namespaces
 from juneau.lab.pods.launch_plan import node_netns
 from juneau.lab.state import find_pod
-from juneau.node.linux import podinit
+from juneau.node.linux import exec_in_pod
 from juneau.node.linux.netns import run_inside
 
 NAMES: Final = 1000
@@ -72,7 +72,7 @@ def clients(rounds: int) -> Iterator[tuple[list[ThreadPoolExecutor], socket.sock
         threads = [stack.enter_context(ThreadPoolExecutor(1)) for _ in _VPCS]
         for thread, pod in zip(threads, (find_pod(up, vpc) for vpc in _VPCS), strict=True):
             netns = str(namespaces.path(pod.netns))
-            thread.submit(podinit.enter, netns, pod.resolv_conf, pod.hostname, pod.volumes).result()
+            thread.submit(exec_in_pod.enter, netns, pod.resolv_conf, pod.hostname, pod.volumes).result()
         with run_inside(namespaces.path(outside), lambda: socket.create_server(("", _PORT))) as listener:
             listener.settimeout(_TIMEOUT_S)
             yield threads, listener

@@ -27,7 +27,7 @@ from juneau.model.cluster import ClusterView, Machine, Pod, RouteTable, Subnet, 
 from juneau.model.ids import TenantId
 from juneau.node.features.writer import MapWriter
 from juneau.node.linux import underlay_firewall
-from juneau.node.linux.podinit import set_netns
+from juneau.node.linux.exec_in_pod import set_netns
 from juneau.packetplane import Nic, PlaneError, PlaneSettings
 from juneau.packetplane.plane import PacketPlane, cleanup
 from juneau.services.runtime.registry import Registry

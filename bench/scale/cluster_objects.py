@@ -11,8 +11,8 @@ from typing import Any, Final
 from juneau.control.api import generated_names
 from juneau.control.api import resources as res
 from juneau.control.api.admission import Admission
+from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.object_index import Objects
-from juneau.control.api.installation import Installation
 from juneau.control.controllers.bootstrap import CONTROLLERS, bootstrap
 from juneau.control.controllers.manager import Manager
 from juneau.control.store.embedded import EmbeddedStore

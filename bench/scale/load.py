@@ -23,7 +23,7 @@ from juneau.control.store.api_requests import JSON_PATCH, MERGE, Connection
 from juneau.control.store.client import ApiStore
 from juneau.control.store.cluster_connection import ClusterConnection
 from juneau.control.store.interface import AlreadyExists
-from juneau.node.base.step_failure_handling import until
+from juneau.node.base.asyncio_helpers import until
 
 _CHANGES: Final = 10
 """How often each type of change is made."""

@@ -31,7 +31,7 @@ from juneau.control.controllers.readiness_events import ConditionEventRecorder
 from juneau.control.store.client import ApiStore
 from juneau.control.store.cluster_connection import ClusterConnection
 from juneau.node.base import python_gc_tuning
-from juneau.node.base.step_failure_handling import until
+from juneau.node.base.asyncio_helpers import until
 from juneau.node.node import Node
 from juneau.node.sync.reconciler import NodeReconciler
 from juneau.packetplane.bpf import abi

@@ -21,14 +21,14 @@ from juneau.cli.cidr_options import (
     service_cidrs,
 )
 from juneau.cli.lab import Services
-from juneau.cli.service_options import ServiceAddresses, service_addresses
 from juneau.cli.tenancy_options import AllowedServers, AllowSubnetOverlap, Strict, tenancy
 from juneau.cli.terminal_output import FAILED, LogLevel, fail, handled
+from juneau.cli.third_party_service_flags import ServiceAddresses, service_addresses
 from juneau.model.cluster import CLUSTER_DOMAIN
 from juneau.node.base import log_levels
 
 if TYPE_CHECKING:
-    from juneau.control.api.installation import Installation
+    from juneau.control.api.cluster_settings import Installation
 
 Kubeconfig = Annotated[
     Path | None,
@@ -152,7 +152,7 @@ def wait_for_nodes(
 def _installation(
     service_cidr: str, extra: list[str] | None, pod_cidr: str, domain: str, services: list[str] | None
 ) -> Installation:
-    from juneau.control.api.installation import Installation
+    from juneau.control.api.cluster_settings import Installation
     from juneau.services.load import load_services
 
     first, *others = service_cidrs(service_cidr, extra)

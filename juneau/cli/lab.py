@@ -25,7 +25,6 @@ from juneau.cli.manifest_files import (
     read_manifests,
     warn_of_pods_outside_vpcs,
 )
-from juneau.cli.service_options import ServiceAddresses, ServiceSecrets, ServiceWorkers, service_options
 from juneau.cli.tenancy_options import AllowedServers, AllowSubnetOverlap, Strict, tenancy
 from juneau.cli.terminal_output import (
     FAILED,
@@ -42,6 +41,12 @@ from juneau.cli.terminal_output import (
     seconds,
     warn,
     warnings_to_stderr,
+)
+from juneau.cli.third_party_service_flags import (
+    ServiceAddresses,
+    ServiceSecrets,
+    ServiceWorkers,
+    service_options,
 )
 
 if TYPE_CHECKING:
@@ -224,13 +229,13 @@ def exec_(
     need_root("lab exec")
     argv = _after_dashes(command)
     from juneau.lab.state import find, find_pod
-    from juneau.node.linux import podinit
+    from juneau.node.linux import exec_in_pod
 
     settings = named(name)
     find(settings)
     record = find_pod(settings, pod)
     os.environ |= record.env
-    raise typer.Exit(podinit.main([*record.entry(), *argv]))
+    raise typer.Exit(exec_in_pod.main([*record.entry(), *argv]))
 
 
 @app.command()

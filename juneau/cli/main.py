@@ -27,9 +27,9 @@ try:
         object_commands,
         packetdrill,
         serve,
-        status_page,
         traffic_commands,
         validate,
+        web_status_page,
     )
 except ModuleNotFoundError as missing:
     if sys.argv[1:] == ["--version"]:
@@ -52,7 +52,7 @@ validate.register(app)
 new_service.register(app)
 serve.register(app)
 traffic_commands.register(app)
-status_page.register(app)
+web_status_page.register(app)
 capture.register(app)
 doctor.register(app)
 crds.register(app)

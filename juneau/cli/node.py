@@ -15,9 +15,14 @@ import typer
 from juneau.cli.cidr_options import cidr, with_dns
 from juneau.cli.controller import ClusterDomain, Kubeconfig
 from juneau.cli.lab import AuditPolicies, NoKernelDnsCache, NoOffload, Readable, Reload, Services
-from juneau.cli.service_options import ServiceAddresses, ServiceSecrets, ServiceWorkers, service_options
 from juneau.cli.tenancy_options import AllowedServers, Strict, tenancy
 from juneau.cli.terminal_output import USAGE, LogLevel, fail, handled, need_root
+from juneau.cli.third_party_service_flags import (
+    ServiceAddresses,
+    ServiceSecrets,
+    ServiceWorkers,
+    service_options,
+)
 from juneau.model.cluster import CLUSTER_DOMAIN
 from juneau.node import CONTROL, TUNNEL
 from juneau.node.base import log_levels

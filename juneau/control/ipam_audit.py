@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from juneau.control.api.graph.object_index import Objects
-from juneau.control.api.ipam.pod_cidr_coverage import EXPOSED, address_outside
+from juneau.control.api.ipam.pods_outside_pod_cidrs import EXPOSED, address_outside
 from juneau.control.api.resources import (
     AllocationClaim,
     AllocationLease,

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from juneau.lab.state import PodRecord
-from juneau.node.base.step_failure_handling import finish
-from juneau.node.linux import podinit
+from juneau.node.base.asyncio_helpers import finish
+from juneau.node.linux import exec_in_pod
 
 if TYPE_CHECKING:
     from juneau.lab.lab import Lab
@@ -36,7 +36,7 @@ async def run_on_host(command: Sequence[str], lab: Lab) -> int:
 
 async def run_in_pod(command: Sequence[str], pod: PodRecord) -> int:
     """Like `run_on_host`, but inside `pod`."""
-    program = [sys.executable, "-I", "-S", podinit.__file__, *pod.entry(), *command]
+    program = [sys.executable, "-I", "-S", exec_in_pod.__file__, *pod.entry(), *command]
     return await _run(program, {**os.environ, **pod.env})
 
 
@@ -48,10 +48,10 @@ async def _run(argv: Sequence[str], env: Mapping[str, str]) -> int:
         code = await process.wait()
     except FileNotFoundError:
         print(f"error: run {argv[0]}: not found", file=sys.stderr)
-        return podinit.NOT_FOUND
+        return exec_in_pod.NOT_FOUND
     except OSError as error:
         print(f"error: run {argv[0]}: {(error.strerror or str(error)).lower()}", file=sys.stderr)
-        return podinit.CANNOT_RUN
+        return exec_in_pod.CANNOT_RUN
     except asyncio.CancelledError:  # a signal ended the lab; the command's status is still returned
         if not started:
             raise

@@ -29,7 +29,7 @@ from juneau.lab.pods.launch_plan import node_netns
 from juneau.lab.settings import LabSettings
 from juneau.lab.state import LabError, LabRecord, PodRecord, StateDir, started_at
 from juneau.lab.teardown import sweep
-from juneau.node.base.step_failure_handling import Report, attempt, in_thread, silent, until
+from juneau.node.base.asyncio_helpers import Report, attempt, in_thread, silent, until
 from juneau.node.observe import client
 from juneau.node.workers.settings import WorkerSettings
 from juneau.services import load

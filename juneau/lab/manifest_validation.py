@@ -6,12 +6,12 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from juneau.control.api import admission
 from juneau.control.api import resources as res
+from juneau.control.api.cluster_settings import POD_CIDR, Installation
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.graph.references import targets
-from juneau.control.api.installation import POD_CIDR, Installation
 from juneau.control.api.manifest import exported_object_cleanup
 from juneau.control.api.manifest.manifest_errors import Manifest, ManifestError, Problem
-from juneau.control.api.mutation.pod_creation import mutate_pod
+from juneau.control.api.mutation.pod_subnet_and_dns import mutate_pod
 from juneau.control.api.resources.lab_emulated_kinds import Workload
 from juneau.control.controllers.bootstrap import resources
 from juneau.lab.kube import validation

@@ -23,7 +23,7 @@ from juneau.lab.pods.launch_plan import node_netns
 from juneau.lab.settings import LabSettings
 from juneau.lab.state import LabError, StateDir
 from juneau.model.backoff import RESTARTS
-from juneau.node.base.step_failure_handling import finish
+from juneau.node.base.asyncio_helpers import finish
 from juneau.node.observe import client
 from juneau.node.workers.settings import WorkerSettings
 

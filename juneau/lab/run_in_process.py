@@ -18,7 +18,7 @@ from juneau.lab.settings import LabSettings
 from juneau.lab.state import LabBusy, LabError, StateDir, command
 from juneau.lab.teardown import sweep_crashed
 from juneau.node.base import log_levels, python_gc_tuning
-from juneau.node.base.step_failure_handling import contain_exits
+from juneau.node.base.asyncio_helpers import contain_exits
 
 _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _BLOCKED_S: Final = 1.0

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from juneau.control.api.installation import Installation
+from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.manifest.manifest_errors import Manifest
 from juneau.control.api.resources import Subnet, Vpc
 from juneau.node.workers.service_options import ServiceOptions, normalized, why_one_worker

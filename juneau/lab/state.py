@@ -48,7 +48,7 @@ class PodRecord:
     container: str = ""
     """The first one that is no init container."""
     volumes: Sequence[tuple[str, str, bool]] = ()
-    """Those of the first container, as `podinit.enter` takes them."""
+    """Those of the first container, as `exec_in_pod.enter` takes them."""
     container_env: Mapping[str, str] = field(default_factory=dict)
     """The environment variables of the first container."""
 
@@ -63,7 +63,7 @@ class PodRecord:
         return {**self.container_env, **own}
 
     def entry(self) -> list[str]:
-        """Return the arguments with which `podinit` enters the Pod."""
+        """Return the arguments with which `exec_in_pod` enters the Pod."""
         netns = str(NETNS_FOLDER / self.netns)
         return [netns, self.resolv_conf, self.hostname, "", json.dumps(self.volumes)]
 

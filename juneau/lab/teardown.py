@@ -11,7 +11,7 @@ from juneau.lab.network import namespaces
 from juneau.lab.pods.launch_plan import netns_prefix
 from juneau.lab.settings import LabSettings
 from juneau.lab.state import LabBusy, LabError, StateDir
-from juneau.node.base.step_failure_handling import Report, silent
+from juneau.node.base.asyncio_helpers import Report, silent
 from juneau.node.linux import host_link, veth
 from juneau.node.workers import kernel_leftover_cleanup as workers
 

@@ -25,7 +25,7 @@ from juneau.model.index import Index, Named, name_of
 from juneau.model.tenant_trust import Tenancy
 from juneau.node import change_impact
 from juneau.node.base import python_gc_tuning
-from juneau.node.base.step_failure_handling import HandoverLock, attempt, postponed, uninterrupted
+from juneau.node.base.asyncio_helpers import HandoverLock, attempt, postponed, uninterrupted
 from juneau.node.features.base import Feature
 from juneau.node.features.writer import MapWriter
 from juneau.node.linux import host_link

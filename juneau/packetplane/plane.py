@@ -21,8 +21,7 @@ from juneau.model.ids import Bound, ServiceSpec, Vip
 from juneau.model.packet_event_counter import Counts
 from juneau.netstack.observer import Observer
 from juneau.netstack.types import Endpoint, Link, TxPacket
-from juneau.packetplane import interfaces, tc_filters, tunnel
-from juneau.packetplane.background import BackgroundJob
+from juneau.packetplane import ifname_lookup, tc_filters, tunnel
 from juneau.packetplane.bpf import abi, bpffs, loader
 from juneau.packetplane.flows import expired_flow_gc, removed_backend_reset, wakeup_segment
 from juneau.packetplane.flows.policy_flow_gc import PolicyFlowCollector
@@ -39,6 +38,7 @@ from juneau.packetplane.maps.name_grants import NameGrantMaps
 from juneau.packetplane.maps.packet_dry_run import Prediction, Predictor, TracePacket
 from juneau.packetplane.maps.reconciler import Reconciler
 from juneau.packetplane.maps.tap_handover import TapHandover
+from juneau.packetplane.periodic_job import BackgroundJob
 from juneau.packetplane.types import (
     EndpointFlow,
     EndpointStatus,
@@ -431,7 +431,7 @@ class PacketPlane:
         """
         self.stop()
         self._sender.close()
-        if self._reader is not None or not interfaces.name_of(self.tap_ifindex):
+        if self._reader is not None or not ifname_lookup.name_of(self.tap_ifindex):
             self.maps.configure(tap_ifindex=0)  # BPF drops packets for services
         if not keep_pins:
             tc_filters.detach(tc_filters.attached(self.settings))

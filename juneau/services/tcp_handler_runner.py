@@ -15,8 +15,8 @@ from typing import Any, Final, TypeAlias
 from juneau.model.packet_event_counter import Counts
 from juneau.netstack.aio.streams import StreamProtocol, StreamReader
 from juneau.services.limits import TcpLimits
-from juneau.services.log import ErrorReporter
-from juneau.services.udp_jobs import cancel_and_wait
+from juneau.services.rate_limited_error_log import ErrorReporter
+from juneau.services.udp_handler_task_queue import cancel_and_wait
 
 StreamHandler: TypeAlias = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 

@@ -13,8 +13,8 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from juneau.model.ids import ServiceSpec, TenantId, VirtualAddr
 from juneau.model.pod_identity import PodIdentity
 from juneau.services.limits import UdpLimits
-from juneau.services.log import ErrorReporter
-from juneau.services.udp_jobs import Job, JobQueue
+from juneau.services.rate_limited_error_log import ErrorReporter
+from juneau.services.udp_handler_task_queue import Job, JobQueue
 
 _tuple: Final = tuple.__new__
 """Creates a NamedTuple twice as fast as its own constructor, which is a Python function."""

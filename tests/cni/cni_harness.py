@@ -19,14 +19,14 @@ from waiting import WAIT_TIMEOUT_S, until
 from juneau.control import manifest_reader
 from juneau.control.api import resources as res
 from juneau.control.api.admission import Admission
-from juneau.control.api.installation import Installation
+from juneau.control.api.cluster_settings import Installation
 from juneau.control.apply import apply
 from juneau.control.controllers.bootstrap import CONTROLLERS, bootstrap
 from juneau.control.controllers.manager import Manager
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.lab.network import namespaces, node_host_network
 from juneau.lab.pods.launch_plan import netns_prefix, node_netns
-from juneau.node.base.step_failure_handling import in_thread
+from juneau.node.base.asyncio_helpers import in_thread
 from juneau.node.cni.settings import CniSettings
 from juneau.node.daemon import Daemon, DaemonSettings
 from juneau.packetplane.types import PlaneSettings

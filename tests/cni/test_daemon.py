@@ -15,7 +15,7 @@ from waiting import until
 
 from juneau.control.api import resources as res
 from juneau.control.store.interface import Unavailable
-from juneau.node.base.step_failure_handling import in_thread
+from juneau.node.base.asyncio_helpers import in_thread
 from juneau.node.base.unix_sockets import readable
 from juneau.node.cni import pod_setup
 from juneau.node.cni.container_records import IFNAME_PREFIX, host_ifname

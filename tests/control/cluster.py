@@ -11,8 +11,8 @@ from waiting import WAIT_TIMEOUT_S
 
 from juneau.control import manifest_reader
 from juneau.control.api.admission import Admission, Refusal, Warnings
+from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.object_index import Objects
-from juneau.control.api.installation import Installation
 from juneau.control.api.resources import Condition, Node, NodeAddress, NodeStatus, ObjectMeta, R, Resource
 from juneau.control.apply import apply
 from juneau.control.controllers.bootstrap import CONTROLLERS, bootstrap

@@ -19,9 +19,9 @@ from pydantic import Field, model_validator
 from juneau.control import manifest_reader
 from juneau.control.api import admission
 from juneau.control.api.admission import Admission
+from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.cidr_index import CidrIndex, OwnedCidr
 from juneau.control.api.graph.object_index import Objects
-from juneau.control.api.installation import Installation
 from juneau.control.api.manifest.manifest_errors import ManifestError
 from juneau.control.api.resources import (
     BY_KIND,

@@ -118,7 +118,7 @@ async def test_the_api_server_is_killed_and_started_again(
 QUICK = """
 import asyncio, sys
 from pathlib import Path
-from juneau.control.api.installation import Installation
+from juneau.control.api.cluster_settings import Installation
 from juneau.control.controllers.leader_election import ElectionTimings
 from juneau.control.controllers.process import run
 from juneau.control.store.cluster_connection import ClusterConnection

@@ -7,9 +7,9 @@ from cluster_policies import ALL_PODS, ANYWHERE, egress, manifest, resource, tcp
 
 from juneau.control import manifest_reader
 from juneau.control.api.admission import Admission, Denied
+from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.conversion.cluster_network_policies import cluster_policy_of
 from juneau.control.api.graph.object_index import Objects
-from juneau.control.api.installation import Installation
 from juneau.control.api.manifest.manifest_errors import ManifestError
 from juneau.control.api.resources import API_VERSION, ClusterNetworkPolicy
 from juneau.control.store.client import read

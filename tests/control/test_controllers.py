@@ -11,7 +11,7 @@ from cluster import Cluster, CountingStore, node
 from manifest_text import endpoint, pod, subnet, vpc
 from test_conditions import GATEWAY, GUEST, POOL, PROVIDER, attachment, backends, ours, with_ip
 
-from juneau.control.api.installation import Installation
+from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.ipam.pool_allocation_order import PoolValues, endpoint_range
 from juneau.control.api.resources import (
     AllocationPool,

@@ -12,10 +12,10 @@ from manifest_text import pod, service, subnet, vpc
 from test_admission import INSTALLATION, existing, parse
 from test_creation_order import ROUTING, namespace
 
-from juneau.control.api.admission import Admission, Denied, service_warnings, tenancy
+from juneau.control.api.admission import Admission, Denied, tenancy, unserved_service_reasons
+from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.graph.references import PROTECTED
-from juneau.control.api.installation import Installation
 from juneau.control.api.resources import Namespace
 from juneau.model.tenant_trust import Tenancy
 
@@ -78,7 +78,7 @@ def test_admission(objects: Objects, installation: Installation, change: str, ex
 def test_conditions_of_services_and_interfaces(objects: Objects, installation: Installation):
     """Their Events, and the CNI plugin's errors, repeat these texts."""
     (manual,) = parse(service("manual", vpc="blue"))
-    found = [refusal for _, refusal in service_warnings.problems(objects, manual, installation)]
+    found = [refusal for _, refusal in unserved_service_reasons.problems(objects, manual, installation)]
     home = objects.get(Namespace, "default")
     found.append(tenancy.into_subnet(objects, home, "guessed", installation.tenancy))
     assert [("may not use" in each.message, "secret" in each.message) for each in found] == [

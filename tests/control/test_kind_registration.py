@@ -10,9 +10,9 @@ import yaml
 
 from juneau.control.api import resources as res
 from juneau.control.api.admission import RULES, Admission, Denied
+from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.discovery.crds import CUSTOM_KINDS
 from juneau.control.api.graph.object_index import Objects
-from juneau.control.api.installation import Installation
 from juneau.control.controllers.bootstrap import CONTROLLERS
 from scripts import chart_kinds
 

@@ -18,9 +18,9 @@ from manifest_text import pod, subnet, vpc
 from test_list_limits import having, resource
 
 from juneau.control.api.admission import Admission, Denied, Refusal
+from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.deletion_protection import live_root_owner
 from juneau.control.api.graph.object_index import Objects
-from juneau.control.api.installation import Installation
 from juneau.control.api.resources import (
     DNSRecord,
     OwnerReference,

@@ -12,8 +12,8 @@ from large_objects import Document, Place, ours
 from manifest_text import subnet, vpc
 
 from juneau.control.api.admission import Admission, Denied, size_limits
+from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.object_index import Objects
-from juneau.control.api.installation import Installation
 from juneau.control.api.resources import BY_KIND, USER_KINDS, EndpointSlice, Resource, Service, Vpc
 from juneau.control.store.interface import Refused
 from juneau.model.list_limits import LIMITS, QUOTAS, ROUTES_PER_VPC, TRANSIT_ROUTES_PER_VPC, Limit

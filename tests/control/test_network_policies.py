@@ -6,10 +6,10 @@ import pytest
 from cluster import Cluster, parse
 
 from juneau.control.api.admission import Admission
+from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.conversion.network_policies import policy_of
 from juneau.control.api.discovery.table_row_formatter import rows
 from juneau.control.api.graph.object_index import Objects
-from juneau.control.api.installation import Installation
 from juneau.control.api.resources import NetworkInterface, NetworkPolicy, Pod
 from juneau.control.controllers import ipam
 from juneau.control.manifest_reader import ManifestError

@@ -8,10 +8,10 @@ from ipaddress import IPv4Address
 from manifest_text import pod, subnet, vpc
 
 from juneau.control import manifest_reader
+from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.object_index import Objects
-from juneau.control.api.installation import Installation
 from juneau.control.api.mutation.keep_injected_fields import keep_additions
-from juneau.control.api.mutation.pod_creation import mutate_pod
+from juneau.control.api.mutation.pod_subnet_and_dns import mutate_pod
 from juneau.model.addressing import InstalledService
 from juneau.services.proxy.service import ProxyService
 

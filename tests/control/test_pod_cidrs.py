@@ -13,7 +13,7 @@ from json_api import Client, JsonApi
 from manifest_text import ours, pod, subnet, vpc
 
 from juneau.control import ipam_audit
-from juneau.control.api.installation import Installation
+from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.resources import Pod, Subnet
 from juneau.control.controllers.readiness_events import ConditionEventRecorder
 from juneau.model import egress_destinations

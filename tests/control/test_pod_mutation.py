@@ -10,9 +10,9 @@ import pytest
 from manifest_text import pod, subnet, vpc
 
 from juneau.control import manifest_reader
+from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.object_index import Objects
-from juneau.control.api.installation import Installation
-from juneau.control.api.mutation.pod_creation import mutate_pod, resolv_conf
+from juneau.control.api.mutation.pod_subnet_and_dns import mutate_pod, resolv_conf
 from juneau.control.api.resources import Container, Pod
 from juneau.model.addressing import InstalledService, PodFile
 

@@ -15,7 +15,7 @@ from test_admission import parse
 from test_creation_order import namespace
 
 from juneau.control.api.admission import Admission
-from juneau.control.api.installation import Installation
+from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.resources import ALL, Pod
 from juneau.control.store.client import read
 from juneau.control.store.embedded import EmbeddedStore

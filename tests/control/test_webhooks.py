@@ -22,8 +22,8 @@ from waiting import until
 
 from juneau.control import manifest_reader
 from juneau.control.api.admission import RULES, Admission
+from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.references import PROTECTED
-from juneau.control.api.installation import Installation
 from juneau.control.api.resources import (
     ALL,
     BY_KIND,

@@ -48,7 +48,7 @@ def note(process, lines):
 
 
 def resolve(name):
-    """Return the addresses of a name. The query has a new cookie, so the kernel's cache does not answer it."""
+    """Return the addresses of a name. A new cookie keeps the kernel's cache from answering."""
     labels = b"".join(bytes([len(each)]) + each for each in f"{name}.".encode().split(b"."))
     question = bytes.fromhex("0001 0100 0001 0000 0000 0001") + labels + b"\0\1\0\1"
     with socket.socket(type=socket.SOCK_DGRAM) as link:
@@ -61,7 +61,7 @@ def resolve(name):
 
 
 def look_up(names, lines):
-    """Ask ten times a second, also while queries are unanswered. As many runs of dig would take half a CPU."""
+    """Ask ten times a second, also during an outage. Starting dig that often costs too much CPU."""
 
     def once():
         with suppress(TimeoutError, ConnectionRefusedError):

@@ -20,7 +20,7 @@ from null_plane import NullPlane
 from waiting import until
 
 from juneau.control import manifest_reader
-from juneau.control.api.installation import Installation
+from juneau.control.api.cluster_settings import Installation
 from juneau.control.apply import apply
 from juneau.control.controllers.bootstrap import CONTROLLERS, bootstrap
 from juneau.control.controllers.manager import Manager

@@ -19,7 +19,7 @@ from juneau.lab.network import namespaces
 from juneau.lab.pods.launch_plan import netns_prefix
 from juneau.lab.settings import lab_settings
 from juneau.lab.state import StateDir, find, find_pod
-from juneau.node.linux import host_link, podinit
+from juneau.node.linux import exec_in_pod, host_link
 from juneau.node.linux.netns import in_new_thread
 
 T = TypeVar("T")
@@ -164,7 +164,7 @@ class LabCli:
         record = find_pod(self.settings, name)
 
         def enter_and_spawn() -> T:
-            podinit.enter(
+            exec_in_pod.enter(
                 str(namespaces.path(record.netns)), record.resolv_conf, record.hostname, record.volumes
             )
             return spawn(self.env | record.env)

@@ -18,7 +18,7 @@ from juneau.lab.lab import Lab
 from juneau.lab.settings import lab_settings
 from juneau.lab.state import find_pod
 from juneau.netstack.aio import AsyncStack
-from juneau.node.linux import podinit
+from juneau.node.linux import exec_in_pod
 from juneau.services.framework import VirtualService
 from juneau.services.load import load_services
 
@@ -59,7 +59,7 @@ async def ask(lab: Lab, where: str, port: int) -> tuple[int, str]:
     url = f"http://10.80.0.3:{port}/"
     pipe = asyncio.subprocess.PIPE
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-I", "-S", podinit.__file__, *entry,
+        sys.executable, "-I", "-S", exec_in_pod.__file__, *entry,
         "curl", "-sS", "--max-time", "60", url, stdout=pipe, stderr=pipe,
     )  # fmt: skip
     out, _ = await process.communicate()

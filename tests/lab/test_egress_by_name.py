@@ -20,7 +20,7 @@ from waiting import wait_until
 
 from bench.peers.nameserver import node_nameserver
 from juneau.node.observe import client
-from juneau.packetplane.bpf import abi, abi_names
+from juneau.packetplane.bpf import abi, abi_name_grants
 from juneau.packetplane.bpf.maps import BpfMap, possible_cpus
 
 pytestmark = pytest.mark.root
@@ -180,7 +180,9 @@ def test_a_connection_outlives_its_grant_and_later_changes(world):
     address = resolve(world, "expiring.allowed.test")
     with connection(world, address) as ends, pinned(world, abi.NAME_GRANT_MAP) as grants:
         for key, value in grants.items().items():
-            grants.set(key, abi_names.GRANT.pack(time.monotonic_ns(), abi_names.GRANT.unpack(value)[1]))
+            grants.set(
+                key, abi_name_grants.GRANT.pack(time.monotonic_ns(), abi_name_grants.GRANT.unpack(value)[1])
+            )
         assert "for expiring.allowed.test has expired" in denial(world, "expired", address)
         allow(world, [*DOMAINS, "new.test"])
         echo(*ends)

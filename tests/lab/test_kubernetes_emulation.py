@@ -11,7 +11,7 @@ from manifest_text import pod, service, subnet, vpc
 
 from juneau.control import manifest_reader
 from juneau.control.api import resources as res
-from juneau.control.api.installation import Installation
+from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.manifest.manifest_errors import ManifestError
 from juneau.control.api.resources import EndpointSlice, Pod, Service
 from juneau.control.controllers.bootstrap import CONTROLLERS, bootstrap

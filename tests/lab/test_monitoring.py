@@ -185,7 +185,7 @@ def test_the_status_page_needs_its_secret_url(address: str):
     assert status(f"{address}overview") == "200"
     for path in ("", "overview", "/overview", "wrong/overview", "%C3%A4/overview"):
         assert status(f"http://{urlsplit(address).netloc}/{path}") == "403"
-    for path in ("capture", "../status_page.py"):
+    for path in ("capture", "../web_status_page.py"):
         assert status(address + path) == "404"
     assert status(address.replace("127.0.0.1", "127.0.0.2")) == "000"
 

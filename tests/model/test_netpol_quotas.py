@@ -14,7 +14,7 @@ from juneau.control.api.conversion.network_policies import policy_of
 from juneau.control.api.conversion.network_policy_size import size_of
 from juneau.model.ids import Protocol
 from juneau.model.interruptible_work import finish
-from juneau.model.netpol import per_vpc_rule_sets, pod_class_grants
+from juneau.model.netpol import peer_class_allow_rules, per_vpc_rule_sets
 from juneau.model.netpol.compiled_policy_parts import Layer
 from juneau.model.netpol.peer_classes import peer_key_of
 from juneau.model.netpol.rule_set_compiler import RuleSets
@@ -28,10 +28,10 @@ ENTRIES, WORK, COMPARISONS = 2_048, 8_192, 16_384
 
 @pytest.fixture(autouse=True)
 def small_quotas(monkeypatch):
-    for module in (pod_class_grants, per_vpc_rule_sets):
+    for module in (peer_class_allow_rules, per_vpc_rule_sets):
         monkeypatch.setattr(module, "NAMESPACE_ENTRIES", ENTRIES)
     monkeypatch.setattr(per_vpc_rule_sets, "NAMESPACE_WORK", WORK)
-    monkeypatch.setattr(pod_class_grants, "COMPARISONS", COMPARISONS)
+    monkeypatch.setattr(peer_class_allow_rules, "COMPARISONS", COMPARISONS)
 
 
 def cluster(pods=PODS, local=LOCAL):

@@ -1,6 +1,6 @@
 """Datagrams to one client are sent as one GSO packet, which the link cuts into packets.
 
-Here `packetplane.uso` cuts them, which does the same for GSO packets from Pods.
+Here `udp_gso_split` cuts them, which does the same for GSO packets from Pods.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from juneau.netstack.limits import Limits
 from juneau.netstack.observer import complete_pieces
 from juneau.netstack.types import Endpoint, Link, TxPacket
 from juneau.netstack.wire.checksum import checksum
-from juneau.packetplane.io import uso
+from juneau.packetplane.io import udp_gso_split
 
 DNS = Endpoint(ME, 53)
 PODS = [Endpoint(PEER, 40_000), Endpoint(PEER, 40_001), Endpoint(PEER + 1, 40_000)]
@@ -42,7 +42,7 @@ def cut(packet: TxPacket) -> list[bytes]:
     """The datagrams of a packet, as complete IPv4 packets."""
     if not packet.gso_size:
         return [b"".join(complete_pieces(packet))]
-    pieces = uso.split(memoryview(packet.to_bytes()), packet.gso_size)
+    pieces = udp_gso_split.split(memoryview(packet.to_bytes()), packet.gso_size)
     assert pieces is not None
     return pieces
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from juneau.packetplane.background import SLICE_S, BackgroundJob
+from juneau.packetplane.periodic_job import SLICE_S, BackgroundJob
 
 STEP_S = SLICE_S / 4
 

@@ -20,7 +20,7 @@ from juneau.model import cluster as model
 from juneau.model.ids import DEFAULT_VPC_ID, Protocol, TenantId
 from juneau.node.features.node_ports import NodePortSpec, NodePortVpc, Port
 from juneau.node.linux import node_port_rules, underlay_firewall
-from juneau.node.linux.podinit import set_netns
+from juneau.node.linux.exec_in_pod import set_netns
 from juneau.packetplane import (
     PlaneSettings,
 )

@@ -11,7 +11,7 @@ from stored_data import by_name, lost
 
 from juneau.control.api import resources as res
 from juneau.control.api.admission import Admission
-from juneau.control.api.installation import Installation
+from juneau.control.api.cluster_settings import Installation
 from juneau.control.controllers.bootstrap import CONTROLLERS, bootstrap
 from juneau.control.controllers.manager import Manager
 from juneau.control.ipam_audit import audit

@@ -7,7 +7,7 @@ import logging
 import pytest
 from service_fakes import spec
 
-from juneau.services.log import MAX_CHARS, MAX_LINES, ErrorReporter
+from juneau.services.rate_limited_error_log import MAX_CHARS, MAX_LINES, ErrorReporter
 
 LONG = "head " + "x" * 60_000 + " tail"
 

@@ -21,11 +21,11 @@ from juneau.control import ipam_audit as allocation
 from juneau.control.api import generated_names
 from juneau.control.api import resources as res
 from juneau.control.api.admission.tenancy import of_service
+from juneau.control.api.cluster_settings import SERVICE_CIDR_HINT
 from juneau.control.api.conversion.vpcs_and_services import service_of, vpc_of
 from juneau.control.api.discovery.table_row_formatter import rows
 from juneau.control.api.graph.references import REFERENCES
-from juneau.control.api.installation import SERVICE_CIDR_HINT
-from juneau.control.api.ipam.pod_cidr_coverage import POD_CIDR_HINT
+from juneau.control.api.ipam.pods_outside_pod_cidrs import POD_CIDR_HINT
 from juneau.control.api.resources import Pod, Resource, Service, Subnet, Vpc, VpcEndpoint
 from juneau.model import policy
 from juneau.model.cluster import DEFAULT_VPC

@@ -7,9 +7,9 @@ from typing import Any, ClassVar, Final, Generic, Literal, TypeVar
 
 from juneau.control.api import generated_names
 from juneau.control.api.admission import Refusal, size_limits, tenancy
+from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.deletion_protection import FINALIZER, users
 from juneau.control.api.graph.object_index import Objects
-from juneau.control.api.installation import Installation
 from juneau.control.api.resources import (
     AllocationClaim,
     AllocationClaimSpec,

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from juneau.control.api import generated_names
 from juneau.control.api import resources as res
-from juneau.control.api.installation import Installation
+from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.resources import (
     BOOTSTRAP_VPC,
     SUBNET_PREFIX,

@@ -10,10 +10,10 @@ from contextlib import nullcontext
 from functools import partial
 from typing import Any, Final
 
+from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.object_index import only_status_differs
 from juneau.control.api.graph.references import targets
 from juneau.control.api.graph.tenant_attribution import tenant_of
-from juneau.control.api.installation import Installation
 from juneau.control.api.resources import (
     ALWAYS_SERVED,
     CustomResource,

@@ -4,9 +4,14 @@ from __future__ import annotations
 
 from ipaddress import IPv4Address, IPv4Network
 
+from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.object_index import Objects
-from juneau.control.api.installation import Installation
-from juneau.control.api.ipam.pod_cidr_coverage import EXPOSED, POD_CIDR_HINT, PODS_IN_RANGE, address_outside
+from juneau.control.api.ipam.pods_outside_pod_cidrs import (
+    EXPOSED,
+    POD_CIDR_HINT,
+    PODS_IN_RANGE,
+    address_outside,
+)
 from juneau.control.api.resources import Condition, Key, Pod, Subnet
 from juneau.control.controllers.base import condition
 

@@ -12,7 +12,7 @@ from uuid import uuid4
 
 from aiohttp import web
 
-from juneau.control.api.installation import Installation
+from juneau.control.api.cluster_settings import Installation
 from juneau.control.controllers.bootstrap import CONTROLLERS, bootstrap
 from juneau.control.controllers.leader_election import ElectionTimings, LeaderElection
 from juneau.control.controllers.manager import Manager

@@ -9,7 +9,7 @@ import asyncio
 from typing import Any, Final
 from uuid import uuid4
 
-from juneau.control.api.ipam.pod_cidr_coverage import PODS_IN_RANGE
+from juneau.control.api.ipam.pods_outside_pod_cidrs import PODS_IN_RANGE
 from juneau.control.api.resources import (
     USER_KINDS,
     Condition,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from juneau.control.api.admission import node_port_and_ingress, service_warnings, tenancy
+from juneau.control.api.admission import node_port_and_ingress, tenancy, unserved_service_reasons
 from juneau.control.api.mutation.service_labels import with_vpc
 from juneau.control.api.resources import (
     ANNOTATION,
@@ -62,7 +62,9 @@ class ServiceController(Controller[Service]):
             return missing
         slices = self.objects.referring(EndpointSlice, service)
         async for part in paced([(each,) for each in slices] or [()]):
-            for reason, problem in service_warnings.problems(self.objects, service, self.installation, part):
+            for reason, problem in unserved_service_reasons.problems(
+                self.objects, service, self.installation, part
+            ):
                 return ready(False, reason, problem.message)
         return None
 

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Mapping
 from typing import Any, Final
 
-from juneau.control.api.mutation.pod_creation import subnet_of
+from juneau.control.api.mutation.pod_subnet_and_dns import subnet_of
 from juneau.control.api.mutation.probe_finder import calls
 from juneau.control.api.resources import ANNOTATION, Key, Pod, Vpc
 from juneau.control.store.client import read

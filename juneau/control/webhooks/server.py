@@ -14,7 +14,7 @@ from typing import Any, Final
 from aiohttp import web
 
 from juneau.control.api.admission import Admission
-from juneau.control.api.installation import Installation
+from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.resources import ALWAYS_SERVED, EndpointSlice, ServiceNATAttachment
 from juneau.control.http_connection_limits import RUNNER_OPTIONS, QuotaListener
 from juneau.control.store.api_requests import Connection

@@ -8,8 +8,8 @@ from typing import Any
 
 from juneau.control.api import resources as res
 from juneau.control.api.admission import Admission, Warnings
+from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.object_index import Objects
-from juneau.control.api.installation import Installation
 from juneau.control.api.resources import EndpointSlice, Key, Pod, Resource, Service
 from juneau.control.api.resources.lab_emulated_kinds import Workload
 from juneau.control.controllers.base import Controller

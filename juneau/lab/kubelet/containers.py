@@ -23,8 +23,8 @@ from juneau.lab.pods.launch_plan import ContainerPlan, PodPlan
 from juneau.lab.pods.supported_pod_fields import Probe
 from juneau.lab.state import POD_VARIABLE, pod_mark
 from juneau.model.backoff import RESTARTS
-from juneau.node.base.step_failure_handling import finish
-from juneau.node.linux import podinit
+from juneau.node.base.asyncio_helpers import finish
+from juneau.node.linux import exec_in_pod
 
 log = logging.getLogger(__name__)
 
@@ -169,7 +169,7 @@ class PodContainers:
 
     async def _spawn(self, container: ContainerPlan, argv: Sequence[str], output: int) -> Process:
         resolv_conf = self._folder / "resolv.conf" if self.plan.resolv_conf else ""
-        program = (sys.executable, "-I", "-S", podinit.__file__)
+        program = (sys.executable, "-I", "-S", exec_in_pod.__file__)
         entry = (
             str(namespaces.path(self.plan.netns)),
             str(resolv_conf),
@@ -219,6 +219,6 @@ def _signal(processes: Iterable[Process], number: signal.Signals) -> None:
 
 
 def mounts(container: ContainerPlan, directory: Path) -> list[tuple[str, str, bool]]:
-    """Return source, target and whether it is read-only, as `podinit` takes them. `directory`: of the Pod."""
+    """Return source, target and whether it is read-only, for `exec_in_pod`. `directory`: of the Pod."""
     volumes = directory / "volumes"
     return [(str(volumes / m.volume / m.sub_path), m.target, m.read_only) for m in container.mounts]

@@ -39,8 +39,8 @@ from juneau.lab.state import PodRecord, StateDir
 from juneau.model import addressing
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 from juneau.model.ids import Mac
-from juneau.node.base.step_failure_handling import in_thread
-from juneau.node.linux import podinit, veth
+from juneau.node.base.asyncio_helpers import in_thread
+from juneau.node.linux import exec_in_pod, veth
 from juneau.node.linux.veth import PodLink
 
 log = logging.getLogger(__name__)
@@ -252,7 +252,7 @@ class PodRuntime(Controller[Pod]):
             code = await self._run_containers(pod, sandbox)
         except Exception:
             log.exception("pod %s: run its containers", sandbox.plan.key)
-            code = podinit.CANNOT_RUN
+            code = exec_in_pod.CANNOT_RUN
         sandbox.has_ended = True
         await self._disconnect(pod, sandbox.plan)
         await self._report(pod, "Failed" if code else "Succeeded")

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from juneau.lab.state import NETNS_FOLDER, POD_VARIABLE
-from juneau.node.linux import podinit
+from juneau.node.linux import exec_in_pod
 from juneau.node.linux.netns import in_new_thread
 
 FOLDER: Final = NETNS_FOLDER
@@ -46,7 +46,7 @@ def remove(name: str) -> bool:
     if not target.exists():
         return False
     with suppress(OSError):  # a plain file: its creator died before the mount
-        podinit.umount(str(target))
+        exec_in_pod.umount(str(target))
     target.unlink(missing_ok=True)
     return True
 
@@ -55,7 +55,7 @@ def release_directory() -> None:
     """Undo the mount that `create` made, if no namespace is left in the directory."""
     with suppress(OSError), _locked_directory():  # the directory does not exist or is not a mount point
         if not any(FOLDER.iterdir()):
-            podinit.umount(str(FOLDER))
+            exec_in_pod.umount(str(FOLDER))
 
 
 def names(prefix: str) -> list[str]:
@@ -123,8 +123,8 @@ def _identity(file: Path) -> tuple[int, int] | None:
 
 
 def _bind_new(target: Path) -> None:
-    podinit.unshare(podinit.CLONE_NEWNET)
-    podinit.mount("/proc/thread-self/ns/net", str(target), "none", podinit.MS_BIND)
+    exec_in_pod.unshare(exec_in_pod.CLONE_NEWNET)
+    exec_in_pod.mount("/proc/thread-self/ns/net", str(target), "none", exec_in_pod.MS_BIND)
 
 
 @contextmanager
@@ -142,7 +142,7 @@ def _share_directory() -> None:
     """Make the directory a shared mount, as `ip netns add` does: an unmount must reach all mount
     namespaces."""
     try:
-        podinit.mount("", str(FOLDER), "none", _MS_SHARED | podinit.MS_REC)
+        exec_in_pod.mount("", str(FOLDER), "none", _MS_SHARED | exec_in_pod.MS_REC)
     except OSError:  # not a mount point yet
-        podinit.mount(str(FOLDER), str(FOLDER), "none", podinit.MS_BIND | podinit.MS_REC)
-        podinit.mount("", str(FOLDER), "none", _MS_SHARED | podinit.MS_REC)
+        exec_in_pod.mount(str(FOLDER), str(FOLDER), "none", exec_in_pod.MS_BIND | exec_in_pod.MS_REC)
+        exec_in_pod.mount("", str(FOLDER), "none", _MS_SHARED | exec_in_pod.MS_REC)

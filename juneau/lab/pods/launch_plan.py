@@ -9,7 +9,7 @@ from ipaddress import IPv4Address
 from typing import Final
 
 from juneau.control.api.graph.object_index import Objects
-from juneau.control.api.mutation.pod_creation import resolv_conf
+from juneau.control.api.mutation.pod_subnet_and_dns import resolv_conf
 from juneau.control.api.resources import Pod
 from juneau.lab.pods import supported_pod_fields
 from juneau.lab.pods.env_and_files import InvalidReference, PodConfiguration, VolumeFile, expand

@@ -15,8 +15,8 @@ from juneau.model.netpol.compiled_policy_parts import (
     PolicyPart,
     RuleSet,
 )
+from juneau.model.netpol.peer_class_allow_rules import TOO_MANY_ENTRIES, ClassGrants
 from juneau.model.netpol.peer_classes import LabelsOf, PeerGroup, PeerIndex
-from juneau.model.netpol.pod_class_grants import TOO_MANY_ENTRIES, ClassGrants
 from juneau.model.netpol.semantics import Policy
 
 

@@ -25,7 +25,7 @@ from juneau.control.api.resources import NetworkEndpoint, NetworkInterface, Subn
 from juneau.control.store.interface import AlreadyExists, Conflict, NotFound, Store, StoreError, Unavailable
 from juneau.model import addressing
 from juneau.model.ids import Mac
-from juneau.node.base.step_failure_handling import in_thread
+from juneau.node.base.asyncio_helpers import in_thread
 from juneau.node.cni import cni_spec_messages
 from juneau.node.cni.cni_spec_messages import CniError, PodName, Request
 from juneau.node.cni.container_records import IFNAME_PREFIX, Record, Records

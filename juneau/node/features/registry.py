@@ -6,12 +6,12 @@ from typing import Any, Final
 
 from juneau.node.features import (
     api_server_access,
-    block_egress_to_nodes,
     cluster_network_policies,
+    egress_domain_patterns,
     flow_log_modes,
     health_check_ports,
-    name_patterns,
     nat_gateway_allowlists,
+    nat_gateway_node_blocklist,
     network_policies,
     node_port_hairpin_routes,
     node_port_trace_explanations,
@@ -29,12 +29,12 @@ from juneau.node.features.base import Feature
 
 FEATURES: Final[tuple[type[Feature[Any]], ...]] = (
     node_port_trace_explanations.NodePortCauses,
-    name_patterns.NamePatterns,
+    egress_domain_patterns.NamePatterns,
     network_policies.Policies,
     cluster_network_policies.ClusterNetworkPolicies,
     nodes_and_neighbours.Nodes,
     flow_log_modes.FlowLogModes,
-    block_egress_to_nodes.NodeAddresses,
+    nat_gateway_node_blocklist.NodeAddresses,
     nat_gateway_allowlists.Gateways,
     transit.TransitTables,
     routes.ConnectedRoutes,

@@ -8,7 +8,7 @@ from typing import Final
 from pydantic.alias_generators import to_snake
 
 from juneau.control.api import resources as res
-from juneau.control.api.installation import SERVICE_CIDR_HINT
+from juneau.control.api.cluster_settings import SERVICE_CIDR_HINT
 from juneau.model.cluster import (
     ClusterView,
     Route,

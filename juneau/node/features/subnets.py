@@ -20,7 +20,7 @@ from juneau.model.cluster import (
 from juneau.model.ids import Vip
 from juneau.model.time_slices import paced_by_count
 from juneau.node import change_impact
-from juneau.node.base.step_failure_handling import postponed
+from juneau.node.base.asyncio_helpers import postponed
 from juneau.node.features.base import Feature, Kind
 from juneau.node.features.tracked_lookup import Lookup
 from juneau.packetplane import (

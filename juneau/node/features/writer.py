@@ -20,8 +20,8 @@ from typing import Any, Final
 from juneau.model.cluster import ClusterView
 from juneau.model.index import Named, name_of
 from juneau.node import change_impact
+from juneau.node.base.asyncio_helpers import postponed
 from juneau.node.base.object_warnings import NodeEvents
-from juneau.node.base.step_failure_handling import postponed
 from juneau.node.features.base import Feature, FeatureContext, HostNetnsRunner
 from juneau.node.features.object_dependency_index import EntryOwner
 from juneau.node.features.registry import FEATURES

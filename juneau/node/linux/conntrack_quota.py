@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from juneau.model.interruptible_work import batched
-from juneau.node.base.step_failure_handling import in_thread
+from juneau.node.base.asyncio_helpers import in_thread
 from juneau.node.linux import conntrack, node_port_rules
 from juneau.node.linux.host_link import GATEWAY_SOURCE
 from juneau.node.linux.netns import run_inside

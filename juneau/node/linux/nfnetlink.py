@@ -1,4 +1,4 @@
-"""Sends changes to netfilter. `netlink.dump` reads from it.
+"""Sends changes to netfilter. `netlink_dumps` reads from it.
 
 Everything here blocks and works in the current network namespace.
 """

@@ -163,12 +163,12 @@ def _nft() -> Check:
     """Test it in a temporary network namespace."""
     if os.geteuid() != 0:
         return Check("nftables", False, "not tested", "run as root")
-    from juneau.node.linux import host_link, podinit
+    from juneau.node.linux import exec_in_pod, host_link
     from juneau.node.linux.netns import in_new_thread
     from juneau.packetplane import PlaneError
 
     def write() -> None:
-        podinit.unshare(podinit.CLONE_NEWNET)
+        exec_in_pod.unshare(exec_in_pod.CLONE_NEWNET)
         host_link.write_rules()
 
     try:

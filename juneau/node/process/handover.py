@@ -15,7 +15,7 @@ from typing import Final
 
 from juneau.control.store.interface import StoreError
 from juneau.node.base import python_gc_tuning
-from juneau.node.base.step_failure_handling import finish, first_of, until
+from juneau.node.base.asyncio_helpers import finish, first_of, until
 from juneau.node.daemon import Daemon
 from juneau.node.flow_log.collector import write_drained_records
 from juneau.node.node import Node

@@ -18,7 +18,7 @@ from juneau.control.store.api_requests import Connection, SocketConnection
 from juneau.control.store.client import ApiStore
 from juneau.control.store.interface import Refused, Store, StoreError
 from juneau.node.base import python_gc_tuning
-from juneau.node.base.step_failure_handling import contain_exits
+from juneau.node.base.asyncio_helpers import contain_exits
 from juneau.node.cni.startup_taint import admit_pods
 from juneau.node.daemon import Daemon, DaemonSettings
 from juneau.node.process import wireguard_bypass_warning

@@ -27,7 +27,7 @@ from juneau.model.netpol.cluster_policy import PolicyAudit
 from juneau.model.pod_identity import PodIdentity
 from juneau.model.tenant_trust import TRUSTING, Tenancy
 from juneau.model.time_slices import checkpoint
-from juneau.node.base.step_failure_handling import postponed
+from juneau.node.base.asyncio_helpers import postponed
 from juneau.node.features.base import is_outdated
 from juneau.node.features.registry import KINDS
 from juneau.node.node import Node

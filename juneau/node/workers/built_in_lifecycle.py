@@ -22,12 +22,12 @@ from juneau.node.workers import adoption_socket, dns_self_test, fd_passing
 from juneau.node.workers.channel_to_worker import NoAnswer
 from juneau.node.workers.child_process import AdoptedProcess
 from juneau.node.workers.messages import BuiltInConfig, WorkerConfig
-from juneau.node.workers.process_handle import Connection, ProcessHandle, Request
+from juneau.node.workers.service_process_handle import Connection, ProcessHandle, Request
 from juneau.node.workers.settings import WorkerSettings
 from juneau.node.workers.worker_lifecycle import Worker, WorkerContext
 from juneau.node.workers.worker_metrics import MALFORMED, family_from_json
 from juneau.packetplane.bpf import abi
-from juneau.packetplane.interfaces import name_of
+from juneau.packetplane.ifname_lookup import name_of
 from juneau.packetplane.io import packet_socket
 from juneau.services.framework import QuestionError
 from juneau.services.metrics import Family

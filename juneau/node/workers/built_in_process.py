@@ -20,19 +20,19 @@ from juneau.model.ids import Vip
 from juneau.model.time_slices import paced, run_paced
 from juneau.netstack.observer import Observer
 from juneau.node.base import log_levels, python_gc_tuning, unix_sockets
-from juneau.node.base.step_failure_handling import first_of
+from juneau.node.base.asyncio_helpers import first_of
 from juneau.node.workers import fd_passing, sandbox, service_runner
 from juneau.node.workers.heartbeat import Heartbeat
 from juneau.node.workers.messages import BuiltInConfig, WorkerConfig
-from juneau.node.workers.pod_sockets import PodSockets
+from juneau.node.workers.reply_packet_sockets import PodSockets
 from juneau.node.workers.service_runner import ServiceRunner
 from juneau.node.workers.worker_metrics import family_to_json
 from juneau.packetplane import ReturnPath
-from juneau.packetplane.background import BackgroundJob
 from juneau.packetplane.bpf.maps import BpfMap
 from juneau.packetplane.io.sender import Sender
 from juneau.packetplane.maps.dns_cache import SWEEP_SHARE, DnsCache
 from juneau.packetplane.maps.name_grants import NameGrantMaps
+from juneau.packetplane.periodic_job import BackgroundJob
 from juneau.services.framework import QuestionError, VirtualService
 from juneau.services.load import LoadError, load_package, own_services
 from juneau.services.runtime.registry import Registry

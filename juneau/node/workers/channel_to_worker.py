@@ -198,7 +198,7 @@ class Session:
                         done.set_result(None)
                     elif len(rows) < _MOST_ROWS:
                         rows += message["rows"] or ()
-            case "barrier":  # see `pod_paths`
+            case "barrier":  # see `pod_return_paths`
                 self.write(("barrier", int(message["ifindex"])))
             case "missed":
                 if self._watcher is not None:

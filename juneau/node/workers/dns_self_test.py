@@ -15,7 +15,7 @@ from typing import Final
 from juneau.model.ids import Mac, Protocol, ServiceId, ServiceSpec
 from juneau.netstack.wire import udp, vnet
 from juneau.node.workers import fd_passing
-from juneau.node.workers.process_handle import ProcessHandle
+from juneau.node.workers.service_process_handle import ProcessHandle
 from juneau.packetplane import Nic, PlaneSettings
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.io import packet_socket

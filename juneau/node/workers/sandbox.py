@@ -18,7 +18,7 @@ from typing import Final
 
 from juneau.libc import checked, libc
 from juneau.node.base.parent_death import signal_at_end
-from juneau.node.linux import podinit
+from juneau.node.linux import exec_in_pod
 from juneau.node.workers import seccomp
 from juneau.node.workers.messages import Sandbox
 from juneau.packetplane.bpf.maps import ELEMENT_COMMANDS
@@ -76,10 +76,10 @@ def _isolate(sandbox: Sandbox, resolv_conf: str, mounted: Iterable[Path] = ()) -
     os.umask(0o022)
     cwd = os.getcwd()
     shown = _shown((*sandbox.sources, *sandbox.readable))
-    podinit.unshare(
-        podinit.CLONE_NEWNS | _CLONE_NEWIPC | (0 if sandbox.has_network else podinit.CLONE_NEWNET)
+    exec_in_pod.unshare(
+        exec_in_pod.CLONE_NEWNS | _CLONE_NEWIPC | (0 if sandbox.has_network else exec_in_pod.CLONE_NEWNET)
     )
-    podinit.keep_mounts_here()
+    exec_in_pod.keep_mounts_here()
     _build(sandbox, shown, resolv_conf, mounted)
     os.chroot(sandbox.place)
     os.chdir(cwd if os.path.isdir(cwd) else "/")
@@ -110,11 +110,11 @@ def _nameservers() -> str:
 def _build(sandbox: Sandbox, shown: Collection[Path], resolv_conf: str, mounted: Iterable[Path]) -> None:
     """Make a file system at `sandbox.place` in which only temporary files can be written."""
     root = sandbox.place
-    podinit.mount("tmpfs", str(root), "tmpfs", 0, "mode=755,size=1m")
+    exec_in_pod.mount("tmpfs", str(root), "tmpfs", 0, "mode=755,size=1m")
     for directory in _WRITABLE:
         place = root / directory.relative_to("/")
         place.mkdir(parents=True)
-        podinit.mount("tmpfs", str(place), "tmpfs", 0, _TMP)
+        exec_in_pod.mount("tmpfs", str(place), "tmpfs", 0, _TMP)
     for link in filter(os.path.islink, _SYSTEM):  # /bin is usr/bin today
         os.symlink(os.readlink(link), root / link[1:])
     for path in shown:
@@ -128,20 +128,22 @@ def _build(sandbox: Sandbox, shown: Collection[Path], resolv_conf: str, mounted:
             _show(root, path)
     _mount_secrets(sandbox)
     writable = {f"{root}{directory}" for directory in _WRITABLE if directory not in shown}
-    for target in podinit.mount_points():
+    for target in exec_in_pod.mount_points():
         if target.startswith(f"{root}/") and target not in writable:
-            podinit.mount("none", target, "none", podinit.MS_BIND | podinit.MS_REMOUNT | podinit.MS_RDONLY)
+            exec_in_pod.mount(
+                "none", target, "none", exec_in_pod.MS_BIND | exec_in_pod.MS_REMOUNT | exec_in_pod.MS_RDONLY
+            )
     for name in _DEVICES:
         _show(root, Path("/dev", name))
     (root / "proc").mkdir()
     with suppress(OSError):  # some containers do not permit it; hardly any service needs it
-        podinit.mount("proc", str(root / "proc"), "proc", podinit.MS_RDONLY)
+        exec_in_pod.mount("proc", str(root / "proc"), "proc", exec_in_pod.MS_RDONLY)
 
 
 def _mount_secrets(sandbox: Sandbox) -> None:
     for directory in sandbox.hidden:
         if (visible := sandbox.place / directory.relative_to("/")).is_dir():
-            podinit.mount("tmpfs", str(visible), "tmpfs", 0, "mode=755,size=4k")
+            exec_in_pod.mount("tmpfs", str(visible), "tmpfs", 0, "mode=755,size=4k")
     if sandbox.secret is not None:
         _show(sandbox.place, sandbox.secret, secret_files.DIRECTORY)
 
@@ -156,7 +158,7 @@ def _show(root: Path, path: Path, at: Path | None = None) -> None:
         target.mkdir(exist_ok=True)
     else:
         target.touch()
-    podinit.mount(str(path), str(target), "none", podinit.MS_BIND | podinit.MS_REC)
+    exec_in_pod.mount(str(path), str(target), "none", exec_in_pod.MS_BIND | exec_in_pod.MS_REC)
 
 
 def _drop_privileges(uid: int) -> None:

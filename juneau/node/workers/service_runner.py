@@ -19,7 +19,7 @@ from juneau.model.time_slices import checkpoint, paced_by_count
 from juneau.netstack.observer import Direction, Observer
 from juneau.netstack.types import Buffer, Link, Micros, Path
 from juneau.node.base import python_gc_tuning
-from juneau.node.base.step_failure_handling import contain_exits, first_of
+from juneau.node.base.asyncio_helpers import contain_exits, first_of
 from juneau.node.observe import connections
 from juneau.node.stacks import Stacks
 from juneau.node.workers import messages

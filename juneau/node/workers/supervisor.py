@@ -13,7 +13,7 @@ from typing import Any, Final
 from juneau.model.cluster import ClusterView, Item, Subnet
 from juneau.model.pod_identity import PodIdentity
 from juneau.model.tenant_trust import Tenancy
-from juneau.node.base.step_failure_handling import attempt, in_thread
+from juneau.node.base.asyncio_helpers import attempt, in_thread
 from juneau.node.linux.nftables import Rules
 from juneau.node.workers import egress_rules, messages
 from juneau.node.workers.built_in_lifecycle import BuiltInWorker

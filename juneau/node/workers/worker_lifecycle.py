@@ -20,17 +20,17 @@ from juneau.model.backoff import HEALTHY_S, RESTARTS
 from juneau.model.cluster import ClusterView, Subnet
 from juneau.model.ids import Protocol
 from juneau.model.pod_identity import PodIdentity
-from juneau.node.base.step_failure_handling import in_thread
+from juneau.node.base.asyncio_helpers import in_thread
 from juneau.node.workers import egress_rules, kernel_object_names
 from juneau.node.workers.cgroup import ControlGroup
 from juneau.node.workers.channel_to_worker import CaptureSink, NoAnswer
 from juneau.node.workers.child_process import ChildProcess
 from juneau.node.workers.messages import WorkerConfig
-from juneau.node.workers.process_handle import Connection, ProcessHandle, Request
+from juneau.node.workers.service_process_handle import Connection, ProcessHandle, Request
 from juneau.node.workers.service_vip_ownership import AddressAssignments
 from juneau.node.workers.worker_metrics import MALFORMED, Counters, counters_of, sum_of
 from juneau.packetplane import ReturnPath
-from juneau.packetplane.interfaces import name_of
+from juneau.packetplane.ifname_lookup import name_of
 from juneau.packetplane.io.tap import Tap, kernel_drops
 from juneau.packetplane.plane import PacketPlane
 from juneau.services.load import ServicePackage

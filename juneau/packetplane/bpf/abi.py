@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 from juneau.packetplane.bpf import abi_cluster_policy as cluster
 from juneau.packetplane.bpf import abi_dns as dns
 from juneau.packetplane.bpf import abi_flow_log as flow_log
-from juneau.packetplane.bpf import abi_names as names
+from juneau.packetplane.bpf import abi_name_grants as names
 from juneau.packetplane.bpf import abi_policy as policy
 
 STAMP_TAG: Final = 0x024A

@@ -24,7 +24,7 @@ from juneau.netstack.types import COPY_BYTES, Buffer, Micros
 from juneau.netstack.wire import vnet
 from juneau.netstack.wire.ipv4 import PROTO_UDP
 from juneau.packetplane.bpf.abi import STAMP_TAG
-from juneau.packetplane.io import udp_gro, uso
+from juneau.packetplane.io import udp_gro, udp_gso_split
 from juneau.packetplane.types import ReturnPath, StackInput
 
 _log = logging.getLogger(__name__)
@@ -274,7 +274,7 @@ class Dispatcher:
 
 def _receive_datagrams(stack: StackInput, packet: Buffer, size: int, path: ReturnPath, now: Micros) -> int:
     """Deliver a UDP GSO packet as datagrams of `size` payload bytes. Return their number, 0 if malformed."""
-    pieces = uso.split(memoryview(packet), size) or ()
+    pieces = udp_gso_split.split(memoryview(packet), size) or ()
     for piece in pieces:
         stack.receive(piece, path, now, True)
     return len(pieces)

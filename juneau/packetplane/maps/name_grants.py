@@ -15,7 +15,7 @@ from struct import Struct
 from typing import Final
 
 from juneau.model.interruptible_work import Steps
-from juneau.packetplane.bpf import abi, abi_names
+from juneau.packetplane.bpf import abi, abi_name_grants
 from juneau.packetplane.bpf.maps import BpfMap, cut
 
 VPC_SHARE: Final = 0.125
@@ -39,21 +39,21 @@ class NameGrantMaps:
         self._names = _ExpiringMap(maps[abi.RESOLVED_NAME_MAP], lambda vpc_id, until: None)
 
     def grant(self, vpc_id: int, rule_id: int, pattern: int, address: bytes, until: float) -> None:
-        key = abi_names.GRANT_KEY.pack(vpc_id, address, rule_id)
-        self._grants.put(key, abi_names.GRANT.pack(int(until * 1e9), pattern))
+        key = abi_name_grants.GRANT_KEY.pack(vpc_id, address, rule_id)
+        self._grants.put(key, abi_name_grants.GRANT.pack(int(until * 1e9), pattern))
 
     def is_granted(self, vpc_id: int, rule_id: int, address: bytes) -> bool:
-        found = self._grants.map.get(abi_names.GRANT_KEY.pack(vpc_id, address, rule_id))
+        found = self._grants.map.get(abi_name_grants.GRANT_KEY.pack(vpc_id, address, rule_id))
         return found is not None and _until(found) > self._clock()
 
     def record_name(self, vpc_id: int, address: bytes, name: str, until: float) -> None:
-        value = abi_names.NAME.pack(int(until * 1e9), name.encode()[-abi_names.NAME_BYTES :])
-        self._names.put(abi_names.NAME_KEY.pack(vpc_id, address), value)
+        value = abi_name_grants.NAME.pack(int(until * 1e9), name.encode()[-abi_name_grants.NAME_BYTES :])
+        self._names.put(abi_name_grants.NAME_KEY.pack(vpc_id, address), value)
 
     def name_of(self, vpc_id: int, address: IPv4Address) -> str:
         """Return what any process has last passed to `record_name`; "": nothing."""
-        found = self._names.map.get(abi_names.NAME_KEY.pack(vpc_id, address.packed))
-        name: bytes = abi_names.NAME.unpack(found)[1] if found else b""
+        found = self._names.map.get(abi_name_grants.NAME_KEY.pack(vpc_id, address.packed))
+        name: bytes = abi_name_grants.NAME.unpack(found)[1] if found else b""
         return name.rstrip(b"\0").decode(errors="replace")
 
     def sweep(self, vpc_exists: Callable[[int], bool]) -> Steps[None]:

@@ -13,7 +13,7 @@ from typing import Final
 from juneau.model.ids import Vip
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.bpf.maps import cut
-from juneau.packetplane.interfaces import name_of
+from juneau.packetplane.ifname_lookup import name_of
 from juneau.packetplane.maps.map_entries import MapEntry, vip_key
 from juneau.packetplane.maps.reconciler import Reconciler
 

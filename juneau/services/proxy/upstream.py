@@ -16,8 +16,8 @@ from typing import Final
 from juneau.services.dns.service import DnsService
 from juneau.services.framework import VirtualService
 from juneau.services.proxy import policy
-from juneau.services.proxy.admin_rules import AdminRules
 from juneau.services.proxy.buffer_sizing import SMALL, Buffers, SizedReads, set_option, unsent
+from juneau.services.proxy.cluster_network_policy_check import AdminRules
 from juneau.services.proxy.errors import Failure, Reason
 from juneau.services.proxy.message import Target
 from juneau.services.proxy.quotas import Client, ProxyQuotas

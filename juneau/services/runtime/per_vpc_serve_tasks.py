@@ -12,7 +12,7 @@ from juneau.model.backoff import RESTARTS
 from juneau.model.cluster import Vpc
 from juneau.services.framework import VirtualService
 from juneau.services.runtime.asyncio_servers import OpenServers
-from juneau.services.udp_jobs import cancel_and_wait
+from juneau.services.udp_handler_task_queue import cancel_and_wait
 
 log = logging.getLogger(__name__)
 

@@ -23,9 +23,9 @@ from juneau.model.ids import Protocol as IpProtocol
 from juneau.model.kernel_dns_cache import KernelDnsCache
 from juneau.model.name_grants import NameGrants
 from juneau.services.limits import TcpLimits, UdpLimits
-from juneau.services.log import ErrorReporter
 from juneau.services.metrics import Labels, Metrics
-from juneau.services.runtime.shared_ports import SharedPorts
+from juneau.services.rate_limited_error_log import ErrorReporter
+from juneau.services.runtime.link_local_listeners import SharedPorts
 from juneau.services.tcp_handler_runner import ConnectionLimiter, StreamBinding, StreamHandler
 from juneau.services.udp_handler_runner import BatchHandler, DatagramBinding, PacketHandler
 

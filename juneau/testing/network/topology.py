@@ -15,7 +15,7 @@ from juneau.testing.network.faults import Crash, Fault, LinkFault, LookupFault, 
 from juneau.testing.network.hosts.capture import Capture
 from juneau.testing.network.hosts.getaddrinfo import Resolver
 from juneau.testing.network.hosts.host import Host, check_addresses
-from juneau.testing.network.hosts.simulation_context import Simulation
+from juneau.testing.network.hosts.shared_simulation_state import Simulation
 from juneau.testing.network.native.real_socket_detector import KernelSocketMonitor, Policy
 from juneau.testing.network.real_servers.relay_host import RealServer, RealServerHost
 from juneau.testing.wire import Family, Impairment, families

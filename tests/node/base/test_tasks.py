@@ -8,7 +8,7 @@ import threading
 import pytest
 import uvloop
 
-from juneau.node.base.step_failure_handling import TaskExit, attempt, contain_exits, finish, in_thread
+from juneau.node.base.asyncio_helpers import TaskExit, attempt, contain_exits, finish, in_thread
 
 
 async def test_finish_returns_the_result_and_passes_it_on():

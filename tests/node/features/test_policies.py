@@ -16,7 +16,7 @@ from juneau.control.api import resources as res
 from juneau.control.api.conversion.network_policies import policy_of
 from juneau.control.api.graph.object_index import Objects
 from juneau.model import time_slices
-from juneau.model.netpol import pod_class_grants
+from juneau.model.netpol import peer_class_allow_rules
 from juneau.model.netpol.semantics import PolicyPod
 from juneau.node.features import network_policies
 from juneau.node.features.network_policies import Peer
@@ -96,7 +96,7 @@ async def test_a_pod_whose_rules_do_not_fit_is_not_connected():
 
 
 async def test_a_namespace_cannot_use_up_the_map(monkeypatch):
-    monkeypatch.setattr(pod_class_grants, "NAMESPACE_ENTRIES", 3)
+    monkeypatch.setattr(peer_class_allow_rules, "NAMESPACE_ENTRIES", 3)
     other, events = nic(VNI, 20)._replace(ifindex=7, ifname="other"), []
     pods = peer("web", 10), peer("db", 11), peer("db", 20, "bank")
     async with node_with(policy(), policy(namespace="bank"), *pods, nics=[WEB]) as node:

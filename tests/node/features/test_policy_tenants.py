@@ -24,7 +24,7 @@ from juneau.model.cluster import (
     VpcEndpoint,
 )
 from juneau.model.ids import TenantId
-from juneau.model.netpol import pod_class_grants
+from juneau.model.netpol import peer_class_allow_rules
 from juneau.model.netpol.semantics import PolicyPod
 from juneau.node.features.network_policies import Peer
 from juneau.node.node import Node
@@ -108,7 +108,7 @@ def remote_hosts(node):
 
 @pytest.fixture(autouse=True)
 def small_quota(monkeypatch):
-    monkeypatch.setattr(pod_class_grants, "NAMESPACE_ENTRIES", 256)
+    monkeypatch.setattr(peer_class_allow_rules, "NAMESPACE_ENTRIES", 256)
 
 
 @pytest.mark.parametrize("link", [None, *LINKS])

@@ -17,7 +17,7 @@ from bench.scale.fake_kernel import new_plane
 from juneau.control.api.resources import Key
 from juneau.model.cluster import EndpointSlice, ServicePort, SliceAddress, SlicePort, Vpc
 from juneau.model.ids import Protocol
-from juneau.node.base.step_failure_handling import until
+from juneau.node.base.asyncio_helpers import until
 from juneau.node.features import backends, stepwise_entry_updates, writer
 from juneau.node.features.services import Services
 from juneau.node.features.tracked_lookup import Lookup

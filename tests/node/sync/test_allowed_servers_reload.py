@@ -9,7 +9,7 @@ from manifest_text import ours, subnet, vpc
 from test_node_reconciler import ControlPlane
 from waiting import until
 
-from juneau.control.api.installation import Installation
+from juneau.control.api.cluster_settings import Installation
 from juneau.control.controllers.bootstrap import bootstrap
 from juneau.model.tenant_trust import Tenancy
 from juneau.node.features.nat_gateway_allowlists import Gateway

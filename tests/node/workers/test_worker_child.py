@@ -9,7 +9,7 @@ import threading
 import pytest
 from waiting import until
 
-from juneau.node.linux import podinit
+from juneau.node.linux import exec_in_pod
 from juneau.node.workers.child_process import ChildProcess
 
 pytestmark = pytest.mark.root
@@ -18,8 +18,8 @@ pytestmark = pytest.mark.root
 @pytest.fixture
 def may_start(monkeypatch):
     """The process starts only when this event is set."""
-    event, unshare = threading.Event(), podinit.unshare
-    monkeypatch.setattr(podinit, "unshare", lambda flags: event.wait() and unshare(flags))
+    event, unshare = threading.Event(), exec_in_pod.unshare
+    monkeypatch.setattr(exec_in_pod, "unshare", lambda flags: event.wait() and unshare(flags))
     yield event
     event.set()
 

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from juneau.netstack.wire import udp
 from juneau.netstack.wire.checksum import checksum
-from juneau.packetplane.io import uso
+from juneau.packetplane.io import udp_gso_split
 
 
 def gso_packet(payload: bytes, *, options: bytes = b"", ident: int = 0xFFFF) -> memoryview:
@@ -24,7 +24,7 @@ def gso_packet(payload: bytes, *, options: bytes = b"", ident: int = 0xFFFF) -> 
 
 @given(st.binary(min_size=1, max_size=300), st.integers(3, 100), st.sampled_from([b"", b"\x01\x01\x01\0"]))
 def test_a_gso_packet_is_split_into_complete_datagrams(payload: bytes, size: int, options: bytes) -> None:
-    pieces = uso.split(gso_packet(payload, options=options), size)
+    pieces = udp_gso_split.split(gso_packet(payload, options=options), size)
     assert pieces is not None
     found = []
     for n, piece in enumerate(pieces):
@@ -41,10 +41,10 @@ def test_a_gso_packet_is_split_into_complete_datagrams(payload: bytes, size: int
 
 @pytest.mark.parametrize(("payload", "size"), [(b"", 100), (b"x", 0), (bytes(129), 1)])
 def test_impossible_gso_packets_are_refused(payload: bytes, size: int) -> None:
-    assert uso.split(gso_packet(payload), size) is None
+    assert udp_gso_split.split(gso_packet(payload), size) is None
 
 
 @given(st.binary(min_size=20, max_size=100), st.integers(0, 0xFFFF))
 def test_any_bytes_are_split_or_refused(packet: bytes, size: int) -> None:
-    pieces = uso.split(memoryview(packet), size)
-    assert pieces is None or len(pieces) <= uso.MAX_SEGMENTS
+    pieces = udp_gso_split.split(memoryview(packet), size)
+    assert pieces is None or len(pieces) <= udp_gso_split.MAX_SEGMENTS

@@ -16,7 +16,7 @@ from juneau.model import virtual_service_settings
 from juneau.model.cluster import DnsRecord, DnsZone
 from juneau.model.name_grants import EVERY_VPC, GatewayNames, NameRule, PolicyNames, pattern_id
 from juneau.node import change_impact
-from juneau.packetplane.bpf import abi, abi_names
+from juneau.packetplane.bpf import abi, abi_name_grants
 from juneau.packetplane.maps.name_grants import NameGrantMaps
 from juneau.services.dns.answer_grants import GRACE_S, MAX_GRANTS
 from juneau.services.dns.forwarder import STALE_TTL
@@ -114,7 +114,9 @@ async def test_a_rule_that_comes_after_the_lookup_applies_from_the_next_cached_a
     await node.ask(tenant=BETA, tcp=tcp)
     assert node.is_open(tenant=BETA, rule=9)
     assert len(node.server.asked) == 1
-    assert [abi_names.GRANT.unpack(each)[1] for each in node.held.values()] == [pattern_id("www.example.com")]
+    assert [abi_name_grants.GRANT.unpack(each)[1] for each in node.held.values()] == [
+        pattern_id("www.example.com")
+    ]
 
 
 async def test_a_joined_query_opens_the_address_although_the_first_client_has_left(node):

@@ -8,7 +8,7 @@ from service_fakes import POD, FakeMaps, FakeStack, settle, spec
 from waiting import until
 
 from juneau.model.ids import Mac, Protocol, TenantId
-from juneau.services import log
+from juneau.services import rate_limited_error_log
 from juneau.services.limits import TcpLimits, UdpLimits
 from juneau.services.metrics import Labels
 from juneau.services.runtime.registry import AlreadyBound, BindError, InvalidSpec, Registry
@@ -256,7 +256,7 @@ async def test_log_lines_are_limited(world, caplog, monkeypatch):
 
     await listen(world, handle)
     for second in (1, 2):
-        monkeypatch.setattr(log, "time", SimpleNamespace(monotonic=lambda now=second: now))
+        monkeypatch.setattr(rate_limited_error_log, "time", SimpleNamespace(monotonic=lambda now=second: now))
         for _ in range(25):
             world.stack.connect()
         await settle()

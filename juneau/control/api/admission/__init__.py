@@ -24,13 +24,13 @@ from juneau.control.api.admission.refusal import (
     unknown,
     unusable,
 )
+from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.deletion_protection import FINALIZER, live_root_owner, users
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.graph.references import PROTECTED
-from juneau.control.api.installation import Installation
 from juneau.control.api.manifest.manifest_errors import Manifest, ManifestError, Problem
 from juneau.control.api.mutation.keep_injected_fields import keep_additions
-from juneau.control.api.mutation.pod_creation import mutate_pod
+from juneau.control.api.mutation.pod_subnet_and_dns import mutate_pod
 from juneau.control.api.mutation.service_labels import mutate_service
 from juneau.control.api.resources import (
     ALL,

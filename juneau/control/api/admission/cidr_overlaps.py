@@ -8,10 +8,10 @@ from itertools import product
 from typing import Final
 
 from juneau.control.api.admission.refusal import Refusal
+from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph import vpc_connectivity
 from juneau.control.api.graph.cidr_index import OwnedCidr
 from juneau.control.api.graph.object_index import Objects
-from juneau.control.api.installation import Installation
 from juneau.control.api.resources import Key, Vpc
 from juneau.model import policy
 

@@ -14,8 +14,8 @@ from itertools import chain, islice
 from typing import Final
 
 from juneau.control.api.admission.refusal import Refusal
+from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.object_index import Objects
-from juneau.control.api.installation import Installation
 from juneau.control.api.resources import Key, Node, Subnet
 from juneau.model.addressing import METADATA
 from juneau.model.cluster import DEFAULT_VPC

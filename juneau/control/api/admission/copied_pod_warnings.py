@@ -15,9 +15,9 @@ from itertools import islice
 from typing import Final
 
 from juneau.control.api.admission.refusal import Refusal
+from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.object_index import Objects
-from juneau.control.api.installation import Installation
-from juneau.control.api.mutation import pod_config_files, pod_creation, probe_finder
+from juneau.control.api.mutation import pod_config_files, pod_subnet_and_dns, probe_finder
 from juneau.control.api.resources import Pod, Subnet, Vpc
 from juneau.model import probe_ports
 from juneau.model.cluster import DEFAULT_VPC
@@ -34,7 +34,7 @@ _SAME_CIDR: Final = 4
 
 def traces(objects: Objects, given: Pod, made: Pod, installation: Installation) -> Iterator[Refusal]:
     """Yield a warning for each setting copied from another Pod. `given`: before mutation; `made`: after."""
-    subnet = pod_creation.subnet_of(objects, made)
+    subnet = pod_subnet_and_dns.subnet_of(objects, made)
     causes = [
         *_dns(objects, given, subnet, installation),
         *_variables(objects, given, subnet, installation),
@@ -62,24 +62,27 @@ def _dns(objects: Objects, pod: Pod, own: Subnet | None, installation: Installat
         return
     server = config.nameservers[0]
     subnets = _subnets(objects, own, server)
-    source = next((each for each in subnets if pod_creation.dns_server(each) == server), None)
+    source = next((each for each in subnets if pod_subnet_and_dns.dns_server(each) == server), None)
     if source is None:
         return
     if source is not own:  # not by name, because it may be another tenant's
         yield f"dnsConfig.nameservers: {server} answers only in another Subnet than the Pod's"
     namespace = next(iter(config.searches), "").partition(".")[0]
-    if namespace != pod.namespace and config.searches[:3] == pod_creation.searches(namespace, domain):
+    if namespace != pod.namespace and config.searches[:3] == pod_subnet_and_dns.searches(namespace, domain):
         yield f"dnsConfig.searches: short names resolve in namespace {namespace}, not to {pod.namespace}"
 
 
 def _variables(objects: Objects, pod: Pod, own: Subnet | None, installation: Installation) -> Iterator[str]:
     env = [each for container in (*pod.spec.init_containers, *pod.spec.containers) for each in container.env]
-    running = cache(lambda: pod_creation.services_of(objects, own, installation) if own else [])
+    running = cache(lambda: pod_subnet_and_dns.services_of(objects, own, installation) if own else [])
     for service in installation.services:
         named = {(e.name, e.value) for e in env if "{" in service.pod_env.get(e.name, "")}
         for _, text in sorted(named)[:_VALUES]:
             for subnet in _subnets(objects, own, text):
-                if found := named & pod_creation.variables(service, subnet, installation.domain).items():
+                if (
+                    found := named
+                    & pod_subnet_and_dns.variables(service, subnet, installation.domain).items()
+                ):
                     named -= found
                     if subnet is not own or service not in running():
                         name, value = min(found)

@@ -8,9 +8,9 @@ from ipaddress import AddressValueError, IPv4Address
 from juneau.control.api import generated_names
 from juneau.control.api.admission import tenancy
 from juneau.control.api.admission.refusal import Refusal
+from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.deletion_protection import live_root_owner
 from juneau.control.api.graph.object_index import Objects
-from juneau.control.api.installation import Installation
 from juneau.control.api.resources import (
     ANNOTATION,
     AllocationLease,

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from typing import Final
 
 from juneau.control.api.admission.refusal import Refusal, expressions
+from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.conversion import dns_name_conflicts
 from juneau.control.api.graph.object_index import Objects
-from juneau.control.api.installation import Installation
 from juneau.control.api.resources import (
     DNSRecord,
     DNSZone,

@@ -6,8 +6,8 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from juneau.control.api.admission.refusal import Refusal
+from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.object_index import Objects
-from juneau.control.api.installation import Installation
 from juneau.control.api.manifest.manifest_errors import did_you_mean
 from juneau.control.api.resources import Key, Subnet, Vpc
 from juneau.model.addressing import InstalledService

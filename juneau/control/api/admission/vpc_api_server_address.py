@@ -7,8 +7,8 @@ from ipaddress import IPv4Address, IPv4Network
 from typing import Final
 
 from juneau.control.api.admission.refusal import Refusal
+from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.object_index import Objects
-from juneau.control.api.installation import Installation
 from juneau.control.api.resources import Key, Service, Subnet, Vpc
 from juneau.model.cluster import DEFAULT_VPC
 from juneau.model.policy import API_SERVER

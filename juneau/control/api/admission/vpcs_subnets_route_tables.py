@@ -16,10 +16,10 @@ from juneau.control.api.admission import (
     vpc_api_server_address,
 )
 from juneau.control.api.admission.refusal import Refusal
+from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph import vpc_connectivity
 from juneau.control.api.graph.cidr_index import OwnedCidr
 from juneau.control.api.graph.object_index import Objects
-from juneau.control.api.installation import Installation
 from juneau.control.api.resources import POOL_PREFIX, SUBNET_PREFIX, Key, RouteTable, Subnet, Vpc, VpcEndpoint
 from juneau.model import policy
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC

@@ -13,15 +13,15 @@ from juneau.control.api.admission import (
     nat_gateways,
     netpol_snat_warnings,
     node_port_and_ingress,
-    service_warnings,
+    unserved_service_reasons,
 )
 from juneau.control.api.admission.refusal import Refusal, existing
+from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.conversion.cluster_network_policies import cluster_policy_of
 from juneau.control.api.conversion.network_policies import shortfalls
 from juneau.control.api.graph.object_index import Objects
-from juneau.control.api.installation import Installation
 from juneau.control.api.mutation import probe_finder
-from juneau.control.api.mutation.pod_creation import subnet_of
+from juneau.control.api.mutation.pod_subnet_and_dns import subnet_of
 from juneau.control.api.resources import (
     ANNOTATION,
     ClusterNetworkPolicy,
@@ -55,7 +55,9 @@ def find(
             yield from _label(made, "vpc", made.vpc)
             yield from _label(made, "subnet", made.vpc, annotation="vpc")
             yield from _move(objects, given, made, old) if isinstance(old, Service) else ()
-            yield from (problem for _, problem in service_warnings.problems(objects, made, installation))
+            yield from (
+                problem for _, problem in unserved_service_reasons.problems(objects, made, installation)
+            )
             yield from filter(None, [node_port_and_ingress.closed(objects, made)])
             yield from node_port_and_ingress.ignored(made, objects.get(Vpc, made.vpc))
         case _, ClusterNetworkPolicy():

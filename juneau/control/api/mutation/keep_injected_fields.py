@@ -12,9 +12,9 @@ from typing import Any, TypeVar
 
 from pydantic import BaseModel
 
+from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.object_index import Objects
-from juneau.control.api.installation import Installation
-from juneau.control.api.mutation import pod_config_files, pod_creation
+from juneau.control.api.mutation import pod_config_files, pod_subnet_and_dns
 from juneau.control.api.resources import ANNOTATION, Container, Pod
 from juneau.control.api.resources.core import NODE_READY
 
@@ -24,19 +24,19 @@ _M = TypeVar("_M", bound=BaseModel)
 
 def keep_additions(objects: Objects, pod: Pod, old: Pod, installation: Installation) -> Pod:
     """Return `pod`, which is to replace `old`, with juneau's additions to `old`."""
-    subnet = pod_creation.subnet_of(objects, old)
+    subnet = pod_subnet_and_dns.subnet_of(objects, old)
     if subnet is None or pod.spec == old.spec:
         return pod
     ours = {
         variable
         for service in installation.services
-        for variable in pod_creation.variables(service, subnet, installation.domain).items()
+        for variable in pod_subnet_and_dns.variables(service, subnet, installation.domain).items()
     }
     before = {each.name: each for each in (*old.spec.init_containers, *old.spec.containers)}
 
     def restored(container: Container) -> Container:
         earlier = before.pop(container.name, container)  # `pop`: duplicate names are not validated yet
-        env = _kept(container.env, earlier.env, lambda each: pod_creation.is_injected(each, ours))
+        env = _kept(container.env, earlier.env, lambda each: pod_subnet_and_dns.is_injected(each, ours))
         mounts = _kept(container.volume_mounts, earlier.volume_mounts, pod_config_files.is_ours)
         return _with(container, env=env, volume_mounts=mounts)
 
@@ -50,7 +50,7 @@ def keep_additions(objects: Objects, pod: Pod, old: Pod, installation: Installat
         init_containers=first,
         containers=list(map(restored, pod.spec.containers)),
         volumes=_kept(pod.spec.volumes, old.spec.volumes, pod_config_files.is_ours),
-        **_dns(pod, old, pod_creation.dns_server(subnet), installation.domain),
+        **_dns(pod, old, pod_subnet_and_dns.dns_server(subnet), installation.domain),
     )
     if NODE_READY in old.spec.node_labels:
         spec = spec.on_ready_node()
@@ -62,9 +62,9 @@ def _dns(pod: Pod, old: Pod, server: str, domain: str) -> dict[str, Any]:
     """Return the fields for DNS. A patch may have put back only some of those that the author wrote."""
     given, earlier = pod.spec.dns_config, old.spec.dns_config
     was_added = old.spec.dns_policy == "None" and earlier.nameservers[:1] == [server]
-    if not was_added or pod.spec.dns_policy not in ("None", *pod_creation.CLUSTER_FIRST):
+    if not was_added or pod.spec.dns_policy not in ("None", *pod_subnet_and_dns.CLUSTER_FIRST):
         return {}
-    completed = pod_creation.cluster_first(pod, server, domain)
+    completed = pod_subnet_and_dns.cluster_first(pod, server, domain)
     fields = ("nameservers", "searches", "options")
     same = {
         name: getattr(earlier, name) for name in fields if getattr(completed, name) == getattr(earlier, name)

@@ -11,7 +11,7 @@ from typing import Any, Final, TypeVar
 
 from juneau.testing.clock import VirtualClock
 from juneau.testing.network.aio.sock_methods import SocketLoop
-from juneau.testing.network.hosts.simulation_context import Simulation
+from juneau.testing.network.hosts.shared_simulation_state import Simulation
 from juneau.testing.network.patching.shims import THIS_THREAD
 from juneau.testing.network.scheduler.loop import TaskOwner, running_boot
 from juneau.testing.network.scheduler.threads import ThreadScheduler

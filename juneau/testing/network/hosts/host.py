@@ -35,7 +35,7 @@ from juneau.testing.network.hosts.address_selection import (
 )
 from juneau.testing.network.hosts.getaddrinfo import Resolver
 from juneau.testing.network.hosts.ports import PortTable
-from juneau.testing.network.hosts.simulation_context import Simulation
+from juneau.testing.network.hosts.shared_simulation_state import Simulation
 from juneau.testing.network.patching.shims import THIS_THREAD
 from juneau.testing.network.scheduler.loop import CURRENT_BOOT, OUTLASTS_RUN, running_boot
 from juneau.testing.packets import destination

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from juneau.netstack.types import SECOND, Micros
 from juneau.testing.network.hosts.capture import EPOCH
-from juneau.testing.network.hosts.simulation_context import Simulation
+from juneau.testing.network.hosts.shared_simulation_state import Simulation
 from juneau.testing.network.stdlib.sockets import seconds
 
 _CLOCK_REALTIME_COARSE: Final = 5

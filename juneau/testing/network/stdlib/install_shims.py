@@ -31,7 +31,7 @@ from typing import Any, Final
 
 from juneau.testing.network.errors import refuse
 from juneau.testing.network.hosts.host import current_boot
-from juneau.testing.network.hosts.simulation_context import Simulation
+from juneau.testing.network.hosts.shared_simulation_state import Simulation
 from juneau.testing.network.patching.imported_aliases import AliasFinder
 from juneau.testing.network.patching.shims import (
     SHIMS,

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from types import BuiltinMethodType
 from typing import Any, Final
 
-from juneau.testing.network.hosts.simulation_context import Simulation
+from juneau.testing.network.hosts.shared_simulation_state import Simulation
 from juneau.testing.network.patching.shims import THIS_THREAD, outside_simulation
 from juneau.testing.network.scheduler.threads import REAL_JOIN
 

@@ -14,7 +14,7 @@ from typing import Any, Final
 from juneau.netstack.aio.errors import os_error
 from juneau.testing.network.errors import refuse, warn
 from juneau.testing.network.hosts.descriptors import FIRST_DESCRIPTOR, READABLE, WRITABLE
-from juneau.testing.network.hosts.simulation_context import Simulation
+from juneau.testing.network.hosts.shared_simulation_state import Simulation
 from juneau.testing.network.kernel.base_socket import SocketFile
 from juneau.testing.network.kernel.socket_options import INT
 from juneau.testing.network.stdlib import sockets

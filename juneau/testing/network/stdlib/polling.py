@@ -17,7 +17,7 @@ from typing import Any, Final, Self
 from juneau.netstack.aio.errors import os_error
 from juneau.testing.network.errors import refuse
 from juneau.testing.network.hosts.descriptors import READABLE, File, KernelFile, held
-from juneau.testing.network.hosts.simulation_context import Simulation
+from juneau.testing.network.hosts.shared_simulation_state import Simulation
 from juneau.testing.network.stdlib.sockets import seconds
 
 _ALWAYS: Final = POLLERR | POLLHUP | POLLNVAL

@@ -25,7 +25,7 @@ from juneau.testing.network.hosts.address_selection import LOOPBACK_IP
 from juneau.testing.network.hosts.descriptors import FIRST_DESCRIPTOR, READABLE, STALE, WRITABLE
 from juneau.testing.network.hosts.getaddrinfo import MAX_FLOWINFO
 from juneau.testing.network.hosts.host import current_boot
-from juneau.testing.network.hosts.simulation_context import Simulation
+from juneau.testing.network.hosts.shared_simulation_state import Simulation
 from juneau.testing.network.kernel import socket_options
 from juneau.testing.network.kernel.base_socket import INADDR_BROADCAST, Received, SocketFile
 from juneau.testing.network.kernel.socket_options import INT

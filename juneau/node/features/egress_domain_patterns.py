@@ -10,7 +10,7 @@ from juneau.model.name_grants import EVERY_VPC, GatewayNames, NameRules, PolicyN
 from juneau.node import change_impact
 from juneau.node.features.base import Feature
 from juneau.node.features.tracked_lookup import Lookup
-from juneau.packetplane.bpf import abi, abi_names
+from juneau.packetplane.bpf import abi, abi_name_grants
 from juneau.packetplane.maps.map_entries import MapEntry
 
 _Key: TypeAlias = tuple[type[NameRules], str]
@@ -33,5 +33,5 @@ class NamePatterns(Feature[_Key]):
             return
         for rule in found.rules:
             for pattern in rule.patterns:
-                at = abi_names.PATTERN_KEY.pack(rule.rule_id, pattern_id(pattern))
+                at = abi_name_grants.PATTERN_KEY.pack(rule.rule_id, pattern_id(pattern))
                 yield MapEntry(abi.NAME_PATTERN_MAP, at, abi.u32(1))

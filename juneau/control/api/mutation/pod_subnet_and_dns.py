@@ -11,8 +11,8 @@ from collections.abc import Collection, Mapping
 from ipaddress import IPv4Address
 from typing import Final
 
+from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.object_index import Objects
-from juneau.control.api.installation import Installation
 from juneau.control.api.mutation import pod_config_files
 from juneau.control.api.resources import (
     ANNOTATION,

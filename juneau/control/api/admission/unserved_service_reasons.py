@@ -6,8 +6,8 @@ from collections.abc import Iterator, Sequence
 
 from juneau.control.api.admission import tenancy
 from juneau.control.api.admission.refusal import Refusal
+from juneau.control.api.cluster_settings import SERVICE_CIDR_HINT, Installation
 from juneau.control.api.graph.object_index import Objects
-from juneau.control.api.installation import SERVICE_CIDR_HINT, Installation
 from juneau.control.api.resources import EndpointSlice, Service, Vpc
 from juneau.model import policy
 from juneau.model.cluster import DEFAULT_VPC
