@@ -216,7 +216,8 @@ static __always_inline struct policy_verdict *service_egress_verdict(const struc
 	verdict->peer_ip = by_backend ? flow->backend_ip : key->endpoint_ip;
 	verdict->port = by_backend ? flow->backend_port : key->endpoint_port;
 	verdict->proto = key->proto;
-	verdict->via = flow->gateway ? VIA_GATEWAY : flow->nat_ip == key->client_ip ? VIA_SERVICE : VIA_SERVICE_SNAT;
+	/* Not by comparing addresses: a client may have the SNAT address of another VPC. */
+	verdict->via = flow->gateway ? VIA_GATEWAY : flow->backend_vpc_id == flow->vpc_id ? VIA_SERVICE : VIA_SERVICE_SNAT;
 	verdict->backend_subnet_id = flow->backend_subnet_id;
 	verdict->backend_ip = flow->backend_ip;
 	verdict->name_pattern = flow->policy_pattern;

@@ -109,6 +109,7 @@ class Service:
     """The timeout of ClientIP session affinity; 0: no affinity."""
     only_local: bool = False
     """`internalTrafficPolicy: Local`: each node uses only its local backends."""
+    balancer_ips: tuple[IPv4Address, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -380,6 +381,8 @@ class ClusterView:
         """Of all nodes. The HTTP proxy relies on it to refuse them."""
         self.vpc_addresses = AddressRanges()
         """The same for all VPCs, used here or not: Subnets, endpoint pools, and the Service CIDR."""
+        self.balancer_addresses = AddressRanges()
+        """Of all Services. A node DNATs its own connections to them."""
         self._uses: Counter[str] = Counter()
         """By VPC: how many of its Pods are here, and how many of its RouteTables have routes to other
         VPCs."""
@@ -454,6 +457,8 @@ class ClusterView:
             case RouteTable():
                 self.vpc_addresses.count((each.dst for each in item.routes if each.via == "service"), change)
                 self._uses[item.vpc] += change * any(each.via in TO_OTHER_VPCS for each in item.routes)
+            case Service():
+                self.balancer_addresses.count(map(IPv4Network, item.balancer_ips), change)
             case Machine():
                 self.node_addresses.count(map(IPv4Network, item.addresses), change)
 

@@ -149,7 +149,7 @@ class ClusterNetworkPolicies(Feature[_Key]):
             case EndpointSlice() if _is_exported(cluster, item):
                 for each in item.addresses:
                     if subnet := subnet_of(cluster, DEFAULT_VPC, each):
-                        rules, rank = self._of_backend(cluster, table, each), 0 if each.pod else -1
+                        rules, rank = self._of_backend(cluster, subnet, each), 0 if each.pod else -1
                         yield from cluster_policy.of_address(table, subnet.vni, each.ip, rules, rank)
 
     def _of_nic(self, cluster: Lookup, nic: Nic) -> PodRules:
@@ -165,13 +165,15 @@ class ClusterNetworkPolicies(Feature[_Key]):
             cluster.warn(res.Key("Pod", pod.name, pod.namespace), "PolicyQuotaExceeded", text)
         return rules
 
-    def _of_backend(self, cluster: Lookup, table: RuleTable, backend: SliceAddress) -> PodRules:
+    def _of_backend(self, cluster: Lookup, subnet: Subnet, backend: SliceAddress) -> PodRules:
         """Of an ordinary Pod, a node knows only the namespace."""
-        machine = cluster.at(ClusterView.machine_by_address, backend.ip)
+        table, machine = self.table, cluster.at(ClusterView.machine_by_address, backend.ip)
         if machine or backend.ip in cluster.view.node_addresses:
             node = cluster.find(NodeLabels, machine.name) if machine else None
             return table.of_node(node.labels if node else None)
-        return table.of_pod(self._labels(cluster, backend.pod[0]), None) if backend.pod else PodRules()
+        if backend.pod:
+            return table.of_pod(self._labels(cluster, backend.pod[0]), None)
+        return table.unknown if any(backend.ip in each for each in subnet.ranges) else PodRules()
 
     def _labels(self, cluster: Lookup, namespace: str) -> Labels:
         cluster.find(NamespaceLabels, namespace)  # records the dependency

@@ -8,7 +8,6 @@ it: for the host network, the addresses of `linux/node_port_rules.py`; for Pods 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from ipaddress import IPv4Address, IPv4Network
@@ -115,20 +114,12 @@ def _exposure(service: res.Service, _: Objects, view: ClusterView) -> NodePortSp
         service.namespace,
         service.name,
         ports,
-        tuple(_balancers(service)),
+        service.balancer_ips,
         clients,
         vpc=service.vpc,
         is_local=service.has_local_ingress,
         health_check_port=service.spec.health_check_node_port if service.needs_health_check else 0,
     )
-
-
-def _balancers(service: res.Service) -> Iterator[IPv4Address]:
-    status = service.status.load_balancer
-    for each in status.ingress if status and service.spec.type == "LoadBalancer" else ():
-        with suppress(ValueError):  # only a name, or IPv6
-            if each.ip_mode != "Proxy":
-                yield IPv4Address(each.ip)
 
 
 def all_ports(vpc: Vpc) -> IPv4Address:

@@ -54,6 +54,13 @@ class AdminRules:
         subject = self._subject(table)
         slots = (slot for slot in table.name_slots(subject) if self._is_named(table.rules[slot].domain_names))
         server = PodRules(as_peer=sum(1 << slot for slot in slots))
+        if self._address in self._service.view.balancer_addresses:
+            client = IPv4Address(self._client.address)
+            ingress = table.matching(table.unknown, subject, client, Protocol.TCP, port)
+            rule = table.deciding(ingress, Direction.INGRESS, Tier.ADMIN)
+            if rule and rule.action is Action.DENY:
+                return rule
+            server = table.unknown._replace(as_peer=table.unknown.as_peer | server.as_peer)
         matching = table.matching(subject, server, self._address, Protocol.TCP, port)
         return table.deciding(matching, Direction.EGRESS, Tier.ADMIN)
 

@@ -24,6 +24,7 @@ pytestmark = pytest.mark.root
 
 OWN, PROVIDER, PEER, DEFAULT = TenantId(7, 70), TenantId(8, 80), TenantId(9, 90), TenantId(DEFAULT_VPC_ID, 1)
 TO_PROVIDER, TO_ORDINARY, TO_NODE, ENDPOINT = "10.96.0.1", "10.96.0.2", "10.96.0.3", "10.80.255.2"
+TO_UNNAMED_POD, TO_OUTSIDE = "10.96.0.4", "10.96.0.5"
 DNS, NODE, OUTSIDE = "10.80.0.2", "192.0.2.10", "203.0.113.7"
 SYSTEM = {"matchLabels": {"team": "system"}}
 NAMES = {"domainNames": ["Example.COM."]}
@@ -40,7 +41,8 @@ class Scene:
             made.subnet(PROVIDER, "10.70.0.1/24", nat_source="10.70.0.200"), "10.70.0.11"
         )
         self.peer = made.pod(made.subnet(PEER, "10.90.0.1/24"), "10.90.0.10")
-        host = made.pod(made.subnet(DEFAULT, "169.254.77.2/30"), "169.254.77.1")
+        self.at_snat_address = made.pod(made.subnet(TenantId(7, 71), "10.70.0.1/24"), "10.70.0.200")
+        host = made.pod(default := made.subnet(DEFAULT, "169.254.77.2/30"), "169.254.77.1")
         host.nic = host.nic._replace(is_host=True)
         backends, ordinary = objects.service(DEFAULT, TO_ORDINARY, (443, 80), shared=True)
         made.put(
@@ -60,6 +62,9 @@ class Scene:
             *objects.service(DEFAULT, "10.96.0.9", (443, 80), name=("default", "kubernetes")),
             replace(backends, addresses=(SliceAddress(IPv4Address("10.244.0.5"), ("system", "vault")),)),
             ordinary,
+            replace(default, pod_cidrs=(IPv4Network("10.244.0.0/16"),)),
+            *objects.service(DEFAULT, TO_UNNAMED_POD, (443, 80), ["10.244.0.6"], shared=True),
+            *objects.service(DEFAULT, TO_OUTSIDE, (443, 80), ["198.51.100.6"], shared=True),
             objects.endpoint(OWN, ENDPOINT, TO_PROVIDER),
             Machine("far", IPv4Address(NODE)),
         )
@@ -71,7 +76,7 @@ class Scene:
         self.clear(abi.NAME_GRANT_MAP)
         self.policies.namespace("shop", {})
         self.policies.namespace("system", {"team": "system"})
-        for name in ("client", "server", "other", "provider", "peer"):
+        for name in ("client", "server", "other", "provider", "peer", "at_snat_address"):
             self.policies.pod(getattr(self, name), {"app": name})
 
     def put(self, *rules, **fields):
@@ -124,6 +129,18 @@ def test_a_rule_holds_through_a_service_of_another_vpc(scene, address, subject, 
     scene.put(rule, subject=app(subject))
     assert {scene.call(scene.client, address), running.request(), running.answer()} == {"policy_egress"}
     assert scene.call(scene.other, address) == "to_backend"
+
+
+def test_a_client_with_the_providers_snat_address_gets_no_exception(scene):
+    assert scene.call(scene.at_snat_address, ENDPOINT) == "to_backend"
+    scene.put(ingress("Deny", app("at_snat_address")), subject=app("provider"))
+    assert scene.call(scene.at_snat_address, ENDPOINT) == "policy_egress"
+
+
+def test_a_backend_in_the_pod_cidr_without_a_target_ref_matches_deny_rules(scene):
+    scene.put(egress("Deny", {"namespaces": SYSTEM}))
+    assert scene.call(scene.client, TO_UNNAMED_POD) == "policy_egress"
+    assert scene.call(scene.client, TO_OUTSIDE) == "to_backend"
 
 
 def test_an_endpoint_at_an_accepted_address_opens_nothing(scene):

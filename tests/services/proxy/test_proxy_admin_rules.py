@@ -1,9 +1,12 @@
 """The proxy applies the Admin tier of ClusterNetworkPolicies. tests/lab has the cases with domainNames."""
 
+from ipaddress import IPv4Address
+
 import pytest
-from cluster_policies import ALL_PODS, ANYWHERE, app, converted, egress
+from cluster_policies import ALL_PODS, ANYWHERE, app, converted, egress, ingress
 from proxy_network import WEB, ProxyNetwork, connect, get, opened
 
+from juneau.model.cluster import Service
 from juneau.model.netpol.cluster_policy import NamespaceLabels, PolicyAudit
 
 CLOSED = egress("Deny", ANYWHERE)
@@ -40,6 +43,18 @@ def test_a_client_whose_namespace_is_not_known_matches_deny_rules(network):
     network.remove(NamespaceLabels("default", {}))
     network.put(converted(CLOSED, subject={"namespaces": {"matchLabels": {"a": "b"}}}))
     assert network.status(get()) == 403
+
+
+@pytest.mark.parametrize(
+    "policy",
+    [converted(egress("Deny", app("vault"))), converted(ingress("Deny", ALL_PODS), subject=app("vault"))],
+)
+def test_a_load_balancer_does_not_lead_to_a_denied_pod(network, policy):
+    balancer = Service("system", "vault", balancer_ips=(IPv4Address(WEB),))
+    network.put(policy, balancer)
+    assert network.status(get()) == 403
+    network.remove(balancer)
+    assert network.status(get()) == 200
 
 
 def test_a_new_rule_resets_an_open_tunnel(network):

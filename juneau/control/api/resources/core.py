@@ -4,6 +4,7 @@ checked."""
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
 from ipaddress import IPv4Address, IPv4Network
 from typing import Annotated, Any, ClassVar, Final, Literal, Self
 
@@ -270,6 +271,16 @@ class Service(BuiltinResource):
     def vpc(self) -> str:
         """The Vpc that owns the Service."""
         return self.metadata.annotation("vpc") or DEFAULT_VPC
+
+    @property
+    def balancer_ips(self) -> tuple[IPv4Address, ...]:
+        """The addresses of its load balancer that nodes DNAT."""
+        status, found = self.status.load_balancer, []
+        for each in status.ingress if status and self.spec.type == "LoadBalancer" else ():
+            with suppress(ValueError):  # only a name, or IPv6
+                if each.ip_mode != "Proxy":
+                    found.append(IPv4Address(each.ip))
+        return tuple(found)
 
     @property
     def awaited_subnet(self) -> str:
