@@ -12,6 +12,7 @@ from hashlib import blake2b
 from typing import Final, NamedTuple, Protocol
 
 from juneau.model.interruptible_work import Steps
+from juneau.model.netpol.semantics import EVERYTHING, Selector
 
 EVERY_VPC: Final = ""
 
@@ -33,8 +34,12 @@ class NameRules:
     rules: tuple[NameRule, ...]
 
 
+@dataclass(frozen=True, slots=True)
 class PolicyNames(NameRules):
     """Of a ClusterNetworkPolicy."""
+
+    namespaces: Selector = EVERYTHING
+    """Of its subject. A VPC gets grants only while it has a Pod in one of them."""
 
 
 class GatewayNames(NameRules):

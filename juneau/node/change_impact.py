@@ -20,6 +20,7 @@ from juneau.model.cluster import (
 )
 from juneau.model.index import Named
 from juneau.model.name_grants import EVERY_VPC, NameRules
+from juneau.model.netpol.cluster_policy import NamespaceLabels
 from juneau.model.policy import callers_of
 from juneau.packetplane import Nic
 
@@ -87,6 +88,8 @@ def _vpcs(view: ClusterView, item: Named) -> set[Vpc]:
         case DnsRecord():
             zone = view.zones.get(item.zone)
             return _of(view, zone.vpc) if zone else set()
+        case NamespaceLabels():  # they decide which policies get grants
+            return {vpc for vpc in view.vpcs.values() if (vpc.name, item.name) in view.pods_by_place}
         case NameRules() if item.vpc == EVERY_VPC:
             return set(view.vpcs.values())
         case Subnet() | Pod() | VpcEndpoint() | DnsZone() | NameRules():

@@ -269,6 +269,7 @@ dns.denied             answered by NXDOMAIN: the name is not in virtualServices.
 dns.grants.untrusted   replies for an allowed domain that opened nothing: not from the node's nameservers
 dns.grants.too_many    replies with so many addresses that only some were opened
 dns.grants.failed      answered by SERVFAIL: the kernel did not accept a grant
+dns.grants.rate_limited  answered by SERVFAIL: the Vpc has written too many grants in this second
 dns.forward.joined     queries not forwarded, because the same one was already in flight
 dns.forward.tcp        queries forwarded again over TCP, because the answer was truncated
 dns.forward.timeouts   upstream servers that did not answer in time

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import lru_cache
-from itertools import islice, product
+from itertools import filterfalse, islice, product
 from typing import Final
 
-from juneau.model.cluster import ClusterView, Vpc
+from juneau.model.cluster import ClusterView, Pod, Vpc
 from juneau.model.domain_patterns import patterns_matching
 from juneau.model.index import Groups
 from juneau.model.kernel_dns_cache import MAX_STALE_S
 from juneau.model.name_grants import EVERY_VPC, GatewayNames, NameGrants, NameRules, PolicyNames, pattern_id
+from juneau.model.netpol.cluster_policy import NamespaceLabels
 from juneau.model.time_slices import run_paced
 from juneau.netstack.types import Malformed
 from juneau.services.dns import names
@@ -29,10 +31,13 @@ MAX_TTL_S: Final = 86_400
 MAX_RECORDS: Final = 256
 MAX_GRANTS: Final = 1024
 """Both are for one reply, and bound the time for which it blocks the event loop."""
+WRITES_PER_S: Final = 8192
+"""Of one VPC. Above its quota of grants, even its cached answers would write without end."""
 SWEEP_S: Final = 60.0
 _PLAIN_A, _PLAIN_A_BYTES = bytes.fromhex("c00c 0001 0001"), 16
 """The start and the size of an A record whose owner points to the question. It needs no parsing."""
 _BY_VPC: Final = tuple(Groups(kind, lambda each: each.vpc) for kind in (PolicyNames, GatewayNames))
+_LOCAL_PODS: Final = Groups(Pod, lambda pod: pod.vpc, lambda view, pod: not view.is_elsewhere(pod))
 _pattern_id: Final = lru_cache(4096)(pattern_id)
 
 
@@ -47,10 +52,14 @@ class AnswerGrants:
         """By `NameRules.vpc`: the objects, and their rule ids by pattern."""
         self._current: set[str] = set()
         """The indexes that were compared with the view since it changed."""
+        self._foreign: dict[str, set[int]] = {}
+        """By VPC: the rules of policies that select none of its namespaces."""
+        self._second, self._writes = 0, Counter[int]()
 
     def forget(self, vpc: Vpc) -> None:
         """The VPC's rules may have changed, or it has lost a grant."""
         self._generations.pop(vpc.vpc_id, None)
+        self._foreign.pop(vpc.name, None)
         self._current -= {vpc.name, EVERY_VPC}
         if vpc.name not in self._view().vpcs:
             self._indexes.pop(vpc.name, None)
@@ -59,6 +68,7 @@ class AnswerGrants:
         self._generations.clear()
         self._indexes.clear()
         self._current.clear()
+        self._foreign.clear()
 
     def open(self, query: Query, reply: Reply, age: int, vpc: Vpc, count: Count, *, is_trusted: bool) -> bool:
         """Return False if a grant could not be written. `is_trusted`: no tenant has chosen the server."""
@@ -67,7 +77,9 @@ class AnswerGrants:
         generation = self._generations.setdefault(vpc.vpc_id, object())
         if reply.granted_in is not generation and self._is_watched(vpc):
             try:
-                self._write(query, reply, age, vpc, count, is_trusted=is_trusted)
+                if not self._write(query, reply, age, vpc, count, is_trusted=is_trusted):
+                    count("dns.grants.rate_limited")
+                    return False
             except OSError:
                 count("dns.grants.failed")
                 return False
@@ -79,10 +91,17 @@ class AnswerGrants:
 
     def _write(
         self, query: Query, reply: Reply, age: int, vpc: Vpc, count: Count, *, is_trusted: bool
-    ) -> None:
-        name, start = names.dotted(query.qname), self._clock() - age + GRACE_S
-        addresses = {address: start + min(ttl, MAX_TTL_S) for address, ttl in _addresses(query, reply)}
+    ) -> bool:
+        """Return False if the reply needs grants, and the VPC is above its rate limit."""
+        name, now = names.dotted(query.qname), self._clock()
         rules = self._rules(name, vpc)
+        if self._second != int(now):
+            self._second, self._writes = int(now), Counter()
+        if self._writes[vpc.vpc_id] >= WRITES_PER_S:
+            return not (rules and is_trusted)
+        start = now - age + GRACE_S
+        addresses = {address: start + min(ttl, MAX_TTL_S) for address, ttl in _addresses(query, reply)}
+        self._writes[vpc.vpc_id] += len(addresses) + min(len(rules) * len(addresses), MAX_GRANTS)
         if rules and not is_trusted:
             count("dns.grants.untrusted")
         elif rules:
@@ -93,15 +112,31 @@ class AnswerGrants:
         with suppress(OSError):  # names are only for diagnostics
             for address, until in addresses.items():
                 self._grants.record_name(vpc.vpc_id, address, name, until)
+        return True
 
     def _rules(self, name: str, vpc: Vpc) -> dict[int, int]:
         """Return the ids of the rules that allow a name, each with the id of its most specific pattern."""
         found: dict[int, int] = {}
+        is_foreign = self._foreign_rules(vpc).__contains__
         for index in filter(None, (self._index(EVERY_VPC), self._index(vpc.name))):
             for pattern in filter(index.__contains__, patterns_matching(name)):
-                for rule_id in index[pattern][: MAX_GRANTS + 1 - len(found)]:
+                for rule_id in islice(filterfalse(is_foreign, index[pattern]), MAX_GRANTS + 1 - len(found)):
                     found.setdefault(rule_id, _pattern_id(pattern))
         return found
+
+    def _foreign_rules(self, vpc: Vpc) -> set[int]:
+        """Their grants would use up the VPC's quota, and open nothing."""
+        if vpc.name not in self._foreign:
+            view = self._view()
+            used = {pod.namespace for pod in view[_LOCAL_PODS].get(vpc.name, {}).values()}
+            namespaces = [view.all(NamespaceLabels).get(each) for each in used]
+            self._foreign[vpc.name] = {
+                rule.rule_id
+                for policy in view.all(PolicyNames).values()
+                if not any(each is None or policy.namespaces.matches(each.labels) for each in namespaces)
+                for rule in policy.rules
+            }
+        return self._foreign[vpc.name]
 
     def _index(self, vpc: str) -> dict[str, list[int]]:
         if vpc not in self._current:

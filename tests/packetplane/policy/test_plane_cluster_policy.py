@@ -245,6 +245,14 @@ def test_a_connection_outlives_its_grant_and_other_changes_but_not_its_name(scen
     assert running.request() == "policy_egress"
 
 
+def test_a_named_rule_keeps_its_grants_when_an_earlier_one_is_removed(scene):
+    first, second = (egress("Accept", NAMES) | {"name": name} for name in ("first", "second"))
+    scene.put(first, second, CLOSED)
+    scene.grant(rule=1)
+    scene.put(second, CLOSED)
+    assert scene.call(scene.client, OUTSIDE) == "to_backend"
+
+
 def test_a_name_opens_neither_a_node_nor_a_pod(scene):
     scene.put(egress("Accept", NAMES), CLOSED)
     scene.grant(NODE)

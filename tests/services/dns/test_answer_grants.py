@@ -8,17 +8,21 @@ from ipaddress import IPv4Address
 import dns.message
 import dns.rcode
 import pytest
+from cluster_policies import egress, manifest
 from dns_cluster import ALPHA, BETA, SUFFIX, VIEW, changed, read, service
 from upstream import reply_to, upstream
 
 from bench.scale.fake_kernel import DictMap
+from juneau.control.api.conversion.cluster_network_policies import names_of
+from juneau.control.api.resources import ClusterNetworkPolicy
 from juneau.model import virtual_service_settings
 from juneau.model.cluster import DnsRecord, DnsZone
 from juneau.model.name_grants import EVERY_VPC, GatewayNames, NameRule, PolicyNames, pattern_id
+from juneau.model.netpol.cluster_policy import NamespaceLabels
 from juneau.node import change_impact
 from juneau.packetplane.bpf import abi, abi_name_grants
 from juneau.packetplane.maps.name_grants import NameGrantMaps
-from juneau.services.dns.answer_grants import GRACE_S, MAX_GRANTS
+from juneau.services.dns.answer_grants import GRACE_S, MAX_GRANTS, WRITES_PER_S
 from juneau.services.dns.forwarder import STALE_TTL
 from juneau.services.dns.message import parse_query
 from juneau.services.dns.resolver import Resolver
@@ -211,6 +215,30 @@ async def test_the_grants_of_one_reply_are_bounded(node):
     node.serve(*(f"{WWW} 60 A 11.1.0.{n}" for n in range(100)))
     await node.ask(tcp=True)
     assert (len(node.held), node.events["dns.grants.too_many"]) == (MAX_GRANTS, 1)
+
+
+async def test_a_vpc_gets_no_grants_for_the_policies_of_other_tenants(node):
+    subject = {"namespaces": {"matchLabels": {"team": "a"}}}
+    given = manifest(egress("Accept", {"domainNames": [WWW]}), subject=subject)
+    policy = names_of(ClusterNetworkPolicy.model_validate(given))
+    node.put(policy, NamespaceLabels("default", {}), NamespaceLabels("default-b", {}))
+    await node.ask(tenant=BETA)
+    assert not node.held
+    node.put(NamespaceLabels("default-b", {"team": "a"}))
+    await node.ask(tenant=BETA)
+    assert node.is_open(tenant=BETA, rule=policy.rules[0].rule_id)
+
+
+async def test_a_vpc_above_its_rate_of_grants_fails_alone_and_only_for_that_second(node):
+    node.put(PolicyNames("all", EVERY_VPC, tuple(NameRule(n, ("*",)) for n in range(MAX_GRANTS))))
+    for n in range(WRITES_PER_S // MAX_GRANTS):
+        assert (await node.ask(f"{n}.example.com.")).answer
+    assert (await node.ask()).rcode() == dns.rcode.SERVFAIL
+    assert node.events["dns.grants.rate_limited"] == 1
+    assert (await node.ask(tenant=BETA)).answer
+    assert (await node.ask("0.example.com.")).answer
+    node.now += 1
+    assert (await node.ask()).answer
 
 
 async def test_no_cache_repeats_an_answer_whose_grant_was_evicted(node):

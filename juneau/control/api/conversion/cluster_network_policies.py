@@ -55,15 +55,16 @@ def cluster_policy_of(given: ClusterNetworkPolicy) -> ClusterPolicy:
 
 def names_of(given: ClusterNetworkPolicy) -> PolicyNames | None:
     """Return the names for which DNS must write grants."""
-    rules = tuple(each.domain_names for each in cluster_policy_of(given).rules if each.domain_names)
-    return PolicyNames(given.name, EVERY_VPC, rules) if rules else None
+    policy = cluster_policy_of(given)
+    rules = tuple(each.domain_names for each in policy.rules if each.domain_names)
+    return PolicyNames(given.name, EVERY_VPC, rules, policy.subject.namespaces) if rules else None
 
 
 class _RuleReader:
     def __init__(self, policy: ClusterNetworkPolicy) -> None:
         self._policy = policy
         self.shortfalls: list[str] = []
-        self._name_rules: Counter[tuple[Prefix, ...]] = Counter()
+        self._name_rules: Counter[str] = Counter()
 
     def rules(self) -> Iterator[ClusterRule]:
         for direction in Direction:
@@ -104,14 +105,15 @@ class _RuleReader:
                     names += listed
                 case _:
                     rule = rule._replace(pods=(*rule.pods, _selection(peer)))
-        return rule._replace(domain_names=self._name_rule(rule, names)) if names else rule
+        return rule._replace(domain_names=self._name_rule(rule, given.name, names)) if names else rule
 
-    def _name_rule(self, rule: ClusterRule, names: list[str]) -> NameRule:
-        """Its id, and so its grants, outlast changes of its names and of rules for other ports."""
+    def _name_rule(self, rule: ClusterRule, name: str, names: list[str]) -> NameRule:
+        """Its id, and so its grants, outlast changes of its domains, and of rules with another name or ports."""
         if rule.action is not Action.ACCEPT or self._policy.spec.tier != Tier.ADMIN:
             raise _Unsupported("domainNames outside an Accept rule of the Admin tier")
-        self._name_rules[rule.ports] += 1
-        rule_id = policy_rule_id(f"{self._policy.name} {rule.ports} {self._name_rules[rule.ports]}")
+        identity = f"{self._policy.name} {name!r} {rule.ports}"
+        self._name_rules[identity] += 1
+        rule_id = policy_rule_id(f"{identity} {self._name_rules[identity]}")
         return NameRule(rule_id, tuple(map(_pattern, names)))
 
 
