@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from ipaddress import AddressValueError, IPv4Address
@@ -162,7 +163,7 @@ def node(
     with no_collections():
         from juneau.node.base.parent_death import exit_with
         from juneau.node.cni.settings import CniSettings
-        from juneau.node.process.node_lock import NodeLock
+        from juneau.node.process.node_lock import RESPAWN_DELAY_S, NodeLock
         from juneau.packetplane.bpf import loader
         from juneau.packetplane.plane import PacketPlane
         from juneau.packetplane.types import PlaneSettings
@@ -197,6 +198,8 @@ def node(
     readiness = _readiness(ready_file)
     control.parent.mkdir(parents=True, exist_ok=True)
     lock = NodeLock(tap, control)
+    if is_restart and take_over:
+        time.sleep(RESPAWN_DELAY_S)
     if is_restart or not take_over:  # a daemon that has crashed must not replace one that works
         lock.acquire(_RESTART_WAIT_S if is_restart else 0)
     else:

@@ -161,6 +161,17 @@ def test_a_broken_version_gets_no_packet(node, fault, error):
     assert node.lab.pids() == pids
 
 
+def test_dns_does_not_wait_for_a_slow_worker_once_the_old_services_are_gone(node):
+    _, services, *_ = node.lab.pids()
+    served, new = node.active.log().count(SERVING), Container(node, fault="slow worker")
+    wait_until(lambda: "has the node's lock" in new.log() and node.lab.status()["servicesPid"])
+    os.kill(services, signal.SIGKILL)
+    wait_until(lambda: "NXDOMAIN" in node.lab.in_pod("a", "dig", "+time=1", "+tries=1", "x.example").stdout)
+    assert not new.is_ready()
+    new.kill()
+    wait_until(lambda: node.active.log().count(SERVING) > served)
+
+
 def test_a_new_daemon_that_is_deleted_gives_the_node_back(node):
     pids = node.lab.pids()
     with no_query_lost(node.lab, DNS, ECHO), no_connection_lost(node.lab):

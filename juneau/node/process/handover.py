@@ -76,9 +76,8 @@ class Handovers:
                 log.info("this daemon has the node's lock")
                 self._readiness.set(self._has_served)
             earlier = self._node.workers if self._node else None
-            await daemon.start(
-                earlier=earlier, is_takeover=lock.has_predecessor, cni_listener=lock.cni_listener
-            )
+            is_takeover = lock.has_predecessor and not self._has_served
+            await daemon.start(earlier=earlier, is_takeover=is_takeover, cni_listener=lock.cni_listener)
             self._node = daemon.node
             with python_gc_tuning.rare_collections():
                 await first_of(self._follow(daemon), self._report(daemon), lock.wait_for_successor())

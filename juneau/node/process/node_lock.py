@@ -27,6 +27,10 @@ from juneau.packetplane.io import tap
 
 _LOCK, _SERVING, _LEAVING = b"lock", b"serving", b"leaving"
 _POLL_S: Final = 0.02
+RESPAWN_DELAY_S: Final = 0.25
+_LEAVING_DELAY_S: Final = 3.0
+"""After a crash, the lock goes to a daemon that stands by, or else to the respawned one, and last to one that
+is about to exit."""
 _SILENT_S: Final = 2.0
 """A holder that does not listen for so long is of a release without a handover."""
 
@@ -147,9 +151,11 @@ class NodeLock:
 
     async def stand_by(self) -> None:
         """Return with the lock if the successor has exited, and without it if that is leaving."""
-        while not self.try_acquire():
+        seen_at = time.monotonic()
+        while (self._is_leaving and time.monotonic() < seen_at + _LEAVING_DELAY_S) or not self.try_acquire():
             assert self._successor is not None  # after `hand_over`
-            message = _receive(self._successor)
+            if (message := _receive(self._successor)) != b"":
+                seen_at = time.monotonic()
             if message == _LEAVING and not self._is_leaving:
                 return
             if message in (_SERVING, b""):

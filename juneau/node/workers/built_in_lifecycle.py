@@ -6,6 +6,7 @@ and a few maps, and it outlives a crash of the daemon, whose successor adopts it
 
 from __future__ import annotations
 
+import asyncio
 import json
 import logging
 import os
@@ -42,6 +43,7 @@ WRITABLE_MAPS: Final = (
     abi.DNS_HIT_MAP,
     *abi.NAME_GRANTS,
 )
+_FAILOVER_POLL_S: Final = 0.1
 
 
 class BuiltInWorker(Worker):
@@ -138,9 +140,15 @@ class BuiltInWorker(Worker):
         super()._own(process)
         for ifindex in self._plane.ifindexes:
             self._send_path(ifindex)
-        if not name_of(self._plane.tap_ifindex):  # no other process serves
-            self._plane.handover.set_default_tap(process.tap_ifindex)
+        self._in_background(self._fail_over_to(process))
         return process
+
+    async def _fail_over_to(self, process: ProcessHandle) -> None:
+        """Without another process, it gets the packets at once: a sync or a worker may take long."""
+        while process is self._latest and process is not self.serving:
+            if not name_of(self._plane.tap_ifindex):
+                self._plane.handover.set_default_tap(process.tap_ifindex)
+            await asyncio.sleep(_FAILOVER_POLL_S)
 
     async def _start_process(self) -> ProcessHandle:
         with ExitStack() as resources:

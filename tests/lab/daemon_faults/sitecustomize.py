@@ -23,6 +23,8 @@ logging.getLogger("juneau.node.process.handover").addFilter(at_step)
 
 if FAULT == "worker" and "juneau.node.workers.process" in sys.orig_argv:
     os._exit(9)
+if FAULT == "slow worker" and "juneau.node.workers.process" in sys.orig_argv:
+    signal.pause()
 if FAULT == "resolver" and "juneau.node.workers.built_in_process" in sys.orig_argv:
     from juneau.services.dns.service import DnsService
 

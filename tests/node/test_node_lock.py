@@ -1,0 +1,30 @@
+"""Who gets the node's lock after the successor has crashed. tests/lab/test_handover.py has whole daemons."""
+
+import asyncio
+import os
+import socket
+
+import pytest
+
+from juneau.node.process import node_lock
+
+
+@pytest.mark.parametrize("is_leaving", [False, True])
+async def test_a_daemon_that_is_about_to_exit_leaves_it_to_the_respawned_one(
+    tmp_path, monkeypatch, is_leaving
+):
+    monkeypatch.setattr(node_lock.tap, "claim_device", lambda name: os.open(os.devnull, os.O_RDONLY))
+    monkeypatch.setattr(node_lock, "_LEAVING_DELAY_S", 3600)
+    lock = node_lock.NodeLock("tap", tmp_path / "control")
+    lock._successor, crashed = socket.socketpair()
+    if is_leaving:
+        lock.leave()
+    crashed.close()
+    standing_by = asyncio.create_task(lock.stand_by())
+    await asyncio.sleep(0)
+    assert lock.is_held != is_leaving
+    monkeypatch.setattr(node_lock, "_LEAVING_DELAY_S", 0)
+    await standing_by
+    assert lock.is_held
+    os.close(lock._fd)
+    lock._listener.close()
