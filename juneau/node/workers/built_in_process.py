@@ -57,6 +57,7 @@ class BuiltInProcess(ServiceRunner):
     ) -> None:
         self._bpf_maps = {spec: BpfMap(fd, spec, max_entries=size) for spec, fd, size in given.maps}
         self._dns_cache = DnsCache(self._bpf_maps, config.settings.mtu)
+        self._grants = NameGrantMaps(self._bpf_maps)
         super().__init__(config, services, channel)
         self._beat, self._loop = beat, asyncio.get_running_loop()
         self._pods = PodSockets(self._dispatcher.paths, self._path_removed)
@@ -79,9 +80,7 @@ class BuiltInProcess(ServiceRunner):
 
     def _new_registry(self, config: WorkerConfig) -> Registry:
         cache = self._dns_cache if config.settings.kernel_dns_cache else None
-        return Registry(
-            self._maps, self.stacks.get, kernel_dns_cache=cache, name_grants=NameGrantMaps(self._bpf_maps)
-        )
+        return Registry(self._maps, self.stacks.get, kernel_dns_cache=cache, name_grants=self._grants)
 
     # Packets
 
@@ -118,7 +117,7 @@ class BuiltInProcess(ServiceRunner):
     async def follow_daemons(self, reader: asyncio.StreamReader) -> None:
         """Return when one of them says `stop`."""
         while not await self.follow(reader):
-            self._dns_cache.is_frozen = True
+            self._dns_cache.is_frozen = self._grants.is_frozen = True
             self._observe(None)
             self._channel.close()
             log.warning("the node daemon has exited: the built-in services go on with its last view")
@@ -132,7 +131,7 @@ class BuiltInProcess(ServiceRunner):
             case "gone", _:
                 pass  # paths come and go in order on the other socket
             case ("freeze",):
-                self._dns_cache.is_frozen = True
+                self._dns_cache.is_frozen = self._grants.is_frozen = True
             case ("thaw",):
                 self._thaw()
             case _:
@@ -141,7 +140,7 @@ class BuiltInProcess(ServiceRunner):
     def _thaw(self) -> None:
         self._read_fd_channels()  # for the maps
         if self._dns_cache.is_frozen:
-            self._dns_cache.is_frozen = False
+            self._dns_cache.is_frozen = self._grants.is_frozen = False
             self._dns_cache.clear()
 
     def _accept(self) -> None:

@@ -109,7 +109,8 @@ class DnsCache:
     def invalidate(self, vpc_id: int) -> None:
         """Takes one system call, however many entries there are. `begin_sweep` deletes them."""
         if vpc_id in self._vpcs:
-            self._generations.delete(abi.u32(vpc_id))
+            if self._owns(vpc_id):
+                self._generations.delete(abi.u32(vpc_id))
             if (vpc := self._vpcs.pop(vpc_id)).entries:
                 self._invalid.append(vpc)
 
@@ -127,7 +128,7 @@ class DnsCache:
 
     def renew_lease(self, seconds: float = LEASE_S) -> None:
         """Tell BPF that the DNS service runs. The lease of an earlier process is not extended."""
-        if self._vpcs and (seconds or not self.is_frozen):
+        if any(map(self._owns, self._vpcs)) and (seconds or not self.is_frozen):
             now = self._clock()
             lease = abi_dns.LEASE.pack(_ns(now + seconds), _ns(now + MAX_STALE_S), self._bypass)
             self._lease.set(abi.u32(0), lease)
@@ -159,6 +160,11 @@ class DnsCache:
         while self._invalid:
             self._delete_invalid()
             yield
+
+    def _owns(self, vpc_id: int) -> bool:
+        """False: another process has replaced the VPC's generation."""
+        own = abi_dns.NUMBER.pack(self._vpcs[vpc_id].number)
+        return not self.is_frozen or self._generations.get(abi.u32(vpc_id)) == own
 
     def _new_generation(self, vpc_id: int) -> _Generation:
         vpc = _Generation()

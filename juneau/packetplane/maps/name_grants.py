@@ -34,6 +34,8 @@ class NameGrantMaps:
     ) -> None:
         """`maps`: at least `abi.NAME_GRANTS`."""
         self.on_evicted: Callable[[int], None] = lambda vpc_id: None
+        self.is_frozen = False
+        """This process's view may lack VPCs for which another process writes grants."""
         self._clock = clock
         self._grants = _ExpiringMap(maps[abi.NAME_GRANT_MAP], self._evicted)
         self._names = _ExpiringMap(maps[abi.RESOLVED_NAME_MAP], lambda vpc_id, until: None)
@@ -57,8 +59,11 @@ class NameGrantMaps:
         return name.rstrip(b"\0").decode(errors="replace")
 
     def sweep(self, vpc_exists: Callable[[int], bool]) -> Steps[None]:
-        yield from self._grants.sweep(vpc_exists, self._clock() - EXPIRED_GRANT_S)
-        yield from self._names.sweep(vpc_exists, self._clock() - EXPIRED_NAME_S)
+        def may_exist(vpc_id: int) -> bool:
+            return self.is_frozen or vpc_exists(vpc_id)
+
+        yield from self._grants.sweep(may_exist, self._clock() - EXPIRED_GRANT_S)
+        yield from self._names.sweep(may_exist, self._clock() - EXPIRED_NAME_S)
 
     def _evicted(self, vpc_id: int, until: float) -> None:
         if until > self._clock():
