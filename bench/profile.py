@@ -89,8 +89,8 @@ def shares(lines: Iterable[str]) -> dict[str, float]:
 def profile(peer: Peer, workload: str, seconds: float) -> Profile:
     measure = next(each.measure for each in WORKLOADS if each.name == workload)
     unit, per_second = _PER_UNIT[workload]
-    node, worker = peer.server_pids()
-    pid = node if workload.startswith("dns") else worker
+    _, built_in, worker = peer.server_pids()
+    pid = built_in if workload.startswith("dns") else worker
     with tempfile.TemporaryDirectory() as directory:
         raw = Path(directory, "raw")
         started, before = time.monotonic(), peer.cpu_s()

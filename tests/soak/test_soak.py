@@ -90,8 +90,9 @@ def disturb(lab: LabCli, until: float) -> int:
 
 
 def used(lab: LabCli) -> dict[str, tuple[int, int]]:
-    """Return resident bytes and open files of the node daemon and of the bench's worker."""
-    pids = {"node": lab.json("lab", "status")["nodePid"], "worker": worker(lab, "bench")["pid"]}
+    """Return resident bytes and open files of the daemon, the built-in services and the bench's worker."""
+    node, built_in, *_ = lab.pids()
+    pids = {"node": node, "built-in": built_in, "worker": worker(lab, "bench")["pid"]}
     return {name: (resident(pid), len(os.listdir(f"/proc/{pid}/fd"))) for name, pid in pids.items()}
 
 

@@ -7,9 +7,11 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import AsyncIterator, Iterable, Iterator
+from contextlib import suppress
 from itertools import accumulate
 from typing import Final
 
+import psutil
 from prometheus_client import PROCESS_COLLECTOR, generate_latest
 
 from juneau import __version__
@@ -50,6 +52,7 @@ async def text(node: Node, health: Health) -> bytes:
         *await vpc_endpoint_traffic.families(node),
         *(family for collect in node.registry.metrics.collectors.values() for family in collect()),
         *(await node.workers.built_in.families() if node.workers.built_in else ()),
+        *(_of_process(node.workers.built_in.pid) if node.workers.built_in else ()),
     ]
     return generate_latest(PROCESS_COLLECTOR) + await written(families)
 
@@ -64,6 +67,13 @@ def _of_node(counted: NodeCounters, health: Health) -> Iterator[Family]:
     yield Family("plane_passed_total", "Packets passed on, and other normal events.", ("event",), passed)
     workers = {(name, event): n for name, events in counted.workers.items() for event, n in events.items()}
     yield Family("worker_events_total", "Restarts of workers, and why.", ("worker", "event"), workers)
+
+
+def _of_process(pid: int) -> Iterator[Family]:
+    with suppress(psutil.Error):  # it is being replaced
+        process, about = psutil.Process(pid), "Of the process of the built-in services."
+        yield Family.single("built_in_cpu_seconds_total", about, sum(process.cpu_times()[:2]))
+        yield Family.single("built_in_resident_memory_bytes", about, process.memory_info().rss)
 
 
 async def _of_events(view: ClusterView, counted: NodeCounters) -> AsyncIterator[Family]:
