@@ -131,7 +131,7 @@ class AddressAssignments:
         subnet, ip = self._view().subnet_by_vni.get(key[0]), key[1]
         names = [name for name, address in (subnet.services if subnet else ()) if address == ip]
         holder = self._holder(key)
-        owner = "the node daemon" if holder and holder.is_built_in else self._registry.owner(*key)
+        owner = "the built-in services" if holder and holder.is_built_in else self._registry.owner(*key)
         return (
             f"services {' and '.join(names)} ask for {ip}, which belongs to {owner} (choose another offset)"
         )

@@ -661,11 +661,11 @@ VIRTUAL_SERVICE_MAP: Final = MapSpec(
     "virtual_service_map", _VIRTUAL_SERVICE_KEY.size, _VIRTUAL_SERVICE_VALUE.size, 131_072
 )
 FLOW_MAP: Final = MapSpec("virtual_service_flow_map", _FLOW_KEY.size, _FLOW_VALUE.size, 131_072)
+"""The oldest flows are evicted when it is full."""
 MAX_DRAINING_TAPS, HANDOVER_FLOWS_PER_VPC = 8, 32_768
 DRAINING_TAPS: Final = Struct(f"={MAX_DRAINING_TAPS}I")
 DRAINING_TAP_MAP: Final = MapSpec("draining_tap_map", _VIRTUAL_SERVICE_KEY.size, DRAINING_TAPS.size, 32_768)
 HANDOVER_FLOW_MAP: Final = MapSpec("handover_flow_map", _FLOW_KEY.size, _U32.size, 4 * HANDOVER_FLOWS_PER_VPC)
-"""The oldest flows are evicted when it is full."""
 
 ENDPOINT_MAP: Final = MapSpec("endpoint_map", _ENDPOINT_KEY.size, _U32.size, 262_144)
 """A shared Service has two entries: for its own VPC, and for all others. With a list of consumers, it has one
