@@ -7,12 +7,10 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import AsyncIterator, Iterable, Iterator
-from contextlib import suppress
 from itertools import accumulate
 from typing import Final
 
-import psutil
-from prometheus_client import PROCESS_COLLECTOR, generate_latest
+from prometheus_client import PROCESS_COLLECTOR, ProcessCollector, generate_latest
 
 from juneau import __version__
 from juneau.model.cluster import ClusterView
@@ -70,10 +68,11 @@ def _of_node(counted: NodeCounters, health: Health) -> Iterator[Family]:
 
 
 def _of_process(pid: int) -> Iterator[Family]:
-    with suppress(psutil.Error):  # it is being replaced
-        process, about = psutil.Process(pid), "Of the process of the built-in services."
-        yield Family.single("built_in_cpu_seconds_total", about, sum(process.cpu_times()[:2]))
-        yield Family.single("built_in_resident_memory_bytes", about, process.memory_info().rss)
+    """Yields nothing while the process is being replaced."""
+    for family in ProcessCollector(pid=lambda: pid, registry=None).collect():
+        for name, _, value, *_ in family.samples:
+            if name in ("process_cpu_seconds_total", "process_resident_memory_bytes"):
+                yield Family.single(name.replace("process", "built_in"), family.documentation, value)
 
 
 async def _of_events(view: ClusterView, counted: NodeCounters) -> AsyncIterator[Family]:

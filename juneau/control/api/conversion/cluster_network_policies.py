@@ -108,7 +108,7 @@ class _RuleReader:
         return rule._replace(domain_names=self._name_rule(rule, given.name, names)) if names else rule
 
     def _name_rule(self, rule: ClusterRule, name: str, names: list[str]) -> NameRule:
-        """Its id, and so its grants, outlast changes of its domains and of rules with other names or ports."""
+        """Its id and grants outlast changes of its domains, and of rules with other names or ports."""
         if rule.action is not Action.ACCEPT or self._policy.spec.tier != Tier.ADMIN:
             raise _Unsupported("domainNames outside an Accept rule of the Admin tier")
         identity = f"{self._policy.name} {name!r} {rule.ports}"
