@@ -39,7 +39,8 @@ class Ci:
         self.folder = folder
         for name in (".ci", ".github"):
             shutil.copytree(ROOT / name, folder / name)
-        programs = {"bin/make": MAKE, "e2e/binaries": BUILD, "scripts/setup": "", "scripts/image": ""}
+        programs = {"bin/make": MAKE, "e2e/binaries": BUILD, "scripts/setup": "", "scripts/compile": ""}
+        programs["scripts/image"] = 'echo "output of the image"; exit "${IMAGE_STATUS:-0}"'
         for name, text in programs.items():
             (folder / name).parent.mkdir(exist_ok=True)
             (folder / name).write_text(f"#!/bin/sh\n{text}")
@@ -115,6 +116,11 @@ def test_an_early_failure_ends_the_build_of_kubernetes(ci: Ci, failing: str):
 def test_a_failed_build_of_kubernetes_fails_the_run_with_its_output(ci: Ci):
     status, lines = ci.run(BUILD_STATUS="2")
     assert (status, lines[-1]) == (1, "output of the build")
+
+
+def test_a_failed_build_of_the_image_fails_the_run_with_its_output(ci: Ci):
+    status, lines = ci.run(IMAGE_STATUS="2")
+    assert (status, lines[-1]) == (1, "output of the image")
 
 
 def test_a_terminated_run_ends_the_suites_in_the_background(ci: Ci):
