@@ -102,6 +102,8 @@ def test_only_the_allowed_hosts_are_reached_and_each_attempt_is_logged(world, tm
     assert done.returncode == 0, done.stdout + done.stderr
     assert (tmp_path / WHEEL).read_bytes() == (tmp_path / "www" / WHEEL).read_bytes()
     assert (tmp_path / "Hello-World/README").read_text() == "hello\n"
+    searched = run(world, JOB, "LOCALDOMAIN='denied.example org' getent ahostsv4 pypi")
+    assert searched.stdout.startswith(HOSTS["pypi.org"]), "glibc must go on after a denied search domain"
 
     denied = block(PAGE, "denied", "sh")
     assert all(run(world, JOB, line).returncode for line in denied.splitlines())
