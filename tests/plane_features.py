@@ -14,7 +14,7 @@ from unittest.mock import Mock
 from juneau.model.cluster import ClusterView
 from juneau.model.ids import Bound
 from juneau.model.index import Named
-from juneau.node.features.writer import MapWriter
+from juneau.node.features.bpf_map_writer import MapWriter
 from juneau.packetplane import Nic, PlaneError
 from juneau.packetplane.plane import PacketPlane
 from juneau.services.runtime.registry import Registry

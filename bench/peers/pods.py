@@ -25,7 +25,7 @@ from bench.targets import BRIDGE, ONE_NODE, TWO_NODES, VXLAN
 from juneau.model import addressing
 from juneau.model.cluster import ClusterView, Machine, Pod, RouteTable, Subnet, Vpc
 from juneau.model.ids import TenantId
-from juneau.node.features.writer import MapWriter
+from juneau.node.features.bpf_map_writer import MapWriter
 from juneau.node.linux import underlay_firewall
 from juneau.node.linux.exec_in_pod import set_netns
 from juneau.packetplane import Nic, PlaneError, PlaneSettings

@@ -13,7 +13,7 @@ from pydantic import ValidationError
 from pydantic_core import ErrorDetails
 
 from juneau.control import yaml_reader
-from juneau.control.api.discovery.kind_typos import READ, mistake
+from juneau.control.api.discovery.unknown_kind_or_typo import READ, mistake
 from juneau.control.api.manifest.cidr_normalization import corrections
 from juneau.control.api.manifest.exported_object_cleanup import is_recreated_by_controller
 from juneau.control.api.manifest.manifest_errors import (

@@ -14,7 +14,7 @@ from juneau.control.api.manifest.manifest_errors import Manifest, ManifestError,
 from juneau.control.api.mutation.pod_subnet_and_dns import mutate_pod
 from juneau.control.api.resources.lab_emulated_kinds import Workload
 from juneau.control.controllers.bootstrap import resources
-from juneau.lab.kube import validation
+from juneau.lab.kube import built_in_kind_validation
 from juneau.lab.kube.pod_service_emulation import LabAdmission, api_service
 from juneau.lab.kube.workload_controllers import numbers, pod_of
 from juneau.lab.pods.env_and_files import InvalidReference, MissingReference, PodConfiguration
@@ -56,14 +56,14 @@ def check(manifests: Sequence[Manifest], found: Installation, *, in_lab: bool = 
     authors: dict[tuple[str, str], str] = {}
     for manifest in manifests:
         resource = exported_object_cleanup.as_written(manifest.resource)
-        refusals = list(validation.refusals(resource, in_lab=in_lab))
+        refusals = list(built_in_kind_validation.refusals(resource, in_lab=in_lab))
         problems += [manifest.problem(refusal.cause, refusal.hint) for refusal in refusals]
         written.append(Manifest(manifest.where, resource))
         if not refusals:
             pods = list(_pods(manifest, resource))
             written += pods
             authors |= {(pod.where, str(pod.resource)): str(resource) for pod in pods}
-            warnings += map(manifest.problem, validation.limits(resource) if in_lab else ())
+            warnings += map(manifest.problem, built_in_kind_validation.limits(resource) if in_lab else ())
     try:
         warnings += admission.check(_with_subnets(written, found), found, _existing(found))
     except ManifestError as error:

@@ -27,7 +27,7 @@ from juneau.node import change_impact
 from juneau.node.base import python_gc_tuning
 from juneau.node.base.asyncio_helpers import HandoverLock, attempt, postponed, uninterrupted
 from juneau.node.features.base import Feature
-from juneau.node.features.writer import MapWriter
+from juneau.node.features.bpf_map_writer import MapWriter
 from juneau.node.linux import host_link
 from juneau.node.linux.host_link import HostLink
 from juneau.node.linux.host_network import HostNetwork, Repair

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from juneau.control.api.admission import Refusal, node_port_and_ingress
-from juneau.control.api.admission.refusal import first_of
+from juneau.control.api.admission.refusal_and_common_rules import first_of
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import Key
 

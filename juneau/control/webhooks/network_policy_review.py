@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import chain
 
 from juneau.control.api.admission import Denied, Refusal, netpol_snat_warnings, size_limits
-from juneau.control.api.admission.refusal import first_of
+from juneau.control.api.admission.refusal_and_common_rules import first_of
 from juneau.control.api.conversion.network_policies import shortfalls
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import NetworkPolicy, Resource

@@ -14,7 +14,7 @@ from juneau.control.api.resources import EndpointSlice, Key, Pod, Resource, Serv
 from juneau.control.api.resources.lab_emulated_kinds import Workload
 from juneau.control.controllers.base import Controller
 from juneau.lab.kube import node_port_allocator
-from juneau.lab.kube.validation import refusals
+from juneau.lab.kube.built_in_kind_validation import refusals
 from juneau.lab.kube.workload_controllers import numbers, pod_of
 from juneau.model.addressing import cluster_dns
 

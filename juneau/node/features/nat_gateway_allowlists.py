@@ -19,9 +19,9 @@ from juneau.model.name_grants import GatewayNames, NameRule, gateway_rule_id
 from juneau.node import change_impact
 from juneau.node.features import nat_flow_metrics
 from juneau.node.features.base import Feature, FeatureContext, Kind
-from juneau.node.features.causes import BY_SERVICE, WRONG_MAPS, Cause, Reason, domains
-from juneau.node.features.causes.routes import blackhole
-from juneau.node.features.causes.services import denied
+from juneau.node.features.causes import BY_SERVICE, WRONG_MAPS, Cause, Reason, explain_domain_denial
+from juneau.node.features.causes.explain_route_lookup import blackhole
+from juneau.node.features.causes.explain_service_failure import denied
 from juneau.node.features.causes.traced_packet import Stage, Step, TracedPacket
 from juneau.node.features.tracked_lookup import Lookup
 from juneau.packetplane import RouteEntry, RouteType
@@ -168,7 +168,9 @@ class Gateways(Feature[int]):
             case PlaneCounter.DROP_GATEWAY_DOMAIN | PlaneCounter.DROP_GATEWAY_EXPIRED:
                 listed = packet.view.all(GatewayNames).get(gateway.name)
                 return (
-                    domains.of_address(packet, listed, self._resolved_name(packet)) if listed else WRONG_MAPS
+                    explain_domain_denial.of_address(packet, listed, self._resolved_name(packet))
+                    if listed
+                    else WRONG_MAPS
                 )
             case PlaneCounter.DROP_GATEWAY_NOT_READY if not egress_destinations.is_known(packet.view):
                 text = "the node has not synced the cluster's addresses, so NATGateway egress fails closed"

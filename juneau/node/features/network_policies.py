@@ -24,7 +24,7 @@ from juneau.model.netpol.semantics import Direction, Policy, PolicyPod, dns_serv
 from juneau.model.time_slices import run_paced
 from juneau.node.features.base import Feature, FeatureContext, Kind
 from juneau.node.features.causes import Cause
-from juneau.node.features.causes import policies as words
+from juneau.node.features.causes import explain_policy_verdict as words
 from juneau.node.features.causes.traced_packet import Step, TracedPacket
 from juneau.node.features.cross_vpc_policy_peers import ExportedBackends, ReachableVpcs
 from juneau.node.features.tracked_lookup import Lookup

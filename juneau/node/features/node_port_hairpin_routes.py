@@ -10,7 +10,7 @@ from juneau.model.cluster import DEFAULT_VPC, ClusterView, Machine, RouteTable
 from juneau.model.index import Groups
 from juneau.node import change_impact
 from juneau.node.features.base import Feature
-from juneau.node.features.causes.routes import longest
+from juneau.node.features.causes.explain_route_lookup import longest
 from juneau.node.features.node_ports import (
     Name,
     NodePortSpec,

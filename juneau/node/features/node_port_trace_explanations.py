@@ -11,7 +11,7 @@ from juneau.model import policy
 from juneau.model.cluster import DEFAULT_VPC, ClusterView, Service, ServicePort
 from juneau.node.features.base import Feature
 from juneau.node.features.causes import WRONG_MAPS, Cause, Reason
-from juneau.node.features.causes.services import key_of, no_backend
+from juneau.node.features.causes.explain_service_failure import key_of, no_backend
 from juneau.node.features.causes.traced_packet import Stage, Step, TracedPacket
 from juneau.node.features.node_ports import NodePortSpec, NodePortVpc, node_ports_of, served
 from juneau.node.features.services import missing_backend, missing_source

@@ -22,7 +22,7 @@ from juneau.model.ids import Mac
 from juneau.node import change_impact
 from juneau.node.features.base import Feature, Kind
 from juneau.node.features.causes import WRONG_MAPS, Cause, Reason
-from juneau.node.features.causes.services import key_of
+from juneau.node.features.causes.explain_service_failure import key_of
 from juneau.node.features.causes.traced_packet import Stage, Step, TracedPacket
 from juneau.node.features.tracked_lookup import Lookup
 from juneau.packetplane import (

@@ -20,8 +20,8 @@ from juneau.model.index import Groups
 from juneau.node import change_impact
 from juneau.node.features.base import Feature, Kind
 from juneau.node.features.causes import WRONG_MAPS, Cause
-from juneau.node.features.causes.routes import obstacle, service_ranges
-from juneau.node.features.causes.services import denied, key_of
+from juneau.node.features.causes.explain_route_lookup import obstacle, service_ranges
+from juneau.node.features.causes.explain_service_failure import denied, key_of
 from juneau.node.features.causes.traced_packet import Stage, Step, TracedPacket
 from juneau.node.features.tracked_lookup import Lookup
 from juneau.packetplane import (

@@ -26,7 +26,7 @@ from juneau.node import change_impact
 from juneau.node.features.backends import ports_in_steps, ports_of, slice_of
 from juneau.node.features.base import Feature, FeatureContext, Kind
 from juneau.node.features.causes import WRONG_MAPS, Cause, Reason
-from juneau.node.features.causes.services import key_of, no_backend
+from juneau.node.features.causes.explain_service_failure import key_of, no_backend
 from juneau.node.features.causes.traced_packet import Stage, Step, TracedPacket
 from juneau.node.features.nodes_and_neighbours import not_connected
 from juneau.node.features.tracked_lookup import Lookup

@@ -16,7 +16,7 @@ from juneau.model.cluster import (
     Vpc,
 )
 from juneau.node.features.base import Feature, Kind, is_outdated
-from juneau.node.features.causes.routes import longest, transit_table
+from juneau.node.features.causes.explain_route_lookup import longest, transit_table
 from juneau.node.features.causes.traced_packet import Stage, Step, TracedPacket
 from juneau.node.features.tracked_lookup import Lookup
 from juneau.packetplane import (

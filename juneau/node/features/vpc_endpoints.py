@@ -20,7 +20,7 @@ from juneau.model.cluster import (
 from juneau.node import change_impact
 from juneau.node.features.base import Feature, Kind, is_outdated
 from juneau.node.features.causes import WRONG_MAPS, Cause
-from juneau.node.features.causes.services import denied, not_accepted
+from juneau.node.features.causes.explain_service_failure import denied, not_accepted
 from juneau.node.features.causes.traced_packet import Stage, Step, TracedPacket
 from juneau.node.features.tracked_lookup import Lookup
 from juneau.packetplane import (

@@ -20,8 +20,8 @@ from juneau.model.ids import Protocol as IpProtocol
 from juneau.node.features.base import Feature
 from juneau.node.features.causes import BY_SERVICE, Cause, Reason
 from juneau.node.features.causes.destination_pods import receivers_of
-from juneau.node.features.causes.dns import NameResolver
-from juneau.node.features.causes.services import key_of
+from juneau.node.features.causes.explain_dns_failure import NameResolver
+from juneau.node.features.causes.explain_service_failure import key_of
 from juneau.node.features.causes.traced_packet import Stage, Step, TracedPacket
 from juneau.node.features.node_port_trace_explanations import dnat_target
 from juneau.node.features.node_ports import NodePortSpec

@@ -13,8 +13,8 @@ from juneau.node.cni.settings import CniSettings
 from juneau.node.linux import host_link, node_port_rules, probe_routes, veth
 from juneau.node.observe.client import NodeError
 from juneau.node.process import node_lock
-from juneau.node.workers import adoption_socket
 from juneau.node.workers import kernel_leftover_cleanup as workers
+from juneau.node.workers import orphan_process_discovery
 from juneau.packetplane.io import tap
 from juneau.packetplane.plane import cleanup
 from juneau.packetplane.types import PlaneSettings
@@ -27,7 +27,11 @@ def remove(plane: PlaneSettings, cni: CniSettings | None, control: Path) -> list
     """
     if _is_in_use(plane):
         raise NodeError("uninstall: the node daemon runs (end it first; in a cluster, delete its DaemonSet)")
-    for path in (control, node_lock.socket_path(control), *control.parent.glob(adoption_socket.PATTERN)):
+    for path in (
+        control,
+        node_lock.socket_path(control),
+        *control.parent.glob(orphan_process_discovery.PATTERN),
+    ):
         path.unlink(missing_ok=True)
     removed = install.uninstall(cni) if cni else []
     ifnames = [name for _, name in socket.if_nameindex() if cni and name.startswith(IFNAME_PREFIX)]

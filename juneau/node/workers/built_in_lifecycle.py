@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from juneau.model.ids import Vip
 from juneau.node.base import unix_sockets
-from juneau.node.workers import adoption_socket, dns_self_test, fd_passing
+from juneau.node.workers import dns_self_test, fd_passing, orphan_process_discovery
 from juneau.node.workers.channel_to_worker import NoAnswer
 from juneau.node.workers.child_process import AdoptedProcess
 from juneau.node.workers.messages import BuiltInConfig, WorkerConfig
@@ -152,7 +152,7 @@ class BuiltInWorker(Worker):
 
     async def _start_process(self) -> ProcessHandle:
         with ExitStack() as resources:
-            found = adoption_socket.find(self._directory, self._supervisor)
+            found = orphan_process_discovery.find(self._directory, self._supervisor)
             if found is None:
                 process, path = await self._start_new(resources)
                 _connect(process, path)
@@ -171,11 +171,13 @@ class BuiltInWorker(Worker):
 
     async def _start_new(self, resources: ExitStack) -> tuple[ProcessHandle, Path]:
         tap = await self._prepare_tap(self._plane.settings.tap_name)
-        path = adoption_socket.path(self._directory, self._supervisor, 0, tap.ifindex)
+        path = orphan_process_discovery.path(self._directory, self._supervisor, 0, tap.ifindex)
 
         def publish(pid: int) -> None:
             nonlocal path
-            path = path.replace(adoption_socket.path(self._directory, self._supervisor, pid, tap.ifindex))
+            path = path.replace(
+                orphan_process_discovery.path(self._directory, self._supervisor, pid, tap.ifindex)
+            )
 
         resources.callback(os.close, parent := os.pidfd_open(self._supervisor))
         with unix_sockets.listen(path) as listener:

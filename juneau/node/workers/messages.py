@@ -56,7 +56,7 @@ class BuiltInConfig(NamedTuple):
     """The file descriptors that only the process of the built-in services inherits."""
 
     listener: int
-    """See `adoption_socket`."""
+    """See `orphan_process_discovery`."""
     supervisor: int
     """A pidfd. The process exits with that one."""
     maps: tuple[tuple[MapSpec, int, int], ...]

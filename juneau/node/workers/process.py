@@ -16,10 +16,10 @@ from juneau.node.base import log_levels
 from juneau.node.workers import sandbox, service_runner
 from juneau.node.workers.heartbeat import BEAT_S, Heartbeat
 from juneau.node.workers.messages import WorkerConfig
-from juneau.node.workers.output_log import StdoutLogger
 from juneau.node.workers.pod_return_paths import PodPaths
 from juneau.node.workers.service_options import why_one_worker
 from juneau.node.workers.service_runner import ServiceRunner
+from juneau.node.workers.stdout_to_log import StdoutLogger
 from juneau.packetplane.io.sender import Sender, TapSender
 from juneau.services.framework import VirtualService
 from juneau.services.load import LoadError, load_package

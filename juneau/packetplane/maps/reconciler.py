@@ -1,7 +1,7 @@
 """Reconciles the BPF maps with the entries that their owners declare. Keys and values are opaque to it.
 
 An owner is any key for entries that are added and removed together, such as those of one Service.
-`ownership.py` resolves conflicts between owners, and decides which entries fit.
+`entry_ownership.py` resolves conflicts between owners, and decides which entries fit.
 
 All methods may be called from any thread: one lock covers the maps.
 """
@@ -19,8 +19,8 @@ from typing import Any, Final
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.bpf.maps import BpfMap, cut
 from juneau.packetplane.maps import pinned_map_readers
+from juneau.packetplane.maps.entry_ownership import BATCH, EntryKey, MapClaims, MapFull, place_of
 from juneau.packetplane.maps.map_entries import COUNTERS, MapEntry, OwnedEntries
-from juneau.packetplane.maps.ownership import BATCH, EntryKey, MapClaims, MapFull, place_of
 from juneau.packetplane.types import PlaneError, PlaneSettings
 
 log = logging.getLogger(__name__)

@@ -49,9 +49,9 @@ from juneau.services.dns.message import (
     parse_query,
     type_text,
 )
+from juneau.services.dns.private_reverse_zones import answer_reverse
 from juneau.services.dns.private_zones import PrivateNames
 from juneau.services.dns.querylog import QueryLog
-from juneau.services.dns.reverse import answer_reverse
 from juneau.services.dns.settings import (
     DnsSettings,
     ResolverSettings,

@@ -7,7 +7,7 @@ import ssl
 from collections.abc import Sequence
 from typing import Any, Final
 
-from juneau.services.syslog import framing, sink_lookup, tls
+from juneau.services.syslog import framing, sink_name_resolution, tls
 from juneau.services.syslog.settings import SyslogSettings, parse_sink
 
 CONNECT_S: Final = 10.0
@@ -30,7 +30,7 @@ class Connection(asyncio.Protocol, asyncio.DatagramProtocol):
     async def open(self) -> None:
         """Raises OSError."""
         async with asyncio.timeout(CONNECT_S):
-            *first, last = await sink_lookup.addresses(self._sink.host)
+            *first, last = await sink_name_resolution.addresses(self._sink.host)
         timeout_s = max(CONNECT_S / (len(first) + 1), _ADDRESS_S)
         for address in first:
             try:

@@ -24,7 +24,7 @@ from juneau.testing.network.hosts.host import Host
 from juneau.testing.network.hypothesis_fault_schedules import fault_schedules
 from juneau.testing.network.native.real_socket_detector import KernelSocketError, KernelSocketWarning
 from juneau.testing.network.network import Network
-from juneau.testing.network.real_servers.upstream import RealServerError
+from juneau.testing.network.real_servers.kernel_tcp_connections import RealServerError
 
 __all__ = [
     "Crash",

@@ -7,7 +7,7 @@ from node_fakes import Three, nic, node_of
 
 from bench.scale.fake_kernel import DictMap, new_plane
 from juneau.model.index import Groups
-from juneau.node.features import writer
+from juneau.node.features import bpf_map_writer
 from juneau.node.features.base import Feature
 from juneau.packetplane import Nic, PlaneError
 from juneau.packetplane.bpf import abi
@@ -41,7 +41,7 @@ class Marks(Feature):
 
 @pytest.fixture(autouse=True)
 def _table(monkeypatch):
-    monkeypatch.setattr(writer, "FEATURES", (Marks, *writer.FEATURES))
+    monkeypatch.setattr(bpf_map_writer, "FEATURES", (Marks, *bpf_map_writer.FEATURES))
 
 
 async def test_entries_follow_what_they_were_made_from(maps):

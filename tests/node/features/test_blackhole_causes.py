@@ -13,7 +13,7 @@ from juneau.control.api import resources as res
 from juneau.model.cluster import Attachment
 from juneau.node.features import nat_gateway_allowlists, routes, transit
 from juneau.node.features.causes import Cause, Reason
-from juneau.node.features.causes.routes import obstacle
+from juneau.node.features.causes.explain_route_lookup import obstacle
 from juneau.node.features.causes.traced_packet import TracedPacket
 
 CLIENT = pod("client", GUEST, str(GUEST.cidr[10]))

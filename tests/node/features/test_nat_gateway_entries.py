@@ -21,7 +21,7 @@ from juneau.model.cluster import (
 )
 from juneau.model.policy import API_SERVER
 from juneau.model.tenant_trust import Tenancy
-from juneau.node.features.causes.routes import longest
+from juneau.node.features.causes.explain_route_lookup import longest
 from juneau.node.features.nat_gateway_allowlists import Gateway, Gateways
 from juneau.node.node import Node
 from juneau.packetplane import RouteType

@@ -18,12 +18,12 @@ from juneau.control.api.resources import Key
 from juneau.model.cluster import EndpointSlice, ServicePort, SliceAddress, SlicePort, Vpc
 from juneau.model.ids import Protocol
 from juneau.node.base.asyncio_helpers import until
-from juneau.node.features import backends, stepwise_entry_updates, writer
+from juneau.node.features import backends, bpf_map_writer, stepwise_entry_updates
 from juneau.node.features.services import Services
 from juneau.node.features.tracked_lookup import Lookup
 from juneau.node.node import Node
 from juneau.packetplane import PlaneError
-from juneau.packetplane.maps import ownership, reconciler
+from juneau.packetplane.maps import entry_ownership, reconciler
 
 OPEN_GUEST = Vpc("guest", 6, consume=True)
 LARGE, SMALL = ip("10.96.0.1"), ip("10.96.0.2")
@@ -217,7 +217,7 @@ ITEMS = [
 @given(st.lists(st.tuples(st.sampled_from("+++-s"), st.sampled_from(ITEMS), st.integers(0, 12)), max_size=25))
 async def test_changes_that_overtake_each_other_end_where_a_sync_ends(maps, steps):
     with ExitStack() as patches:
-        for module in (ownership, reconciler, stepwise_entry_updates, writer):
+        for module in (entry_ownership, reconciler, stepwise_entry_updates, bpf_map_writer):
             patches.enter_context(patch.object(module, "BATCH", 4))
         async with node_with(maps, *ITEMS[:-4]) as node, asyncio.TaskGroup() as group:
             tasks = []

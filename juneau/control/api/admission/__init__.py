@@ -15,7 +15,7 @@ from juneau.control.api.admission import size_limits, tenancy
 from juneau.control.api.admission import warnings as admission_warnings
 from juneau.control.api.admission.cluster_network_policies import cluster_network_policy
 from juneau.control.api.admission.network_policy_limits import network_policy
-from juneau.control.api.admission.refusal import (
+from juneau.control.api.admission.refusal_and_common_rules import (
     Denied,
     Refusal,
     Warnings,

@@ -13,7 +13,7 @@ from ipaddress import IPv4Address, IPv4Network
 from itertools import chain, islice
 from typing import Final
 
-from juneau.control.api.admission.refusal import Refusal
+from juneau.control.api.admission.refusal_and_common_rules import Refusal
 from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import Key, Node, Subnet

@@ -8,7 +8,7 @@ from ipaddress import ip_network
 from typing import Final
 
 from juneau.control.api.admission.network_policy_limits import selector_errors
-from juneau.control.api.admission.refusal import Refusal
+from juneau.control.api.admission.refusal_and_common_rules import Refusal
 from juneau.control.api.resources.cluster_network_policy import (
     ClusterEgressPeer,
     ClusterEgressRule,

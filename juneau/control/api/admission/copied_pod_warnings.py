@@ -14,7 +14,7 @@ from ipaddress import IPv4Address
 from itertools import islice
 from typing import Final
 
-from juneau.control.api.admission.refusal import Refusal
+from juneau.control.api.admission.refusal_and_common_rules import Refusal
 from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.mutation import pod_config_files, pod_subnet_and_dns, probe_finder

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from juneau.control.api.admission import cidr_overlaps, node_port_and_ingress, private_dns
-from juneau.control.api.admission.refusal import Refusal, existing
+from juneau.control.api.admission.refusal_and_common_rules import Refusal, existing
 from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import (

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from ipaddress import IPv4Network
 from typing import Final
 
-from juneau.control.api.admission.refusal import Refusal
+from juneau.control.api.admission.refusal_and_common_rules import Refusal
 from juneau.control.api.conversion.network_policies import policy_of
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import Namespace, NetworkInterface, NetworkPolicy, Subnet, Vpc

@@ -11,7 +11,7 @@ from ipaddress import IPv4Network, IPv6Network, ip_network
 from itertools import accumulate
 from typing import Final
 
-from juneau.control.api.admission.refusal import Refusal
+from juneau.control.api.admission.refusal_and_common_rules import Refusal
 from juneau.control.api.conversion.network_policy_size import (
     NAMESPACE_ITEMS,
     NAMESPACE_POLICIES,

@@ -7,7 +7,7 @@ from ipaddress import AddressValueError, IPv4Address
 
 from juneau.control.api import generated_names
 from juneau.control.api.admission import tenancy
-from juneau.control.api.admission.refusal import Refusal
+from juneau.control.api.admission.refusal_and_common_rules import Refusal
 from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.deletion_protection import live_root_owner
 from juneau.control.api.graph.object_index import Objects

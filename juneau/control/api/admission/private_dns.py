@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from juneau.control.api.admission.refusal import Refusal, expressions
+from juneau.control.api.admission.refusal_and_common_rules import Refusal, expressions
 from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.conversion import dns_name_conflicts
 from juneau.control.api.graph.object_index import Objects

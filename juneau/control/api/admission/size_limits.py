@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from pydantic import BaseModel
 
 from juneau.control.api.admission.network_policy_limits import within_limits
-from juneau.control.api.admission.refusal import Refusal
+from juneau.control.api.admission.refusal_and_common_rules import Refusal
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import (
     ANNOTATION,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from juneau.control.api.admission import tenancy
-from juneau.control.api.admission.refusal import Refusal
+from juneau.control.api.admission.refusal_and_common_rules import Refusal
 from juneau.control.api.cluster_settings import SERVICE_CIDR_HINT, Installation
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import EndpointSlice, Service, Vpc

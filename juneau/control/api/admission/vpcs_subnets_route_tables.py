@@ -15,7 +15,7 @@ from juneau.control.api.admission import (
     virtual_service_settings,
     vpc_api_server_address,
 )
-from juneau.control.api.admission.refusal import Refusal
+from juneau.control.api.admission.refusal_and_common_rules import Refusal
 from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph import vpc_connectivity
 from juneau.control.api.graph.cidr_index import OwnedCidr

@@ -15,7 +15,7 @@ from juneau.control.api.admission import (
     node_port_and_ingress,
     unserved_service_reasons,
 )
-from juneau.control.api.admission.refusal import Refusal, existing
+from juneau.control.api.admission.refusal_and_common_rules import Refusal, existing
 from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.conversion.cluster_network_policies import cluster_policy_of
 from juneau.control.api.conversion.network_policies import shortfalls

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from juneau.control.api.resources import Key
 from juneau.model.cluster import ClusterView, Pod
-from juneau.node.features.causes import routes
+from juneau.node.features.causes import explain_route_lookup
 from juneau.packetplane.bpf.abi import PlaneCounter
 from juneau.packetplane.maps.packet_dry_run import Prediction, TracePacket
 
@@ -43,9 +43,9 @@ class TracedPacket:
         # BPF finds the link-local address of a service before it looks for a route.
         is_virtual = probe.dst.is_link_local and predicted.counter is PlaneCounter.PASS_TO_SERVICE
         is_unrouted = self.is_at_node_ports or (is_virtual and not predicted.route)
-        self.route = None if is_unrouted else routes.route_to(view, self.subnet, probe.dst)
+        self.route = None if is_unrouted else explain_route_lookup.route_to(view, self.subnet, probe.dst)
         """The route according to the cluster's objects, like the next two fields."""
-        self.far = routes.destination(view, self.subnet, probe.dst)
+        self.far = explain_route_lookup.destination(view, self.subnet, probe.dst)
         """The Subnet that the routes select."""
         self.receiver = view.pods_by_vpc_ip.get((self.far.vpc, probe.dst)) if self.far else None
         self.service = view.service_by_ip.get(predicted.cluster_ip) if predicted.cluster_ip else None

@@ -19,7 +19,7 @@ from juneau.netstack.aio import Server, start_tls
 from juneau.netstack.aio.tls import TlsTimeouts
 from juneau.netstack.aio.transport_socket import StackSocket
 from juneau.netstack.types import Endpoint, format_ip, parse_ip, unmap_ipv4
-from juneau.testing.network.aio import happy_eyeballs, socket_takeover
+from juneau.testing.network.aio import happy_eyeballs, sock_argument_handling
 from juneau.testing.network.aio.executor_methods import ExecutorLoop
 from juneau.testing.network.aio.socket_transports import adopt_connection, adopt_datagram
 from juneau.testing.network.errors import refuse
@@ -69,7 +69,7 @@ class NetworkLoop(ExecutorLoop):
         if sock is not None:
             if host is not None or port is not None:
                 raise ValueError("host/port and sock can not be specified at the same time")
-            endpoints = socket_takeover.claim_listener(sock)
+            endpoints = sock_argument_handling.claim_listener(sock)
             hosts, port = [format_ip(endpoint.ip) for endpoint in endpoints], endpoints[0].port
             if sock.family == socket.AF_INET6:
                 extra["family"] = sock.family  # IPv4 clients have mapped addresses
@@ -289,9 +289,9 @@ class NetworkLoop(ExecutorLoop):
         if sock is not None:
             if any((local_addr, remote_addr, family, proto, flags, reuse_port, allow_broadcast)):
                 raise ValueError("socket modifier keyword arguments can not be used when sock is specified")
-            if socket_takeover.is_ipv6_datagram(sock):
+            if sock_argument_handling.is_ipv6_datagram(sock):
                 return await adopt_datagram(sock, protocol_factory)
-            local_addr, remote_addr = socket_takeover.claim_datagram(sock)
+            local_addr, remote_addr = sock_argument_handling.claim_datagram(sock)
         elif not (family or local_addr or remote_addr):
             raise ValueError("unexpected address family")
         by_family: dict[int, list[Any]] = {}

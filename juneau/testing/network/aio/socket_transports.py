@@ -10,7 +10,7 @@ from typing import Any
 from juneau.netstack.aio import TcpTransport
 from juneau.netstack.aio.connect import handed_over
 from juneau.netstack.aio.tls import TlsTimeouts, ssl_protocol
-from juneau.testing.network.aio.socket_takeover import claim_connection
+from juneau.testing.network.aio.sock_argument_handling import claim_connection
 from juneau.testing.network.stdlib.sockets import SimSocket
 
 

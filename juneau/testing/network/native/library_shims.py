@@ -16,7 +16,7 @@ from typing import Any, Final
 from juneau.testing.network.errors import refuse
 from juneau.testing.network.native.patch_libraries_on_import import ImportPatches, Patch
 from juneau.testing.network.patching.shims import Shim, method_shim
-from juneau.testing.network.stdlib.per_host_introspection import patch_anyio
+from juneau.testing.network.stdlib.per_host_tasks_and_threads import patch_anyio
 
 _POSTGRESQL_PORT: Final = "5432"
 

@@ -19,7 +19,11 @@ from juneau.netstack.types import MILLISECOND, SECOND, CloseReason, Endpoint, Mi
 from juneau.testing.clock import Timer
 from juneau.testing.network.hosts.host import Boot, KernelSide
 from juneau.testing.network.patching.shims import outside_simulation
-from juneau.testing.network.real_servers.upstream import RealServerError, Upstream, UpstreamConnection
+from juneau.testing.network.real_servers.kernel_tcp_connections import (
+    RealServerError,
+    Upstream,
+    UpstreamConnection,
+)
 
 TICK: Final[Micros] = 10 * MILLISECOND
 """While virtual time is paced, each tick takes at least as long in real time."""

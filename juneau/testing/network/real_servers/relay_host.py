@@ -11,9 +11,9 @@ from typing import Any
 
 from juneau.netstack.types import SECOND, Misuse
 from juneau.testing.network.hosts.host import Host
+from juneau.testing.network.real_servers.kernel_tcp_connections import Upstream
 from juneau.testing.network.real_servers.relay import RealNetwork, Relay
 from juneau.testing.network.real_servers.sock_diag import Address
-from juneau.testing.network.real_servers.upstream import Upstream
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -43,7 +43,14 @@ from juneau.testing.network.patching.shims import (
 )
 from juneau.testing.network.scheduler import host_crash_cleanup
 from juneau.testing.network.scheduler.loop import CURRENT_BOOT, is_on_crashed_host
-from juneau.testing.network.stdlib import clocks, locks, os_calls, per_host_introspection, polling, sockets
+from juneau.testing.network.stdlib import (
+    clocks,
+    locks,
+    os_calls,
+    per_host_tasks_and_threads,
+    polling,
+    sockets,
+)
 from juneau.testing.network.stdlib.tls import TlsOnSocket
 
 _MISSING: Final = object()
@@ -68,10 +75,10 @@ _SIMULATED: Final[dict[Any, dict[str, Callable[..., Any]]]] = {
     },
     _thread: {"start_new_thread": locks.start_new_thread},
     threading: {
-        "enumerate": per_host_introspection.enumerate_threads,
-        "active_count": lambda simulation: len(per_host_introspection.enumerate_threads(simulation)),
+        "enumerate": per_host_tasks_and_threads.enumerate_threads,
+        "active_count": lambda simulation: len(per_host_tasks_and_threads.enumerate_threads(simulation)),
     },
-    asyncio.tasks: {"all_tasks": per_host_introspection.all_tasks},
+    asyncio.tasks: {"all_tasks": per_host_tasks_and_threads.all_tasks},
 }
 """By module and name. Each function gets the `Simulation` as its first argument."""
 

@@ -10,7 +10,7 @@ from typing import Final
 from juneau.control.api.manifest.manifest_errors import did_you_mean
 from juneau.control.api.resources import Key
 from juneau.model.cluster import ClusterView, Pod, Service
-from juneau.node.features.causes import Cause, Reason, domains, services
+from juneau.node.features.causes import Cause, Reason, explain_domain_denial, explain_service_failure
 from juneau.services.dns import names
 from juneau.services.dns.cluster_zone import Zone
 from juneau.services.dns.message import Answer, Rcode, Type
@@ -81,7 +81,7 @@ class NameResolver:
         name, view = written.rstrip("."), self._view
         for endpoint in view.endpoints_by_vpc.get(self._vpc.name, {}).values():
             if name in endpoint.dns_names:
-                return services.not_accepted(endpoint)
+                return explain_service_failure.not_accepted(endpoint)
         of_services = [found for full in self._candidates(written) if (found := self._labels(full))]
         for *host, service_name, namespace in of_services:
             if service := view.services.get((namespace, service_name)):
@@ -96,7 +96,7 @@ class NameResolver:
                 return Cause(f"there is no Service {namespace}/{service_name}", advice)
         if answer is not None:
             return Cause(f"{name} has no address", "check its spelling")
-        denied = domains.of_name(view, view.subnets[self._pod.subnet], name, self._port)
+        denied = explain_domain_denial.of_name(view, view.subnets[self._pod.subnet], name, self._port)
         return denied or Cause(f"no Service, VpcEndpoint or DNSZone has the name {name}", _ASK)
 
     def _labels(self, full: str) -> list[str]:
@@ -114,17 +114,17 @@ class NameResolver:
         return Cause(f"{key} has no address for {name}", "juneau get dnsrecords shows its names")
 
     def _of_service(self, service: Service, host: str) -> Cause:
-        key, vpc = services.key_of(service), self._vpc.name
+        key, vpc = explain_service_failure.key_of(service), self._vpc.name
         is_headless = service.cluster_ip is None and not service.external_name
         if host and not is_headless:
             return Cause(f"{key} is not headless, so it has no names for its Pods", f"leave out {host}")
         if is_headless and service.vpc != vpc:
             text = f"{key} is headless and belongs to Vpc {service.vpc}, so only Pods there can resolve it"
             return Cause(text, "use a Service with a ClusterIP", Reason.DENIED, key)
-        if found := services.denied(self._view, service, vpc):
+        if found := explain_service_failure.denied(self._view, service, vpc):
             return found
         if service.external_name:
             return Cause(f"the externalName of {key} is no valid name", "correct it")
         if known := sorted({each.label for each in self._zone.endpoints(service)}):
             return Cause(f"no ready Pod of {key} has the name {host}", did_you_mean(host, known))
-        return services.no_backend(self._view, service)
+        return explain_service_failure.no_backend(self._view, service)

@@ -18,7 +18,7 @@ from juneau.model.cluster import (
 )
 from juneau.model.policy import Denial
 from juneau.node.features.causes import WRONG_MAPS, Cause, Reason
-from juneau.node.features.causes.routes import service_ranges
+from juneau.node.features.causes.explain_route_lookup import service_ranges
 
 
 def key_of(service: Service) -> Key:

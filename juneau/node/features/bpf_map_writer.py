@@ -29,8 +29,8 @@ from juneau.node.features.stepwise_entry_updates import EntryOwners, HandOver, L
 from juneau.node.features.tracked_lookup import dependencies_on, use_of
 from juneau.packetplane import Nic, PlaneError
 from juneau.packetplane.bpf import abi
+from juneau.packetplane.maps.entry_ownership import BATCH, MapFull
 from juneau.packetplane.maps.map_entries import MapEntry, OwnedEntries
-from juneau.packetplane.maps.ownership import BATCH, MapFull
 from juneau.packetplane.maps.reconciler import UNCHANGED
 from juneau.packetplane.plane import PacketPlane
 from juneau.services.runtime.registry import Registry
