@@ -27,6 +27,12 @@ def _daemons(cluster):
     return {each["metadata"]["name"]: each["status"] for each in json.loads(listed)["items"]}
 
 
+def _patch(cluster, path, value):
+    cluster.kubectl(
+        "patch", *_SET, "--type=json", "--patch", json.dumps([{"op": "add", "path": path, "value": value}])
+    )
+
+
 @pytest.mark.measures
 def test_helm_rollback_loses_no_query_and_preempts_on_a_full_node(busy, say):
     """The way there has the strategy Recreate, which needs no room."""
@@ -54,18 +60,19 @@ def test_helm_rollback_loses_no_query_and_preempts_on_a_full_node(busy, say):
 @pytest.mark.measures
 def test_a_broken_version_stops_at_the_first_node(busy, say):
     before = _daemons(busy).keys()
-    change = {"op": "add", "path": "/spec/template/spec/containers/0/args/-", "value": "--service=missing:X"}
+    working = json.loads(busy.kubectl("get", *_SET, "--show-managed-fields", "-o=json"))
 
     def restarts():
         new = (status for name, status in _daemons(busy).items() if name not in before)
         return [each["restartCount"] for status in new for each in status.get("containerStatuses", ())]
 
     with traffic.no_query_lost(busy, say):
-        busy.kubectl("patch", *_SET, "--type=json", f"--patch={json.dumps([change])}")
+        _patch(busy, "/spec/template/spec/containers/0/args/-", "--service=missing:X")
         try:
             wait_until(lambda: max(restarts(), default=0) >= 2)
             assert len(restarts()) == 1
         finally:
-            busy.kubectl("rollout", "undo", *_SET)
+            _patch(busy, "/spec/template", working["spec"]["template"])
+            _patch(busy, "/metadata/managedFields", working["metadata"]["managedFields"])  # Helm's again
             traffic.wait_for_daemons(busy)
     assert _daemons(busy).keys() == before
