@@ -104,7 +104,7 @@ def no_query_lost(cluster: Client, say: Callable[[str], None]) -> Iterator[None]
         for client in (one, other):
             found = json.loads(client.communicate("\n", timeout=180)[0])
             say(f"DNS queries: {found}")
-            assert found["errors"] == []
+            assert found["errors"] == [], found
             measure("cluster.handover", found["slowest_ms"])
 
 

@@ -101,7 +101,7 @@ def no_query_lost(lab, *servers, rate=100, name="a"):
     with _client(lab, program, str(rate), "example.com", *servers, name=name) as client:
         yield (found := {})
         found |= json.loads(client.communicate("\n", timeout=150)[0])
-    assert found["errors"] == []
+    assert found["errors"] == [], found
 
 
 @contextmanager
