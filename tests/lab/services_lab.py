@@ -95,10 +95,10 @@ def _client(lab, *arguments, name="a"):
 
 
 @contextmanager
-def no_query_lost(lab, *servers, rate=100, name="a"):
+def no_query_lost(lab, *servers, rate=100, name="a", domain="example.com"):
     """Yields a dictionary, which has the figures of steady_queries.py afterwards."""
     program = str(HERE.parent / "steady_queries.py")
-    with _client(lab, program, str(rate), "example.com", *servers, name=name) as client:
+    with _client(lab, program, str(rate), domain, *servers, name=name) as client:
         yield (found := {})
         found |= json.loads(client.communicate("\n", timeout=150)[0])
     assert found["errors"] == [], found

@@ -128,8 +128,13 @@ def node(shared):
 
 @pytest.mark.measures
 def test_an_upgrade_loses_no_query_and_no_connection(node):
+    """Only a fifth of the bench's queries are forwarded: 1,000 a second would saturate a slow core."""
     lab, old = node.lab, node.active
-    with no_query_lost(lab, ECHO), no_query_lost(lab, DNS, rate=effort(test=200, bench=1000)) as figures:
+    with (
+        no_query_lost(lab, ECHO),
+        no_query_lost(lab, DNS, rate=200) as forwarded,
+        no_query_lost(lab, DNS, rate=effort(test=100, bench=800), domain="svc.cluster.local") as local,
+    ):
         with no_connection_lost(lab):
             node.active = new = Container(node)
             wait_until(new.is_ready)
@@ -142,7 +147,7 @@ def test_an_upgrade_loses_no_query_and_no_connection(node):
             assert old.process.wait(120) == 0
             wait_until_gone(node.draining)
     assert '"reporter":"proxy"' in old.log().partition("exiting when")[2].replace(" ", "")
-    measure("handover.slowest", figures["slowest_ms"])
+    measure("handover.slowest", max(forwarded["slowest_ms"], local["slowest_ms"]))
     wait_until_gone(lambda: node.draining(abi.HANDOVER_FLOW_MAP))
 
 
