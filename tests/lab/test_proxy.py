@@ -177,14 +177,14 @@ def test_each_forbidden_target_gets_403_and_is_counted(shared: LabCli):
 def test_a_large_file_arrives_unchanged_in_both_directions(
     shared: LabCli, tmp_path: Path, figure: Callable[[str], None], how: str, mb: int
 ):
-    file, (node,), crc = tmp_path / "file", shared.pids(), 0
+    file, (_, proxy), crc = tmp_path / "file", shared.pids(), 0
     (down,) = curl(shared, "blue", how, "-w", "%{time_total}", "-o", str(file), f"example.com/?mb={mb}")
     got, up = curl(shared, "blue", how, "-w", "\n%{time_total}", "-HExpect:", f"-T{file}", "example.com")
     file.unlink()
     for data in proxy_peers.megabytes(mb):
         crc = zlib.crc32(data, crc)
     assert int(got) == crc
-    figure(f"{mb} MB, {how}: down {down} s, up {up} s; node daemon {resident(node) >> 20} MiB")
+    figure(f"{mb} MB, {how}: down {down} s, up {up} s; the proxy {resident(proxy) >> 20} MiB")
 
 
 @pytest.mark.measures

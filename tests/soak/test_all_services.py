@@ -129,11 +129,11 @@ async def time_changes(tenants: Tenants) -> list[float]:
 @pytest.mark.measures
 async def test_a_thousand_subnets_with_all_services(tenants: Tenants, figure: Callable[[str], None]):
     await tenants.visit((await tenants.add(range(1)))[:1])  # now all code is loaded
-    (daemon,) = tenants.lab.pids()
-    before, began = resident(daemon), time.monotonic()
+    pids = tenants.lab.pids()
+    before, began = resident(*pids), time.monotonic()
     numbers = await tenants.add(range(1, VPCS + 1))
     await tenants.visit(numbers[-1:])
-    seconds, idle_kib = time.monotonic() - began, (resident(daemon) - before) / SUBNETS / 1024
+    seconds, idle_kib = time.monotonic() - began, (resident(*pids) - before) / SUBNETS / 1024
     figure(f"{SUBNETS} Subnets: all services are bound, and the last ones answer, after {seconds:.1f} s")
 
     times, histogram = await time_changes(tenants), Histogram((2.5, 5, 10, 25, 50, 100, 1000))
@@ -146,14 +146,14 @@ async def test_a_thousand_subnets_with_all_services(tenants: Tenants, figure: Ca
         some = numbers[:-1][first : first + PODS_AT_ONCE]
         await tenants.visit(some)
         await tenants.leave(some)
-    used_kib = (resident(daemon) - before) / SUBNETS / 1024
+    used_kib = (resident(*pids) - before) / SUBNETS / 1024
     figure(f"memory of the node daemon for each Subnet: {idle_kib:.0f} KiB, {used_kib:.0f} KiB after use")
     began, text = time.monotonic(), scrape(tenants.lab)
     figure(f"/metrics: {len(text.splitlines())} lines in {time.monotonic() - began:.2f} s")
 
     assert total(text, "service_requests_total", service="proxy") == SUBNETS + 1
     assert total(text, "dns_programming_duration_seconds_bucket", le="1") >= CHANGES
-    assert tenants.lab.pids() == [daemon]
+    assert tenants.lab.pids() == pids
     measure("many_subnets.start", seconds)
     measure("many_subnets.memory", used_kib)
     measure("many_subnets.change", times[CHANGES * 99 // 100])
