@@ -25,7 +25,7 @@ from juneau.packetplane.bpf.maps import BpfMap, possible_cpus
 
 pytestmark = pytest.mark.root
 
-_LABELS = ["udp", "tcp", "kernel", "expiring", "ssh", "restart", "own"]
+_LABELS = ["udp", "tcp", "kernel", "expiring", "ssh", "restart", "own", "stopped"]
 HOSTS = {
     **{f"{label}.allowed.test": f"11.1.0.{n}" for n, label in enumerate(_LABELS, 1)},
     "cdn.test": "11.1.1.1",
@@ -228,6 +228,14 @@ def test_an_answer_of_the_kernel_cache_is_open_after_its_name_is_allowed(world):
     assert "does not allow" in denial(world, "domain", wait_until(from_kernel))
     allow(world, DOMAINS)
     connects(world, wait_until(from_kernel))
+
+
+def test_a_new_name_opens_while_the_node_daemon_is_stopped(world):
+    os.kill(daemon := world.lab.status()["nodePid"], signal.SIGSTOP)
+    try:
+        connects(world, resolve(world, "stopped.allowed.test"))
+    finally:
+        os.kill(daemon, signal.SIGCONT)
 
 
 def test_grants_survive_a_restart_of_the_node_daemon(world):
