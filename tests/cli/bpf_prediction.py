@@ -18,9 +18,7 @@ from juneau.packetplane.bpf.maps import BpfMap, create_map
 from juneau.packetplane.maps.packet_dry_run import Prediction, Predictor, TracePacket
 
 _LOADS = abi.ENDPOINT_LOAD_MAP, abi.CONNTRACK_LOAD_MAP, abi.TOTAL_LOAD_MAP
-_READ = [
-    spec for spec in (abi.CONFIG_MAP, *abi.RECONCILED, *abi.NAME_GRANTS, *_LOADS) if spec not in abi.PER_CPU
-]
+_READ = {*abi.MAPS}.difference(abi.WRITTEN_BY_BPF, abi.DNS_CACHE, abi.PER_CPU).union(_LOADS)
 
 
 def predict(held: Mapping[str, DictMap], probe: TracePacket) -> Prediction:

@@ -7,12 +7,12 @@ import asyncio
 import sys
 from pathlib import Path
 
+from juneau.control.api.installation import Installation
 from juneau.control.controllers.gateway import NATGatewayController
 from juneau.control.store.connection import SocketConnection
 from juneau.node.features.gateway import Gateway
 from juneau.node.sync.views import view
 
-from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.resources import NATGateway
 from juneau.control.controllers.manager import Manager
 from juneau.control.store.client import ApiStore

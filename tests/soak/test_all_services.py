@@ -147,7 +147,7 @@ async def test_a_thousand_subnets_with_all_services(tenants: Tenants, figure: Ca
         await tenants.visit(some)
         await tenants.leave(some)
     used_kib = (resident(*pids) - before) / SUBNETS / 1024
-    figure(f"memory of the node daemon for each Subnet: {idle_kib:.0f} KiB, {used_kib:.0f} KiB after use")
+    figure(f"memory of daemon and services for each Subnet: {idle_kib:.0f} KiB, {used_kib:.0f} KiB after use")
     began, text = time.monotonic(), scrape(tenants.lab)
     figure(f"/metrics: {len(text.splitlines())} lines in {time.monotonic() - began:.2f} s")
 
