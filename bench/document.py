@@ -71,8 +71,6 @@ def documents(results: dict[str, Any]) -> dict[Path, str]:
     machine = "{cores} cores of {cpu}, Linux {kernel}, {python}, {rounds} rounds, {date:.10}:\n\n".format_map(
         results["machine"] | {"kernel": results["machine"]["kernel"].partition("-")[0]}
     )
-    if NO_KERNEL_CACHE not in results["samples"].get("lookups", {}):
-        machine = machine.replace(":\n", ", without the kernel's DNS cache:\n")
     return {
         ROOT / name: re.sub(
             r"(?s)(?<=<!-- results -->\n).*?(?=<!-- end -->)", machine + table, (ROOT / name).read_text()
