@@ -28,5 +28,5 @@ def reserved_port() -> Iterator[int]:
     """Yield a TCP port that the kernel gives to nobody else meanwhile. A server needs SO_REUSEADDR for it."""
     with socket.socket() as holder:
         holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        holder.bind(("127.0.0.1", 0))
+        holder.bind(("", 0))  # a port that is free at 127.0.0.1 may be in TIME_WAIT at another address
         yield holder.getsockname()[1]
