@@ -16,11 +16,11 @@ from typing import Final
 
 from coverage import Coverage
 
-_WORKER: Final = "juneau.node.workers.process"
+_SANDBOXED: Final = {"juneau.node.workers.process", "juneau.node.workers.built_in_process"}
 
 
 def coverage_init(_registry: object, _options: Mapping[str, str]) -> None:
-    if _WORKER not in sys.orig_argv:
+    if _SANDBOXED.isdisjoint(sys.orig_argv):
         return
     data = Path(os.environ["COVERAGE_FILE"])
     outside, _ = mkstemp(prefix=f"{data.name}.worker.", dir=data.parent)
