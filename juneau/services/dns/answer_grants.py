@@ -122,7 +122,7 @@ class AnswerGrants:
             except OSError:
                 count("dns.grants.failed")
                 return False
-        reply.granted_in = generation
+        reply.granted_in, reply.is_new = generation, False
         return True
 
     def _has_rules(self, vpc: Vpc) -> bool:
@@ -147,7 +147,7 @@ class AnswerGrants:
                 rules = more | rules
                 allowed.append(text)
         name = allowed[0] if allowed else name
-        is_free = reply.granted_in is None and len(reply.answer_ends) * (1 + len(rules)) <= FREE_WRITES
+        is_free = reply.is_new and len(reply.answer_ends) * (1 + len(rules)) <= FREE_WRITES
         if not is_free and self._writes.wait_s(now, vpc.vpc_id):
             return not (rules and is_trusted)
         start = now - age + GRACE_S

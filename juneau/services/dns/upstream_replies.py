@@ -49,8 +49,8 @@ class Reply:
     """A parsed reply, without its OPT."""
 
     __slots__ = (
-        "answer_ends", "body", "counts", "flags", "granted_in", "has_alias", "is_corrected", "negative",
-        "negative_ttl", "rcode", "server", "ttls",
+        "answer_ends", "body", "counts", "flags", "granted_in", "has_alias", "is_corrected", "is_new",
+        "negative", "negative_ttl", "rcode", "server", "ttls",
     )  # fmt: skip
 
     def __init__(self, rcode: int, flags: int, body: bytes, counts: tuple[int, int, int]) -> None:
@@ -72,7 +72,9 @@ class Reply:
         self.server: Upstream | None = None
         """The server that sent it."""
         self.granted_in: object = None
-        """For `AnswerGrants`; None: the reply is new. A copy with other TTLs does not inherit it."""
+        """The generation of `AnswerGrants` that has its grants. A stale copy does not inherit it."""
+        self.is_new = True
+        """False once it has had its grants, and for a stale copy."""
 
     @property
     def truncated(self) -> bool:
@@ -112,7 +114,7 @@ def matches(message: bytes, query: Query, ident: int) -> bool:
 def _is_bare_error(message: bytes, ident: int) -> bool:
     """Return whether `message` is an error without a question. Servers may send it if they cannot parse a
     query."""
-    got, flags, questions, *_ = HEADER.unpack_from(message)
+    got, flags, questions, _, _, _ = _header(message)
     return got == ident and bool(flags & QR) and questions == 0 and bool(flags & RCODE)
 
 
@@ -187,7 +189,7 @@ def stale(reply: Reply, ttl: int) -> Reply:
     copy.answer_ends, copy.has_alias, copy.server = reply.answer_ends, reply.has_alias, reply.server
     copy.negative, copy.negative_ttl = reply.negative, reply.negative_ttl
     copy.ttls, copy.is_corrected = [(offset, ttl) for offset, _ in reply.ttls], True
-    copy.granted_in = False
+    copy.is_new = False
     return copy
 
 
@@ -206,7 +208,7 @@ def records_of(message: bytes, qtype: int) -> Iterator[Record]:
 
     So they can be combined with records of other messages. Raises Malformed.
     """
-    _, _, questions, answers, *_ = HEADER.unpack_from(message)
+    _, _, questions, answers, _, _ = _header(message)
     at = HEADER_BYTES
     for _ in range(questions):
         at = names.skip(message, at) + QUESTION_BYTES
