@@ -121,43 +121,33 @@ class BpfMap:
         return cls(fd, spec, max_entries=map_info(fd).max_entries, per_cpu=per_cpu)
 
     def get(self, key: bytes) -> bytes | None:
-        both = self._try(_MAP_LOOKUP_ELEM, key, bytes(self._value_size), unless=errno.ENOENT)
-        return None if both is None else both.tobytes()[len(key) :]
+        return self._call(_MAP_LOOKUP_ELEM, key, bytes(self._value_size), unless=errno.ENOENT)
 
     def zero(self) -> bytes:
         """Return a value of zeros; for a per-CPU map, one for each CPU."""
         return bytes(self._value_size)
 
     def set(self, key: bytes, value: bytes) -> None:
-        self._try(_MAP_UPDATE_ELEM, key, value)
+        self._call(_MAP_UPDATE_ELEM, key, value)
 
     def add(self, key: bytes, value: bytes) -> bool:
         """Insert an entry. Return False, and change nothing, if the key exists."""
-        return self._try(_MAP_UPDATE_ELEM, key, value, _NOEXIST, unless=errno.EEXIST) is not None
+        return self._call(_MAP_UPDATE_ELEM, key, value, _NOEXIST, unless=errno.EEXIST) is not None
 
     def delete(self, key: bytes) -> bool:
         """Return whether the key existed."""
-        try:
-            self._call(_MAP_DELETE_ELEM, key, 0)
-        except FileNotFoundError:
-            return False
-        return True
+        return self._call(_MAP_DELETE_ELEM, key, b"", unless=errno.ENOENT) is not None
 
     def keys(self) -> Iterator[bytes]:
         """Yield at most `max_entries` keys.
 
         The limit is needed because the kernel may start again from the first key if a hash map changes.
         """
-        following = ctypes.create_string_buffer(self.spec.key_size)
         key: bytes | None = None
         for _ in range(self.max_entries):
-            try:
-                self._call(_MAP_GET_NEXT_KEY, key, ctypes.addressof(following))
-            except OSError as err:
-                if err.errno == errno.ENOENT:
-                    return
-                raise
-            key = following.raw
+            key = self._call(_MAP_GET_NEXT_KEY, key, bytes(self.spec.key_size), unless=errno.ENOENT)
+            if key is None:
+                return
             yield key
 
     def items(self) -> dict[bytes, bytes]:
@@ -213,27 +203,19 @@ class BpfMap:
             os.close(self.fd)
             self.fd = -1
 
-    def _try(
-        self, command: int, key: bytes, value: bytes, flags: int = 0, unless: int = 0
-    ) -> array[int] | None:
-        """Return key and value as the kernel has left them; None after the error `unless`."""
-        if len(value) != self._value_size:
+    def _call(
+        self, command: int, key: bytes | None, value: bytes, flags: int = 0, unless: int = 0
+    ) -> bytes | None:
+        """Return `value` as the kernel has left it; None after the error `unless`."""
+        if key is not None and len(key) != self.spec.key_size:
+            raise ValueError(f"{self.spec.name} key: got {len(key)} bytes, allowed {self.spec.key_size}")
+        if command == _MAP_UPDATE_ELEM and len(value) != self._value_size:
             raise ValueError(f"{self.spec.name} value: got {len(value)} bytes, allowed {self._value_size}")
-        both = array("B", self._checked(key) + value)  # several times cheaper than buffers of ctypes
+        both = array("B", value + (key or b""))  # several times cheaper than buffers of ctypes
         address, _ = both.buffer_info()
-        attr = _ELEM_ATTR.pack(self.fd, address, address + len(key), flags)
+        attr = _ELEM_ATTR.pack(self.fd, address + len(value) if key else 0, address if value else 0, flags)
         if result := libc.syscall(_SYSCALL_NUMBER, command, attr, len(attr)):
             if ctypes.get_errno() == unless:
                 return None
             checked(result)
-        return both
-
-    def _checked(self, key: bytes) -> bytes:
-        if len(key) != self.spec.key_size:
-            raise ValueError(f"{self.spec.name} key: got {len(key)} bytes, allowed {self.spec.key_size}")
-        return key
-
-    def _call(self, command: int, key: bytes | None, pointer: int) -> None:
-        buffer = array("B", b"" if key is None else self._checked(key))
-        address = 0 if key is None else buffer.buffer_info()[0]
-        bpf(command, _ELEM_ATTR.pack(self.fd, address, pointer, 0))
+        return both.tobytes()[: len(value)]
