@@ -30,6 +30,9 @@ def _beside(direction: str) -> Callable[[Peer, float], Sample]:
         with peer.running(str(program()), direction, *peer.at("streams"), length) as bulk:
             time.sleep(_LEAD_S)
             p99_ms = _small(peer, seconds)
+            # A server that starves the requests answers them after the transfer; that latency is valid.
+            if bulk.poll() == 0 and p99_ms < 1e3 * _LEAD_S:
+                raise BenchError("the bulk client ended too early: the latency would be too good")
             return {
                 f"small-beside-{direction}": p99_ms,
                 f"bulk-beside-{direction}": _speed(bulk, seconds + GRACE_S),
@@ -39,12 +42,7 @@ def _beside(direction: str) -> Callable[[Peer, float], Sample]:
 
 
 def _speed(bulk: subprocess.Popen[str], timeout: float) -> float:
-    """Return the bulk transfer's Mbit/s.
-
-    Raises BenchError if the transfer ended before the small requests: their latency would be too good.
-    """
-    if bulk.poll() is not None:
-        raise BenchError(f"the bulk client ended too early: {bulk.communicate()[1].strip()}")
+    """Return the bulk transfer's Mbit/s."""
     try:
         out, err = bulk.communicate(timeout=timeout)
     except subprocess.TimeoutExpired:
