@@ -23,6 +23,15 @@ def test_an_installed_service_has_an_address_in_every_subnet(vpcs: Client, vpc: 
         assert answer == f"hello {address(number)} of {vpc}"
 
 
+def test_a_worker_has_a_cgroup_with_a_memory_limit_below_its_container(vpcs: Client) -> None:
+    def limits() -> list[str]:
+        files = r".*/kubepods.*/jw[^/]*/memory\.\(max\|limit_in_bytes\)"
+        find = ("find", "/sys/fs/cgroup", "-regex", files, "-exec", "cat", "{}", "+")
+        return vpcs.nodes[0].run(*find, check=False).stdout.split()
+
+    assert set(wait_until(limits)) == {str(1 << 30)}
+
+
 def test_a_vpc_endpoint_opens_one_service_and_nothing_else(vpcs: Client) -> None:
     """What docs/vpc-endpoint.md shows in a lab."""
     guest = "guest-vpc"

@@ -1,4 +1,4 @@
-"""Ordinary files stand for cgroup v2. tests/lab/test_cgroup_v2.py uses the kernel's."""
+"""Ordinary files stand for cgroups. tests/lab/test_cgroup_v2.py uses the kernel's."""
 
 import pytest
 
@@ -33,3 +33,16 @@ def test_a_group_of_systemd_is_left_alone_with_one_warning(group, caplog):
         cgroup.ControlGroup(name).create(1 << 20)
     assert [each.name for each in group.iterdir()] == ["cgroup.controllers"]
     assert caplog.text.count(f"workers get no memory cgroup: {group} is not the cgroup of a container") == 1
+
+
+@pytest.mark.parametrize(("mounted", "visible"), [("/", "pod/container"), ("/pod/container", "")])
+def test_a_group_of_v1_is_found_on_a_host_and_in_a_container(group, tmp_path, mounted, visible):
+    (tmp_path / "self/cgroup").write_text("4:memory:/pod/container\n")
+    (tmp_path / "self/mountinfo").write_text(
+        f"40 36 0:36 {mounted} {tmp_path}/memory rw - cgroup cgroup rw\n"
+    )
+    limit = tmp_path / "memory" / visible / "worker/memory.limit_in_bytes"
+    limit.parent.mkdir(parents=True)
+    limit.touch()
+    cgroup.ControlGroup("worker").create(1 << 20)
+    assert limit.read_text() == str(1 << 20)

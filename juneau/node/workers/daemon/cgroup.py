@@ -109,7 +109,13 @@ def _group_of(process: str, controller: str) -> Path:
     for line in (_PROC / process / "cgroup").read_text().splitlines():
         _, names, path = line.split(":", 2)
         if controller in names.split(","):
-            return _ROOT / names / path[1:]
+            return _ROOT / names / path.removeprefix(_mounted_at(_ROOT / names)).lstrip("/")
         if not names:
             unified = _ROOT / path.removesuffix(f"/{LEAF}")[1:]
     return unified
+
+
+def _mounted_at(directory: Path) -> str:
+    """With cgroup v1, a container has its own group there instead of the root."""
+    mounts = [line.split() for line in (_PROC / "self/mountinfo").read_bytes().splitlines()]
+    return next((each[3].decode() for each in reversed(mounts) if each[4] == bytes(directory)), "/")
