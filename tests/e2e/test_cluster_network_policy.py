@@ -16,14 +16,18 @@ OUT_OF_REACH = "SCTP|Gress|InlineCIDR|PortRange|NodePeers"
 COUNT = 18
 SAMPLE = ("CNPAdminTierPriorityField", "CNPBaselineTierIngressNamedPort")
 SUBNET = "cluster-policies"
+TOO_COSTLY = " && cidr(self) == cidr(self).masked()"
+"""For old API servers: see docs/cluster-network-policy.md."""
 
 
 @pytest.fixture
-def suite(juneau):
+def suite(juneau, tmp_path):
     """The CRD is installed while the node daemons run, and removed again."""
     build = Path(__file__).parents[2] / "e2e/cluster-policy/build"
     folder = Path(subprocess.check_output([build], text=True).strip())
-    crd = f"--filename={folder / 'crd.yaml'}"
+    text = (folder / "crd.yaml").read_text()
+    (tmp_path / "crd.yaml").write_text(text.replace(TOO_COSTLY, "") if juneau.version < (1, 34) else text)
+    crd = f"--filename={tmp_path / 'crd.yaml'}"
     juneau.kubectl("apply", "--server-side", crd)
     juneau.apply(ours("Vpc", SUBNET), ours("Subnet", SUBNET, vpc=SUBNET, cidr="10.83.0.0/24"))
     juneau.kubectl("wait", "--for=condition=Established", crd)
