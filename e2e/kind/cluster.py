@@ -27,7 +27,7 @@ _NETWORKS: Final[dict[str, dict[str, Any]]] = {
 }
 _ROUTER: Final = "juneau-e2e-router"
 _OUTSIDE: Final = "198.51.100.0/24"
-"""Where tests/e2e/external_server.py has its server."""
+"""For external servers and clients of tests: only this CIDR bypasses the SNAT of the container engine."""
 _API_SERVER: Final = "/etc/kubernetes/manifests/kube-apiserver.yaml"
 
 

@@ -11,7 +11,7 @@ from waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 
-CLIENTS = {"local-a": "203.0.113.21", "local-b": "203.0.113.22"}
+CLIENTS = {"local-a": "198.51.100.21", "local-b": "198.51.100.22"}
 """By the name of a Vpc, its Subnet and its namespace. HAProxy listens at the client's own address."""
 PROXY_PORT = 8000
 SERVER = """
