@@ -75,8 +75,8 @@ class IdleClientWaker:
         self._patterns = pinned_map_readers.open_map(settings, abi.NAME_PATTERN_MAP)
         self._epoch = -1
         """The last epoch in which the flows were checked. Each map change increments the epoch."""
-        self._tries: dict[bytes, int] = {}
-        """By flow key: the wakeup segments sent so far without effect."""
+        self._tries: dict[tuple[bytes, tuple[int, ...]], int] = {}
+        """Wakeup segments without effect, by flow key and backend: BPF may change a flow's pattern."""
         self._woken: Counter[int] = Counter()
         """Clients of each VPC in this pass."""
         self._is_unfinished = False
@@ -128,7 +128,7 @@ class IdleClientWaker:
                     )
                     lost[backend] = self._is_lost(abi.EndpointFlowKey.unpack(key), flow)
                 if lost[backend]:
-                    self._wake(key, before.get(key, 0))
+                    self._tries[key, backend] = self._wake(key, before.get((key, backend), 0))
                 yield
 
     def _is_lost(self, key: abi.EndpointFlowKey, flow: abi.EndpointFlowValue) -> bool:
@@ -192,23 +192,22 @@ class IdleClientWaker:
         at = abi.ArpValue.unpack(found) if found else abi.ArpValue(0, b"")
         return at.ifindex, at.node
 
-    def _wake(self, flow: bytes, tries: int) -> None:
-        """Make the client's kernel send an ACK. `flow`: its packed key."""
+    def _wake(self, flow: bytes, tries: int) -> int:
+        """Make the client's kernel send an ACK, and return the tries so far. `flow`: its packed key."""
         key = abi.EndpointFlowKey.unpack(flow)
         path = self._paths.get(key.ifindex)
         if path is None or tries == _TRIES:
-            self._tries[flow] = tries
-            return
+            return tries
         self._is_unfinished = True  # look again after a second
         if self._woken[path.vpc_id] == _MOST_WOKEN:
-            return
+            return tries
         self._woken[path.vpc_id] += 1
-        self._tries[flow] = tries + 1
         endpoint = Endpoint(int.from_bytes(key.endpoint_ip, "big"), key.endpoint_port)
         client = Endpoint(int.from_bytes(key.client_ip, "big"), key.client_port)
         # One of two sequence numbers so far apart is outside any window.
         self._send([wakeup_segment.segment(path, endpoint, client, self._seq + tries * _HALF_OF_SEQ)])
         self._counters["flows.woken"] += 1
+        return tries + 1
 
 
 def _route(tables: BpfMap, table_id: int, address: bytes) -> abi.RouteValue | None:
