@@ -26,7 +26,7 @@ _MEGABYTES = 24
 _SERVICES = {
     "dns": {"upstreams": ["127.0.0.1:5301"]},
     "ntp": {"enabled": True},
-    "proxy": {"enabled": True, "allow": ["*"]},
+    "proxy": {"enabled": True, "allow": ["*"], "idleSeconds": 600},  # downloads idle through a handover
 }
 _UPSTREAM = """
 import asyncio

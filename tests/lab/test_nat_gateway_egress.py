@@ -322,7 +322,11 @@ def test_established_flows_stop_when_their_permission_is_revoked(world, restored
         assert other_called.recv(5) == b"still"
         for end in (caller, called):  # or they would send again during later tests
             end.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-        assert all(map(has_nothing, (sender, called)))
+        assert has_nothing(sender)
+        called.setblocking(False)
+        # Once the conntrack entry is deleted, the node's kernel answers a retransmission with an RST.
+        with pytest.raises((BlockingIOError, ConnectionResetError)):
+            called.recv(1)
 
 
 def test_one_vpc_cannot_use_up_the_source_ports(world):

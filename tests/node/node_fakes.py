@@ -67,16 +67,14 @@ def counting() -> Iterator[Callable[[], int]]:
         calls += event in ("call", "c_call") and module.partition(".")[0] not in _LOOP
 
     gc.disable()  # a collection would add calls that depend on earlier tests
-    budget, time_slices.BUDGET_S = (
-        time_slices.BUDGET_S,
-        time_slices.BUDGET_S and inf,
-    )  # as would a turn that ends by the clock
+    by_clock = time_slices.BUDGET_S, time_slices._CHECK_EVERY_S  # as would checkpoints that the clock decides
+    time_slices.BUDGET_S, time_slices._CHECK_EVERY_S = time_slices.BUDGET_S and inf, inf
     sys.setprofile(on_event)
     try:
         yield lambda: calls
     finally:
         sys.setprofile(None)
-        time_slices.BUDGET_S = budget
+        time_slices.BUDGET_S, time_slices._CHECK_EVERY_S = by_clock
         gc.enable()
 
 
