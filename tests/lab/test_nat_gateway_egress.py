@@ -63,18 +63,22 @@ def dropped(world, reason, send):
     wait_until(lambda: (send(), drops(world, reason) > before)[1])
 
 
+def has_conntrack_entry(world, server_address, client_address):
+    reply_tuple = f"sport={server_address[1]} dport={client_address[1]} "
+    entries = world.inside("node", Path("/proc/thread-self/net/nf_conntrack").read_text).splitlines()
+    return any(reply_tuple in each and str(GATEWAY_SOURCE) in each for each in entries)
+
+
 def reply_is_dropped(world, server, client_address):
     """BPF counts a reply to an ended flow only until the daemon has deleted the kernel's conntrack entry.
 
     That takes about 2 s. Afterwards the node does not reverse the SNAT, so the reply never reaches BPF.
     """
     before = drops(world, "bpf.no_flow")
-    reply_tuple = f"sport={server.getsockname()[1]} dport={client_address[1]} "
 
     def is_decided():
         server.sendto(b"late", client_address)
-        entries = world.inside("node", Path("/proc/thread-self/net/nf_conntrack").read_text).splitlines()
-        has_entry = any(reply_tuple in each and str(GATEWAY_SOURCE) in each for each in entries)
+        has_entry = has_conntrack_entry(world, server.getsockname(), client_address)
         return drops(world, "bpf.no_flow") > before or not has_entry
 
     wait_until(is_decided)
@@ -305,6 +309,8 @@ def test_established_flows_stop_when_their_permission_is_revoked(world, restored
         world.udp("green") as sender,
     ):
         seen = echoed(sender, server)
+        ends = called.getsockname(), called.getpeername()
+        assert has_conntrack_entry(world, *ends)
         world.apply(revoked) if revoked else world.lab.ok("delete", "natgateway", "green")
         with measure_seconds("change.revoked_gateway"):
             dropped(world, f"bpf.{reason}", lambda: sender.sendto(b"x", server.getsockname()))
@@ -323,10 +329,10 @@ def test_established_flows_stop_when_their_permission_is_revoked(world, restored
         for end in (caller, called):  # or they would send again during later tests
             end.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         assert has_nothing(sender)
-        called.setblocking(False)
-        # Once the conntrack entry is deleted, the node's kernel answers a retransmission with an RST.
-        with pytest.raises((BlockingIOError, ConnectionResetError)):
-            called.recv(1)
+        try:
+            assert has_nothing(called)
+        except ConnectionResetError:  # without the entry, the node's kernel resets a retransmission
+            assert not has_conntrack_entry(world, *ends)
 
 
 def test_one_vpc_cannot_use_up_the_source_ports(world):
