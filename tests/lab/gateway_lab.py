@@ -16,11 +16,13 @@ from contextlib import ExitStack, contextmanager
 from isolated_host import isolated_host
 from labcli import TWO_VPCS, pod
 from manifest_text import ours
+from waiting import wait_until
 
 from juneau.lab.network import namespaces
 from juneau.lab.pods.launch_plan import node_netns
 from juneau.lab.settings import NODE_ADDRESS
 from juneau.node.linux.netns import run_inside
+from juneau.node.observe.client import get
 
 WAIT_TIMEOUT_S = 60
 NODE, ROUTER = str(NODE_ADDRESS), "203.0.113.254"
@@ -89,10 +91,30 @@ class GatewayLab:
                 yield client, server
 
     def apply(self, text):
-        """Return the warnings."""
+        """Return the warnings. As with kubectl, the change has not taken effect yet."""
         done = self.lab.run("apply", "-f", self.lab.write(text, "change.yaml"))
         assert done.returncode == 0, done.stderr
         return done.stderr
+
+    def change(self, text):
+        """Apply it, and wait until it has taken effect. Then sockets can be opened in its Pods."""
+        self.apply(text)
+        self.settle()
+        self.names |= {row["name"]: row["netns"] for row in self.lab.status()["pods"]}
+
+    def settle(self):
+        """Wait until the controllers have reconciled all objects, and the node has applied them."""
+
+        def is_applied():
+            objects = self.lab.json("get", "vpc,subnet,routetable,natgateway,networkpolicy,pod")["items"]
+            node = get(self.lab.state.control, "progress")
+            return node["idle"] and all(
+                _is_reconciled(each)
+                and node["seen"][each["kind"]] >= int(each["metadata"]["resourceVersion"])
+                for each in objects
+            )
+
+        wait_until(is_applied)
 
     def plug_in(self):
         self.shell(
@@ -118,6 +140,14 @@ class GatewayLab:
         self.shell("node", "sysctl -qw net.netfilter.nf_conntrack_udp_timeout=3600")
         self.shell("node", "sysctl -qw net.netfilter.nf_conntrack_udp_timeout_stream=3600")
         self.shell("servers", "sysctl -qw net.ipv4.icmp_ratelimit=0")
+
+
+def _is_reconciled(found):
+    status = found.get("status", {})
+    if found["kind"] == "Pod":
+        return status.get("phase") == "Running"
+    observed = {each["observedGeneration"] for each in status.get("conditions", ())}
+    return found["kind"] == "NetworkPolicy" or observed == {found["metadata"]["generation"]}
 
 
 @contextmanager

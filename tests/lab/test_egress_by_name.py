@@ -58,25 +58,13 @@ def world(tmp_path_factory):
 
 def allow(world, domains, vpc="blue"):
     spec = {"vpc": vpc, "allowedPrivateCIDRs": [f"{LISTED}/32"]}
-    world.apply(
+    world.change(
         ours("NATGateway", vpc, json.dumps(spec if domains is None else spec | {"allowedDomains": domains}))
     )
-    wait_until(lambda: is_applied(world, vpc))
-
-
-def is_applied(world, vpc):
-    gateway, table = (world.lab.json("get", kind, vpc) for kind in ("natgateway", "routetable"))
-    decided = {(each["status"], each["observedGeneration"]) for each in gateway["status"]["conditions"]}
-    node = client.get(world.lab.state.control, "progress")
-    return (
-        decided == {("True", gateway["metadata"]["generation"])}
-        and all(route.get("state") != "Blackhole" for route in table["status"]["routes"])
-        and all(
-            node["seen"][each["kind"]] >= int(each["metadata"]["resourceVersion"])
-            for each in (gateway, table)
-        )
-        and node["idle"]
-    )
+    conditions = world.lab.json("get", "natgateway", vpc)["status"]["conditions"]
+    assert {each["status"] for each in conditions} == {"True"}
+    wait_until(lambda: "Blackhole" not in world.lab.ok("get", "routetable", vpc, "--output", "json"))
+    world.settle()
 
 
 def resolve(world, name, ask=dns.query.udp, pod="blue"):

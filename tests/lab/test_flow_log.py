@@ -113,7 +113,7 @@ def test_the_mode_selects_what_is_logged_and_can_be_changed(world):
         return {(line["vpc"], line["verdict"]) for line in lines(world, port=port)}
 
     assert verdicts(100) == {("all", "allowed"), ("all", "denied"), ("denials", "denied")}
-    world.apply(network("silent", "{flowLog: Denials}") + network("denials", "{flowLog: None}"))
+    world.change(network("silent", "{flowLog: Denials}") + network("denials", "{flowLog: None}"))
     assert verdicts(101) == {("all", "allowed"), ("all", "denied"), ("silent", "denied")}
 
 
@@ -220,8 +220,7 @@ def test_a_flood_is_counted_exactly_and_costs_another_vpc_no_line(world):
 
 
 def test_a_pod_that_is_deleted_before_the_flush_keeps_its_name(world):
-    world.apply(isolated("brief", "all", "10.80.0.21"))
-    world.names |= {row["name"]: row["netns"] for row in world.lab.status()["pods"]}
+    world.change(isolated("brief", "all", "10.80.0.21"))
     uid = world.lab.json("get", "pod", "brief")["metadata"]["uid"]
     send(world, "all", UNLISTED, 399)
     logged(world, port=399)  # an interval begins
@@ -233,7 +232,7 @@ def test_a_pod_that_is_deleted_before_the_flush_keeps_its_name(world):
 
 
 @pytest.mark.slow
-def test_a_line_has_the_pod_the_name_and_the_rule_of_its_moment(world):
+def test_a_line_has_the_pod_the_name_and_the_rule_of_its_moment(world, request):
     def ask(place, name):
         client = stack.enter_context(world.udp(place))
         client.sendto(dns.message.make_query(name, "A").to_wire(), ("10.80.0.2", 53))
@@ -257,13 +256,13 @@ def test_a_line_has_the_pod_the_name_and_the_rule_of_its_moment(world):
         send(world, "isolated", PUBLIC, 451)
         send(world, "closed", PUBLIC, 452)
         moved = ours("Subnet", "closed", "{vpc: closed, cidr: 10.80.0.0/24, routeTable: later}")
-        world.apply(
+        world.change(
             f"{ours('RouteTable', 'later', '{vpc: closed}')}\n---\n{moved}\n"
             + POLICY.replace("closed", "later")
         )
+        request.addfinalizer(lambda: world.lab.ok("delete", "networkpolicy", "later"))
         for name in ("first", "second"):
-            world.apply(pod(name, "all", "10.80.0.22"))
-            world.names |= {row["name"]: row["netns"] for row in world.lab.status()["pods"]}
+            world.change(pod(name, "all", "10.80.0.22"))
             ask(name, f"{name}.test").recv(512)
             world.lab.ok("delete", "pod", name)
     for name in ("first", "second"):
@@ -275,18 +274,16 @@ def test_a_line_has_the_pod_the_name_and_the_rule_of_its_moment(world):
     ]
     names = [logged(world, port=each).get("name") for each in (455, 453, 454)]
     assert names == [None, "one.shared.test", "two.shared.test"]
-    world.lab.ok("delete", "networkpolicy", "later")
 
 
 @pytest.mark.slow
 def test_a_line_names_the_policies_that_selected_the_pod_at_its_moment(world):
     manifest = isolated("relabelled", "all", "10.80.0.23")
-    world.apply(manifest + POLICY.replace("closed", "other").replace("isolated", "other"))
-    world.names |= {row["name"]: row["netns"] for row in world.lab.status()["pods"]}
+    world.change(manifest + POLICY.replace("closed", "other").replace("isolated", "other"))
     send(world, "all", UNLISTED, 459)
     logged(world, port=459)  # an interval begins
     send(world, "relabelled", PUBLIC, 460)
-    world.apply(manifest.replace('"isolated"', '"other"'))
+    world.change(manifest.replace('"isolated"', '"other"'))
     assert logged(world, port=460)["rule"] == "NetworkPolicy closed"
 
 
