@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -56,8 +57,9 @@ def _wakeups(peer: Peer) -> int:
     """
     count = 0
     for status in Path(f"/proc/{peer.server_pids()[-1]}/task").glob("*/status"):
-        found = [line for line in status.read_text().splitlines() if line.startswith("voluntary_")]
-        count += sum(int(line.split()[1]) for line in found)
+        with suppress(FileNotFoundError, ProcessLookupError):  # the thread has ended
+            found = [line for line in status.read_text().splitlines() if line.startswith("voluntary_")]
+            count += sum(int(line.split()[1]) for line in found)
     return count
 
 

@@ -1,10 +1,13 @@
-"""The bench keeps idle CPUs awake, and reports the time that a hypervisor took."""
+"""The bench keeps idle CPUs awake, and reports the CPU time of servers and of a hypervisor."""
 
 from __future__ import annotations
 
+import os
+import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from bench import cpus
+from bench import cpus, model
 
 
 def holders(path: Path) -> int:
@@ -36,3 +39,10 @@ def test_stolen_time_is_a_share_of_all_time_in_between(tmp_path, monkeypatch):
     times.write_text("cpu  150 10 150 150 5 5 5 525 57 7\ncpu0 2 2 2 2 2 2 2 2 2 2\n")
     assert cpus.ticks().stolen_percent_since(before) == 12.5
     assert before.stolen_percent_since(before) == 0
+
+
+def test_the_cpu_time_of_a_process_includes_threads_that_have_ended():
+    with ThreadPoolExecutor() as threads:
+        threads.submit(sum, range(1_000_000))
+    before, found, after = time.process_time(), model._cpu_s(os.getpid()), time.process_time()
+    assert before <= found <= after
