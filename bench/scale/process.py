@@ -146,6 +146,8 @@ async def _main(kubeconfig: str, name: str) -> None:
     connection = _Metered(Path(kubeconfig))
     async with ApiStore(connection, lean=True) as store, asyncio.TaskGroup() as group:
         with ExitStack() as stack:
+            # A timer's requests would count for whichever change is being measured.
+            stack.enter_context(patch("juneau.control.store.informer._CRD_POLL_S", math.inf))
             role = _Controllers(store, connection) if name == CONTROLLER else _FullNode(store, name, stack)
             if name != CONTROLLER:
                 stack.enter_context(python_gc_tuning.rare_collections())  # as the node daemon does

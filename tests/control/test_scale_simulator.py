@@ -17,4 +17,4 @@ async def test_a_pod_start_reaches_only_the_nodes_of_its_vpc():
     # Its node: the Pod 3 times, the NetworkEndpoint twice. Its block: the interface twice, the slice once.
     assert found["pod.all.events"] == 5 + 3 * cluster_objects.BLOCK
     assert found["report.all.events"] == 2 * cluster_objects.BLOCK
-    assert found["compare.node.calls"] == 0, "nothing is polled"
+    assert found["compare.node.calls"] == 0, "a resync reads only the informer cache"
