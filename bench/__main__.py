@@ -1,7 +1,7 @@
 """`make bench`: measure juneau and its peers in one run, interleaved in each round; print the ratios.
 
-Needs root. A complete run writes bench/results and the tables in the documents. A partial run (--only,
---peers, --no-offload) writes files only if --results names a directory.
+Needs root. A complete run also measures single features, and writes bench/results and the tables in the
+documents. A partial run (--only, --peers, --no-offload) writes files only if --results names a directory.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from bench import cpus, document, machine, plots, report
+from bench import cpus, document, features, machine, plots, report
 from bench.model import BEFORE, JUNEAU, ROOT, BenchError, PeerFactory, Settings, Workload
 from bench.peers import PEERS
 from bench.peers.juneau import before as earlier_wheel
@@ -56,6 +56,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         before = cpus.ticks()
         with nullcontext(False) if options.let_cpus_sleep else cpus.awake() as is_awake:
             found = run(peers, workloads, settings, rounds=rounds, seconds=seconds)
+        tables = {} if _is_partial(options) else features.measure(found.failed, quick=options.quick)
     except BenchError as error:
         print(f"bench: {error}", file=sys.stderr)
         return 1
@@ -70,11 +71,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
         "load average before": round(load, 2),
         "stolen CPU time, %": stolen,
     }
-    _print_report(found, about)
+    _print_report(found, tables, about)
     if stolen > STOLEN_PERCENT:
         print(f"bench: the hypervisor took {stolen:g} % of the CPUs: results are unreliable", file=sys.stderr)
     if directory := _results_directory(options):
-        _write(directory, found, about)
+        _write(directory, found, tables, about)
         if not options.results:
             document.write()
     failed = JUNEAU in found.missing or JUNEAU in found.failed_peers
@@ -131,12 +132,18 @@ def _names(text: str) -> list[str]:
 def _results_directory(options: argparse.Namespace) -> Path | None:
     if options.results:
         return Path(options.results)
-    return None if options.only or options.peers or options.no_offload else RESULTS
+    return None if _is_partial(options) else RESULTS
 
 
-def _print_report(found: RunResults, about: dict[str, object]) -> None:
+def _is_partial(options: argparse.Namespace) -> bool:
+    return bool(options.only or options.peers or options.no_offload)
+
+
+def _print_report(found: RunResults, tables: dict[str, str], about: dict[str, object]) -> None:
     print(f"\n{machine.line(about)}; total time {found.seconds:.0f} s\n")
     print(report.table(report.rows(found, TARGETS)))
+    for name, table in tables.items():
+        print(f"\nbench.{name}:\n\n{table}", end="")
     for name, reason in found.missing.items():
         print(f"\nnot available: {name}: {reason}")
     for failure in found.failed:
@@ -145,9 +152,9 @@ def _print_report(found: RunResults, about: dict[str, object]) -> None:
         print("\ntargets not checked in this run:\n  " + "\n  ".join(left))
 
 
-def _write(directory: Path, found: RunResults, about: dict[str, object]) -> None:
+def _write(directory: Path, found: RunResults, tables: dict[str, str], about: dict[str, object]) -> None:
     rows = report.rows(found, TARGETS)
-    written = [report.write(directory, report.document(found, rows, about))]
+    written = [report.write(directory, report.document(found, rows, about) | {"tables": tables})]
     try:
         written += plots.draw(directory, found, rows)
     except ImportError:

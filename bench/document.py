@@ -8,8 +8,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from bench.features import FEATURES
 from bench.model import COMPILED, GRANTS, GVISOR, JUNEAU, NO_KERNEL_CACHE, NO_OFFLOAD, ROOT, UVLOOP
-from bench.report import Samples, median_of, ratios_of
+from bench.report import Samples, markdown, median_of, ratios_of
 from bench.targets import BRIDGE, COREDNS, DNSMASQ, ONE_NODE, PYTCP, TWO_NODES, UNBOUND, VXLAN
 
 RESULTS: Final = ROOT / "bench/results/latest.json"
@@ -64,19 +65,26 @@ _HEADLINES: Final = ("up", "down", "connects", "many-100")
 
 
 def documents(results: dict[str, Any]) -> dict[Path, str]:
-    """Return the documents, each with these results after its line `<!-- results -->`."""
+    """Return the documents, with these results after their lines `<!-- results… -->`."""
     measured = (line for line in LINES if line.of in results["samples"].get(line.workload, {}))
     rows = [_row(results, line) for line in measured]
     short = [_headline(results, workload) for workload in _HEADLINES if workload in results["samples"]]
     machine = "{cores} cores of {cpu}, Linux {kernel}, {python}, {rounds} rounds, {date:.10}:\n\n".format_map(
         results["machine"] | {"kernel": results["machine"]["kernel"].partition("-")[0]}
     )
-    return {
-        ROOT / name: re.sub(
-            r"(?s)(?<=<!-- results -->\n).*?(?=<!-- end -->)", machine + table, (ROOT / name).read_text()
-        )
-        for name, table in (("README.md", _table(short)), ("docs/performance.md", _table(rows)))
-    }
+    sections = [
+        ("README.md", "results", machine + _table(short)),
+        ("docs/performance.md", "results", machine + _table(rows)),
+        *(
+            (f"docs/{feature.page}", f"results: {name}", results["tables"].get(name, "Not measured.\n"))
+            for name, feature in FEATURES.items()
+        ),
+    ]
+    texts = {ROOT / name: (ROOT / name).read_text() for name, _, _ in sections}
+    for name, marker, section in sections:
+        between = rf"(?s)(?<=<!-- {marker} -->\n).*?(?=<!-- end -->)"
+        texts[ROOT / name] = re.sub(between, section, texts[ROOT / name], count=1)
+    return texts
 
 
 def _row(results: dict[str, Any], line: Line) -> dict[str, str]:
@@ -119,10 +127,7 @@ def _number(value: float | None) -> str:
 
 
 def _table(rows: Sequence[Mapping[str, str]]) -> str:
-    if not rows:
-        return ""
-    head, *others = (f"| {' | '.join(cells)} |\n" for cells in (rows[0], *(row.values() for row in rows)))
-    return "".join((head, "|---" * len(rows[0]), "|\n", *others))
+    return markdown(list(rows[0]), (row.values() for row in rows)) + "\n" if rows else ""
 
 
 def write() -> None:

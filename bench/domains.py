@@ -29,6 +29,7 @@ from bench.model import ROOT, Settings
 from bench.netns import ip, namespace
 from bench.peers.juneau import lab
 from bench.peers.nameserver import node_nameserver
+from bench.report import markdown
 from juneau.lab.network import namespaces
 from juneau.lab.pods.launch_plan import node_netns
 from juneau.lab.state import find_pod
@@ -109,22 +110,23 @@ def lost_syns() -> int:
     return int(values[names.index("TCPSynRetrans")])
 
 
-def main() -> None:
+def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=7, choices=range(1, 257), metavar="1..256")
-    rounds = parser.parse_args().rounds
+    rounds = parser.parse_args(arguments).rounds
     found: dict[str, list[list[float]]] = {"uncached": [], "cached": []}
     with clients(rounds) as (threads, listener), cpus.awake():
         for names in (list(hosts(n)) for n in range(rounds)):
             found["uncached"].append(rates(threads, listener, names))
             found["cached"].append(rates(threads, listener, names * 2))
         lost = [thread.submit(lost_syns).result() for thread in threads]
-    print(f"{'connections/s':14}" + "".join(f"{title:>9}" for title in (*_VPCS, "ratio", "min", "max")))
+    rows = []
     for title, samples in found.items():
         ratios = [named / plain for named, plain in samples]
-        speeds = "".join(f"{median(each):9.0f}" for each in zip(*samples, strict=True))
-        print(f"{title:14}{speeds}{median(ratios):9.2f}{min(ratios):9.2f}{max(ratios):9.2f}")
-    print(f"{'lost SYNs':14}" + "".join(f"{each:9}" for each in lost))
+        speeds = (f"{median(each):,.0f}" for each in zip(*samples, strict=True))
+        rows.append([f"connections/s, {title}", *speeds, *(f"{of(ratios):.2f}" for of in (median, min, max))])
+    rows.append(["lost SYNs", *map(str, lost), "", "", ""])
+    print(markdown(("", "by name", "open gateway", "ratio", "min", "max"), rows))
 
 
 if __name__ == "__main__":

@@ -11,7 +11,7 @@ import argparse
 import json
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
 from statistics import median
@@ -22,6 +22,7 @@ from bench.model import ROOT, BenchError, Settings, run
 from bench.netns import VethEnd, add_veth, ip, namespace, within
 from bench.peers.juneau import lab
 from bench.peers.process import installed, serving
+from bench.report import markdown
 from juneau.lab.pods.launch_plan import node_netns
 from juneau.lab.settings import LabSettings
 from juneau.lab.state import find_pod
@@ -61,11 +62,11 @@ def pairs(settings: Settings) -> Iterator[list[Pair]]:
         plain = find_pod(up, "plain").netns
         yield [
             Pair(
-                Route("endpoint, other VPC", *ends(up, "provider"), endpoint(up, "provider")),
+                Route("another VPC", *ends(up, "provider"), endpoint(up, "provider")),
                 Route("kernel", client, server, "10.9.2.2"),
             ),
             Pair(
-                Route("endpoint, cluster's network", *ends(up, "plain"), endpoint(up, "plain")),
+                Route("cluster network", *ends(up, "plain"), endpoint(up, "plain")),
                 Route("kernel", near, plain, get(up, "pod", "plain")["podIP"]),
             ),
         ]
@@ -136,8 +137,8 @@ def sample(end: Any, *, is_reversed: bool) -> Sample:
     return Sample(received["bits_per_second"] / 1e9, 1 / cpu_s_per_gb)
 
 
-def measure(pair: Pair, settings: Settings, rounds: int, seconds: int) -> None:
-    """Print a line for each workload."""
+def measure(pair: Pair, settings: Settings, rounds: int, seconds: int) -> Iterator[list[str]]:
+    """Yield a row for each workload."""
     for workload, options in WORKLOADS.items():
         found: dict[Route, list[Sample]] = {route: [] for route in pair}
         for number in range(rounds):
@@ -147,27 +148,31 @@ def measure(pair: Pair, settings: Settings, rounds: int, seconds: int) -> None:
         ratios = [one / base for one, base in zip(*speeds, strict=True)]
         by_cpu = median(one / base for one, base in zip(*per_cpu, strict=True))
         figures = (*map(median, speeds), median(ratios), min(ratios), max(ratios), by_cpu)
-        print(f"{pair.endpoint.name:29}{workload:10}" + "".join(f"{figure:9.2f}" for figure in figures))
+        yield [f"{pair.endpoint.name}, {workload}", *(f"{figure:.2f}" for figure in figures)]
 
 
-def compare(pairs: Callable[[Settings], AbstractContextManager[list[Pair]]], description: str) -> None:
+def compare(
+    pairs: Callable[[Settings], AbstractContextManager[list[Pair]]],
+    description: str,
+    arguments: Sequence[str] | None,
+) -> None:
     """Read the command line, and measure each pair."""
     parser = argparse.ArgumentParser(description=description)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=int, default=2)
     parser.add_argument("--no-pin", action="store_true", help="let the scheduler choose the CPUs")
-    arguments = parser.parse_args()
-    settings = Settings(pin=not arguments.no_pin)
+    options = parser.parse_args(arguments)
+    settings = Settings(pin=not options.no_pin)
     with pairs(settings) as found, cpus.awake(), ExitStack() as stack:
         for server in {route.server for pair in found for route in pair}:
             stack.enter_context(iperf(server, settings))
-        print(
-            f"{'Gbit/s':39}"
-            + "".join(f"{title:>9}" for title in ("through", "kernel", "ratio", "min", "max", "by CPU"))
-        )
-        for pair in found:
-            measure(pair, settings, arguments.rounds, arguments.seconds)
+        rows = [row for pair in found for row in measure(pair, settings, options.rounds, options.seconds)]
+    print(markdown(("Gbit/s", "juneau", "kernel", "ratio", "min", "max", "by CPU time"), rows))
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    compare(pairs, __doc__, arguments)
 
 
 if __name__ == "__main__":
-    compare(pairs, __doc__)
+    main()

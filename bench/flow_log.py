@@ -24,6 +24,7 @@ from bench.endpoint import attached
 from bench.model import ROOT, BenchError, Settings
 from bench.netns import ip
 from bench.peers.juneau import lab
+from bench.report import markdown
 from juneau.lab.pods.launch_plan import node_netns
 from juneau.lab.settings import LabSettings
 from juneau.lab.state import StateDir, find_pod
@@ -60,7 +61,7 @@ def logged_connections(up: LabSettings, port: int) -> int:
     return sum(flow.get("connections", 0) for flow in flows if flow["port"] == port)
 
 
-def measure(up: LabSettings, outside: str, destinations: int, rounds: int) -> None:
+def measure(up: LabSettings, outside: str, destinations: int, rounds: int) -> list[str]:
     addresses = [str(each) for each in islice(_SERVERS.hosts(), destinations)]
     rates: dict[str, list[float]] = {name: [] for name in MODES}
     set_netns(f"/run/netns/{outside}")
@@ -74,14 +75,14 @@ def measure(up: LabSettings, outside: str, destinations: int, rounds: int) -> No
         raise BenchError("the flow log has none of the connections")
     off, on = rates.values()
     ratio = median(one / base for one, base in zip(on, off, strict=True))
-    figures = f"{median(off):10,.0f}{median(on):10,.0f}{ratio:7.2f}"
-    print(f"{destinations:12,}{figures}  {logged:,} of {rounds * _CONNECTIONS:,}")
+    share = f"{logged / (rounds * _CONNECTIONS):.0%}"
+    return [f"{destinations:,}", f"{median(off):,.0f}", f"{median(on):,.0f}", f"{ratio:.2f}", share]
 
 
-def main() -> None:
+def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=16)
-    rounds = parser.parse_args().rounds
+    rounds = parser.parse_args(arguments).rounds
     with tempfile.NamedTemporaryFile("w", suffix=".yaml") as file:
         file.write("---\n".join(map(manifests, MODES)))
         file.flush()
@@ -92,9 +93,8 @@ def main() -> None:
         ):
             ip(outside, f"route add local {_SERVERS} dev eth0")
             ip(node_netns(up.name), f"route add {_SERVERS} via 10.9.2.2")
-            print(f"destinations{'off, 1/s':>10}{'on, 1/s':>10}{'ratio':>7}  connections in the log")
-            for destinations in (100, 1_000):
-                thread.submit(measure, up, outside, destinations, rounds).result()
+            rows = [thread.submit(measure, up, outside, count, rounds).result() for count in (100, 1_000)]
+    print(markdown(("destinations", "no log, /s", "log, /s", "ratio", "logged"), rows))
 
 
 if __name__ == "__main__":

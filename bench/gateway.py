@@ -6,7 +6,7 @@ The baseline is the kernel's own masquerading, in a namespace without juneau. Me
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 
 from bench.endpoint import Pair, Route, attached, compare
@@ -33,5 +33,9 @@ def pairs(settings: Settings) -> Iterator[list[Pair]]:
         yield [Pair(gateway, Route("kernel", client, server, "10.9.2.2"))]
 
 
+def main(arguments: Sequence[str] | None = None) -> None:
+    compare(pairs, __doc__, arguments)
+
+
 if __name__ == "__main__":
-    compare(pairs, __doc__)
+    main()

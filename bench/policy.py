@@ -16,7 +16,7 @@ import select
 import socket
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -25,6 +25,7 @@ from typing import Any, Final, NamedTuple
 
 from bench.model import BenchError, Settings
 from bench.peers.juneau import lab
+from bench.report import markdown
 from juneau.control import manifest_reader
 from juneau.control.api import resources as res
 from juneau.control.store.api_requests import SocketConnection
@@ -151,16 +152,18 @@ def rate(pair: Pair, workload: Workload, seconds: float) -> float:
     return steps * workload.per_step / used
 
 
-def compare(pairs: Mapping[int, Pair], rounds: int, seconds: float) -> None:
-    print(f"{'':22}" + "".join(f"{f'{count:,} policies':>16}{'ratio':>7}" for count in pairs))
+def compare(pairs: Mapping[int, Pair], rounds: int, seconds: float) -> Iterator[list[str]]:
+    """Yield a row for each workload: the rate without policies, and the ratios to it."""
     for name, workload in WORKLOADS.items():
         rates: dict[int, list[float]] = {count: [] for count in pairs}
         for number in range(rounds):
             first = number % len(COUNTS)
             for count in (*COUNTS[first:], *COUNTS[:first]):
                 rates[count].append(rate(pairs[count], workload, seconds))
-        ratios = {n: median(one / base for one, base in zip(rates[n], rates[0], strict=True)) for n in rates}
-        print(f"{name:22}" + "".join(f"{median(rates[count]):16.2f}{ratios[count]:7.2f}" for count in pairs))
+        ratios = (
+            median(one / base for one, base in zip(rates[n], rates[0], strict=True)) for n in COUNTS[1:]
+        )
+        yield [name, f"{median(rates[0]):.1f}", *(f"× {ratio:.2f}" for ratio in ratios)]
 
 
 def wait_for(pair: Pair, port: int, *, passes: bool) -> float:
@@ -177,8 +180,8 @@ def wait_for(pair: Pair, port: int, *, passes: bool) -> float:
     raise BenchError(f"datagrams to port {port} {'do not' if passes else 'still'} pass after {_WAIT_S:g} s")
 
 
-async def time_changes(up: LabSettings, count: int, pair: Pair, changes: int) -> None:
-    """Print the time from the request to the store until a running flow gets or loses its permission."""
+async def time_changes(up: LabSettings, count: int, pair: Pair, changes: int) -> dict[str, list[float]]:
+    """Return the ms from each request to the store until a running flow gets or loses its permission."""
     [manifest] = manifest_reader.parse(json.dumps(policy(count, "switch", SWITCHED_PORT)))
     switch, times = manifest.resource, dict[str, list[float]](allow=[], revoke=[])
     async with ApiStore(SocketConnection(StateDir(up.state_dir).api, print)) as store:
@@ -189,8 +192,7 @@ async def time_changes(up: LabSettings, count: int, pair: Pair, changes: int) ->
             )
             took_s = wait_for(pair, SWITCHED_PORT, passes=passes) - started
             times["allow" if passes else "revoke"].append(took_s * 1e3)
-    for what, found in times.items():
-        print(f"{what} beside {count:,} policies: median {median(found):.0f} ms, most {max(found):.0f} ms")
+    return times
 
 
 @contextmanager
@@ -207,17 +209,20 @@ def measure(up: LabSettings, options: argparse.Namespace) -> None:
         pairs = {count: Pair(up, count, closing) for count in COUNTS}
         for count, pair in pairs.items():  # results are valid only if the policies are enforced
             wait_for(pair, CLOSED_PORT, passes=not count)
-        compare(pairs, options.rounds, options.seconds)
-        for count in COUNTS[1:]:
-            asyncio.run(time_changes(up, count, pairs[count], options.changes))
+        rows = list(compare(pairs, options.rounds, options.seconds))
+        times = [asyncio.run(time_changes(up, count, pairs[count], options.changes)) for count in COUNTS[1:]]
+    for what in times[0]:
+        cells = (f"{median(each[what]):.0f} ({max(each[what]):.0f})" for each in times)
+        rows.append([f"{what} a flow, ms: median (max)", "", *cells])
+    print(markdown(("policies", *(f"{count:,}" for count in COUNTS)), rows))
 
 
-def main() -> None:
+def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=40)
     parser.add_argument("--seconds", type=float, default=0.05, help="of CPU time for each measurement")
     parser.add_argument("--changes", type=int, default=10)
-    options = parser.parse_args()
+    options = parser.parse_args(arguments)
     with running_lab(Settings(pin=False)) as up, ThreadPoolExecutor(1) as thread:
         thread.submit(measure, up, options).result()
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import statistics
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
@@ -138,8 +138,12 @@ def _known(samples: Samples) -> list[float]:
 
 def table(found: Sequence[Row]) -> str:
     head = ("workload", "juneau", "against", "its result", "ratio", "min..max", "target", "met")
-    lines = [head, ("---",) * len(head), *(_cells(row) for row in found)]
-    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
+    return markdown(head, map(_cells, found))
+
+
+def markdown(head: Sequence[str], lines: Iterable[Iterable[str]]) -> str:
+    first, *others = (f"| {' | '.join(cells)} |" for cells in (head, *lines))
+    return "\n".join((first, "|---" * len(head) + "|", *others))
 
 
 def _cells(row: Row) -> tuple[str, ...]:

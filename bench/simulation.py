@@ -2,6 +2,8 @@
 
 Each host serves, and ten times in a virtual second it connects to the next host, has 1,000 bytes echoed, and
 closes. Links have a delay of 1 ms. One program uses asyncio, the other blocking sockets in threads.
+
+Figures are medians for each real second; in brackets, for each second of CPU time.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from bench import machine
+from bench.report import markdown
 from juneau.testing.network import Network
 
 HOSTS: Final = (3, 30)
@@ -88,17 +90,13 @@ def main(arguments: list[str] | None = None) -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=5, help="virtual seconds of each round")
     args = parser.parse_args(arguments)
-    print(machine.line(machine.describe()))
-    print("Medians for each real second; in brackets, for each second of CPU time.")
-    print("| program | hosts | simulated seconds | connections |\n|---|---|---|---|")
+    rows = []
     for (name, program), count in itertools.product(PROGRAMS.items(), HOSTS):
         samples = [measure(program, count, args.seconds) for _ in range(args.rounds)]
         simulated, connections, real, cpu = map(statistics.median, zip(*samples, strict=True))
         speed = f"{simulated / real:.1f} ({simulated / cpu:.1f})"
-        print(
-            f"| {name} | {count} | {speed} | {connections / real:,.0f} ({connections / cpu:,.0f}) |",
-            flush=True,
-        )
+        rows.append([name, str(count), speed, f"{connections / real:,.0f} ({connections / cpu:,.0f})"])
+    print(markdown(("program", "hosts", "simulated seconds", "connections"), rows))
 
 
 if __name__ == "__main__":

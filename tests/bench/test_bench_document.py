@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import json
+from types import SimpleNamespace
 
-from bench import document
-from bench.model import COMPILED, GVISOR, JUNEAU, ROOT, UVLOOP
+from bench import document, features
+from bench.model import COMPILED, GVISOR, JUNEAU, ROOT, UVLOOP, BenchError
 
 
 def stored() -> dict:
@@ -14,8 +15,39 @@ def stored() -> dict:
 
 def test_the_documents_show_the_stored_results():
     for path, text in document.documents(stored()).items():
-        assert "| upload, Mbit/s |" in text
         assert path.read_text() == text, "run: python -m bench.document"
+    for name in ("README.md", "docs/performance.md"):
+        assert "| upload, Mbit/s |" in (ROOT / name).read_text()
+
+
+def test_the_stored_run_has_a_table_for_each_feature_and_its_page_shows_it():
+    tables = stored()["tables"]
+    for name, feature in features.FEATURES.items():
+        assert "|---|" in tables[name]
+        assert tables[name] in (ROOT / "docs" / feature.page).read_text()
+
+
+def test_a_feature_that_failed_is_reported_and_leaves_no_earlier_figure(monkeypatch):
+    def fail(arguments):
+        raise BenchError("no iperf3")
+
+    def import_module(name):
+        return SimpleNamespace(main=fail if name == "bench.gateway" else lambda _: print(f"| {name} |"))
+
+    monkeypatch.setattr(features, "import_module", import_module)
+    failed = []
+    results = stored() | {"tables": features.measure(failed, quick=True)}
+    text = document.documents(results)[ROOT / "docs/nat-gateway.md"]
+    assert failed == ["bench.gateway: no iperf3"]
+    assert "<!-- results: gateway -->\nNot measured.\n<!-- end -->" in text
+    assert "<!-- results: domains -->\n| bench.domains |\n<!-- end -->" in text
+
+
+def test_filling_an_empty_section_keeps_the_text_up_to_the_next_one(monkeypatch):
+    page = "<!-- results: gateway -->\n{}<!-- end -->\nText.\n<!-- results: domains -->\n{}<!-- end -->\n"
+    results = stored() | {"tables": {"gateway": "one\n", "domains": "two\n"}}
+    monkeypatch.setattr(document.Path, "read_text", lambda _: page.format("", ""))
+    assert document.documents(results)[ROOT / "docs/nat-gateway.md"] == page.format("one\n", "two\n")
 
 
 def test_a_row_has_no_target_and_a_missing_result_is_no_figure():
