@@ -27,7 +27,7 @@ while read -r source target type options _; do
   mount -t "$type" -o "$options" "$source" ".$target"
   if [ "$type" != tmpfs ]; then
     [ ! -e ".$target/cgroup.clone_children" ] || echo 1 >".$target/cgroup.clone_children"  # inherit the cpuset
-    mkdir ".$target/init"  # see for_programs in cgroups.py
+    mkdir -p ".$target/init"  # see for_programs in cgroups.py; stacked mounts list a hierarchy twice
     echo 0 >".$target/init/cgroup.procs"
   fi
 done <<END

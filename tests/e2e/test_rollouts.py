@@ -46,7 +46,9 @@ def test_helm_rollback_loses_no_query_and_preempts_on_a_full_node(busy, say):
     busy.apply(filler)
     its = f"-n={traffic.NAMESPACE}", "pod/filler"
     busy.kubectl("wait", "--for=condition=Ready", *its)
-    follow(busy, "upgrade", node={"updateStrategy": "Recreate"})
+    # With another image, controllers and webhooks would be replaced, and might leave room on this node.
+    image = busy.kubectl("get", *_SET, "-o=jsonpath={.spec.template.spec.containers[0].image}")
+    follow(busy, "upgrade", node={"updateStrategy": "Recreate"}, image={"digest": image.partition("@")[2]})
     traffic.wait_for_daemons(busy)
     assert busy.kubectl("get", *its, "-o=jsonpath={.status.phase}") == "Running"
     before = _daemons(busy)

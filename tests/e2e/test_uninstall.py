@@ -3,11 +3,12 @@
 import node_state
 import pytest
 from doc_commands import follow
-from waiting import wait_until_gone
+from waiting import wait_until, wait_until_gone
 
 pytestmark = pytest.mark.cluster
 
 _PODS = ("get", "pod", "-n=juneau-system", "-l=app in (juneau-node, juneau-webhook)", "-o=name")
+_LEADER = ("get", "lease/juneau-controller", "-n=juneau-system", "-o=jsonpath={.spec.holderIdentity}")
 
 
 def test_nothing_is_removed_after_an_upgrade_to_a_missing_image(juneau):
@@ -32,9 +33,12 @@ def test_a_node_that_is_no_longer_selected_is_cleaned(juneau, untouched):
     job = "job/juneau-uninstall-check-on-failure-helm-rollback"
     assert f"keep the cleanup from {left}" in juneau.kubectl("logs", "-n=juneau-system", job)
     assert f"{left}: /opt/cni/bin/juneau-cni" in node_state.read(juneau)
+    leader = juneau.kubectl(*_LEADER)
     follow(juneau, "remove")
     try:
         wait_until_gone(lambda: node_state.read(juneau) ^ untouched)
         assert "juneau.loutres.me" not in juneau.kubectl("get", "nodes", "--show-labels")
     finally:
         follow(juneau, "install")
+        # The default Vpc is still Ready, so the installation has not waited for a new controller to lead.
+        wait_until(lambda: juneau.kubectl(*_LEADER) not in (leader, ""))
