@@ -246,6 +246,8 @@ def coredns(plane: ControlPlane) -> Iterator[int]:
         process = subprocess.Popen(command, stdout=log, stderr=log)
     try:
         wait_until(lambda: is_ready(ready))
+        # It may be ready before it listens. It logs its address afterwards.
+        wait_until(lambda: f".:{port} on 127.0.0.1" in Path(log.name).read_text())
         yield port
     finally:
         process.terminate()
