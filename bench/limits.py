@@ -19,6 +19,7 @@ from typing import Final, NamedTuple
 
 from bench import machine
 from bench.model import ROOT
+from bench.report import markdown
 from juneau.netstack.limits import MIB, Limits
 
 
@@ -106,16 +107,15 @@ def missed(figures: Figures) -> list[str]:
 
 
 def table(figures: Figures) -> str:
-    lines = ["| figure | samples | median | worst | limit | | what |", "|---|---|---|---|---|---|---|"]
+    rows = []
     for name, (most, unit, what) in LIMITS.items():
         if values := figures.get(name):
-            numbers = f"{len(values)} | {median(values):.3g} | {max(values):.3g} | {most:g} {unit}"
-            lines.append(
-                f"| {name} | {numbers} | {'MISSED' if name in missed(figures) else 'met'} | {what} |"
-            )
+            numbers = str(len(values)), f"{median(values):.3g}", f"{max(values):.3g}", f"{most:g} {unit}"
+            rows.append([name, *numbers, "MISSED" if name in missed(figures) else "met", what])
+    text = markdown(("figure", "samples", "median", "worst", "limit", "", "what"), rows)
     if left := [name for name in LIMITS if name not in figures]:
-        lines.append(f"\nnot measured in this run: {', '.join(left)}")
-    return "\n".join(lines)
+        text += f"\n\nnot measured in this run: {', '.join(left)}"
+    return text
 
 
 def main(arguments: Sequence[str]) -> int:

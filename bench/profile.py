@@ -18,6 +18,7 @@ from typing import Final, NamedTuple
 
 from bench.model import Peer, Settings
 from bench.peers.juneau import juneau
+from bench.report import markdown
 from bench.workloads import WORKLOADS
 
 RATE: Final = 1_000
@@ -114,13 +115,13 @@ def _start_spy(pid: int, raw: Path, seconds: float) -> subprocess.Popen[bytes]:
 
 def table(profiles: Iterable[Profile]) -> str:
     columns = list(profiles)
-    lines = ["| µs | " + " | ".join(f"{p.workload}, per {p.unit}" for p in columns) + " |"]
-    lines.append("|---" * (len(columns) + 1) + "|")
-    for component in (component for component in COMPONENTS if component != SLEEPING):
-        cells = (f"{p.cpu_us * p.shares.get(component, 0):.1f}" for p in columns)
-        lines.append(f"| {component} | " + " | ".join(cells) + " |")
-    lines.append("| **total** | " + " | ".join(f"**{p.cpu_us:.1f}**" for p in columns) + " |")
-    return "\n".join(lines)
+    rows = [
+        [component, *(f"{p.cpu_us * p.shares.get(component, 0):.1f}" for p in columns)]
+        for component in COMPONENTS
+        if component != SLEEPING
+    ]
+    rows.append(["**total**", *(f"**{p.cpu_us:.1f}**" for p in columns)])
+    return markdown(["µs", *(f"{p.workload}, per {p.unit}" for p in columns)], rows)
 
 
 def main(names: list[str]) -> None:

@@ -5,10 +5,11 @@ from __future__ import annotations
 import json
 import math
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple, TypeAlias
 
 from bench.model import ROOT
+from bench.report import markdown
 
 RESULTS: Final = ROOT / "bench/results/scale.json"
 DOCUMENT: Final = ROOT / "docs/scale.md"
@@ -78,7 +79,8 @@ def read() -> Results:
 
 def document(results: Results) -> str:
     """Return the document with the table of these results."""
-    return re.sub(r"(?<=<!-- curves -->\n)(\|.*\n)*", _table(_curves(results)), DOCUMENT.read_text())
+    head, *rows = _curves(results)
+    return re.sub(r"(?<=<!-- curves -->\n)(\|.*\n)*", markdown(head, rows) + "\n", DOCUMENT.read_text())
 
 
 def _curves(results: Results) -> Iterator[Sequence[str]]:
@@ -90,11 +92,6 @@ def _curves(results: Results) -> Iterator[Sequence[str]]:
 
 def _number(value: float) -> str:
     return f"{value:,.0f}" if value >= 10 else f"{value:.2g}"
-
-
-def _table(rows: Iterable[Sequence[str]]) -> str:
-    head, *others = rows
-    return "".join(f"| {' | '.join(row)} |\n" for row in (head, ["---"] * len(head), *others))
 
 
 def draw(results: Results) -> None:
