@@ -153,7 +153,7 @@ def _pod(name: str, node: str, **network: str) -> Object:
     made = pod(name, node, NAMESPACE, **network)
     made["metadata"]["labels"] = {"app": name}
     [container] = made["spec"]["containers"]
-    # kind's first node also runs Kubernetes. With 2 cores and more requests, a surge daemon preempts the Pod.
+    # kind's first node runs the control plane. With 2 cores, 200m would leave no room for juneau's surge Pod.
     cpu = "100m" if node.endswith("control-plane") else "200m"
     container |= {"command": _PROGRAM, "args": ["serve"], "resources": {"requests": {"cpu": cpu}}}
     return made
