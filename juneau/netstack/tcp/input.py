@@ -24,7 +24,7 @@ from juneau.netstack.tcp.states import (
     Cause,
 )
 from juneau.netstack.types import Buffer, CloseReason, Micros, Path, new_tuple
-from juneau.netstack.wire.tcp import ACK, CWR, ECE, FIN, RST, SYN, URG
+from juneau.netstack.wire.tcp import ACK, CWR, ECE, FIN, RST, SYN
 
 if TYPE_CHECKING:
     from juneau.netstack.tcp.connection import TcpConnection
@@ -183,8 +183,7 @@ def _in_other_states(conn: TcpConnection, seg: Segment, now: Micros) -> None:
     if seg.ts_val >= 0 and conn.ts.on and seg.seq <= rcv.last_ack:
         conn.ts.update(seg.ts_val, now)  # RFC 7323 4.3; a forged ACK was dropped above
     conn.path = seg.path
-    if seg.flags & URG and conn.state in CAN_RECEIVE:  # sixth step
-        rcv.on_urgent(seg.seq + seg.urgent)  # urgent data stays in the stream (RFC 6093)
+    # The sixth step, URG, has nothing to do: urgent data stays in the stream (RFC 6093).
     if _text(conn, seg, now):
         _fin(conn, seg, now)
 

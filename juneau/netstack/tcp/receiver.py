@@ -56,7 +56,7 @@ class Receiver:
     __slots__ = (
         "_dsacks", "_dup_acks", "_quick", "_round_at", "_round_read", "_seg_size", "ack_at", "ack_now",
         "ack_threshold", "adv", "buf", "chunks", "fin_seq", "irs", "last_ack", "memory", "nxt", "ooo",
-        "rules", "sack_ok", "unacked", "up", "wscale",
+        "rules", "sack_ok", "unacked", "wscale",
     )  # fmt: skip
 
     def __init__(self, rules: ReceiveSettings, memory: ClientMemory) -> None:
@@ -78,8 +78,6 @@ class Receiver:
         self.sack_ok = False
         self.fin_seq: int | None = None
         """Sequence number of the peer's FIN, once received; data beyond it is dropped."""
-        self.up: int | None = None
-        """RCV.UP; it has no effect, as urgent data stays in the stream (RFC 6093)."""
         self._quick = 0
         """Sequence number up to which ACKs are not delayed."""
         self._seg_size = rules.seg_size
@@ -306,9 +304,6 @@ class Receiver:
         return True
 
     # --- the application, FIN, and the end ---
-
-    def on_urgent(self, pointer: int) -> None:
-        self.up = pointer if self.up is None else max(self.up, pointer)
 
     def on_fin(self, seq: int) -> bool:
         """Record the peer's FIN, unless there is one already. Data before it may still be missing."""

@@ -14,8 +14,7 @@ class Segment:
     """
 
     __slots__ = (
-        "ack", "ecn", "flags", "options", "path", "payload", "sack", "seq", "ts_ecr", "ts_val", "urgent",
-        "window",
+        "ack", "ecn", "flags", "options", "path", "payload", "sack", "seq", "ts_ecr", "ts_val", "window",
     )  # fmt: skip
 
     def __init__(
@@ -30,7 +29,6 @@ class Segment:
         ts_val: int,
         ts_ecr: int,
         options: Options | None,
-        urgent: int,
     ) -> None:
         self.seq = seq
         self.ack = ack
@@ -46,7 +44,6 @@ class Segment:
         self.options = options or NO_OPTIONS
         """All parsed options; empty if there was none but a timestamp."""
         self.sack = self.options.sack
-        self.urgent = urgent
 
     def extend(self, seq_near: int, ack_near: int) -> None:
         """Replace the header's numbers by extended ones."""

@@ -28,13 +28,9 @@ from juneau.netstack.types import MILLISECOND, SECOND, Micros
 
 _FEW_RECORDS: Final = 32
 _RTO_AFTER_SYN_LOSS: Final[Micros] = 3 * SECOND
-
-
 _NO_BLOCKS: Final[list[tuple[int, int]]] = []
 _IDLE_PRR: Final = Prr(0)
 """Shared by all senders that never were in recovery; never modified."""
-
-
 _UNOPENED: Final = Reno(536, 536)
 """Shared by all senders before ESTABLISHED; never modified."""
 
@@ -380,9 +376,7 @@ class Sender:
                 if window >= self.max_wnd:  # if equal, the two fields share one int object
                     self.max_wnd = window
         if self.retries and (self.timer is PERSIST or not self.wnd):
-            self.retries = (
-                0  # the peer acknowledges probes of its closed window: it is alive (RFC 9293 3.8.6.1)
-            )
+            self.retries = 0  # a peer that acknowledges window probes is alive (RFC 9293 3.8.6.1)
         acked, board = ack - self.una, self.board
         if not acked or not plain:
             return plain
@@ -497,14 +491,12 @@ class Sender:
                 self._reno_sacked = min(self._reno_sacked + self.mss, max(self.flight - self.mss, 0))
 
     def _find_losses(self, acked: int, now: Micros) -> None:
-        board, mss = self.board, self.mss
-        if not self.sack_ok:
-            if self.mode is OPEN and self._dupacks == DUP_THRESH and self.una > self._recover:
-                board.mark_first_lost(mss)
-            elif self.mode is RECOVERY and acked > 0:
-                board.mark_first_lost(mss)  # a partial ACK (RFC 6582 3.2 step 3)
-            return
-        self._run_rack(now)
+        if self.sack_ok:
+            self._run_rack(now)
+        elif self.mode is OPEN and self._dupacks == DUP_THRESH and self.una > self._recover:
+            self.board.mark_first_lost(self.mss)
+        elif self.mode is RECOVERY and acked > 0:
+            self.board.mark_first_lost(self.mss)  # a partial ACK (RFC 6582 3.2 step 3)
 
     def _run_rack(self, now: Micros) -> None:
         recovering = self.mode is not OPEN
@@ -606,13 +598,10 @@ class Sender:
         elif ack > self._tlp_end:
             self._tlp_end = 0
             if self.mode is OPEN:
-                self._reduce_window(now)
+                self.cc.on_congestion(max(self.flight, self.cc.cwnd), now)
+                self.cc.reduce()
         elif duplicate:
             self._tlp_end = 0  # both copies were delivered, and the peer sends no DSACK
-
-    def _reduce_window(self, now: Micros) -> None:
-        self.cc.on_congestion(max(self.flight, self.cc.cwnd), now)
-        self.cc.reduce()
 
     # --- timers ---
 

@@ -93,7 +93,7 @@ class TcpLayer(TcpContext):
         if size < 20:
             self.counters.drop("tcp.drop.malformed")
             return
-        src_port, dst_port, seq, ack, offset_flags, window, _, urgent = (
+        src_port, dst_port, seq, ack, offset_flags, window, _, _ = (
             tcp_header(segment) if IS_COMPILED and isinstance(segment, bytes) else _unpack_header(segment)
         )
         header = offset_flags >> 10 & 0x3C
@@ -128,7 +128,7 @@ class TcpLayer(TcpContext):
         options = None if usual and not flags & SYN else tcp.parse_options(segment[20:header])
         if options is not None:
             ts_val, ts_ecr = options.timestamps or (-1, 0)
-        seg = Segment(seq, ack, flags, window, payload, path, tos & 3, ts_val, ts_ecr, options, urgent)
+        seg = Segment(seq, ack, flags, window, payload, path, tos & 3, ts_val, ts_ecr, options)
         if entry is None:
             self._receive_new(new_tuple(FourTuple, flow), seg, now, None)
         elif isinstance(entry, TcpConnection):
@@ -200,11 +200,8 @@ class TcpLayer(TcpContext):
             source.queued = False
             if not isinstance(source, TcpConnection):
                 source.transmit(now, out)
-            elif (
-                output.transmit(source, now, out, left if left < _QUANTUM else _QUANTUM) and not source.queued
-            ):
-                source.queued = True
-                ready.append(source)
+            elif output.transmit(source, now, out, left if left < _QUANTUM else _QUANTUM):
+                self.ready(source)
         return out
 
     # --- OPEN (3.10.1) ---

@@ -144,6 +144,9 @@ class _Lookup:
 class Forwarder:
     """Queries upstream servers. Call `lookup` first: the reply may be cached."""
 
+    _attempts: Timeouts[_Lookup]
+    """Like `_poller`, it needs the event loop, and is created with it."""
+
     def __init__(self, settings: ResolverSettings, *, clock: Callable[[], float]) -> None:
         self._settings, self._clock = settings, clock
         self._cache, self._failures = ReplyCache(settings.cache_entries), FailureCache()
@@ -153,7 +156,6 @@ class Forwarder:
         """None is empty. The first client is served next."""
         self._timeouts: dict[float, Timeouts[_Request]] = {}
         """By their seconds."""
-        self._attempts: Timeouts[_Lookup] | None = None
         self._dequeuing: asyncio.Handle | None = None
         self._pending: dict[LookupKey, _Lookup] = {}
         self._poller: Poller | None = None
@@ -260,10 +262,10 @@ class Forwarder:
             self._finish(lookup)
         while self._timeouts:
             self._timeouts.popitem()[1].close()
-        if self._poller is not None and self._attempts is not None:
+        if self._poller is not None:
             self._poller.close()
             self._attempts.close()
-        self._poller = self._attempts = None
+        self._poller = None
 
     def _answer_from_cache(self, request: _Request) -> bool:
         if hit := self.lookup(request.query, request.source):
@@ -378,7 +380,7 @@ class Forwarder:
             exchange = Exchange(poller, first.query, server, first.count, done, tcp=first.tcp)
             lookup.exchanges[server], lookup.is_sent = exchange, lookup.is_sent or exchange.is_sent
         self._stop_timers(lookup)
-        if server is not None and self._attempts is not None and wait_s >= self._settings.server_timeout_s:
+        if server is not None and wait_s >= self._settings.server_timeout_s:
             self._attempts.add(lookup)
         else:
             lookup.timer = poller.loop.call_later(wait_s, self._on_deadline, lookup, wait_s)
@@ -386,8 +388,7 @@ class Forwarder:
     def _stop_timers(self, lookup: _Lookup) -> None:
         if lookup.timer is not None:
             lookup.timer.cancel()
-        if self._attempts is not None:
-            self._attempts.discard(lookup)
+        self._attempts.discard(lookup)
 
     def _on_timeout(self, lookup: _Lookup) -> None:
         first, server = lookup.requests[0], lookup.current

@@ -473,13 +473,18 @@ class Resolver:
     def complete(self, pending: Pending, reply: Reply | None, age: int) -> bytes:
         """Build and count the answer, once the servers have replied or failed."""
         query, caller, began = pending.query, pending.caller, pending.began
-        if pending.alias is None:
-            wire = self._forwarded(pending, reply, age)
-        else:
+        count, tcp = pending.count, pending.tcp
+        if pending.alias is not None:
             wire = self._followed(pending, pending.alias, reply, age)
+        elif reply is None:
+            wire = self._finish(query, Answer(Rcode.SERVFAIL), count, tcp=tcp)
+        elif answer := self._instead_of(reply, age, query, pending.source, caller, count):
+            wire = self._finish(query, answer, count, tcp=tcp)
+        else:
+            wire = self._finish_reply(query, reply, count, tcp=tcp, age=age)
         if caller.policy.query_log:
             self._log(query, caller, wire, "upstream", began)
-        self._measure(caller.vpc_id, pending.tcp, query.qtype, pending.size, began, wire)
+        self._measure(caller.vpc_id, tcp, query.qtype, pending.size, began, wire)
         return wire
 
     def _grant(
@@ -498,14 +503,6 @@ class Resolver:
         if not self._grant(query, reply, age, source, caller, count):
             return Answer(Rcode.SERVFAIL)
         return self._resolve_local_alias(query, reply, caller, age)
-
-    def _forwarded(self, pending: Pending, reply: Reply | None, age: int) -> bytes:
-        query, caller, count, tcp = pending.query, pending.caller, pending.count, pending.tcp
-        if reply is None:
-            return self._finish(query, Answer(Rcode.SERVFAIL), count, tcp=tcp)
-        if answer := self._instead_of(reply, age, query, pending.source, caller, count):
-            return self._finish(query, answer, count, tcp=tcp)
-        return self._finish_reply(query, reply, count, tcp=tcp, age=age)
 
     def _resolve_local_alias(
         self, query: Query, reply: Reply, caller: QuerySender, age: int
