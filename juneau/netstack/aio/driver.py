@@ -18,6 +18,7 @@ from juneau.netstack.types import LOOPBACK_IPV6, Buffer, Micros, Path, TxPacket,
 if TYPE_CHECKING:
     from juneau.netstack.observer import Observer
     from juneau.netstack.stack import Receive, Stack
+    from juneau.netstack.tcp import TcpConnection
 
 
 def _discard(packet: Buffer, path: Path, now: Micros, csum_ok: bool = False) -> None:
@@ -87,6 +88,10 @@ class Driver:
 
     def resume_sending(self) -> None:
         self.scheduler.pause(False)
+
+    def _fileno(self, conn: TcpConnection) -> int:
+        """For the socket of a transport. Only a simulated host has descriptors."""
+        return -1
 
     # Addresses
 

@@ -63,7 +63,7 @@ def apply_options(driver: Driver, conn: TcpConnection, given: OptionValues, *cha
 
 
 class StackSocket:
-    """Describes a connection, listener or UDP socket. There is no kernel socket, so `fileno()` is -1."""
+    """Describes a connection, listener or UDP socket. Outside the test kit, `fileno()` is -1."""
 
     __slots__ = ("_conn", "_driver", "_given", "_local", "_peer", "type")
 
@@ -93,7 +93,7 @@ class StackSocket:
         return socket.IPPROTO_TCP if self.type is socket.SOCK_STREAM else socket.IPPROTO_UDP
 
     def fileno(self) -> int:
-        return -1
+        return -1 if self._conn is None or self._driver is None else self._driver._fileno(self._conn)
 
     def getsockname(self) -> Address:
         return self._local

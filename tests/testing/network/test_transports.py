@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import select
 import socket
 import struct
 from contextlib import closing
 from contextvars import ContextVar
 from socket import IPPROTO_IP, IPPROTO_TCP, SOL_SOCKET
 
+import httpx
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from juneau.netstack.aio import socket_options
+from juneau.netstack.types import Misuse
 from juneau.services import VirtualService
 from juneau.testing.network import Network
 from juneau.testing.services import ServiceNetwork
@@ -242,3 +245,62 @@ def test_a_service_is_told_that_a_pod_is_not_its_client():
         net.run(asyncio.sleep(1), on=net.pod("blue"))
     (error,) = errors
     assert "it is no client of sends" in str(error)
+
+
+@pytest.mark.parametrize("ending", ["nothing", "data", "eof", "reset"])
+def test_an_idle_connection_polls_as_on_linux(ending):
+    async def main():
+        accepted = asyncio.Queue()
+        server = await asyncio.start_server(lambda _, writer: accepted.put_nowait(writer), "127.0.0.1", 0)
+        _, writer = await asyncio.open_connection(*server.sockets[0].getsockname())
+        writer.transport.pause_reading()
+        sock, peer = writer.get_extra_info("socket"), await accepted.get()
+        if ending == "data":
+            peer.write(b"x")
+        elif ending == "eof":
+            peer.write_eof()
+        elif ending == "reset":
+            peer.get_extra_info("socket").setsockopt(SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            peer.close()
+        await asyncio.sleep(0.05)
+        ready = [bool(each) for each in select.select([sock], [sock], [], 0)]
+        is_stable = writer.get_extra_info("socket").fileno() == sock.fileno()
+        for each in (writer, peer, server):
+            each.close()
+        await asyncio.sleep(0.05)
+        return ready, is_stable, sock.fileno()
+
+    assert simulated(main()) == asyncio.run(main()) == ([ending != "nothing", True, False], True, -1)
+
+
+def test_only_a_transport_waits_for_its_descriptor():
+    async def main():
+        async with await asyncio.start_server(lambda *_: asyncio.sleep(5), "127.0.0.1", 7):
+            _, writer = await asyncio.open_connection("127.0.0.1", 7)
+            with closing(writer), pytest.raises(Misuse, match="only the transport may wait"):
+                select.select([writer.get_extra_info("socket")], [], [])
+
+    simulated(main())
+
+
+def test_httpx_reuses_a_connection_until_the_server_closes_it():
+    async def serve(reader, writer):
+        with closing(writer):
+            for _ in range(2):
+                await reader.readuntil(b"\r\n\r\n")
+                port = writer.get_extra_info("peername")[1]
+                writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\n%05d" % port)
+
+    async def main():
+        ports = []
+        async with (
+            await asyncio.start_server(serve, "127.0.0.1", 80),
+            httpx.AsyncClient(verify=False) as client,
+        ):
+            for _ in range(4):
+                ports.append((await client.get("http://127.0.0.1/")).text)
+                await asyncio.sleep(1)
+        return ports
+
+    first, second, third, fourth = simulated(main())
+    assert first == second != third == fourth

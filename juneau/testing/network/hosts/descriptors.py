@@ -10,8 +10,10 @@ import select
 from collections.abc import Callable, Iterable, Iterator
 from select import POLLERR, POLLHUP, POLLIN, POLLNVAL, POLLOUT
 from typing import Final
+from weakref import ref
 
 from juneau.netstack.aio.errors import os_error
+from juneau.netstack.tcp import TcpConnection
 from juneau.netstack.types import Misuse
 
 FIRST_DESCRIPTOR: Final = 1 << 30
@@ -94,6 +96,25 @@ class StaleFile(File):
 
     def events(self) -> int:
         return READABLE | WRITABLE
+
+
+class TransportFile(File):
+    """The connection of an asyncio transport. A pool such as httpx's polls it before it reuses it."""
+
+    def __init__(self, conn: TcpConnection) -> None:
+        super().__init__()
+        self.blocking = False
+        self._conn = ref(conn)
+
+    def events(self) -> int:
+        if (conn := self._conn()) is None or conn.detached:
+            return POLLNVAL
+        if conn.close_reason is not None:
+            return POLLIN | POLLOUT | POLLHUP
+        return POLLOUT | (POLLIN if conn.recv_queue_bytes or conn.peer_closed else 0)
+
+    def check_waitable(self) -> None:
+        raise Misuse("wait for the descriptor of an asyncio transport: only the transport may wait for it")
 
 
 class KernelFile(File):

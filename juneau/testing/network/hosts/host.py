@@ -9,11 +9,13 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from random import Random
 from typing import Any, Final, TypeVar, cast
+from weakref import WeakKeyDictionary
 
 from juneau.netstack.aio import AsyncStack
 from juneau.netstack.aio.errors import os_error
 from juneau.netstack.aio.io_scheduler import deliver
 from juneau.netstack.stack import Stack
+from juneau.netstack.tcp import TcpConnection
 from juneau.netstack.types import (
     LOOPBACK_IPV6,
     Micros,
@@ -33,6 +35,7 @@ from juneau.testing.network.hosts.address_selection import (
     needs_zone,
     source_address,
 )
+from juneau.testing.network.hosts.descriptors import DescriptorTable, TransportFile
 from juneau.testing.network.hosts.getaddrinfo import Resolver
 from juneau.testing.network.hosts.ports import PortTable
 from juneau.testing.network.hosts.shared_simulation_state import Simulation
@@ -56,6 +59,17 @@ class KernelSide:
 
 class _HostStack(AsyncStack):
     host_ips: tuple[int, ...] = ()
+
+    def __init__(self, descriptors: DescriptorTable, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._descriptors, self._numbers = descriptors, WeakKeyDictionary[TcpConnection, int]()
+
+    def _fileno(self, conn: TcpConnection) -> int:
+        if conn.detached:
+            return -1
+        if conn not in self._numbers:
+            self._numbers[conn] = self._descriptors.add(TransportFile(conn))
+        return self._numbers[conn]
 
     def source(self, remote: int) -> int:
         """For IPv4, this is the host's first address, also towards loopback."""
@@ -103,6 +117,7 @@ class Boot:
         for ip in (*host.ips, LOOPBACK_IP, LOOPBACK_IPV6):
             stack.add_address(ip)
         self.aio = _HostStack(
+            network.descriptors,
             stack,
             self.send,
             loop=network.loop,
