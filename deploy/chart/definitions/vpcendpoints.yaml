@@ -94,8 +94,8 @@ spec:
                 type: array
                 x-kubernetes-list-type: set
               ingress:
-                description: 'Creates the Service NAME-juneau in the Service''s namespace, as a backend for Ingresses.
-                  Its only address is that of the endpoint. Needs vpc: default.'
+                description: 'Creates a backend for Ingresses: for the Service web, that is the Service web-juneau
+                  in the same namespace. Its only address is that of the endpoint. Needs vpc: default.'
                 type: boolean
               address:
                 description: The address to use, from the Vpc's endpointPool. If this is empty, a new endpoint gets

@@ -214,6 +214,7 @@ class Topology(Simulation):
         """Set the loss, delay and bandwidth between two hosts or groups of hosts; see `Impairment`.
 
         `bandwidth` is in bits per second. Between hosts without a link there is a delay of 50 µs and no loss.
+        A call replaces all earlier settings of that link, and ends a partition between these hosts.
         `family`, here and in `partition` and `heal`: only for "ipv4" or "ipv6".
         """
         impairment = Impairment(

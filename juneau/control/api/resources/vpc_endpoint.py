@@ -45,8 +45,8 @@ class VpcEndpointSpec(StrictModel):
     """Names that resolve to the endpoint's address for Pods of the Vpc: full names, in lower case and without
     a final dot."""
     ingress: bool = False
-    """Creates the Service NAME-juneau in the Service's namespace, as a backend for Ingresses. Its only
-    address is that of the endpoint. Needs vpc: default."""
+    """Creates a backend for Ingresses: for the Service web, that is the Service web-juneau in the same
+    namespace. Its only address is that of the endpoint. Needs vpc: default."""
     address: Address = ""
     """The address to use, from the Vpc's endpointPool. If this is empty, a new endpoint gets any free
     address, and an existing one keeps its address."""
