@@ -26,11 +26,14 @@ _LONGEST_NAME: Final = 240
 def refusals(resource: Resource, *, in_lab: bool = True) -> Iterator[Refusal]:
     """Yield what Kubernetes would refuse, and with `in_lab` what exceeds a lab's limits."""
     try:
+        if isinstance(resource, Pod):  # a large spec takes long to convert, so both checks share it
+            spec = LabPodSpec.of(resource.spec)
+            yield from unsupported_fields.misspelt(resource.model_copy(update={"spec": spec}))
+            yield from _pod(spec)
+            return
         yield from unsupported_fields.misspelt(resource)
         if isinstance(resource, Service):
             yield from _service(resource)
-        elif isinstance(resource, Pod):
-            yield from _pod(LabPodSpec.of(resource.spec))
         elif isinstance(resource, ConfigMap | Secret):
             wrong = (key for key in resource.content if not _KEY.fullmatch(key))
             yield from (Refusal(f"key {key!r}: not allowed", "use letters, digits and -._") for key in wrong)

@@ -79,13 +79,13 @@ class PodRuntime(Controller[Pod]):
             if sandbox is None:
                 if any(state.reason == _NOT_CONFIGURED for state in pod.status.conditions):
                     await self._report(pod, "Pending")  # this status write triggers `reconcile`
-            elif pod.spec.volumes:
-                with suppress(
-                    InvalidReference, FileNotFoundError
-                ):  # the Pod keeps its files, or was just deleted
+            else:
+                with suppress(InvalidReference, FileNotFoundError):  # it keeps its files, or was just deleted
                     await self._write_files(pod, sandbox)
 
     async def _write_files(self, pod: Pod, sandbox: _Sandbox) -> None:
+        if not any(volume.model_extra for volume in pod.spec.volumes):  # they are all emptyDirs
+            return
         plan = self._plan(pod, sandbox.containers.address)
         if plan.files != sandbox.files:
             directory = self._state.pod_directory(pod.namespace, pod.name)
@@ -178,9 +178,8 @@ class PodRuntime(Controller[Pod]):
         containers = PodContainers(plan, directory, record.ip)
         sandbox = self._sandboxes[pod.metadata.uid] = _Sandbox(plan, containers)
         await self._report(pod, "Pending", record.ip)
-        if pod.spec.volumes:
-            with suppress(InvalidReference):
-                await self._write_files(pod, sandbox)  # they may have changed meanwhile
+        with suppress(InvalidReference):
+            await self._write_files(pod, sandbox)  # they may have changed meanwhile
         return sandbox
 
     async def _is_connected(self, pod: Pod, interface: NetworkInterface, plan: PodPlan) -> bool:

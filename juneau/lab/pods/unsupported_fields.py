@@ -121,8 +121,10 @@ def _walk(found: BaseModel, path: str) -> Iterator[tuple[str, type[BaseModel], s
         found = supported_pod_fields.LabPodSpec.of(found)
     for name, value in (found.model_extra or {}).items():
         yield path, type(found), name, value
-    for name, field in type(found).model_fields.items():
-        value, inner = getattr(found, name), f"{path}{field.alias or name}."
+    for name, value in found.__dict__.items():
+        if not value or isinstance(value, str | int) or not (field := type(found).model_fields.get(name)):
+            continue
+        inner = f"{path}{field.alias or name}."
         if isinstance(value, BaseModel) and name != "status":
             yield from _walk(value, inner)
         elif isinstance(value, list):

@@ -6,6 +6,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from contextlib import suppress
 from ipaddress import IPv4Address, IPv4Network
+from itertools import islice
 from typing import Annotated, Any, ClassVar, Final, Literal, Self
 
 from pydantic import Field
@@ -179,12 +180,13 @@ class Pod(BuiltinResource):
     def named_ports(self) -> tuple[NamedPort, ...]:
         """Those of its containers and sidecars. Names beyond the limit match nothing."""
         sidecars = (each for each in self.spec.init_containers if each.restart_policy == "Always")
-        return tuple(
+        ports = (
             NamedPort(name=port.name, protocol=port.protocol, port=port.container_port)
             for container in (*self.spec.containers, *sidecars)
             for port in container.ports
             if port.name and 0 < port.container_port < 2**16
-        )[:MAX_NAMED_PORTS]
+        )
+        return tuple(islice(ports, MAX_NAMED_PORTS))
 
     @property
     def is_ready(self) -> bool:
