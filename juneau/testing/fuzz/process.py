@@ -126,7 +126,8 @@ def preload(names: Iterable[str]) -> None:
 class Watchdog:
     """Calls `on_hang` if a run uses `limit_s` of CPU time while its virtual time stands still, or nearly so.
 
-    If C code keeps the watchdog from running, SIGPROF kills the process.
+    Time that passes while the event loop is blocked does not count. If C code keeps the watchdog from
+    running, SIGPROF kills the process. If the fuzzer is killed, the watchdog ends the run and its children.
     """
 
     def __init__(self, limit_s: float, on_hang: Callable[[FrameType | None], object]) -> None:
@@ -135,7 +136,8 @@ class Watchdog:
         """A number that changes while the case advances."""
         self._limit_s, self._on_hang = limit_s, on_hang
         self._cpu = self._wall = self._idle = 0.0
-        self._progress = -1
+        self._progress = self._iterations = -1
+        self._parent = os.getppid()
         signal.signal(signal.SIGPROF, signal.SIG_DFL)
         signal.signal(signal.SIGALRM, self._tick)
         signal.setitimer(signal.ITIMER_REAL, _TICK_S, _TICK_S)
@@ -143,8 +145,12 @@ class Watchdog:
 
     def _tick(self, number: int, frame: FrameType | None) -> None:
         signal.setitimer(signal.ITIMER_PROF, self._limit_s + 10 * _TICK_S)
-        net = self.network
-        idle = (net.clock.now - 2 * net.threads.spun - BUSY * net.loop.iterations) / SECOND if net else 0
+        if os.getppid() != self._parent:
+            os.killpg(0, signal.SIGKILL)
+        net, idle = self.network, self._idle
+        if net is not None and net.loop.iterations != self._iterations:
+            self._iterations = net.loop.iterations
+            idle = (net.clock.now - 2 * net.threads.spun - BUSY * self._iterations) / SECOND
         with outside_simulation():
             cpu, wall = time.process_time(), time.monotonic()
             if (progress := self.progress()) != self._progress or idle - self._idle > cpu - self._cpu:

@@ -4,6 +4,7 @@ import contextlib
 import multiprocessing
 import os
 import re
+import signal
 import subprocess
 import sys
 import traceback
@@ -168,6 +169,31 @@ def test_no_subprocess_outlives_its_run(run, tmp_path):
 
     run(main)
     wait_until(lambda: not any(map(runs, (tmp_path / "pids").read_text().split())))
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+def test_a_run_ends_with_a_fuzzer_that_is_killed(tmp_path):
+    program = """if True:
+        import os, pathlib, signal
+        from juneau.testing.fuzz import process
+
+        def work(finish):
+            process.Watchdog(3600, print)
+            pathlib.Path("pid").write_text(str(os.getpid()))
+            os.kill(os.getppid(), signal.SIGKILL)
+            while True:
+                signal.pause()
+
+        process.forked(work)
+    """
+    assert subprocess.run([sys.executable, "-c", program], cwd=tmp_path).returncode == -signal.SIGKILL
+
+    def runs():
+        with contextlib.suppress(OSError):
+            return Path(f"/proc/{(tmp_path / 'pid').read_text()}/cmdline").read_bytes()
+
+    wait_until(lambda: not runs())
 
 
 @pytest.mark.slow

@@ -3,6 +3,7 @@
 import itertools
 import re
 import socket
+import socketserver
 import subprocess
 import sys
 from pathlib import Path
@@ -161,6 +162,21 @@ def test_equal_results_give_a_warning():
 def test_an_error_names_its_cause(options, text):
     with pytest.raises(FuzzError, match=text):
         replay(**{"server": UPPER, "calls": clients.correct} | options)
+
+
+def test_an_async_call_that_blocks_the_loop_is_named_also_if_the_server_polls(run):
+    def server():
+        socketserver.ThreadingTCPServer(("", 7), socketserver.BaseRequestHandler).serve_forever()
+
+    async def calls(host, port):
+        async def call():
+            with socket.create_connection((host, port)) as sock:
+                return sock.recv(1)
+
+        return [call, call]
+
+    with pytest.raises(FuzzError, match=r"(?s)It hangs.*sock\.recv"):
+        run(calls, server=server)
 
 
 @pytest.mark.soak

@@ -21,7 +21,7 @@ from socket import socket as imported_socket
 import pytest
 
 from juneau.netstack.types import Misuse
-from juneau.testing.network import Deadlock, Network
+from juneau.testing.network import Deadlock, Network, OutOfTime
 
 DELAY = 0.01
 
@@ -295,3 +295,18 @@ def test_sockets_have_the_same_descriptors_in_each_run():
             return sock.fileno()
 
     assert number() == number()
+
+
+def test_the_timeout_of_a_run_ends_a_blocked_loop_beside_a_thread_that_polls():
+    def poll():
+        while True:
+            time.sleep(0.5)
+
+    async def main():
+        threading.Thread(target=poll, daemon=True).start()
+        threading.Event().wait()
+
+    with Network(seed=1) as net:
+        with pytest.raises(OutOfTime):
+            net.run(main(), on=net.host("h"), timeout=20)
+        assert net.now == pytest.approx(20, abs=1)

@@ -16,6 +16,7 @@ from juneau.netstack.limits import Limits
 from juneau.netstack.tcp import TcpSettings
 from juneau.netstack.types import SECOND, Link, Micros, Misuse
 from juneau.testing.clock import VirtualClock
+from juneau.testing.network.errors import OutOfTime
 from juneau.testing.network.hosts.capture import RECORDER, Capture, CapturedPacket, CaptureLog
 from juneau.testing.network.hosts.descriptors import DescriptorTable
 from juneau.testing.network.hosts.getaddrinfo import Resolver
@@ -133,7 +134,8 @@ class Simulation:
         """Keep the network running while a call blocks the event loop.
 
         Yields a function that advances to the next packet or timer, but not past its argument (None: no
-        limit), and returns whether there was one.
+        limit), and returns whether there was one. Without a limit, it raises OutOfTime at the run's timeout:
+        a thread that polls would keep the wait going for ever.
         """
         if self.stalled:
             raise RuntimeError("blocking call within a blocking call")
@@ -153,6 +155,9 @@ class Simulation:
         when = min((t for t in due if t is not None), default=None)
         if when is None or (deadline is not None and when > deadline):
             return False
+        if deadline is None and self.loop.deadline is not None and when > self.loop.deadline:
+            self.clock.now = max(self.clock.now, self.loop.deadline)
+            raise OutOfTime(self.loop.parked(), self.loop.time())
         self.clock.run_until(max(when, self.clock.now))
         for kernel in self.kernels:
             if (t := kernel.kernel_timeout()) is not None and t <= self.clock.now:
