@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import errno
 import functools
 import inspect
+import os
 import tempfile
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -18,6 +20,10 @@ from juneau.testing.strategies import Pause, Receive, Send, Shutdown, StartTls, 
 
 _OUTPUT_CHARS: Final = 2_000
 _ANY_SIZE: Final = 32 << 20
+_CREATED_AT_IMPORT: Final = (
+    "\nAn event loop or selector that is created at import cannot use the simulated network. Create it inside"
+    " your function, and import Twisted's reactor there."
+)
 
 
 def record(target: Target, given: Sequence[bytes | Step] | None, *, tls: bool) -> tuple[Target, Outcome]:
@@ -87,6 +93,8 @@ def with_imports(
         if not (failure := outcome.failure):
             why = outcome.crash or (outcome.hang and f"It hangs:\n{outcome.hang}") or failure_of(outcome)
             failure = why and f"the plain session fails:\n{why}"
+        if os.strerror(errno.EBADF) in failure:
+            failure += _CREATED_AT_IMPORT
         if failure:
             raise FuzzError(failure + f"\nOutput:\n{printed}" * bool(printed))
         return outcome

@@ -25,6 +25,7 @@ SYSTEMATIC_SHARE: Final = 0.75
 DRAWN_SHARE: Final = 0.25
 """Of what is left then. Each of its cases needs a fresh server, and costs as much as ten others."""
 _DRAWN: Final = "drawn by Hypothesis"
+_GUESS: Final = "a random challenge, or a connection to another port?"
 _MESSAGE_CHARS: Final = 100
 _COMPARED: Final = "segmentation", "pipelining", "next-client"
 
@@ -53,7 +54,7 @@ class ServerSearch(Search[Case]):
         if target.client is not None:
             judge.repeats = recording.is_sequential and judge.is_replayable(recording.replies[0].data)
             if not judge.repeats:
-                why = "a random challenge?" if recording.is_sequential else "it has concurrent connections"
+                why = _GUESS if recording.is_sequential else "it has concurrent connections"
                 self.warning = (
                     f"The recorded session does not repeat ({why}), so replies were not compared."
                     " Your client ran again over a link that cuts and resets."

@@ -20,6 +20,8 @@ RUNTIME: Final = (*SKIPPED, *(_STDLIB + name for name in ("threading.py", "queue
 """The beginnings of paths whose code only runs the program."""
 _JUNEAU: Final = f"{Path(__file__).parents[2]}{os.sep}"
 _MAX_NEIGHBOURS: Final = 150
+_REACTOR: Final = "twisted.internet.reactor"
+"""Importing it creates an event loop, which must be on the simulated host."""
 
 
 def is_stdlib(file: str) -> bool:
@@ -66,7 +68,8 @@ def libraries(names: Iterable[str]) -> list[str]:
         file = getattr(sys.modules.get(package), "__file__", None)
         return package in sys.stdlib_module_names or package == "juneau" or bool(file and _release(file))
 
-    return [name for name in names if is_installed(name.partition(".")[0]) and "__main__" not in name]
+    wanted = (name for name in names if "__main__" not in name and name != _REACTOR)
+    return [name for name in wanted if is_installed(name.partition(".")[0])]
 
 
 class Program(NamedTuple):

@@ -4,7 +4,9 @@ import contextlib
 import multiprocessing
 import os
 import re
+import selectors
 import signal
+import socket
 import subprocess
 import sys
 import traceback
@@ -119,6 +121,37 @@ def test_an_exception_of_the_interpreter_is_no_refusal_in_any_log(name, run):
         pytest.importorskip(name)
     with pytest.raises(BugsFound, match="logged IndexError"):
         run(servers.catching(SHOWS[name]), **MUTATED)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="kqueue is not inherited")
+def test_a_selector_from_before_the_run_is_named_as_the_cause(run):
+    def main():
+        selector.register(socket.create_server(("", 7)), selectors.EVENT_READ)
+
+    with selectors.DefaultSelector() as selector, pytest.raises(FuzzError, match="created at import"):
+        run(main)
+
+
+@pytest.mark.slow
+def test_twisted_is_imported_once_but_its_reactor_in_each_run(tmp_path):
+    pytest.importorskip("twisted")
+    program = """if True:
+        import sys
+        from juneau.testing.fuzz import replay
+
+        def main():
+            from twisted.internet import protocol, reactor
+            from twisted.protocols.wire import Echo
+
+            reactor.listenTCP(7, protocol.Factory.forProtocol(Echo))
+            reactor.run()
+
+        replay(main, session=[b"hi"])
+        print("twisted.protocols.wire" in sys.modules, "twisted.internet.reactor" in sys.modules)
+    """
+    done = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, capture_output=True, text=True)
+    assert done.stdout == "True False\n", done.stderr
 
 
 @pytest.mark.slow
