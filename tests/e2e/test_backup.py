@@ -43,6 +43,7 @@ def start(cluster: Client, *names: str) -> None:
         spec = pod(name, "", NAMESPACE)["spec"]
         template = {"metadata": {"labels": labels, "annotations": {"juneau.loutres.me/subnet": NAMESPACE}}}
         members = {"selector": {"matchLabels": labels}, "template": template | {"spec": spec}}
+        members["serviceName"] = name  # Kubernetes 1.31 requires it
         metadata = {"name": name, "namespace": NAMESPACE}
         stateful_set = {"apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": metadata, "spec": members}
         cluster.apply(stateful_set, service(name, NAMESPACE, vpc=NAMESPACE, selector=labels))
