@@ -91,7 +91,9 @@ class Program(NamedTuple):
 
     @property
     def versions(self) -> str:
-        releases = sorted({_release(file) for file, _ in self.executed} - {""}, key=str.lower)
+        """Without that of juneau, whose service runtime only calls a handler."""
+        files = (file for file, _ in self.executed if not file.startswith(_JUNEAU))
+        releases = sorted(set(map(_release, files)) - {""}, key=str.lower)
         return ", ".join([*releases, f"Python {platform.python_version()}"])
 
     @property
