@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import codecs
+import io
 import itertools
 import os
 import sys
@@ -97,6 +98,8 @@ def fuzz(
 
     from juneau.testing import fuzz as fuzzer
 
+    if isinstance(sys.stdout, io.TextIOWrapper):  # a finding may quote any character
+        sys.stdout.reconfigure(errors="backslashreplace")
     sys.path.append(os.getcwd())
     numbers = itertools.count(1)
     try:

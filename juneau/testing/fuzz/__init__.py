@@ -11,6 +11,7 @@ See docs/fuzzing.md.
 
 from __future__ import annotations
 
+import inspect
 import os
 import re
 import ssl
@@ -180,6 +181,8 @@ def _prepare(server: Any, options: Options) -> ServerSearch | ClientSearch:
         tls if isinstance(tls, ssl.SSLContext) else None,
         load_function(options.get("calls"), "calls", "host", "port"),
     )
+    if inspect.iscoroutinefunction(target.setup):
+        raise FuzzError("setup: it runs before the event loop, so it cannot be async (use a host's `boot`)")
     given = {"server": server, "tls": target.tls}
     given |= {key: options.get(key) for key in ("client", "calls", "check", "setup", "strict")}
     arguments = {key: _code(key, value) for key, value in given.items() if value}

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import ssl
 import sys
 import traceback
 from asyncio import selector_events, sslproto
@@ -23,6 +24,7 @@ from juneau.testing.network.kernel.tcp_socket import TcpSocketFile
 from juneau.testing.network.patching.shims import outside_simulation
 from juneau.testing.network.scheduler.deterministic_task_hashes import describe
 from juneau.testing.network.scheduler.loop import running_boot
+from juneau.testing.network.stdlib.tls import TlsOnSocket
 
 OVERFLOW_WRITES: Final = 8
 OVERFLOW_BYTES: Final = 1 * MIB
@@ -98,3 +100,21 @@ def resources(bed: Testbed) -> Iterator[Resource]:
         if not conn.detached:
             kind = CONNECTION if conn.local.port == bed.port else "a connection of the server's own"
             yield Resource(kind, f"{kind}, in state {conn.state.name}")
+
+
+def watch_handshakes(errors: list[str]) -> None:
+    """Append to `errors` why a TLS server refuses a handshake. Most servers do not log that."""
+
+    def observed(real: Callable[[Any], None]) -> Callable[[Any], None]:
+        def do_handshake(tls: Any) -> None:
+            try:
+                real(tls)
+            except ssl.SSLError as error:
+                if tls.server_side and type(error) in (ssl.SSLError, ssl.SSLCertVerificationError):
+                    errors.append(error.reason)
+                raise
+
+        return do_handshake
+
+    for kind in (ssl.SSLObject, TlsOnSocket):
+        kind.do_handshake = observed(kind.do_handshake)  # type: ignore[method-assign,assignment]

@@ -20,6 +20,8 @@ from juneau.testing.strategies import Pause, Receive, Send, Shutdown, StartTls, 
 
 _OUTPUT_CHARS: Final = 2_000
 _ANY_SIZE: Final = 32 << 20
+_TLS_ALERT: Final = b"\x15"
+_TLS_HINT: Final = "pass --tls; for a client certificate, call fuzz() with an SSLContext as tls"
 _CREATED_AT_IMPORT: Final = (
     "\nAn event loop or selector that is created at import cannot use the simulated network. Create it inside"
     " your function, and import Twisted's reactor there."
@@ -73,7 +75,10 @@ def _record(target: Target, steps: Steps | None) -> tuple[Target, Outcome]:
 
 
 def _failure_of(steps: Steps | None, outcome: Outcome) -> str:
-    if (reply := outcome.replies[0]).error and (steps is None or not reply.data):
+    reply = outcome.replies[0]
+    if steps is not None and outcome.handshake_errors and reply.data[:1] in (b"", _TLS_ALERT):
+        return f"the server refuses the TLS handshake: {outcome.handshake_errors[0]} ({_TLS_HINT})"
+    if reply.error and (steps is None or not reply.data):
         return "\n".join([reply.error, *(f"In the server:\n{each.trace}" for each in outcome.raised[:1])])
     if outcome.recorded is None:
         return f"the client sends nothing to port {outcome.port[0]} (use the host and port that it gets)"

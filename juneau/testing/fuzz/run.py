@@ -132,6 +132,7 @@ class Outcome:
     """With whether it is UDP."""
     recorded: Steps | None = None
     is_sequential: bool = True
+    handshake_errors: list[str] = field(default_factory=list)
     imported: list[str] = field(default_factory=list)
     results: list[Result] = field(default_factory=list)
     """Of the calls of a client that is fuzzed."""
@@ -176,6 +177,8 @@ class Run:
             self.bed = Testbed(self.target, given.seed, other_date=given.other_date, capture=given.capture)
             self.watchdog.network = self.bed.net
             watch_exceptions(self.bed, self._raised)
+            if given.records:
+                probes.watch_handshakes(outcome.handshake_errors)
             if StopReading() in (self.case.steps or ()):
                 probes.watch_buffers(self.bed, self._overflow)
             self.bed.net.complete(self._main_and_finish(), on=self.bed.net.host("fuzzer", "192.0.2.1"))

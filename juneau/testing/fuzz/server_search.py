@@ -25,7 +25,7 @@ SYSTEMATIC_SHARE: Final = 0.75
 DRAWN_SHARE: Final = 0.25
 """Of what is left then. Each of its cases needs a fresh server, and costs as much as ten others."""
 _DRAWN: Final = "drawn by Hypothesis"
-_GUESS: Final = "a random challenge, or a connection to another port?"
+_GUESS: Final = "a random challenge, a connection to another port, or a client certificate that `tls` lacks?"
 _MESSAGE_CHARS: Final = 100
 _COMPARED: Final = "segmentation", "pipelining", "next-client"
 
@@ -56,8 +56,8 @@ class ServerSearch(Search[Case]):
             if not judge.repeats:
                 why = _GUESS if recording.is_sequential else "it has concurrent connections"
                 self.warning = (
-                    f"The recorded session does not repeat ({why}), so replies were not compared."
-                    " Your client ran again over a link that cuts and resets."
+                    f"The recorded session does not repeat ({why}), so no reply was compared, and"
+                    ' mutated messages may not get far. The cases "on the link" cut and reset your client.'
                 )
         if not self.session.reply_size:
             self.report.notes.append("The session has no reply, so none was compared.")

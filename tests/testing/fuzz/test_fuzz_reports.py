@@ -133,6 +133,28 @@ def test_a_finding_is_passed_on_before_the_search_continues(tmp_path):
         fuzz(servers.never_closes, session=b"a\n", on_finding=interrupt, output=tmp_path)
 
 
+@pytest.mark.slow
+def test_a_finding_is_printed_in_any_encoding(tmp_path):
+    (tmp_path / "snow.py").write_text(
+        "async def handle(reader, writer):\n"
+        "    if await reader.read(9) != b'a':\n"
+        "        raise KeyError('\\u2603')\n"
+        "    writer.write(b'ok')\n"
+    )
+    command = (
+        "-m",
+        "juneau",
+        "fuzz",
+        "snow.py:handle",
+        "--tcp=7",
+        "--send=a",
+        "--max-findings=1",
+        "--output=.",
+    )
+    done = python(*command, cwd=tmp_path, env=os.environ | {"PYTHONIOENCODING": "ascii"})
+    assert (done.returncode, "KeyError: '\\u2603'" in done.stdout) == (1, True), done
+
+
 def test_the_short_help_flag():
     result = CliRunner().invoke(only("fuzz"), ["fuzz", "-h"])
     assert (result.exit_code, "--budget" in result.output) == (0, True)

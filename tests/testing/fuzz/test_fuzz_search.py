@@ -1,9 +1,11 @@
 """Recording, the cases of a session, Hypothesis, the command and its tutorial."""
 
 import asyncio
+import contextlib
 import os
 import re
 import shlex
+import socket
 import ssl
 import subprocess
 import sys
@@ -97,6 +99,32 @@ def test_tls_is_recorded_and_mutated_as_plaintext(tmp_path):
             tls=True,
             output=tmp_path,
         )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_blocking", [False, True])
+@pytest.mark.parametrize("tls", [False, True], ids=["no TLS", "no certificate"])
+def test_a_refused_handshake_is_an_error(tls, is_blocking, tmp_path):
+    own = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    own.load_cert_chain(*certificate(tmp_path, "localhost"))
+    own.verify_mode = ssl.CERT_REQUIRED
+
+    def blocking():
+        listener = own.wrap_socket(socket.create_server(("", PORT)), server_side=True)
+        while True:
+            with contextlib.suppress(OSError):
+                listener.accept()[0].close()
+
+    with pytest.raises(FuzzError, match=r"refuses the TLS handshake: [A-Z_]+ .*--tls"):
+        replay(blocking if is_blocking else streams(answer, ssl=own), session=b"key=value\n", tls=tls)
+
+
+def test_an_async_setup_is_refused():
+    async def setup(net):
+        pass
+
+    with pytest.raises(FuzzError, match="cannot be async"):
+        replay(streams(answer), session=b"a=1\n", setup=setup)
 
 
 @pytest.mark.slow
