@@ -73,6 +73,8 @@ def world() -> Iterator[HostLinkTopology]:
     for name in names:
         namespaces.create(name)
     made = HostLinkTopology(*map(namespaces.path, names))
+    for end in (made.plane, made.machine):  # a new namespace inherits the machine's value, which Docker sets
+        run(end, "sysctl", "-qw", "net.ipv4.ip_forward=0")
     made.in_node("sysctl", "-qw", "net.ipv4.ip_forward=1", "net.ipv4.conf.all.rp_filter=1")
     made.in_node("ip", "link", "add", "out", "type", "veth", "peer", "eth0", "netns", names[2])
     made.in_node("ip", "addr", "add", f"{NODE}/24", "dev", "out")
