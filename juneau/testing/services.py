@@ -446,15 +446,24 @@ class ServiceNetwork(Network):
             stack.close()
 
 
+_STATE_BEFORE: dict[object, str | None] = {}
+"""For each open network, oldest first: the value that it has replaced. They may close in any order."""
+
+
 @contextlib.contextmanager
 def _state_variable(directory: Path) -> Iterator[None]:
     directory.mkdir(parents=True, exist_ok=True)
-    before, os.environ[STATE_VARIABLE] = os.environ.get(STATE_VARIABLE), str(directory.absolute())
+    _STATE_BEFORE[own := object()] = os.environ.get(STATE_VARIABLE)
+    os.environ[STATE_VARIABLE] = str(directory.absolute())
     try:
         yield
     finally:
-        os.environ.pop(STATE_VARIABLE, None)
-        if before is not None:
+        networks, before = list(_STATE_BEFORE), _STATE_BEFORE.pop(own)
+        if networks[-1] is not own:
+            _STATE_BEFORE[networks[networks.index(own) + 1]] = before
+        elif before is None:
+            os.environ.pop(STATE_VARIABLE, None)
+        else:
             os.environ[STATE_VARIABLE] = before
 
 

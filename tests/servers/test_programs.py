@@ -276,7 +276,8 @@ async def visit():
         return int(await reader.read())
 
 
-def test_state_survives_a_crash_of_the_node_and_ends_with_the_network():
+def test_state_survives_a_crash_of_the_node_and_ends_with_the_network(monkeypatch):
+    monkeypatch.delenv("JUNEAU_SERVICE_STATE", raising=False)
     with ServiceNetwork(Cache) as net:
         assert net.run(visit(), on=(pod := net.pod("blue"))) == 1
         net.node.crash()
@@ -285,6 +286,16 @@ def test_state_survives_a_crash_of_the_node_and_ends_with_the_network():
     assert not net.state_dir.exists()
     with pytest.raises(RuntimeError, match="cache has no state directory"):
         _ = Cache().state_dir
+
+
+def test_networks_may_close_in_the_order_in_which_they_were_opened(monkeypatch):
+    monkeypatch.setenv("JUNEAU_SERVICE_STATE", "/outside")
+    first = ServiceNetwork(Cache)
+    with ServiceNetwork(Cache) as second:
+        first.close()
+        assert second.run(visit(), on=second.pod("blue")) == 1
+        assert (second.state_dir / "cache.db").exists()
+    assert os.environ["JUNEAU_SERVICE_STATE"] == "/outside"
 
 
 def test_a_test_may_keep_the_state(tmp_path):
