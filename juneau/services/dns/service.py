@@ -106,11 +106,12 @@ class DnsService(VirtualService):
     ) -> tuple[list[bytes], list[bytes]]:
         assert self._resolver is not None, "bound before start"
         answers, left = self._resolver.known_answers(queries, tenant, events)
-        if answers:
-            events["dns.queries_udp"] += len(answers)
-            admission = self._admission
-            if admission is not None and tenant.vpc_id not in admission.throttled:
-                admission.offer(filterfalse(set(left).__contains__, queries), tenant, events)
+        if not answers:
+            return answers, left
+        events["dns.queries_udp"] += len(answers)
+        admission = self._admission
+        if admission is not None and tenant.vpc_id not in admission.throttled:
+            admission.offer(filterfalse(set(left).__contains__, queries), tenant, events)
         return answers, left
 
     def handle_udp(self, request: PacketRequest, responder: Responder) -> Awaitable[None] | bytes | None:
