@@ -25,7 +25,7 @@ SYSTEMATIC_SHARE: Final = 0.75
 DRAWN_SHARE: Final = 0.25
 """Of what is left then. Each of its cases needs a fresh server, and costs as much as ten others."""
 _DRAWN: Final = "drawn by Hypothesis"
-_GUESS: Final = "a random challenge, a connection to another port, or a client certificate that `tls` lacks?"
+_CAUSES: Final = "a random challenge, a connection to another port, or a client certificate that `tls` lacks?"
 _MESSAGE_CHARS: Final = 100
 _COMPARED: Final = "segmentation", "pipelining", "next-client"
 
@@ -54,10 +54,11 @@ class ServerSearch(Search[Case]):
         if target.client is not None:
             judge.repeats = recording.is_sequential and judge.is_replayable(recording.replies[0].data)
             if not judge.repeats:
-                why = _GUESS if recording.is_sequential else "it has concurrent connections"
+                why = _CAUSES if recording.is_sequential else "it has concurrent connections"
                 self.warning = (
                     f"The recorded session does not repeat ({why}), so no reply was compared, and"
-                    ' mutated messages may not get far. The cases "on the link" cut and reset your client.'
+                    " the server may reject mutated messages before it parses them."
+                    ' The cases "on the link" cut and reset the connections of your client.'
                 )
         if not self.session.reply_size:
             self.report.notes.append("The session has no reply, so none was compared.")
