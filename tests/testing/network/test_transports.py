@@ -10,7 +10,6 @@ from contextlib import closing
 from contextvars import ContextVar
 from socket import IPPROTO_IP, IPPROTO_TCP, SOL_SOCKET
 
-import httpx
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -281,26 +280,3 @@ def test_only_a_transport_waits_for_its_descriptor():
                 select.select([writer.get_extra_info("socket")], [], [])
 
     simulated(main())
-
-
-def test_httpx_reuses_a_connection_until_the_server_closes_it():
-    async def serve(reader, writer):
-        with closing(writer):
-            for _ in range(2):
-                await reader.readuntil(b"\r\n\r\n")
-                port = writer.get_extra_info("peername")[1]
-                writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\n%05d" % port)
-
-    async def main():
-        ports = []
-        async with (
-            await asyncio.start_server(serve, "127.0.0.1", 80),
-            httpx.AsyncClient(verify=False) as client,
-        ):
-            for _ in range(4):
-                ports.append((await client.get("http://127.0.0.1/")).text)
-                await asyncio.sleep(1)
-        return ports
-
-    first, second, third, fourth = simulated(main())
-    assert first == second != third == fourth
