@@ -38,20 +38,22 @@ class Curve(NamedTuple):
         return round(math.log(high / low, many / few), 2) + 0.0  # never -0.0
 
     def extrapolated(self, results: Results) -> float:
-        """Continue the straight line through the last two points, unless it falls."""
+        """Continue the straight line through the last two points. A falling curve keeps its exponent."""
         (few, many), (low, high) = list(results)[-2:], self.values(results)[-2:]
-        return high + max(high - low, 0) / (many - few) * (EXTRAPOLATED_NODES - many)
+        if high < low:  # the line would cross zero
+            return high * math.pow(EXTRAPOLATED_NODES / many, self.exponent(results))
+        return high + (high - low) / (many - few) * (EXTRAPOLATED_NODES - many)
 
 
 CURVES: Final = (
     Curve("pod.all.events", "Pod start: events to all nodes"),
     Curve("pod.all.bytes", "Pod start: sent to all nodes", "kB"),
     Curve("pod.all.mean", "Pod start: sent to a node, on average", "kB"),
-    Curve("pod.controller.calls", "Pod start: calls of the controller"),
+    Curve("pod.controller.calls", "Pod start: API requests by the controller"),
     Curve("pod.controller.cpu", "Pod start: CPU of the controller", "ms"),
-    Curve("barrier", "Pod start: request for older policies", "ms"),
-    Curve("first.node.calls", "first Pod of a VPC: calls of its node"),
-    Curve("delay", "Pod of a provider: until the last node", "ms"),
+    Curve("barrier", "Pod start: listing the namespace's policies", "ms"),
+    Curve("first.node.calls", "first Pod of a VPC: API requests by its node"),
+    Curve("delay", "Pod of a provider: until all nodes know it", "ms"),
     Curve("report.all.bytes", "Node status: sent to all nodes", "kB"),
     Curve("report.controller.cpu", "Node status: CPU of the controller", "ms"),
     Curve("report.node.cpu", "Node status: CPU of a node", "ms"),
@@ -66,7 +68,7 @@ CURVES: Final = (
     Curve("start.node.cpu", "one node: CPU of its start", "s"),
     Curve("start.node.memory", "one node: memory", "MB"),
     Curve("start.node.entries", "one node: entries in maps"),
-    Curve("compare.node.cpu", "one node: CPU to compare the maps", "ms"),
+    Curve("compare.node.cpu", "one node: CPU to resync the maps", "ms"),
     Curve("start.controller.objects", "controller: objects"),
     Curve("start.controller.cpu", "controller: CPU of its start", "s"),
     Curve("start.controller.memory", "controller: memory", "MB"),

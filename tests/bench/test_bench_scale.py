@@ -22,6 +22,11 @@ def test_exponents_and_extrapolated_figures():
     assert [curve.extrapolated(results) for curve in curves[:2]] == [0.007, 15_000]
 
 
+def test_a_falling_curve_keeps_its_exponent():
+    results = {n: {"mean": 1000 / n} for n in (10, 100, 1000)}
+    assert report.Curve("mean", "mean").extrapolated(results) == 0.2
+
+
 def test_the_document_has_the_limits_of_the_code():
     text = report.DOCUMENT.read_text() + report.DOCUMENT.with_name("quotas.md").read_text()
     sizes = set(re.findall(r"^\| `(\w+)` \| ([\d,]+) \|", text, re.MULTILINE))
