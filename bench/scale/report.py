@@ -53,7 +53,7 @@ CURVES: Final = (
     Curve("pod.controller.cpu", "Pod start: CPU of the controller", "ms"),
     Curve("barrier", "Pod start: listing the namespace's policies", "ms"),
     Curve("first.node.calls", "first Pod of a VPC: API requests by its node"),
-    Curve("delay", "Pod of a provider: until all nodes know it", "ms"),
+    Curve("delay", "Pod of a provider: propagation to all nodes", "ms"),
     Curve("report.all.bytes", "Node status: sent to all nodes", "kB"),
     Curve("report.controller.cpu", "Node status: CPU of the controller", "ms"),
     Curve("report.node.cpu", "Node status: CPU of a node", "ms"),
