@@ -12,7 +12,6 @@ See docs/fuzzing.md.
 
 from __future__ import annotations
 
-import inspect
 import os
 import re
 import ssl
@@ -220,8 +219,6 @@ def _prepare(server: Any, options: Options) -> ServerSearch | ClientSearch:
         tls if isinstance(tls, ssl.SSLContext) else None,
         load_function(options.get("calls"), "calls", "host", "port"),
     )
-    if inspect.iscoroutinefunction(target.setup):
-        raise FuzzError("setup: it runs before the event loop, so it cannot be async (use a host's `boot`)")
     check_call_runs("setup", target.setup)
     check_call_runs("client", target.client, is_awaited=True)
     check_call_runs("check", target.check, is_awaited=True)

@@ -29,6 +29,8 @@ class Problem(NamedTuple):
     """The report lists it. Only with `strict` it is a finding."""
     evidence: Any = None
     """What its script has to look for."""
+    is_out_of_time: bool = False
+    """The run was stopped at its limit of CPU time, before any other check. With more time, it may end."""
 
     @property
     def key(self) -> Key:
@@ -48,7 +50,8 @@ def fatal_problems(outcome: Outcome) -> Iterator[Problem]:
         yield Problem("exceptions", "crash", "the server's process ends", outcome.crash)
     if outcome.hang:
         origin = ids.function_at(*outcome.hang_place) if outcome.hang_place else ""
-        yield Problem("hangs", origin, "the server is in an endless loop or a busy wait", outcome.hang)
+        summary = "the server is in an endless loop or a busy wait"
+        yield Problem("hangs", origin, summary, outcome.hang, is_out_of_time=True)
 
 
 def problem_of(raised: Raised, *, is_valid: bool) -> Problem:

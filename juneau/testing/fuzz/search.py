@@ -70,7 +70,7 @@ class Checks(Protocol[C]):
 def first_of(problems: Iterable[Problem], judge: Checks[Any]) -> Problem | None:
     """Return the first that counts: the others are likely to be its effects."""
     for problem in problems:
-        if problem.check in judge.skip:
+        if problem.check in judge.skip and not problem.is_out_of_time:
             continue
         if judge.strict or not problem.may_be_meant:
             return problem
@@ -267,6 +267,9 @@ class Search(ABC, Generic[C]):
         return repeats
 
     def _is_accepted(self, case: C, problem: Problem) -> bool:
+        if problem.check in self.judge.skip:  # a hang, which only a longer run could tell from slow code
+            self.judge.on_reported(case, problem)
+            return True
         if not self._accepted.covers(problem.key, problem.same_cause):
             return False
         self._accepted.count(problem.key)

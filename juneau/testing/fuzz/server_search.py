@@ -121,7 +121,7 @@ class ServerSearch(Search[Case]):
             elif not self._examine(self.plain, problem):
                 return
             if problem.check == "hangs" or problem.origin == "crash":
-                if self._accepted.covers(problem.key):
+                if problem.check in self.judge.skip or self._accepted.covers(problem.key):
                     raise FuzzError(
                         f"the plain session has an accepted bug that hides all others: {problem.summary}"
                     )

@@ -330,7 +330,8 @@ def compute():
 
 
 @pytest.mark.slow
-def test_slow_code_does_not_hide_the_exception_after_it(tmp_path):
+@pytest.mark.parametrize("skip", [[], ["hangs"]])
+def test_slow_code_does_not_hide_the_exception_after_it(tmp_path, skip):
     def reply(line):
         if line != b"a=1\n":
             compute()
@@ -339,7 +340,29 @@ def test_slow_code_does_not_hide_the_exception_after_it(tmp_path):
 
     server = streams(lambda reader, writer: answer(reader, writer, reply))
     with pytest.raises(BugsFound, match="exceptions: uncaught KeyError"):
-        replay(server, session=b"a=1\n", steps=STEPS[2:], output=tmp_path, run_scripts=False)
+        replay(server, session=b"a=1\n", steps=STEPS[2:], skip=skip, output=tmp_path, run_scripts=False)
+
+
+@pytest.mark.slow
+def test_an_endless_loop_is_no_finding_if_hangs_are_skipped(tmp_path):
+    def reply(line):
+        while line != b"a=1\n":
+            pass
+        return line
+
+    server = streams(lambda reader, writer: answer(reader, writer, reply))
+    replay(server, session=b"a=1\n", steps=STEPS[2:], skip=["hangs"], output=tmp_path)
+    assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.slow
+def test_a_skipped_hang_of_the_plain_session_is_refused(tmp_path):
+    def check(conversation):
+        while True:
+            pass
+
+    with pytest.raises(FuzzError, match="hides all others"):
+        fuzz(UPPER, session=b"a\n", check=check, skip=["hangs"], output=tmp_path, budget_s=1)
 
 
 @pytest.mark.slow
@@ -355,7 +378,8 @@ def test_a_slow_check_that_fails_for_the_plain_session_is_a_finding(tmp_path):
 
 
 @pytest.mark.slow
-def test_slow_code_does_not_hide_a_clients_wrong_result(tmp_path):
+@pytest.mark.parametrize("skip", [[], ["hangs"]])
+def test_slow_code_does_not_hide_a_clients_wrong_result(tmp_path, skip):
     async def calls(host, port):
         async def shout(line):
             reader, writer = await asyncio.open_connection(host, port)
@@ -368,7 +392,9 @@ def test_slow_code_does_not_hide_a_clients_wrong_result(tmp_path):
         return [partial(shout, b"abc\n"), partial(shout, b"def\n")]
 
     with pytest.raises(BugsFound, match="results: a call returns a wrong result"):
-        replay(UPPER, calls=calls, faults=[CallFault(0, "end", 2)], output=tmp_path, run_scripts=False)
+        replay(
+            UPPER, calls=calls, faults=[CallFault(0, "end", 2)], skip=skip, output=tmp_path, run_scripts=False
+        )
 
 
 def test_cython_code_of_a_library_may_refuse_input_and_its_id_names_the_function():

@@ -168,7 +168,8 @@ class CallsJudge:
     def _problems(self, case: Faults, outcome: Outcome) -> Iterator[Problem]:
         if outcome.hang:
             origin = function_at(*outcome.hang_place) if outcome.hang_place else "loop"
-            yield Problem("hangs", origin, "a call is in an endless loop or a busy wait", outcome.hang)
+            summary = "a call is in an endless loop or a busy wait"
+            yield Problem("hangs", origin, summary, outcome.hang, is_out_of_time=True)
         self.server_failures += bool(outcome.crash)
         if outcome.hang or outcome.crash:
             return
