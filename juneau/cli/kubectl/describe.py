@@ -17,7 +17,7 @@ from juneau.cli.kubectl import (
 )
 from juneau.cli.kubectl.cluster_client import Cluster, Forbidden
 from juneau.cli.kubectl.findings_report import Fact, Finding
-from juneau.cli.kubectl.pod_status_summary import has_ended, state
+from juneau.cli.kubectl.pod_status_summary import state
 from juneau.control import ipam_audit as allocation
 from juneau.control.api import generated_names
 from juneau.control.api import resources as res
@@ -105,7 +105,7 @@ def problems(cluster: Cluster, resource: Resource) -> Iterator[Finding]:
     yield from found
     if isinstance(resource, Service):
         yield from api_server_backends.check(cluster, [resource])
-    if isinstance(resource, Pod) and not has_ended(resource):
+    if isinstance(resource, Pod) and not resource.has_ended:
         yield from () if found else pod_checks.not_started(cluster, resource)
         yield from pod_checks.name_server(cluster, resource)
         yield from pod_checks.redirected_probe(cluster, resource)
@@ -151,7 +151,7 @@ def _of_objects(cluster: Cluster) -> Iterator[Finding]:
         for each in cluster.objects.all(kind):
             if not isinstance(each, Service) or _concerns_vpcs(cluster, each):
                 yield from object_checks.check(cluster, each)
-            if isinstance(each, Pod) and not (has_ended(each) or each.is_deleted):
+            if isinstance(each, Pod) and not (each.has_ended or each.is_deleted):
                 yield from pod_checks.name_server(cluster, each)
 
 
@@ -323,7 +323,7 @@ def of_policy(cluster: Cluster, given: NetworkPolicy) -> Iterator[Fact]:
         rules = finish(policy.body.rules(direction))
         yield direction.value, "isolates, with exceptions" if rules else "isolates, and allows nothing"
     pods = [pod for pod in cluster.all(Pod, given.namespace) if policy.selector.matches(pod.metadata.labels)]
-    running = [pod for pod in pods if not has_ended(pod)]
+    running = [pod for pod in pods if not pod.has_ended]
     for pod in running:
         is_ours = pod.subnet != DEFAULT_SUBNET
         where = (

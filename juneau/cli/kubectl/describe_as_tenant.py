@@ -14,7 +14,6 @@ from typing import Any, Final, TypeVar
 from juneau.cli.kubectl import condition_findings, describe, pod_checks, service_checks, service_exposure
 from juneau.cli.kubectl.cluster_client import Cluster, Forbidden, full_name
 from juneau.cli.kubectl.findings_report import UNSEEN, Fact, Finding
-from juneau.cli.kubectl.pod_status_summary import has_ended
 from juneau.control.api import resources as res
 from juneau.control.api.resources import ANNOTATION, Pod, R, Resource, Service
 from juneau.control.api.resources.core import NODE_PORTS
@@ -123,7 +122,7 @@ def _reported(own: RestrictedCluster, resource: Resource) -> Iterator[Fact]:
 
 
 def _pod(own: RestrictedCluster, pod: Pod) -> list[Finding]:
-    if has_ended(pod):
+    if pod.has_ended:
         return []
     found = []
     if not pod.is_deleted:

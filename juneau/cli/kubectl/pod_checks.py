@@ -11,7 +11,7 @@ from juneau.cli.kubectl import condition_findings, system_pod_checks
 from juneau.cli.kubectl.annotation_typos import mistakes
 from juneau.cli.kubectl.cluster_client import SYSTEM, Cluster, Forbidden
 from juneau.cli.kubectl.findings_report import Finding
-from juneau.cli.kubectl.pod_status_summary import has_ended, state
+from juneau.cli.kubectl.pod_status_summary import state
 from juneau.control.api import generated_names
 from juneau.control.api import resources as res
 from juneau.control.api.resources import ANNOTATION, Pod, Service
@@ -26,7 +26,7 @@ _CLUSTER_FIRST: Final = ("", "ClusterFirst", "ClusterFirstWithHostNet")
 
 
 def check(cluster: Cluster, pod: Pod) -> Iterator[Finding]:
-    if has_ended(pod) or pod.is_deleted:
+    if pod.has_ended or pod.is_deleted:
         return
     yield from outside(cluster, pod)
     yield from inside(cluster, pod)
@@ -135,7 +135,7 @@ def disconnected(cluster: Cluster, pod: Pod) -> Iterator[Finding]:
 
 def not_started(cluster: Cluster, pod: Pod) -> Iterator[Finding]:
     """Yield why a Pod has no address: our own cause, or else what Kubernetes says."""
-    if has_ended(pod):
+    if pod.has_ended:
         yield Finding(f"{pod} has no network: it has ended", _see(pod))
     elif not pod.status.pod_ip:
         found = list(no_address(cluster, pod))

@@ -16,14 +16,9 @@ _REASONS: Final = (
 )
 
 
-def has_ended(pod: Pod) -> bool:
-    """Return whether the Pod is in a terminal phase. A terminating Pod keeps its network until then."""
-    return pod.status.phase in ("Succeeded", "Failed")
-
-
 def state(pod: Pod) -> str:
     """Return the Pod's state in a few words."""
-    if pod.is_deleted and not has_ended(pod):
+    if pod.is_deleted and not pod.has_ended:
         return "terminating"
     if pod.is_ready:
         return "ready"

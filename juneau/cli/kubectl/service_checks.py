@@ -9,7 +9,7 @@ from juneau.cli.kubectl import condition_findings, pod_checks, service_exposure,
 from juneau.cli.kubectl.annotation_typos import SIMILAR, mistakes, similarity
 from juneau.cli.kubectl.cluster_client import Cluster
 from juneau.cli.kubectl.findings_report import Finding
-from juneau.cli.kubectl.pod_status_summary import containers, has_ended, state
+from juneau.cli.kubectl.pod_status_summary import containers, state
 from juneau.control.api import resources as res
 from juneau.control.api.admission import node_port_and_ingress
 from juneau.control.api.manifest.manifest_errors import did_you_mean
@@ -126,7 +126,7 @@ def backends(cluster: Cluster, service: Service, port: str = "") -> Iterator[Fin
 
 
 def _running(cluster: Cluster, service: Service) -> list[Pod]:
-    return [pod for pod in cluster.selected(service) if not has_ended(pod)]
+    return [pod for pod in cluster.selected(service) if not pod.has_ended]
 
 
 def _serves(service: Service, pod: Pod) -> bool:
@@ -178,7 +178,7 @@ def _selects_nothing(cluster: Cluster, service: Service) -> Finding:
     others = {
         pairs({key: value for key, value in pod.metadata.labels.items() if key in service.spec.selector}): pod
         for pod in cluster.all(Pod, service.namespace)
-        if not has_ended(pod)
+        if not pod.has_ended
     }
     near = max(others, key=lambda labels: similarity(labels, wanted), default="")
     hint = f" ({others[near]} has {near})" if similarity(near, wanted) >= SIMILAR else ""

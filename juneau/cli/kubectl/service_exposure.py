@@ -9,7 +9,6 @@ from typing import Final
 from juneau.base.interruptible_work import finish
 from juneau.cli.kubectl.cluster_client import Cluster, Forbidden
 from juneau.cli.kubectl.findings_report import Fact, Finding
-from juneau.cli.kubectl.pod_status_summary import has_ended
 from juneau.control.api import resources as res
 from juneau.control.api.admission.node_port_and_ingress import SERVICE_SUFFIX
 from juneau.control.api.conversion.network_policies import member_of, policy_of
@@ -116,7 +115,7 @@ def _finding(service: Service, policies: list[Policy], clients: list[str], where
 
 
 def _backends(cluster: Cluster, service: Service) -> list[Pod]:
-    running = (pod for pod in cluster.selected(service) if pod.status.pod_ip and not has_ended(pod))
+    running = (pod for pod in cluster.selected(service) if pod.status.pod_ip and not pod.has_ended)
     return [pod for pod in running if cluster.vpc_of(pod) == service.vpc != DEFAULT_VPC]
 
 

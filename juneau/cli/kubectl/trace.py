@@ -18,7 +18,6 @@ from juneau.cli.kubectl import (
 from juneau.cli.kubectl.cluster_client import Cluster, ClusterError
 from juneau.cli.kubectl.describe import place
 from juneau.cli.kubectl.findings_report import Fact, Finding
-from juneau.cli.kubectl.pod_status_summary import has_ended
 from juneau.cli.terminal_output import PARTLY_TRACED
 from juneau.control.api.resources import ANNOTATION, Node, Pod, Service, Subnet
 from juneau.model.cluster import DEFAULT_VPC
@@ -31,9 +30,7 @@ _NOT_TRACED: Final = "not traced"
 
 def not_connected(cluster: Cluster, pod: Pod, if_ordinary: Finding) -> list[Finding]:
     """Return why juneau carries no packets of a Pod. `if_ordinary`: for a healthy ordinary Pod."""
-    found = (
-        [] if has_ended(pod) else [*pod_checks.outside(cluster, pod), *pod_checks.no_address(cluster, pod)]
-    )
+    found = [] if pod.has_ended else [*pod_checks.outside(cluster, pod), *pod_checks.no_address(cluster, pod)]
     found = found or [*pod_checks.not_started(cluster, pod), *pod_checks.disconnected(cluster, pod)]
     return [if_ordinary] if not found and cluster.vpc_of(pod) == DEFAULT_VPC else found
 
@@ -95,7 +92,7 @@ class Trace:
 
     def _from_host_network(self, host: str, port: str, pod: Pod | None) -> list[Finding]:
         cluster, source, service = self._cluster, self._sender, None
-        if source and (has_ended(source) or not source.status.pod_ip):
+        if source and (source.has_ended or not source.status.pod_ip):
             return self._untraced(self._misplaced() or list(pod_checks.not_started(cluster, source)))
         if pod is not None:
             return self._untraced(self._misplaced() or [self._no_route(pod)])
@@ -130,7 +127,7 @@ class Trace:
     def _misplaced(self) -> list[Finding]:
         """Return why the sender is an ordinary Pod, if it seems to be meant for a Subnet."""
         source = self._sender
-        return list(pod_checks.outside(self._cluster, source)) if source and not has_ended(source) else []
+        return list(pod_checks.outside(self._cluster, source)) if source and not source.has_ended else []
 
     def _untraced(self, found: list[Finding]) -> list[Finding]:
         self.facts.append(("result", "not traced"))

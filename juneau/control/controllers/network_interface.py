@@ -48,8 +48,8 @@ class PodController(Controller[Pod]):
     async def reconcile(self, pod: Pod) -> None:
         name = generated_names.interface(pod.name)
         found = self.objects.get(NetworkInterface, name, pod.namespace)
-        if pod.has_ended:  # release its address
-            if found is not None and not pod.stateful_set:
+        if pod.has_ended:
+            if found is not None and pod.releases_address:
                 await self.disown(found)
             return
         # A queue may hold back more Pods than the Subnet has addresses. A lab ignores the gates.

@@ -91,22 +91,17 @@ def _address(objects: Objects, new: Pod, subnet: Subnet, installation: Installat
         yield Refusal(f"{where}: taken by {who}", another, (other.key,))
 
 
-def _releases_address(pod: Pod) -> bool:
-    """A Job keeps its finished Pods, and its next Pod pins the same address."""
-    return pod.has_ended and not pod.stateful_set
-
-
 def _holder(objects: Objects, new: Pod, subnet: Subnet) -> Resource | None:
     """Return the object that has the address that `new` requests, or will be allocated it."""
     for pod in objects.pinned(subnet.name, new.pinned_address):
-        if pod.key != new.key and not pod.is_deleted and not _releases_address(pod):
+        if pod.key != new.key and not pod.is_deleted and not pod.releases_address:
             return pod
     value = AllocationValue(ip=new.pinned_address)
     lease = objects.get(
         AllocationLease, generated_names.lease(generated_names.subnet_pool(subnet.name), value)
     )
     holder = live_root_owner(objects, lease) if lease else None
-    if isinstance(holder, Pod) and _releases_address(holder):
+    if isinstance(holder, Pod) and holder.releases_address:
         return None
     own = Key(NetworkInterface.__name__, generated_names.interface(new.name), new.namespace)
     return holder if holder is None or holder.key != own else None  # a StatefulSet keeps it for this Pod

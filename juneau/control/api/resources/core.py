@@ -180,8 +180,13 @@ class Pod(BuiltinResource):
 
     @property
     def has_ended(self) -> bool:
-        """Whether it will not run again."""
+        """Whether it will not run again. A terminating Pod keeps its network until then."""
         return self.status.phase in ("Succeeded", "Failed")
+
+    @property
+    def releases_address(self) -> bool:
+        """A Job keeps its finished Pods, and its next Pod may pin the same address."""
+        return self.has_ended and not self.stateful_set
 
     @property
     def stateful_set(self) -> tuple[OwnerReference, ...]:
