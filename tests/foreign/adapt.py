@@ -172,6 +172,7 @@ def _alarm() -> Iterator[None]:
     def expire(*_: object) -> None:
         raise TookTooLong(f"{REAL_SECONDS} real seconds")
 
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # a script's background job ignores it
     before = signal.signal(signal.SIGALRM, expire)
     signal.alarm(REAL_SECONDS)
     try:
