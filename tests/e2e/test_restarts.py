@@ -52,8 +52,10 @@ def test_killed_daemons_interrupt_no_traffic(busy: Client, say: Callable[[str], 
     """Twice, because the kubelet would wait ten seconds the second time.
 
     A connection to DNS outlives the daemon. If the services are killed too, a waiting client gets a reset.
+    The client's node comes first, because DNS closes a connection that is idle for ten seconds.
     """
-    daemons = busy.kubectl("get", *_DAEMONS, "-o=name").split()
+    on_nodes = (f"--field-selector=spec.nodeName={node.name}" for node in busy.nodes)
+    daemons = [busy.kubectl("get", *_DAEMONS, on_node, "-o=name").strip() for on_node in on_nodes]
     with traffic.undisturbed(busy, say, new_pods=False):
         for kills, code, end in (1, _UNTIL_TOLD, "all answered"), (2, _WAIT, "ConnectionResetError"):
             with traffic.running(busy, "red", "python3", "-c", _CONNECT + code) as waiting:

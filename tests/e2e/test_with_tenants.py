@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import json
 
+import faults
 import pytest
 import shop_example
 from doc_commands import follow
 from objects import pod
+from waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 
@@ -43,15 +45,16 @@ def test_two_tenants_stay_apart(juneau):
 
 def test_a_pod_that_names_a_node_without_the_plugin_does_not_start(juneau):
     """A new node lacks the label, as this one does until its daemon starts again."""
-    node = juneau.nodes[0].name
-    juneau.kubectl("label", "node", node, f"{LABEL}-")
+    node = juneau.nodes[1].name
     try:
-        juneau.apply(pod("early", node, "ada"))
-        juneau.kubectl("wait", "-n=ada", "pod/early", "--for=jsonpath={.status.phase}=Failed")
-        status = json.loads(juneau.kubectl("get", "-n=ada", "pod/early", "-o=json"))["status"]
-        assert (status["reason"], status.get("podIP")) == ("NodeAffinity", None)
+        with faults.daemon_down(juneau):
+            juneau.kubectl("label", "node", node, f"{LABEL}-")
+            juneau.apply(pod("early", node, "ada"))
+            juneau.kubectl("wait", "-n=ada", "pod/early", "--for=jsonpath={.status.phase}=Failed")
+            status = json.loads(juneau.kubectl("get", "-n=ada", "pod/early", "-o=json"))["status"]
+            assert (status["reason"], status.get("podIP")) == ("NodeAffinity", None)
+        wait_until(lambda: node in juneau.kubectl("get", "nodes", f"-l={LABEL}=true", "-o=name"))
     finally:
-        juneau.kubectl("label", "node", node, f"{LABEL}=true")
         for name in ("ada", "bob"):
             juneau.kubectl("delete", "pods", "--all", f"-n={name}", "--now")
         juneau.kubectl("delete", "namespaces", "ada", "bob")
