@@ -37,6 +37,9 @@ class Command:
         """Nothing can be imported from here on. Raises OSError."""
         join(namespaces, "ipc")
         join(namespaces, "mnt")
+        # `setns` leads to the namespace's root. If juneau runs in a chroot, that is the machine's own.
+        os.fchdir(namespaces["root"])
+        os.chroot(".")
         mounts.replace_in_etc(self.etc_files)
         if "user" in namespaces:
             join(namespaces, "user")

@@ -139,6 +139,7 @@ class Sandbox:
             kinds.append("user")
         for kind in kinds:
             self._namespaces[kind] = os.open(f"/proc/{pid}/ns/{kind}", os.O_RDONLY)
+        self._namespaces["root"] = os.open(f"/proc/{pid}/root", os.O_PATH | os.O_DIRECTORY)
 
     def _kill(self) -> None:
         with suppress(ProcessLookupError):
