@@ -2,9 +2,11 @@
 
 import asyncio
 import gc
+import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from itertools import count
 from unittest.mock import Mock
 
@@ -23,10 +25,11 @@ async def lines(reader):
 
 
 async def handle(reader, writer):
-    async for _ in lines(reader):
-        name = await asyncio.to_thread(lambda: threading.current_thread().name)
-        writer.write(name.encode() + b"\n")
-        await writer.drain()
+    with closing(writer):
+        async for _ in lines(reader):
+            name = await asyncio.to_thread(lambda: threading.current_thread().name)
+            writer.write(name.encode() + b"\n")
+            await writer.drain()
 
 
 async def serve():
@@ -121,6 +124,7 @@ def test_a_task_stops_the_loop_of_its_own_program():
     ended = []
 
     async def leave(reader, writer):
+        await reader.readline()
         asyncio.get_running_loop().stop()
         writer.close()
 
@@ -132,9 +136,28 @@ def test_a_task_stops_the_loop_of_its_own_program():
 
     with ServiceNetwork(load_service(main, name="program")) as net:
         blue, _ = net.pod("blue"), net.pod("green")
-        net.run(asyncio.open_connection("program", 7), on=blue)
+        assert net.run(ask(), on=blue) == b""
         net.run(asyncio.sleep(0.1), on=blue)
         assert ended == [True]
+
+
+def test_a_plain_network_after_the_first_service_network_keeps_the_tasks_of_hosts_apart():
+    program = """
+import asyncio
+from juneau.testing.network import Network
+from juneau.testing.services import ServiceNetwork
+
+async def names():
+    await asyncio.sleep(1)
+    return [task.get_name() for task in asyncio.all_tasks() - {asyncio.current_task()}]
+
+with ServiceNetwork() as net:
+    net.run(asyncio.sleep(1), on=net.pod("blue"))
+with Network() as net:
+    one, _ = (net.host(name, boot=lambda: asyncio.sleep(100)) for name in "ab")
+    print(*net.run(names(), on=one))
+"""
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "a boot\n"
 
 
 def test_other_code_has_the_whole_loop():

@@ -63,7 +63,10 @@ class AliasFinder:
     def __init__(self, shims: Mapping[Any, Any]) -> None:
         """`shims`: by the real function."""
         self._shims = shims
-        self._clocks = {real.__name__: real for real in shims if real.__module__ == "time"}
+        self._often_patched = {
+            real.__name__: real for real in shims if real.__module__ == "time" or real.__name__ == "all_tasks"
+        }
+        """Libraries replace the clocks, and a ServiceNetwork replaces `asyncio.all_tasks`."""
         self._searched: dict[str, tuple[ModuleType, int, list[Alias]]] = {}
         """A module is searched again only if its number of globals has changed."""
         self._last = _Search({}, [], [], [])
@@ -108,9 +111,9 @@ class AliasFinder:
 
     def _patched(self, names: dict[str, Any], patches: Mapping[int, Any]) -> Iterator[Alias]:
         """Yield the globals that may be aliases later: the search is not repeated when a patch ends."""
-        for key in tuple(names) if patches else self._clocks.keys() & names.keys():
+        for key in tuple(names) if patches else self._often_patched.keys() & names.keys():
             value = names.get(key)
-            real = patches.get(id(value)) or self._clocks.get(key)
+            real = patches.get(id(value)) or self._often_patched.get(key)
             if real is not None and not self._has_shim(value) and type(value) is not ModuleType:
                 yield Alias(partial(names.get, key), partial(names.__setitem__, key), real, self._shims[real])
 
