@@ -8,11 +8,13 @@ import socket
 import ssl
 import subprocess
 from contextlib import closing, suppress
+from types import SimpleNamespace
 
 import pytest
 import uvloop
 from self_signed import certificate
 
+from juneau.services.hosting import complete_uvloop
 from juneau.services.hosting.complete_uvloop import CompleteUvloop
 from juneau.services.hosting.loop import new_loop
 from juneau.sockets.udp import PortTransport
@@ -115,6 +117,16 @@ def test_sock_sendfile(run):
     run(main())
 
 
+@pytest.mark.parametrize("keep_alive", [False, True])
+def test_a_server_takes_keep_alive(keep_alive):
+    async def main():
+        async with await asyncio.start_server(print, "127.0.0.1", 0, keep_alive=keep_alive) as server:
+            return [each.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE) for each in server.sockets]
+
+    with asyncio.Runner(loop_factory=new_loop) as runner:
+        assert runner.run(main()) == [keep_alive]
+
+
 def test_happy_eyeballs_reports_a_refusal(run):
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
@@ -152,8 +164,8 @@ def test_a_datagram_transport_sends_to_a_host_name(run):
 
 @pytest.mark.parametrize("has_pidfd", [True, False])
 def test_a_subprocess_takes_the_arguments_of_popen_and_has_real_pipes(run, has_pidfd, monkeypatch):
-    if not has_pidfd:
-        monkeypatch.delattr(os, "pidfd_open", raising=False)
+    if not has_pidfd:  # asyncio looks for it only once in a process
+        monkeypatch.setattr(complete_uvloop, "os", SimpleNamespace(close=os.close))
 
     async def main():
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}

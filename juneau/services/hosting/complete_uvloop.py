@@ -80,6 +80,14 @@ class CompleteUvloop(asyncio_internals.SubprocessesAndPipes, _Uvloop):
             options["sock"].close()
             raise
 
+    async def create_server(  # type: ignore[override]
+        self, *args: Any, keep_alive: bool | None = None, **options: Any
+    ) -> asyncio.Server:
+        server: asyncio.Server = await super().create_server(*args, **options)
+        for sock in server.sockets if keep_alive else ():
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        return server
+
     # Datagrams without a transport
 
     async def sock_recvfrom(self, sock: socket.socket, bufsize: int) -> tuple[bytes, Address]:
