@@ -80,7 +80,7 @@ class CompleteUvloop(asyncio_internals.SubprocessesAndPipes, _Uvloop):
             options["sock"].close()
             raise
 
-    async def create_server(  # type: ignore[override]
+    async def create_server(
         self, *args: Any, keep_alive: bool | None = None, **options: Any
     ) -> asyncio.Server:
         server: asyncio.Server = await super().create_server(*args, **options)
