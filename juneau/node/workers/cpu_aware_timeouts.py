@@ -56,22 +56,26 @@ async def sleep_for(pid: int, seconds: float) -> None:
         await asyncio.sleep(_STEP_S)
 
 
-async def in_time(
+async def why_late(
     answer: asyncio.Future[Any], pid: int, longest_s: float = LONGEST_S, progress: Callable[[], int] = int
-) -> bool:
-    """Wait for the response of process `pid`, and return whether it has arrived.
+) -> str:
+    """Wait for the response of process `pid`. Return why it has not arrived, or "".
 
-    `progress` returns how much of it has. Only time without progress counts towards `ANSWER_S`.
+    `progress` grows while the process works. Only time without progress counts towards `ANSWER_S`.
     """
     clock = asyncio.get_running_loop().time
     end, spent_s, own_time = clock() + longest_s, 0.0, UnstarvedTime(pid)
-    while not answer.done() and spent_s < ANSWER_S and clock() < end:
+    while not answer.done():
+        if spent_s >= ANSWER_S:
+            return "its event loop is blocked"
+        if clock() >= end:
+            return f"it has not responded in {longest_s:g} s"
         before = progress()
         await asyncio.wait([answer], timeout=_STEP_S)
         if progress() != before:
             own_time = UnstarvedTime(pid)
         spent_s = own_time.after(_STEP_S)
-    return answer.done()
+    return ""
 
 
 def cpu_seconds(pid: int) -> float:

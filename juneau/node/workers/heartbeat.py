@@ -58,6 +58,7 @@ async def watch(
     count: Callable[[str], None],
     *,
     kills_stopped: bool = False,
+    on_beat: Callable[[], None] = lambda: None,
 ) -> None:
     """Return when the process has been blocked for so long that it must be killed."""
     last, allowed, is_blocked = time.monotonic(), START_S, False
@@ -69,6 +70,7 @@ async def watch(
             beats = os.read(fd, 1 << 16)
         now = time.monotonic()
         if beats:
+            on_beat()
             if is_blocked:
                 log.warning("worker %s was blocked for %.1f s", name, now - last)
             last, is_blocked, silence = now, False, None

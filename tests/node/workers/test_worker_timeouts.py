@@ -7,13 +7,17 @@ import os
 import signal
 import subprocess
 import sys
+import time
+from contextlib import ExitStack
 from itertools import count
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from waiting import WAIT_TIMEOUT_S, wait_until
 
-from juneau.node.workers import cpu_aware_timeouts, heartbeat
+from juneau.node.workers import cpu_aware_timeouts, heartbeat, messages
+from juneau.node.workers.daemon.service_process_handle import Connection, ProcessHandle
 
 
 @pytest.fixture
@@ -27,9 +31,8 @@ async def test_a_blocked_process_uses_up_its_time(short_steps: None, blocks: str
     never = asyncio.get_running_loop().create_future()
     with subprocess.Popen([sys.executable, "-IS", "-c", blocks]) as process:  # noqa: ASYNC220
         try:
-            assert not await asyncio.wait_for(
-                cpu_aware_timeouts.in_time(never, process.pid, float("inf")), WAIT_TIMEOUT_S
-            )
+            waiting = cpu_aware_timeouts.why_late(never, process.pid, float("inf"))
+            assert await asyncio.wait_for(waiting, WAIT_TIMEOUT_S) == "its event loop is blocked"
         finally:
             process.kill()
 
@@ -43,12 +46,41 @@ async def test_a_starved_process_keeps_its_time(short_steps: None, monkeypatch: 
         return True, 7.0
 
     monkeypatch.setattr(cpu_aware_timeouts, "_state", starved)
-    assert await cpu_aware_timeouts.in_time(answer, 0, WAIT_TIMEOUT_S)
+    assert await cpu_aware_timeouts.why_late(answer, 0, WAIT_TIMEOUT_S) == ""
 
 
 async def test_the_wait_has_a_wall_clock_limit(short_steps: None, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(cpu_aware_timeouts, "_state", lambda _: (True, 7.0))
-    assert not await cpu_aware_timeouts.in_time(asyncio.get_running_loop().create_future(), 0, 0.1)
+    never = asyncio.get_running_loop().create_future()
+    assert await cpu_aware_timeouts.why_late(never, 0, 0.1) == "it has not responded in 0.1 s"
+
+
+async def test_a_process_with_heartbeats_is_not_blocked_while_its_response_is_throttled(
+    monkeypatch: pytest.MonkeyPatch,
+):
+    monkeypatch.setattr(cpu_aware_timeouts, "LONGEST_S", WAIT_TIMEOUT_S)
+    owner, child = Mock(kill_after_s=600.0, profile=messages.Profile("")), Mock(pid=0)
+    # As a long garbage collection in the daemon does. The session then pauses for 1.9 s.
+    owner.on_progress = lambda _: time.sleep(0.8)
+    with ExitStack() as resources:
+        connection, (channel, beats) = await Connection.open(resources, resources)
+        process = ProcessHandle(owner, child, connection, 0, resources)
+        beating = asyncio.create_task(send_heartbeats(beats))
+        asking = asyncio.create_task(process.session.ask("status"))
+        for report in (("services", []), ("answer", 1, ["row"]), ("answer", 1, None)):
+            os.write(channel, messages.packed_json(report))
+        try:
+            assert await asking == ["row"]
+        finally:
+            beating.cancel()
+            process.ended.cancel()
+            await asyncio.wait([beating, process.ended])
+
+
+async def send_heartbeats(fd: int):
+    while True:
+        os.write(fd, b"b")
+        await asyncio.sleep(heartbeat.BEAT_S)
 
 
 def test_a_stopped_process_counts_as_starved():

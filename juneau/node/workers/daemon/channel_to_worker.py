@@ -33,7 +33,7 @@ _MOST_MISSED: Final = 1 << 32
 
 
 class NoAnswer(Exception):
-    """The worker does not run, or its event loop is blocked."""
+    """The worker does not run, or has not responded in time."""
 
 
 class CaptureSink(NamedTuple):
@@ -92,6 +92,7 @@ class Session:
         """Numbers of changes. `_complete_at`: with this one, the process has the whole view."""
         self._questions: dict[int, _Response] = {}
         self._asked, self._pid = 0, pid
+        self._beats = 0
         self._longest_s = cpu_aware_timeouts.LONGEST_S
         """Shorter after a timeout, because one command sends several requests."""
 
@@ -166,17 +167,25 @@ class Session:
 
     # Diagnostics
 
+    def on_beat(self) -> None:
+        """The worker's event loop has sent a heartbeat."""
+        self._beats += 1
+
     async def ask(self, what: str, *arguments: object) -> list[Any]:
-        """Return the rows of a response. Raises NoAnswer."""
+        """Return the rows of a response. Raises NoAnswer.
+
+        Heartbeats count as progress: the response may be waiting behind messages that `listen` throttles.
+        """
         with self._request(what, arguments, inf) as response:
-            done, progress = response.done, response.rows.__len__
             if what == "question":
-                has_come = bool((await asyncio.wait([done], timeout=_QUESTION_S))[0])
+                await asyncio.wait([response.done], timeout=_QUESTION_S)
+                problem = "" if response.done.done() else f"it has not responded in {_QUESTION_S:g} s"
             else:
-                has_come = await cpu_aware_timeouts.in_time(done, self._pid, self._longest_s, progress)
-        self._longest_s = cpu_aware_timeouts.LONGEST_S if has_come else cpu_aware_timeouts.ANSWER_S
-        if not has_come:
-            raise NoAnswer("its event loop is blocked")
+                problem = await cpu_aware_timeouts.why_late(
+                    response.done, self._pid, self._longest_s, lambda: len(response.rows) + self._beats
+                )
+        self._longest_s = cpu_aware_timeouts.ANSWER_S if problem else cpu_aware_timeouts.LONGEST_S
+        response.end(problem)
         return response.result()
 
     async def ask_within(self, what: str, seconds: float, most_bytes: int) -> list[Any]:

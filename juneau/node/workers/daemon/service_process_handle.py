@@ -130,7 +130,10 @@ class ProcessHandle:
     async def _watch(self, beat: int) -> None:
         name, hung_s = self.owner.name, self.owner.profile.hung_s
         limit_s = min(self.owner.kill_after_s, hung_s)
-        await heartbeat.watch(name, beat, self.child.pid, limit_s, self._count, kills_stopped=hung_s < inf)
+        pid, on_beat = self.child.pid, self.session.on_beat
+        await heartbeat.watch(
+            name, beat, pid, limit_s, self._count, kills_stopped=hung_s < inf, on_beat=on_beat
+        )
         self.child.kill()
 
     def _count(self, event: str) -> None:
