@@ -102,6 +102,7 @@ class StrategySearch(ServerSearch):
 
         self._run_hypothesis(draw, DRAWN_SHARE * self._budget_s, settings, seed)
         self._check_findings()
+        problems: list[Problem] = []
         for drawn in sorted(self._recorded.values(), key=_variety, reverse=True)[:5]:
             self._use(drawn._replace(plain=Case(drawn.session.steps)))
             if not drawn.session.messages:
@@ -112,9 +113,12 @@ class StrategySearch(ServerSearch):
                 self._take_systematic_turns(self._budget_s)
                 self._take_turns(self._budget_s, also_endless=True)
                 return
+            problems.append(problem)
             if not problem.is_among(self.judge.known):  # Hypothesis has not got to this session
                 self._examine(self.plain, problem, shrinks=False)
                 self._check_findings()
+        if problems and all(each.check in self.judge.skip for each in problems):
+            raise FuzzError(f"the drawn sessions have a bug that hides all others: {problems[0].summary}")
         self.report.notes.append("No drawn session was mutated, because those that were tried have findings.")
 
     def _database_key(self) -> str:

@@ -356,13 +356,14 @@ def test_an_endless_loop_is_no_finding_if_hangs_are_skipped(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_skipped_hang_of_the_plain_session_is_refused(tmp_path):
+@pytest.mark.parametrize("session", [b"a\n", st.just([b"a\n"])], ids=["given", "drawn"])
+def test_a_skipped_hang_of_the_plain_session_is_refused(tmp_path, session):
     def check(conversation):
         while True:
             pass
 
     with pytest.raises(FuzzError, match="hides all others"):
-        fuzz(UPPER, session=b"a\n", check=check, skip=["hangs"], output=tmp_path, budget_s=1)
+        fuzz(UPPER, session=session, check=check, skip=["hangs"], output=tmp_path, budget_s=1)
 
 
 @pytest.mark.slow
