@@ -8,11 +8,13 @@ tests/netstack/aio/test_aio_internals.py checks every name against the running P
 from __future__ import annotations
 
 import asyncio
+import gc
 import sys
 from asyncio import constants, protocols, sslproto, transports
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
+from contextvars import Context
 from operator import attrgetter
 from ssl import MemoryBIO, SSLObject
 from subprocess import Popen
@@ -42,6 +44,18 @@ def as_running_loop(loop: asyncio.AbstractEventLoop | None) -> Iterator[None]:
         yield
     finally:
         asyncio._set_running_loop(running)
+
+
+def context_of(source: object) -> Context | None:
+    """Return the context in which a task or a callback's handle runs. A plain future has none."""
+    context: object
+    if hasattr(source, "get_context"):  # from Python 3.12
+        context = source.get_context()
+    elif hasattr(source, "_context"):  # written in Python
+        context = source._context
+    else:  # one in C shows it only to the garbage collector, before the contexts of its callbacks
+        context = next((each for each in gc.get_referents(source) if isinstance(each, Context)), None)
+    return context if isinstance(context, Context) else None
 
 
 # TLS

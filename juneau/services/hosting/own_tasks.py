@@ -6,14 +6,12 @@ Many programs cancel all tasks when they end. That must not reach other VPCs, or
 from __future__ import annotations
 
 import asyncio
-import gc
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from contextvars import Context
 from typing import Any, Final
 
-from juneau.netstack.aio.asyncio_internals import running_loop
+from juneau.netstack.aio.asyncio_internals import context_of, running_loop
 from juneau.sockets.scope import Scope, current
 
 END_S: Final = 1.0
@@ -58,11 +56,5 @@ def hidden() -> Iterator[None]:
 
 def scope_of(source: object) -> Scope | None:
     """Return the scope in which a task or a callback's handle runs. A plain future has none."""
-    context: object
-    if hasattr(source, "get_context"):  # from Python 3.12
-        context = source.get_context()
-    elif hasattr(source, "_context"):  # written in Python
-        context = source._context
-    else:  # one in C shows it only to the garbage collector, before the contexts of its callbacks
-        context = next((each for each in gc.get_referents(source) if isinstance(each, Context)), None)
-    return context.get(current) if isinstance(context, Context) else None
+    context = context_of(source)
+    return context.get(current) if context is not None else None
