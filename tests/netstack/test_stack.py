@@ -14,6 +14,7 @@ from juneau.netstack.capture import Capture
 from juneau.netstack.limits import Limits
 from juneau.netstack.observer import Observer, complete_pieces
 from juneau.netstack.stack import Stack
+from juneau.netstack.tcp import TcpSettings
 from juneau.netstack.types import SECOND, Endpoint, Link, Misuse, TxPacket
 from juneau.netstack.udp import UdpSocket
 from juneau.netstack.wire import pcapng
@@ -65,6 +66,13 @@ def survives(sim: Sim, packet: bytes, csum_ok: bool) -> None:
 def test_the_secret_must_not_be_guessable():
     with pytest.raises(Misuse, match="secret has 0 bytes, allowed 16 or more"):
         Stack(rng=random.Random(1), secret=b"")
+
+
+@pytest.mark.parametrize("value", ["65536", None, float("nan")])
+@pytest.mark.parametrize(("cls", "name"), [(Limits, "rcv_buffer"), (TcpSettings, "rcv_buf")])
+def test_a_setting_that_is_no_number_is_refused_by_name(cls, name, value):
+    with pytest.raises(TypeError, match=f"{name}=.*must be a number"):
+        cls(**{name: value})
 
 
 class TestAnyBytes:

@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import errno
 from collections.abc import Callable
 from contextvars import copy_context
 from typing import Any, Final
 
-from juneau.netstack.aio.asyncio_internals import SSLProtocol
-from juneau.netstack.aio.errors import os_error
 from juneau.netstack.aio.server import Server
 from juneau.netstack.aio.stack import AsyncStack
-from juneau.netstack.aio.transport import TcpTransport
 from juneau.netstack.stack import Stack
 from juneau.netstack.types import LOOPBACK_IPV6, Path, TxPacket, is_loopback, parse_ip
 
@@ -60,18 +56,6 @@ class LinkStack(AsyncStack):
         self.settle()
         self.close()
 
-    def close(self) -> None:
-        """Reset the connections that are in use. They end with ConnectionAbortedError, because after EOF
-        a reader would take half a message for a whole one.
-        """
-        for resource in tuple(self.resources):  # the stack forgets an ended connection that has unread data
-            if isinstance(resource, Server):
-                for transport in tuple(resource._transports):
-                    _fail_if_incomplete(transport)
-            elif isinstance(resource, TcpTransport):
-                _fail_if_incomplete(resource)
-        super().close()
-
     async def create_server(self, *args: Any, **options: Any) -> Server:
         """As in asyncio, protocols see the caller's context variables, unless it passes `context`."""
         if options.get("context") is None:
@@ -84,10 +68,3 @@ class LinkStack(AsyncStack):
         if options.get("context") is None:
             options["context"] = copy_context()
         return await super().create_datagram_endpoint(*args, **options)
-
-
-def _fail_if_incomplete(transport: TcpTransport) -> None:
-    pump = transport._pump
-    may_hold_data = isinstance(pump.protocol, SSLProtocol)  # it closes its transport when it has none
-    if may_hold_data or not pump.conn.at_eof or pump.conn.send_queue_bytes:
-        pump.abort(os_error(errno.ECONNABORTED, "the stack is closed"), sends_fin=False)

@@ -9,6 +9,7 @@ from contextvars import Context
 from ssl import SSLContext
 from typing import Any
 
+from juneau.netstack.aio.asyncio_internals import SSLProtocol
 from juneau.netstack.aio.connect import connect, start_protocol, wake
 from juneau.netstack.aio.datagram import UdpTransport
 from juneau.netstack.aio.driver import Driver
@@ -27,6 +28,7 @@ from juneau.netstack.aio.server import (
 from juneau.netstack.aio.socket_options import OptionValues
 from juneau.netstack.aio.streams import LIMIT, StreamHandler, StreamProtocol, StreamReader, StreamWriter
 from juneau.netstack.aio.tls import TlsTimeouts
+from juneau.netstack.aio.transport import TcpTransport
 from juneau.netstack.tcp import TcpConnection
 from juneau.netstack.types import ANY_IPV6, Endpoint, Misuse, Path, Refused, is_ipv6, is_loopback, is_wildcard
 
@@ -196,6 +198,18 @@ class AsyncStack(Driver):
         self._check_open()
         return Forwarder(self, tcp, udp, max_pending=max_pending, udp_idle_s=udp_idle_s, ping=ping)
 
+    def close(self) -> None:
+        """Reset the connections that are in use. They end with ConnectionAbortedError, because after EOF
+        a reader would take half a message for a whole one.
+        """
+        for resource in tuple(self.resources):  # the stack forgets an ended connection that has unread data
+            if isinstance(resource, Server):
+                for transport in tuple(resource._transports):
+                    _fail_if_incomplete(transport)
+            elif isinstance(resource, TcpTransport):
+                _fail_if_incomplete(resource)
+        super().close()
+
     async def _connect(
         self, remote: Endpoint, local_addr: SocketAddress | None = None, path: Path | None = None
     ) -> TcpConnection:
@@ -232,3 +246,10 @@ def _local_for(local_addr: SocketAddress | None, remote: Endpoint) -> Endpoint:
     if is_ipv6(local.ip) != is_ipv6(remote.ip):
         raise os_error(errno.EAFNOSUPPORT, f"connect {remote} from {local}")
     return local
+
+
+def _fail_if_incomplete(transport: TcpTransport) -> None:
+    pump = transport._pump
+    may_hold_data = isinstance(pump.protocol, SSLProtocol)  # it closes its transport when it has none
+    if may_hold_data or not pump.conn.at_eof or pump.conn.send_queue_bytes:
+        pump.abort(os_error(errno.ECONNABORTED, "the stack is closed"), sends_fin=False)

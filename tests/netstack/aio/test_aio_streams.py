@@ -12,10 +12,11 @@ from contextlib import suppress
 from typing import Any
 
 import pytest
-from aio_backends import Backend, Pair, addr_of, is_reset
+from aio_backends import SERVER, Backend, Pair, addr_of, is_reset
 from waiting import until
 
 from juneau.netstack.aio.connection_data_pump import QUICK_US, READ_CHUNK
+from juneau.netstack.limits import Limits
 
 Reader, Writer = asyncio.StreamReader, asyncio.StreamWriter
 TOTAL = 4 * 1024 * 1024
@@ -456,3 +457,29 @@ async def test_only_a_quick_reader_gets_all_waiting_data_in_one_iteration(
     await asyncio.sleep(0)
     assert (got == sent, at_next_turn) == (True, [in_one_turn])
     pair.close()
+
+
+async def test_a_reader_gets_no_eof_when_its_stack_is_closed(pair: Pair) -> None:
+    accepted: asyncio.Queue[tuple[Reader, Writer]] = asyncio.Queue()
+    await pair.server.start_server(lambda *streams: accepted.put_nowait(streams), port=80)
+    of_client, writer = await pair.client.open_connection(SERVER, 80)
+    writer.write(b"half a")
+    of_server, _writer = await within(accepted.get())
+    assert await within(of_server.readexactly(6)) == b"half a"
+    pair.cut = True
+    for stack, reader in ((pair.server, of_server), (pair.client, of_client)):
+        stack.close()
+        with pytest.raises(ConnectionAbortedError, match="the stack is closed"):
+            await within(reader.read())
+
+
+@pytest.mark.parametrize("size", [1e6, 100_000.5, float("inf")])
+async def test_a_float_works_as_a_limit(size: float) -> None:
+    pair = Pair(limits=Limits(rcv_buffer=size, connections=size))
+    await pair.server.start_server(echo, port=80)
+    reader, writer = await pair.client.open_connection(SERVER, 80)
+    writer.write(b"abc")
+    writer.write_eof()
+    assert await within(reader.read()) == b"abc"
+    pair.client.close()
+    pair.server.close()
