@@ -481,5 +481,4 @@ async def test_a_float_works_as_a_limit(size: float) -> None:
     writer.write(b"abc")
     writer.write_eof()
     assert await within(reader.read()) == b"abc"
-    pair.client.close()
-    pair.server.close()
+    pair.close()
