@@ -821,6 +821,8 @@ struct name_grant {
 	__u32 name; /* the id of its resolved_name, and GRANT_USED */
 };
 
+/* pattern_search_map, per CPU: a struct name_grant_key, the input of `pattern_search`. */
+
 #define GRANT_USED 1 /* it has opened a flow since it was written */
 
 /* resolved_name_map: the names that a VPC has resolved to an address. */

@@ -214,7 +214,6 @@ static __always_inline int first_action(struct cluster_scratch *work, struct pol
 static __always_inline int allows_name(const struct cluster_rule *rule, const struct cluster_scratch *work,
 				       struct policy_verdict *verdict)
 {
-	struct resolved_name *name;
 	__u32 pattern;
 
 	if (verdict->name_pattern && lists_pattern(rule->name_rule, verdict->name_pattern))
@@ -222,10 +221,8 @@ static __always_inline int allows_name(const struct cluster_rule *rule, const st
 	pattern = granted_pattern(work->vpc_id, rule->name_rule, verdict->backend_ip);
 	if (!pattern && !verdict->name_pattern)
 		return 0;
-	if (!lists_pattern(rule->name_rule, pattern)) {
-		name = find_name(work->vpc_id, verdict->backend_ip);
-		pattern = other_pattern(name, rule->name_rule);
-	}
+	if (!lists_pattern(rule->name_rule, pattern))
+		pattern = other_pattern(work->vpc_id, verdict->backend_ip, rule->name_rule);
 	if (pattern)
 		verdict->name_pattern = pattern;
 	return !!pattern;

@@ -52,11 +52,18 @@ static __always_inline int is_at_limit(__u32 account, const struct plane_config 
 	return load >= (__s32)config->max_flows || !is_within_quota(LOAD_ENDPOINT, load, ENDPOINT_FLOWS);
 }
 
-/* Return an empty flow for `add_flow`. It is too large for the BPF stack. */
-static __always_inline struct endpoint_flow *new_flow(void)
+/* Return the flow that this CPU is opening. It is too large for the BPF stack. */
+static __always_inline struct endpoint_flow *get_new_flow(void)
 {
 	__u32 zero = 0;
-	struct endpoint_flow *flow = new_flow_map.lookup(&zero);
+
+	return new_flow_map.lookup(&zero);
+}
+
+/* Return an empty flow for `add_flow`. */
+static __always_inline struct endpoint_flow *new_flow(void)
+{
+	struct endpoint_flow *flow = get_new_flow();
 
 	if (flow)
 		__builtin_memset(flow, 0, sizeof(*flow));

@@ -10,6 +10,14 @@
  */
 #define barrier_ptr(pointer) ({ __typeof__(pointer) same = (pointer); asm volatile("" : "+r"(same)); same; })
 
+/* Call a global function, which the verifier checks once instead of on each path to the call. bcc cannot emit such a
+ * call. So these helpers are placeholders, which juneau/packetplane/bpf/global_function.py replaces.
+ */
+#define POLICY_DECISION BPF_FUNC_get_numa_node_id
+#define PORT_CHOICE BPF_FUNC_jiffies64
+#define PATTERN_SEARCH BPF_FUNC_ktime_get_boot_ns
+#define call_global(placeholder, argument) ((int (*)(__u64))(void *)placeholder)(argument)
+
 /* The optional last argument is flags. */
 #define PINNED(type, key, value, name, ...) BPF_F_TABLE(type, key, value, name, 1, __VA_ARGS__ + 0)
 
@@ -42,6 +50,7 @@ PINNED("percpu_array", __u32, struct dns_scratch, dns_scratch_map);
 PINNED("hash", struct name_pattern_key, __u32, name_pattern_map, BPF_F_NO_PREALLOC);
 PINNED("hash", struct name_grant_key, struct name_grant, name_grant_map, BPF_F_NO_PREALLOC);
 PINNED("hash", struct resolved_name_key, struct resolved_name, resolved_name_map, BPF_F_NO_PREALLOC);
+PINNED("percpu_array", __u32, struct name_grant_key, pattern_search_map);
 
 PINNED("hash", struct endpoint_key, struct endpoint_value, endpoint_map, BPF_F_NO_PREALLOC);
 PINNED("hash", struct service_key, struct service_value, service_map, BPF_F_NO_PREALLOC);

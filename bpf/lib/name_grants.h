@@ -38,14 +38,24 @@ static __always_inline __u32 name_id(__u32 vpc_id, __be32 ip)
 	return name ? name->id : 0;
 }
 
-/* Returns a pattern of the rule that matches a name of the address, in place of one that was removed; 0: none. */
-static __always_inline __u32 other_pattern(const struct resolved_name *name, __u64 rule)
+static __always_inline struct name_grant_key *get_pattern_search(void)
 {
-	struct name_pattern_key key = {.rule = rule};
+	__u32 zero = 0;
+
+	return pattern_search_map.lookup(&zero);
+}
+
+/* Not a program: call it with `other_pattern`. */
+int pattern_search(__u64 unused)
+{
+	struct name_grant_key *wanted = get_pattern_search();
+	struct resolved_name *name = wanted ? find_name(wanted->vpc_id, wanted->ip) : 0;
+	struct name_pattern_key key = {};
 	__u32 *check;
 
 	if (!name)
 		return 0;
+	key.rule = wanted->rule;
 #pragma nounroll
 	for (__u64 i = 0; i < NAME_PATTERNS; i++) {
 		key.pattern = barrier_ptr(name)->patterns[i];
@@ -54,6 +64,17 @@ static __always_inline __u32 other_pattern(const struct resolved_name *name, __u
 			return key.pattern;
 	}
 	return 0;
+}
+
+/* Returns a pattern of the rule that matches a name of the address, in place of one that was removed; 0: none. */
+static __always_inline __u32 other_pattern(__u32 vpc_id, __be32 ip, __u64 rule)
+{
+	struct name_grant_key *wanted = get_pattern_search();
+
+	if (!wanted)
+		return 0;
+	*wanted = (struct name_grant_key){.vpc_id = vpc_id, .ip = ip, .rule = rule};
+	return call_global(PATTERN_SEARCH, 0);
 }
 
 /* Returns the id of the pattern of an unexpired grant, which the rule may list no longer; 0: there is none. */

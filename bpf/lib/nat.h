@@ -10,39 +10,44 @@
 #include "packet.h"
 
 #define PORT_TRIES 16
+#define WANTS_LOCAL_PORT 0x100 /* in the argument of `port_choice`, whose lowest byte is the protocol */
 
 /* The flow count of the account that holds the source port `reply->nat_port`; 0 if the port is free, -1 if it cannot be
  * allocated now.
  */
 static __always_inline __s32 flow_count_of_holder(struct endpoint_reply_key *reply, __u64 now)
 {
-	struct endpoint_flow_key *holder = endpoint_reply_map.lookup(reply), key;
+	struct endpoint_flow_key *holder = endpoint_reply_map.lookup(reply);
 	struct endpoint_flow *flow;
 
 	if (!holder)
 		return is_conntrack_ending(reply) ? -1 : 0;
-	key = *holder;
-	flow = endpoint_flow_map.lookup(&key);
+	flow = endpoint_flow_map.lookup(holder);
 	if (!flow || flow->nat_port != reply->nat_port || is_expired(flow->state, reply->proto, flow->last_seen_ns, now))
 		return 0;
 	return flow_count_of(account_of(flow)) | 1; /* not 0, even if the count has drifted */
 }
 
-/* Allocate a source port towards the flow's backend; returns 0 if none was found. All VPCs share these ports. So if
- * none is free, take that of an account with more than twice as many flows: no tenant can lock out the others.
+/* Not a program: call it with `allocate_port`. It sets the source port of the flow in new_flow_map, or leaves it 0.
+ *
+ * All VPCs share the ports towards a backend. So if none is free, take that of an account with more than twice as many
+ * flows: no tenant can lock out the others.
  */
-static __always_inline int allocate_port(struct endpoint_flow_key *key, struct endpoint_flow *flow, __u32 first, __u32 ports,
-				     __u64 now)
+int port_choice(__u64 wanted)
 {
-	__s32 load, most = 2 * flow_count_of(account_of(flow));
+	__u32 first = wanted & WANTS_LOCAL_PORT ? ENDPOINT_LOCAL_PORT : ENDPOINT_NODE_PORT;
+	__u32 ports = wanted & WANTS_LOCAL_PORT ? ENDPOINT_LOCAL_PORTS : ENDPOINT_NODE_PORTS;
+	struct endpoint_flow *flow = get_new_flow();
 	struct endpoint_reply_key reply = {};
-	struct endpoint_flow_key *holder, old;
-	struct endpoint_flow *other;
+	__s32 load, most;
 
-	set_reply_key(&reply, flow, key->proto);
+	if (!flow)
+		return 0;
+	most = 2 * flow_count_of(account_of(flow));
+	set_reply_key(&reply, flow, wanted);
 	for (int i = 0; i < PORT_TRIES; i++) {
 		reply.nat_port = bpf_htons(first + bpf_get_prandom_u32() % ports);
-		load = flow_count_of_holder(&reply, now);
+		load = flow_count_of_holder(&reply, flow->first_seen_ns);
 		if (!load || load > most)
 			flow->nat_port = reply.nat_port;
 		if (!load)
@@ -50,9 +55,21 @@ static __always_inline int allocate_port(struct endpoint_flow_key *key, struct e
 		if (load > most)
 			most = load;
 	}
+	return 0;
+}
+
+/* Allocate a source port for the flow in new_flow_map. Returns 0 if none was found. */
+static __always_inline int allocate_port(struct endpoint_flow_key *key, struct endpoint_flow *flow, int is_local)
+{
+	struct endpoint_reply_key reply = {};
+	struct endpoint_flow_key *holder, old;
+	struct endpoint_flow *other;
+
+	call_global(PORT_CHOICE, is_local ? key->proto | WANTS_LOCAL_PORT : key->proto);
+	flow = barrier_ptr(flow);
 	if (!flow->nat_port)
 		return 0;
-	reply.nat_port = flow->nat_port;
+	set_reply_key(&reply, flow, key->proto);
 	holder = endpoint_reply_map.lookup(&reply);
 	if (holder) {
 		old = *holder;

@@ -47,13 +47,11 @@ static __always_inline __u64 gateway_rule(__u32 gateway, __be16 port)
 /* Whether the flow's gateway lists its pattern, or another one for its server, which the flow then gets. */
 static __always_inline int has_listed_pattern(struct endpoint_flow *flow)
 {
-	struct resolved_name *name;
 	__u32 other;
 
 	if (lists_pattern(gateway_rule(flow->gateway, flow->backend_port), flow->cluster_ip))
 		return 1;
-	name = find_name(flow->vpc_id, flow->backend_ip);
-	other = other_pattern(name, gateway_rule(flow->gateway, flow->backend_port));
+	other = other_pattern(flow->vpc_id, flow->backend_ip, gateway_rule(flow->gateway, flow->backend_port));
 	if (other)
 		flow->cluster_ip = other;
 	return !!other;

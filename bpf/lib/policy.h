@@ -52,12 +52,21 @@ static __always_inline int check_direction(const struct policy_nic *isolation, c
 	return decide(direction);
 }
 
+/* Returns 1 for a rule set, and 0 for none. Without a branch, which the verifier would follow on every path to it. */
+static __always_inline __u32 is_rule_set(__u64 rule_set)
+{
+	__u64 negated = -rule_set;
+
+	asm volatile("" : "+r"(negated)); /* or the compiler makes a branch of it */
+	return (rule_set | negated) >> 63;
+}
+
 /* Check a flow against the rules of the directions `opened`. Returns 0, or the drop reason. */
 static __always_inline int check_new_flow(const struct policy_nic *isolation, const struct policy_flow_key *key,
 					  __u8 proto, __u32 opened)
 {
 	if (!get_cluster_policies())
-		opened &= (isolation->ingress ? INGRESS : 0) | (isolation->egress ? EGRESS : 0);
+		opened &= is_rule_set(isolation->ingress) * INGRESS | is_rule_set(isolation->egress) * EGRESS;
 	if ((opened & INGRESS) && check_direction(isolation, key, proto, INGRESS))
 		return DROP_POLICY_INGRESS;
 	return opened & EGRESS ? check_direction(isolation, key, proto, EGRESS) : 0;

@@ -56,14 +56,10 @@ int policy_decision(__u64 direction)
 	return deny(verdict);
 }
 
-/* Decide about the last `new_verdict` of a direction. Returns 0, or the drop reason. The helper is a placeholder:
- * juneau/packetplane/bpf/global_function.py makes this a call of `policy_decision`.
- */
+/* Decide about the last `new_verdict` of a direction. Returns 0, or the drop reason. */
 static __always_inline int decide(__u32 direction)
 {
-	int (*call)(__u64) = (void *)BPF_FUNC_get_numa_node_id;
-
-	return call(direction) ? denial_of(direction) : 0;
+	return call_global(POLICY_DECISION, direction) ? denial_of(direction) : 0;
 }
 
 #endif

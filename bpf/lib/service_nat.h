@@ -32,6 +32,13 @@ static __always_inline struct endpoint_stats *stats_of(__u32 gateway, __u32 vpc_
 	return gateway ? gateway_stats_map.lookup(&gateway) : endpoint_stats_map.lookup(&key);
 }
 
+/* Look the counters up for each use. While a program holds the pointer, the verifier follows it once for each map. */
+static __always_inline struct endpoint_stats *stats_of_route(const struct nic_value *nic, const struct route_value *route,
+							     const struct endpoint_flow_key *flow)
+{
+	return stats_of(route->type == ROUTE_GATEWAY ? route->target : 0, nic->vpc_id, flow);
+}
+
 /* Whether the client's route table still routes the flow to its backend. */
 static __always_inline int is_routed(const struct endpoint_flow_key *key, struct endpoint_flow *flow)
 {
@@ -123,8 +130,7 @@ static __always_inline int open_flow(const struct nic_value *nic, const struct s
 	if (is_charged(nic, flow, config) && !has_conntrack_quota(flow, config))
 		return DROP_CONNTRACK_QUOTA;
 	is_local = nic->is_host ? keeps_client_address(key, flow) : flow->backend_vpc_id == nic->vpc_id;
-	if (!allocate_port(key, flow, is_local ? ENDPOINT_LOCAL_PORT : ENDPOINT_NODE_PORT,
-		       is_local ? ENDPOINT_LOCAL_PORTS : ENDPOINT_NODE_PORTS, now))
+	if (!allocate_port(key, flow, is_local))
 		return DROP_NO_SOURCE_PORT;
 	if (!add_flow(key, flow))
 		return endpoint_flow_map.lookup(key) ? 0 : DROP_TOO_MANY_FLOWS;
@@ -228,11 +234,11 @@ static __always_inline int to_endpoint(struct __sk_buff *skb, const struct nic_v
 	if (ip->ttl <= 1)
 		return drop(DROP_TTL_EXCEEDED);
 	set_flow_key(&key, skb, packet);
-	stats = stats_of(route->type == ROUTE_GATEWAY ? route->target : 0, nic->vpc_id, &key);
 	flow = endpoint_flow_map.lookup(&key);
 	if (flow && (flow->epoch != config->epoch || flow->last_seen_ns + SECOND < now)) {
 		problem = check_flow(&key, barrier_ptr(flow), config);
 		if (problem == DROP_NO_FLOW || !has_port(&key, flow)) {
+			stats = stats_of_route(nic, route, &key);
 			if (stats)
 				stats->ended += 1;
 			remove_flow(&key, flow);
@@ -252,6 +258,7 @@ static __always_inline int to_endpoint(struct __sk_buff *skb, const struct nic_v
 		if (packet->error)
 			return drop(DROP_NO_FLOW);
 		problem = open_flow(barrier_ptr(nic), subnet, barrier_ptr(packet), &key, route, barrier_ptr(config), now);
+		stats = stats_of_route(barrier_ptr(nic), route, &key);
 		if (stats)
 			count_new_flow(stats, problem);
 		if (problem == REFUSED)
@@ -273,7 +280,7 @@ static __always_inline int to_endpoint(struct __sk_buff *skb, const struct nic_v
 		if (problem)
 			return drop(problem);
 	}
-	return to_backend(skb, nic, ip, packet, flow, stats, now, config);
+	return to_backend(skb, nic, ip, packet, flow, stats_of(flow->gateway, nic->vpc_id, &key), now, config);
 }
 
 /* Reverse the NAT of a backend's reply, and send it to its client. Returns NEXT for other packets. `subnet`: the

@@ -738,6 +738,7 @@ DNS_SCRATCH_MAP: Final = MapSpec("dns_scratch_map", _U32.size, dns.REPLY_KEY.siz
 NAME_PATTERN_MAP: Final = MapSpec("name_pattern_map", names.PATTERN_KEY.size, _U32.size, 131_072)
 NAME_GRANT_MAP: Final = MapSpec("name_grant_map", names.GRANT_KEY.size, names.GRANT.size, 131_072)
 RESOLVED_NAME_MAP: Final = MapSpec("resolved_name_map", names.NAME_KEY.size, names.NAME.size, 65_536)
+PATTERN_SEARCH_MAP: Final = MapSpec("pattern_search_map", _U32.size, names.GRANT_KEY.size, 1)
 
 PER_CPU: Final = (
     DNS_SCRATCH_MAP,
@@ -749,6 +750,7 @@ PER_CPU: Final = (
     GATEWAY_STATS_MAP,
     POLICY_VERDICT_MAP,
     CLUSTER_SCRATCH_MAP,
+    PATTERN_SEARCH_MAP,
 )
 """Maps with a value for each CPU."""
 
@@ -820,6 +822,7 @@ WRITTEN_BY_BPF: Final = (
     CLUSTER_SCRATCH_MAP,
     POLICY_VERDICT_MAP,
     POLICY_DENIAL_MAP,
+    PATTERN_SEARCH_MAP,
 )
 
 DNS_CACHE: Final = (DNS_LEASE_MAP, DNS_GENERATION_MAP, DNS_REPLY_MAP, DNS_HIT_MAP, DNS_SCRATCH_MAP)

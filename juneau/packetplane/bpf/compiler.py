@@ -26,7 +26,7 @@ from juneau.packetplane.types import PlaneError
 
 INSTALL: Final = "apt install python3-bpfcc, or install a wheel of a release; PyPI's bcc is another package"
 
-_FORMAT: Final = 2
+_FORMAT: Final = 3
 """Increase it when this module or `compiled_program_format` makes another result of the same source."""
 _FLAGS: Final = ("-Wno-macro-redefined",)  # bcc's headers redefine macros of the kernel headers
 _LOAD_64_BITS, _MAP_FD = 0x18, 1

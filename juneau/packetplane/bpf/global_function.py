@@ -1,27 +1,33 @@
-"""Links `policy_decision` into the programs as a global function, which bcc cannot do.
+"""Links some C functions into the programs as BPF global functions, which bcc cannot do.
 
 The verifier checks a global function once, but inlined code once for each path that reaches it. In C, the
-programs call a placeholder helper instead: see `decide` in bpf/lib/policy_decision.h.
+programs call a placeholder helper instead: see `call_global` in bpf/lib/maps.h. A function takes one integer
+and returns one. It gets everything else from per-CPU maps.
 """
 
 from __future__ import annotations
 
 import ctypes
 import os
-from collections.abc import Callable, Iterator
+from bisect import bisect_right
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from struct import Struct, pack
 from typing import Final
 
 from juneau.packetplane.bpf.maps import bpf
 
-NAME: Final = b"policy_decision"
+FUNCTIONS: Final = {
+    b"policy_decision": 42,  # BPF_FUNC_get_numa_node_id
+    b"port_choice": 118,  # BPF_FUNC_jiffies64
+    b"pattern_search": 125,  # BPF_FUNC_ktime_get_boot_ns
+}
+"""The placeholder of each function: a helper that the programs do not use. A function may call later ones."""
 INFO: Final = Struct("=II")
 """struct bpf_func_info: the first instruction of a function, and its BTF type."""
 
 _INSTRUCTION: Final = Struct("=BBhi")
 _CALL, _PSEUDO_CALL = 0x85, 0x10
-_PLACEHOLDER: Final = (_CALL, 0, 0, 42)  # BPF_FUNC_get_numa_node_id
 _BTF_LOAD: Final = 18
 _INT, _FUNC, _FUNC_PROTO = 1 << 24, 12 << 24, 13 << 24
 _GLOBAL: Final = 1
@@ -29,35 +35,60 @@ _PROGRAM_TYPE, _FUNCTION_TYPE = 3, 5
 
 
 def linked(name: str, code_of: Callable[[bytes], bytes]) -> bytes:
-    """Return the program, followed by the function if it calls it."""
-    program = code_of(name.encode())
-    code, end = bytearray(program), len(program) // _INSTRUCTION.size
-    for at, instruction in enumerate(_INSTRUCTION.iter_unpack(program)):
-        if instruction == _PLACEHOLDER:
-            _INSTRUCTION.pack_into(code, at * _INSTRUCTION.size, _CALL, _PSEUDO_CALL, 0, end - at - 1)
-    return program if code == program else bytes(code) + code_of(NAME)
+    """Return the program, followed by the functions that it calls."""
+    code = bytearray(code_of(name.encode()))
+    for function, helper in FUNCTIONS.items():
+        instructions = _INSTRUCTION.iter_unpack(bytes(code))
+        calls = [at for at, each in enumerate(instructions) if each == (_CALL, 0, 0, helper)]
+        start = len(code) // _INSTRUCTION.size
+        for at in calls:
+            _INSTRUCTION.pack_into(code, at * _INSTRUCTION.size, _CALL, _PSEUDO_CALL, 0, start - at - 1)
+        if calls:
+            code += code_of(function)
+    return bytes(code)
 
 
 @contextmanager
 def described(name: str, code: bytes) -> Iterator[tuple[int, bytes]]:
     """Yield `prog_btf_fd` and `func_info` for loading a result of `linked`. Raises OSError."""
-    instructions = enumerate(_INSTRUCTION.iter_unpack(code), 1)
-    start = next((at + each[3] for at, each in instructions if each[:2] == (_CALL, _PSEUDO_CALL)), 0)
-    if not start:
+    starts = set(_calls(code).values())
+    if not starts:
         yield 0, b""
         return
+    functions = b"".join(INFO.pack(start, _FUNCTION_TYPE) for start in sorted(starts))
     raw = _btf(name.encode())
     btf = ctypes.create_string_buffer(raw)
     fd = bpf(_BTF_LOAD, pack("=Q8xI", ctypes.addressof(btf), len(raw)))
     try:
-        yield fd, INFO.pack(0, _PROGRAM_TYPE) + INFO.pack(start, _FUNCTION_TYPE)
+        yield fd, INFO.pack(0, _PROGRAM_TYPE) + functions
     finally:
         os.close(fd)
 
 
+def deepest_stack(code: bytes, frames: Sequence[int]) -> int:
+    """Return the bytes of the deepest chain of calls. `frames` has those of the program and of each function."""
+    calls = _calls(code)
+    starts = sorted({0, *calls.values()})
+    depths = list(frames)
+    for at in sorted(calls, reverse=True):
+        caller = bisect_right(starts, at) - 1
+        callee = starts.index(calls[at])
+        depths[caller] = max(depths[caller], frames[caller] + depths[callee])
+    return depths[0]
+
+
+def _calls(code: bytes) -> dict[int, int]:
+    """Return the first instruction of the called function, by the instruction of each call."""
+    return {
+        at: at + 1 + distance
+        for at, (opcode, registers, _, distance) in enumerate(_INSTRUCTION.iter_unpack(code))
+        if opcode == _CALL and registers == _PSEUDO_CALL
+    }
+
+
 def _btf(program: bytes) -> bytes:
-    """Describe `static int PROGRAM()` and `int NAME(int direction)`. Types are numbered from 1."""
-    names = b"int", b"direction", program, NAME
+    """Describe `static int PROGRAM()` and `int global_function(int)`. Types are numbered from 1."""
+    names = b"int", b"argument", program, b"global_function"
     strings = b"\0%b\0" % b"\0".join(names)
     of_int, of_argument, of_program, of_function = (strings.index(b"\0%b\0" % each) + 1 for each in names)
     words = (

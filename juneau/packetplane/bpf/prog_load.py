@@ -70,9 +70,11 @@ def verify(compiled: CompiledPrograms, name: str, maps: Mapping[str, int]) -> Ve
     os.close(load(compiled, name, maps))
     log = _Loading(compiled, name, maps).log(_LOG_STATISTICS).decode()
     [processed] = re.findall(r"processed (\d+) insns", log)
-    [depths] = re.findall(r"stack depth (?:max )?([\d+]+)", log)  # 64+32: the program and a function
-    count = len(compiled.programs[name].code) // _INSTRUCTION_BYTES
-    return VerifierStats(count, int(processed), sum(map(int, depths.split("+"))))
+    [depths] = re.findall(r"stack depth (?:max )?([\d+]+)", log)  # 64+32+16: the program and two functions
+    frames = [int(depth) for depth in depths.split("+")]
+    code = compiled.programs[name].code
+    stack_bytes = global_function.deepest_stack(code, frames)
+    return VerifierStats(len(code) // _INSTRUCTION_BYTES, int(processed), stack_bytes)
 
 
 def tail(log: bytes, lines: int = 30) -> str:
