@@ -32,19 +32,20 @@ from juneau.control.api import generated_names
 
 pytestmark = pytest.mark.cluster
 
-EARLIER: Final = "ddc29b536dcbbdf08bff45f46096cfba752f6a8a"
+EARLIER: Final = "28287f016bc72da72f258ec8e840fc095d5c9e10"
+_LOADABLE: Final = "f34993d56a3f97fb197365e9446ff61de8144f2b"
+"""0.5.0 with a BPF program that is less work for the verifier. It stands in where Linux rejects that of 0.5.0."""
 _RECORDS: Final = "/var/lib/juneau/cni"
 _BUILD: Final = "import sys, pathlib, juneau.packetplane.bpf.loader as l; l.build(pathlib.Path(sys.argv[1]))"
 
 
 @pytest.fixture
-def earlier(cluster: Client, image: Path, untouched: set[str], tmp_path: Path) -> Iterator[Client]:
+def earlier(
+    cluster: Client, image: Path, untouched: set[str], say: Callable[[str], None], tmp_path: Path
+) -> Iterator[Client]:
     """Install the earlier version. Afterwards, remove juneau without Helm."""
     source = tmp_path / "source"
-    source.mkdir()
-    archive = subprocess.run(["git", "archive", EARLIER], cwd=ROOT, stdout=subprocess.PIPE, check=False)
-    assert archive.returncode == 0, "this clone lacks an earlier commit (try: git fetch --unshallow)"
-    subprocess.run(["tar", "-x"], input=archive.stdout, cwd=source, check=True)
+    say(f"the earlier release is {check_out_earlier(source)}")
     below = images.layers(image, tmp_path)[:-1]
     cluster.load(images.pack("juneau:earlier", _top_layer(source, tmp_path / "layer"), *below))
     abi = source / "juneau/packetplane/bpf/abi.py"  # so this version must copy the flows of the downloads
@@ -102,6 +103,24 @@ def test_an_upgrade_interrupts_no_traffic_and_keeps_what_was_stored(
         _install(earlier, tmp_path / "source", "earlier")
         traffic.wait_for_daemons(earlier)
     assert _records(earlier) == records
+
+
+def check_out_earlier(source: Path) -> str:
+    """Write the files of the earlier release into the new folder `source`, and return their commit."""
+    source.mkdir()
+    _extract(EARLIER, source)
+    build = [sys.executable, "-c", _BUILD, source.with_name("programs.bpf")]
+    built = subprocess.run(build, cwd=source, capture_output=True, text=True, check=False)
+    if "Argument list too long" not in built.stderr:  # E2BIG: the verifier has reached its limit
+        return EARLIER
+    _extract(_LOADABLE, source)
+    return _LOADABLE
+
+
+def _extract(commit: str, folder: Path) -> None:
+    archive = subprocess.run(["git", "archive", commit], cwd=ROOT, stdout=subprocess.PIPE, check=False)
+    assert archive.returncode == 0, "this clone lacks an earlier commit (try: git fetch --unshallow)"
+    subprocess.run(["tar", "-x"], input=archive.stdout, cwd=folder, check=True)
 
 
 def _install(cluster: Client, source: Path, tag: str) -> None:
