@@ -34,7 +34,7 @@ pytestmark = pytest.mark.cluster
 
 EARLIER: Final = "28287f016bc72da72f258ec8e840fc095d5c9e10"
 _LOADABLE: Final = "f34993d56a3f97fb197365e9446ff61de8144f2b"
-"""0.5.0 with a BPF program that is less work for the verifier. It stands in where Linux rejects that of 0.5.0."""
+"""0.5.0 with a simpler BPF program. It stands in on a kernel whose verifier rejects that of 0.5.0."""
 _RECORDS: Final = "/var/lib/juneau/cni"
 _BUILD: Final = "import sys, pathlib, juneau.packetplane.bpf.loader as l; l.build(pathlib.Path(sys.argv[1]))"
 

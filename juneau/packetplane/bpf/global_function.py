@@ -66,7 +66,7 @@ def described(name: str, code: bytes) -> Iterator[tuple[int, bytes]]:
 
 
 def deepest_stack(code: bytes, frames: Sequence[int]) -> int:
-    """Return the bytes of the deepest chain of calls. `frames` has those of the program and of each function."""
+    """Return the stack bytes of the deepest chain of calls. `frames` has those of each function, in order."""
     calls = _calls(code)
     starts = sorted({0, *calls.values()})
     depths = list(frames)
