@@ -23,7 +23,6 @@ from juneau.model import addressing
 from juneau.node.workers.heartbeat import BEAT_S, BLOCKED_S
 from juneau.node.workers.visible_files import ETC, WRITABLE, shown
 from juneau.services.framework import STATE_VARIABLE
-from juneau.sockets.scoped_socket import ScopedSocket
 
 log = logging.getLogger(__name__)
 
@@ -50,17 +49,17 @@ class SandboxWarnings:
 
     def install(self) -> None:
         sys.addaudithook(self._on_event)
-        listen = ScopedSocket.listen
+        listen = socket.socket.listen
 
-        def listen_and_warn(sock: ScopedSocket, /, *backlog: int) -> None:
+        def listen_and_warn(sock: socket.socket, /, *backlog: int) -> None:
             """Python reports only `bind`, with which libraries also probe for IPv6 or a free port."""
             listen(sock, *backlog)
-            if sock.scope is None and sock.family != socket.AF_UNIX:
+            if sock.family != socket.AF_UNIX:
                 self._warn(
                     "listen in a thread of its own, or when it is imported", "open the server in `serve`"
                 )
 
-        ScopedSocket.listen = listen_and_warn  # type: ignore[method-assign]
+        socket.socket.listen = listen_and_warn  # type: ignore[method-assign, assignment]
 
     def _warn(self, what: str, advice: str) -> None:
         if what not in self._said and len(self._said) < _MOST:
@@ -77,7 +76,7 @@ class SandboxWarnings:
         elif event in _CHANGES:
             if args[-1] in (None, -1) and not (event == "os.mkdir" and os.path.isdir(args[0])):  # no dir_fd
                 self._on_file(args[0], writes=True)
-        elif event.startswith("socket.") and args and isinstance(args[0], ScopedSocket):
+        elif event.startswith("socket.") and args and isinstance(args[0], socket.socket):
             self._on_socket(event, *args)
 
     def _on_file(self, name: Any, *, writes: bool) -> None:

@@ -10,7 +10,7 @@ from contextvars import ContextVar
 from typing import Final
 from weakref import WeakKeyDictionary
 
-from juneau.sockets.scope import Scope, current
+from juneau.sockets.scope import Scope, service_scope
 
 log = logging.getLogger(__name__)
 
@@ -61,7 +61,7 @@ def get_readiness() -> Readiness:
     In `serve`, a factory, a lifespan or a handler, that is the service in one VPC. In `start`, it is the
     service in all VPCs. In other code, such as an import, it is all services of the package.
     """
-    if (scope := current.get()) is not None and scope in _of_scopes:
+    if (scope := service_scope()) is not None and scope in _of_scopes:
         return _of_scopes[scope]
     return outside_scopes.get()
 

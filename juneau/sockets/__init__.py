@@ -1,10 +1,14 @@
 """Sockets and event loop methods that lead to a stack, for code that was written for the kernel's.
 
+    patches         the only owner of `socket.socket.__new__`, which chooses one of the two classes below
+    file_socket     `FileSocket`, for the test kit and `through`: a socket that is only on a stack
+    kernel          its system calls, with Linux's states and errors
+    scoped_socket   `ScopedSocket`, for services: a socket that may be in a VPC or in the node's network
+    buffers         its queues; and the callbacks of `add_reader` and `add_writer`, for both classes
+    receiving       `recv` and its variants, for both classes
     scope           says for the running code which addresses are on a stack, and how to listen there
     loop            `ScopedLoop`, which is mixed into the class of an event loop
-    scoped_socket   `ScopedSocket`, which replaces `socket.socket`
-    buffers         what a kernel keeps for a socket: queues and readiness
     udp             UDP ports on a stack, and their transport
 
-Outside a scope, both classes behave as their base classes do. The package needs only the standard library.
+Outside a scope, sockets and event loops are Python's own. The package needs only the standard library.
 """

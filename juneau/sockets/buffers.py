@@ -5,13 +5,17 @@ from __future__ import annotations
 import asyncio
 import errno
 import socket
+import sys
 from collections import deque
 from collections.abc import Callable
 from contextvars import Context, copy_context
 from typing import Final, cast
 
 from juneau.netstack.aio import TcpTransport, asyncio_internals, tls
+from juneau.netstack.aio.connection_data_pump import SND_LIMIT
 from juneau.netstack.aio.errors import os_error
+from juneau.netstack.tcp.states import SYNCHRONIZED, TIME_WAIT
+from juneau.sockets.receiving import PEEK, TRUNC, Received
 from juneau.sockets.scope import Address, TlsOptions
 
 _INBOX_BYTES: Final = 256 * 1024
@@ -24,6 +28,7 @@ class Buffer:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
         self.error: Exception | None = None
+        self.is_read_shut = self.is_write_shut = False
         self._watchers: dict[bool, tuple[Context, Callable[[], object]]] = {}
         self._is_scheduled = False
 
@@ -32,6 +37,11 @@ class Buffer:
 
     def fetch(self) -> None:
         """Take what has arrived in the stack, for a read that cannot wait."""
+
+    def shutdown(self, how: int) -> None:
+        self.is_read_shut |= how != socket.SHUT_WR
+        self.is_write_shut |= how != socket.SHUT_RD
+        self.changed()
 
     def close(self) -> None:
         self._watchers.clear()
@@ -69,11 +79,9 @@ class Inbox(Buffer):
         super().__init__(loop)
         self._queue: deque[tuple[bytes, Address]] = deque()
         self._bytes = 0
-        self.is_shut = False
-        """The socket was shut down for sending."""
 
     def is_ready(self, is_write: bool) -> bool:
-        return not is_write and bool(self._queue or self.error)
+        return not is_write and bool(self._queue or self.error or self.is_read_shut)
 
     def datagram_received(self, data: bytes, addr: Address) -> None:
         if self._bytes < _INBOX_BYTES:
@@ -85,19 +93,16 @@ class Inbox(Buffer):
         self.error = error
         self.changed()
 
-    @property
-    def next_size(self) -> int:
-        """That of the datagram which `receive` returns next, or 0."""
-        return len(self._queue[0][0]) if self._queue else 0
-
-    def receive(self, size: int, flags: int) -> tuple[bytes, Address]:
+    def receive(self, flags: int) -> tuple[bytes, Address]:
         if error := self.take_error():
             raise error
+        if not self._queue:
+            raise os_error(errno.EAGAIN)
         data, sender = self._queue[0]
-        if not flags & socket.MSG_PEEK:
+        if not flags & PEEK:
             self._queue.popleft()
             self._bytes -= len(data) + _DATAGRAM_OVERHEAD
-        return data[:size], sender
+        return data, sender
 
 
 class Stream(Buffer, asyncio.Protocol):
@@ -107,14 +112,15 @@ class Stream(Buffer, asyncio.Protocol):
         self, loop: asyncio.AbstractEventLoop, on_made: Callable[[Stream], None] | None = None
     ) -> None:
         super().__init__(loop)
-        self.transport: asyncio.Transport | None = None
+        self.transport: TcpTransport | None = None
         self.connecting: asyncio.Future[None] | None = None
+        """The task of a `connect` whose result no later `connect` has reported."""
         self._on_made = on_made
         self._unread = bytearray()
-        self._is_at_eof = self._is_full = self._is_lost = self._is_shut = False
+        self._is_at_eof = self._is_full = self._is_lost = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.transport = cast(asyncio.Transport, transport)
+        self.transport = cast(TcpTransport, transport)
         self.transport.pause_reading()
         if self._on_made is not None:
             self._on_made(self)
@@ -122,6 +128,10 @@ class Stream(Buffer, asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         assert self.transport is not None
+        if self.is_read_shut and self.is_write_shut:  # as on Linux
+            self.connection_lost(os_error(errno.ECONNRESET))
+            self.transport.reset()
+            return
         self._unread += data
         self.transport.pause_reading()
         self.changed()
@@ -143,56 +153,74 @@ class Stream(Buffer, asyncio.Protocol):
             self.error, self._is_lost = exc, True
         self.changed()
 
+    @property
+    def is_connected(self) -> bool:
+        self.fetch()
+        return self.transport is not None and SYNCHRONIZED <= self.transport._pump.conn.state < TIME_WAIT
+
     def is_ready(self, is_write: bool) -> bool:
         if self._is_lost or self.transport is None:
             return self._is_lost
         if is_write:
-            return not self._is_full
+            return self.is_write_shut or not (self._is_full and self.transport.get_write_buffer_size())
         if not (self._unread or self._is_at_eof):
             self.transport.resume_reading()
-        return bool(self._unread) or self._is_at_eof
+        return bool(self._unread) or self._is_at_eof or self.is_read_shut
 
-    def fetch(self) -> None:
-        transport = self.transport
-        if self._unread or self._is_at_eof or self._is_lost or not isinstance(transport, TcpTransport):
+    def fetch(self, wanted: int = 1) -> None:
+        """After an error, all data is taken, because a read reports the error only after that."""
+        if self._is_lost or self.transport is None:
             return
-        pump = transport._pump
-        if pump.conn.recv_queue_bytes:
-            self.data_received(b"".join(pump.conn.read(pump.read_chunk)))
-            transport._driver.wake()  # the window has opened
-        elif pump.conn.at_eof:
+        pump = self.transport._pump
+        error = pump.error()
+        if pump.conn.recv_queue_bytes and (error is not None or len(self._unread) < wanted):
+            self.data_received(b"".join(pump.conn.read(pump.conn.recv_queue_bytes)))
+            self.transport._driver.wake()  # the window has opened
+        if pump.conn.at_eof and not pump.lost:
             self.eof_received()
-        elif (error := pump.error()) is not None:
+        if error is not None:
             self.connection_lost(error)
-            transport.resume_reading()  # so that it ends too
+            self.transport.abort()
 
-    def receive(self, size: int, flags: int) -> tuple[bytes, None]:
-        if not self._unread and (error := self.take_error()):
+    def receive(self, size: int, flags: int) -> Received:
+        self.fetch(size)
+        if not (self._unread or self._is_at_eof) and (error := self.take_error()):
             raise error
         data = bytes(self._unread[:size])
-        if not flags & socket.MSG_PEEK:
+        if not flags & PEEK:
             del self._unread[:size]
-        return data, None
+        return Received(b"" if flags & TRUNC else data, len(data))
 
-    def send(self, data: bytes) -> None:
-        if self._is_lost or self._is_shut or self.transport is None or self.transport.is_closing():
+    def send(self, data: memoryview, *, takes_all: bool) -> int:
+        """Return how many bytes were queued: at most a send buffer's, unless the socket is a blocking one."""
+        self.fetch()
+        if self._is_lost or self.is_write_shut or self.transport is None or self.transport.is_closing():
             raise self.take_error() or os_error(errno.EPIPE)
-        self.transport.write(data)
+        piece = bytes(data if takes_all else data[:SND_LIMIT])
+        self.transport.write(piece)
+        return len(piece)
 
     def shutdown(self, how: int) -> None:
-        if self._is_lost or self.transport is None:
+        self.fetch(sys.maxsize)
+        super().shutdown(how)
+        if self.transport is None or not self.is_connected:
             raise os_error(errno.ENOTCONN)
-        if how != socket.SHUT_RD:
-            self._is_shut = True
+        self.connecting = None
+        if self.is_write_shut:
             self.transport.write_eof()
-        if how != socket.SHUT_WR:
-            self.eof_received()
+        if self.is_read_shut and self.is_write_shut:
+            self.transport.resume_reading()  # to notice further data
 
     def close(self) -> None:
+        """As on Linux, unread data resets the connection."""
         super().close()
-        if self.connecting is not None and self.transport is None:
-            self.connecting.cancel()
-        if self.transport is not None:
+        if self.transport is None:
+            if self.connecting is not None:
+                self.connecting.cancel()
+        elif self._unread:
+            self.transport._pump.resets_on_close = True
+            self.transport.abort()
+        else:
             self.transport.close()
 
     def abort(self) -> None:
@@ -237,10 +265,12 @@ class Stream(Buffer, asyncio.Protocol):
         protocol.connection_made(transport)
         if is_paused:  # the transport will call `resume_writing`
             protocol.pause_writing()
-        if self._unread and isinstance(protocol, asyncio.BufferedProtocol):
-            asyncio_internals.feed_buffered_protocol(protocol, bytes(self._unread))
-        elif self._unread:
-            cast(asyncio.Protocol, protocol).data_received(bytes(self._unread))
+        unread = bytes(self._unread)
+        self._unread.clear()
+        if unread and isinstance(protocol, asyncio.BufferedProtocol):
+            asyncio_internals.feed_buffered_protocol(protocol, unread)
+        elif unread:
+            cast(asyncio.Protocol, protocol).data_received(unread)
         if self._is_lost:
             self.loop.call_soon(protocol.connection_lost, self.error)
 
@@ -265,11 +295,8 @@ class Backlog(Buffer):
 
     def on_bound(self, bound: asyncio.Future[None]) -> None:
         if not bound.cancelled() and isinstance(error := bound.exception(), OSError):
-            self.fail(error)
-
-    def fail(self, error: OSError) -> None:
-        self.error = error
-        self.changed()
+            self.error = error
+            self.changed()
 
     def pass_to(self, take: Callable[[Stream], None]) -> None:
         """Call `take` with each connection, those in the queue first."""

@@ -16,18 +16,22 @@ from juneau.netstack.aio import TcpTransport, asyncio_internals, socket_options,
 from juneau.netstack.aio.connect import wake
 from juneau.netstack.aio.server import ProtocolFactory
 from juneau.sockets.buffers import Backlog, Buffer, Inbox, Stream
+from juneau.sockets.receiving import readable
 from juneau.sockets.scope import (
     ANY,
     Address,
     AddressInfo,
+    BaseScope,
     Connection,
     Route,
     Scope,
     TlsOptions,
     UdpPort,
     current,
+    on_lookup,
+    service_scope,
 )
-from juneau.sockets.scoped_socket import BY_DESCRIPTOR, ScopedSocket, on_lookup
+from juneau.sockets.scoped_socket import BY_DESCRIPTOR, ScopedSocket
 from juneau.sockets.udp import EphemeralPort, KernelSide, PortTransport
 
 if TYPE_CHECKING:
@@ -52,15 +56,11 @@ def _tls(options: Mapping[str, object]) -> TlsOptions:
     return cast(TlsOptions, _given(options, "server_hostname"))
 
 
-def _buffer(sock: object) -> Buffer | None:
-    return sock.buffer if isinstance(sock, ScopedSocket) else None
-
-
 def _socket_call(name: str, *, is_write: bool = False) -> Callable[..., Coroutine[object, object, Any]]:
     """Return the loop's method `sock_NAME`, for those that only wait, and then call the socket's NAME."""
 
     async def method(self: ScopedLoop, sock: socket.socket, *args: object) -> object:
-        if _buffer(sock) is None:
+        if not self._is_on_stack(sock):
             return await getattr(super(ScopedLoop, self), f"sock_{name}")(sock, *args)
         await asyncio.sleep(0)  # a client that always has data must not starve the others
         result = await when_ready(self, sock, partial(getattr(sock, name), *args), is_write=is_write)
@@ -79,10 +79,10 @@ async def when_ready(
         try:
             return call()
         except BlockingIOError:
-            await _ready(loop, sock, is_write)
+            await until_ready(loop, sock, is_write)
 
 
-async def _ready(loop: asyncio.AbstractEventLoop, sock: socket.socket, is_write: bool) -> None:
+async def until_ready(loop: asyncio.AbstractEventLoop, sock: socket.socket, is_write: bool) -> None:
     if is_write:
         add, remove = loop.add_writer, loop.remove_writer
     else:
@@ -110,7 +110,7 @@ class ScopedLoop(_Loop):
         start_serving: bool = True,
         **options: Any,
     ) -> asyncio.AbstractServer:
-        if (scope := current.get()) is None:
+        if (scope := service_scope()) is None:
             in_kernel: Callable[..., Awaitable[asyncio.Server]] = super().create_server
             return await in_kernel(
                 protocol_factory, host, port, sock=sock, start_serving=start_serving, **options
@@ -136,7 +136,7 @@ class ScopedLoop(_Loop):
             if options.get("ssl") and options.get("server_hostname") is None:  # or no name would be verified
                 raise ValueError("You must set server_hostname when using ssl without a host")
             return await self._adopt(protocol_factory, sock, sock.buffer, _tls(options))
-        if (scope := current.get()) is not None and host is not None:
+        if (scope := service_scope()) is not None and host is not None:
             local = options.get("local_addr") or (None, 0)
             route = scope.route(host, only_stack=scope.is_own(local[0]))
             if route is not None:
@@ -191,7 +191,7 @@ class ScopedLoop(_Loop):
         remote_addr: Any = None,
         **options: Any,
     ) -> DatagramEndpoint:
-        scope, sock = current.get(), options.get("sock")
+        scope, sock = service_scope(), options.get("sock")
         in_kernel: Callable[[ProtocolFactory], Awaitable[DatagramEndpoint]] = partial(
             super().create_datagram_endpoint, local_addr=local_addr, remote_addr=remote_addr, **options
         )
@@ -199,7 +199,7 @@ class ScopedLoop(_Loop):
         if scope is None or is_unix:
             return await in_kernel(protocol_factory)
         if isinstance(sock, ScopedSocket) and isinstance(sock.buffer, Inbox) and not sock.is_in_kernel:
-            return adopt_port(protocol_factory, sock, sock.buffer)
+            return _adopt_port(protocol_factory, sock, sock.buffer)
         host, number = (local_addr or (ANY, 0))[:2]
         is_own = scope.is_own(host)
         if remote_addr:
@@ -231,11 +231,27 @@ class ScopedLoop(_Loop):
     sock_recv_into = _socket_call("recv_into")
     sock_recvfrom = _socket_call("recvfrom")
     sock_recvfrom_into = _socket_call("recvfrom_into")
-    sock_sendall = _socket_call("sendall", is_write=True)
+    _sock_send = _socket_call("send", is_write=True)
     sock_sendto = _socket_call("sendto", is_write=True)
 
+    def _is_on_stack(self, sock: object) -> bool:
+        return isinstance(sock, ScopedSocket) and (sock.buffer is not None or sock.was_only_on_stack)
+
+    async def sock_sendall(self, sock: socket.socket, data: Any) -> None:
+        if not self._is_on_stack(sock):
+            await super().sock_sendall(sock, data)
+            return
+        view = readable(data)
+        sent = await self._sock_send(sock, view)
+        while sent < len(view):
+            sent += await self._sock_send(sock, view[sent:])
+
     async def sock_connect(self, sock: socket.socket, address: Any) -> None:
-        if not isinstance(sock, ScopedSocket) or not isinstance(address, tuple):
+        if not isinstance(address, tuple):
+            await super().sock_connect(sock, address)
+        elif not isinstance(sock, ScopedSocket):
+            if (scope := service_scope()) is not None:
+                scope.check_foreign_socket(address[0])
             await super().sock_connect(sock, address)
         elif sock.route_to(address[0]) is None:
             sock.leave_stack()
@@ -244,7 +260,7 @@ class ScopedLoop(_Loop):
             try:
                 sock.connect(address)
             except BlockingIOError:
-                await _ready(self, sock, is_write=True)
+                await until_ready(self, sock, is_write=True)
                 if sock.buffer is not None and (error := sock.buffer.take_error()):
                     raise error from None
 
@@ -264,7 +280,8 @@ class ScopedLoop(_Loop):
 
     def _buffer_of(self, fd: FileDescriptorLike) -> Buffer | None:
         number = fd if isinstance(fd, int) else fd.fileno()
-        return _buffer(BY_DESCRIPTOR.get((id(self), number)))
+        sock = BY_DESCRIPTOR.get((id(self), number))
+        return None if sock is None else sock.buffer
 
     def _watch(self, fd: FileDescriptorLike, is_write: bool, callback: Callable[[], object]) -> bool:
         """Return whether the kernel must watch the descriptor too."""
@@ -276,7 +293,7 @@ class ScopedLoop(_Loop):
     def _unwatch(self, fd: FileDescriptorLike, is_write: bool) -> bool:
         """Return whether that has removed the callback, which the kernel does not have."""
         if not isinstance(fd, int) and fd.fileno() < 0:
-            return isinstance(_buffer(fd), Stream | Backlog)
+            return getattr(fd, "was_only_on_stack", False)
         if (buffer := self._buffer_of(fd)) is None:
             return False
         return buffer.unwatch(is_write) and not isinstance(buffer, Inbox)
@@ -304,7 +321,7 @@ def has_threads(executor: Executor) -> bool:
     return isinstance(executor, ThreadPoolExecutor) and not isinstance(executor, with_interpreters)
 
 
-def run_in(scope: Scope, func: Callable[..., _T], *args: object) -> _T:
+def run_in(scope: BaseScope, func: Callable[..., _T], *args: object) -> _T:
     with scope.entered():
         return func(*args)
 
@@ -326,7 +343,7 @@ def _serve_backlog(
     return sock.server
 
 
-def adopt_port(factory: ProtocolFactory, sock: ScopedSocket, inbox: Inbox) -> DatagramEndpoint:
+def _adopt_port(factory: ProtocolFactory, sock: ScopedSocket, inbox: Inbox) -> DatagramEndpoint:
     assert sock.port is not None
     transport = PortTransport(factory(), sock.getsockname()[0])
     transport.port, sock.port.receiver = sock.port, transport
@@ -335,8 +352,9 @@ def adopt_port(factory: ProtocolFactory, sock: ScopedSocket, inbox: Inbox) -> Da
     transport.start()
     if (error := inbox.take_error()) is not None:
         transport.error_received(error)
+    inbox.is_read_shut = False
     while inbox.is_ready(False):
-        transport.datagram_received(*inbox.receive(1 << 16, 0))
+        transport.datagram_received(*inbox.receive(0))
     return transport, transport.protocol
 
 

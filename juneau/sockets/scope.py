@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import socket
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import Context, ContextVar, copy_context
 from ipaddress import IPv4Address, IPv6Address
 from ssl import SSLContext
-from typing import Any, Final, NamedTuple, Protocol, TypeAlias, TypedDict
+from typing import Any, Final, NamedTuple, Protocol, TypeAlias, TypedDict, TypeVar
 
 from juneau.netstack.aio import AsyncStack
 from juneau.netstack.aio.server import ProtocolFactory
@@ -25,6 +24,7 @@ Address: TypeAlias = tuple[Any, ...]
 AddressInfo: TypeAlias = tuple[int, int, int, str, Address]
 """A row of the result of `getaddrinfo`."""
 Connection: TypeAlias = tuple[asyncio.Transport, asyncio.BaseProtocol]
+_Found = TypeVar("_Found", bound=Sequence[AddressInfo])
 
 
 class Route(NamedTuple):
@@ -95,19 +95,10 @@ class UdpPort(ABC):
     def close(self) -> None: ...
 
 
-class Scope(ABC):
-    """Decides whether an address is on a stack or in the kernel's network, and opens ports on that stack."""
+class BaseScope:
+    """Marks code whose sockets are not the kernel's: that of a service, or that inside `through`."""
 
-    is_exclusive = False
-    """The code has no side in the kernel's network. Its sockets join when they are made, and others never."""
-    socket_class: type[socket.socket]
-    """In an exclusive scope: the class that its TCP and UDP sockets get."""
-
-    def __init__(self, stack: AsyncStack | None) -> None:
-        """`stack` None: the code can only listen for TCP."""
-        self.stack = stack
-        self.closers: dict[Callable[[], None], None] = {}
-        """They close the ephemeral UDP ports."""
+    def __init__(self) -> None:
         self.loop = asyncio.get_running_loop()
         self._thread = threading.get_ident()
 
@@ -129,6 +120,24 @@ class Scope(ABC):
         context = copy_context() if base is None else base.copy()
         context.run(current.set, self)
         return context
+
+    def blocking_getaddrinfo(self, host: object, port: object, *hints: int) -> list[AddressInfo] | None:
+        """Return the result of `socket.getaddrinfo`, or None if the C library must look the name up."""
+        return None
+
+    def on_lookup(self, name: object, found: Iterable[AddressInfo]) -> None:
+        """Called with each result of the C library's `getaddrinfo`."""
+
+
+class Scope(BaseScope, ABC):
+    """Decides whether an address is on a stack or in the kernel's network, and opens ports on that stack."""
+
+    def __init__(self, stack: AsyncStack | None) -> None:
+        """`stack` None: the code can only listen for TCP."""
+        super().__init__()
+        self.stack = stack
+        self.closers: dict[Callable[[], None], None] = {}
+        """They close the ephemeral UDP ports."""
 
     @abstractmethod
     def route(self, host: object, *, only_stack: bool = False) -> Route | None:
@@ -155,9 +164,9 @@ class Scope(ABC):
     def udp_server(self, receiver: Receiver, number: int) -> UdpPort:
         """Return a port with this number, which does not listen yet. Raises OSError."""
 
+    @abstractmethod
     def udp_client(self, receiver: Receiver, number: int, server: Address) -> UdpPort:
         """Return a port with this number, connected to a server to which `route` has none. Raises OSError."""
-        raise NotImplementedError
 
     @abstractmethod
     def blocking_error(self, server: str) -> Exception:
@@ -166,13 +175,6 @@ class Scope(ABC):
     @abstractmethod
     def check_foreign_socket(self, host: object) -> None:
         """Raise OSError if the code must not send to `host` with a socket that is not of this scope."""
-
-    def blocking_getaddrinfo(self, host: object, port: object, *args: int, **hints: int) -> list[AddressInfo]:
-        """In an exclusive scope, it replaces `socket.getaddrinfo`."""
-        raise NotImplementedError
-
-    def on_lookup(self, name: object, found: Iterable[AddressInfo]) -> None:  # noqa: B027 (optional)
-        """Called with each result of `getaddrinfo`."""
 
     def on_server(self, factory: ProtocolFactory) -> ProtocolFactory:
         """Called with the protocol factory of each TCP server. Return the one to use."""
@@ -198,4 +200,17 @@ class Scope(ABC):
         )
 
 
-current: Final[ContextVar[Scope | None]] = ContextVar("scope", default=None)
+current: Final[ContextVar[BaseScope | None]] = ContextVar("scope", default=None)
+
+
+def service_scope() -> Scope | None:
+    """Return the running code's scope, if it has one with two networks."""
+    scope = current.get()
+    return scope if isinstance(scope, Scope) else None
+
+
+def on_lookup(host: object, found: _Found) -> _Found:
+    """Tell the scope the result of `getaddrinfo`, and return it."""
+    if (scope := current.get()) is not None:
+        scope.on_lookup(host, found)
+    return found

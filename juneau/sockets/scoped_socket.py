@@ -1,89 +1,128 @@
-"""`socket.socket` for code in a scope that makes its own sockets, as hypercorn and anyio do.
+"""`socket.socket` for the code of a service that makes its own sockets, as hypercorn and anyio do.
 
-A socket is the kernel's until it listens, takes a UDP port, or sends to a host on the stack. From then on its
-descriptor only identifies it, except that a UDP socket on an ephemeral port also stays in the kernel.
+Such a socket belongs to two networks. It is the kernel's until it listens, takes a UDP port, or sends to a
+host on the stack. From then on its descriptor only identifies it, except that a UDP socket on an ephemeral
+port also stays in the kernel.
 """
 
 from __future__ import annotations
 
 import asyncio
 import errno
-import io
 import socket
 import socketserver
 import ssl
 import sys
 import warnings
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
-from functools import wraps
-from typing import TYPE_CHECKING, Any, Final, Self, TypeAlias, TypeVar
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing, contextmanager, suppress
+from contextvars import ContextVar
+from functools import cache, partial
+from typing import TYPE_CHECKING, Any, Final, Self
 from weakref import WeakValueDictionary
 
 from juneau.deprecated import forward
 from juneau.netstack.aio import asyncio_internals, socket_options
 from juneau.netstack.aio.errors import os_error
+from juneau.netstack.types import parse_ip
+from juneau.netstack.wire.udp import MAX_PAYLOAD
+from juneau.sockets import patches, receiving
 from juneau.sockets.buffers import Backlog, Buffer, Inbox, Stream
-from juneau.sockets.scope import ANY, Address, AddressInfo, Route, Scope, ScopedServer, UdpPort, current
+from juneau.sockets.receiving import ERRQUEUE, OOB, Received, Receiving, readable
+from juneau.sockets.scope import ANY, Address, Route, Scope, ScopedServer, UdpPort, current, service_scope
+from juneau.sockets.scope import on_lookup as on_lookup
 from juneau.sockets.udp import EphemeralPort, for_ipv6
 
 if TYPE_CHECKING:
-    from _typeshed import ReadableBuffer, WriteableBuffer
+    from _typeshed import ReadableBuffer
 
-_Ancillary: TypeAlias = list[tuple[int, int, bytes]]
-_Found = TypeVar("_Found", bound=Sequence[AddressInfo])
-
-_IP_PKTINFO: Final[int] = getattr(socket, "IP_PKTINFO", 8)  # Python 3.11 lacks the name
-_PACKET_INFO: Final = (
-    (socket.IPPROTO_IP, _IP_PKTINFO),
-    (socket.IPPROTO_IPV6, getattr(socket, "IPV6_RECVPKTINFO", None)),
-)
 _INTERNET: Final = socket.AF_INET, socket.AF_INET6
-_TCP_AND_UDP: Final = (
-    (socket.SOCK_STREAM, 0),
-    (socket.SOCK_STREAM, socket.IPPROTO_TCP),
-    (socket.SOCK_DGRAM, 0),
-    (socket.SOCK_DGRAM, socket.IPPROTO_UDP),
-)
 BY_DESCRIPTOR: Final[WeakValueDictionary[tuple[int, int], ScopedSocket]] = WeakValueDictionary()
 """By the `id` of the event loop and the descriptor, for `add_reader`."""
-
-
-def class_for(cls: type) -> type:
-    """Return the class to create in place of `cls`, where the name `socket.socket` cannot be replaced."""
-    if cls is ScopedSocket.__base__ and current.get() is not None:
-        return ScopedSocket
-    return cls
-
-
-def on_lookup(host: object, found: _Found) -> _Found:
-    """Tell the scope the result of `getaddrinfo`, and return it."""
-    if (scope := current.get()) is not None:
-        scope.on_lookup(host, found)
-    return found
+_is_loading: Final = ContextVar("is_loading", default=False)
+_real_server_bind: Final = socketserver.TCPServer.server_bind
 
 
 def install() -> None:
-    """Replace `socket.socket` and `socket.getaddrinfo`, for the whole process and for good."""
-    if socket.socket is ScopedSocket:
-        return
-    look_up = socket.getaddrinfo
+    """Give the code of services its sockets, in the whole process and for good."""
+    patches.install(class_for)
 
-    @wraps(look_up)  # so that pickle finds it, as a process pool needs
-    def getaddrinfo(host: Any, *args: Any, **kwargs: Any) -> Any:
-        if (scope := current.get()) is not None and scope.is_exclusive:
-            return scope.blocking_getaddrinfo(host, *args, **kwargs)
-        return on_lookup(host, look_up(host, *args, **kwargs))
 
-    socket.getaddrinfo = getaddrinfo
-    socket.socket = ScopedSocket  # type: ignore[misc]
+@contextmanager
+def loading() -> Iterator[None]:
+    """A socket that a service makes while it is imported or constructed joins the first scope to use it."""
+    token = _is_loading.set(True)
+    try:
+        yield
+    finally:
+        _is_loading.reset(token)
+
+
+def class_for(cls: type, arguments: patches.Arguments) -> type:
+    """Return the class to create in place of `cls`, which is `socket.socket` or a subclass."""
+    if issubclass(cls, ssl.SSLSocket):  # it takes the descriptor before `detach` could refuse, and closes it
+        for (_, number), sock in list(BY_DESCRIPTOR.items()):
+            if number == arguments.fileno == sock.fileno():
+                sock._check_descriptor("wrap_socket")
+        return cls
+    scope = current.get()
+    is_of_service = _is_loading.get() if scope is None else isinstance(scope, Scope)
+    if not is_of_service or issubclass(cls, ScopedSocket | Receiving):
+        return cls
+    if not issubclass(ScopedSocket, cls):
+        _guard_kernel_calls()
+    return patches.derived(cls, ScopedSocket)
+
+
+@cache
+def _guard_kernel_calls() -> None:
+    """A subclass that calls `socket.socket.connect(self, …)` by this name would send to the node's network.
+
+    An audit hook slows down the whole process, so only a process with such a subclass gets one.
+    """
+
+    def on_event(event: str, args: tuple[Any, ...]) -> None:
+        is_sending = event in ("socket.connect", "socket.sendto", "socket.sendmsg")
+        if is_sending and isinstance(args[0], ScopedSocket) and isinstance(args[1], tuple):  # noqa: SIM102
+            if args[0].route_to(args[1][0]) is not None:
+                raise os_error(errno.EOPNOTSUPP, f"{event} {args[1][0]}: to reach a Pod, call it by super()")
+
+    sys.addaudithook(on_event)
+
+
+def server_bind(server: socketserver.TCPServer) -> None:
+    """Replaces the method of `socketserver.TCPServer`, whose threads cannot wait for a socket on a stack."""
+    sock = server.socket
+    if isinstance(sock, ScopedSocket) and (scope := sock._join()) is not None:
+        sock._problem = scope.blocking_error(type(server).__name__)
+        # No error: in a thread of its own, it does not keep the rest of the program from working.
+        warnings.warn(str(sock._problem), RuntimeWarning, stacklevel=2)
+    _real_server_bind(server)
+
+
+class _BufferReader(Receiving):
+    def __init__(self, sock: ScopedSocket) -> None:
+        self._receive_once = sock._read_buffer  # type: ignore[method-assign]
+
+
+def _receive_method(name: str) -> Any:
+    """Return one of the methods that `Receiving` has. It reads from the socket's buffer or the kernel."""
+
+    def method(self: ScopedSocket, /, *args: Any, **kwargs: Any) -> Any:
+        if self._problem is not None:
+            raise self._problem
+        is_kernels = self.buffer is None or (self.is_in_kernel and not self.buffer.is_ready(False))
+        source = super(ScopedSocket, self) if is_kernels else _BufferReader(self)
+        return getattr(source, name)(*args, **kwargs)
+
+    return method
 
 
 class ScopedSocket(socket.socket):
     """Only the event loop's thread can use a socket on a stack, and no call can block. UDP always sends."""
 
     scope: Scope | None = None
-    """Whose socket it is."""
+    """The scope that the socket has joined; None before its first use there, and after its end."""
     buffer: Buffer | None = None
     server: ScopedServer | None = None
     port: UdpPort | None = None
@@ -93,33 +132,24 @@ class ScopedSocket(socket.socket):
     """The port in `local` was chosen by the scope, not by the program."""
     _problem: Exception | None = None
     _wants_packet_info = False
+    was_only_on_stack = False
+    """It is closed, and the kernel has never watched its descriptor."""
 
     def __init__(self, family: int = -1, type: int = -1, proto: int = -1, fileno: int | None = None) -> None:
         super().__init__(family, type, proto, fileno)
-        scope = current.get()
-        if scope is not None and scope.is_exclusive:
-            if fileno is None and self.__class__ is ScopedSocket and self._is_tcp_or_udp:
-                self.__class__ = scope.socket_class  # type: ignore[assignment]
-                self._enter(scope)
-        elif self.type == socket.SOCK_DGRAM:
+        if self.type == socket.SOCK_DGRAM:
             self._join()
-
-    @property
-    def _is_tcp_or_udp(self) -> bool:
-        return self.family in _INTERNET and (self.type, self.proto) in _TCP_AND_UDP
 
     def _join(self) -> Scope | None:
         """Return the scope of the socket. It is that of the first code in a scope that uses it."""
-        scope = current.get()
-        if self.scope is None and scope is not None and not scope.is_exclusive and self.family in _INTERNET:
-            self._enter(scope)
+        scope = service_scope()
+        may_join = self.scope is None and self.family in _INTERNET and self.fileno() >= 0
+        if may_join and scope is not None:
+            self.scope = scope
+            BY_DESCRIPTOR[id(scope.loop), self.fileno()] = self
+            if self.type == socket.SOCK_DGRAM:
+                self.buffer = Inbox(scope.loop)
         return self.scope
-
-    def _enter(self, scope: Scope) -> None:
-        self.scope = scope
-        BY_DESCRIPTOR[id(scope.loop), self.fileno()] = self
-        if self.type == socket.SOCK_DGRAM:
-            self.buffer = Inbox(scope.loop)
 
     @property
     def is_in_kernel(self) -> bool:
@@ -130,7 +160,7 @@ class ScopedSocket(socket.socket):
 
     @property
     def _transport(self) -> asyncio.Transport | None:
-        """That of its TCP connection on the stack."""
+        """The transport of the socket's TCP connection, or None if the connection is not on the stack."""
         return self.buffer.transport if isinstance(self.buffer, Stream) else None
 
     def release(self) -> None:
@@ -138,20 +168,26 @@ class ScopedSocket(socket.socket):
         if self.scope is not None:
             BY_DESCRIPTOR.pop((id(self.scope.loop), self.fileno()), None)
         self.scope = None
+        self.was_only_on_stack |= isinstance(self.buffer, Stream | Backlog)
         super().close()
 
     def detach(self) -> int:
-        if self.is_in_kernel or self.scope is None:
-            return super().detach()
-        what = "detach"
-        if isinstance(wrapper := sys._getframe(1).f_locals.get("self"), ssl.SSLSocket):
-            wrapper.detach()  # it has the descriptor already, and would close it
-            what = "wrap_socket"
-        raise OSError(
-            errno.EOPNOTSUPP,
-            f"{what}: inside `through` or in a service, a socket's descriptor carries no data"
-            " (for TLS, use asyncio's `ssl=` or `ssl.MemoryBIO`)",
-        )
+        self._check_descriptor("detach")
+        return super().detach()
+
+    def dup(self) -> Self:
+        """Unless the kernel has bound it, the socket may still move to the stack, without its duplicate."""
+        self._check_descriptor("dup", may_move=self._join() is not None and not super().getsockname()[1])
+        return super().dup()
+
+    def _check_descriptor(self, what: str, *, may_move: bool = False) -> None:
+        """Refuse to pass on the descriptor of a socket whose address or data is on the stack."""
+        if self.scope is not None and (may_move or self.local or self.port or not self.is_in_kernel):
+            raise OSError(
+                errno.EOPNOTSUPP,
+                f"{what}: in a service, a socket's descriptor carries no data"
+                " (for TLS, use asyncio's `ssl=` or `ssl.MemoryBIO`)",
+            )
 
     # Addresses and options
 
@@ -159,16 +195,12 @@ class ScopedSocket(socket.socket):
         if (scope := self._join()) is None:
             super().bind(address)
             return
-        if self.local is not None:
+        if self.local is not None or isinstance(self.buffer, Stream) or super().getsockname()[1]:
             raise os_error(errno.EINVAL)
-        if isinstance(server := sys._getframe(1).f_locals.get("self"), socketserver.BaseServer):
-            self._problem = scope.blocking_error(type(server).__name__)
-            # No error: in a thread of its own, it does not keep the rest of the program from working.
-            warnings.warn(str(self._problem), RuntimeWarning, stacklevel=2)
-        elif isinstance(self.buffer, Inbox):
+        if isinstance(self.buffer, Inbox) and self._problem is None:
             self._bind_udp(scope, self.buffer, address)
-            return
-        self.local = address
+        else:
+            self.local = address
 
     def _bind_udp(self, scope: Scope, inbox: Inbox, address: Address) -> None:
         host, number = address[:2]
@@ -196,10 +228,7 @@ class ScopedSocket(socket.socket):
     def _open_port(self, scope: Scope) -> UdpPort:
         if self.port is None:
             assert isinstance(self.buffer, Inbox)
-            in_kernel = 0
-            if self.fileno() >= 0:  # a thread may have closed it
-                in_kernel = super().getsockname()[1]
-            self.port = EphemeralPort(scope, self.buffer, in_kernel)
+            self.port = EphemeralPort(scope, self.buffer, super().getsockname()[1])
         return self.port
 
     def getsockname(self) -> Any:
@@ -224,6 +253,8 @@ class ScopedSocket(socket.socket):
         return self.local is not None and self.scope is not None and self.scope.is_own(self.local[0])
 
     def getpeername(self) -> Any:
+        if isinstance(self.buffer, Stream) and self.scope is not None and not self.buffer.is_connected:
+            raise os_error(errno.ENOTCONN)
         if self._transport is not None:
             return self._transport.get_extra_info("peername")
         if self.port is not None and self.port.peer is not None:
@@ -233,19 +264,19 @@ class ScopedSocket(socket.socket):
     def setsockopt(self, *args: Any) -> None:
         if self._transport is not None:
             self._transport.get_extra_info("socket").setsockopt(*args)
-        elif isinstance(self.buffer, Inbox) and args[:2] in _PACKET_INFO:
-            self._wants_packet_info = bool(args[2])
-            with warnings.catch_warnings(action="ignore"):  # the test kit's own sockets lack it
-                super().setsockopt(*args)
         else:
             super().setsockopt(*args)
+            if args[:2] in (socket_options.PKTINFO, socket_options.RECVPKTINFO):
+                self._wants_packet_info = bool(args[2])
             if self.server is not None:
                 self.server.socket_options.clear()
                 self.server.socket_options.update(socket_options.of_listener(self, keep_alive=None))
 
     def getsockopt(self, *args: int) -> Any:
-        if args == socket_options.ERROR and self.buffer is not None and self.buffer.error:
-            return getattr(self.buffer.take_error(), "errno", None) or errno.ETIMEDOUT
+        if args == socket_options.ERROR and self.buffer is not None:
+            self.buffer.fetch()
+            if (error := self.buffer.take_error()) is not None:
+                return getattr(error, "errno", None) or errno.ETIMEDOUT
         if self._transport is not None:
             return self._transport.get_extra_info("socket").getsockopt(*args)
         if args == socket_options.ACCEPTCONN and self.server is not None:
@@ -257,6 +288,8 @@ class ScopedSocket(socket.socket):
     def listen(self, backlog: int = 128, /) -> None:
         if (scope := self._join()) is None or self.type != socket.SOCK_STREAM:
             super().listen(backlog)
+        elif isinstance(self.buffer, Stream):
+            raise os_error(errno.EINVAL)
         elif self._problem is None and self.server is None:
             self._check_thread()
             self.local = self.local or (ANY, 0)
@@ -275,16 +308,13 @@ class ScopedSocket(socket.socket):
         self._check_ready(backlog)
         if backlog.error is not None:
             raise backlog.error
-        sock = self._new_in_scope()
-        sock.buffer = backlog.queue.popleft()
-        return sock, sock.getpeername()
-
-    def _new_in_scope(self) -> Self:
         assert self.scope is not None
         with self.scope.entered():
-            sock = type(self)()
+            sock = ScopedSocket()
             sock._join()
-        return sock
+        sock.buffer = stream = backlog.queue.popleft()
+        assert stream.transport is not None
+        return sock, stream.transport.get_extra_info("peername")
 
     def connect(self, address: Any, /) -> None:
         route = self.route_to(address[0]) if isinstance(address, tuple) else None
@@ -303,12 +333,24 @@ class ScopedSocket(socket.socket):
             raise OSError(
                 errno.EOPNOTSUPP, f"connect {route.host}: a blocking socket cannot reach a Pod (use asyncio)"
             )
+        elif isinstance(self.buffer, Stream) and self.buffer.connecting is not None:
+            self._report_connect(self.buffer)
         elif self.buffer is not None:
             raise os_error(errno.EISCONN)
         else:
             self.buffer = stream = Stream(scope.loop)
             stream.connecting = scope.loop.create_task(_connect(scope, stream, route, address[1]))
             raise os_error(errno.EINPROGRESS)
+
+    def _report_connect(self, stream: Stream) -> None:
+        """As on Linux, the next call of `connect` has the result of the first."""
+        if stream.transport is None and not stream.is_ready(True):
+            raise os_error(errno.EALREADY)
+        stream.connecting = None
+        if not stream.is_connected:
+            self.buffer = None
+            stream.close()
+            raise stream.take_error() or os_error(errno.ECONNABORTED)
 
     def connect_ex(self, address: Any, /) -> int:
         try:
@@ -323,7 +365,8 @@ class ScopedSocket(socket.socket):
             return None
         running = current.get()
         if running is not None and running is not scope:
-            running.check_foreign_socket(host)
+            if isinstance(running, Scope):  # inside `through`, its guard refuses the kernel's call
+                running.check_foreign_socket(host)
             return None
         return scope.route(host, only_stack=self._is_at_own_address)
 
@@ -336,14 +379,13 @@ class ScopedSocket(socket.socket):
             super().bind((local[0], 0))
 
     def shutdown(self, how: int, /) -> None:
-        if isinstance(self.buffer, Stream):
-            self.buffer.shutdown(how)
-        elif self.is_in_kernel:
+        if self.buffer is None or self.is_in_kernel:
             super().shutdown(how)
-        elif isinstance(self.buffer, Inbox):
-            self.buffer.is_shut |= how != socket.SHUT_RD
-            if self.port is None or self.port.peer is None:  # Linux too shuts it down nevertheless
-                raise os_error(errno.ENOTCONN)
+        elif not isinstance(self.buffer, Backlog):
+            self.buffer.shutdown(how)
+            self.getpeername()  # Linux too reports ENOTCONN only after the shutdown
+        elif how != socket.SHUT_WR:
+            self._close_parts()
 
     def close(self) -> None:
         if self._io_refs > 0:  # type: ignore[attr-defined]
@@ -353,13 +395,16 @@ class ScopedSocket(socket.socket):
 
     def _close_now(self) -> None:
         if self.scope is not None:
-            self._in_loop(self._close_parts)
+            self._close_parts()
+            self.local = None
         self.release()
 
     def _close_parts(self) -> None:
+        self.was_only_on_stack = isinstance(self.buffer, Stream | Backlog)
         for part in (self.server, self.port, self.buffer):
             if part is not None:
-                part.close()
+                self._in_loop(part.close)
+        self.server = self.port = self.buffer = None
 
     def __del__(self) -> None:
         if self.port or self.server or isinstance(self.buffer, Stream):
@@ -368,106 +413,61 @@ class ScopedSocket(socket.socket):
 
     # Receiving
 
-    def recvfrom(self, bufsize: int, flags: int = 0, /) -> tuple[bytes, Address | None]:
-        if not self._reads_buffer():
-            return super().recvfrom(bufsize, flags)
-        assert isinstance(self.buffer, Stream | Inbox)
-        data, sender = self.buffer.receive(bufsize, flags)
-        if sender and self.family == socket.AF_INET6:
-            sender = for_ipv6(sender)
-        return data, sender
+    recv = _receive_method("recv")
+    recv_into = _receive_method("recv_into")
+    recvfrom = _receive_method("recvfrom")
+    recvfrom_into = _receive_method("recvfrom_into")
+    recvmsg = _receive_method("recvmsg")
+    recvmsg_into = _receive_method("recvmsg_into")
 
-    def recv(self, bufsize: int, flags: int = 0, /) -> bytes:
-        if not self._reads_buffer():
-            return super().recv(bufsize, flags)
-        return self.recvfrom(bufsize, flags)[0]
+    def _read_buffer(self, size: int, flags: int) -> Received:
+        buffer = self.buffer
+        if flags & ERRQUEUE:
+            raise os_error(errno.EAGAIN)
+        if not isinstance(buffer, Stream | Inbox):
+            raise os_error(errno.ENOTCONN)
+        if flags & OOB and isinstance(buffer, Stream):
+            raise os_error(errno.EINVAL)
+        self._check_ready(buffer)
+        if isinstance(buffer, Stream):
+            return buffer.receive(size, flags)
+        payload, sender = buffer.receive(flags)
+        shown = for_ipv6(sender) if self.family == socket.AF_INET6 else sender
+        return receiving.datagram(payload, size, flags, shown, self._packet_info(sender))
 
-    def recvmsg(
-        self, bufsize: int, ancbufsize: int = 0, flags: int = 0, /
-    ) -> tuple[bytes, _Ancillary, int, Address | None]:
-        if flags & getattr(socket, "MSG_ERRQUEUE", 0) or not self._reads_buffer():
-            return super().recvmsg(bufsize, ancbufsize, flags)
-        result_flags = 0
-        if isinstance(self.buffer, Inbox) and self.buffer.next_size > bufsize:
-            result_flags = int(socket.MSG_TRUNC)
-        data, sender = self.recvfrom(bufsize, flags)
-        if ancbufsize and sender and self._wants_packet_info:
-            return data, self._packet_info(sender), result_flags, sender
-        return data, [], result_flags, sender
-
-    def recvmsg_into(
-        self, buffers: Iterable[WriteableBuffer], ancbufsize: int = 0, flags: int = 0, /
-    ) -> tuple[int, _Ancillary, int, Address | None]:
-        if not self._reads_buffer():
-            return super().recvmsg_into(buffers, ancbufsize, flags)
-        views = [memoryview(each).cast("B") for each in buffers]
-        data, ancillary, result_flags, sender = self.recvmsg(sum(map(len, views)), ancbufsize, flags)
-        source = io.BytesIO(data)
-        for view in views:
-            source.readinto(view)
-        return len(data), ancillary, result_flags, sender
-
-    def _packet_info(self, sender: Address) -> _Ancillary:
-        """Return the address that the sender has used."""
-        try:
-            route = self.route_to(sender[0])
-        except OSError:  # the sender is gone
-            return []
-        if route is None:
-            return []
-        own = route.source.packed
-        if self.family == socket.AF_INET6:
-            if route.source.version == 4:
-                own = bytes(10) + b"\xff\xff" + own
-            return [(socket.IPPROTO_IPV6, socket.IPV6_PKTINFO, own + bytes(4))]
-        return [(socket.IPPROTO_IP, _IP_PKTINFO, bytes(4) + own + own)]
-
-    def recvfrom_into(
-        self, buffer: WriteableBuffer, nbytes: int = 0, flags: int = 0
-    ) -> tuple[int, Address | None]:
-        if not self._reads_buffer():
-            return super().recvfrom_into(buffer, nbytes, flags)
-        view = memoryview(buffer).cast("B")
-        data, sender = self.recvfrom(nbytes or len(view), flags)
-        view[: len(data)] = data
-        return len(data), sender
-
-    def recv_into(self, buffer: WriteableBuffer, nbytes: int = 0, flags: int = 0) -> int:
-        if not self._reads_buffer():
-            return super().recv_into(buffer, nbytes, flags)
-        return self.recvfrom_into(buffer, nbytes, flags)[0]
-
-    def _reads_buffer(self) -> bool:
-        """Return whether a call reads from `buffer`, and not from the kernel. Raises BlockingIOError."""
-        if self._problem is not None:
-            raise self._problem
-        if self.buffer is None or (self.is_in_kernel and not self.buffer.is_ready(False)):
-            return False
-        self._check_ready(self.buffer)
-        return True
+    def _packet_info(self, sender: Address) -> list[receiving.Ancillary]:
+        """Return the address that the sender has used, if the program has asked for it."""
+        with suppress(OSError):  # the sender is gone
+            if self._wants_packet_info and (route := self.route_to(sender[0])) is not None:
+                own = parse_ip(str(route.source))
+                return [receiving.packet_info(own, ipv6=self.family == socket.AF_INET6)]
+        return []
 
     # Sending
 
     def send(self, data: ReadableBuffer, flags: int = 0, /) -> int:
         if self.is_in_kernel:
             return super().send(data, flags)
-        return self._send(data, None)
+        return self._send(data, flags, None)
 
     def sendall(self, data: ReadableBuffer, flags: int = 0, /) -> None:
         if self.is_in_kernel:
             super().sendall(data, flags)
-        else:
-            self._send(data, None)
+            return
+        view = readable(data)
+        sent = self._send(view, flags, None)
+        while sent < len(view):
+            sent += self._send(view[sent:], flags, None)
 
     def sendto(self, data: ReadableBuffer, *args: Any) -> int:
         if self._is_for_stack(args[-1]):
-            return self._send(data, args[-1])
+            return self._send(data, args[0] if len(args) > 1 else 0, args[-1])
         return super().sendto(data, *args)
 
     def sendmsg(self, buffers: Iterable[ReadableBuffer], *args: Any) -> int:
         address = args[2] if len(args) > 2 else None
         if self._is_for_stack(address):
-            return self._send(b"".join(buffers), address)
+            return self._send(b"".join(buffers), args[1] if len(args) > 1 else 0, address)
         return super().sendmsg(buffers, *args)
 
     def _is_for_stack(self, address: object) -> bool:
@@ -475,24 +475,39 @@ class ScopedSocket(socket.socket):
             return True
         return isinstance(address, tuple) and self.route_to(address[0]) is not None
 
-    def _send(self, given: ReadableBuffer, address: Address | None) -> int:
-        data, scope = bytes(memoryview(given)), self.scope
-        if scope is None:
+    def _send(self, given: ReadableBuffer, flags: int, address: Address | None) -> int:
+        data = readable(given)
+        if (scope := self.scope) is None:
             raise os_error(errno.EBADF)
+        if flags & OOB:
+            raise os_error(errno.EOPNOTSUPP, "MSG_OOB in a service")
         if isinstance(self.buffer, Stream):
             self._check_ready(self.buffer, is_write=True)
-            self.buffer.send(data)
-            return len(data)
+            return self.buffer.send(data, takes_all=self.gettimeout() != 0)
         if not isinstance(self.buffer, Inbox):
-            raise os_error(errno.ENOTCONN)
-        if self.buffer.is_shut:
             raise os_error(errno.EPIPE)
+        if len(data) > MAX_PAYLOAD:
+            raise os_error(errno.EMSGSIZE)
         if not address and self.port is not None:
             address = self.port.peer
         if not address:
             raise os_error(errno.EDESTADDRREQ)
-        self._in_loop(lambda: self._open_port(scope).send(data, address))
+        if self.buffer.is_write_shut:
+            raise self.buffer.take_error() or os_error(errno.EPIPE)
+        payload = bytes(data)
+        if self.port is not None:
+            self._in_loop(partial(self.port.send, payload, address))
+        else:
+            self._in_loop(partial(self._send_from_new_port, scope, self.buffer, payload, address))
         return len(data)
+
+    def _send_from_new_port(self, scope: Scope, inbox: Inbox, data: bytes, address: Address) -> None:
+        """A thread may have closed the socket after its call. The datagram is sent nevertheless."""
+        if self.buffer is inbox:
+            self._open_port(scope).send(data, address)
+        else:
+            with closing(EphemeralPort(scope, inbox)) as port:
+                port.send(data, address)
 
     # Threads
 

@@ -5,18 +5,18 @@ from __future__ import annotations
 import asyncio
 import errno
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextvars import copy_context
-from typing import Any, Final, cast
+from typing import Any, Final, Protocol, cast
 
 from juneau.netstack.aio.datagram import send_error
 from juneau.netstack.aio.errors import os_error
 from juneau.netstack.aio.socket_options import OptionValues
 from juneau.netstack.aio.transport_socket import StackSocket, address
-from juneau.netstack.types import Endpoint, Misuse, Refused, is_ipv6, parse_ip
-from juneau.netstack.udp import Datagram, UdpSocket
+from juneau.netstack.types import Endpoint, Misuse, Refused, parse_ip
+from juneau.netstack.udp import Datagram
 from juneau.netstack.wire.icmp import IcmpErrorKind
-from juneau.sockets.scope import ANY, Address, Receiver, Route, Scope, UdpPort, current
+from juneau.sockets.scope import ANY, Address, Receiver, Route, Scope, UdpPort, service_scope
 
 MAPPED: Final = "::ffff:"
 
@@ -28,50 +28,7 @@ def for_ipv6(sender: Address) -> Address:
     return sender
 
 
-class StackPort(UdpPort):
-    """A port that has its own sockets on the stack, at most one for each family."""
-
-    def __init__(self, scope: Scope, receiver: Receiver, sockets: Sequence[UdpSocket]) -> None:
-        assert scope.stack is not None
-        super().__init__(scope, receiver, sockets[0].local.port)
-        self._stack, self._sockets = scope.stack, sockets
-        for each in sockets:
-            each.user = self
-
-    def on_datagrams(self) -> None:
-        for each in self._sockets:
-            for datagram in filter(self._accepts, iter(each.receive, None)):
-                try:
-                    self.deliver(bytes(datagram.payload), address(datagram.remote))
-                except Exception as error:  # noqa: BLE001 (whatever the protocol raises)
-                    context = {"message": "protocol.datagram_received() failed", "exception": error}
-                    self.scope.loop.call_exception_handler(context)
-
-    def _accepts(self, datagram: Datagram) -> bool:
-        return True
-
-    def on_error(self, remote: Endpoint, kind: IcmpErrorKind) -> None:
-        if kind is IcmpErrorKind.PORT and address(remote) == self.peer:
-            self.receiver.error_received(os_error(errno.ECONNREFUSED))
-
-    def send_on(self, route: Route, data: bytes, port: int) -> None:
-        remote = Endpoint(parse_ip(route.host), port)
-        usable = [each for each in self._sockets if is_ipv6(each.local.ip) == is_ipv6(remote.ip)]
-        if not usable:
-            raise os_error(errno.EAFNOSUPPORT, f"sendto {remote}")
-        try:
-            usable[0].send(data, remote, route.path, local_ip=parse_ip(str(route.source)))
-        except (Refused, Misuse) as error:
-            raise send_error(error) from error
-        self._stack.wake()
-
-    def close(self) -> None:
-        for each in self._sockets:
-            each.user = None
-            each.close()
-
-
-class EphemeralPort(StackPort):
+class EphemeralPort(UdpPort):
     """Any free port, as TFTP takes one for each transfer. Only hosts to which the scope has a route reach it.
 
     It is one socket of the stack, so it costs the same however many addresses the scope has.
@@ -80,15 +37,24 @@ class EphemeralPort(StackPort):
     def __init__(self, scope: Scope, receiver: Receiver, preferred: int = 0) -> None:
         """Raises OSError."""
         assert scope.stack is not None
+        self._stack = scope.stack
         try:
             try:
-                udp = scope.stack.stack.udp_bind(Endpoint(0, preferred))
+                self._socket = scope.stack.stack.udp_bind(Endpoint(0, preferred), user=self)
             except Misuse:
-                udp = scope.stack.stack.udp_bind(Endpoint(0, 0))
+                self._socket = scope.stack.stack.udp_bind(Endpoint(0, 0), user=self)
         except Refused as error:
             raise OSError(errno.ENOBUFS, str(error)) from error
-        super().__init__(scope, receiver, [udp])
+        super().__init__(scope, receiver, self._socket.local.port)
         scope.closers[self.close] = None
+
+    def on_datagrams(self) -> None:
+        for datagram in filter(self._accepts, iter(self._socket.receive, None)):
+            try:
+                self.deliver(bytes(datagram.payload), address(datagram.remote))
+            except Exception as error:  # noqa: BLE001 (whatever the protocol raises)
+                context = {"message": "protocol.datagram_received() failed", "exception": error}
+                self.scope.loop.call_exception_handler(context)
 
     def _accepts(self, datagram: Datagram) -> bool:
         try:
@@ -97,9 +63,32 @@ class EphemeralPort(StackPort):
             return False
         return route is not None and self.scope.is_own(address(datagram.local)[0])
 
+    def on_error(self, remote: Endpoint, kind: IcmpErrorKind) -> None:
+        if kind is IcmpErrorKind.PORT and address(remote) == self.peer:
+            self.receiver.error_received(os_error(errno.ECONNREFUSED))
+
+    def send_on(self, route: Route, data: bytes, port: int) -> None:
+        remote = Endpoint(parse_ip(route.host), port)
+        try:
+            self._socket.send(data, remote, route.path, local_ip=parse_ip(str(route.source)))
+        except (Refused, Misuse) as error:
+            raise send_error(error) from error
+        self._stack.wake()
+
     def close(self) -> None:
         self.scope.closers.pop(self.close, None)
-        super().close()
+        self._socket.user = None
+        self._socket.close()
+
+
+class Port(Protocol):
+    """What a transport needs of a `UdpPort`."""
+
+    number: int
+    peer: Address | None
+
+    def send(self, data: bytes, addr: Address) -> bool: ...
+    def close(self) -> None: ...
 
 
 class PortTransport(asyncio.DatagramTransport):
@@ -108,7 +97,7 @@ class PortTransport(asyncio.DatagramTransport):
     def __init__(self, protocol: asyncio.BaseProtocol, host: str = ANY) -> None:
         super().__init__()
         self.is_ipv6 = False
-        self.port: UdpPort | None = None
+        self.port: Port | None = None
         self.kernel: asyncio.DatagramTransport | None = None
         """The transport in the kernel's network, whose protocol is a `KernelSide`."""
         self.protocol = cast(asyncio.DatagramProtocol, protocol)
@@ -138,7 +127,13 @@ class PortTransport(asyncio.DatagramTransport):
     def sendto(self, data: bytes | bytearray | memoryview, addr: Any = None) -> None:
         data = bytes(memoryview(data))
         peer = None if self.port is None else self.port.peer
-        if peer and addr not in (None, peer, peer[:2], for_ipv6(peer)):
+        if peer and addr not in (
+            None,
+            peer,
+            peer[:2],
+            for_ipv6(peer),
+            (peer[0].removeprefix(MAPPED), peer[1]),
+        ):
             raise ValueError(f"Invalid address: must be None or {peer}")
         if self._is_closing:
             return
@@ -153,7 +148,7 @@ class PortTransport(asyncio.DatagramTransport):
         if self.port is not None:
             if self.port.send(data, addr):
                 return
-        elif (scope := current.get()) is not None:
+        elif (scope := service_scope()) is not None:
             scope.check_foreign_socket(addr[0])
         assert self.kernel is not None
         try:

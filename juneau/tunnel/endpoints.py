@@ -2,25 +2,30 @@
 
 from __future__ import annotations
 
-import asyncio
 import errno
 import os
 import socket
 import sys
-from collections.abc import Callable, Sequence
-from contextvars import copy_context
+from collections.abc import Iterator
 from functools import cache
-from typing import Any
+from typing import Any, Final, cast
 
 from juneau.netstack.aio import AsyncStack, Server, StackSocket, TcpTransport
 from juneau.netstack.aio.errors import os_error
 from juneau.netstack.aio.server import ServerOptions
-from juneau.netstack.types import Endpoint, Misuse, Refused
-from juneau.netstack.udp import UdpSocket
-from juneau.sockets.buffers import Stream
-from juneau.sockets.scope import Receiver, Scope, ScopedServer, TlsOptions, current
-from juneau.sockets.scoped_socket import ScopedSocket
-from juneau.sockets.udp import PortTransport, StackPort
+from juneau.netstack.tcp import TcpConnection, TcpListener
+from juneau.netstack.types import Endpoint
+from juneau.sockets.kernel.tcp_socket import TcpSocketFile
+from juneau.sockets.loop import is_connected
+from juneau.sockets.receiving import Received
+from juneau.sockets.scope import Address
+from juneau.sockets.udp import PortTransport
+from juneau.tunnel.machine import DESCRIPTORS
+from juneau.tunnel.scope import tunnel_scope
+from juneau.tunnel.tunnel_socket import TunnelSocket
+
+_BURST: Final = 64
+"""Datagrams that one protocol gets in one loop iteration."""
 
 
 @cache
@@ -36,16 +41,20 @@ class _PolledSocket(StackSocket):
 
     def dup(self) -> socket.socket:
         """aiomysql and asyncmy start TLS on the result, after they have closed the transport."""
-        scope, transport = current.get(), self.transport
+        scope = tunnel_scope()
+        transport = self.transport
         if transport.is_closing():
             raise os_error(errno.EBADF)
-        if scope is None or not scope.is_exclusive or scope.stack is not self._driver:
+        if scope is None or scope.stack is not self._driver:
             raise os_error(errno.EOPNOTSUPP, "dup: call it inside the `through` of its connection")
-        if transport.duplicate is not None:
+        if transport.duplicate is not None and transport.duplicate.users:
             raise os_error(errno.EOPNOTSUPP, "dup: inside `through`, a transport can have only one duplicate")
-        sock = ScopedSocket(self.family)
+        assert self._conn is not None
+        file = transport.duplicate = _Duplicate(scope.machine, ipv6=self.family == socket.AF_INET6)
+        file.options.given = self._given
+        file.share(self._conn)
+        sock = TunnelSocket(fileno=DESCRIPTORS.add(file))
         sock.setblocking(False)
-        sock.buffer = transport.duplicate = _Duplicate(scope.loop, transport)
         return sock
 
     def fileno(self) -> int:
@@ -56,53 +65,27 @@ class _PolledSocket(StackSocket):
         return _descriptor(is_readable=bool(conn.recv_queue_bytes or conn.peer_closed or conn.close_reason))
 
 
-class _Duplicate(Stream):
+class _Duplicate(TcpSocketFile):
     """Shares the addresses and options of a transport, and gets its connection when that is closed."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, original: TunnelTransport) -> None:
-        super().__init__(loop)
-        self.transport = original
-        self._original: TunnelTransport | None = original
+    def share(self, conn: TcpConnection) -> None:
+        self._conn = conn
+        self.local = conn.local
+        self.remote = conn.remote
+        self.is_taken_over = True
 
-    def inherit(self, transport: TunnelTransport) -> None:
-        self._original = None
-        super().connection_made(transport)
+    def receive(self, size: int, flags: int) -> Received:
+        self._check_inherited()
+        return super().receive(size, flags)
 
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Do nothing: `inherit` has come first, and another protocol may have the transport by now."""
+    def send(self, data: memoryview, flags: int, to: Endpoint | None = None) -> int:
+        self._check_inherited()
+        return super().send(data, flags, to)
 
     def _check_inherited(self) -> None:
-        if self._original is not None:
-            raise os_error(
-                errno.EOPNOTSUPP,
-                "inside `through`, a duplicate carries data only after its transport's close",
-            )
-
-    def is_ready(self, is_write: bool) -> bool:
-        self._check_inherited()
-        return super().is_ready(is_write)
-
-    def fetch(self) -> None:
-        self._check_inherited()
-        super().fetch()
-
-    def pass_to(
-        self,
-        protocol: asyncio.BaseProtocol,
-        waiter: asyncio.Future[None] | None,
-        secure: TlsOptions,
-        *,
-        server_side: bool,
-    ) -> asyncio.Transport:
-        if self._original is not None:
-            self.close()  # the socket has let go of it
-        self._check_inherited()
-        return super().pass_to(protocol, waiter, secure, server_side=server_side)
-
-    def close(self) -> None:
-        if self._original is not None:
-            self._original.duplicate = self.transport = None
-        super().close()
+        if self.is_taken_over:
+            problem = "inside `through`, a duplicate carries data only after its transport's close"
+            raise os_error(errno.EOPNOTSUPP, problem)
 
 
 class TunnelTransport(TcpTransport):
@@ -122,81 +105,67 @@ class TunnelTransport(TcpTransport):
         return found
 
     def close(self) -> None:
-        self._pass_to_duplicate()
+        """With an open duplicate, this transport ends, but not its connection."""
+        if self.duplicate is not None and self.duplicate.users and not self.is_closing():
+            self._pump._finish(None)
+            self.duplicate.is_taken_over = False
+            self.duplicate.attach(self._pump.conn)
         super().close()
 
-    def _pass_to_duplicate(self) -> None:
-        """End this transport, but not its connection, which a new one carries on."""
-        if (stream := self.duplicate) is None or self.is_closing():
-            return
-        self.duplicate = None
-        self._pump._finish(None)
-        conn, context = self._pump.conn, copy_context()
-        stream.inherit(
-            TunnelTransport(self._driver, conn, stream, self._info, context=context, options=self._options)
-        )
 
-
-class TunnelServer(Server, ScopedServer):
+class TunnelServer(Server):
     _waits_for_clients = sys.version_info >= (3, 12, 1)
 
-    def __init__(self, stack: AsyncStack, endpoints: list[Endpoint], options: ServerOptions) -> None:
+    def __init__(
+        self, stack: AsyncStack, endpoints: list[Endpoint], options: ServerOptions, sock: socket.socket | None
+    ) -> None:
+        """`sock`: the one whose address it takes. As in asyncio, that stays open as long as the server."""
         super().__init__(stack, endpoints, options)
-        self.socket_options = self._given
-        self.on_abort: Callable[[OSError], None] = lambda error: None
-        """Called when the stack is closed."""
-        self.given_socket: socket.socket | None = None
-        """The one whose address it has taken. As in asyncio, it stays open as long as the server."""
+        self._sock = sock
+
+    def _open_listeners(self) -> Iterator[TcpListener]:
+        """A socket of the stack passes on its own listeners, with the connections that wait there."""
+        if not isinstance(self._sock, TunnelSocket):
+            return super()._open_listeners()
+        self._sock.listen(self._options.backlog)
+        return iter(cast(TcpSocketFile, self._sock.open_file()).listeners)
 
     def close(self) -> None:
         super().close()
-        if self.given_socket is not None:
-            self.given_socket.close()
-
-    def listen(self) -> asyncio.Future[None]:  # type: ignore[override]
-        super().listen()
-        done: asyncio.Future[None] = self.driver.loop.create_future()
-        done.set_result(None)
-        return done
-
-    def abort(self) -> None:
-        super().abort()
-        self.on_abort(stack_closed())
+        if self._sock is not None:
+            self._sock.close()
 
 
-class TunnelPort(StackPort):
-    """A UDP port at the address that the program has asked for. A dual-stack socket has two endpoints."""
+class SocketPort:
+    """Connects a `PortTransport` to a bound UDP socket, which it owns."""
 
-    def __init__(self, scope: Scope, receiver: Receiver, endpoints: Sequence[Endpoint]) -> None:
-        """Raises OSError."""
-        assert scope.stack is not None
-        sockets: list[UdpSocket] = []
-        try:
-            for ip, port in endpoints:
-                sockets.append(
-                    scope.stack.stack.udp_bind(Endpoint(ip, sockets[0].local.port if sockets else port))
-                )
-        except (Misuse, Refused) as error:
-            for each in sockets:
-                each.close()
-            code = errno.EADDRINUSE if isinstance(error, Misuse) else errno.ENOBUFS
-            raise os_error(code, str(error)) from error
-        super().__init__(scope, receiver, sockets)
-        self.only_stack = True
-        self._stack.resources[self] = None
+    def __init__(self, sock: TunnelSocket, transport: PortTransport) -> None:
+        self._sock = sock
+        self._transport = transport
+        self.number: int = sock.getsockname()[1]
+        self.peer: Address | None = sock.getpeername() if is_connected(sock) else None
+        sock.setblocking(False)
+        sock._machine.aio.resources[self] = None
+        sock._machine.aio.loop.add_reader(sock, self._read)
+
+    def _read(self) -> None:
+        for _ in range(_BURST):
+            try:
+                data, sender = self._sock.recvfrom(1 << 16)
+            except OSError as error:
+                if not isinstance(error, BlockingIOError):
+                    self._transport.error_received(error)  # it ignores the error of its own `close`
+                return
+            self._transport.datagram_received(data, sender)
+
+    def send(self, data: bytes, addr: Address) -> bool:
+        self._sock.sendto(data, addr)
+        return True
 
     def abort(self) -> None:
         """Called when the stack is closed."""
-        self.close()
-        if isinstance(self.receiver, PortTransport):
-            self.receiver.close(stack_closed())
-        else:
-            self.receiver.error_received(stack_closed())
+        self._transport.close(os_error(errno.ENETDOWN, "the stack is closed"))
 
     def close(self) -> None:
-        super().close()
-        self._stack.resources.pop(self, None)
-
-
-def stack_closed() -> OSError:
-    return os_error(errno.ENETDOWN, "the stack is closed")
+        self._sock._machine.aio.resources.pop(self, None)
+        self._sock.close()

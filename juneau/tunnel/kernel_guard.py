@@ -1,7 +1,7 @@
 """Refuses the calls by which code inside `through` would reach the machine's network.
 
-Replacing `socket.socket` does not catch a socket that was made earlier, a class that was imported earlier, or
-`ssl.SSLSocket`. But Python raises an audit event for each of these calls, below all classes.
+A socket of the kernel may have been made earlier, by a subclass, or for another protocol than TCP and UDP.
+Python raises an audit event for each of its calls, below all classes.
 """
 
 from __future__ import annotations
@@ -15,8 +15,9 @@ from functools import cache, partial, wraps
 from typing import Any, Final
 
 from juneau.sockets.loop import has_threads, run_in
+from juneau.tunnel.machine import blocking_lookup
 from juneau.tunnel.resolver import numeric_host
-from juneau.tunnel.scope import blocking_lookup, foreign_socket, text_of, tunnel_scope
+from juneau.tunnel.scope import foreign_socket, text_of, tunnel_scope
 
 _WITH_ADDRESS: Final = frozenset({"socket.bind", "socket.connect", "socket.sendto", "socket.sendmsg"})
 _BY_NAME: Final = frozenset({"socket.getaddrinfo", "socket.gethostbyname"})

@@ -3,28 +3,35 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import socket
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from functools import cache
 from ssl import SSLContext
 from typing import Any, Final, cast
 
 from juneau.netstack.aio import socket_options
 from juneau.netstack.aio.connect import start_protocol
-from juneau.netstack.aio.server import ProtocolFactory, resolve
+from juneau.netstack.aio.errors import os_error
+from juneau.netstack.aio.server import ProtocolFactory, ServerOptions, checked, resolve
 from juneau.netstack.aio.tls import TlsTimeouts
-from juneau.netstack.types import ANY_IPV6, Misuse, is_ipv6, is_loopback
-from juneau.sockets import scoped_socket
-from juneau.sockets.buffers import Inbox
-from juneau.sockets.loop import DatagramEndpoint, ScopedLoop, adopt_port, is_connected
+from juneau.netstack.types import ANY_IPV6, Endpoint, Misuse, is_ipv6, is_loopback, is_wildcard
+from juneau.sockets import patches
+from juneau.sockets.buffers import Buffer
+from juneau.sockets.kernel.tcp_socket import TcpSocketFile
+from juneau.sockets.loop import DatagramEndpoint, ScopedLoop, is_connected, until_ready
 from juneau.sockets.scope import Address, AddressInfo, Connection, current
+from juneau.sockets.udp import PortTransport
 from juneau.tunnel import kernel_guard
-from juneau.tunnel.endpoints import TunnelTransport
+from juneau.tunnel.endpoints import SocketPort, TunnelServer, TunnelTransport
+from juneau.tunnel.machine import DESCRIPTORS, TunnelMachine
 from juneau.tunnel.resolver import Resolver
 from juneau.tunnel.scope import TunnelScope, outside, text_of, tunnel_scope
-from juneau.tunnel.tunnel_socket import TunnelSocket, addresses_of
+from juneau.tunnel.tunnel_socket import TunnelSocket, class_for
 
+_LOOPBACK_OF: Final = {"0.0.0.0": "127.0.0.1", "::": "::1"}
+"""As on Linux, a connection to a wildcard goes to this host."""
 _INTERNET: Final = socket.AF_INET, socket.AF_INET6
 
 
@@ -52,9 +59,9 @@ def _prepare(resolver: Resolver) -> TunnelScope:
     if loop is not resolver.stack.loop:
         raise Misuse("through: the stack runs on another event loop")
     _extend(loop)
-    scoped_socket.install()
+    patches.install(class_for)
     kernel_guard.install(_extend)
-    return TunnelScope(resolver, TunnelSocket)
+    return TunnelScope(resolver)
 
 
 def _extend(loop: asyncio.AbstractEventLoop) -> None:
@@ -81,7 +88,12 @@ class TunnelLoop(ScopedLoop):
     async def create_connection(  # type: ignore[override]
         self, protocol_factory: ProtocolFactory, host: Any = None, port: Any = None, **options: Any
     ) -> Connection:
-        if (scope := self._tunnel()) is None or (host is None and port is None):
+        scope = self._tunnel()
+        if host is None and port is None and isinstance(options.get("sock"), TunnelSocket):
+            if options.get("ssl") and options.get("server_hostname") is None:  # or no name would be verified
+                raise ValueError("You must set server_hostname when using ssl without a host")
+            return await _adopt(protocol_factory, options["sock"], options, server_side=False)
+        if scope is None or (host is None and port is None):
             return await super().create_connection(protocol_factory, host, port, **options)
         if options.get("sock") is not None:
             raise ValueError("host/port and sock can not be specified at the same time")
@@ -94,8 +106,7 @@ class TunnelLoop(ScopedLoop):
         if local is not None:
             family, local = await _first_address(scope, local, family)
         remote = text_of(host or "localhost")
-        if remote in ("0.0.0.0", "::"):
-            remote = scope.route(remote).host
+        remote = _LOOPBACK_OF.get(remote, remote)
         conn = await scope.resolver._connect(remote, await _port_number(scope, port), family, local)
         return await start_protocol(
             scope.stack,
@@ -103,9 +114,16 @@ class TunnelLoop(ScopedLoop):
             protocol_factory,
             ssl=ssl,
             server_hostname=name,
-            timeouts=TlsTimeouts(options.get("ssl_handshake_timeout"), options.get("ssl_shutdown_timeout")),
+            timeouts=_timeouts(options),
             transport_class=TunnelTransport,
         )
+
+    async def connect_accepted_socket(  # type: ignore[override]
+        self, protocol_factory: ProtocolFactory, sock: socket.socket, **options: Any
+    ) -> Connection:
+        if isinstance(sock, TunnelSocket):
+            return await _adopt(protocol_factory, sock, options, server_side=True)
+        return await super().connect_accepted_socket(protocol_factory, sock, **options)
 
     async def create_server(  # type: ignore[override]
         self,
@@ -119,42 +137,73 @@ class TunnelLoop(ScopedLoop):
     ) -> asyncio.AbstractServer:
         scope = self._tunnel()
         if isinstance(sock, TunnelSocket):
-            scope = sock.tunnel
-            if sock.server is not None:  # it listens already
-                with scope.entered():
-                    return await super().create_server(protocol_factory, sock=sock, **options)
-            sock.bind_if_needed()
+            scope = sock.scope
         if scope is None or (sock is not None and sock.family not in _INTERNET):
-            base: Any = super() if scope is None else super(ScopedLoop, self)
-            elsewhere: asyncio.AbstractServer = await base.create_server(
+            return await super().create_server(
                 protocol_factory, host, port, sock=sock, start_serving=start_serving, **options
             )
-            return elsewhere
         if not isinstance(options.get("ssl"), SSLContext | None):
             raise TypeError("ssl argument must be an SSLContext or None")
         if (sock is None) == (host is None and port is None):
             raise ValueError("pass either host and port, or sock")
-        options["socket_options"] = socket_options.of_listener(sock, keep_alive=options.get("keep_alive"))
-        if sock is None:
-            ips = await _server_addresses(scope, host, options.pop("family", 0))
-            port = await _port_number(scope, port)
+        inherited = socket_options.of_listener(
+            None if isinstance(sock, TunnelSocket) else sock, keep_alive=options.get("keep_alive")
+        )
+        if isinstance(sock, TunnelSocket):
+            file = _tcp_file(sock)
+            if not file.local.port:
+                sock.bind(("", 0))
+            endpoints = list(file.endpoints)
+            file.options.given.update(inherited)
+            inherited = file.options.given
+        elif sock is None:
+            ips = await _server_addresses(scope, host, options.get("family", 0))
+            reuses = options.get("reuse_address") is not False
+            endpoints = _free_endpoints(scope.machine, ips, await _port_number(scope, port), reuses=reuses)
         else:
-            host, port = sock.getsockname()[:2]
-            ips, options["family"] = addresses_of(sock, resolve(host)), sock.family
-        server = scope.tcp_server(protocol_factory, ips, port or 0, options)
-        server.given_socket = sock
+            ips = [resolve(sock.getsockname()[0])]
+            if ips == [ANY_IPV6] and not sock.getsockopt(*socket_options.V6ONLY):
+                ips.append(0)
+            endpoints = _free_endpoints(scope.machine, ips, sock.getsockname()[1], reuses=True)
+        used = ServerOptions(
+            protocol_factory,
+            options.get("ssl"),
+            _timeouts(options),
+            max(options.get("backlog", 100), 0),
+            {"family": None if sock is None else sock.family},
+            None,
+            scope.context(),
+            inherited,
+            TunnelTransport,
+        )
+        server = TunnelServer(scope.stack, endpoints, used, sock)
         if start_serving:
             await server.start_serving()
-        else:
+        elif not isinstance(sock, TunnelSocket):
             server.bind()
         return server
 
+    # Sockets without transports
+
+    def _is_on_stack(self, sock: object) -> bool:
+        return isinstance(sock, TunnelSocket) or super()._is_on_stack(sock)
+
+    def _buffer_of(self, fd: Any) -> Buffer | None:
+        found = DESCRIPTORS.find(fd if isinstance(fd, int) else fd.fileno())
+        return found if found is not None and found.loop is self else super()._buffer_of(fd)
+
     async def sock_connect(self, sock: socket.socket, address: Any) -> None:
-        if isinstance(sock, TunnelSocket):
-            _, address = await _first_address(sock.tunnel, address, sock.family)
-        elif self._tunnel() is not None and sock.family in _INTERNET:
-            sock.connect(address)  # `kernel_guard` raises; uvloop would connect it in C
-        await super().sock_connect(sock, address)
+        if not isinstance(sock, TunnelSocket):
+            if self._tunnel() is not None and sock.family in _INTERNET:
+                sock.connect(address)  # `kernel_guard` raises; uvloop would connect it in C
+            await super().sock_connect(sock, address)
+            return
+        _, address = await _first_address(sock.scope, address, sock.family)
+        with suppress(BlockingIOError):
+            sock.connect(address)
+            return
+        await until_ready(self, sock, is_write=True)
+        sock.connect(address)  # it reports the result; after an error, the socket can connect again
 
     # UDP
 
@@ -167,23 +216,27 @@ class TunnelLoop(ScopedLoop):
     ) -> DatagramEndpoint:
         scope, sock = self._tunnel(), options.get("sock")
         if not isinstance(sock, TunnelSocket):
-            if scope is None:
+            family = options.get("family", 0) if sock is None else sock.family
+            is_kernels = family not in (socket.AF_UNSPEC, *_INTERNET) or (
+                sock is not None and is_connected(sock)
+            )
+            if scope is None or is_kernels:
                 return await super().create_datagram_endpoint(
                     protocol_factory, local_addr, remote_addr, **options
                 )
-            family = options.get("family", 0) if sock is None else sock.family
-            if family not in (socket.AF_UNSPEC, *_INTERNET) or (sock is not None and is_connected(sock)):
-                in_kernel = super(ScopedLoop, self).create_datagram_endpoint
-                return await in_kernel(protocol_factory, local_addr, remote_addr, **options)
             if sock is not None:
                 local_addr = sock.getsockname()
                 sock.close()
             sock = await _udp_socket(scope, family, local_addr, remote_addr)
-        if not isinstance(sock.buffer, Inbox):
+        if sock.type != socket.SOCK_DGRAM:
             raise ValueError(f"A UDP Socket was expected, got {sock!r}")
         try:
-            sock.bind_if_needed()
-            return adopt_port(protocol_factory, sock, sock.buffer)
+            if not sock.getsockname()[1]:
+                sock.bind(("", 0))
+            transport = PortTransport(protocol_factory(), sock.getsockname()[0])
+            transport.port = SocketPort(sock, transport)
+            transport.start()
+            return transport, transport.protocol
         except BaseException:
             sock.close()
             raise
@@ -208,6 +261,53 @@ class TunnelLoop(ScopedLoop):
         if flags & socket.NI_NAMEREQD:
             raise socket.gaierror(socket.EAI_NONAME, f"look up {host}: `through` makes no reverse lookups")
         return host, service
+
+
+def _timeouts(options: Mapping[str, Any]) -> TlsTimeouts:
+    return TlsTimeouts(options.get("ssl_handshake_timeout"), options.get("ssl_shutdown_timeout"))
+
+
+def _tcp_file(sock: TunnelSocket) -> TcpSocketFile:
+    file = sock.open_file()
+    if not isinstance(file, TcpSocketFile):
+        raise ValueError(f"A Stream Socket was expected, got {sock!r}")
+    if file.is_taken_over:
+        raise os_error(errno.EBUSY, f"{sock!r} already has a transport, or is the duplicate of an open one")
+    return file
+
+
+async def _adopt(
+    factory: ProtocolFactory, sock: TunnelSocket, options: Mapping[str, Any], *, server_side: bool
+) -> Connection:
+    """Put a transport directly on the connection of a socket."""
+    file = _tcp_file(sock)
+    conn = file.call(file.connection)
+    file.pass_to_transport()
+    sock.release()
+    return await start_protocol(
+        file.machine.aio,
+        conn,
+        factory,
+        ssl=options.get("ssl"),
+        server_hostname=options.get("server_hostname"),
+        timeouts=_timeouts(options),
+        extra={"family": file.family},
+        transport_class=TunnelTransport,
+        options=file.options.given,
+        server_side=server_side,
+    )
+
+
+def _free_endpoints(machine: TunnelMachine, ips: list[int], port: int, *, reuses: bool) -> list[Endpoint]:
+    """Return where a server listens. Raises OSError as `bind` does."""
+    machine.aio._check_open()
+    port = checked(port) or machine.ports.free()
+    endpoints = [Endpoint(ip, port) for ip in ips]
+    for endpoint in endpoints:
+        if not is_wildcard(endpoint.ip) and not machine.owns(endpoint.ip):
+            raise os_error(errno.EADDRNOTAVAIL, f"bind {endpoint} inside `through`")
+        machine.ports.check(endpoint, reuse=reuses)
+    return endpoints
 
 
 async def _port_number(scope: TunnelScope, port: object) -> int:
@@ -253,7 +353,7 @@ async def _udp_socket(
         family, remote = await _first_address(scope, remote, family)
     if not family and local is None:
         raise ValueError("unexpected address family")
-    sock = cast(TunnelSocket, scoped_socket.ScopedSocket(family or socket.AF_INET, socket.SOCK_DGRAM))
+    sock = TunnelSocket(family or socket.AF_INET, socket.SOCK_DGRAM)
     try:
         if local is not None:
             sock.bind((local[0] or "", local[1] or 0))

@@ -16,8 +16,8 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from juneau.netstack.wire.ip import parse_header
-from juneau.sockets import scoped_socket
-from juneau.sockets.scoped_socket import ScopedSocket
+from juneau.sockets import patches
+from juneau.tunnel import tunnel_socket
 from juneau.tunnel.scope import outside
 
 KERNEL_PORTS = range(10_000, 20_000)
@@ -31,18 +31,16 @@ def prepare():
     rule = f"meta l4proto {{ tcp, udp }} th dport > {KERNEL_PORTS[-1]} drop"  # or the kernel would refuse
     table = f"table inet bridged {{ chain input {{ type filter hook input priority 0; {rule}; }}; }}"
     subprocess.run(["nft", table], check=True)
-    init = ScopedSocket.__init__
-
-    def init_peer_for_tests(sock, *args, **options):
-        if Path(sys._getframe(1).f_code.co_filename).name.startswith("test_"):
-            sock.__class__ = Peer
-        init(sock, *args, **options)
-
-    ScopedSocket.__init__ = init_peer_for_tests
-    scoped_socket.install()
+    patches.install(tunnel_socket.class_for)
+    patches.install(peer_for_tests)  # it is asked first
 
 
-class Peer(ScopedSocket):
+def peer_for_tests(cls, arguments):
+    caller = sys._getframe(2).f_code.co_filename
+    return Peer if cls is socket.socket and Path(caller).name.startswith("test_") else cls
+
+
+class Peer(socket.socket):
     """A socket of the kernel. While it blocks the event loop, the stack goes on, as a kernel would."""
 
     def bind(self, address):
@@ -54,7 +52,7 @@ class Peer(ScopedSocket):
     def connect(self, address):
         timeout = self.gettimeout()
         self.setblocking(False)
-        code = outside(super(ScopedSocket, self).connect_ex, address)
+        code = outside(super().connect_ex, address)
         self.settimeout(timeout)
         if code == errno.EINPROGRESS and timeout != 0:
             self._wait([], [self])

@@ -1,7 +1,6 @@
 """Servers that cannot run as they are get an error with a remedy."""
 
 import asyncio
-import socket
 import socketserver
 import sys
 
@@ -9,8 +8,8 @@ import pytest
 
 from juneau.services.hosting.endless_imports import endless_line
 from juneau.services.hosting.open_servers import OpenServers
+from juneau.services.hosting.process import prepare
 from juneau.services.load import LoadError, resolve, service_of
-from juneau.sockets.scoped_socket import ScopedSocket
 
 MAIN = "async def main():\n async with server:\n  await server.serve_forever()\n"
 
@@ -42,10 +41,9 @@ def test_an_import_that_may_end_is_allowed(tmp_path, end):
 
 
 @pytest.mark.parametrize("kind", [socketserver.ThreadingTCPServer, socketserver.UDPServer])
-async def test_a_blocking_server_gets_a_warning_and_does_not_spin(kind, monkeypatch):
-    monkeypatch.setattr(socket, "socket", ScopedSocket)
+async def test_a_blocking_server_gets_a_warning_and_does_not_spin(kind):
     problem = f"{kind.__name__} uses blocking sockets"
-    with OpenServers(None).entered(), pytest.warns(RuntimeWarning, match=problem):
+    with prepare(None), OpenServers(None).entered(), pytest.warns(RuntimeWarning, match=problem):
         server = kind(("127.0.0.1", 7000), None)
     with server, pytest.raises(RuntimeError, match=problem):
         server.socket.accept()

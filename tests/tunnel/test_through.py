@@ -3,6 +3,7 @@
 import asyncio
 import errno
 import gc
+import os
 import pickle
 import random
 import select
@@ -10,7 +11,7 @@ import socket
 import ssl
 import struct
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager, closing, nullcontext
+from contextlib import AsyncExitStack, asynccontextmanager, closing, nullcontext
 
 import pytest
 import uvloop
@@ -20,7 +21,10 @@ from self_signed import certificate
 from waiting import until
 
 from juneau.netstack.aio import open_stack
+from juneau.netstack.aio.socket_options import PKTINFO, RECVPKTINFO
 from juneau.netstack.types import Misuse
+from juneau.sockets.file_socket import FileSocket
+from juneau.sockets.kernel.file import READABLE
 from juneau.sockets.loop import when_ready
 from juneau.tunnel import Resolver, through
 
@@ -32,6 +36,10 @@ ZONE = {
 ZONE["alias.test"] = ["alias.test 60 CNAME far.test.", *ZONE["far.test"]]
 DATA = random.Random(1).randbytes(300_000)
 EARLIER_CLASS = socket.socket
+
+
+class Subclass(socket.socket):
+    pass
 
 
 async def echo(reader, writer):
@@ -218,9 +226,10 @@ async def receive_all(sock):
 
 async def arrived(sock):
     """Wait for data, FIN or RST, without telling a socket on the stack that someone wants to read."""
-    if getattr(sock, "buffer", None) is not None:
-        sock = sock.buffer.transport.get_extra_info("socket")
-    await until(lambda: is_readable(sock.fileno()))
+    if isinstance(sock, FileSocket):
+        await until(lambda: sock.open_file().events() & READABLE)
+    else:
+        await until(lambda: is_readable(sock.fileno()))
 
 
 def is_readable(number):
@@ -273,10 +282,12 @@ async def test_a_protocol_that_gets_a_full_socket_is_paused_before_it_is_resumed
     calls = []
     with through(net[0]):
         async with connected() as (client, accepted):
-            client.sendall(DATA * 6)
+            sent = client.send(DATA * 6)
+            assert 0 < sent < len(DATA) * 6
             transport, _ = await asyncio.get_running_loop().create_connection(Noting, sock=client)
+            transport.write((DATA * 12)[sent:])
             transport.close()
-            assert await receive_all(accepted) == DATA * 6
+            assert await receive_all(accepted) == DATA * 12
     assert calls == ["pause", "resume"]
 
 
@@ -349,7 +360,7 @@ async def test_a_datagram_protocol_gets_the_error_that_its_socket_has_already(ne
     with through(net[0]), socket.socket(type=socket.SOCK_DGRAM) as sock:
         sock.connect((FAR, 9))
         sock.send(b"x")
-        await until(lambda: sock.buffer.error)
+        await arrived(sock)
         transport, protocol = await asyncio.get_running_loop().create_datagram_endpoint(Datagrams, sock=sock)
         with closing(transport):
             assert isinstance(await protocol.queue.get(), ConnectionRefusedError)
@@ -567,8 +578,9 @@ BLOCKING = {
     "create_connection": lambda address, earlier: socket.create_connection(address, 5),
     "an earlier socket": lambda address, earlier: earlier.connect(address),
     "an earlier class": lambda address, earlier: EARLIER_CLASS().connect(address),
-    "its datagram": lambda address, earlier: EARLIER_CLASS(type=socket.SOCK_DGRAM).sendto(b"x", address),
-    "its server": lambda address, earlier: EARLIER_CLASS().bind(("127.0.0.1", 0)),
+    "a subclass": lambda address, earlier: Subclass().connect(address),
+    "its datagram": lambda address, earlier: Subclass(type=socket.SOCK_DGRAM).sendto(b"x", address),
+    "its server": lambda address, earlier: Subclass().bind(("127.0.0.1", 0)),
     "SSLSocket": lambda address, earlier: (
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         .wrap_socket(socket.socket(), server_hostname="x")
@@ -672,20 +684,85 @@ async def test_the_stack_itself_refuses_an_address_that_could_be_octal(net):
         transport.get_extra_info("socket").dup()
 
 
-async def test_a_connected_socket_refuses_to_give_its_descriptor_away_and_stays_usable(net):
+async def test_a_connected_socket_refuses_to_give_its_descriptor_to_tls_and_stays_usable(net):
     loop, secure = asyncio.get_running_loop(), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     with through(net[0]), socket.socket() as sock:
         sock.setblocking(False)
         await loop.sock_connect(sock, (FAR, 7))
         with pytest.raises(OSError, match="wrap_socket: inside `through`"):
             secure.wrap_socket(sock, server_hostname="far.test", do_handshake_on_connect=False)
-        with pytest.raises(OSError, match="detach: inside `through`"):
-            sock.detach()
         gc.collect(1)
         assert not sock.get_inheritable(), "the descriptor is still open"
         await loop.sock_sendall(sock, b"x")
         sock.shutdown(socket.SHUT_WR)
         assert await loop.sock_recv(sock, 9) == b"x"
+
+
+async def test_a_class_that_was_imported_earlier_uses_the_stack(net):
+    _, asked = await net[1].create_datagram_endpoint(Datagrams, (FAR, 9))
+    with through(net[0]), EARLIER_CLASS(type=socket.SOCK_DGRAM) as sock:
+        sock.sendto(b"x", (FAR, 9))
+        await asyncio.to_thread(sock.sendto, b"from a thread", (FAR, 9))
+    assert [(await asked.queue.get())[0] for _ in range(2)] == [b"x", b"from a thread"]
+
+
+async def test_a_duplicate_and_a_detached_descriptor_keep_the_connection_also_after_the_block(place):
+    loop = asyncio.get_running_loop()
+    async with AsyncExitStack() as undo:
+        with place:
+            client, accepted = await undo.enter_async_context(connected())
+        with client.dup() as duplicate, socket.socket(fileno=accepted.detach()) as other:
+            client.close()
+            other.setblocking(False)
+            await loop.sock_sendall(duplicate, b"x")
+            assert await loop.sock_recv(other, 9) == b"x"
+
+
+async def test_a_number_that_the_program_has_closed_is_no_longer_taken_for_its_socket(net):
+    with through(net[0]):
+        number = socket.create_server(("", 80)).detach()
+        one, other = socket.socketpair()
+        with one, other, socket.socket(fileno=os.dup2(one.fileno(), number)) as sock:
+            other.send(b"x")
+            assert sock.recv(1) == b"x"
+        socket.create_server(("", 80)).close()
+
+
+async def test_a_server_gets_the_connections_that_wait_at_its_socket(place):
+    with place:
+        listener = socket.create_server(("127.0.0.1", 0))
+        reader, writer = await asyncio.open_connection(*listener.getsockname())
+        with closing(writer):
+            writer.write(b"x")
+            writer.write_eof()
+            await arrived(listener)
+            async with await asyncio.start_server(echo, sock=listener):
+                assert await reader.read() == b"x"
+
+
+async def test_a_socket_in_blocking_mode_takes_all_that_it_sends(net):
+    with through(net[0]):
+        async with connected() as (client, accepted):
+            client.setblocking(True)
+            client.sendall(DATA * 6)
+            client.close()
+            assert await receive_all(accepted) == DATA * 6
+
+
+@pytest.mark.parametrize(
+    ("family", "option", "host"),
+    [(socket.AF_INET, PKTINFO, "127.0.0.1"), (socket.AF_INET6, RECVPKTINFO, "::1")],
+    ids=["IPv4", "IPv6"],
+)
+async def test_a_datagram_names_its_destination_on_request(place, family, option, host):
+    with place, socket.socket(family, socket.SOCK_DGRAM) as sock:
+        sock.setsockopt(*option, 1)
+        sock.bind(("", 0))
+        sock.sendto(b"x", (host, sock.getsockname()[1]))
+        await arrived(sock)
+        ((level, _, info),) = sock.recvmsg(1, 100)[1]
+        assert level == option[0]
+        assert socket.inet_pton(family, host) in info
 
 
 async def test_a_socket_gets_no_eof_from_the_end_of_its_stack(net):

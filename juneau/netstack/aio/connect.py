@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Any
 from juneau.netstack.aio.asyncio_internals import tls_transport_of
 from juneau.netstack.aio.errors import close_error, os_error
 from juneau.netstack.aio.server import ProtocolFactory
-from juneau.netstack.aio.tls import TlsTimeouts, client_protocol
+from juneau.netstack.aio.socket_options import OptionValues
+from juneau.netstack.aio.tls import TlsTimeouts, ssl_protocol
 from juneau.netstack.aio.transport import TcpTransport
 from juneau.netstack.tcp import State
 from juneau.netstack.types import CloseReason, Endpoint, Misuse, Path, Refused, is_multicast_or_broadcast
@@ -96,6 +97,8 @@ async def start_protocol(
     timeouts: TlsTimeouts = TlsTimeouts(),  # noqa: B008 (a tuple)
     extra: Mapping[str, object] = MappingProxyType({}),
     transport_class: type[TcpTransport] = TcpTransport,
+    options: OptionValues | None = None,
+    server_side: bool = False,
 ) -> tuple[Any, Any]:
     """Return transport and protocol of an open connection, once the protocol is connected.
 
@@ -109,8 +112,18 @@ async def start_protocol(
         if ssl:
             made = None
             context = ssl if isinstance(ssl, SSLContext) else None
-            outer = client_protocol(loop, protocol, context, waiter, timeouts, server_hostname)
-        transport = transport_class(driver, conn, outer, extra=extra, context=copy_context(), waiter=made)
+            outer = ssl_protocol(
+                loop,
+                protocol,
+                context,
+                waiter,
+                timeouts,
+                server_side=server_side,
+                server_hostname=server_hostname,
+            )
+        transport = transport_class(
+            driver, conn, outer, extra=extra, context=copy_context(), options=options, waiter=made
+        )
     except BaseException:
         conn.user = None
         conn.abort(driver.clock())

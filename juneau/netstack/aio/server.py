@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import socket
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextvars import Context
 from ipaddress import IPv4Address, IPv6Address
 from ssl import SSLContext
@@ -97,9 +97,12 @@ class _Acceptor:
 
     __slots__ = ("_server", "listener")
 
-    def __init__(self, server: Server, endpoint: Endpoint, backlog: int) -> None:
+    def __init__(self, server: Server, listener: TcpListener) -> None:
         self._server = server
-        self.listener = listen(server.driver, endpoint, backlog, self)
+        self.listener = listener
+        listener.user = self
+        if listener.queue:
+            server.get_loop().call_soon(self.on_accepted)
 
     def on_accepted(self) -> None:
         """Accept the queued connections, a few in each loop iteration: with TLS, each takes 0.3 ms."""
@@ -185,12 +188,16 @@ class Server(asyncio.AbstractServer):
             raise RuntimeError(f"server {self!r} is closed")
         self._serving = True
         try:
-            for endpoint in self._endpoints:
-                self._acceptors.append(_Acceptor(self, endpoint, self._options.backlog))
+            for listener in self._open_listeners():
+                self._acceptors.append(_Acceptor(self, listener))
         except BaseException:
             self._stop_listening()
             raise
         self.driver.resources[self] = None
+
+    def _open_listeners(self) -> Iterator[TcpListener]:
+        for endpoint in self._endpoints or ():
+            yield listen(self.driver, endpoint, self._options.backlog, None)
 
     def connect(self, conn: TcpConnection) -> None:
         """Create protocol and transport of an accepted connection."""

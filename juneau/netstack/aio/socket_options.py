@@ -42,6 +42,9 @@ KEEPINTVL: Final = IPPROTO_TCP, _number("TCP_KEEPINTVL", 5)
 KEEPCNT: Final = IPPROTO_TCP, _number("TCP_KEEPCNT", 6)
 USER_TIMEOUT: Final = IPPROTO_TCP, _number("TCP_USER_TIMEOUT", 18)
 V6ONLY: Final = IPPROTO_IPV6, socket.IPV6_V6ONLY
+PKTINFO: Final = IPPROTO_IP, _number("IP_PKTINFO", 8)
+RECVPKTINFO: Final = IPPROTO_IPV6, _number("IPV6_RECVPKTINFO", 49)
+_CORK: Final = IPPROTO_TCP, _number("TCP_CORK", 3)
 
 ERROR: Final = SOL_SOCKET, socket.SO_ERROR
 TYPE: Final = SOL_SOCKET, socket.SO_TYPE
@@ -57,7 +60,7 @@ _TIMEVAL: Final = struct.Struct("ll")
 _LARGEST: Final = 2**31 - 1
 
 _FLAGS: Final = frozenset(
-    {REUSEADDR, REUSEPORT, BROADCAST, KEEPALIVE, NODELAY, V6ONLY, (IPPROTO_TCP, _number("TCP_CORK", 3))}
+    {REUSEADDR, REUSEPORT, BROADCAST, KEEPALIVE, NODELAY, V6ONLY, PKTINFO, RECVPKTINFO, _CORK}
 )
 _NUMBERS: Final[dict[Option, tuple[int, int, int]]] = {
     KEEPIDLE: (7_200, 1, 32_767),
@@ -97,7 +100,7 @@ class SocketOptions:
         if option in _PRIVILEGED:
             raise os_error(errno.EPERM)
         if option not in _FLAGS and option not in _NUMBERS and option not in _STRUCTS:
-            self._warn(option)
+            self.warn(option)
             self.given[option] = value
             return
         size = _STRUCTS.get(option, INT).size
@@ -117,7 +120,7 @@ class SocketOptions:
             return INT.pack(self.number(option))
         return None
 
-    def _warn(self, option: Option) -> None:
+    def warn(self, option: Option) -> None:
         what = f"the socket option {option[1]} of level {option[0]}"
         warnings.warn(f"juneau does not support {what} (it has no effect)", RuntimeWarning, stacklevel=4)
 

@@ -31,21 +31,6 @@ def server_protocol(
     return ssl_protocol(loop, protocol, context, None, timeouts, server_side=True)
 
 
-def client_protocol(
-    loop: asyncio.AbstractEventLoop,
-    protocol: asyncio.BaseProtocol,
-    context: SSLContext | None,
-    waiter: asyncio.Future[None],
-    timeouts: TlsTimeouts,
-    server_hostname: str | None,
-) -> SSLProtocol:
-    """Return the TLS protocol for an outgoing connection. `waiter` gets the result of the handshake.
-
-    `context` None means the default one.
-    """
-    return ssl_protocol(loop, protocol, context, waiter, timeouts, server_hostname=server_hostname)
-
-
 def ssl_protocol(
     loop: asyncio.AbstractEventLoop,
     protocol: asyncio.BaseProtocol,
@@ -57,6 +42,7 @@ def ssl_protocol(
     server_hostname: str | None = None,
     call_connection_made: bool = True,
 ) -> SSLProtocol:
+    """Return a TLS protocol. `waiter` gets the result of the handshake. `context` None: the default one."""
     return TlsProtocol(
         loop,
         protocol,

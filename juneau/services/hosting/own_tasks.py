@@ -6,13 +6,13 @@ Many programs cancel all tasks when they end. That must not reach other VPCs, or
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
+from juneau.base.import_patches import ImportPatches, Patch
 from juneau.netstack.aio.asyncio_internals import context_of, running_loop
-from juneau.sockets.scope import Scope, current
+from juneau.sockets.scope import BaseScope, current
 
 END_S: Final = 1.0
 """The time for the tasks that are left to end, when all services have stopped."""
@@ -25,8 +25,7 @@ def all_tasks(loop: asyncio.AbstractEventLoop | None = None) -> set[asyncio.Task
     if (made := getattr(loop, "program_tasks", None)) is not None:  # the loop of a blocking function
         return {task for task in made if not task.done()}
     tasks, scope = asyncio.tasks.all_tasks(loop), current.get()
-    # anyio ties its worker threads to the task that runs the loop. It would else start one for each request.
-    if scope is None or sys._getframe(1).f_globals.get("__name__") == "anyio._backends._asyncio":
+    if scope is None:
         return tasks
     visible = {task for task in tasks - _hidden if scope_of(task) is scope}
     if running_loop() is not None:
@@ -34,7 +33,15 @@ def all_tasks(loop: asyncio.AbstractEventLoop | None = None) -> set[asyncio.Task
     return visible
 
 
-async def cancel_rest(is_ended: Callable[[Scope | None], bool]) -> None:
+def _patch_anyio(backend: Any) -> Iterator[Patch]:
+    yield backend, "all_tasks", lambda _: lambda loop=None: asyncio.tasks.all_tasks(loop)
+
+
+ANYIO_SEES_ALL: Final = ImportPatches({"anyio._backends._asyncio": _patch_anyio})
+"""anyio ties its worker threads to the task that runs the loop. It would else start one for each request."""
+
+
+async def cancel_rest(is_ended: Callable[[BaseScope | None], bool]) -> None:
     """Cancel the tasks of these scopes and wait for them, as `asyncio.run` does at its end."""
     others = asyncio.tasks.all_tasks() - {asyncio.current_task()}
     if tasks := [task for task in others if is_ended(scope_of(task))]:
@@ -54,7 +61,7 @@ def hidden() -> Iterator[None]:
         _hidden.discard(task)
 
 
-def scope_of(source: object) -> Scope | None:
+def scope_of(source: object) -> BaseScope | None:
     """Return the scope in which a task or a callback's handle runs. A plain future has none."""
     context = context_of(source)
     return context.get(current) if context is not None else None

@@ -7,7 +7,8 @@ import os
 import sys
 from collections.abc import Callable
 from contextlib import ExitStack
-from typing import Final, Generic, TypeVar
+from socketserver import TCPServer
+from typing import Any, Final, Generic, TypeVar
 
 from juneau.services.framework import STATE_VARIABLE
 from juneau.services.hosting import own_log, own_tasks
@@ -28,6 +29,8 @@ def prepare(
     undo = ExitStack()
     undo.callback(_STATE.override(None if state is None else os.fspath(state)))
     undo.callback(_ALL_TASKS.override(own_tasks.all_tasks))
+    undo.enter_context(own_tasks.ANYIO_SEES_ALL)
+    undo.callback(_SERVER_BIND.override(scoped_socket.server_bind))
     if hides_arguments:
         undo.callback(_ARGUMENTS.override(sys.argv[:1]))
     if patches_sockets:
@@ -70,3 +73,6 @@ def _set_state(directory: str | None) -> None:
 _STATE: Final = _Setting(lambda: os.environ.get(STATE_VARIABLE), _set_state)
 _ARGUMENTS: Final = _Setting(lambda: sys.argv, lambda value: setattr(sys, "argv", value))
 _ALL_TASKS: Final = _Setting(lambda: asyncio.all_tasks, lambda value: setattr(asyncio, "all_tasks", value))
+_SERVER_BIND: Final = _Setting[Any](
+    lambda: TCPServer.server_bind, lambda value: setattr(TCPServer, "server_bind", value)
+)

@@ -15,7 +15,7 @@ def refuse(what: str, instead: str) -> NoReturn:
 def warn(what: str, instead: str) -> None:
     """Warn at the line of the program that has called into the network."""
     frame, level = sys._getframe(), 1
-    skipped = f"{__package__}.", "juneau.netstack.", "contextlib."
+    skipped = f"{__package__}.", "juneau.netstack.", "juneau.sockets.", "contextlib."
     while frame.f_back is not None and f"{frame.f_globals.get('__name__')}.".startswith(skipped):
         frame, level = frame.f_back, level + 1
     warnings.warn(unsupported(what, instead), RuntimeWarning, stacklevel=level)

@@ -9,9 +9,9 @@ from typing import Any, TypeVar
 from juneau.netstack.aio.errors import os_error
 from juneau.netstack.aio.transport_socket import Address, address
 from juneau.netstack.types import Endpoint
-from juneau.testing.network.kernel.base_socket import SocketFile
-from juneau.testing.network.kernel.tcp_socket import TcpSocketFile
-from juneau.testing.network.kernel.udp_socket import UdpSocketFile
+from juneau.sockets.kernel.base_socket import SocketFile
+from juneau.sockets.kernel.tcp_socket import TcpSocketFile
+from juneau.sockets.kernel.udp_socket import UdpSocketFile
 from juneau.testing.network.stdlib.sockets import SimSocket
 
 E = TypeVar("E", bound=SocketFile)

@@ -12,8 +12,8 @@ from typing import Any, Final
 
 from juneau.netstack.aio.connect import wake
 from juneau.netstack.aio.errors import os_error
+from juneau.sockets.kernel.file import READABLE, WRITABLE, File
 from juneau.testing.clock import VirtualClock
-from juneau.testing.network.hosts.descriptors import READABLE, WRITABLE, File
 from juneau.testing.network.hosts.shared_simulation_state import Simulation
 from juneau.testing.network.scheduler.loop import VirtualLoop
 from juneau.testing.network.stdlib.polling import fileno_of

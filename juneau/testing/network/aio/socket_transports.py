@@ -5,12 +5,10 @@ from __future__ import annotations
 import asyncio
 from asyncio import selector_events
 from collections.abc import Callable
-from contextvars import copy_context
 from typing import Any
 
-from juneau.netstack.aio import TcpTransport
-from juneau.netstack.aio.connect import handed_over
-from juneau.netstack.aio.tls import TlsTimeouts, ssl_protocol
+from juneau.netstack.aio.connect import start_protocol
+from juneau.netstack.aio.tls import TlsTimeouts
 from juneau.testing.network.aio.sock_argument_handling import claim_connection
 from juneau.testing.network.stdlib.sockets import SimSocket
 
@@ -26,38 +24,25 @@ async def adopt_connection(
 ) -> tuple[Any, Any]:
     """Return the transport and the protocol, after `connection_made` and, with `ssl`, the TLS handshake."""
     file = claim_connection(sock)
-    aio = file.boot.aio
-    loop = aio.loop
-    waiter: asyncio.Future[None] = loop.create_future()
-    protocol = outer = protocol_factory()
-    if ssl:
-        context = None if isinstance(ssl, bool) else ssl
-        outer = ssl_protocol(
-            loop,
-            protocol,
-            context,
-            waiter,
-            timeouts,
-            server_side=server_side,
-            server_hostname=server_hostname,
-        )
-    transport: Any = TcpTransport(
-        aio,
-        file.connection(),
-        outer,
-        extra={"family": file.family} if file.ipv6 else {},
-        context=copy_context(),
-        options=file.options.given,
-    )
     file.pass_to_transport()
-    return await handed_over(transport, outer, waiter, tls=bool(ssl)), protocol
+    return await start_protocol(
+        file.machine.aio,
+        file.connection(),
+        protocol_factory,
+        ssl=ssl,
+        server_hostname=server_hostname,
+        timeouts=timeouts,
+        extra={"family": file.family} if file.ipv6 else {},
+        options=file.options.given,
+        server_side=server_side,
+    )
 
 
 class _DatagramTransport(selector_events._SelectorDatagramTransport):  # type: ignore[name-defined,misc]
     """asyncio's own transport, for dual-stack AF_INET6 sockets: the stack's has only one address family."""
 
     def __init__(self, sock: SimSocket, *args: Any, **kwargs: Any) -> None:
-        self._aio = sock.open_file().boot.aio
+        self._aio = sock.open_file().machine.aio
         super().__init__(self._aio.loop, sock, *args, **kwargs)
         self._aio.resources[self] = None  # a crash of the host aborts it
 

@@ -10,8 +10,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
 from juneau.netstack.types import LOOPBACK_IPV6, is_ipv6, is_loopback, map_ipv4, parse_ip, unmap_ipv4
-
-LOOPBACK_IP: Final = 0x7F000001
+from juneau.sockets.kernel.base_socket import LOOPBACK_IP as LOOPBACK_IP
 
 
 class _Policy(NamedTuple):

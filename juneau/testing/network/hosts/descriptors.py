@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import itertools
 import os
 import select
-from collections.abc import Callable, Iterable, Iterator
 from select import POLLERR, POLLHUP, POLLIN, POLLNVAL, POLLOUT
 from typing import Final
 from weakref import ref
@@ -15,76 +13,16 @@ from weakref import ref
 from juneau.netstack.aio.errors import os_error
 from juneau.netstack.tcp import TcpConnection
 from juneau.netstack.types import Misuse
+from juneau.sockets.kernel.file import POLLRDHUP, READABLE, WRITABLE, File
 
 FIRST_DESCRIPTOR: Final = 1 << 30
 """The first simulated descriptor, above all that Linux allocates. No number is used twice in a network."""
 STALE: Final = 1 << 29
 """Added to the descriptor of a socket whose network is closed: each network uses the same numbers."""
-READABLE: Final = POLLIN | POLLHUP | POLLERR
-WRITABLE: Final = POLLOUT | POLLHUP | POLLERR
-"""Events after which reading, or writing, does not block."""
-POLLRDHUP: Final[int] = getattr(select, "POLLRDHUP", 0)
 _ALL_EVENTS: Final = 0xFFFF if POLLRDHUP else POLLIN | POLLOUT
 """On macOS, the higher bits are for regular files only."""
 
 _real_poll: Final = select.poll
-
-
-class File:
-    """What a descriptor refers to; `dup` makes another descriptor for the same one."""
-
-    def __init__(self) -> None:
-        self.blocking = True
-        self.users = 0
-        """Descriptors and waiting calls. As on Linux, the file is open until there is none."""
-        self._changes = 0
-        self._watchers: list[Callable[[], object]] = []
-
-    def events(self) -> int:
-        """Return the bits that `poll` would report now."""
-        raise NotImplementedError
-
-    def refresh(self) -> None:
-        """Bring the state up to date, at the start of a call of the program."""
-
-    def check_waitable(self) -> None:
-        """Raise Misuse if virtual time cannot wait for this file."""
-
-    def release(self) -> None:
-        """Close the file: its last reference was dropped."""
-
-    def version(self) -> int:
-        """Return a number that grows with each event, for edge-triggered epoll."""
-        return self._changes
-
-    def watch(self, call: Callable[[], object]) -> None:
-        """Call `call` once, at the next change."""
-        self._watchers.append(call)
-
-    def changed(self) -> None:
-        self._changes += 1
-        watchers, self._watchers = self._watchers, []
-        for watcher in watchers:
-            watcher()
-
-    def drop(self) -> None:
-        self.users -= 1
-        if not self.users:
-            self.release()
-            self.changed()
-
-
-@contextlib.contextmanager
-def held(files: Iterable[File]) -> Iterator[None]:
-    """Keep files open while a call waits for them: `close` in another thread does not end the wait."""
-    kept = [file for file in files if file.users]
-    for file in kept:
-        file.users += 1
-    try:
-        yield
-    finally:
-        for file in kept:
-            file.drop()
 
 
 class StaleFile(File):

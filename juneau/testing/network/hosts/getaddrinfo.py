@@ -26,13 +26,13 @@ from juneau.netstack.types import (
     parse_ip,
     unmap_ipv4,
 )
+from juneau.sockets.file_socket import MAX_FLOWINFO
 from juneau.testing.network.hosts.address_selection import LOOPBACK_IP, needs_zone, sort_destinations
 from juneau.testing.network.patching.shims import is_patched
 from juneau.testing.network.scheduler.loop import running_boot
 
 AddressInfo = tuple[socket.AddressFamily, socket.SocketKind, int, str, tuple[Any, ...]]
 
-MAX_FLOWINFO: Final = 0xF_FFFF
 _KINDS: Final = (
     (socket.SOCK_STREAM, socket.IPPROTO_TCP),
     (socket.SOCK_DGRAM, socket.IPPROTO_UDP),

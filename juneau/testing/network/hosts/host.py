@@ -11,7 +11,7 @@ from random import Random
 from typing import Any, Final, TypeVar, cast
 from weakref import WeakKeyDictionary
 
-from juneau.netstack.aio import AsyncStack
+from juneau.netstack.aio import AsyncStack, socket_options
 from juneau.netstack.aio.errors import os_error
 from juneau.netstack.aio.io_scheduler import deliver
 from juneau.netstack.stack import Stack
@@ -29,15 +29,17 @@ from juneau.netstack.types import (
     unmap_ipv4,
 )
 from juneau.netstack.wire import ipv6
+from juneau.sockets.kernel.base_socket import LOOPBACK_IP, SocketFile
+from juneau.sockets.kernel.machine import Machine
+from juneau.sockets.kernel.ports import PortTable
+from juneau.testing.network.errors import unsupported, warn
 from juneau.testing.network.hosts.address_selection import (
-    LOOPBACK_IP,
     is_multicast,
     needs_zone,
     source_address,
 )
 from juneau.testing.network.hosts.descriptors import DescriptorTable, TransportFile
 from juneau.testing.network.hosts.getaddrinfo import Resolver
-from juneau.testing.network.hosts.ports import PortTable
 from juneau.testing.network.hosts.shared_simulation_state import Simulation
 from juneau.testing.network.patching.shims import THIS_THREAD
 from juneau.testing.network.scheduler.loop import CURRENT_BOOT, OUTLASTS_RUN, running_boot
@@ -54,7 +56,15 @@ REAP_ROUNDS: Final = 100
 
 
 class KernelSide:
-    """Base class of sockets that get their events even while a blocking call stalls the event loop."""
+    """Base class of objects that, like sockets, get their events even while a call blocks the event loop."""
+
+
+class _SocketOptions(socket_options.SocketOptions):
+    """Its warnings point to the simulated program."""
+
+    def warn(self, option: socket_options.Option) -> None:
+        what = f"the socket option {option[1]} of level {option[0]}"
+        warn(what, "it has no effect; try it on kernel sockets")
 
 
 class _HostStack(AsyncStack):
@@ -93,8 +103,13 @@ def check_addresses(name: str, ips: tuple[int, ...], mtu: int) -> None:
             raise Misuse(f"host {name}: the network's mtu is {mtu}, and IPv6 needs {ipv6.MIN_MTU} or more")
 
 
-class Boot:
+class Boot(Machine):
     """A host from one start to the next crash. Each task has its Boot in its context (`CURRENT_BOOT`)."""
+
+    aio: _HostStack
+    options_class = _SocketOptions
+    send_buffer = 256 * 1024
+    unsupported = staticmethod(unsupported)
 
     def __init__(self, host: Host, number: int, *, has_program: bool = False) -> None:
         self.host = host
@@ -127,6 +142,7 @@ class Boot:
         )
         self.aio.host_ips = host.ips
         self.ports = PortTable(stack, random)
+        self.descriptors = network.descriptors
 
     def run(self, call: Callable[..., T], *args: Any, **kwargs: Any) -> T:
         """Call a function as a program of this host."""
@@ -153,6 +169,25 @@ class Boot:
         """Return the source address for packets to `remote_ip`. Raises OSError (ENETUNREACH)."""
         return _source(self.host.ips, remote_ip)
 
+    def now(self) -> float:
+        return self.host.network.now
+
+    def resolve(self, host: str, family: int) -> int:
+        return self.host.network.names.resolve(host, family)[0]
+
+    def begin_call(self) -> None:
+        self._check_up()
+        self.host.network.threads.spin()
+
+    def block(self, ready: Callable[[], object], seconds: float | None, what: str) -> bool:
+        is_done = self.host.network.threads.block(lambda: bool(ready()) or not self.alive, seconds, what)
+        self._check_up()
+        return is_done
+
+    def _check_up(self) -> None:
+        if not self.alive:
+            raise os_error(errno.ENETDOWN, f"host {self.host.name} has crashed")
+
     def receive(self, packet: bytes, source: str, csum_ok: bool) -> None:
         """Process a packet from the wire."""
         self.run(self._receive, packet, source, csum_ok)
@@ -178,7 +213,7 @@ class Boot:
         stack = self.aio.stack
         for event in stack.take_events():
             user = event[0].user
-            if isinstance(user, KernelSide):
+            if isinstance(user, SocketFile | KernelSide):
                 deliver(event)
             elif user is not None:
                 stack.events.append(event)
@@ -336,6 +371,5 @@ def current_boot() -> Boot:
     boot = cast("Boot | None", running_boot())
     if boot is None:
         raise Misuse("this code runs on no host (use net.run(..., on=host), host.run or host.create_task)")
-    if not boot.alive:
-        raise os_error(errno.ENETDOWN, f"host {boot.host.name} has crashed")
+    boot._check_up()
     return boot

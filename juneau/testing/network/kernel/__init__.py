@@ -1,1 +1,1 @@
-"""The kernel's side of a simulated socket: Linux's system calls on juneau's stack."""
+"""Its modules are in `juneau.sockets.kernel`."""

@@ -13,8 +13,8 @@ import os
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
+from juneau.base.import_patches import ImportPatches, Patch
 from juneau.testing.network.errors import refuse, warn
-from juneau.testing.network.native.patch_libraries_on_import import ImportPatches, Patch
 from juneau.testing.network.patching.shims import SHIMS, THIS_THREAD, Shim, method_shim
 from juneau.testing.network.stdlib.clocks import INSTEAD_OF_PATCHES
 from juneau.testing.network.stdlib.per_host_tasks_and_threads import patch_anyio

@@ -10,10 +10,11 @@ import traceback
 import weakref
 from asyncio.selector_events import BaseSelectorEventLoop
 from types import FunctionType, ModuleType
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from juneau.netstack.tcp import TcpConnection
-from juneau.testing.network.kernel.base_socket import SocketFile
+from juneau.sockets.kernel.base_socket import SocketFile
+from juneau.testing.network.hosts.host import Boot
 from juneau.testing.network.stdlib.polling import _InterestList
 
 _DEPTH: Final = 4
@@ -40,7 +41,7 @@ def waits_for_data(connection: TcpConnection) -> bool:
 
 def _is_polled(file: SocketFile) -> bool:
     """A blocked call counts as a user of its file, beside the descriptor."""
-    network: Any = file.boot.host.network
+    network: Any = cast(Boot, file.machine).host.network
     epolls = [each for each in network.descriptors._files.values() if isinstance(each, _InterestList)]
     return (
         file.users > 1
@@ -52,7 +53,7 @@ def _is_polled(file: SocketFile) -> bool:
 
 def _protocol_in_own_loop(file: SocketFile) -> object:
     """Return the socket's protocol under `asyncio.run`, whose loop polls idle connections too."""
-    descriptors = file.boot.host.network.descriptors
+    descriptors: Any = file.machine.descriptors
     for innermost in sys._current_frames().values():
         for frame, _ in traceback.walk_stack(innermost):
             loop: Any = frame.f_locals.get("self") if frame.f_code.co_name == "_run_once" else None

@@ -9,9 +9,9 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from juneau.netstack.types import SECOND, Micros
+from juneau.sockets.file_socket import seconds
 from juneau.testing.network.hosts.shared_simulation_state import Simulation
 from juneau.testing.network.scheduler.loop import running_boot
-from juneau.testing.network.stdlib.sockets import seconds
 
 
 def _clock_ids(*names: str, coarse: int) -> frozenset[int]:

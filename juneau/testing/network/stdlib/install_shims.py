@@ -5,7 +5,6 @@ runs. Afterwards everything is restored.
 from __future__ import annotations
 
 import _random
-import _socket
 import _ssl
 import _thread
 import asyncio
@@ -29,6 +28,7 @@ from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from multiprocessing.pool import Pool
 from typing import Any, Final
 
+from juneau.sockets import patches
 from juneau.testing.network.errors import refuse, warn
 from juneau.testing.network.hosts.host import current_boot
 from juneau.testing.network.hosts.shared_simulation_state import Simulation
@@ -99,8 +99,9 @@ _SIMULATED: Final[dict[Any, dict[str, Callable[..., Any]]]] = {
 """By module and name. Each function gets the `Simulation` as its first argument."""
 
 
-def _new_socket(simulation: Simulation, cls: Any, *args: Any, **kwargs: Any) -> socket.socket:
-    return _socket.socket.__new__(sockets.simulated(simulation.socket_class(cls)))
+def _socket_class(cls: type, arguments: patches.Arguments) -> type:
+    simulation = THIS_THREAD.simulation
+    return cls if simulation is None else sockets.simulated(simulation.socket_class(cls, arguments))
 
 
 def _init_socket(sock: socket.socket, *args: Any, **kwargs: Any) -> None:
@@ -171,7 +172,6 @@ _FUNCTIONS: Final = {
 _REPLACED: Final[dict[tuple[Any, str], Any]] = {
     **_FUNCTIONS,
     **UNCAUGHT_SHIMS,
-    (socket.socket, "__new__"): staticmethod(Shim(_socket.socket.__new__, _new_socket)),
     (socket.socket, "__init__"): _init_socket,
     (ssl.SSLContext, "_wrap_socket"): _wrap_socket,
     (subprocess, "_PopenSelector"): _RealSelector,
@@ -275,8 +275,9 @@ class _Installation:
                 locks.forget_released()
 
     def _install(self) -> None:
-        patches = self.outside_patches().items()
-        places = list(_ALIASES.places({id(patch): _FUNCTIONS[key].real for key, patch in patches}))
+        self._undo.enter_context(patches.temporarily(_socket_class))
+        outside = self.outside_patches().items()
+        places = list(_ALIASES.places({id(patch): _FUNCTIONS[key].real for key, patch in outside}))
         for place in places:  # undone last: a place may be one of `_REPLACED`, with a patch to put back
             self._undo.callback(place.restore)
         for key, shim in _REPLACED.items():

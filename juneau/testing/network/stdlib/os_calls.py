@@ -12,11 +12,13 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from juneau.netstack.aio.errors import os_error
+from juneau.netstack.aio.socket_options import INT
+from juneau.sockets.kernel.base_socket import SocketFile
+from juneau.sockets.kernel.file import READABLE, WRITABLE
+from juneau.sockets.receiving import readable, writable
 from juneau.testing.network.errors import refuse, warn
-from juneau.testing.network.hosts.descriptors import FIRST_DESCRIPTOR, READABLE, WRITABLE
+from juneau.testing.network.hosts.descriptors import FIRST_DESCRIPTOR
 from juneau.testing.network.hosts.shared_simulation_state import Simulation
-from juneau.testing.network.kernel.base_socket import SocketFile
-from juneau.testing.network.kernel.socket_options import INT
 from juneau.testing.network.stdlib import sockets
 
 SENDFILE_CHUNK: Final = 256 * 1024
@@ -96,7 +98,7 @@ def _eventfd_read(simulation: Simulation, fd: int) -> int:
 
 
 def _write(simulation: Simulation, number: int, data: Any, /) -> int:
-    view = sockets.readable(data)
+    view = readable(data)
     if number in simulation.descriptors:
         file = _socket_file(simulation, number)
         return file.call(lambda: file.send(view, 0))
@@ -156,7 +158,7 @@ def _ioctl(simulation: Simulation, number: int, request: int, argument: Any = 0,
     result = INT.pack(file.call(file.unread))
     if not mutate or memoryview(argument).readonly:
         return result + bytes(argument)[INT.size :]
-    sockets.writable(argument)[: INT.size] = result
+    writable(argument)[: INT.size] = result
     return 0
 
 

@@ -15,10 +15,11 @@ from select import POLLERR, POLLHUP, POLLIN, POLLNVAL, POLLOUT, POLLPRI
 from typing import Any, Final, Self
 
 from juneau.netstack.aio.errors import os_error
+from juneau.sockets.file_socket import seconds
+from juneau.sockets.kernel.file import READABLE, File, held
 from juneau.testing.network.errors import refuse
-from juneau.testing.network.hosts.descriptors import READABLE, File, KernelFile, held
+from juneau.testing.network.hosts.descriptors import KernelFile
 from juneau.testing.network.hosts.shared_simulation_state import Simulation
-from juneau.testing.network.stdlib.sockets import seconds
 
 _ALWAYS: Final = POLLERR | POLLHUP | POLLNVAL
 """Events that are reported without being asked for."""

@@ -11,9 +11,10 @@ import weakref
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
-from juneau.testing.network.hosts.descriptors import READABLE, WRITABLE
-from juneau.testing.network.kernel.base_socket import DONTWAIT, SocketFile
-from juneau.testing.network.stdlib.sockets import SimSocket, readable
+from juneau.sockets.kernel.base_socket import SocketFile
+from juneau.sockets.kernel.file import READABLE, WRITABLE
+from juneau.sockets.receiving import DONTWAIT, readable
+from juneau.testing.network.stdlib.sockets import SimSocket
 
 T = TypeVar("T")
 

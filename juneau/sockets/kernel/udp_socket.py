@@ -5,60 +5,36 @@ from __future__ import annotations
 import errno
 import socket
 from collections import deque
-from select import POLLERR, POLLWRBAND
-from typing import Final
 
+from juneau.netstack.aio import socket_options
+from juneau.netstack.aio.datagram import send_error
 from juneau.netstack.aio.errors import os_error
+from juneau.netstack.aio.transport_socket import address
 from juneau.netstack.types import (
     Endpoint,
+    FourTuple,
     Misuse,
     Refused,
-    TxPacket,
     is_ipv6,
     is_multicast_or_broadcast,
     is_wildcard,
 )
 from juneau.netstack.udp import UDP_OVERHEAD, Datagram, UdpSocket
-from juneau.netstack.wire.icmp import (
-    CODE_PORT,
-    ICMPV6,
-    UNREACHABLE,
-    V6_CODE_PORT,
-    V6_UNREACHABLE,
-    IcmpErrorKind,
-)
+from juneau.netstack.wire.icmp import IcmpErrorKind
 from juneau.netstack.wire.udp import MAX_PAYLOAD, MAX_PAYLOAD_IPV6
-from juneau.testing import packets
-from juneau.testing.network.errors import unsupported
-from juneau.testing.network.hosts.host import Boot
-from juneau.testing.network.hosts.ports import overlap, release_port
-from juneau.testing.network.kernel import socket_options
-from juneau.testing.network.kernel.base_socket import (
-    DONTWAIT,
-    ERRQUEUE,
-    IN,
-    INADDR_BROADCAST,
-    MORE,
-    OOB,
-    OUT,
-    PEEK,
-    TRUNC,
-    Received,
-    SocketFile,
-)
-
-_PORT_UNREACHABLE: Final = {
-    False: (UNREACHABLE, CODE_PORT, 28),
-    True: (V6_UNREACHABLE, V6_CODE_PORT, ICMPV6.max_quote),
-}
-"""By `is_ipv6`: type, code, and how many bytes of the packet the error quotes (RFC 792, RFC 4443 3.1)."""
+from juneau.sockets import receiving
+from juneau.sockets.kernel.base_socket import INADDR_BROADCAST, SocketFile
+from juneau.sockets.kernel.file import IN, OUT, POLLERR, POLLWRBAND
+from juneau.sockets.kernel.machine import Machine
+from juneau.sockets.kernel.ports import overlap, release_port
+from juneau.sockets.receiving import DONTWAIT, ERRQUEUE, MORE, OOB, PEEK, Received
 
 
 class UdpSocketFile(SocketFile):
     kind, protocol = socket.SOCK_DGRAM, socket.IPPROTO_UDP
 
-    def __init__(self, boot: Boot, *, ipv6: bool = False) -> None:
-        super().__init__(boot, ipv6=ipv6)
+    def __init__(self, machine: Machine, *, ipv6: bool = False) -> None:
+        super().__init__(machine, ipv6=ipv6)
         self._sockets: list[UdpSocket] = []
         """One for each of `endpoints`."""
         self._queue: deque[Datagram] = deque()
@@ -77,8 +53,8 @@ class UdpSocketFile(SocketFile):
         for datagram in [each for udp in self._sockets for each in iter(udp.receive, None)]:
             if self.remote not in (None, datagram.remote) or not self._occupies(datagram.local):
                 self._send_port_unreachable(datagram)
-            elif self._queued_bytes + _charge(datagram) > self.boot.aio.stack.limits.udp_socket_bytes:
-                self.boot.aio.stack.counters.drop("udp.socket_full")
+            elif self._queued_bytes + _charge(datagram) > self.machine.aio.stack.limits.udp_socket_bytes:
+                self.machine.aio.stack.counters.drop("udp.socket_full")
             else:
                 self._queue.append(datagram)
                 self._queued_bytes += _charge(datagram)
@@ -86,13 +62,10 @@ class UdpSocketFile(SocketFile):
 
     def _send_port_unreachable(self, datagram: Datagram) -> None:
         """For all senders but its peer, a connected socket is a closed port."""
-        here, there = datagram.local, datagram.remote
-        sent = packets.udp(
-            bytes(datagram.payload), src=there.ip, dst=here.ip, sport=there.port, dport=here.port
-        )
-        kind, code, quoted = _PORT_UNREACHABLE[is_ipv6(here.ip)]
-        error = packets.icmp(sent[:quoted], src=here.ip, dst=there.ip, type=kind, code=code)
-        self.boot.send([TxPacket(datagram.path, error)])
+        stack = self.machine.aio.stack
+        flow = FourTuple(*datagram.local, *datagram.remote)
+        stack.refuse_udp(flow, datagram.path, IcmpErrorKind.PORT, self.machine.aio.clock())
+        self.machine.settle_kernel()
 
     def on_error(self, remote: Endpoint, kind: IcmpErrorKind) -> None:
         """As on Linux, ICMP errors are reported only on a connected socket."""
@@ -104,14 +77,16 @@ class UdpSocketFile(SocketFile):
 
     def bind(self, local: Endpoint) -> None:
         local = self._check_bind(local, is_bound=self._has_port)
-        bound = self.boot.ports.datagrams
+        bound = self.machine.ports.datagrams
         if self.ipv6 and not local.port:  # the stack would check the port in one family only
-            local = Endpoint(local.ip, self.boot.ports.free_for_udp(self._endpoints_of(local)))
+            local = Endpoint(local.ip, self.machine.ports.free_for_udp(self._endpoints_of(local)))
         others = [endpoint for other in bound.get(local.port, ()) for endpoint in other.endpoints]
         if any(overlap(own, other) for own in self._endpoints_of(local) for other in others):
             error = os_error(errno.EADDRINUSE, f"bind {local}")
             if self.reuses:
-                error.add_note(unsupported("two UDP sockets on one port", "let threads share one socket"))
+                error.add_note(
+                    self.machine.unsupported("two UDP sockets on one port", "let threads share one socket")
+                )
             raise error
         self._open_sockets(local)
         self._on_bound(local)
@@ -121,10 +96,11 @@ class UdpSocketFile(SocketFile):
     def _open_sockets(self, local: Endpoint) -> None:
         try:
             for endpoint in self._endpoints_of(local):
-                self._sockets.append(self.boot.aio.stack.udp_bind(endpoint, user=self))
+                self._sockets.append(self.machine.aio.stack.udp_bind(endpoint, user=self))
         except (Misuse, Refused) as exc:
             self._close_sockets()
-            raise os_error(errno.EADDRINUSE, f"bind {local}: {exc}") from exc
+            code = errno.EADDRINUSE if isinstance(exc, Misuse) else errno.ENOBUFS
+            raise os_error(code, f"bind {local}: {exc}") from exc
         self.local = self._sockets[0].local
 
     def _autobind(self) -> None:
@@ -146,10 +122,14 @@ class UdpSocketFile(SocketFile):
 
     def _unicast(self, remote: Endpoint) -> Endpoint:
         remote = self._target(remote)
+        if self.machine.sends_multicast:
+            return remote
         if remote.ip == INADDR_BROADCAST and not self.options.number(socket_options.BROADCAST):
             raise os_error(errno.EACCES)
         if is_multicast_or_broadcast(remote.ip):
-            raise OSError(errno.ENETUNREACH, unsupported("broadcast and multicast", "send to each host"))
+            raise OSError(
+                errno.ENETUNREACH, self.machine.unsupported("broadcast and multicast", "send to each host")
+            )
         return remote
 
     def peer(self) -> Endpoint:
@@ -170,8 +150,10 @@ class UdpSocketFile(SocketFile):
         datagram = self._queue[0]
         if not flags & PEEK:
             self._queued_bytes -= _charge(self._queue.popleft())
-        data, whole = bytes(datagram.payload[:size]), len(datagram.payload)
-        return Received(data, whole if flags & TRUNC else len(data), datagram.remote, TRUNC * (whole > size))
+        sender = None if self.pair_peer else address(datagram.remote, self.family)
+        wants_info = self.options.number(socket_options.RECVPKTINFO if self.ipv6 else socket_options.PKTINFO)
+        ancillary = [receiving.packet_info(datagram.local.ip, ipv6=self.ipv6)] if wants_info else []
+        return receiving.datagram(bytes(datagram.payload), size, flags, sender, ancillary)
 
     def send(self, data: memoryview, flags: int, to: Endpoint | None = None) -> int:
         self._autobind()
@@ -180,7 +162,10 @@ class UdpSocketFile(SocketFile):
         if flags & OOB:
             raise os_error(errno.EOPNOTSUPP)
         if flags & MORE:
-            raise OSError(errno.EOPNOTSUPP, unsupported("MSG_MORE for UDP", "join the parts, or use sendmsg"))
+            raise OSError(
+                errno.EOPNOTSUPP,
+                self.machine.unsupported("MSG_MORE for UDP", "join the parts, or use sendmsg"),
+            )
         remote = to or self.remote
         if remote is None:
             raise os_error(errno.EDESTADDRREQ)
@@ -193,11 +178,12 @@ class UdpSocketFile(SocketFile):
         self._raise_error()
         if self._write_shut:
             raise os_error(errno.EPIPE)
-        route = self.boot.aio.route
-        path = None if route is None else route(remote.ip)
         udp = next(udp for udp in self._sockets if is_ipv6(udp.local.ip) == is_ipv6(remote.ip))
-        udp.send(bytes(data), remote, path, local_ip=source)
-        self.boot.settle_kernel()
+        try:
+            udp.send(bytes(data), remote, self.machine.aio._path(None, remote), local_ip=source)
+        except Refused as error:  # the address was removed
+            raise send_error(error) from error
+        self.machine.settle_kernel()
         return len(data)
 
     def shutdown(self, how: int) -> None:
@@ -210,7 +196,7 @@ class UdpSocketFile(SocketFile):
         if self._has_port:
             self._has_port = False
             self._close_sockets()
-            release_port(self.boot.ports.datagrams, self)
+            release_port(self.machine.ports.datagrams, self)
 
     def _close_sockets(self) -> None:
         while self._sockets:

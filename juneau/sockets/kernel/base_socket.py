@@ -8,52 +8,41 @@ from __future__ import annotations
 import errno
 import socket
 from collections.abc import Callable
-from select import POLLHUP, POLLIN, POLLOUT, POLLRDNORM, POLLWRNORM
-from typing import ClassVar, Final, NamedTuple, TypeVar
+from typing import ClassVar, Final, TypeVar
 
+from juneau.netstack.aio import socket_options
 from juneau.netstack.aio.errors import os_error
-from juneau.netstack.types import ANY_IPV6, LOOPBACK_IPV6, Endpoint, is_ipv6, is_wildcard, unmap_ipv4
-from juneau.testing.network.hosts.address_selection import LOOPBACK_IP
-from juneau.testing.network.hosts.descriptors import POLLRDHUP, File, held
-from juneau.testing.network.hosts.host import Boot, KernelSide
-from juneau.testing.network.kernel import socket_options
-from juneau.testing.network.kernel.socket_options import INT, Option, SocketOptions
+from juneau.netstack.aio.socket_options import INT, Option
+from juneau.netstack.types import (
+    ANY_IPV6,
+    LOOPBACK_IPV6,
+    Endpoint,
+    is_ipv6,
+    is_loopback,
+    is_wildcard,
+    unmap_ipv4,
+)
+from juneau.sockets.kernel.file import IN, POLLHUP, POLLRDHUP, File, held
+from juneau.sockets.kernel.machine import Machine
+from juneau.sockets.receiving import DONTWAIT, Received
 
 T = TypeVar("T")
 
 INADDR_BROADCAST: Final = 0xFFFF_FFFF
-IN: Final = POLLIN | POLLRDNORM
-OUT: Final = POLLOUT | POLLWRNORM
-
-# As plain numbers: `&` of an enumeration's member is slow.
-OOB: Final = int(socket.MSG_OOB)
-PEEK: Final = int(socket.MSG_PEEK)
-TRUNC: Final = int(socket.MSG_TRUNC)
-DONTWAIT: Final = int(socket.MSG_DONTWAIT)
-WAITALL: Final = int(socket.MSG_WAITALL)
-ERRQUEUE: Final = int(getattr(socket, "MSG_ERRQUEUE", 0))  # this and the next: only on Linux
-MORE: Final = int(getattr(socket, "MSG_MORE", 0))
+LOOPBACK_IP: Final = 0x7F00_0001
 
 
-class Received(NamedTuple):
-    data: bytes
-    size: int
-    """What the system call returns. With MSG_TRUNC, that is more than `data`."""
-    sender: Endpoint | None = None
-    flags: int = 0
-
-
-class SocketFile(File, KernelSide):
+class SocketFile(File):
     """The open file of a socket, which its descriptors share. Errors are OSErrors with Linux's numbers."""
 
     kind: ClassVar[socket.SocketKind]
     protocol: ClassVar[int]
 
-    def __init__(self, boot: Boot, *, ipv6: bool = False) -> None:
+    def __init__(self, machine: Machine, *, ipv6: bool = False) -> None:
         super().__init__()
-        self.boot = boot
+        self.machine = self.boot = machine
         self.ipv6 = ipv6
-        self.options = SocketOptions(tcp=self.kind is socket.SOCK_STREAM, ipv6=ipv6)
+        self.options = machine.options_class(tcp=self.kind is socket.SOCK_STREAM, ipv6=ipv6)
         self._wildcard = ANY_IPV6 if ipv6 else 0
         self.local = Endpoint(self._wildcard, 0)
         self._has_port = False
@@ -62,6 +51,10 @@ class SocketFile(File, KernelSide):
         """The other end of a `socketpair`."""
         self.error = 0
         """SO_ERROR: the next call reports it, once."""
+        self.failure = 0
+        """The errno of every further call, once the stack is closed."""
+        self.is_taken_over = False
+        """A transport or a server of asyncio owns the connection or the port."""
         self._read_shut = self._write_shut = False
 
     # System calls
@@ -113,7 +106,12 @@ class SocketFile(File, KernelSide):
         }
         if option == socket_options.ERROR:
             return INT.pack(self.take_error())
-        return INT.pack(facts[option]) if option in facts else self.options.get(option) or INT.pack(0)
+        if option in facts:
+            return INT.pack(facts[option])
+        value = self.options.get(option)
+        if value is None:
+            self.options.warn(option)
+        return value or INT.pack(0)
 
     # State
 
@@ -146,11 +144,11 @@ class SocketFile(File, KernelSide):
         return error
 
     def refresh(self) -> None:
-        self.boot.flush_loopback()
+        self.machine.flush_loopback()
 
-    def check_up(self) -> None:
-        if not self.boot.alive:
-            raise os_error(errno.ENETDOWN, f"host {self.boot.host.name} has crashed")
+    def on_stack_closed(self) -> None:
+        self.failure = errno.ENETDOWN
+        self.changed()
 
     # For subclasses
 
@@ -176,7 +174,7 @@ class SocketFile(File, KernelSide):
         local = Endpoint(unmap_ipv4(local.ip), local.port)
         if self.ipv6 and not is_bound and not is_ipv6(local.ip) and self._is_v6only:
             raise os_error(errno.EINVAL, f"bind {local}: IPV6_V6ONLY is set")
-        if not (self.ipv6 and is_bound) and not is_wildcard(local.ip) and not self.boot.owns(local.ip):
+        if not (self.ipv6 and is_bound) and not is_wildcard(local.ip) and not self.machine.owns(local.ip):
             raise os_error(errno.EADDRNOTAVAIL, f"bind {local}")
         if is_bound:
             raise os_error(errno.EINVAL, "bind: the socket is already bound")
@@ -199,34 +197,34 @@ class SocketFile(File, KernelSide):
 
     def _source(self, remote: Endpoint) -> int:
         """Return the source address for `remote`. Raises OSError (ENETUNREACH)."""
-        default = self.boot.source(remote.ip)
+        default = self.machine.source(remote.ip)
+        is_confined = self.machine.aio.stack.has_own_loopback and is_loopback(self.local.ip)
+        if is_confined and not self.machine.owns(remote.ip):
+            raise os_error(errno.EINVAL, f"reach {remote} from {self.local}")
         return default if is_wildcard(self.local.ip) else self.local.ip
 
     def _deadline(self, flags: int, limit: Option) -> float | None:
         """Return until when a call may wait; None: without limit."""
-        now = self.boot.host.network.now
+        now = self.machine.now()
         if not self.blocking or flags & DONTWAIT:
             return now
         seconds = self.options.seconds(limit)
         return None if seconds is None else now + seconds
 
     def wait(self, ready: Callable[[], object], deadline: float | None, what: str) -> bool:
-        """Block until `ready()` is true; return False at the virtual time `deadline`."""
+        """Block until `ready()` is true; return False at the machine's time `deadline`."""
         if ready():
             return True
-        simulation = self.boot.host.network
-        seconds = None if deadline is None else deadline - simulation.now
+        seconds = None if deadline is None else deadline - self.machine.now()
         if seconds is not None and seconds <= 0:
             return False
-        what = f"{what} on {self.boot.host.name} {self.local}"
-        done = simulation.threads.block(lambda: bool(ready()) or not self.boot.alive, seconds, what)
-        self.check_up()
-        return done
+        return self.machine.block(ready, seconds, f"{what} on {self.machine.aio.name} {self.local}")
 
     def call(self, call: Callable[[], T]) -> T:
         """Make a system call of the program."""
-        self.check_up()
         with held((self,)):
-            self.boot.host.network.threads.spin()
+            self.machine.begin_call()
+            if self.failure:
+                raise os_error(self.failure, "the stack is closed")
             self.refresh()
             return call()

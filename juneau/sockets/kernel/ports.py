@@ -5,13 +5,16 @@ from __future__ import annotations
 import errno
 from collections.abc import Callable, Sequence
 from random import Random
-from typing import Protocol
+from typing import Final, Protocol
 
 from juneau.netstack.aio.errors import os_error
 from juneau.netstack.aio.transport_socket import address
 from juneau.netstack.stack import Stack
 from juneau.netstack.types import Endpoint, FourTuple, Misuse, Refused, is_ipv6, is_wildcard
 from juneau.netstack.udp import EPHEMERAL_PORTS
+
+_LEAST_PRUNED: Final = 1024
+"""Ended connections are forgotten only when this many have been recorded."""
 
 
 class BoundSocket(Protocol):
@@ -33,8 +36,19 @@ class PortTable:
         self._stack, self._tcp, self._random = stack, stack.tcp, random
         self.streams: dict[int, list[BoundSocket]] = {}
         self.datagrams: dict[int, list[BoundSocket]] = {}
-        self.exclusive: set[FourTuple] = set()
+        self._exclusive: set[FourTuple] = set()
         """Connections of closed sockets without SO_REUSEADDR: they block their port until TIME-WAIT ends."""
+        self._prune_at = _LEAST_PRUNED
+
+    def leave(self, flow: FourTuple, *, reuses: bool) -> None:
+        """Record that a connection no longer has a socket."""
+        if len(self._exclusive) >= self._prune_at:
+            self._exclusive &= {each.flow for each in self._tcp.connections()} | self._time_waits()
+            self._prune_at = 2 * len(self._exclusive) + _LEAST_PRUNED
+        (self._exclusive.discard if reuses else self._exclusive.add)(flow)
+
+    def _time_waits(self) -> set[FourTuple]:
+        return {entry.flow for entry in self._tcp.time_waits()}
 
     def free(self) -> int:
         """Return an ephemeral TCP port on which no socket is bound or listens."""
@@ -72,9 +86,9 @@ class PortTable:
         bound = self.streams.get(local.port, ())
         others += [(other, sock.reuses) for sock in bound if sock is not binder for other in sock.endpoints]
         flows = [conn.flow for conn in self._tcp.connections() if conn.user not in bound]
-        for flow in (*flows, *(entry.flow for entry in self._tcp.time_waits())):
+        for flow in (*flows, *self._time_waits()):
             if flow.local_port == local.port:
-                others.append((Endpoint(flow.local_ip, flow.local_port), flow not in self.exclusive))
+                others.append((Endpoint(flow.local_ip, flow.local_port), flow not in self._exclusive))
         if any(overlap(local, other) and not (reuse and reuses) for other, reuses in others):
             raise os_error(errno.EADDRINUSE, f"bind {address(local)!r}")
 

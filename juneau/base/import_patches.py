@@ -1,0 +1,76 @@
+"""Patches optional libraries for a time, also those that are imported meanwhile."""
+
+from __future__ import annotations
+
+import _thread
+import contextlib
+import sys
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any, TypeAlias
+
+Patch: TypeAlias = tuple[Any, str, Callable[[Any], Any]]
+"""A module or class, the name of an attribute, and a function that returns its replacement."""
+Patcher: TypeAlias = Callable[[Any], Iterable[Patch]]
+
+
+class ImportPatches:
+    """A context manager, which may be nested, and a finder of `sys.meta_path`."""
+
+    def __init__(self, patchers: Mapping[str, Patcher]) -> None:
+        """`patchers`: by the name of the module that they get."""
+        self._patchers = patchers
+        self._lock = _thread.allocate_lock()
+        self._users = 0
+        self._undo = contextlib.ExitStack()
+
+    def __enter__(self) -> None:
+        with self._lock:
+            self._users += 1
+            if self._users == 1:
+                sys.meta_path.insert(0, self)
+                for name in self._patchers.keys() & sys.modules.keys():
+                    if module := sys.modules.get(name):  # None blocks an import
+                        self._patch(name, module)
+
+    def __exit__(self, *_: object) -> None:
+        with self._lock:
+            self._users -= 1
+            if not self._users:
+                sys.meta_path[:] = [finder for finder in sys.meta_path if finder is not self]
+                self._undo.close()
+
+    def _patch(self, name: str, module: ModuleType) -> None:
+        # Another version of the library may lack an attribute.
+        with contextlib.suppress(AttributeError, KeyError):
+            for owner, attribute, replace in self._patchers[name](module) if self._users else ():
+                real = vars(owner)[attribute]
+                setattr(owner, attribute, replace(real))
+                self._undo.callback(setattr, owner, attribute, real)
+
+    def find_spec(
+        self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        if name not in self._patchers:
+            return None
+        for finder in sys.meta_path:
+            if finder is not self and (spec := finder.find_spec(name, path, target)) is not None:
+                if spec.loader is not None:
+                    spec.loader = _PatchingLoader(spec, self._patch)  # type: ignore[assignment]
+                return spec
+        return None
+
+
+class _PatchingLoader:
+    def __init__(self, spec: ModuleSpec, patch: Callable[[str, ModuleType], None]) -> None:
+        self._spec, self._patch = spec, patch
+        self._loader: Any = spec.loader
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+    def exec_module(self, module: ModuleType) -> None:
+        self._spec.loader = module.__loader__ = self._loader
+        self._loader.exec_module(module)
+        self._patch(self._spec.name, module)

@@ -1,0 +1,315 @@
+"""`socket.socket` on a stack: what CPython's `_socket` does, with a `SocketFile` as the kernel.
+
+That is: arguments, addresses and timeouts. All that `socket.py` and `ssl.py` add, such as `makefile`, `dup`
+and `accept`, is their own code.
+"""
+
+from __future__ import annotations
+
+import _socket
+import contextlib
+import errno
+import math
+import operator
+import socket
+import warnings
+from collections.abc import Callable, Iterable
+from typing import Any, Final, TypeVar, cast
+
+from juneau.netstack.aio import socket_options
+from juneau.netstack.aio.errors import os_error
+from juneau.netstack.aio.socket_options import INT
+from juneau.netstack.aio.transport_socket import address
+from juneau.netstack.types import ANY_IPV6, Endpoint
+from juneau.sockets.kernel.base_socket import INADDR_BROADCAST, SocketFile
+from juneau.sockets.kernel.file import READABLE, WRITABLE
+from juneau.sockets.kernel.tcp_socket import TcpSocketFile
+from juneau.sockets.kernel.udp_socket import UdpSocketFile
+from juneau.sockets.receiving import Received, Receiving, c_int, readable
+
+T = TypeVar("T")
+
+MAX_FLOWINFO: Final = 0xF_FFFF
+_FILE_TYPES: Final[dict[int, type[SocketFile]]] = {
+    socket.SOCK_STREAM: TcpSocketFile,
+    socket.SOCK_DGRAM: UdpSocketFile,
+}
+_NONBLOCK: Final[int] = getattr(socket, "SOCK_NONBLOCK", 0)  # macOS has neither flag
+_TYPE_FLAGS: Final[int] = _NONBLOCK | getattr(socket, "SOCK_CLOEXEC", 0)
+_LONGEST: Final = 2**63 / 1e9
+"""The longest timeout that CPython accepts, seconds."""
+
+
+class FileSocket(Receiving, socket.socket):
+    """A TCP or UDP socket, for IPv4 or IPv6.
+
+    Its own attributes are private, because a program's subclasses of `socket.socket` may derive from it too.
+    """
+
+    __fd = -1
+    __timeout: float | None = None
+
+    def __init__(self, family: int = -1, type: int = -1, proto: int = -1, fileno: int | None = None) -> None:
+        self._io_refs, self._closed = 0, False  # attributes of the Python class socket.socket
+        family, type, proto = map(operator.index, (family, type, proto))
+        file = self._find_file(family, type, proto, None if fileno is None else operator.index(fileno))
+        self._machine = file.machine
+        if fileno is None:
+            fileno = file.machine.descriptors.add(file)
+            proto = max(proto, 0)
+        self.__fd = fileno
+        self.__family = file.family if family == -1 else family
+        self.__type = file.kind if type == -1 else type & ~_TYPE_FLAGS
+        self.__proto = INT.unpack(file.get_option(socket_options.PROTOCOL))[0] if proto == -1 else proto
+        timeout = 0.0 if type != -1 and type & _NONBLOCK else socket.getdefaulttimeout()
+        if timeout is not None:
+            FileSocket.settimeout(self, timeout)
+
+    def _find_file(self, family: int, type: int, proto: int, fileno: int | None) -> SocketFile:
+        """Return the file of the descriptor `fileno`, or a new one."""
+        raise NotImplementedError
+
+    family = property(lambda self: member(socket.AddressFamily, self.__family))
+    type = property(lambda self: member(socket.SocketKind, self.__type))
+    proto = property(lambda self: self.__proto)
+    timeout = property(lambda self: self.__timeout)
+
+    def fileno(self) -> int:
+        return self.__fd
+
+    def open_file(self) -> SocketFile:
+        """Return the kernel's side of this socket. Raises OSError (EBADF) if it is closed."""
+        return cast(SocketFile, self._machine.descriptors.get(self.__fd))
+
+    # Timeouts
+
+    def settimeout(self, value: float | None) -> None:
+        if value is not None:
+            value = seconds(value)
+            if value < 0:
+                raise ValueError("Timeout value out of range")
+        self.__timeout = value
+        self.open_file().blocking = value is None
+
+    def gettimeout(self) -> float | None:
+        return self.__timeout
+
+    def setblocking(self, flag: bool) -> None:
+        FileSocket.settimeout(self, None if flag else 0.0)
+
+    def getblocking(self) -> bool:
+        return self.__timeout != 0
+
+    def __call(self, call: Callable[[SocketFile], T]) -> T:
+        file = self.open_file()
+        return file.call(lambda: call(file))
+
+    def deadline(self) -> float | None:
+        """Return the machine's time at which a call that begins now times out."""
+        return self._machine.now() + self.__timeout if self.__timeout else None
+
+    def when_ready(self, events: int, call: Callable[[SocketFile], T], deadline: float | None = None) -> T:
+        """Make a call that may block. With a timeout, CPython polls a non-blocking descriptor instead."""
+        if (deadline := deadline or FileSocket.deadline(self)) is None:
+            return self.__call(call)
+        while self.__call(lambda file: file.wait(lambda: file.events() & events, deadline, "a socket")):
+            with contextlib.suppress(BlockingIOError):
+                return self.__call(call)
+            if self._machine.now() >= deadline:
+                break
+        raise TimeoutError("timed out")
+
+    # Addresses and options
+
+    def __parse(self, where: Any, caller: str) -> Endpoint:
+        """Flow label and zone of an IPv6 address are checked, and have no effect."""
+        ipv6 = self.__family == socket.AF_INET6
+        family = socket.AF_INET6 if ipv6 else socket.AF_INET
+        if not isinstance(where, tuple):
+            raise TypeError(f"{caller}(): {family.name} address must be tuple, not {type(where).__name__}")
+        if ipv6 and not 2 <= len(where) <= 4:
+            raise TypeError("AF_INET6 address must be a tuple (host, port[, flowinfo[, scopeid]])")
+        if not ipv6 and len(where) != 2:
+            raise TypeError("AF_INET address must be a pair (host, port)")
+        host, (port, *extra) = where[0], map(operator.index, where[1:])
+        if isinstance(host, bytes | bytearray):
+            host = host.decode("ascii", "replace")
+        if not isinstance(host, str):
+            raise TypeError(f"str, bytes or bytearray expected, not {type(host).__name__}")
+        if "\0" in host:
+            raise TypeError("host name must not contain null character")
+        if ipv6 and host in ("<broadcast>", "255.255.255.255"):
+            raise OSError("address family mismatched")
+        ip = {"": ANY_IPV6 if ipv6 else 0, "<broadcast>": INADDR_BROADCAST}.get(host)
+        ip = self._machine.resolve(host, family) if ip is None else ip
+        if not 0 <= port <= 0xFFFF:
+            raise OverflowError(f"{caller}(): port must be 0-65535.")
+        if extra and not 0 <= extra[0] <= MAX_FLOWINFO:
+            raise OverflowError(f"{caller}(): flowinfo must be 0-{MAX_FLOWINFO}.")
+        return Endpoint(ip, port)
+
+    def __show(self, where: Endpoint | None) -> Any:
+        if where is None or self.__family == socket.AF_UNIX:
+            return None
+        return address(where, self.__family)
+
+    def bind(self, address: Any, /) -> None:
+        local = self.__parse(address, "bind")
+        self.__call(lambda file: file.bind(local))
+
+    def getsockname(self) -> Any:
+        return self.__show(self.open_file().local) or ""
+
+    def getpeername(self) -> Any:
+        file = self.open_file()
+        file.refresh()
+        return self.__show(file.peer()) or ""
+
+    def setsockopt(self, level: int, name: int, value: Any, optlen: int | None = None, /) -> None:
+        raw = option_bytes(value, optlen)
+        self.__call(lambda file: file.set_option((level, name), raw))
+
+    def getsockopt(self, level: int, name: int, buflen: int = 0, /) -> Any:
+        if not 0 <= buflen <= 1024:
+            raise OSError("getsockopt buflen out of range")
+        raw = self.__call(lambda file: file.get_option((level, name)))
+        return raw[:buflen] if buflen else INT.unpack_from(raw.ljust(INT.size, b"\0"))[0]
+
+    # Connections
+
+    def listen(self, backlog: int = 128, /) -> None:
+        backlog = max(c_int(backlog), 0)
+        self.__call(lambda file: file.listen(backlog))
+
+    def _accept(self) -> tuple[int, Any]:
+        child = self.when_ready(READABLE, lambda file: file.accept())
+        return self._machine.descriptors.add(child), self.__show(child.remote)
+
+    def connect(self, address: Any, /) -> None:
+        self.__connect(self.__parse(address, "connect"))
+
+    def connect_ex(self, address: Any, /) -> int:
+        remote = self.__parse(address, "connect_ex")
+        try:
+            self.__connect(remote)
+        except OSError as error:
+            return error.errno or errno.EAGAIN
+        return 0
+
+    def __connect(self, remote: Endpoint) -> None:
+        self.__call(lambda file: _connect(file, remote, FileSocket.deadline(self)))
+
+    def shutdown(self, how: int, /) -> None:
+        how = c_int(how)
+        self.open_file()
+        if how not in (socket.SHUT_RD, socket.SHUT_WR, socket.SHUT_RDWR):
+            raise os_error(errno.EINVAL)
+        self.__call(lambda file: file.shutdown(how))
+
+    def _real_close(self, _ss: object = None) -> None:
+        number, self.__fd = self.__fd, -1
+        if number != -1:
+            self._close_descriptor(number)
+
+    def _close_descriptor(self, number: int) -> None:
+        self._machine.descriptors.close(number)
+
+    def detach(self) -> int:
+        number, self.__fd, self._closed = self.__fd, -1, True
+        return number
+
+    def __del__(self) -> None:
+        if self.__fd == -1:
+            return
+        with contextlib.suppress(OSError):  # the program has closed the descriptor itself
+            file = self.open_file()
+            what = f"unclosed {self!r}"
+            self._machine.descriptors.close(FileSocket.detach(self))
+            if self._machine.alive and not file.is_taken_over:
+                warnings.warn(what, ResourceWarning, source=self, stacklevel=2)
+
+    # Receiving
+
+    def _receive_once(self, size: int, flags: int) -> Received:
+        return self.when_ready(READABLE, lambda file: file.receive(size, flags))
+
+    # Sending
+
+    def _send_once(
+        self, data: memoryview, flags: int, to: Endpoint | None, deadline: float | None = None
+    ) -> int:
+        flags = c_int(flags)
+        return self.when_ready(WRITABLE, lambda file: file.send(data, flags, to), deadline)
+
+    def send(self, data: Any, flags: int = 0, /) -> int:
+        return self._send_once(readable(data), flags, None)
+
+    def sendall(self, data: Any, flags: int = 0, /) -> None:
+        view, deadline = readable(data), FileSocket.deadline(self)  # the timeout is for all of it
+        sent = self._send_once(view, flags, None, deadline)
+        while sent < len(view):
+            sent += self._send_once(view[sent:], flags, None, deadline)
+
+    def sendto(self, *args: Any) -> int:
+        if len(args) not in (2, 3):
+            raise TypeError(f"sendto() takes 2 or 3 arguments ({len(args)} given)")
+        data, flags = readable(args[0]), c_int(args[1]) if len(args) == 3 else 0
+        return self._send_once(data, flags, self.__parse(args[-1], "sendto"))
+
+    def sendmsg(
+        self, buffers: Iterable[Any], ancdata: Iterable[Any] = (), flags: int = 0, address: Any = None, /
+    ) -> int:
+        to = None if address is None else self.__parse(address, "sendmsg")
+        data = b"".join(map(readable, buffers))
+        if items := list(ancdata):
+            with contextlib.suppress(OSError):  # CPython checks the items, before it finds no descriptor
+                _socket.socket.sendmsg(self, [], items)
+            problem = self._machine.unsupported("ancillary data", "send it as part of the message")
+            raise OSError(errno.EOPNOTSUPP, problem)
+        return self._send_once(memoryview(data), flags, to)
+
+
+def file_class(type: int, proto: int) -> type[SocketFile] | None:
+    """Return the class for these arguments of `socket.socket`; None unless they mean TCP or UDP."""
+    kind = _FILE_TYPES.get(socket.SOCK_STREAM if type == -1 else type & ~_TYPE_FLAGS)
+    return kind if kind is not None and proto in (-1, 0, kind.protocol) else None
+
+
+def option_bytes(value: Any, optlen: int | None = None) -> bytes:
+    """Return what the kernel gets for the last arguments of `setsockopt`."""
+    if value is None and optlen is not None:
+        return b""
+    if isinstance(value, int) and -(2**31) <= value < 2**31:
+        return INT.pack(value)
+    return bytes(readable(value))
+
+
+def seconds(value: Any) -> float:
+    """Check a timeout as CPython does."""
+    number = value if isinstance(value, float) else operator.index(value)
+    if math.isnan(number):
+        raise ValueError("Invalid value NaN (not a number)")
+    if abs(number) >= _LONGEST:
+        raise OverflowError("timeout doesn't fit into C timeval")
+    return float(number)
+
+
+def _connect(file: SocketFile, remote: Endpoint, deadline: float | None) -> None:
+    try:
+        file.connect(remote)
+        return
+    except BlockingIOError as error:
+        if deadline is None or error.errno != errno.EINPROGRESS:
+            raise
+    if not file.wait(lambda: file.events() & WRITABLE, deadline, "connect"):
+        raise TimeoutError("timed out")
+    file.refresh()
+    if code := file.take_error():
+        raise os_error(code)
+
+
+def member(enumeration: Callable[[int], Any], value: int) -> Any:
+    try:
+        return enumeration(value)
+    except ValueError:
+        return value

@@ -1,0 +1,453 @@
+"""The system calls of a TCP socket, with the results and errors of Linux, on a connection of our stack."""
+
+from __future__ import annotations
+
+import errno
+import socket
+from enum import Enum
+from typing import Final
+
+from juneau.netstack.aio import socket_options
+from juneau.netstack.aio.errors import close_error, os_error
+from juneau.netstack.aio.socket_options import Option
+from juneau.netstack.aio.transport_socket import apply_options
+from juneau.netstack.tcp import TcpConnection, TcpListener
+from juneau.netstack.tcp.states import CLOSED, SYNCHRONIZED, TIME_WAIT
+from juneau.netstack.types import CloseReason, Endpoint, Misuse, Refused, is_multicast_or_broadcast
+from juneau.sockets.kernel.base_socket import SocketFile
+from juneau.sockets.kernel.file import IN, OUT, POLLERR, POLLHUP
+from juneau.sockets.kernel.machine import Machine
+from juneau.sockets.kernel.ports import release_port
+from juneau.sockets.receiving import DONTWAIT, ERRQUEUE, OOB, PEEK, TRUNC, WAITALL, Received
+
+MAX_BACKLOG: Final = 4_096
+"""As net.core.somaxconn."""
+
+
+class _ConnectState(Enum):
+    """What `connect` has reported so far (Linux's `socket->state`). It decides the next call's result."""
+
+    UNCONNECTED = 0
+    IN_PROGRESS = 1
+    CONNECTED = 2
+    SHUT_DOWN = 3
+
+
+class TcpSocketFile(SocketFile):
+    kind, protocol = socket.SOCK_STREAM, socket.IPPROTO_TCP
+
+    def __init__(self, machine: Machine, *, ipv6: bool = False) -> None:
+        super().__init__(machine, ipv6=ipv6)
+        self._conn: TcpConnection | None = None
+        self.listeners: list[TcpListener] = []
+        """One for each of `endpoints`. They share one accept queue."""
+        self._connect_state = _ConnectState.UNCONNECTED
+        self._bind_address = self.local
+        """The argument of `bind`. If it is a wildcard or port 0, the address or port chosen later is
+        released with the connection."""
+        self._accepted = 0
+        self._resets_on_data = False
+        """Both directions are shut down, so that more data resets the connection."""
+        self._unread_at_shutdown = b""
+        """Data that was unread at that shutdown."""
+        self._has_ended = False
+        """`on_closed` has run for `_conn`."""
+
+    # State
+
+    @property
+    def _listener(self) -> TcpListener | None:
+        return self.listeners[0] if self.listeners else None
+
+    @property
+    def is_listening(self) -> bool:
+        return self._listener is not None
+
+    @property
+    def _is_opening(self) -> bool:
+        return self._conn is not None and CLOSED < self._conn.state < SYNCHRONIZED
+
+    @property
+    def is_connected(self) -> bool:
+        return self._conn is not None and SYNCHRONIZED <= self._conn.state < TIME_WAIT
+
+    @property
+    def _is_idle(self) -> bool:
+        return self._listener is None and (self._conn is None or self._conn.state in (CLOSED, TIME_WAIT))
+
+    @property
+    def _has_fin(self) -> bool:
+        return self._conn is not None and self._conn.peer_closed
+
+    def unread(self) -> int:
+        if self._listener is not None:
+            raise os_error(errno.EINVAL)
+        return len(self._unread_at_shutdown) + (0 if self._conn is None else self._conn.recv_queue_bytes)
+
+    def _send_space(self) -> int:
+        """Return how many bytes `send` takes now. If none, the stack will report when there is space."""
+        assert self._conn is not None
+        if socket_options.SNDBUF in self.options.given:
+            size = self.options.number(socket_options.SNDBUF)
+        else:
+            size = self._conn.send_buffer(self.machine.send_buffer)
+        space = size - self._conn.send_queue_bytes
+        if space <= 0:
+            self._conn.want_writable = True
+        return max(space, 0)
+
+    def events(self) -> int:
+        if self._listener is not None:
+            return IN if self._listener.waiting else 0
+        events = self._shut_events(self._read_shut or self._has_fin) | POLLERR * bool(self.error)
+        if self._is_opening:
+            return events
+        if self._is_idle or (self.pair_peer is not None and not self.pair_peer.users):
+            events |= POLLHUP
+        if self.unread() >= self.options.number(socket_options.RCVLOWAT):
+            events |= IN
+        return events | OUT if self._write_shut or self._is_idle or self._send_space() else events
+
+    def version(self) -> int:
+        waiting = 0 if self._listener is None else self._accepted + self._listener.waiting
+        return super().version() + waiting + (0 if self._conn is None else self._conn.rcv_nxt)
+
+    def peer(self) -> Endpoint:
+        if not self.is_connected and self.pair_peer is None:
+            raise os_error(errno.ENOTCONN)
+        return super().peer()
+
+    def refresh(self) -> None:
+        """On a real loop, a protocol may call this socket before the stack has delivered its event."""
+        super().refresh()
+        conn = self._conn
+        if conn is not None and conn.user is self and conn.close_reason is not None:
+            self.on_closed(conn.close_reason)
+
+    # Events of the stack
+
+    def on_readable(self) -> None:
+        conn = self._conn
+        if conn is not None and conn.recv_queue_bytes and self._resets_on_data:
+            conn.abort(self._now())
+            self.on_closed(CloseReason.RESET)
+        self.changed()
+
+    def on_closed(self, reason: CloseReason) -> None:
+        if self._has_ended:
+            return
+        self._has_ended = True
+        if reason is CloseReason.RESET and self._has_fin and not self._write_shut:
+            self.error = errno.EPIPE
+        elif (error := close_error(reason)) is not None:
+            self.error = error.errno or 0
+        self._release_port()
+        self._shut(socket.SHUT_RDWR)
+
+    def on_stack_closed(self) -> None:
+        """After EOF, a reader would take half a message for a whole one."""
+        if self._conn is None:
+            super().on_stack_closed()
+        elif not self._conn.at_eof or self._conn.send_queue_bytes:
+            self.failure = errno.ECONNABORTED
+            self.changed()
+
+    def on_writable(self) -> None:
+        self.changed()
+
+    on_accepted = on_connected = on_writable
+
+    # Addresses and options
+
+    def bind(self, local: Endpoint) -> None:
+        local = self._check_bind(local, is_bound=self._has_port or not self._is_idle)
+        self.local = Endpoint(self._wildcard, self.local.port)  # also if the port is taken
+        self._check_port(local)
+        self._on_bound(local)
+        self._bind_address = local
+        self._take_port(Endpoint(local.ip, local.port or self.machine.ports.free()))
+
+    def _check_port(self, local: Endpoint) -> None:
+        try:
+            for endpoint in self._endpoints_of(local):
+                self.machine.ports.check(endpoint, reuse=self.reuses, binder=self)
+        except OSError as error:
+            if self.options.number(socket_options.REUSEPORT):
+                error.add_note(
+                    self.machine.unsupported("two listeners on one port", "let threads share one socket")
+                )
+            raise
+
+    def _take_port(self, local: Endpoint) -> None:
+        self.local = local
+        if not self._has_port:
+            self._has_port = True
+            self.machine.ports.streams.setdefault(local.port, []).append(self)
+
+    def _release_port(self, *, even_if_bound: bool = False) -> None:
+        if self._conn is not None:
+            self.machine.ports.leave(self._conn.flow, reuses=self.reuses)
+        if self._has_port and (even_if_bound or not self._bind_address.port):
+            self._has_port = False
+            release_port(self.machine.ports.streams, self)
+
+    def set_option(self, option: Option, value: bytes) -> None:
+        super().set_option(option, value)
+        self._apply_options(option)
+        self.machine.settle_kernel()
+
+    def _apply_options(self, *changed: Option) -> None:
+        if self._conn is not None:
+            apply_options(self.machine.aio, self._conn, self.options.given, *changed)
+
+    # Listening
+
+    def listen(self, backlog: int) -> None:
+        backlog = min(backlog, MAX_BACKLOG)
+        if self._listener is not None:
+            for listener in self.listeners:
+                listener.backlog = backlog
+            return
+        if self._connect_state is not _ConnectState.UNCONNECTED:
+            raise os_error(errno.EINVAL, "listen: the socket has called connect")
+        if self._has_port:
+            self._check_port(self.local)
+        else:
+            self._take_port(Endpoint(self.local.ip, self.machine.ports.free()))
+        for endpoint in self.endpoints:
+            self.listeners.append(self.machine.aio.stack.tcp_listen(endpoint, backlog=backlog, user=self))
+            self.listeners[-1].queue = self.listeners[0].queue
+
+    def _stop_listening(self) -> None:
+        while self.listeners:
+            self.listeners.pop().close(self._now())
+
+    def accept(self) -> TcpSocketFile:
+        deadline = self._deadline(0, socket_options.RCVTIMEO)
+        if not self.wait(lambda: self._listener is None or self._listener.waiting, deadline, "accept"):
+            raise os_error(errno.EAGAIN)
+        if self._listener is None:
+            raise os_error(errno.EINVAL, "accept: the socket is not listening")
+        conn = self._listener.pop()  # `accept` of the stack would skip one that was reset
+        self._accepted += 1
+        child = TcpSocketFile(self.machine, ipv6=self.ipv6)
+        child.options.given = dict(self.options.given)
+        child.attach(conn)
+        if conn.state is CLOSED:
+            child.on_closed(CloseReason.RESET)
+        return child
+
+    def attach(self, conn: TcpConnection) -> None:
+        """Become the socket of `conn`."""
+        self._has_ended = False
+        self._connect_state = _ConnectState.CONNECTED
+        self._conn, self.remote, conn.user = conn, conn.remote, self
+        self._take_port(conn.local)
+        self._apply_options()
+        self.machine.settle_kernel()
+
+    # Connecting
+
+    def connect(self, remote: Endpoint) -> None:
+        if self._connect_state is _ConnectState.CONNECTED or self._listener is not None:
+            raise os_error(errno.EISCONN)
+        if self._connect_state is _ConnectState.SHUT_DOWN:
+            raise os_error(errno.EINVAL)
+        pending = errno.EALREADY
+        if self._connect_state is _ConnectState.UNCONNECTED:
+            self._open(self._target(remote))
+            self._connect_state, pending = _ConnectState.IN_PROGRESS, errno.EINPROGRESS
+        if not self.wait(lambda: not self._is_opening, self._deadline(0, socket_options.SNDTIMEO), "connect"):
+            raise os_error(pending)
+        if not self.is_connected:
+            error = self.take_error() or errno.ECONNABORTED
+            self._disconnect()
+            raise os_error(error)
+        self._connect_state = _ConnectState.CONNECTED
+
+    def _open(self, remote: Endpoint) -> None:
+        if is_multicast_or_broadcast(remote.ip):
+            raise os_error(errno.ENETUNREACH)
+        if not remote.port:  # our stack sends no SYN to port 0
+            raise os_error(errno.ECONNREFUSED)
+        aio = self.machine.aio
+        local = Endpoint(self._source(remote), self.local.port * self._has_port)
+        path = aio._path(None, remote)
+        try:
+            conn = aio.stack.tcp_connect(remote, local=local, path=path, now=self._now())
+        except (Misuse, Refused) as exc:
+            raise os_error(errno.EADDRNOTAVAIL, f"connect {remote}: {exc}") from exc
+        if self.ipv6 and self._bind_address.ip == 0:  # Linux does not return to ::ffff:0.0.0.0
+            self._bind_address = Endpoint(local.ip, self._bind_address.port)
+        self.error = 0
+        self.attach(conn)
+
+    def _disconnect(self) -> None:
+        """Reset the socket, except for its options and its bound address."""
+        self._stop_listening()
+        if self._conn is not None:
+            self._conn.user = None
+            self._conn.abort(self._now())
+        self._release_port()
+        self._conn = self.remote = None
+        self._connect_state, self._unread_at_shutdown = _ConnectState.UNCONNECTED, b""
+        self._read_shut = self._write_shut = self._resets_on_data = False
+        self.local = Endpoint(self._bind_address.ip, self.local.port)
+        self.machine.settle_kernel()
+        self.changed()
+
+    # Data
+
+    def receive(self, size: int, flags: int) -> Received:
+        if flags & ERRQUEUE:
+            raise os_error(errno.EAGAIN)
+        if self._listener is not None or self.is_taken_over:
+            raise os_error(errno.ENOTCONN)
+        if flags & OOB:
+            raise os_error(errno.EINVAL)
+        least = size if flags & WAITALL else min(size, self.options.number(socket_options.RCVLOWAT))
+        deadline = self._deadline(flags, socket_options.RCVTIMEO)
+        if not size and self.blocking and not flags & DONTWAIT and not self._is_at_eof():
+            self.wait(lambda: self._is_at_eof() or self.unread(), deadline, "recv")
+            return Received(b"", 0)
+        data = bytearray()
+        while True:
+            if flags & PEEK:
+                data[:] = self._peek(size)
+            else:
+                data += self._read(size - len(data))
+            if (len(data) >= least and (data or self.unread())) or self._is_at_eof():
+                break
+            seen = len(data) if flags & PEEK else 0
+            if not self.wait(lambda: self._is_at_eof() or self.unread() > seen, deadline, "recv"):  # noqa: B023
+                if not data:
+                    raise os_error(errno.EAGAIN)
+                break
+        if not data and not self._has_fin and not self.unread():
+            self._raise_error()
+            if not self._read_shut:
+                raise os_error(errno.ENOTCONN)
+        return Received(b"" if flags & TRUNC else bytes(data), len(data))
+
+    def _is_at_eof(self) -> bool:
+        """Return whether no more data can arrive."""
+        return self._has_fin or self._read_shut or self._is_idle or bool(self.error)
+
+    def _read(self, size: int) -> bytes:
+        data, self._unread_at_shutdown = self._unread_at_shutdown[:size], self._unread_at_shutdown[size:]
+        if self._conn is not None and self._conn.recv_queue_bytes and len(data) < size:
+            data += b"".join(self._conn.read(size - len(data)))
+            self.machine.settle_kernel()  # may send a window update
+        return data
+
+    def _peek(self, size: int) -> bytes:
+        if self._conn is None or not self._conn.recv_queue_bytes:
+            return self._unread_at_shutdown[:size]
+        return self._conn.peek(size)
+
+    def send(self, data: memoryview, flags: int, to: Endpoint | None = None) -> int:
+        if flags & OOB:
+            raise OSError(
+                errno.EOPNOTSUPP, self.machine.unsupported("urgent data", "send it without MSG_OOB")
+            )
+        deadline = self._deadline(flags, socket_options.SNDTIMEO)
+        sent = 0
+        while self.wait(self._can_send if data else lambda: not self._is_opening, deadline, "send"):
+            if self._is_broken():
+                if sent:
+                    return sent
+                raise os_error(self.take_error() or errno.EPIPE)
+            assert self._conn is not None
+            takes_all = self.blocking and not (flags & DONTWAIT or self.machine.can_block)
+            piece = bytes(data if takes_all else data[sent : sent + self._send_space()])
+            if piece:
+                self._conn.send(piece, self._now())
+                self.machine.settle_kernel()
+            sent += len(piece)
+            if sent == len(data):
+                return sent
+        if not sent:
+            raise os_error(errno.EAGAIN)
+        return sent
+
+    def _is_broken(self) -> bool:
+        pair_peer_is_shut = self.pair_peer is not None and (
+            not self.pair_peer.users or self.pair_peer._read_shut
+        )
+        return bool(self.error) or self._write_shut or not self.is_connected or pair_peer_is_shut
+
+    def _can_send(self) -> bool:
+        return not self._is_opening and (self._is_broken() or self._send_space() > 0)
+
+    # Closing
+
+    def shutdown(self, how: int) -> None:
+        if self._connect_state is _ConnectState.IN_PROGRESS:
+            self._connect_state = _ConnectState.CONNECTED if self.is_connected else _ConnectState.SHUT_DOWN
+        if self._is_opening:
+            self._disconnect()
+            self.error = errno.ECONNRESET
+        elif self._listener is not None:
+            if how != socket.SHUT_WR:
+                self._disconnect()
+        elif self._conn is None or self._is_idle:
+            self._shut(how)
+            if self.pair_peer is None:
+                raise os_error(errno.ENOTCONN)
+        else:
+            self._shut(how)
+            if self._write_shut:
+                self._conn.shutdown(self._now())
+            if self._read_shut and self._write_shut and not self.is_taken_over:
+                self._unread_at_shutdown, self._resets_on_data = self._read(self.unread()), True
+            self.machine.settle_kernel()
+
+    def linger(self) -> None:
+        seconds, conn = self.options.linger(), self._conn
+        if (
+            seconds
+            and conn is not None
+            and self.is_connected
+            and not self.unread()
+            and not self.is_taken_over
+        ):
+            self.shutdown(socket.SHUT_WR)
+            self.wait(lambda: not conn.send_queue_bytes, self.machine.now() + seconds, "close")
+
+    def release(self) -> None:
+        self.refresh()
+        self._release_port(even_if_bound=True)
+        self._stop_listening()
+        if self._conn is not None and not self.is_taken_over:
+            self._conn.user = None
+            if self._unread_at_shutdown or self.options.linger() == 0:
+                self._conn.abort(self._now())
+            else:
+                self._conn.close(self._now())
+        self._conn = None
+        self.machine.settle_kernel()
+
+    def _now(self) -> int:
+        return self.machine.aio.clock()
+
+    # For asyncio
+
+    def connection(self) -> TcpConnection:
+        """Return the connection for a transport, also if it has ended meanwhile."""
+        if self._conn is None or self._is_opening:
+            raise os_error(errno.ENOTCONN, "the socket is not connected")
+        return self._conn
+
+    def pass_to_transport(self) -> None:
+        """Leave the connection to its new transport. Addresses and options still work on this socket."""
+        self.is_taken_over = True
+        self._release_port(even_if_bound=True)
+
+    def pass_to_server(self) -> tuple[Endpoint, ...]:
+        """Give the addresses to a server, which listens there instead of this socket."""
+        if not self._has_port or self.is_taken_over:
+            raise os_error(errno.EINVAL, "create_server: the socket is not bound, or another server uses it")
+        self._disconnect()
+        self._release_port(even_if_bound=True)
+        self.is_taken_over = True
+        return self.endpoints

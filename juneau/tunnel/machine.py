@@ -1,0 +1,176 @@
+"""The host of the sockets inside `through`: a stack on a real event loop, where no call can block.
+
+Libraries pass a socket's descriptor to `fcntl` and to the event loop, so each socket has a real one. That
+is a socket of the kernel which is never bound or connected, and only identifies the socket on the stack.
+"""
+
+from __future__ import annotations
+
+import _socket
+import errno
+import os
+import socket
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from random import SystemRandom
+from typing import Final, cast
+from weakref import WeakValueDictionary
+
+from juneau.netstack.aio.errors import os_error
+from juneau.netstack.types import is_ipv6, parse_ip
+from juneau.sockets.buffers import Buffer
+from juneau.sockets.kernel.base_socket import SocketFile
+from juneau.sockets.kernel.file import READABLE, WRITABLE, File
+from juneau.sockets.kernel.machine import Machine
+from juneau.sockets.kernel.ports import PortTable
+from juneau.tunnel.resolver import Resolver
+
+
+class Descriptor(Buffer):
+    """An open descriptor, with the callbacks of `add_reader` and `add_writer`."""
+
+    def __init__(self, file: SocketFile) -> None:
+        super().__init__(file.machine.aio.loop)
+        self.file = file
+        self.number = _socket.socket(socket.AF_INET, file.kind).detach()
+        self.inode = os.fstat(self.number).st_ino
+        self._is_watching = False
+
+    def is_ready(self, is_write: bool) -> bool:
+        if not self._is_watching:
+            self._is_watching = True
+            self.file.watch(self._on_change)
+        return bool(self.file.failure or self.file.events() & (WRITABLE if is_write else READABLE))
+
+    def _on_change(self) -> None:
+        self._is_watching = False
+        self.changed()
+
+    def close(self) -> None:
+        super().close()
+        self.file.drop()
+
+
+class _Descriptors:
+    """The descriptors of all tunnels, because their numbers belong to the process."""
+
+    def __init__(self) -> None:
+        self.open: dict[int, Descriptor] = {}
+
+    def add(self, file: File, /) -> int:
+        descriptor = Descriptor(cast(SocketFile, file))
+        file.users += 1
+        self._forget(descriptor.number)
+        self.open[descriptor.number] = descriptor
+        return descriptor.number
+
+    def get(self, number: int, /) -> SocketFile:
+        if number not in self.open:
+            raise os_error(errno.EBADF)
+        return self.open[number].file
+
+    def find(self, number: int | None) -> Descriptor | None:
+        """Return None for any other descriptor, also one that has the number of ours after `os.close`."""
+        if number not in self.open:
+            return None
+        with suppress(OSError):
+            if os.fstat(number).st_ino == self.open[number].inode:
+                return self.open[number]
+        self._forget(number)
+        return None
+
+    def close(self, number: int, /) -> None:
+        if self.find(number) is None:
+            raise os_error(errno.EBADF)
+        self._forget(number)
+        _socket.close(number)
+
+    def _forget(self, number: int) -> None:
+        if (descriptor := self.open.pop(number, None)) is not None:
+            cast(TunnelMachine, descriptor.file.machine).in_loop(descriptor.close)
+
+
+DESCRIPTORS: Final = _Descriptors()
+_MACHINES: Final[WeakValueDictionary[int, TunnelMachine]] = WeakValueDictionary()
+"""By the `id` of their stacks, which keep them alive."""
+
+
+def machine_of(resolver: Resolver) -> TunnelMachine:
+    """All blocks of `through` on one stack share its ports. Call it in the event loop's thread."""
+    return _MACHINES.get(id(resolver.stack)) or TunnelMachine(resolver)
+
+
+class TunnelMachine(Machine):
+    descriptors = DESCRIPTORS
+    can_block = False
+    sends_multicast = True
+
+    def __init__(self, resolver: Resolver) -> None:
+        self.aio = resolver.stack
+        self.ports = PortTable(self.aio.stack, SystemRandom())
+        self.send_buffer = self.aio.snd_limit
+        self.resolver = resolver
+        self._thread = threading.get_ident()
+        self.aio.resources[self] = None
+        _MACHINES[id(self.aio)] = self
+
+    @property
+    def is_loop_thread(self) -> bool:
+        return threading.get_ident() == self._thread
+
+    def in_loop(self, call: Callable[[], object]) -> None:
+        with suppress(RuntimeError):  # the loop is closed
+            if self.is_loop_thread:
+                call()
+            else:
+                self.aio.loop.call_soon_threadsafe(call)
+
+    def abort(self) -> None:
+        """Called when the stack is closed."""
+        for descriptor in list(DESCRIPTORS.open.values()):
+            if descriptor.file.machine is self:
+                descriptor.file.on_stack_closed()
+
+    def now(self) -> float:
+        return self.aio.loop.time()
+
+    def owns(self, ip: int) -> bool:
+        return self.aio.stack.is_local(ip)
+
+    def source(self, remote_ip: int) -> int:
+        return self.aio.source(remote_ip)
+
+    def resolve(self, host: str, family: int) -> int:
+        if not (known := self.resolver.known(host, family)):
+            raise blocking_lookup(host)
+        ip = parse_ip(known[0])
+        if is_ipv6(ip) != (family == socket.AF_INET6):
+            raise socket.gaierror(socket.EAI_FAMILY, f"{host} is not of the socket's address family")
+        return ip
+
+    def begin_call(self) -> None:
+        if not self.is_loop_thread:
+            raise blocking_error()
+
+    def block(self, ready: Callable[[], object], seconds: float | None, what: str) -> bool:
+        raise blocking_error()
+
+    def settle_kernel(self) -> None:
+        self.in_loop(self.aio.wake)
+
+    def unsupported(self, what: str, instead: str) -> str:
+        return f"inside `through`, juneau does not support {what} ({instead})"
+
+
+def blocking_error() -> OSError:
+    return OSError(
+        errno.EOPNOTSUPP,
+        "inside `through`, a socket cannot block, and only the event loop's thread can use it"
+        " (use a library for asyncio)",
+    )
+
+
+def blocking_lookup(host: object) -> OSError:
+    text = f"look up {host}: inside `through`, a lookup cannot block (await loop.getaddrinfo)"
+    return socket.gaierror(socket.EAI_FAIL, text)
