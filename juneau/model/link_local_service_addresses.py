@@ -6,7 +6,8 @@ from collections.abc import Mapping
 from ipaddress import AddressValueError, IPv4Address, IPv4Network
 from typing import Final
 
-_HOST_LINK: Final = IPv4Network("169.254.77.0/24")
+HOST_LINK: Final = IPv4Network("169.254.77.0/24")
+"""juneau's own addresses, on the link between each node's kernel and BPF."""
 
 
 def parse_addresses(given: Mapping[str, str]) -> dict[str, IPv4Address]:
@@ -19,8 +20,8 @@ def parse_addresses(given: Mapping[str, str]) -> dict[str, IPv4Address]:
             raise ValueError(f"{service}={text}: not an IPv4 address") from None
         if not ip.is_link_local:
             raise ValueError(f"{service}={ip}: not a link-local address (choose one in 169.254.0.0/16)")
-        if ip in _HOST_LINK:
-            raise ValueError(f"{service}={ip}: juneau uses {_HOST_LINK} itself (choose another address)")
+        if ip in HOST_LINK:
+            raise ValueError(f"{service}={ip}: juneau uses {HOST_LINK} itself (choose another address)")
         if owners.setdefault(ip, service) != service:
             raise ValueError(f"{service}={ip}: service {owners[ip]} has this address already")
     return {service: ip for ip, service in owners.items()}

@@ -9,6 +9,7 @@ from typing import Final
 from juneau.control.api.admission import (
     cidr_overlaps,
     cluster_cidrs,
+    link_local_pools,
     nat_gateways,
     node_port_and_ingress,
     tenancy,
@@ -58,6 +59,7 @@ def vpc(objects: Objects, new: Vpc, old: Vpc | None, installation: Installation)
     if old is None or new.spec.endpoint_pool != old.spec.endpoint_pool:
         cidrs = new.spec.endpoint_pool.cidrs if new.spec.endpoint_pool else ()
         yield from _pool(objects, new, cidrs, installation)
+        yield from link_local_pools.refusals(new, old, installation)
         if old is not None:  # VpcEndpoints that were created before their Vpc have no address
             yield from _endpoints(objects, new, cidrs)
     if new.name == DEFAULT_VPC and new.spec.flow_log not in (None, "None"):

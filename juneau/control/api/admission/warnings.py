@@ -10,6 +10,7 @@ from typing import Final
 from juneau.control.api.admission import (
     cluster_cidrs,
     copied_pod_warnings,
+    link_local_pools,
     nat_gateways,
     netpol_snat_warnings,
     node_port_and_ingress,
@@ -51,6 +52,8 @@ def find(
     yield from (Refusal(str(each)) for each in removals(made, old, inherited))
     if isinstance(made, NATGateway | Vpc | Subnet):
         yield from nat_gateways.differing_lists(objects, made)
+    if isinstance(made, Vpc):
+        yield from link_local_pools.warnings(made, old)
     match given, made:
         case Pod(), Pod() if old is None:
             yield from _label(made, "subnet", made.subnet)

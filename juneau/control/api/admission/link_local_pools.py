@@ -1,0 +1,53 @@
+"""Admission rules for endpoint pools with link-local or metadata addresses (decision 0057).
+
+Cloud SDKs trust whatever answers at such an address. A pool may have one, because only those who may write
+Vpcs can set it. The rules apply only to what a change adds, so a Vpc with a stored pool can still be edited.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from ipaddress import IPv4Network
+
+from juneau.control.api.admission.refusal_and_common_rules import Refusal
+from juneau.control.api.cluster_settings import Installation
+from juneau.control.api.resources import Resource, Vpc
+from juneau.model.addressing import METADATA
+from juneau.model.cluster import DEFAULT_VPC
+from juneau.model.link_local_service_addresses import HOST_LINK
+
+
+def refusals(new: Vpc, old: Vpc | None, installation: Installation) -> Iterator[Refusal]:
+    """Refuse each added CIDR that has one of juneau's own addresses, or the address of a service."""
+    hint = "choose another range"
+    for cidr in _added(new, old):
+        if cidr.overlaps(HOST_LINK):
+            yield Refusal(f"endpoint pool {cidr} overlaps {HOST_LINK}, which juneau uses itself", hint)
+        for service, address in installation.link_local.items():
+            if address in cidr:
+                yield Refusal(f"endpoint pool {cidr} has the address {address} of service {service}", hint)
+
+
+def warnings(new: Vpc, old: Resource | None) -> Iterator[Refusal]:
+    """Warn of each added CIDR with link-local or metadata addresses."""
+    clients = "the nodes and their Pods" if new.name == DEFAULT_VPC else "the Vpc's Pods"
+    for cidr in _added(new, old):
+        if any(map(cidr.overlaps, METADATA)):
+            cause = (
+                f"endpoint pool {cidr} has link-local or metadata addresses, which cloud SDKs trust: whoever "
+                f"may write VpcEndpoints can give credentials to {clients}"
+            )
+            yield Refusal(cause, "choose a private range, unless clients need such an address")
+
+
+def _added(new: Vpc, old: Resource | None) -> Iterator[IPv4Network]:
+    """Yield the CIDRs of the new pool that are not within a CIDR of the old one."""
+    stored = _cidrs(old)
+    for cidr in _cidrs(new):
+        if not any(map(cidr.subnet_of, stored)):
+            yield cidr
+
+
+def _cidrs(vpc: Resource | None) -> tuple[IPv4Network, ...]:
+    pool = vpc.spec.endpoint_pool if isinstance(vpc, Vpc) else None
+    return pool.cidrs if pool else ()
