@@ -51,6 +51,8 @@ def _narrowed(key: str, old: Any, new: Any) -> str:
         return f"{key} lost {', '.join(map(str, lost))}" if lost else ""
     if key in _PERMISSIONS:
         is_kept = new or not old
+    elif key == "pattern" and isinstance(old, str) and isinstance(new, str):
+        is_kept = new == old or new.startswith(f"{old}|")  # a further alternative only accepts more
     elif key.startswith(("max", "exclusiveMax")):
         is_kept = new is None or (old is not None and new >= old)
     elif key.startswith(("min", "exclusiveMin")):

@@ -211,6 +211,20 @@ NAMES_OF_ENDPOINTS = {
         "(choose another name)",
         named("web", "blue", "www.internal, api.internal"),
     ),
+    "the wildcard of another endpoint": Case(
+        (POOL, named("nginx", "blue", "'*.example.com'")),
+        named("web", "blue", "'*.example.com'"),
+        "VpcEndpoint web: spec.dnsNames: VpcEndpoint nginx of the same Vpc has the name *.example.com "
+        "already (choose another name)",
+        named("web", "blue", "'*.s3.example.com', www.example.com, example.com"),
+    ),
+    "a wildcard in the cluster's domain": Case(
+        (POOL,),
+        named("web", "blue", "'*.cluster.local'"),
+        f"VpcEndpoint web: spec.dnsNames: *.cluster.local would match nothing, because {_RESERVED} "
+        "(list exact names, or choose another domain)",
+        named("web", "blue", "'*.local', web.shop.svc.cluster.local"),
+    ),
     "in the cluster network": Case(
         (vpc("default", pool("10.9.0.0/28", more=", service: {provider: {natSourceSubnet: default}}")), POOL),
         named("web", "default", "db.internal"),

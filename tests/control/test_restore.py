@@ -48,7 +48,8 @@ async def build(cluster: Cluster):
     )
     await cluster.apply(pod("gone", "a"), endpoint("gone", "shop"), endpoint("gone-too", "default"))
     await cluster.apply(subnet("a", "shop"), ours("RouteTable", "shop", ROUTES))
-    for each in (endpoint("orders", "shop"), endpoint("billing", "shop"), ours("VpcEndpoint", "in", INGRESS)):
+    billing = endpoint("billing", "shop").replace("{vpc: ", "{dnsNames: ['*.billing.example'], vpc: ")
+    for each in (endpoint("orders", "shop"), billing, ours("VpcEndpoint", "in", INGRESS)):
         await cluster.apply(each)
     await cluster.apply(pod("web-1", "a"), pod("web-2", "a"))
     if isinstance(cluster.store, EmbeddedStore):

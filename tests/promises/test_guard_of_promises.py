@@ -102,6 +102,7 @@ def test_a_lab_shows_changed_json_routes_and_labels(copy):
         ({}, {"minimum": 0}),
         ({}, {"exclusiveMinimum": 0}),
         ({}, {"pattern": "^a"}),
+        ({"pattern": "^a$|^b$"}, {"pattern": "^a$"}),
         ({}, {"required": ["a"]}),
         ({"rules": ["a"]}, {"rules": ["a", "b"]}),
         ({}, {"additionalProperties": False}),

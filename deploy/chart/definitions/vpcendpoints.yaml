@@ -85,10 +85,11 @@ spec:
                 type: object
               dnsNames:
                 description: 'Names that resolve to the endpoint''s address for Pods of the Vpc: full names, in
-                  lower case and without a final dot.'
+                  lower case and without a final dot. `*.example.com` matches all names below example.com. An exact
+                  name takes precedence.'
                 items:
                   maxLength: 253
-                  pattern: ^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$
+                  pattern: ^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$|^\*\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$
                   type: string
                 maxItems: 64
                 type: array

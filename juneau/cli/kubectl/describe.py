@@ -86,6 +86,7 @@ def sections(cluster: Cluster, resource: Resource) -> Iterator[Iterable[Fact]]:
             header, row = rows(type(resource), [resource], wide=True)
             yield zip(map(str.lower, header[1:]), row[1:], strict=True)
     if isinstance(resource, VpcEndpoint):
+        yield (("dns name", name) for name in resource.spec.dns_names)
         yield (
             ("pod address", f"{each.address} for {each.pod}{', freed' if each.freed_at else ''}")
             for each in resource.status.pod_addresses

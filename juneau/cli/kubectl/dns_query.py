@@ -14,6 +14,7 @@ from juneau.control.api import resources as res
 from juneau.control.api.manifest.manifest_errors import did_you_mean
 from juneau.control.api.resources import Pod
 from juneau.model.dns_answer_source import DnsOrigin, OriginKind
+from juneau.model.domain_patterns import patterns_matching
 
 
 class DnsResult(NamedTuple):
@@ -125,7 +126,7 @@ def _private(cluster: Cluster, pod: Pod, answer: DnsResult) -> Iterator[Finding]
     Of duplicates, the older one is served.
     """
     name, objects = answer.name.lower().rstrip("."), cluster.objects
-    for endpoint in objects.named(res.VpcEndpoint, cluster.vpc_of(pod), name):
+    for endpoint in _endpoints_named(cluster, pod, name, answer.origin.kind):
         if not (endpoint.status.address and endpoint.status.is_true("ServiceAccepted")):
             yield from condition_findings.not_ready(cluster, endpoint)
     if answer.origin.zone and (zone := cluster.get(res.DNSZone, answer.origin.zone)):
@@ -134,6 +135,16 @@ def _private(cluster: Cluster, pod: Pod, answer: DnsResult) -> Iterator[Finding]
         oldest = [each for each in records if not any(other.is_older_than(each) for other in records)]
         problems = (list(condition_findings.not_ready(cluster, each)) for each in (zone, *oldest))
         yield from next(filter(None, problems), ())
+
+
+def _endpoints_named(cluster: Cluster, pod: Pod, name: str, origin: str) -> list[res.VpcEndpoint]:
+    """Return the VpcEndpoints that have exactly this name, or else the longest wildcard that matches it."""
+    has_wildcards = origin not in (OriginKind.CLUSTER_ZONE, OriginKind.REVERSE_ZONE)
+    for pattern in patterns_matching(name) if has_wildcards else [name]:
+        found = list(cluster.objects.named(res.VpcEndpoint, cluster.vpc_of(pod), pattern))
+        if found:
+            return found
+    return []
 
 
 def _of_service(cluster: Cluster, pod: Pod, answer: DnsResult) -> Iterator[Finding]:

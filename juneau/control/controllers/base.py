@@ -27,6 +27,7 @@ from juneau.control.api.resources import (
     R,
     Resource,
     ResourceReference,
+    VpcEndpoint,
 )
 from juneau.control.api.resources.meta import ALLOCATED
 from juneau.control.store.informer import Informer
@@ -269,7 +270,7 @@ class Controller(Generic[R]):
             kind=owner.kind,
             namespace=owner.namespace,
             name=owner.name,
-            uid=owner.metadata.uid,
+            uid="" if _is_unreadable_after_rollback(owner) else owner.metadata.uid,
         )
         spec = AllocationClaimSpec(
             pool_refs=(PoolReference(name=pool),),
@@ -287,6 +288,15 @@ class Controller(Generic[R]):
         for found in self.objects.owned(owner.metadata.uid):
             if isinstance(found, AllocationClaim) and found.name not in names:
                 await self.disown(found)
+
+
+def _is_unreadable_after_rollback(owner: Resource) -> bool:
+    """Return whether release 0.5.0 cannot read the object: it is a VpcEndpoint with a wildcard.
+
+    That release would take it for deleted, and give its address to another endpoint. It keeps a claim whose
+    `resourceRef` has no uid. The owner reference still lets the garbage collector delete such a claim.
+    """
+    return isinstance(owner, VpcEndpoint) and any(name.startswith("*.") for name in owner.spec.dns_names)
 
 
 def field_manager(kind: type[Resource]) -> str:

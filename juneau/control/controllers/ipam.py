@@ -168,6 +168,11 @@ def _is_restored(lease: AllocationLease) -> bool:
     return is_generated and all((owner.name, owner.uid) != (claim.name, claim.uid) for owner in lease.owners)
 
 
+def _is_generated(claim: AllocationClaim) -> bool:
+    """Return whether a controller has written the claim, and not a user."""
+    return any(generated_names.is_claim_of(pool.name, claim.name) for pool in claim.spec.pool_refs)
+
+
 class ClaimController(Controller[AllocationClaim]):
     kind = AllocationClaim
 
@@ -264,6 +269,9 @@ class ClaimController(Controller[AllocationClaim]):
         used_by = claim.spec.resource_ref
         if used_by.namespace:
             return self._is_gone(used_by.key, used_by.uid)
+        if used_by.kind == "VpcEndpoint" and not used_by.uid and _is_generated(claim):
+            # The claim of an endpoint with a wildcard has no uid. A restored one has no lease.
+            return self.objects.at(used_by.key) is None and not self.objects.owned(claim.metadata.uid)
         if used_by.kind not in BY_KIND or not used_by.uid or not self._is_gone(used_by.key, used_by.uid):
             return False
         # One that was orphaned keeps its lease for the next object of that name. A restored one has none.

@@ -443,7 +443,10 @@ def any_answer(name: bytes, *, aa: bool = False) -> Answer:
 def soa_of(owner: bytes, serial: int, ttl: int, *, server: bytes = b"", contact: bytes = b"") -> Record:
     """Build an SOA. Its TTL and last field limit how long a negative answer is cached (RFC 2308)."""
     numbers = (serial & 0xFFFFFFFF, 7200, 1800, 86400, ttl)
-    data = (server or owner) + names.join(b"hostmaster", suffix=contact or owner)
+    mailbox = names.join(b"hostmaster", suffix=contact or owner)
+    if len(mailbox) > names.MAX_NAME:
+        mailbox = names.join(b"hostmaster")
+    data = (server or owner) + mailbox
     return Record(owner, Type.SOA, ttl, data + b"".join(n.to_bytes(4, "big") for n in numbers))
 
 

@@ -156,7 +156,9 @@ class Inspector:
     def _local(self, kind: OriginKind, query: Query, caller: QuerySender) -> DnsOrigin:
         private = self._resolver.local.private
         if kind == OriginKind.VPC_ENDPOINT:
-            return DnsOrigin(kind, f"VpcEndpoint {private.endpoint_of(query.qname, caller.vpc)}")
+            endpoint = self._resolver.local.endpoint_of(query.qname, caller.vpc)
+            assert endpoint is not None
+            return DnsOrigin(kind, f"VpcEndpoint {endpoint.name}")
         if kind == OriginKind.PRIVATE_ZONE and (zone := private.zone_of(query.qname, caller.vpc)):
             return zone
         return DnsOrigin(kind, _SOURCES[kind])

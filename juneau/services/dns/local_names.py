@@ -6,7 +6,7 @@ import random
 from ipaddress import IPv4Address
 from typing import Final, NamedTuple
 
-from juneau.model.cluster import ClusterView, Vpc
+from juneau.model.cluster import ClusterView, Vpc, VpcEndpoint
 from juneau.model.dns_answer_source import OriginKind
 from juneau.services.dns.cluster_zone import Zone
 from juneau.services.dns.message import Answer, Rcode, Record, Type
@@ -47,9 +47,17 @@ class LocalNames:
             return _CLUSTER_ZONE, self.zone.answer(name, qtype, vpc, server)
         if name.endswith(_ARPA) and (answer := answer_reverse(self.zone, name, qtype, vpc)):
             return OriginKind.REVERSE_ZONE, answer
+        # After the cluster's zone, so that `*.local` matches neither Services nor a Pod's search list.
+        answer = self.private.of_wildcard(name, qtype, vpc)
+        if answer is not None:
+            return OriginKind.VPC_ENDPOINT, answer
         if answer := self.private.of_zone(name, qtype, vpc):
             return OriginKind.PRIVATE_ZONE, answer
         return None
+
+    def endpoint_of(self, name: bytes, vpc: Vpc) -> VpcEndpoint | None:
+        """Return the VpcEndpoint that has the name, exactly or by a wildcard, even if it is not accepted."""
+        return self.private.endpoint_of(name, vpc, with_wildcards=not self.zone.contains(name))
 
     def follow(self, name: bytes, qtype: int, vpc: Vpc, server: IPv4Address | None) -> Answer | Alias | None:
         """Like `find`, but follow aliases as long as their targets are local."""

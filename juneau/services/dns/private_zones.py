@@ -1,5 +1,9 @@
 """Names that only one VPC has: those of its VpcEndpoints, and its private zones.
 
+A VpcEndpoint may have a wildcard, `*.example.com`, which matches all names below that domain. The most
+specific source answers: an exact name of an endpoint or a record, then the longest domain of a wildcard or a
+zone. If a wildcard and a zone have the same domain, the wildcard answers the names without a record.
+
 Each change in the VPC drops the tables. They have the names as text, so that building them encodes nothing.
 """
 
@@ -8,12 +12,13 @@ from __future__ import annotations
 import logging
 import random
 from bisect import bisect_left
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from operator import attrgetter
 from typing import Final
 
 from juneau.model.cluster import ClusterView, DnsRecord, DnsZone, Vpc, VpcEndpoint
 from juneau.model.dns_answer_source import DnsOrigin, OriginKind
+from juneau.model.domain_patterns import patterns_matching
 from juneau.services.dns import names
 from juneau.services.dns.cluster_zone import Node, answer_from, soa_of
 from juneau.services.dns.message import Answer, Rcode, Record, Type
@@ -26,11 +31,15 @@ _MINIMUM_TTL: Final = 30
 """The negative caching TTL of private zones, in seconds."""
 _APEX: Final = "@"
 _IS_READY: Final = attrgetter("ready")
+_IS_ACCEPTED: Final = attrgetter("accepted")
 
 
 class _Zone:
     def __init__(self, zone: DnsZone, view: ClusterView) -> None:
-        self.name, self.ready, self._view = zone.name, zone.ready, view
+        self.name = zone.name
+        self.domain = zone.domain
+        self.ready = zone.ready
+        self._view = view
         self._longest = names.MAX_NAME - len(f".{zone.domain}") - 2
         """Of a name below the domain. The wire form has two bytes more than the text."""
         self._records: Mapping[str, DnsRecord] | None = None
@@ -63,13 +72,34 @@ class _Zone:
 
 
 class _Endpoints:
-    def __init__(self, by_name: Mapping[str, VpcEndpoint]) -> None:
-        self._by_name = by_name
-        self._lengths = {length + 2 for length in set(map(len, by_name))}
-        """Of the names in wire form. Most queries are ruled out by these."""
+    """The VpcEndpoints of one VPC, by their names. As a container, it has only the exact names.
+
+    An endpoint that is not accepted gives no answer, but is listed: otherwise the wildcard of another
+    endpoint would send its clients to the wrong Service.
+    """
+
+    def __init__(self, endpoints: Iterable[VpcEndpoint]) -> None:
+        self._by_name: dict[str, VpcEndpoint] = {}
+        self._by_wildcard: dict[str, VpcEndpoint] = {}
+        for endpoint in sorted(endpoints, key=_IS_ACCEPTED):
+            for name in endpoint.dns_names:
+                table = self._by_wildcard if name.startswith("*.") else self._by_name
+                table[name] = endpoint
+        self._lengths = {length + 2 for length in set(map(len, self._by_name))}
+        """Of the exact names in wire form. Most queries are ruled out by these."""
 
     def get(self, name: bytes) -> VpcEndpoint | None:
+        """Return the endpoint that has exactly this name."""
         return self._by_name.get(".".join(_labels(name))) if len(name) in self._lengths else None
+
+    def longest_wildcard(self, name: bytes) -> tuple[str, VpcEndpoint] | None:
+        """Return the domain and the endpoint of the longest wildcard that matches the name."""
+        if self._by_wildcard:
+            for pattern in patterns_matching(".".join(_labels(name))):
+                endpoint = self._by_wildcard.get(pattern)
+                if endpoint is not None:
+                    return pattern.removeprefix("*."), endpoint
+        return None
 
     def __contains__(self, name: object) -> bool:
         """`name` may have any bytes."""
@@ -93,6 +123,20 @@ class _Names:
                 return zone, origin, ".".join(labels[:depth])
         return None
 
+    def by_wildcard(self, name: bytes) -> VpcEndpoint | None:
+        """Return the endpoint whose wildcard matches the name, unless another source is more specific."""
+        match = self.endpoints.longest_wildcard(name)
+        if match is None or name in self.endpoints:
+            return None
+        domain, endpoint = match
+        found = self.zone_of(name)
+        if found is None:
+            return endpoint
+        zone, _, host = found
+        if len(zone.domain) > len(domain) or host in zone.records or not zone.ready:
+            return None
+        return endpoint
+
 
 class PrivateNames:
     """Answers from one view. Data derived from the view are cached until `forget` is called."""
@@ -107,9 +151,17 @@ class PrivateNames:
         self._known.pop(vpc, None)
 
     def of_endpoint(self, name: bytes, qtype: int, caller: Vpc) -> Answer | None:
-        """Answer with the address of a VpcEndpoint; None: none has this name."""
+        """Answer with the address of the VpcEndpoint that has exactly this name; None: there is none."""
         endpoint = self._names(caller).endpoints.get(name)
-        if endpoint is None:
+        return None if endpoint is None else self._address_of(endpoint, name, qtype)
+
+    def of_wildcard(self, name: bytes, qtype: int, caller: Vpc) -> Answer | None:
+        """Answer with the address of the VpcEndpoint that has the name by a wildcard; None: there is none."""
+        endpoint = self._names(caller).by_wildcard(name)
+        return None if endpoint is None else self._address_of(endpoint, name, qtype)
+
+    def _address_of(self, endpoint: VpcEndpoint, name: bytes, qtype: int) -> Answer | None:
+        if not endpoint.accepted:
             return None
         node: Node = {Type.A: [Record(name, Type.A, ENDPOINT_TTL, endpoint.address.packed)]}
         return answer_from(node, name, qtype, soa_of(name, self._serial, ENDPOINT_TTL))
@@ -135,12 +187,14 @@ class PrivateNames:
             node[Type.A] = [Record(name, Type.A, record.ttl, ip.packed) for ip in addresses]
         return answer_from(node, name, qtype, soa)
 
-    def endpoint_of(self, name: bytes, vpc: Vpc) -> str:
-        """Return the VpcEndpoint that has the name; "": none."""
-        endpoint = self._names(vpc).endpoints.get(name)
-        return endpoint.name if endpoint is not None else ""
+    def endpoint_of(self, name: bytes, vpc: Vpc, *, with_wildcards: bool) -> VpcEndpoint | None:
+        """Return the VpcEndpoint that has the name, even if it is not accepted."""
+        known = self._names(vpc)
+        exact = known.endpoints.get(name)
+        return known.by_wildcard(name) if exact is None and with_wildcards else exact
 
     def endpoint_names(self, vpc: Vpc) -> Container[bytes]:
+        """Return the exact names of the VPC's endpoints."""
         return self._names(vpc).endpoints
 
     def zone_of(self, name: bytes, vpc: Vpc) -> DnsOrigin | None:
@@ -158,12 +212,7 @@ class PrivateNames:
         return found
 
     def _collect(self, vpc: str) -> _Names:
-        endpoints = {
-            name: endpoint
-            for endpoint in self._view.endpoints_by_vpc.get(vpc, {}).values()
-            if endpoint.accepted
-            for name in endpoint.dns_names
-        }
+        endpoints = self._view.endpoints_by_vpc.get(vpc, {}).values()
         # Of two zones with the same domain, the ready one replaces the other.
         zones = sorted(self._view.zones_by_vpc.get(vpc, {}).values(), key=_IS_READY)
         return _Names(_Endpoints(endpoints), {zone.domain: _Zone(zone, self._view) for zone in zones})

@@ -22,6 +22,7 @@ NAMES: Final = (
     "corp.internal.",
     "db.corp.internal.",
     "nginx.corp.internal.",
+    "any.corp.internal.",
 )
 WEB, GIVEN = (VIEW.services["default", n] for n in ("web", "given"))
 ZONE = DnsZone("corp", "alpha", "corp.internal")
@@ -48,6 +49,7 @@ ITEMS: Final[tuple[Item, ...]] = (
     replace(RECORD, hostname="@", addresses=()),
     ENDPOINT,
     replace(ENDPOINT, accepted=False),
+    replace(ENDPOINT, dns_names=("*.corp.internal", "*.local")),
     pod("alpha", "db-9", "10.80.0.19", labels={"app": "db"}),
     VIEW.vpcs["alpha"],
     replace(VIEW.vpcs["alpha"], consume=False),

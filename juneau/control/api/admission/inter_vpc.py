@@ -23,7 +23,7 @@ from juneau.model.cluster import DEFAULT_VPC
 
 
 def endpoint(
-    objects: Objects, new: VpcEndpoint, old: VpcEndpoint | None, _: Installation
+    objects: Objects, new: VpcEndpoint, old: VpcEndpoint | None, installation: Installation
 ) -> Iterator[Refusal]:
     vpc = objects.get(Vpc, new.spec.vpc) if old is None else None
     if vpc is not None and vpc.spec.endpoint_pool is None:
@@ -31,7 +31,7 @@ def endpoint(
         yield Refusal(f"{vpc} has no spec.endpointPool", hint, (vpc.key,))
     if new.spec.address not in ("", *([old.spec.address, old.status.address] if old else ())):
         yield from _endpoint_address(objects, new)
-    yield from private_dns.endpoint(objects, new, old)
+    yield from private_dns.endpoint(objects, new, old, installation)
     yield from node_port_and_ingress.of_endpoint(new, old)
 
 

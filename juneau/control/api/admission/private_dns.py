@@ -84,13 +84,18 @@ def _same_name(objects: Objects, new: DNSRecord) -> Iterator[Refusal]:
             yield Refusal(cause, f"add the sources to {other}", (other.key,))
 
 
-def endpoint(objects: Objects, new: VpcEndpoint, old: VpcEndpoint | None) -> Iterator[Refusal]:
+def endpoint(
+    objects: Objects, new: VpcEndpoint, old: VpcEndpoint | None, installation: Installation
+) -> Iterator[Refusal]:
     """Check the names that `new` has and `old` does not have."""
     before = old.spec.dns_names if old else ()
     added = [name for name in new.spec.dns_names if name not in before]
     if added and new.spec.vpc == DEFAULT_VPC:
         yield Refusal(f"spec.dnsNames: {_OWN_DNS}", "leave them out")
     for name in added:
+        if name.startswith("*.") and dns_name_conflicts.is_reserved(name, installation.domain):
+            cause = f"spec.dnsNames: {name} would match nothing, because {_reserved(installation)}"
+            yield Refusal(cause, "list exact names, or choose another domain")
         for other in objects.named(VpcEndpoint, new.spec.vpc, name):
             if other.name != new.name:
                 cause = f"spec.dnsNames: {other} of the same Vpc has the name {name} already"

@@ -59,6 +59,17 @@ def _dns_name(name: str) -> str:
     return name
 
 
+def _dns_name_or_wildcard(name: str) -> str:
+    if "*" not in name:
+        return _dns_name(name)
+    if not DNS_NAME.fullmatch(name.removeprefix("*.")) or len(name) > 253:
+        raise ValueError(
+            f"{name!r} is not a wildcard such as *.example.com: '*.' and a DNS name in lower case without a "
+            "final dot"
+        )
+    return name
+
+
 def _cidr(value: object) -> IPv4Network:
     """Clear the host bits, as the mutating webhook does: `10.240.0.5/24` becomes `10.240.0.0/24`."""
     if isinstance(value, IPv4Network):
@@ -123,6 +134,13 @@ DnsName: TypeAlias = Annotated[
     str,
     AfterValidator(_dns_name),
     WithJsonSchema({"type": "string", "maxLength": 253, "pattern": f"^{DNS_NAME.pattern}$"}),
+]
+DnsNameOrWildcard: TypeAlias = Annotated[
+    str,
+    AfterValidator(_dns_name_or_wildcard),
+    WithJsonSchema(
+        {"type": "string", "maxLength": 253, "pattern": rf"^{DNS_NAME.pattern}$|^\*\.{DNS_NAME.pattern}$"}
+    ),
 ]
 Cidr: TypeAlias = Annotated[
     IPv4Network,

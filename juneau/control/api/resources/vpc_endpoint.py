@@ -15,7 +15,7 @@ from juneau.control.api.resources.meta import (
     Address,
     Column,
     CustomResource,
-    DnsName,
+    DnsNameOrWildcard,
     Key,
     Label,
     Name,
@@ -46,10 +46,10 @@ class VpcEndpointSpec(StrictModel):
     service: ServiceReference
     """The Service to reach. It may be changed unless ingress is true. The endpoint keeps its address."""
     dns_names: Annotated[
-        tuple[DnsName, ...], Field(max_length=64, json_schema_extra=LIST_WITHOUT_DUPLICATES)
+        tuple[DnsNameOrWildcard, ...], Field(max_length=64, json_schema_extra=LIST_WITHOUT_DUPLICATES)
     ] = ()
     """Names that resolve to the endpoint's address for Pods of the Vpc: full names, in lower case and without
-    a final dot."""
+    a final dot. `*.example.com` matches all names below example.com. An exact name takes precedence."""
     ingress: bool = False
     """Creates a backend for Ingresses: for the Service web, that is the Service web-juneau in the same
     namespace. Its only address is that of the endpoint, unless maxPodAddresses is set. Needs vpc: default."""

@@ -74,9 +74,9 @@ class NameResolver:
 
     def _why_not(self, written: str) -> Cause:
         name, view = written.rstrip("."), self._view
-        for endpoint in view.endpoints_by_vpc.get(self._vpc.name, {}).values():
-            if name in endpoint.dns_names:
-                return explain_service_failure.not_accepted(endpoint)
+        endpoint = self._local.endpoint_of(names.encode(name), self._vpc)
+        if endpoint is not None and not endpoint.accepted:
+            return explain_service_failure.not_accepted(endpoint)
         of_services = [found for full in self._candidates(written) if (found := self._labels(full))]
         for *host, service_name, namespace in of_services:
             if service := view.services.get((namespace, service_name)):
