@@ -60,6 +60,8 @@ class _Watch:
     """When the watch ended, in the loop's time; None: it is open."""
     has_failed: bool = False
     """A request has failed since `seen` was last confirmed, so the store may have been restored."""
+    unreadable: dict[str, set[tuple[str, int]]] = field(default_factory=dict)
+    """By namespace: name and version of objects that a list has skipped, so they indicate no restore."""
 
     def has(self, resource: Resource) -> bool:
         """Return whether an object that the selector matches belongs to this watch."""
@@ -123,18 +125,54 @@ class Informer:
         It costs one small request, and waits only if there are such changes that have not arrived. The
         kind must have no selectors. Raises StoreError.
         """
+        watch = next(each for each in self._watches if each.kind is kind)
+        seen = self.seen.get(kind, NOT_SERVED)
+        cached = self._versions(kind, namespace)
         by_name, at = await self._store.versions(kind, namespace)
 
-        def is_same() -> bool:
-            return by_name == {each.name: _version(each) for each in self.objects.inside(kind, namespace)}
+        def missed() -> set[tuple[str, int]]:
+            """Return the versions that the cache lacks, although its watch is past them."""
+            lacking = by_name.items() - cached.items() - watch.unreadable.get(namespace, set())
+            return {(name, version) for name, version in lacking if version <= seen}
 
-        if not self._is_watching(kind):  # after a restore, the cache has higher versions than the store
+        if NOT_SERVED < at < seen or missed():
+            await self._list_again(watch)
+            cached = self._versions(kind, namespace)
+            watch.unreadable.setdefault(namespace, set()).update(missed())
+            return
+
+        def is_same() -> bool:
+            return by_name == self._versions(kind, namespace)
+
+        if not self._is_watching(kind):  # a restore with a revision bump brings back objects without events
             await self._until(lambda: is_same() or self.seen.get(kind, -1) >= at)
         newest = max(by_name.values(), default=NOT_SERVED if kind.optional_versions else 0)
         await self._until(lambda: self.seen.get(kind, -1) >= newest)
         for known in self.objects.inside(kind, namespace):
             if known.name not in by_name and _version(known) <= at:  # deleted
-                await self._until(partial(self._is_outdated, known))
+                await self._until(partial(self._has_passed, known, at))
+                if not self._is_outdated(known):  # a restore has removed it, without an event
+                    await self._list_again(watch)
+                    return
+
+    def _has_passed(self, deleted: Resource, at: int) -> bool:
+        return self._is_outdated(deleted) or self.seen[type(deleted)] >= at
+
+    def _versions(self, kind: type[Resource], namespace: str) -> dict[str, int]:
+        return {each.name: _version(each) for each in self.objects.inside(kind, namespace)}
+
+    async def _list_again(self, awaited: _Watch) -> None:
+        """List all kinds, because etcd was restored, and wait for one of them.
+
+        The versions in the cache belong to a history that is lost, so they cannot be compared with new ones.
+        """
+        log.warning("the store contradicts the cached %s, as after a restore", awaited.kind.plural)
+        for watch in self._watches:
+            watch.listed = None
+            if watch.ended_at is None:
+                watch.ended_at = asyncio.get_running_loop().time()
+            self._start(watch)
+        await self._until(lambda: awaited.listed is not None)
 
     def _is_outdated(self, resource: Resource) -> bool:
         found = self.objects.at(resource.key)

@@ -59,6 +59,8 @@ class Connection:
                 yield event.result()
         finally:
             end.cancel()
+            event.cancel()
+            await asyncio.wait([event])
             await events.aclose()
 
     def restore(self, snapshot: list, version: int) -> None:

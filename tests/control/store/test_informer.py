@@ -220,6 +220,63 @@ def test_catching_up_waits_for_a_restored_policy():
     simulate(main)
 
 
+@pytest.mark.parametrize("watch_ends", [True, False])
+@pytest.mark.parametrize("later_writes", [0, 20], ids=["lower revision", "revision has caught up"])
+@pytest.mark.parametrize("lost", ["creation", "deletion", "update"])
+def test_catching_up_notices_a_restore_without_a_revision_bump(lost, later_writes, watch_ends):
+    async def main():
+        store = EmbeddedStore()
+        connection = Connection(store)
+        informer = Informer(connection, [NetworkPolicy, Namespace], lambda old, new: None)
+        running = asyncio.create_task(informer.run())
+        closed = await store.create(NetworkPolicy(metadata=ObjectMeta(name="closed")))
+        namespace = await store.create(Namespace(metadata=ObjectMeta(name="a")))
+        version = store.version
+        await store.update(namespace.with_metadata(labels={"trusted": "yes"}))
+        if lost == "creation":
+            await store.create(NetworkPolicy(metadata=ObjectMeta(name="open")))
+        elif lost == "deletion":
+            await store.delete(NetworkPolicy, "closed", "default")
+        else:
+            await store.update(closed.with_metadata(labels={"changed": "yes"}))
+        await asyncio.sleep(10)
+        if watch_ends:
+            connection.is_down = True
+            connection.interrupt()
+            await asyncio.sleep(60)
+        connection.restore([closed, namespace], version + later_writes)
+        connection.is_down = False
+        await informer.catch_up(NetworkPolicy, "default")
+        assert informer.objects.all(NetworkPolicy) == [closed]
+        await informer.wait_watching(Namespace)
+        assert informer.objects.all(Namespace) == [namespace]
+        running.cancel()
+
+    simulate(lambda *_: main())
+
+
+def test_a_policy_that_cannot_be_read_is_taken_for_a_restore_only_once():
+    async def main():
+        store = EmbeddedStore()
+        connection = Connection(store)
+        await store.create(NetworkPolicy(metadata=ObjectMeta(name="unreadable")))
+
+        async def skipping(kind, selector):
+            listing = await Connection.list(connection, kind, selector)
+            return listing._replace(items=[])
+
+        connection.list = skipping
+        informer = Informer(connection, [NetworkPolicy], lambda old, new: None)
+        running = asyncio.create_task(informer.run())
+        await informer.wait_synced()
+        for _ in range(3):
+            await informer.catch_up(NetworkPolicy, "default")
+        assert connection.requests["list"] == 2
+        running.cancel()
+
+    simulate(lambda *_: main())
+
+
 def test_deletions_that_were_missed_are_reported():
     async def main(store, connection, follower):
         for name in NAMES:
