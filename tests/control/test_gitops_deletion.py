@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from contextlib import nullcontext
 
 import pytest
 from cluster import parse
@@ -81,6 +82,35 @@ async def test_a_copied_tracking_id_does_not_allow_a_deletion(cluster):
     await cluster.apply(*managed(lambda each: argo(each, "original"), vpc("blue"), subnet("a", "blue")))
     with pytest.raises(Refused, match="used by Subnet a"):
         await cluster.delete(res.Vpc, "blue")
+
+
+async def test_a_tracking_id_of_another_api_group_does_not_allow_a_deletion(cluster):
+    tracked = {"argocd.argoproj.io/tracking-id": "tenants:kubeovn.io/Vpc:default/blue"}
+    await cluster.apply(parse(vpc("blue"))[0].with_metadata(annotations=tracked), subnet("a", "blue"))
+    with pytest.raises(Refused, match="used by Subnet a"):
+        await cluster.delete(res.Vpc, "blue")
+
+
+@pytest.mark.parametrize(
+    ("by", "field", "key", "value", "is_kept"),
+    [
+        (argo, "annotations", "argocd.argoproj.io/sync-options", "Prune=false", True),
+        (argo, "annotations", "argocd.argoproj.io/sync-options", "Validate=false, Delete=false", True),
+        (argo, "annotations", "argocd.argoproj.io/sync-options", "Prune=confirm", False),
+        (flux, "annotations", "kustomize.toolkit.fluxcd.io/prune", "disabled", True),
+        (flux, "labels", "kustomize.toolkit.fluxcd.io/prune", "Disabled", True),
+        (flux, "annotations", "kustomize.toolkit.fluxcd.io/reconcile", "disabled", True),
+        (flux, "annotations", "kustomize.toolkit.fluxcd.io/prune", "enabled", False),
+        (flux, "annotations", "helm.sh/resource-policy", "keep", True),
+    ],
+)
+async def test_an_object_that_opts_out_of_pruning_stays_protected(cluster, by, field, key, value, is_kept):
+    [network] = managed(by, vpc("blue"))
+    network = network.with_metadata(**{field: getattr(network.metadata, field) | {key: value}})
+    await cluster.apply(network, subnet("a", "blue"))
+    with pytest.raises(Refused, match="used by Subnet a") if is_kept else nullcontext():
+        await cluster.delete(res.Vpc, "blue")
+    assert cluster.get(res.Vpc, "blue").is_deleted != is_kept
 
 
 @pytest.mark.api

@@ -31,6 +31,7 @@ from juneau.control.api.graph.deletion_protection import (
     helm_release,
     is_from_git,
     live_root_owner,
+    opts_out_of_pruning,
     users,
 )
 from juneau.control.api.graph.object_index import Objects
@@ -226,6 +227,8 @@ def _may_follow(user: Resource, used: Resource) -> bool:
     One commit can remove the objects of several Applications or Kustomizations. For Helm, both must be in
     one release, but Pods have no annotation that names theirs.
     """
+    if opts_out_of_pruning(used):
+        return False
     if is_from_git(used):
         return True
     release = helm_release(used)

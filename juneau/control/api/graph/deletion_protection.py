@@ -31,6 +31,10 @@ _ARGO_LABEL: Final = "argocd.argoproj.io/instance"
 _ARGO_ID: Final = "argocd.argoproj.io/tracking-id"
 """APPLICATION:GROUP/KIND:NAMESPACE/NAME"""
 _ARGO_OPTIONS: Final = "argocd.argoproj.io/sync-options"
+_ARGO_KEEPS: Final = frozenset({"prune=false", "delete=false"})
+_FLUX_KEEPS: Final = ("kustomize.toolkit.fluxcd.io/prune", "kustomize.toolkit.fluxcd.io/reconcile")
+"""Flux does not prune an object that has one of these labels or annotations with the value `disabled`."""
+_HELM_POLICY: Final = "helm.sh/resource-policy"
 
 
 def users(objects: Objects, target: Resource) -> Iterator[tuple[Reference, Resource]]:
@@ -70,7 +74,17 @@ def is_from_git(resource: Resource) -> bool:
     if any(key in resource.metadata.labels for key in (*_FLUX_LABELS, _ARGO_LABEL)):
         return True
     tracked = resource.metadata.annotations.get(_ARGO_ID, "")
-    return f"/{resource.kind}:" in tracked and tracked.endswith(f"/{resource.name}")
+    return f":{GROUP}/{resource.kind}:" in tracked and tracked.endswith(f"/{resource.name}")
+
+
+def opts_out_of_pruning(resource: Resource) -> bool:
+    """Return whether the object tells Argo CD, Flux or Helm not to delete it."""
+    annotations = resource.metadata.annotations
+    options = {each.strip().lower() for each in annotations.get(_ARGO_OPTIONS, "").split(",")}
+    if options & _ARGO_KEEPS or annotations.get(_HELM_POLICY, "").strip().lower() == "keep":
+        return True
+    values = (each.get(key, "") for each in (annotations, resource.metadata.labels) for key in _FLUX_KEEPS)
+    return any(value.lower() == "disabled" for value in values)
 
 
 def may_be_deleted_in_use(resource: Resource) -> bool:
