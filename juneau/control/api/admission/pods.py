@@ -88,7 +88,29 @@ def _address(objects: Objects, new: Pod, subnet: Subnet, installation: Installat
         yield Refusal(f"{where}: reserved in {subnet} for {owner}", another)
     elif other := _holder(objects, new, subnet):
         who = other if other.namespace in ("", new.namespace) else "a Pod of another namespace"
-        yield Refusal(f"{where}: taken by {who}", another, (other.key,))
+        yield Refusal(f"{where}: taken by {who}", _advice_for_replica(new, other) or another, (other.key,))
+
+
+def _advice_for_replica(new: Pod, holder: Resource) -> str:
+    """Return advice if the Pod that has the address belongs to the same workload as `new`; else ""."""
+    owner = next((each for each in new.owners if each.controller), None)
+    if owner is None or not isinstance(holder, Pod) or holder.namespace != new.namespace:
+        return ""
+    if any(each.uid == owner.uid for each in holder.owners):
+        return f"only one Pod of {owner.kind} {owner.name} can have it: run one at a time, or leave it out"
+    if _deployment(new) and _deployment(new) == _deployment(holder):
+        strategy = "strategy.type: Recreate, or maxSurge: 0 with maxUnavailable: 1"
+        return f"the old Pod must end first: give Deployment {_deployment(new)} {strategy}"
+    return ""
+
+
+def _deployment(pod: Pod) -> str:
+    """Return the name of the Pod's Deployment, which its ReplicaSet's name begins with; "" if it has none."""
+    suffix = f"-{pod.metadata.labels.get('pod-template-hash')}"
+    for owner in pod.owners:
+        if owner.kind == "ReplicaSet" and owner.name.endswith(suffix):
+            return owner.name.removesuffix(suffix)
+    return ""
 
 
 def _holder(objects: Objects, new: Pod, subnet: Subnet) -> Resource | None:

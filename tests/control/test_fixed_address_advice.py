@@ -1,0 +1,31 @@
+"""A Pod whose fixed address is taken gets the advice that fits its workload."""
+
+import pytest
+from admission_kit import existing, refusal
+from manifest_text import subnet, vpc
+
+
+def replica(name, deployment, revision):
+    owner = f"name: {deployment}-{revision}, uid: {deployment}{revision}, controller: true"
+    return f"""
+apiVersion: v1
+kind: Pod
+metadata:
+  name: {name}
+  labels: {{pod-template-hash: {revision}}}
+  annotations: {{juneau.loutres.me/subnet: a, juneau.loutres.me/address: 10.80.0.50}}
+  ownerReferences: [{{apiVersion: apps/v1, kind: ReplicaSet, {owner}}}]
+"""
+
+
+@pytest.mark.parametrize(
+    ("deployment", "revision", "advice"),
+    [
+        ("web", "new", "give Deployment web strategy.type: Recreate, or maxSurge: 0"),
+        ("web", "old", "only one Pod of ReplicaSet web-old can have it"),
+        ("other", "new", "choose another, or leave it out"),
+    ],
+)
+def test_the_advice_for_a_taken_address(deployment, revision, advice):
+    objects = existing(vpc("blue"), subnet("a", "blue"), replica("first", "web", "old"))
+    assert advice in refusal(objects, replica("second", deployment, revision))
