@@ -38,6 +38,7 @@ from juneau.control.controllers.base import (
     owners_of_old_pool,
     pending,
 )
+from juneau.control.controllers.vpc_endpoint_ingress_service import Backends, served_ports
 from juneau.control.store.interface import Refused
 from juneau.model import policy
 from juneau.model.cluster import DEFAULT_VPC
@@ -97,8 +98,8 @@ class VpcEndpointController(Controller[VpcEndpoint]):
         address = claim.status.value.ip if claim else ""
         state = await self._ready(endpoint, allocated, accepted)
         served_at = address if accepted.status == "True" else ""
-        backends = await self._backend_pods(endpoint) if served_at else {}
-        endpoint, pod_claims = await self._assign_pod_addresses(endpoint, backends)
+        backends = await self._backends(endpoint) if served_at else Backends()
+        endpoint, pod_claims = await self._assign_pod_addresses(endpoint, backends.pods)
         ingress = await self._reconcile_ingress_service(endpoint, served_at, state, backends)
         await self.release(endpoint, claim, *pod_claims)
         await self.report(
@@ -116,20 +117,16 @@ class VpcEndpointController(Controller[VpcEndpoint]):
         if ingress and ingress.reason == "Refused":
             raise TryAgain(ingress.message)
 
-    async def _backend_pods(self, endpoint: VpcEndpoint) -> dict[str, Endpoint]:
-        """Return the Pods that may get an address of their own, by name. They need not be ready."""
-        service, spec, found = self.objects.at(_service(endpoint)), endpoint.spec, {}
-        if not (isinstance(service, Service) and spec.max_pod_addresses and _has_ingress(endpoint)):
-            return {}
-        for part in self.objects.referring(EndpointSlice, service):
+    async def _backends(self, endpoint: VpcEndpoint) -> Backends:
+        """Return the backends in the Service's Vpc, if the endpoint has an ingress Service."""
+        service, found = self.objects.at(_service(endpoint)), Backends()
+        if not (isinstance(service, Service) and _has_ingress(endpoint)):
+            return found
+        async for part in paced(self.objects.referring(EndpointSlice, service)):
+            ports = served_ports(service, part)
             async for each in paced(part.endpoints or () if part.address_type == "IPv4" else ()):
-                target = each.target_ref
-                if target is None or target.kind != "Pod" or target.namespace not in ("", service.namespace):
-                    continue
-                if len(target.name) not in _NAME_LENGTHS or not self._is_in(service.vpc, each):
-                    continue
-                if each.is_ready or target.name not in found:  # it may be listed twice for a moment
-                    found[target.name] = each
+                if self._is_in(service.vpc, each):
+                    found.add(each, ports, _own_pod(service, each) if endpoint.spec.max_pod_addresses else "")
         return found
 
     async def _assign_pod_addresses(
@@ -155,7 +152,7 @@ class VpcEndpointController(Controller[VpcEndpoint]):
         return await self.report(endpoint, *states, conditions=others, pod_addresses=tuple(addresses)), claims
 
     async def _reconcile_ingress_service(
-        self, endpoint: VpcEndpoint, address: str, state: Condition, backends: Mapping[str, Endpoint]
+        self, endpoint: VpcEndpoint, address: str, state: Condition, backends: Backends
     ) -> Condition | None:
         """Create or delete the ingress Service. `address` "": the endpoint has none, and `state` says why."""
         if not _has_ingress(endpoint):
@@ -165,8 +162,8 @@ class VpcEndpointController(Controller[VpcEndpoint]):
         if not address or not isinstance(service, Service):
             await self._keep(endpoint)
             return condition(_INGRESS, False, state.reason, state.message)
-        wanted = vpc_endpoint_ingress_service.objects(endpoint, service, address, backends)
-        restored = list(vpc_endpoint_ingress_service.restored(self.objects, wanted[0]))
+        wanted, slices = vpc_endpoint_ingress_service.objects(endpoint, service, address, backends)
+        restored = list(vpc_endpoint_ingress_service.restored(self.objects, wanted))
         for each in restored:
             await self.disown(each)
         if (found := self.objects.at(key)) is not None and not found.is_owned_by(endpoint):
@@ -174,11 +171,11 @@ class VpcEndpointController(Controller[VpcEndpoint]):
             await self.collect(endpoint, found)
             whose = "".join(f" of {owner.kind} {owner.name}" for owner in found.owners[:1])
             return condition(_INGRESS, False, "NameTaken", f"{key}{whose} exists already: delete one of them")
-        found = self.objects.at(wanted[1].key)
-        if found is not None and not found.is_owned_by(endpoint) and found not in restored:
-            return condition(_INGRESS, False, "NameTaken", f"{found} has lost its owner: delete it")
+        for found in (self.objects.at(each.key) for each in slices):
+            if found is not None and not found.is_owned_by(endpoint) and found not in restored:
+                return condition(_INGRESS, False, "NameTaken", f"{found} has lost its owner: delete it")
         try:
-            await self._keep(endpoint, *wanted)
+            await self._keep(endpoint, wanted, *slices)
         except Refused as error:  # by a quota, for example; the endpoint itself works
             await self._keep(endpoint)
             return condition(_INGRESS, False, "Refused", str(error))
@@ -189,11 +186,12 @@ class VpcEndpointController(Controller[VpcEndpoint]):
 
         The endpoints of a slice are updated. An object that differs otherwise is replaced.
         """
-        for each in wanted:
-            old = self.objects.at(each.key)
+        existing = [(self.objects.at(each.key), each) for each in wanted]
+        for old, each in existing:  # first, so that an address that moves to a new slice is always listed
             if old is None:
                 await self._create(each)
-            elif isinstance(old, EndpointSlice) and isinstance(each, EndpointSlice):
+        for old, each in existing:
+            if isinstance(old, EndpointSlice) and isinstance(each, EndpointSlice):
                 present, right = map(vpc_endpoint_ingress_service.targets, (old, each))
                 if old.is_owned_by(endpoint) and present != right:
                     changed = old.model_copy(update={"endpoints": each.endpoints})
@@ -262,6 +260,8 @@ class VpcEndpointController(Controller[VpcEndpoint]):
 
     async def _has_backend(self, service: Service) -> bool:
         async for found in paced(self.objects.referring(EndpointSlice, service)):
+            if service.spec.selector and not served_ports(service, found):
+                continue  # its Pods lack the named ports
             if any(each.is_ready and self._is_in(service.vpc, each) for each in found.endpoints or ()):
                 return True
         return False
@@ -276,6 +276,14 @@ class VpcEndpointController(Controller[VpcEndpoint]):
         pod = self.objects.get(Pod, target.name, target.namespace) if target and is_pod else None
         subnet = self.objects.get(Subnet, pod.subnet) if pod else None
         return subnet is None or subnet.spec.vpc == vpc
+
+
+def _own_pod(service: Service, backend: Endpoint) -> str:
+    """Return the name of the backend's Pod; "" if it is no Pod of the Service's namespace."""
+    target = backend.target_ref
+    if target is None or target.kind != "Pod" or target.namespace not in ("", service.namespace):
+        return ""
+    return target.name if len(target.name) in _NAME_LENGTHS else ""
 
 
 def _unreachable_ports(service: Service) -> str:

@@ -6,9 +6,10 @@ not routed in the cluster network, but those of the endpoint are routed to junea
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
+from dataclasses import dataclass, field
 from hashlib import blake2b
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 from juneau.control.api.admission.node_port_and_ingress import ingress_service_key
 from juneau.control.api.graph.object_index import Objects
@@ -32,11 +33,47 @@ from juneau.model import policy
 
 _MANAGED_BY: Final = "endpointslice.kubernetes.io/managed-by"
 
+PortNames: TypeAlias = frozenset[tuple[str, str]]
+"""Ports of a Service, each by its name and protocol."""
+
+
+@dataclass(slots=True)
+class Backends:
+    """What Kubernetes lists for a Service. A Pod lacks a port if it has no such named `targetPort`."""
+
+    pods: dict[str, Endpoint] = field(default_factory=dict)
+    """The Pods that may get an address of their own, by name. They need not be ready."""
+    pod_ports: dict[str, PortNames] = field(default_factory=dict)
+    """The ports of each of these Pods."""
+    ports: PortNames | None = None
+    """The ports that any backend has; None: there is no backend."""
+    other_ports: PortNames = frozenset()
+    """The ports of ready backends that are not in `pods`, such as the addresses of a hand-written slice."""
+
+    def add(self, backend: Endpoint, ports: PortNames, pod: str) -> None:
+        """`pod`: its name, if it may get an address of its own."""
+        self.ports = ports | (self.ports or frozenset())
+        if pod and ports:
+            # It may be listed twice for a moment.
+            self.pod_ports[pod] = ports | self.pod_ports.get(pod, frozenset())
+            if backend.is_ready or pod not in self.pods:
+                self.pods[pod] = backend
+        elif backend.is_ready:
+            self.other_ports |= ports
+
+
+def served_ports(service: Service, found: EndpointSlice | None = None) -> PortNames:
+    """Return the ports of a Service that juneau carries; with `found`, only those that this slice has."""
+    names = frozenset((port.name, port.protocol) for port in _carried(service))
+    if found is None:
+        return names
+    return names & {(port.name, port.protocol) for port in found.ports or () if port.port}
+
 
 def objects(
-    endpoint: VpcEndpoint, service: Service, address: str, backends: Mapping[str, Endpoint]
-) -> tuple[Service, EndpointSlice]:
-    """Return the ingress Service and its EndpointSlice. `backends`: the Service's Pods, by name.
+    endpoint: VpcEndpoint, service: Service, address: str, backends: Backends
+) -> tuple[Service, list[EndpointSlice]]:
+    """Return the ingress Service and its EndpointSlices: as in Kubernetes, one for each set of ports.
 
     The Service is headless and belongs to the Vpc of `service`, so it gives its namespace nothing in the
     cluster's own network that tenancy.strict would forbid.
@@ -45,45 +82,53 @@ def objects(
     metadata = ObjectMeta(
         name=key.name, namespace=key.namespace, owner_references=(endpoint.owner_reference(),)
     )
-    ports = _ports(service)
-    spec = ServiceSpec(cluster_ip="None", ports=[ServicePort.model_validate(port) for port in ports])
-    # The name has a hash of the ports, so the new slice is created before the old one is deleted.
-    digest = blake2b(repr((endpoint.metadata.uid, address, ports)).encode(), digest_size=4).hexdigest()
+    every_port = _ports(service)
     labels = {SERVICE_NAME_LABEL: key.name, _MANAGED_BY: GROUP}
-    return (
-        Service(
-            metadata=metadata.model_copy(update={"annotations": {f"{ANNOTATION}vpc": service.vpc}}), spec=spec
-        ),
-        EndpointSlice(
+    slices = []
+    for names, listed in _endpoints(endpoint, address, backends, served_ports(service)).items():
+        ports = [port for port in every_port if (port["name"], port["protocol"]) in names]
+        # The name has a hash of the ports, so the new slice is created before the old one is deleted.
+        digest = blake2b(repr((endpoint.metadata.uid, address, ports)).encode(), digest_size=4).hexdigest()
+        found = EndpointSlice(
             metadata=metadata.model_copy(update={"name": f"{key.name}-{digest}", "labels": labels}),
             address_type="IPv4",
-            endpoints=_endpoints(endpoint, address, backends),
+            endpoints=listed,
             ports=[EndpointPort.model_validate(port) for port in ports],
-        ),
-    )
+        )
+        slices.append(found)
+    spec = ServiceSpec(cluster_ip="None", ports=[ServicePort.model_validate(port) for port in every_port])
+    in_vpc = metadata.model_copy(update={"annotations": {f"{ANNOTATION}vpc": service.vpc}})
+    return Service(metadata=in_vpc, spec=spec), slices
 
 
-def _endpoints(endpoint: VpcEndpoint, address: str, backends: Mapping[str, Endpoint]) -> list[Endpoint]:
-    shared = Endpoint(addresses=[address], conditions=EndpointConditions(ready=True))
-    if not endpoint.spec.max_pod_addresses:
-        return [shared]
-    found = []
+def _endpoints(
+    endpoint: VpcEndpoint, address: str, backends: Backends, every_port: PortNames
+) -> dict[PortNames, list[Endpoint]]:
+    """Return the endpoints by their ports. The slice with all ports always exists, even if it is empty."""
+    found: dict[PortNames, list[Endpoint]] = {every_port: []}
+    covered: set[tuple[str, str]] = set()
     for each in endpoint.status.pod_addresses:
         if each.freed_at is None:
-            backend = backends[each.pod]
+            backend, ports = backends.pods[each.pod], backends.pod_ports[each.pod]
             pod = TargetReference(kind="Pod", namespace=endpoint.spec.service.namespace, name=each.pod)
             node: dict[str, Any] = {"node_name": backend.node_name} if backend.node_name else {}
-            found.append(
-                Endpoint(addresses=[each.address], conditions=backend.conditions, target_ref=pod, **node)
-            )
-    # After a rollout, all addresses may be waiting. The Ingress must not fail for ten minutes.
-    if any(each.is_ready for each in backends.values()) and not any(each.is_ready for each in found):
-        found.append(shared)
+            listed = Endpoint(addresses=[each.address], conditions=backend.conditions, target_ref=pod, **node)
+            found.setdefault(ports, []).append(listed)
+            covered.update(ports if backend.is_ready else ())
+    if endpoint.spec.max_pod_addresses:
+        # After a rollout, all addresses may be waiting. The Ingress must not fail for ten minutes.
+        ready = (backends.pod_ports[name] for name, backend in backends.pods.items() if backend.is_ready)
+        shared_ports = backends.other_ports | (frozenset().union(*ready) - covered)
+    else:
+        shared_ports = every_port if backends.ports is None else backends.ports
+    if shared_ports:
+        shared = Endpoint(addresses=[address], conditions=EndpointConditions(ready=True))
+        found.setdefault(shared_ports, []).append(shared)
     return found
 
 
 def restored(known: Objects, wanted: Service) -> Iterator[Service | EndpointSlice]:
-    """Yield the copies of `wanted` and its EndpointSlice that a restore has created without an owner."""
+    """Yield the copies of `wanted` and its EndpointSlices that a restore has created without an owner."""
     found = known.get(Service, wanted.name, wanted.namespace)
     if found is not None and not found.owners and content(found) == content(wanted):
         yield found
@@ -114,6 +159,9 @@ def targets(found: EndpointSlice) -> object:
 def _ports(service: Service) -> list[dict[str, object]]:
     return [
         port.model_dump(include={"name", "port", "protocol", "app_protocol"}, exclude_none=True)
-        for port in service.spec.ports
-        if policy.is_carried(port.protocol)
+        for port in _carried(service)
     ]
+
+
+def _carried(service: Service) -> list[ServicePort]:
+    return [port for port in service.spec.ports if policy.is_carried(port.protocol)]
