@@ -176,7 +176,8 @@ def _missing_pod(packet: TracedPacket) -> Cause:
     if service := view.service_by_ip.get(address):
         text = f"Subnet {far.name} hides the ClusterIP of {key_of(service)}"
         return Cause(text, "create a VpcEndpoint for it")
-    return Cause(f"no Pod has the address {address}", _LIST_PODS)
+    floating = "a floating address, which a Pod adds to its interface, does not work in a Subnet"
+    return Cause(f"no Pod has the address {address} ({floating})", _LIST_PODS)
 
 
 def not_connected(view: ClusterView, pod: Pod) -> Cause:

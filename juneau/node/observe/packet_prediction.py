@@ -33,6 +33,7 @@ from juneau.packetplane.maps.packet_dry_run import TracePacket
 
 _TARGET: Final = re.compile(r"(?P<host>[\w.-]+)(:(?P<port>\d{1,5})(/(?P<proto>tcp|udp))?)?")
 _ADDRESS: Final = re.compile(r"\d+(\.\d+){3}")
+_BROADCAST: Final = IPv4Address("255.255.255.255")
 _OLD_VIEW_S: Final = 2
 """The view counts as stale only after this time, because watches routinely end and reconnect at once."""
 
@@ -100,6 +101,8 @@ def trace(
         answer["path"] = ["the loopback interface of the sender"]
         itself = Key("Pod", pod.name, pod.namespace)
         return answer | _result("passes", _mistaken(pod, address, vpc, itself, pod.vpc))
+    if group := _group_address(view, pod, address):
+        return answer | _result("dropped", group) | {"counter": f"bpf.{PlaneCounter.DROP_BROADCAST.label}"}
     dialled = address
     inside = dnat_target(view, address, to.port, to.proto) if pod.vpc == DEFAULT_VPC else None
     if isinstance(inside, Cause):
@@ -180,6 +183,16 @@ def _parse(target: str) -> Target:
     if not found["port"]:
         return Target(found["host"])
     return Target(found["host"], int(found["port"]), IpProtocol[(found["proto"] or "tcp").upper()])
+
+
+def _group_address(view: ClusterView, pod: Pod, address: IPv4Address) -> Cause | None:
+    """Return a cause if the Pod sends to a group MAC for this address, without ARP or a route."""
+    is_broadcast = address in (_BROADCAST, view.subnets[pod.subnet].cidr.broadcast_address)
+    if pod.vpc == DEFAULT_VPC or not (is_broadcast or address.is_multicast):
+        return None
+    kind = "broadcast" if is_broadcast else "multicast"
+    text = f"{address} is a {kind} address, and {kind} does not work in a Subnet"
+    return Cause(text, "send to each Pod; a headless Service lists their addresses")
 
 
 def _is_on_node(view: ClusterView, pod: Pod, address: IPv4Address) -> bool:
