@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import islice
 from typing import Final
@@ -20,6 +20,7 @@ from juneau.control.store import paths
 from juneau.control.store.api_requests import Connection, timestamp
 from juneau.control.store.interface import StoreError
 from juneau.node.workers.daemon.worker_state import WorkerState
+from juneau.node.workers.settings import ServiceOptions, normalized
 
 log = logging.getLogger(__name__)
 
@@ -43,10 +44,14 @@ class PackageConditions:
         self._restarts: dict[str, deque[int]] = {}
         """By package: the counter at each poll of the window."""
 
-    async def run(self, read: Callable[[], Awaitable[Sequence[WorkerState]]]) -> None:
-        """Write changes until cancelled. Returns if the node has no third-party service."""
-        while states := await read():
+    async def run(
+        self, read: Callable[[], Awaitable[Sequence[WorkerState]]], options: ServiceOptions | None = None
+    ) -> None:
+        """Write changes until cancelled. Returns if the node has no package, and `options` name none."""
+        configured = _configured(options or ServiceOptions())
+        while (states := await read()) or configured:
             await self.update(states)
+            await self._report_absent(configured, states)
             await asyncio.sleep(_POLL_S)
 
     async def update(self, states: Sequence[WorkerState]) -> None:
@@ -57,6 +62,17 @@ class PackageConditions:
                 log.log(level, "package %s: %s", package, wanted["message"])
                 self._logged[package] = wanted
             if wanted != self._stored(package):
+                await self._write(package, wanted)
+
+    async def _report_absent(
+        self, configured: Mapping[str, list[str]], states: Sequence[WorkerState]
+    ) -> None:
+        installed = sorted({normalized(each.package) for each in states})
+        for package, values in configured.items():
+            message = f"it is not installed, but is named in {', '.join(values)} of the chart's values"
+            message += f" (packages: {', '.join(installed) or 'none'})"
+            wanted = {"status": "False", "reason": "NotInstalled", "message": message}
+            if package not in installed and wanted != self._stored(package):
                 await self._write(package, wanted)
 
     def _stored(self, package: str) -> dict[str, str]:
@@ -94,6 +110,24 @@ class PackageConditions:
             await self._connection.request("PATCH", self._path, patch, content_type=_BY_TYPE)
         except StoreError as error:
             log.warning("report the state of package %s: %s", package, error)
+
+
+def _configured(options: ServiceOptions) -> dict[str, list[str]]:
+    """Return the packages that the options name, each with the chart's values that do so."""
+    values: dict[str, Iterable[str]] = {
+        "serviceSecrets": options.secrets,
+        "serviceState": options.state,
+        "serviceWorkers": options.workers,
+        "serviceEnv": options.env,
+        "serviceMemoryMiB": options.memory,
+        "serviceTmpMiB": options.tmp,
+        "serviceMetrics": options.metrics,
+    }
+    found: dict[str, list[str]] = {}
+    for value, packages in values.items():
+        for package in packages:
+            found.setdefault(package, []).append(value)
+    return found
 
 
 def _summary(texts: Iterable[str]) -> str:

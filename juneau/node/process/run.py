@@ -94,7 +94,9 @@ async def _follow(connection: Connection, servers_file: AllowedServersFile | Non
         others += events.run(), wireguard_bypass_warning.run(daemon.node.events, settings.name)
         others.append(DenialEvents(daemon.node, events.add).run())
         if pod := os.environ.get("JUNEAU_POD"):  # not a flag, which older images would refuse
-            others.append(PackageConditions(connection, pod, daemon.objects).run(daemon.node.workers.states))
+            conditions = PackageConditions(connection, pod, daemon.objects)
+            options = settings.workers.options if settings.workers else None
+            others.append(conditions.run(daemon.node.workers.states, options))
     if settings.cni:
         others.append(
             admit_pods(

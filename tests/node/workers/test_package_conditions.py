@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
+from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 import pytest
+from waiting import until
 
+from juneau.cli.kubectl import virtual_service_checks
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import Pod
 from juneau.control.store.interface import Unavailable
 from juneau.node.process.package_conditions import PackageConditions
 from juneau.node.workers.daemon.worker_state import WorkerState
-from juneau.node.workers.settings import Shard
+from juneau.node.workers.settings import ServiceOptions, Shard
 
 RUNS = WorkerState("note", "1.2", frozenset(["note"]), {}, Shard(), 0, True, "", (), {})
 REFUSED = "start note: no password"
@@ -100,3 +104,21 @@ def test_a_worker_explains_only_its_own_services_and_vpcs():
     worker = RUNS._replace(shard=Shard(1, 2), problem="it is blocked")
     asked = (("note", 3), ("note", 2), ("other", 3))
     assert [worker.why_not(*each, "a") for each in asked] == ["it is blocked", "", ""]
+
+
+@pytest.mark.parametrize(("states", "installed"), [([RUNS], "note"), ([], "none")])
+async def test_the_audit_names_a_package_of_the_values_that_is_not_installed(server, states, installed):
+    options = ServiceOptions(
+        workers={"notes": 2} | {each.package: 1 for each in states}, memory={"notes": 64}
+    )
+    conditions = PackageConditions(server, "juneau-system/daemon", server.objects)
+    running = asyncio.create_task(conditions.run(AsyncMock(return_value=states), options))
+    await until(lambda: len(written(server)) > len(states))
+    running.cancel()
+    [pod] = server.objects.all(Pod)
+    daemon = SimpleNamespace(name=pod.name, status=pod.status, is_ready=True)
+    [finding] = virtual_service_checks.on_node(SimpleNamespace(daemon=lambda node: daemon), "n1")
+    assert finding.cause == (
+        "package notes on node n1: it is not installed, but is named in serviceWorkers, serviceMemoryMiB"
+        f" of the chart's values (packages: {installed})"
+    )
