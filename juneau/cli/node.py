@@ -157,6 +157,7 @@ def node(
     It exits on SIGTERM. Pods of a Subnet still reach each other then, and the next daemon takes over.
     """
     need_root("node")
+    address = _ipv4_address(address)
     prometheus, tenancy_rules = _metrics_address(metrics), tenancy(strict, servers)
     options = service_options(
         service_secret,
@@ -277,6 +278,21 @@ def _metrics_address(metrics: str) -> tuple[str, int] | None:
     if metrics and not (host and port.isdecimal() and 0 < int(port) < 1 << 16):
         fail(f"--metrics {metrics}: not an address and a port (write it as 192.0.2.1:9477)", USAGE)
     return (host, int(port)) if metrics else None
+
+
+def _ipv4_address(address: str) -> str:
+    """Return the node's IPv4 address. On a dual-stack cluster with IPv6 first, `--address` is the other one.
+
+    The chart passes both in a variable, because older images would refuse a further flag.
+    """
+    if ":" not in address:
+        return address
+    addresses = os.environ.get("JUNEAU_NODE_ADDRESSES", "").split(",")
+    found = next((each for each in addresses if ":" not in each), "")
+    if not found:
+        cause = "the node has no IPv4 address, which juneau's overlay needs"
+        fail(f"--address {address}: {cause} (give its kubelet one with --node-ip)", USAGE)
+    return found
 
 
 def _mtu(address: str) -> int:
