@@ -31,16 +31,72 @@ spec:
     messageExpression: >-
       'Namespace ' + request.namespace + ' may not use Vpc default, the cluster\'s own network, or hostNetwork'
       + ' (with tenancy.strict, only namespaces without the label juneau.loutres.me/subnet may)'
-  - expression: >-
+  - expression: >-  # during an upgrade, webhooks before 0.6.0 add the nodeSelector
       request.kind.kind != 'Pod' || oldObject != null
+      || object.spec.?affinity.?podAffinity.?requiredDuringSchedulingIgnoredDuringExecution.orValue([])
+      .exists(term, term.topologyKey == 'juneau.loutres.me/ready')
       || object.spec.?nodeSelector[?'juneau.loutres.me/ready'].orValue('') == 'true'
     reason: Forbidden
-    message: the Pod lacks the nodeSelector juneau.loutres.me/ready, which juneau's webhook adds (does it run with tenancy.strict?)
+    message: the Pod lacks the affinity for nodes with the label juneau.loutres.me/ready, which juneau's webhook adds (does it run with tenancy.strict?)
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding
 metadata: {name: juneau-tenancy}
 spec: {policyName: juneau-tenancy, validationActions: [Deny]}
+---
+# Without its label, a namespace is in the cluster network. A manifest that has lost a line must not move it there.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata: {name: juneau-tenancy-namespaces}
+spec:
+  matchConstraints:
+    resourceRules:  # writes to the subresources can change labels too
+    - {apiGroups: [""], apiVersions: [v1], resources: [namespaces, namespaces/status, namespaces/finalize], operations: [CREATE, UPDATE]}
+    objectSelector:  # it matches the new version or the old one
+      matchExpressions:
+      - {key: juneau.loutres.me/subnet, operator: Exists}
+      - {key: kubernetes.io/metadata.name, operator: NotIn, values: [kube-system, juneau-system]}
+  variables:
+  - name: before
+    expression: "oldObject == null ? 'default' : oldObject.metadata.?labels[?'juneau.loutres.me/subnet'].orValue('default')"
+  validations:
+  - expression: >-
+      'juneau.loutres.me/subnet' in object.metadata.?labels.orValue({})
+      ? object.metadata.labels['juneau.loutres.me/subnet'] != '' || variables.before == ''
+      : variables.before in ['', 'default']
+    reason: Forbidden
+    message: >-
+      without a value in its label juneau.loutres.me/subnet, its new Pods start in the cluster network
+      (to revoke access, set it to Revoked; to move the namespace, name a Subnet, or default)
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata: {name: juneau-tenancy-namespaces}
+spec: {policyName: juneau-tenancy-namespaces, validationActions: [Deny]}
+---
+# The scheduler may put tenants' Pods on each node that has this label, whatever its value.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata: {name: juneau-tenancy-nodes}
+spec:
+  matchConstraints:
+    resourceRules:
+    - {apiGroups: [""], apiVersions: [v1], resources: [nodes], operations: [CREATE, UPDATE]}
+    objectSelector:
+      matchExpressions:
+      - {key: juneau.loutres.me/ready, operator: Exists}
+      - {key: juneau.loutres.me/ready, operator: NotIn, values: ["true"]}
+  validations:
+  - expression: >-
+      object.metadata.?labels[?'juneau.loutres.me/ready'].orValue('true') == 'true' || oldObject != null
+      && object.metadata.?labels[?'juneau.loutres.me/ready'] == oldObject.metadata.?labels[?'juneau.loutres.me/ready']
+    reason: Forbidden
+    message: the label juneau.loutres.me/ready can only be true (to keep Pods off a node, cordon it)
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata: {name: juneau-tenancy-nodes}
+spec: {policyName: juneau-tenancy-nodes, validationActions: [Deny]}
 ---
 # The API server's proxy dials status.podIP in its own network. For a Pod in a Subnet, that is never the Pod, but
 # whoever else has the address there: a node, an ordinary Pod, or the probe port of another tenant's Pod.

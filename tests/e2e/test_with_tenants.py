@@ -43,19 +43,64 @@ def test_two_tenants_stay_apart(juneau):
         assert text in said
 
 
-def test_a_pod_that_names_a_node_without_the_plugin_does_not_start(juneau):
+def _phases(juneau):
+    pods = json.loads(juneau.kubectl("get", "pods", "-n=ada", "-o=json"))["items"]
+    return {each["metadata"]["name"]: each["status"]["phase"] for each in pods}
+
+
+def test_no_new_pod_starts_on_a_node_without_the_plugin(juneau):
     """A new node lacks the label, as this one does until its daemon starts again."""
-    node = juneau.nodes[1].name
+    first, node = (each.name for each in juneau.nodes[:2])
+    near = {"labelSelector": {"matchLabels": {"run": "web"}}, "namespaces": ["bob"]}
+    terms = [near | {"topologyKey": "kubernetes.io/os"}]
+    affinity = {"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": terms}}
+    with faults.daemon_down(juneau):
+        juneau.kubectl("label", "node", node, f"{LABEL}-")
+        with pytest.raises(RuntimeError, match=f"node {node} does not exist, or lacks the label"):
+            juneau.apply(pod("named", node, "ada"))
+        juneau.apply(pod("early", "", "ada", nodeSelector={"kubernetes.io/hostname": node}))
+        reason = '{.status.conditions[?(@.type=="PodScheduled")].reason}'
+        juneau.kubectl("wait", "-n=ada", "pod/early", f"--for=jsonpath={reason}=Unschedulable")
+    juneau.apply(pod("near", "", "ada", nodeSelector={"kubernetes.io/hostname": first}, affinity=affinity))
+    juneau.kubectl("wait", "-n=ada", "pod/early", "pod/near", "--for=condition=Ready")
+    assert juneau.kubectl("get", "-n=ada", "pod/early", "-o=jsonpath={.status.podIP}").startswith("10.80.0.")
+
+
+def _new_pod(juneau, namespace):
+    """Return the Subnet that a new Pod would get, or why it is refused."""
+    subnet = r"-o=jsonpath=Subnet {.metadata.annotations.juneau\.loutres\.me/subnet}."
+    return juneau.kubectl(
+        "run", "next", f"-n={namespace}", "--image=x", "--dry-run=server", subnet, check=False
+    )
+
+
+def _is_served(juneau, tenant):
+    call = "curl", "-sS", "--max-time", "3", f"http://web.{tenant}.svc.cluster.local/"
+    return f"I am {tenant}" in juneau.kubectl("exec", f"-n={tenant}", "web", "--", *call, check=False)
+
+
+def test_revoking_access(juneau):
     try:
-        with faults.daemon_down(juneau):
-            juneau.kubectl("label", "node", node, f"{LABEL}-")
-            juneau.apply(pod("early", node, "ada"))
-            juneau.kubectl("wait", "-n=ada", "pod/early", "--for=jsonpath={.status.phase}=Failed")
-            status = json.loads(juneau.kubectl("get", "-n=ada", "pod/early", "-o=json"))["status"]
-            assert (status["reason"], status.get("podIP")) == ("NodeAffinity", None)
-        wait_until(lambda: node in juneau.kubectl("get", "nodes", f"-l={LABEL}=true", "-o=name"))
+        said = juneau.kubectl("label", "namespace", "ada", "juneau.loutres.me/subnet-", check=False)
+        assert "to revoke access, set it to Revoked" in said
+        assert (_is_served(juneau, "ada"), _is_served(juneau, "bob")) == (True, True)
+        follow(juneau, "revoke", PAGE)
+        wait_until(lambda: "its label juneau.loutres.me/subnet is Revoked" in _new_pod(juneau, "ada"))
+        wait_until(lambda: not _is_served(juneau, "ada"))
+        allowed = '--for=jsonpath={.status.conditions[?(@.type=="NamespaceAllowed")].status}=False'
+        juneau.kubectl("wait", "-n=ada", "networkinterface/web.eth0", allowed)
+        assert _phases(juneau)["web"] == "Running"
+        follow(juneau, "disconnect", PAGE)
+        assert _phases(juneau) == {}
+        follow(juneau, "narrow", PAGE)
+        wait_until(lambda: "bob may not use Vpc bob" in _new_pod(juneau, "bob"))
+        wait_until(lambda: not _is_served(juneau, "bob"))
+        follow(juneau, "move", PAGE)
+        wait_until(lambda: _new_pod(juneau, "ada") == "Subnet ada.")
+        follow(juneau, "leave", PAGE)
+        wait_until(lambda: _new_pod(juneau, "ada") == "Subnet .")
     finally:
         for name in ("ada", "bob"):
             juneau.kubectl("delete", "pods", "--all", f"-n={name}", "--now")
-        juneau.kubectl("delete", "namespaces", "ada", "bob")
+        juneau.kubectl("delete", "namespaces", "ada", "bob")  # bob still has its label
         juneau.kubectl("delete", "subnet/ada", "subnet/bob", "vpc/ada", "vpc/bob")

@@ -150,14 +150,35 @@ webhooks:
     matchExpressions:
     - {key: kubernetes.io/metadata.name, operator: NotIn, values: [kube-system, juneau-system]}
   matchConditions:
-  - name: has-our-label-or-annotation
+  - name: has-or-had-our-label-or-annotation
     expression: >-
       [object.metadata.?labels.orValue({}), object.metadata.?annotations.orValue({})]
       .exists(each, each.exists(key, key.startsWith('juneau.loutres.me/')))
+      || oldObject != null && 'juneau.loutres.me/subnet' in oldObject.metadata.?labels.orValue({})
   - name: labels-or-annotations-change
     expression: >-
       oldObject == null || object.metadata.?labels.orValue({}) != oldObject.metadata.?labels.orValue({})
       || object.metadata.?annotations.orValue({}) != oldObject.metadata.?annotations.orValue({})
+# Only for warnings, so it fails open: our key misspelt, and the loss of a label that a Vpc's selector excludes.
+- name: other-namespaces.juneau.loutres.me
+  clientConfig: *validate
+  admissionReviewVersions: [v1]
+  sideEffects: None
+  timeoutSeconds: 1
+  failurePolicy: Ignore
+  rules:
+  - {apiGroups: [""], apiVersions: [v1], resources: [namespaces], operations: [CREATE, UPDATE]}
+  namespaceSelector:
+    matchExpressions:
+    - {key: juneau.loutres.me/subnet, operator: DoesNotExist}
+    - {key: kubernetes.io/metadata.name, operator: NotIn, values: [kube-system, juneau-system]}
+  matchConditions:
+  - name: has-a-similar-key-or-loses-a-label
+    expression: >-
+      [object.metadata.?labels.orValue({}), object.metadata.?annotations.orValue({})]
+      .exists(each, each.exists(key, key.matches('(?i)juneau|loutres')))
+      || oldObject != null && oldObject.metadata.?labels.orValue({})
+      .exists(key, object.metadata.?labels[?key] != oldObject.metadata.?labels[?key])
 # A foreground deletion must not remove the parts of a Pod or a network that is still in use.
 - name: interfaces.juneau.loutres.me
   clientConfig: *validate
@@ -224,7 +245,7 @@ webhooks:
   namespaceSelector:
     matchExpressions:
     - {key: kubernetes.io/metadata.name, operator: NotIn, values: [kube-system, juneau-system]}
-# Only for warnings, so it fails open: our key as a label, and copies of Pods that have lost their annotations.
+# Only for warnings, so it fails open: our key misspelt or as a label, and copies of Pods that have lost their annotations.
 - name: strays.juneau.loutres.me
   clientConfig: *validate
   admissionReviewVersions: [v1]
@@ -241,7 +262,8 @@ webhooks:
     expression: "!object.metadata.?annotations.orValue({}).exists(key, key.startsWith('juneau.loutres.me/'))"
   - name: may-be-meant-for-a-vpc
     expression: >-
-      object.metadata.?labels.orValue({}).exists(key, key.startsWith('juneau.loutres.me/'))
+      [object.metadata.?labels.orValue({}), object.metadata.?annotations.orValue({})]
+      .exists(each, each.exists(key, key.matches('(?i)juneau|loutres')))
       || request.kind.kind == 'Pod' && !has(object.metadata.ownerReferences) && (
       object.spec.dnsPolicy == 'None'
       || (object.spec.containers + object.spec.?initContainers.orValue([])).exists(each, each.name == 'juneau-files'

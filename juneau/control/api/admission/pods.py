@@ -17,10 +17,12 @@ from juneau.control.api.resources import (
     AllocationValue,
     Key,
     NetworkInterface,
+    Node,
     Pod,
     Resource,
     Subnet,
 )
+from juneau.control.api.resources.core import NODE_READY
 from juneau.model import addressing, probe_ports
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 
@@ -58,8 +60,18 @@ def pod(objects: Objects, new: Pod, old: Pod | None, installation: Installation)
     subnet = objects.get(Subnet, new.subnet)
     if subnet is not None and subnet.spec.vpc != DEFAULT_VPC:
         yield from _host_ports(new, subnet)
+        if new.spec.node_name and installation.tenancy.strict and not installation.allocate_in_default:
+            yield from _named_node(objects, new.spec.node_name)
     if subnet is not None and new.pinned_address:
         yield from _address(objects, new, subnet, installation)
+
+
+def _named_node(objects: Objects, name: str) -> Iterator[Refusal]:
+    """A node without juneau would start the Pod in the cluster network. See `mutation.node_placement`."""
+    node = objects.get(Node, name)
+    if node is None or node.metadata.labels.get(NODE_READY) != "true":
+        cause = f"spec.nodeName: node {name} does not exist, or lacks the label {NODE_READY}=true"
+        yield Refusal(cause, "wait until juneau runs there, or leave the field out", (Key("Node", name),))
 
 
 def _host_ports(new: Pod, subnet: Subnet) -> Iterator[Refusal]:

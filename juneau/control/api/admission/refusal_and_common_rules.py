@@ -18,10 +18,12 @@ from juneau.control.api.resources import (
     LABELS,
     Key,
     LabelSelector,
+    Namespace,
     Pod,
     Resource,
     Subnet,
 )
+from juneau.control.api.resources.core import REVOKED
 from juneau.control.api.resources.meta import IMMUTABLE
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 
@@ -89,11 +91,18 @@ def unusable(
             # Not by name, because it may be another tenant's.
             yield vpc, Refusal(f"the Vpc of {subnet} is being deleted", "choose another Subnet", (vpc,))
     for field, key in needed:
+        if new.namespaced and key.name == REVOKED and _is_revoked(objects, new.namespace):
+            continue  # the rules of tenancy name the cause
         if key in before or key in _ALWAYS or _still_serves(objects.at(key), new):
             continue
         if refusal := existing(objects, field, key, choices):
             # A Pod's spec is immutable, so the mutation for its Subnet cannot be applied later.
             yield key, refusal._replace(waits=False) if isinstance(new, Pod) else refusal
+
+
+def _is_revoked(objects: Objects, namespace: str) -> bool:
+    found = objects.get(Namespace, namespace)
+    return found is not None and found.subnet == REVOKED
 
 
 def _still_serves(used: Resource | None, new: Resource) -> bool:

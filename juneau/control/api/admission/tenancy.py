@@ -19,10 +19,12 @@ from juneau.control.api.resources import (
     Subnet,
     Vpc,
 )
+from juneau.control.api.resources.core import REVOKED
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 from juneau.model.tenant_trust import Tenancy
 
 _FIELD: Final = "spec.allowedNamespaces"
+_LABEL: Final = f"{ANNOTATION}subnet"
 
 
 # The rules
@@ -35,7 +37,9 @@ def into_vpc(
 
     `called`: the words for the Vpc, unless the tenant has written its name or it is the namespace's own.
     """
-    home = namespace.subnet if namespace.subnet != DEFAULT_SUBNET else ""
+    if namespace.subnet == REVOKED:
+        return _revoked(namespace)
+    home = namespace.subnet if namespace.is_confined else ""
     if name == DEFAULT_VPC:
         if not (tenancy.strict and home):
             return None
@@ -63,7 +67,7 @@ def into_subnet(
 
     `called`: the words for the Subnet, if the tenant has not written its name.
     """
-    if name == DEFAULT_SUBNET:
+    if name == DEFAULT_SUBNET or namespace.subnet == REVOKED:
         return into_vpc(objects, namespace, DEFAULT_VPC, tenancy)
     subnet = objects.get(Subnet, name)
     if subnet is None:
@@ -87,6 +91,23 @@ def own_networks(objects: Objects, namespace: Namespace, kind: str, tenancy: Ten
             selector = each.spec.allowed_namespaces
             if selector is None or selector.matches(namespace.labels):
                 yield each.key
+
+
+def _revoked(namespace: Namespace) -> Refusal:
+    cause = f"{namespace} may not use any Vpc, because its label {_LABEL} is {REVOKED}"
+    return Refusal(cause, "an operator can set it to the name of a Subnet", (namespace.key,))
+
+
+def lost_label(new: Namespace, old: Namespace | None) -> Refusal | None:
+    """Return why this change puts the namespace into the cluster network without saying so."""
+    was_confined = old is not None and old.is_confined
+    was_empty = old is not None and old.labels.get(_LABEL) == ""
+    is_emptied = new.labels.get(_LABEL) == "" and not was_empty
+    if new.subnet or not (was_confined or is_emptied):
+        return None
+    cause = f"without a value in its label {_LABEL}, its new Pods start in the cluster network"
+    hint = f"to revoke access, set it to {REVOKED}; to move the namespace, name a Subnet, or {DEFAULT_SUBNET}"
+    return Refusal(cause, hint)
 
 
 def _not_selected(namespace: Namespace, place: Vpc | Subnet, what: str, short: str) -> Refusal | None:
@@ -155,7 +176,9 @@ def namespace(
     objects: Objects, new: Namespace, old: Namespace | None, installation: Installation
 ) -> Iterator[Refusal]:
     """Other labels may change, even if no selector matches afterwards: an operator revokes access so."""
-    if new.subnet and new.subnet != (old.subnet if old else ""):
+    if installation.tenancy.strict:
+        yield from filter(None, [lost_label(new, old)])
+    if new.subnet not in ("", REVOKED, old.subnet if old else ""):
         yield from filter(None, [into_subnet(objects, new, new.subnet, installation.tenancy)])
 
 

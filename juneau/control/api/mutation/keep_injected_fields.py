@@ -14,9 +14,8 @@ from pydantic import BaseModel
 
 from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.object_index import Objects
-from juneau.control.api.mutation import pod_config_files, pod_subnet_and_dns
+from juneau.control.api.mutation import node_placement, pod_config_files, pod_subnet_and_dns
 from juneau.control.api.resources import ANNOTATION, Container, Pod
-from juneau.control.api.resources.core import NODE_READY
 
 _T = TypeVar("_T")
 _M = TypeVar("_M", bound=BaseModel)
@@ -56,9 +55,7 @@ def keep_additions(objects: Objects, pod: Pod, old: Pod, installation: Installat
         volumes=_kept(pod.spec.volumes, old.spec.volumes, pod_config_files.is_ours),
         **_dns(pod, old, pod_subnet_and_dns.dns_server(subnet), installation.domain),
     )
-    if NODE_READY in old.spec.node_labels:
-        spec = spec.on_ready_node()
-    return pod.model_copy(update={"spec": spec})
+    return pod.model_copy(update={"spec": node_placement.kept(spec, old.spec)})
 
 
 def _dns(pod: Pod, old: Pod, server: str, domain: str) -> dict[str, Any]:

@@ -13,7 +13,7 @@ from typing import Final
 
 from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.object_index import Objects
-from juneau.control.api.mutation import pod_config_files
+from juneau.control.api.mutation import node_placement, pod_config_files
 from juneau.control.api.resources import (
     ANNOTATION,
     Container,
@@ -61,8 +61,7 @@ def mutate_pod(objects: Objects, pod: Pod, installation: Installation) -> Pod:
     spec = _with_env(_with_dns(pod, subnet, installation.domain), env)
     spec = pod_config_files.with_files(spec, files, installation.init_image)
     if installation.tenancy.strict and not installation.allocate_in_default:
-        # A node without our CNI plugin would start it outside its Subnet. The kubelet checks this too.
-        spec = spec.on_ready_node()
+        spec = node_placement.on_ready_node(spec)
     return pod if spec == pod.spec else pod.model_copy(update={"spec": spec})
 
 

@@ -34,7 +34,9 @@ from juneau.model.netpol.semantics import NAME_LABEL
 VPC_OF_SUBNET: Final = "subnet:"
 """In a Service's annotation `vpc`, the prefix of a Subnet's name."""
 NODE_READY: Final = f"{ANNOTATION}ready"
-"""With tenancy.strict, a label of each Node that has juneau's CNI plugin."""
+"""A label of each Node that has juneau's CNI plugin."""
+REVOKED: Final = "Revoked"
+"""As a namespace's label `subnet`, it takes all Vpcs away. No Subnet has this name: names are lower case."""
 STARTUP_TAINT: Final = f"{GROUP}/not-ready"
 """A taint that the daemon removes from its Node while it is ready."""
 SERVICE_READY: Final = f"{ANNOTATION}Ready"
@@ -124,7 +126,7 @@ class PodSpec(LenientModel):
         return (self.model_extra or {}).get("nodeSelector") or {}
 
     def on_ready_node(self) -> Self:
-        """Return the spec with a `nodeSelector` for nodes that have juneau's CNI plugin."""
+        """Return the spec with the `nodeSelector` that releases before 0.6.0 gave to tenants' Pods."""
         return self.model_copy(update={"nodeSelector": self.node_labels | {NODE_READY: "true"}})
 
 
@@ -383,6 +385,11 @@ class Namespace(BuiltinResource):
     def subnet(self) -> str:
         """The Subnet of new Pods that name none themselves; "" if there is none."""
         return self.metadata.labels.get(f"{ANNOTATION}subnet", "")
+
+    @property
+    def is_confined(self) -> bool:
+        """Whether its label keeps it out of the cluster network, if tenancy is strict."""
+        return self.subnet not in ("", DEFAULT_SUBNET)
 
     @property
     def labels(self) -> dict[str, str]:

@@ -1,0 +1,118 @@
+"""Warnings about the labels, annotations and selectors on which isolation rests.
+
+Kubernetes accepts any key and an empty value, and an object without juneau's key is in the cluster network.
+So a typo, or a template variable without a value, would widen access without an error. docs/tenants.md lists
+these keys.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from difflib import SequenceMatcher
+from itertools import islice
+from typing import Final
+
+from juneau.control.api.admission import tenancy
+from juneau.control.api.admission.refusal_and_common_rules import Refusal
+from juneau.control.api.graph.object_index import Objects
+from juneau.control.api.resources import (
+    ANNOTATION,
+    ANNOTATIONS,
+    LABELS,
+    Namespace,
+    Pod,
+    Resource,
+    Service,
+    Subnet,
+    Vpc,
+)
+from juneau.model.tenant_trust import Tenancy
+
+_OUR_WORDS: Final = re.compile("juneau|loutres", re.IGNORECASE)
+"""The webhook's match conditions have the same pattern."""
+_COMPARED: Final = 8
+"""How many keys of one object are compared with ours. A tenant can write thousands."""
+_SIMILAR: Final = 0.9
+_CONSUMERS: Final = f"{ANNOTATION}shared-service-allowed-consumer-vpcs"
+_POD_SECURITY: Final = "pod-security.kubernetes.io/enforce"
+
+
+def find(objects: Objects, new: Resource, old: Resource | None, rules: Tenancy) -> Iterator[Refusal]:
+    """`new`: after mutation."""
+    match new:
+        case Pod():
+            yield from _misspelt(new, old)
+            yield from _empty(new, old, "subnet")
+        case Service():
+            yield from _misspelt(new, old)
+            yield from _empty(new, old, "vpc")
+            yield from _no_consumers(new, old if isinstance(old, Service) else None)
+        case Namespace():
+            before = old if isinstance(old, Namespace) else None
+            yield from _misspelt(new, old)
+            yield from filter(None, [tenancy.lost_label(new, before)])
+            yield from _no_longer_excluded(objects, new, before) if before else ()
+            if rules.strict and _allows_privileged(new) and not (before and _allows_privileged(before)):
+                cause = f"label {_POD_SECURITY} is not baseline or restricted, so Pods may leave their Subnet"
+                yield Refusal(cause, "set it, unless that is the default of the cluster")
+        case Vpc() | Subnet() if rules.strict and _selects_all(new) and not _selects_all(old):
+            cause = "spec.allowedNamespaces is empty, so it selects every namespace"
+            yield Refusal(cause, "with tenancy.strict, leave it out to admit only labelled namespaces")
+
+
+def _misspelt(new: Resource, old: Resource | None) -> Iterator[Refusal]:
+    """Warn of a mistake in the prefix of a key. With the right prefix, an unknown key is refused."""
+    known = (*ANNOTATIONS.get(new.kind, ()), *LABELS.get(new.kind, ()))
+    names = {*new.metadata.labels, *new.metadata.annotations}
+    if old is not None:
+        names -= {*old.metadata.labels, *old.metadata.annotations}
+    suspects = (name for name in sorted(names) if _OUR_WORDS.search(name) and not name.startswith(ANNOTATION))
+    for name in islice(suspects, _COMPARED):
+        if meant := next((key for key in known if _resembles(name.lower(), key)), ""):
+            what = "label" if new.kind in LABELS else "annotation"
+            yield Refusal(f"{name} has no effect", f"did you mean the {what} {ANNOTATION}{meant}?")
+
+
+def _resembles(name: str, key: str) -> bool:
+    return name.endswith(f"/{key}") or SequenceMatcher(None, name, ANNOTATION + key).ratio() >= _SIMILAR
+
+
+def _empty(new: Pod | Service, old: Resource | None, key: str) -> Iterator[Refusal]:
+    if old is None and new.metadata.annotations.get(ANNOTATION + key) == "":
+        cause = f"annotation {ANNOTATION}{key} is empty, so the {new.kind} is in the cluster network"
+        yield Refusal(cause, "give it a name, or leave it out")
+
+
+def _no_consumers(new: Service, old: Service | None) -> Iterator[Refusal]:
+    text = new.metadata.annotations.get(_CONSUMERS)
+    if text is None or new.allowed_consumers or not new.shared:
+        return
+    if old is not None and old.shared and old.metadata.annotations.get(_CONSUMERS) == text:
+        return
+    cause = f"annotation {_CONSUMERS} names no Vpc, so the Service is open to every Vpc with consume"
+    yield Refusal(cause, f"to share it with none, remove {ANNOTATION}shared-service")
+
+
+def _no_longer_excluded(objects: Objects, new: Namespace, old: Namespace) -> Iterator[Refusal]:
+    """Warn if a selector with NotIn or DoesNotExist matches the namespace because it has lost a label."""
+    labels = new.labels
+    lost = {key for key, value in old.labels.items() if labels.get(key) != value}
+    places: list[Vpc | Subnet] = [*objects.all(Vpc), *objects.all(Subnet)] if lost else []
+    for place in places:
+        selector = place.spec.allowed_namespaces
+        if selector is None or not selector.matches(labels):
+            continue
+        for each in selector.match_expressions:
+            if each.operator in ("NotIn", "DoesNotExist") and not each.matches(old.labels):
+                cause = f"its label {each.key} no longer excludes it from spec.allowedNamespaces of {place}"
+                yield Refusal(cause, because=(place.key,))
+
+
+def _allows_privileged(namespace: Namespace) -> bool:
+    return namespace.is_confined and namespace.labels.get(_POD_SECURITY) not in ("baseline", "restricted")
+
+
+def _selects_all(place: Resource | None) -> bool:
+    selector = place.spec.allowed_namespaces if isinstance(place, Vpc | Subnet) else None
+    return selector is not None and selector.is_empty
