@@ -11,6 +11,8 @@ from doc_commands import follow
 from objects import pod
 from waiting import wait_until
 
+from e2e.cluster.machine import Machine
+
 pytestmark = pytest.mark.cluster
 
 PAGE = "docs/tenants.md"
@@ -64,6 +66,30 @@ def test_no_new_pod_starts_on_a_node_without_the_plugin(juneau):
     juneau.apply(pod("near", "", "ada", nodeSelector={"kubernetes.io/hostname": first}, affinity=affinity))
     juneau.kubectl("wait", "-n=ada", "pod/early", "pod/near", "--for=condition=Ready")
     assert juneau.kubectl("get", "-n=ada", "pod/early", "-o=jsonpath={.status.podIP}").startswith("10.80.0.")
+
+
+def _restart_kubelet(node):
+    if not isinstance(node, Machine):
+        node.run("systemctl", "restart", "kubelet")
+        return
+    [pid] = node.run("pidof", "kubelet").stdout.split()  # the node has its own process ids
+    command = node.run("cat", f"/proc/{pid}/cmdline").stdout.rstrip("\0").split("\0")
+    node.run("sh", "-c", f"kill {int(pid)}")
+    wait_until(lambda: not node.run("pidof", "kubelet", check=False).stdout)
+    node.start("kubelet", *command[1:])
+
+
+def test_a_kubelet_that_starts_without_the_label_keeps_the_pods(juneau, namespace):
+    """A Node that has registered again lacks the label too."""
+    node = juneau.nodes[1]
+    with faults.daemon_down(juneau):
+        juneau.kubectl("label", "node", node.name, f"{LABEL}-")
+        _restart_kubelet(node)
+        juneau.apply(pod("later", node.name, namespace))  # the kubelet admits older Pods first
+        juneau.kubectl("wait", f"-n={namespace}", "pod/later", "--for=condition=Ready")
+    wait_until(lambda: node.name in juneau.kubectl("get", "nodes", f"-l={LABEL}=true", "-o=name"))
+    juneau.kubectl("wait", "-n=ada", "pod/early", "--for=condition=Ready")
+    assert _phases(juneau)["early"] == "Running"
 
 
 def _new_pod(juneau, namespace):
