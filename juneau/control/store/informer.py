@@ -158,7 +158,7 @@ class Informer:
     def _has_passed(self, deleted: Resource, at: int) -> bool:
         return self._is_outdated(deleted) or self.seen[type(deleted)] >= at
 
-    def _versions(self, kind: type[Resource], namespace: str) -> dict[str, int]:
+    def _versions(self, kind: type[_Policy], namespace: str) -> dict[str, int]:
         return {each.name: _version(each) for each in self.objects.inside(kind, namespace)}
 
     async def _list_again(self, awaited: _Watch) -> None:
