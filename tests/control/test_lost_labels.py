@@ -7,6 +7,7 @@ import json
 import re
 from contextlib import AsyncExitStack
 from copy import deepcopy
+from uuid import uuid4
 
 import pytest
 import pytest_asyncio
@@ -147,8 +148,9 @@ async def started(request, stack, store, *, strict):
     )
     common = {SECURITY: "baseline", "untrusted": "yes"}
     sharing = {f"{J}shared-service": "true", CONSUMERS: "shared"}
+    anew = {"run": str(uuid4())}  # the namespace outlives a cluster, without its label
     objects = (
-        manifest("Namespace", HOME.name, labels=common | {f"{J}subnet": "red"}),
+        manifest("Namespace", HOME.name, labels=common | {f"{J}subnet": "red"}, annotations=anew),
         manifest("Namespace", GUEST.name, labels=common | {"team": "a"}),
         manifest("Pod", "p", HOME.name),
         manifest("Pod", "p", GUEST.name, annotations={f"{J}subnet": "shared"}),
