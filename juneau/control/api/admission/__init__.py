@@ -11,7 +11,7 @@ from itertools import tee
 from pkgutil import resolve_name
 from typing import Any, Final
 
-from juneau.control.api.admission import size_limits, tenancy
+from juneau.control.api.admission import isolation_warnings, size_limits, tenancy
 from juneau.control.api.admission import warnings as admission_warnings
 from juneau.control.api.admission.cluster_network_policies import cluster_network_policy
 from juneau.control.api.admission.network_policy_limits import network_policy
@@ -85,6 +85,7 @@ class Admission:
         found = (refusal for _, refusal in _review(objects, made, old, self._installation))
         _enforce(made, (each.as_warning() if each.waits else each for each in found), warnings)
         if warnings is not None:
+            warnings += first_of(isolation_warnings.find(objects, made, old, self._installation.tenancy))
             warnings += first_of(admission_warnings.find(objects, new, made, old, self._installation))
         return made
 
