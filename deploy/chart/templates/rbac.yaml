@@ -207,6 +207,9 @@ rules:
   - vpcendpoints
   - vpcs
   verbs: [list, watch]
+- apiGroups: [juneau.loutres.me]  # only for their uids, before the first Pod of a Subnet is connected
+  resources: [subnets, vpcs]
+  verbs: [get]
 - apiGroups: [""]  # only for a taint and a label of its own node
   resources: [nodes]
   verbs: [get, patch]
