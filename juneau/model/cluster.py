@@ -51,6 +51,12 @@ class Vpc:
     flow_log: FlowLogMode = "None"
     internal: bool = False
     """Pods of this VPC may connect to its own Services, although it is neither provider nor consumer."""
+    uid: str = ""
+    """Tells it from earlier and later VPCs, which may have the same name and id."""
+
+    def is_same(self, other: Vpc) -> bool:
+        """Return whether both are versions of one VPC."""
+        return (self.name, self.vpc_id, self.uid) == (other.name, other.vpc_id, other.uid)
 
     @property
     def logs_flows(self) -> bool:
@@ -82,6 +88,12 @@ class Subnet:
     """They replace those of the VPC."""
     pod_cidrs: tuple[IPv4Network, ...] = ()
     """Of Subnet `default`: the Pod CIDRs of the cluster network. Earlier controllers report none."""
+    uid: str = ""
+    """Tells it from earlier and later Subnets, which may have the same name and VNI."""
+
+    def is_same(self, other: Subnet) -> bool:
+        """Return whether both are versions of one Subnet."""
+        return (self.name, self.vni, self.uid) == (other.name, other.vni, other.uid)
 
     @property
     def ranges(self) -> tuple[IPv4Network, ...]:
@@ -479,6 +491,17 @@ class ClusterView:
     def items(self) -> list[Item]:
         """Return all objects that services see, referenced kinds first."""
         return [item for kind in get_args(Item) for item in self._items[kind].values()]
+
+    def deleted_in(self, later: ClusterView) -> list[Subnet | Vpc]:
+        """Return the Subnets and then the VPCs that a later view lacks, or has replaced with others."""
+        found: list[Subnet | Vpc] = []
+        for subnet in self.subnets.values():
+            if subnet.name not in later.subnets or not subnet.is_same(later.subnets[subnet.name]):
+                found.append(subnet)
+        for vpc in self.vpcs.values():
+            if vpc.name not in later.vpcs or not vpc.is_same(later.vpcs[vpc.name]):
+                found.append(vpc)
+        return found
 
     def is_elsewhere(self, item: Pod | NatSource) -> bool:
         """Return whether another node has the address."""

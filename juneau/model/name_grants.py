@@ -97,6 +97,9 @@ class NameGrants(Protocol):
         Its grants and flows outlast the removal of their pattern if their rule lists one of `patterns`.
         """
 
+    def forget(self, vpc_id: int) -> None:
+        """Delete the grants and names of a deleted VPC, whose id another may get before the next `sweep`."""
+
     def sweep(self, vpc_exists: Callable[[int], bool]) -> Steps[Mapping[int, Collection[str]]]:
         """Delete old entries, and count those of other processes towards the quotas.
 

@@ -76,6 +76,9 @@ class Grants:
     ) -> None:
         _put(self.names, address, name)
 
+    def forget(self, vpc_id: int) -> None:
+        """The command's VPC is never deleted."""
+
     def sweep(self, vpc_exists: Callable[[int], bool]) -> Steps[Mapping[int, Collection[str]]]:
         yield
         return {}

@@ -49,6 +49,7 @@ def _subnet(subnet: res.Subnet, _: Objects, view: ClusterView) -> Subnet | None:
         route_table=subnet.spec.route_table or subnet.spec.vpc,  # the main table has the name of the Vpc
         settings=subnet.spec.virtual_services,
         pod_cidrs=status.pod_cidrs,
+        uid=subnet.metadata.uid,
     )
 
 

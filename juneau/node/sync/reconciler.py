@@ -1,7 +1,8 @@
 """The node's reconcile loop: it watches the objects in a store, and applies them to the node.
 
 It is level-triggered: after a change, the current version of the object is applied, not the change. So the
-node may miss changes, for example while its process is restarted.
+node may miss changes, for example while its process is restarted. Only a deletion is never skipped: names and
+ids are reused, and what the node keeps for a deleted object must not pass to its successor.
 """
 
 from __future__ import annotations
@@ -22,10 +23,11 @@ from juneau.control.api.mutation import probe_finder
 from juneau.control.api.resources import Key, NetworkEndpoint, Resource
 from juneau.control.api.watch_selectors import VPC_LABEL
 from juneau.control.store.informer import Informer, OnChange
-from juneau.control.store.interface import NotFound, Store, StoreError
+from juneau.control.store.interface import NotFound, Refused, Store, StoreError
 from juneau.model import probe_ports
-from juneau.model.cluster import CLUSTER_DOMAIN, DEFAULT_SUBNET, ClusterView
+from juneau.model.cluster import CLUSTER_DOMAIN, DEFAULT_SUBNET, ClusterView, Subnet, Vpc
 from juneau.model.ids import Mac
+from juneau.model.index import Named
 from juneau.model.netpol.cluster_policy import PolicyAudit
 from juneau.model.pod_identity import PodIdentity
 from juneau.model.tenant_trust import TRUSTING, Tenancy
@@ -87,6 +89,8 @@ class NodeReconciler:
         self._tenancy_changes = TenancyChanges(self._informer.objects, tenancy, self._queue.add)
         self.policy_barrier = PolicyBarrier(self._informer, self._queue.add)
         self._nics: dict[Key, Nic] = {}
+        self._deleted: dict[Key, dict[str, str]] = {}
+        """By queued key and kind: the uid of an object that has left the cache, but maybe not the view."""
         self._reserving: set[Key] = set()
         """Ordinary Pods that use ports from the range of probe ports."""
         self._restorations, self._restore_problem = 0, ""
@@ -169,6 +173,10 @@ class NodeReconciler:
             return
         self._tenancy_changes.on_change(old, new)
         self.policy_barrier.on_change(old, new)
+        if old is not None and (new is None or new.metadata.uid != old.metadata.uid):
+            key = _pod_of(old) if isinstance(old, res.NetworkInterface) else old.key
+            if not isinstance(old, NetworkEndpoint):
+                self._deleted.setdefault(key, {}).setdefault(old.key.kind, old.metadata.uid)
         if isinstance(new, res.Pod):
             self._node.identities.update(self._identity(new))
         match changed := new or old:
@@ -307,17 +315,69 @@ class NodeReconciler:
         if key.kind == res.Pod.__name__:
             sources["NetworkInterface"] = next(iter(objects.referring(res.NetworkInterface, key)), None)
         failed: list[PlaneError] = []
-        for kind in (kind for kind in KINDS if kind.resource.__name__ in sources):
+        kinds = [kind for kind in KINDS if kind.resource.__name__ in sources]
+        deleted = self._deleted.pop(key, {})
+        for kind in kinds:
+            source = sources[kind.resource.__name__]
+            uid = deleted.get(kind.resource.__name__)
+            is_replaced = uid is not None and source is not None and source.metadata.uid != uid
+            if is_replaced and (known := view.all(kind.item).get(name)):
+                with postponed(PlaneError, failed):
+                    await self._node.remove(known)
+        for kind in kinds:
             source = sources[kind.resource.__name__]
             if source is not None and kind.condition and is_outdated(source, kind.condition):
                 continue  # the earlier version stays until the controller decides about this one
             with postponed(PlaneError, failed):
                 if source is not None and (wanted := kind.make(source, objects, view)):
-                    await self._node.put(wanted)
+                    if await self._free_id(wanted, source):
+                        await self._node.put(wanted)
                 elif known := view.all(kind.item).get(name):
                     await self._node.remove(known)
         if failed:
             raise failed[0]
+
+    async def _free_id(self, item: Named, source: Resource) -> bool:
+        """Remove the earlier holder of a Vpc's or Subnet's id, whose deletion may still be queued.
+
+        Return False if `item` is itself the earlier holder, and so stays out of the view.
+        """
+        holder: Vpc | Subnet | None = None
+        if isinstance(item, Vpc):
+            holder = self._node.view.vpc_by_id.get(item.vpc_id)
+        elif isinstance(item, Subnet):
+            holder = self._node.view.subnet_by_vni.get(item.vni)
+        if holder is None or holder.name == item.name:
+            return True
+        if source.is_deleted:
+            return False
+        cached = self._informer.objects.get(type(source), holder.name)
+        if cached is not None and cached.metadata.uid == holder.uid and not cached.is_deleted:
+            raise _NotYet(f"{cached} still has its id")
+        await self._node.remove(holder)
+        return True
+
+    async def _check_tenant(self, key: Key, nic: Nic) -> None:
+        """Raise _NotYet if the view still has a deleted Subnet or Vpc where a new Pod needs its successor.
+
+        Each kind has a watch of its own, which may lag. A Subnet with a Pod cannot be deleted, so only the
+        node's first Pod in it asks the store.
+        """
+        objects = self._informer.objects
+        if any(each.tenant == nic.tenant and at != key and objects.at(at) for at, each in self._nics.items()):
+            return
+        view = self._node.view
+        subnet = view.subnet_by_vni[nic.tenant.subnet_id]
+        vpc = view.vpcs[subnet.vpc]
+        checks: list[tuple[type[Resource], Subnet | Vpc]] = [(res.Subnet, subnet), (res.Vpc, vpc)]
+        for kind, applied in checks:
+            current: Resource | None
+            try:
+                current = await self._store.get(kind, applied.name)
+            except Refused:  # the role of an earlier release may only list and watch
+                current = objects.get(kind, applied.name)
+            if current is None or current.metadata.uid != applied.uid:
+                raise _NotYet(f"{kind.__name__} {applied.name} was created again, which is not applied yet")
 
     async def _reserve(self, key: Key, pod: Resource | None) -> None:
         targets = _own_ports(pod) if isinstance(pod, res.Pod) and pod.spec.node_name == self._name else set()
@@ -343,6 +403,8 @@ class NodeReconciler:
             raise _NotYet(problem)
         elif not self.policy_barrier.admits(endpoint):
             return
+        else:
+            await self._check_tenant(key, wanted)
         if wanted is not None:
             self._add_nic(endpoint, wanted)
             try:

@@ -81,6 +81,11 @@ class NameGrantMaps:
         name: bytes = abi_name_grants.NAME.unpack(found)[1] if found else b""
         return name.rstrip(b"\0").decode(errors="replace")
 
+    def forget(self, vpc_id: int) -> None:
+        if not self.is_frozen:
+            self._grants.forget(vpc_id)
+            self._names.forget(vpc_id)
+
     def sweep(self, vpc_exists: Callable[[int], bool]) -> Steps[Mapping[int, Collection[str]]]:
         due = defaultdict[int, set[str]](set)
 
@@ -126,6 +131,10 @@ class _ExpiringMap:
     def set(self, key: bytes, value: bytes) -> None:
         self._with_room(self.map.set, key, value)
         self._track(key, value, is_newest=True)
+
+    def forget(self, vpc_id: int) -> None:
+        for key in list(self._keys.get(vpc_id, ())):
+            self._delete(key)
 
     def sweep(
         self, vpc_exists: Callable[[int], bool], expired_before: float, visit: Callable[[bytes, bytes], None]

@@ -69,6 +69,8 @@ class AnswerGrants:
         if vpc.name not in self._view().vpcs:
             self._indexes.pop(vpc.name, None)
             self._aliases.pop(vpc.name, None)
+        if vpc.vpc_id not in self._view().vpc_by_id:
+            self._grants.forget(vpc.vpc_id)
 
     def clear(self) -> None:
         self._generations.clear()

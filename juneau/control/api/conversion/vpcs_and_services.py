@@ -24,6 +24,7 @@ def vpc_of(vpc: res.Vpc) -> Vpc | None:
         settings=spec.virtual_services,
         api_server=spec.api_server,
         flow_log=spec.flow_log or "None",
+        uid=vpc.metadata.uid,
     )
 
 

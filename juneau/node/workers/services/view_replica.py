@@ -28,6 +28,8 @@ class ViewReplica:
         """The Subnets of large changes whose services are not updated yet, by the VPCs of the change."""
         self.on_subnets: Callable[[Collection[str] | None], None] = lambda subnets: None
         """Called before the services of these Subnets are updated; None: of all."""
+        self.on_view: Callable[[ClusterView], None] = lambda view: None
+        """Called after each change of the view, before the services see it."""
 
     def add(self, change: Change) -> None:
         self._changes.put_nowait(change)
@@ -64,8 +66,13 @@ class ViewReplica:
                     self._new.put(item)
             case "synced", _:
                 assert self._new is not None
-                self._new.synced = True
-                self.view, self._new = self._new, None
+                new = self._new
+                for deleted in self.view.deleted_in(new):  # the new view may reuse their names and ids
+                    await self._apply(("remove", deleted))
+                new.synced = True
+                self.view = new
+                self._new = None
+                self.on_view(new)
                 self._uses = change_impact.UsedVpcs(self.view)
                 await self._update_services(None)
                 self._stacks.keep(self.view.vpc_by_id.keys())
@@ -84,6 +91,7 @@ class ViewReplica:
                 self._backlog[frozenset()] = sorted(self._host.subnets)
 
     async def _update(self, versions: list[Item], *, is_new: bool = True) -> None:
+        self.on_view(self.view)
         if is_new and (vpcs := change_impact.vpcs(self.view, versions)):
             self._host.view_changed(vpcs)
         subnets = change_impact.subnets(self.view, versions, self._uses.update(versions))
