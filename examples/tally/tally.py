@@ -5,7 +5,7 @@ from typing import Annotated
 
 from pydantic import Field
 
-from juneau.services import ServiceSettings, VirtualService
+from juneau.services import ServiceSettings, VpcService
 
 
 class TallySettings(ServiceSettings):
@@ -22,7 +22,7 @@ async def read_name(reader):
         return ""
 
 
-class Tally(VirtualService):
+class Tally(VpcService):  # each VPC gets an object of its own
     name = "tally"
     offset = 5  # 10.80.0.5 in the Subnet 10.80.0.0/24
     tcp_ports = (7000,)
@@ -30,24 +30,18 @@ class Tally(VirtualService):
     pod_env = {"TALLY": "{address}:7000"}
 
     def __init__(self):
-        self.counts = collections.defaultdict(collections.Counter)
-        """By VPC: Pods of several VPCs may have the same address."""
-
-    def view_changed(self, vpcs):
-        for vpc_id in self.counts.keys() - self.view.vpc_by_id.keys():
-            del self.counts[vpc_id]  # the VPC was deleted
+        self.counts = collections.Counter()
 
     async def handle_tcp(self, reader, writer):
         tenant = writer.get_extra_info("tenant")
-        counts = self.counts[tenant.vpc_id]
         while name := await read_name(reader):  # until an empty line
             settings = self.settings_of(tenant)  # operators may change them at any time
-            if len(name) > 100 or (name not in counts and len(counts) >= settings.most_names):
+            if len(name) > 100 or (name not in self.counts and len(self.counts) >= settings.most_names):
                 self.events_of(tenant)["refused"] += 1  # otherwise one Pod could fill the memory
                 answer = "error: too long, or too many names"
             else:
                 self.events_of(tenant)["lines"] += 1
-                counts[name] += settings.step
-                answer = f"{name} {counts[name]}"
+                self.counts[name] += settings.step
+                answer = f"{name} {self.counts[name]}"
             writer.write(f"{answer}\n".encode())
             await writer.drain()

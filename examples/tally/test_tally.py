@@ -27,6 +27,14 @@ def test_each_vpc_has_its_own_counts():
         assert net.run(send("ann"), on=green) == ["ann 1"]
 
 
+def test_a_new_vpc_gets_nothing_of_a_deleted_one():
+    with ServiceNetwork(Tally()) as net:
+        assert net.run(send("ann"), on=net.pod("blue")) == ["ann 1"]
+        old = net.delete_vpc("blue")
+        net.vpc("blue", vpc_id=old.vpc_id)  # names and ids are reused
+        assert net.run(send("ann"), on=net.pod("blue")) == ["ann 1"]
+
+
 def test_settings():
     with ServiceNetwork(Tally()) as net:
         net.vpc("blue", settings={"tally": {"step": 5, "mostNames": 1}})

@@ -123,11 +123,12 @@ def webhook(
     from juneau.control.webhooks.certificate_rotation import NAME
     from juneau.control.webhooks.server import run
 
-    installation = _installation(service_cidr, extra_service_cidr, pod_cidr, cluster_domain, services)
+    installation = _installation(
+        service_cidr, extra_service_cidr, pod_cidr, cluster_domain, services, service_address
+    )
     installation = replace(installation, extra_pod_cidrs=extra_pod_cidrs(extra_pod_cidr))
     installation = replace(installation, tenancy=tenancy(strict, servers, overlap))
     installation = replace(installation, init_image=init_image or installation.init_image)
-    installation = replace(installation, link_local=service_addresses(service_address))
     hosts = host or [f"{NAME}.{namespace}.svc"]
     _run(run(ClusterConnection(kubeconfig), installation, namespace, (address, port), hosts))
 
@@ -159,15 +160,27 @@ def wait_for_nodes(
 
 
 def _installation(
-    service_cidr: str, extra: list[str] | None, pod_cidr: str, domain: str, services: list[str] | None
+    service_cidr: str,
+    extra: list[str] | None,
+    pod_cidr: str,
+    domain: str,
+    services: list[str] | None,
+    addresses: list[str] | None = None,
 ) -> Installation:
     from juneau.control.api.cluster_settings import Installation
     from juneau.services.load import load_services
+    from juneau.services.members import claim_of
 
     first, *others = service_cidrs(service_cidr, extra)
-    addresses = [service.claim for service in load_services(services or ())]
+    link_local = service_addresses(addresses)
+    claims = [claim_of(service, link_local) for service in load_services(services or ())]
     return Installation(
-        addresses, first, cidr("--pod-cidr", pod_cidr), extra_service_cidrs=others, domain=domain
+        claims,
+        first,
+        cidr("--pod-cidr", pod_cidr),
+        extra_service_cidrs=others,
+        domain=domain,
+        link_local=link_local,
     )
 
 

@@ -60,10 +60,11 @@ def explain(
     from juneau.control.api.discovery.explain import explain as describe
     from juneau.lab.state import StateDir
     from juneau.services.load import load_services
+    from juneau.services.members import claim_of
 
     state = StateDir(named(lab).state_dir).read() if os.geteuid() == 0 else None
     references = services or (state.services if state else ())
     try:
-        print(describe(path, [service.claim for service in load_services(references)]))
+        print(describe(path, list(map(claim_of, load_services(references)))))
     except ValueError as error:
         fail(f"explain: {error}", USAGE)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from ipaddress import IPv4Address
 
 from juneau.control.api import admission
 from juneau.control.api import resources as res
@@ -22,14 +23,21 @@ from juneau.lab.pods.supported_pod_fields import LabPodSpec
 from juneau.lab.settings import NODE_ADDRESS
 from juneau.model.cluster import DEFAULT_SUBNET
 from juneau.services.framework import VirtualService
+from juneau.services.members import claim_of
 
 
-def installation(services: Sequence[VirtualService], manifests: Sequence[Manifest]) -> Installation:
+def installation(
+    services: Sequence[VirtualService],
+    manifests: Sequence[Manifest],
+    link_local: Mapping[str, IPv4Address] | None = None,
+) -> Installation:
     """Describe the cluster of a lab. If the manifests have a Subnet `default`, its CIDR is used."""
     subnets = (m.resource for m in manifests if isinstance(m.resource, res.Subnet))
     cidrs = (subnet.spec.cidr for subnet in subnets if subnet.name == DEFAULT_SUBNET)
-    addresses = [service.claim for service in services]
-    return Installation(addresses, allocate_in_default=True, pod_cidr=next(cidrs, POD_CIDR))
+    addresses = [claim_of(service, link_local) for service in services]
+    return Installation(
+        addresses, allocate_in_default=True, pod_cidr=next(cidrs, POD_CIDR), link_local=link_local or {}
+    )
 
 
 def in_order(manifests: Sequence[Manifest]) -> list[Manifest]:

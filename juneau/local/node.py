@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from contextvars import copy_context
 from typing import Final, NamedTuple, cast
-from uuid import uuid4
+from uuid import NAMESPACE_DNS, uuid4, uuid5
 
 from juneau.local import CIDR, POD, POD_ADDRESS
 from juneau.model import addressing
@@ -17,7 +17,15 @@ from juneau.netstack.aio import AsyncStack
 from juneau.netstack.observer import complete_pieces
 from juneau.netstack.types import Link, TxPacket
 from juneau.node.stacks import Stacks
-from juneau.services import Registry, ServiceError, ServiceHost, VipMaps, VirtualService, secret_files
+from juneau.services import (
+    Registry,
+    ServiceError,
+    ServiceHost,
+    VipMaps,
+    VirtualService,
+    members,
+    secret_files,
+)
 from juneau.services.hosting.loop import ServiceLoop
 from juneau.services.hosting.open_servers import random_port
 from juneau.services.runtime import standalone
@@ -25,6 +33,11 @@ from juneau.services.runtime import standalone
 _NODE: Final = "local"
 _FIRST_ID: Final = 2
 """Of VPCs and Subnets. On a cluster, 1 is the id of Vpc `default`."""
+
+
+def _uid_of(vpc: str) -> str:
+    """It is the same in each run, so that `--reload` keeps what a service has stored under it."""
+    return str(uuid5(NAMESPACE_DNS, f"{vpc}.{_NODE}"))
 
 
 class Loop(ServiceLoop, asyncio.SelectorEventLoop):
@@ -54,7 +67,7 @@ class LocalNode:
         Raises ServiceError.
         """
         self._loop, self._context = asyncio.get_running_loop(), copy_context()
-        self._claims = [service.claim for service in services]
+        self._claims = list(map(members.claim_of, services))
         self._interfaces: dict[int, _Interface] = {}
         link = Link(checksum_offload=offload, tso=offload)
         self.view = ClusterView()
@@ -82,7 +95,7 @@ class LocalNode:
     ) -> AsyncStack:
         """Add a VPC with the Subnet and the Pod of `juneau serve`. Return the Pod's stack."""
         number, ip = _FIRST_ID + len(self._interfaces), POD_ADDRESS
-        self.view.put(Vpc(name, number, consume=consume, settings=settings or {}))
+        self.view.put(Vpc(name, number, consume=consume, settings=settings or {}, uid=_uid_of(name)))
         self.view.put(standalone.subnet(name, name, number, CIDR, self._claims))
         self.view.put(Pod("default", pod, name, name, ip, addressing.pod_mac(ip), node=_NODE))
         identity = PodIdentity("default", pod, str(uuid4()), "default", _NODE)
@@ -102,7 +115,7 @@ class LocalNode:
         return list(dict.fromkeys(spec.addr for spec in self._registry.bound()[1]))
 
     async def close(self) -> None:
-        await self._host.close()
+        await self._host.close(has_grace=True)
         await self._registry.close()
         self.stacks.close()
         self._pods.close()

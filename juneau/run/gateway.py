@@ -28,7 +28,7 @@ from juneau.run.egress import Egress, Grants
 from juneau.run.handlers import Handlers, addresses_of
 from juneau.run.local_servers import LocalServers
 from juneau.run.tls import TlsServer
-from juneau.services import Registry, ServiceError, ServiceHost
+from juneau.services import Registry, ServiceError, ServiceHost, members
 from juneau.services.hosting.process import prepare
 from juneau.services.hosting.task_exits import contain_exits
 from juneau.services.runtime import standalone
@@ -136,7 +136,7 @@ class Gateway:
                 flow_log="Denials",
             )
         )
-        view.put(standalone.subnet(_VPC, _VPC, _ID, CIDR, [each.claim for each in services]))
+        view.put(standalone.subnet(_VPC, _VPC, _ID, CIDR, list(map(members.claim_of, services))))
         view.put(rules)
         fronted = self._handlers.on(stack, self._tls)
         registry = Registry(

@@ -1,6 +1,8 @@
 """Virtual services: servers that Pods reach at a virtual address of their own Subnet.
 
-To write one, derive a class from `VirtualService`; `ServiceHost` binds it in every Subnet that it applies to.
+To write one, derive a class from `VpcService`, which has an object for each VPC, or from `VirtualService`.
+`ServiceHost` binds it in every Subnet that it applies to.
+
 A service uses asyncio's objects and the classes below, never the packet plane or a TCP/IP stack directly.
 """
 
@@ -14,6 +16,7 @@ from juneau.services.framework import (
     Listener,
     ServiceContext,
     VirtualService,
+    VpcService,
 )
 from juneau.services.limits import TcpLimits, UdpLimits
 from juneau.services.load import LoadError, load_service, load_services
@@ -66,6 +69,7 @@ __all__ = [
     "UdpLimits",
     "VipMaps",
     "VirtualService",
+    "VpcService",
     "get_readiness",
     "load_service",
     "load_services",

@@ -23,7 +23,7 @@ from ipaddress import IPv4Address
 from pathlib import Path
 from ssl import SSLContext
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
 
 from juneau.deprecated import adapters
 from juneau.deprecated.members import old_argument, old_calls, take_old
@@ -42,6 +42,8 @@ from juneau.services.udp_handler_runner import Answer, BatchHandler, PacketHandl
 
 if TYPE_CHECKING:
     from juneau.model.virtual_service_settings import ServiceSettings
+
+_T = TypeVar("_T")
 
 FIRST_FOREIGN_ID: Final = 1000
 """Smaller ids belong to the built-in services, see `juneau.model.ids.ServiceId`."""
@@ -134,6 +136,29 @@ class _StateDir:
         return Path(found)
 
 
+def default_claim(service: VirtualService) -> InstalledService:
+    """Return the description of a service for the control plane."""
+    return InstalledService(
+        service.name, service.offset, service.pod_file, service.pod_env, service.settings_class
+    )
+
+
+class _Default(Generic[_T]):
+    """A computed attribute. Unlike a property, it gives way to a value that is assigned to the object."""
+
+    def __init__(self, compute: Callable[[Any], _T]) -> None:
+        self._compute = compute
+
+    def __get__(self, service: VirtualService | None, owner: object = None) -> _T:
+        if service is None:
+            return self  # type: ignore[return-value]
+        return self._compute(service)
+
+    if TYPE_CHECKING:
+
+        def __set__(self, service: VirtualService, value: _T) -> None: ...
+
+
 class VirtualService:
     """Base class of every service. By default a service has an address of its own in every Subnet."""
 
@@ -148,7 +173,8 @@ class VirtualService:
     """A file that Pods need to find the service. Every new Pod gets it."""
     pod_env: Mapping[str, str] = MappingProxyType({})
     """Environment variables for every new Pod. In a value, `{address}` stands for the service's address, and
-    `{domain}` for the cluster's DNS domain."""
+    `{domain}` for the cluster's DNS domain. `{link_local}` is its link-local address if the operator has
+    given it one, and otherwise the same as `{address}`."""
     settings_class: type[ServiceSettings] | None = None
     """What operators can set for the service in a VPC or a Subnet, see `settings_of`."""
     tcp_ports: tuple[int, ...] = ()
@@ -167,7 +193,11 @@ class VirtualService:
     node. Reading the attribute raises RuntimeError unless the operator has granted the directory."""
 
     context: ServiceContext
-    """Set by the host before `start`."""
+    """Set by the host before `start`, unless the service has an attribute of this name."""
+    _juneau_context: _Default[ServiceContext] = _Default(lambda service: service.context)
+    """The same, always set by the host. Without a host, a test may have assigned `context`."""
+    claim = _Default(default_claim)
+    """The description of the service for the control plane."""
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
@@ -181,13 +211,13 @@ class VirtualService:
         for name, value in cls.pod_env.items():
             if not (isinstance(name, str) and isinstance(value, str) and name and "=" not in name):
                 raise TypeError(f"{cls.__name__}.pod_env: {name!r}: {value!r}, allowed text for both, no '='")
-            if unknown := set(re.findall(r"\{\w*\}", value)) - {"{address}", "{domain}"}:
+            if unknown := set(re.findall(r"\{\w*\}", value)) - {"{address}", "{domain}", "{link_local}"}:
                 raise TypeError(f"{cls.__name__}.pod_env: {name}: unknown {unknown.pop()} (use {{address}})")
 
     @property
     def view(self) -> ClusterView:
         """The VPCs, Subnets, Services and Pods of the cluster, in the node's current view."""
-        return self.context.view()
+        return self._juneau_context.view()
 
     def events_of(self, tenant: TenantId) -> Counter[str]:
         """Return the service's counters for a Subnet. Increase them directly: `…["requests"] += 1`.
@@ -195,26 +225,21 @@ class VirtualService:
         `juneau drops` shows them, and Prometheus gets them as `juneau_service_events_total`. Names must not
         depend on what clients send.
         """
-        return self.context.metrics.of(tenant, self.name)
-
-    @property
-    def claim(self) -> InstalledService:
-        """The description of the service for the control plane."""
-        return InstalledService(self.name, self.offset, self.pod_file, self.pod_env, self.settings_class)
+        return self._juneau_context.metrics.of(tenant, self.name)
 
     def settings_of(self, tenant: TenantId) -> Any:
         """Return the settings for Pods of this Subnet, as an instance of `settings_class`.
 
         They may change at any time, so do not keep them for long.
         """
-        return self.context.settings_of(tenant)
+        return self._juneau_context.settings_of(tenant)
 
     def read_secret(self, key: str) -> bytes:
         """Return a value of the Secret that the operator has given to this package. Raises KeyError.
 
         It may be rotated at any time, so do not keep it.
         """
-        return self.context.read_secret(key)
+        return self._juneau_context.read_secret(key)
 
     def applies_to(self, subnet: Subnet, vpc: Vpc) -> bool:
         """Return whether the service runs in `subnet`. Override it to choose Subnets.
@@ -277,6 +302,36 @@ class VirtualService:
         The method may be `async`. A synchronous one blocks the event loop, so it must be quick.
         """
         raise NotImplementedError(f"service {self.name}: no handle_udp for its udp_ports")
+
+
+def _no_vpc(service: VirtualService) -> Vpc:
+    raise AttributeError(f"{type(service).__name__}.vpc is not set yet (use it from `start` on)")
+
+
+class VpcService(VirtualService):
+    """A service with one object for each VPC on a node, so that its attributes belong to that VPC alone.
+
+    The object is created when the service gets its first address in the VPC, and `start` runs before its
+    ports are bound. When the last address is gone, its handlers are cancelled, `stop` runs, and then the
+    tasks that it has started are cancelled. If `start` or `serve` raises, a new object is tried later.
+
+    One further object, which is never started, tells juneau the ports and where the service applies. So open
+    connections and start tasks in `start`, not in `__init__`.
+    """
+
+    state_per_vpc = True
+    vpc: _Default[Vpc] = _Default(_no_vpc)
+    """The object's VPC, from `start` on. Its `uid` is a key that no other VPC ever has."""
+    _juneau_arguments: tuple[tuple[Any, ...], dict[str, Any]]
+    """Those of the constructor. The object of each VPC gets them too."""
+
+    def __new__(cls, *args: Any, **kwargs: Any) -> Self:
+        service = super().__new__(cls)
+        service._juneau_arguments = args, kwargs
+        return service
+
+    def __init__(self) -> None:
+        """Without it, `object` would accept arguments that no subclass takes."""
 
 
 class FunctionService(VirtualService):

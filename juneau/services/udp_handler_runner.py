@@ -14,7 +14,7 @@ from juneau.model.ids import ServiceSpec, TenantId, VirtualAddr
 from juneau.model.pod_identity import PodIdentity
 from juneau.services.limits import UdpLimits
 from juneau.services.rate_limited_error_log import ErrorReporter
-from juneau.services.udp_handler_task_queue import Job, JobQueue
+from juneau.services.udp_handler_task_queue import Job, JobQueue, JobTimeout
 
 _tuple: Final = tuple.__new__
 """Creates a NamedTuple twice as fast as its own constructor, which is a Python function."""
@@ -35,11 +35,27 @@ class PacketRequest(_RequestFields):
     """One datagram from a Pod to a service."""
 
     _path: object = None  # not a field, because programs unpack a request into five values
+    _place: tuple[str, str] = ("", "")
 
     @property
     def pod(self) -> PodIdentity | None:
         """The sender; None: it is unknown."""
         return getattr(self._path, "pod", None)
+
+    @property
+    def vpc(self) -> str:
+        """The name of the sender's VPC."""
+        return self._place[0]
+
+    @property
+    def subnet(self) -> str:
+        """The name of the sender's Subnet."""
+        return self._place[1]
+
+    @property
+    def port(self) -> int:
+        """The service's port."""
+        return self.addr.port
 
     @property
     def client_ip(self) -> IPv4Address:
@@ -94,9 +110,11 @@ class DatagramBinding(asyncio.DatagramProtocol):
         self.events, self._reporter = events, reporter
         self._queue = JobQueue(at_once=limits.workers, depth=limits.queue, timeout_s=limits.timeout_s)
         self._transport: Any = None
+        self._place = "", ""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport
+        self._place = transport.get_extra_info("vpc", ""), transport.get_extra_info("subnet", "")
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._transport = None
@@ -104,6 +122,7 @@ class DatagramBinding(asyncio.DatagramProtocol):
     def datagram_received(self, data: bytes, addr: tuple[str, int]) -> None:
         self.events["udp.requests"] += 1
         request = _tuple(PacketRequest, (self._tenant, self._service_id, self._addr, addr, data))
+        request._place = self._place
         try:
             request._path = self._transport.last_path
         except AttributeError:  # a `TenantStack` with asyncio's own transports has no paths
@@ -166,6 +185,6 @@ class DatagramBinding(asyncio.DatagramProtocol):
             self.events["udp.dropped_queue_full"] += 1
 
     def _failed(self, error: BaseException, addr: tuple[str, int]) -> None:
-        event = "udp.handler_timeouts" if isinstance(error, TimeoutError) else "udp.handler_errors"
+        event = "udp.handler_timeouts" if isinstance(error, JobTimeout) else "udp.handler_errors"
         self.events[event] += 1
         self._reporter.error("handler failed", client=addr[0], error=error)

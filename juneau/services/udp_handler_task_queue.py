@@ -6,9 +6,13 @@ import asyncio
 import types
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Generator
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from juneau.services.limits import STOP_GRACE_S
+
+
+class JobTimeout(TimeoutError):
+    """The queue has cancelled a job. A plain TimeoutError is the job's own."""
 
 
 class Job(NamedTuple):
@@ -25,30 +29,46 @@ class JobQueue:
     def __init__(self, *, at_once: int, depth: int, timeout_s: float) -> None:
         self._limit, self._depth, self._timeout_s = at_once, depth, timeout_s
         self._waiting: deque[Job] = deque()
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks: dict[asyncio.Task[None], Job] = {}
+        """Those that will still look at `_waiting`, each with its first job."""
+        self._is_closed = False
 
     def submit(self, job: Job) -> bool:
         """Start or queue `job`. If the queue is full, discard it and return False."""
-        if len(self._tasks) < self._limit:
-            task = asyncio.get_running_loop().create_task(self._run(job))
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+        if len(self._tasks) < self._limit and not self._is_closed:
+            self._start(job)
             return True
-        if len(self._waiting) < self._depth:
+        if len(self._waiting) < self._depth and not self._is_closed:
             self._waiting.append(job)
             return True
         _discard(job)
         return False
 
     async def close(self) -> None:
+        self._is_closed = True
         while self._waiting:
             _discard(self._waiting.popleft())
-        await cancel_and_wait(self._tasks)
+        await cancel_and_wait(set(self._tasks))
+
+    def _start(self, job: Job) -> None:
+        task = asyncio.get_running_loop().create_task(self._run(job))
+        if not task.done():  # a task factory may have run it eagerly
+            self._tasks[task] = job
+            task.add_done_callback(self._replace_cancelled)
+
+    def _replace_cancelled(self, task: asyncio.Task[None]) -> None:
+        """A handler may cancel its own task, or all tasks. The jobs that wait must run nevertheless."""
+        if (first := self._tasks.pop(task, None)) is None:
+            return
+        _discard(first)  # the task may never have begun it
+        if self._waiting:
+            self._start(self._waiting.popleft())
 
     async def _run(self, job: Job) -> None:
         while True:
+            limit = asyncio.timeout(self._timeout_s)
             try:
-                async with asyncio.timeout(self._timeout_s):
+                async with limit:
                     result = await job.work
                 job.done(result)
             except asyncio.CancelledError as error:
@@ -56,8 +76,15 @@ class JobQueue:
                     raise
                 job.failed(error)  # the handler raised it: this task was not cancelled
             except BaseException as error:  # noqa: BLE001 - a failing handler must not affect others
-                job.failed(error)
+                if isinstance(error, TimeoutError) and limit.expired():
+                    timeout = JobTimeout(f"it was cancelled after {self._timeout_s:g} s")
+                    timeout.__cause__ = error.__cause__  # which shows where it waited
+                    job.failed(timeout)
+                else:
+                    job.failed(error)
             if not self._waiting:
+                # Not in a done callback: a job that is submitted before that runs would wait for no task.
+                self._tasks.pop(cast("asyncio.Task[None]", asyncio.current_task()), None)
                 return
             job = self._waiting.popleft()
 

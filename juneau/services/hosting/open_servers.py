@@ -91,7 +91,8 @@ class OpenServers(Scope):
         self.task_factory: Callable[..., object] | None = None
         """These three replace those of the event loop, if the code has set them."""
         self._is_ipv6: dict[Port, bool] = {}
-        self._is_closed = False
+        self.is_closed = False
+        """The service has left the VPC."""
 
     def inside(self, listener: Listener) -> Listener:
         """Return a listener whose handlers open their sockets here."""
@@ -183,7 +184,7 @@ class OpenServers(Scope):
         Many servers open a port for IPv4 and for IPv6. The first gets all clients, and the other stays idle.
         """
         port = listener.proto, listener.port
-        if self._is_closed:
+        if self.is_closed:
             raise OSError(errno.EADDRNOTAVAIL, f"port {listener.port}: the service has left this VPC")
         done: asyncio.Future[None] = self.loop.create_future()
         if port in self.listeners and self._is_ipv6[port] != is_ipv6:
@@ -233,7 +234,7 @@ class OpenServers(Scope):
 
     def close(self) -> None:
         """The service has left the VPC. Another VPC may get its name, so tasks that remain open nothing."""
-        self._is_closed = True
+        self.is_closed = True
         self.clear()
 
     async def reset(self) -> None:

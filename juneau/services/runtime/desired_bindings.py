@@ -8,6 +8,7 @@ from typing import NamedTuple, TypeAlias
 
 from juneau.model.cluster import ClusterView, Subnet
 from juneau.model.ids import Protocol, ServiceSpec, VirtualAddr
+from juneau.services import members
 from juneau.services.framework import Listener, VirtualService
 
 
@@ -80,14 +81,15 @@ def desired_bindings(
             if not is_enabled(subnet):
                 continue
             ip = _address(service, subnet, view)
+            mac = members.mac_of(service, subnet, ip)
         except ValueError as error:
             refused |= dict.fromkeys(names or [without_port(service.name, subnet.name)], str(error))
             continue
         vpcs[subnet.name] = vpc.name
-        tenant, mac = view.tenant(subnet), service.mac(subnet, ip)
+        tenant = view.tenant(subnet)
         for name in names:
             addr = VirtualAddr(ip, name.port, name.proto)
-            specs[name] = ServiceSpec(service.service_id, tenant, addr, mac)
+            specs[name] = ServiceSpec(members.id_of(service), tenant, addr, mac)
             if link_local is None:
                 continue
             second = name._replace(is_link_local=True)
@@ -105,7 +107,7 @@ def without_port(service: str, subnet: str) -> ListenerId:
 
 def _address(service: VirtualService, subnet: Subnet, view: ClusterView) -> IPv4Address:
     """Return the service's address in `subnet`. Raises ValueError if it has none."""
-    ip = service.address(subnet)
+    ip = members.address_of(service, subnet)
     if ip is None:
         raise ValueError(f"subnet {subnet.name} ({subnet.cidr}) has no address for this service")
     if pod := view.pods_by_vpc_ip.get((subnet.vpc, ip)):

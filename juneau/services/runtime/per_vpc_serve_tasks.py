@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import Context
 from typing import Any, Final
 
@@ -31,15 +31,21 @@ class ServeTask:
         servers: OpenServers,
         settled: Callable[[], None],
         context: Context,
+        serve: Callable[[Vpc], Awaitable[None]] | None = None,
     ) -> None:
-        """`settled` is called when `serve` has opened a server, or has failed."""
+        """`settled` is called when `serve` has opened a server, or has failed.
+
+        `serve` is called in place of the service's method.
+        """
         self.error = ""
         """Why it does not serve."""
         self.is_starting = True
         self.servers = servers
         self._is_stopped = False
         self._what = f"serve {service.name} in VPC {vpc.name}"
-        self._service, self._vpc, self._settled = service, vpc, settled
+        self._serve_vpc = serve or service.serve
+        self._vpc = vpc
+        self._settled = settled
         servers.opened = self._settle
         self._slow = asyncio.get_running_loop().call_later(_SLOW_S, self._is_slow)
         self._task = asyncio.create_task(self._run(), name=self._what, context=context)
@@ -74,7 +80,7 @@ class ServeTask:
             native_servers.refuse()
             try:
                 with self.servers.entered():
-                    await self._service.serve(self._vpc)
+                    await self._serve_vpc(self._vpc)
                 if self._is_stopped or task.cancelling() or self.servers.listeners:
                     return  # servers may stay open, as before `loop.run_forever()`
                 why = "it has ended without an open server (open one with asyncio, or return an application)"

@@ -15,6 +15,7 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
+from contextlib import suppress
 from contextvars import Context, copy_context
 from functools import partial
 from inspect import signature
@@ -25,10 +26,10 @@ from weakref import WeakKeyDictionary
 
 from juneau.base.backoff import RESTARTS
 from juneau.model.cluster import ClusterView, Subnet, Vpc
-from juneau.model.ids import Protocol, ServiceId, ServiceSpec
+from juneau.model.ids import Protocol, ServiceId, ServiceSpec, TenantId
 from juneau.netstack.aio import AsyncStack
 from juneau.netstack.aio.server import ProtocolFactory
-from juneau.services import readiness
+from juneau.services import members, readiness
 from juneau.services.framework import (
     FIRST_FOREIGN_ID,
     SHARED_APP,
@@ -36,10 +37,12 @@ from juneau.services.framework import (
     QuestionError,
     ServiceContext,
     VirtualService,
+    VpcService,
 )
 from juneau.services.hosting import native_servers, own_tasks, web_servers
 from juneau.services.hosting.open_servers import OpenServers, random_port
 from juneau.services.hosting.routing import Clients, Router, Upstreams
+from juneau.services.hosting.server_shutdown import GRACE_S
 from juneau.services.runtime.desired_bindings import (
     DesiredBindings,
     ListenerId,
@@ -50,6 +53,7 @@ from juneau.services.runtime.desired_bindings import (
     without_port,
 )
 from juneau.services.runtime.per_subnet_settings import SettingsReader
+from juneau.services.runtime.per_vpc_objects import VpcObjects
 from juneau.services.runtime.per_vpc_serve_tasks import ServeTask
 from juneau.services.runtime.registry import Binding, Registry, ServerBinding
 from juneau.services.secret_files import missing as no_secret
@@ -84,11 +88,22 @@ class ServiceError(ValueError):
     """The services cannot run together, or one of them cannot run at all."""
 
 
+class _Owner(NamedTuple):
+    """What tells a Subnet from an earlier or later one of the same name."""
+
+    tenant: TenantId
+    subnet_uid: str
+    vpc_uid: str
+
+
 class _Hosted:
     """A service, with its settings and the servers that its code opens."""
 
     def __init__(self, service: VirtualService, host: ServiceHost) -> None:
         self.service = service
+        self.service_id = members.id_of(service)
+        self.objects = VpcObjects(service) if isinstance(service, VpcService) else None
+        """None: `service` itself serves all VPCs."""
         self.settings = SettingsReader(service.name, service.settings_class, lambda: host.view)
         # pytest sets this one to a test's name and parameters, which may have the address of a Pod.
         self.upstreams = Upstreams(text for name, text in os.environ.items() if name != "PYTEST_CURRENT_TEST")
@@ -106,7 +121,8 @@ class _Hosted:
 
     def listeners(self, vpc: str) -> Collection[Listener]:
         opened = (self.servers[each].listeners.values() for each in {"": 0, vpc: 0} if each in self.servers)
-        return (*self.service.listeners(), *chain.from_iterable(opened))
+        declared = self.service.listeners() if self.objects is None else ()  # else each object opens them
+        return (*declared, *chain.from_iterable(opened))
 
     def renew_readiness(self, vpc: str) -> None:
         if vpc:
@@ -225,6 +241,10 @@ class ServiceHost:
         self._being_bound: set[ListenerId] = set()
         self._draining: dict[ListenerId, list[Binding]] = {}
         """Closed listeners that still have connections."""
+        self._unbinding: dict[Binding, asyncio.Task[None]] = {}
+        """Those whose handlers were cancelled, but may not have ended."""
+        self._owners: dict[str, _Owner] = {}
+        """By Subnet: for whom its bindings were made."""
         self._closed = False
         self._context: Context | None = None
         """The contextvars context of the first `update`, for our tasks. Services' code may run in another."""
@@ -234,7 +254,7 @@ class ServiceHost:
         self.on_settled: Callable[[], None] = lambda: None
         """Called when `is_starting` or `failed` may have changed."""
         for name, hosted in self._services.items():
-            hosted.service.context = ServiceContext(
+            context = ServiceContext(
                 lambda: self._view,
                 registry.metrics,
                 self._services[name].settings.of,
@@ -244,6 +264,7 @@ class ServiceHost:
                 registry.flow_reports,
                 registry.name_grants,
             )
+            members.set_context(hosted.service, context)
 
     def _find(self, name: str) -> VirtualService | None:
         return self._services[name].service if name in self._started else None
@@ -260,7 +281,7 @@ class ServiceHost:
     @property
     def failed(self) -> dict[int, str]:
         """Why services could not start, by service id."""
-        return {self._services[name].service.service_id: why for name, why in self._failed.items()}
+        return {self._services[name].service_id: why for name, why in self._failed.items()}
 
     @property
     def is_starting(self) -> bool:
@@ -272,8 +293,9 @@ class ServiceHost:
         for hosted in self._services.values():
             hosted.settings.forget()
         for name in self._started:
+            hosted = self._services[name]
             try:
-                self._services[name].service.view_changed(vpcs)
+                (hosted.objects or hosted.service).view_changed(vpcs)
             except Exception:
                 log.exception("service %s: view_changed failed", name)
 
@@ -320,8 +342,11 @@ class ServiceHost:
         self._again = None
         self.update_soon(()).add_done_callback(lambda _: self.on_settled())
 
-    async def close(self) -> None:
-        """Unbind and stop all services. A second call does nothing."""
+    async def close(self, *, has_grace: bool = False) -> None:
+        """Unbind and stop all services. A second call does nothing.
+
+        `has_grace`: servers may finish their open requests.
+        """
         async with self._lock:
             self._closed = True
             if self._again is not None:
@@ -329,10 +354,9 @@ class ServiceHost:
             for hosted in self._services.values():
                 for vpc in list(filter(None, hosted.servers)):
                     self._leave(hosted, vpc)
-            await self._stop_bindings(self._bindings(self._running))
-            await asyncio.gather(
-                *(each.unregister() for each in chain.from_iterable(self._draining.values()))
-            )
+            await self._stop_bindings(self._bindings(self._running), has_grace=has_grace)
+        end = _end_after_grace if has_grace else Binding.unregister
+        await asyncio.gather(*map(end, list(chain.from_iterable(self._draining.values()))))
         await asyncio.gather(*self._background, return_exceptions=True)  # some may wait for the lock
         async with self._lock:
             for name in sorted(self._started):
@@ -343,7 +367,7 @@ class ServiceHost:
     def _is_foreign_code(self, scope: object) -> bool:
         if not isinstance(scope, OpenServers) or not isinstance(scope.binder, _Binder):
             return False
-        return scope.binder._host is self and scope.binder._hosted.service.service_id >= FIRST_FOREIGN_ID
+        return scope.binder._host is self and scope.binder._hosted.service_id >= FIRST_FOREIGN_ID
 
     def status(self, subnets: Iterable[str] | None = None) -> list[Status]:
         """Return every listener that should be bound, sorted. `subnets` None means all."""
@@ -368,7 +392,7 @@ class ServiceHost:
             if name not in self._started or (subnet and subnet not in hosted.vpcs):
                 continue
             reasons = [readiness.reason_of(hosted.servers.get(each)) for each in ("", vpc)]
-            if hosted.service.service_id >= FIRST_FOREIGN_ID:
+            if hosted.service_id >= FIRST_FOREIGN_ID:
                 reasons = [readiness.OF_PROCESS.reason, self._of_package.reason, *reasons]
             if any(reasons):
                 found[name] = "; ".join(dict.fromkeys(filter(None, reasons)))
@@ -395,7 +419,10 @@ class ServiceHost:
             raise QuestionError(
                 f"no service {name!r} runs here (services: {', '.join(sorted(self._started))})"
             )
-        questions = self._services[name].service.questions()
+        try:
+            questions = members.questions_of(self._services[name].service)
+        except ValueError as error:
+            raise QuestionError(str(error)) from None
         if what not in questions:
             known = ", ".join(sorted(questions)) or "none"
             raise QuestionError(f"service {name} has no answer to {what!r} (questions: {known})")
@@ -410,6 +437,7 @@ class ServiceHost:
         return self._errors.get(name.subnet, {}).get(name, "")
 
     async def _reconcile(self, subnets: Collection[str]) -> None:
+        await self._end_deleted(subnets)
         view = self._view
         for subnet in subnets:
             self._errors.pop(subnet, None)
@@ -439,6 +467,29 @@ class ServiceHost:
         for step in plan:
             if isinstance(step, StartBinding):
                 await self._start_binding(step, view)
+
+    async def _end_deleted(self, subnets: Collection[str]) -> None:
+        """End at once all that belongs to deleted Subnets and VPCs. Others may have their names and ids."""
+        deleted: dict[str, TenantId] = {}
+        for name in subnets:
+            before = self._owners.pop(name, None)
+            subnet = self._view.subnets.get(name)
+            if subnet is not None and subnet.vpc in self._view.vpcs:
+                vpc = self._view.vpcs[subnet.vpc]
+                self._owners[name] = _Owner(self._view.tenant(subnet), subnet.uid, vpc.uid)
+            if before is not None and before != self._owners.get(name):
+                deleted[name] = before.tenant
+        if not deleted:
+            return
+        for hosted in self._services.values():
+            self._place(hosted, deleted, {})
+        for listener, bindings in self._draining.items():
+            for binding in bindings if listener.subnet in deleted else ():
+                self._in_background(binding.unregister())
+        await self._stop_bindings(self._bindings(deleted), has_grace=False)
+        for tenant in deleted.values():
+            for service in self._services:
+                self._registry.metrics.retire(tenant, service)
 
     def _bindings(self, subnets: Iterable[str]) -> dict[ListenerId, Binding]:
         return {name: each for subnet in subnets for name, each in self._running.get(subnet, {}).items()}
@@ -474,7 +525,7 @@ class ServiceHost:
         before = {old for subnet in subnets if (old := hosted.move(subnet, vpcs.get(subnet, "")))}
         for name in (before - hosted.subnets.keys()) & hosted.servers.keys():
             self._leave(hosted, name)
-        if type(hosted.service).serve is VirtualService.serve:
+        if hosted.objects is None and type(hosted.service).serve is VirtualService.serve:
             return
         for name in sorted(set(vpcs.values())):
             vpc = self._view.vpcs[name]
@@ -482,11 +533,12 @@ class ServiceHost:
             if name not in hosted.serve_tasks:
                 assert self._context is not None  # since the first update
                 settled, context = (lambda: self.on_settled()), self._context.copy()
-                hosted.serve_tasks[name] = ServeTask(hosted.service, vpc, servers, settled, context)
+                serve = None if hosted.objects is None else partial(hosted.objects.serve, servers)
+                hosted.serve_tasks[name] = ServeTask(hosted.service, vpc, servers, settled, context, serve)
 
     def _servers_in(self, hosted: _Hosted, vpc: Vpc) -> OpenServers:
         known = hosted.servers.get(vpc.name)
-        if known is not None and known.router is not None and known.router.vpc.vpc_id != vpc.vpc_id:
+        if known is not None and known.router is not None and not known.router.vpc.is_same(vpc):
             self._leave(hosted, vpc.name)  # another VPC has the name now
         if vpc.name not in hosted.servers:
             service, stack = hosted.service, cast(AsyncStack, self._registry.stack(vpc.vpc_id))
@@ -502,8 +554,24 @@ class ServiceHost:
         """This drops its servers at once. The caller must unbind them."""
         hosted.servers.pop(vpc).close()
         hosted.apps.pop(vpc, None)
-        if (task := hosted.serve_tasks.pop(vpc, None)) is not None:
+        task = hosted.serve_tasks.pop(vpc, None)
+        if task is None:
+            return
+        if hosted.objects is None:
             self._in_background(task.stop())
+        else:
+            hosted.objects.forget(vpc)
+            self._in_background(self._stop_after_handlers(hosted.service.name, task))
+
+    async def _stop_after_handlers(self, service: str, task: ServeTask) -> None:
+        """An object's `stop` closes what its handlers use, such as a connection pool."""
+        assert task.servers.router is not None
+        owner = service, task.servers.router.vpc.vpc_id
+        stopping = task.stop()
+        async with self._lock:  # its holder, which has called `_leave`, unbinds the ports
+            ending = [end for b, end in self._unbinding.items() if (b.name, b.spec.tenant.vpc_id) == owner]
+        await asyncio.gather(*ending, return_exceptions=True)
+        await stopping
 
     def _in_background(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Do in the background what may take seconds."""
@@ -528,7 +596,7 @@ class ServiceHost:
         self._being_bound.add(step.name)
         try:
             inside = listener
-            if hosted.service.service_id >= FIRST_FOREIGN_ID:  # built-in ones have rules of their own
+            if hosted.service_id >= FIRST_FOREIGN_ID:  # built-in ones have rules of their own
                 inside = self._servers_in(hosted, view.vpcs[subnet.vpc]).inside(listener)
             binding = await self._bind(hosted.service, inside, step.spec, extra)
         except Exception as error:  # noqa: BLE001 - one failing service must not stop the others
@@ -587,14 +655,26 @@ class ServiceHost:
             **tls,
         )
 
-    async def _stop_bindings(self, bindings: Mapping[ListenerId, Binding]) -> None:
+    async def _stop_bindings(self, bindings: Mapping[ListenerId, Binding], *, has_grace: bool = True) -> None:
+        """`has_grace`: servers may finish their open requests. Handlers are always cancelled."""
         for number, (name, binding) in enumerate(bindings.items(), 1):
             if not number % 16:  # not by the clock: the work is in the tasks
                 await asyncio.sleep(0)
-            if self._running.get(name.subnet, {}).get(name) is binding:
+            if self._running.get(name.subnet, {}).get(name) is not binding:
+                continue
+            if has_grace and isinstance(binding, ServerBinding):
+                self.drain([name])
+                self._in_background(_end_after_grace(binding))
+            else:
                 self._pop(name)
-                self._in_background(binding.unregister())
-        await asyncio.sleep(0)  # now the addresses are free; handlers may take seconds to end
+                self._unbinding[binding] = self._in_background(self._unbind(binding))
+        await asyncio.sleep(0)  # now the handlers' addresses are free; they may take seconds to end
+
+    async def _unbind(self, binding: Binding) -> None:
+        try:
+            await binding.unregister()
+        finally:
+            self._unbinding.pop(binding, None)
 
     def drain(self, names: Iterable[ListenerId]) -> None:
         """Accept no more connections there. Each binding ends with its last connection."""
@@ -635,7 +715,8 @@ class ServiceHost:
             try:
                 with servers.entered():
                     async with asyncio.timeout(_START_S) as limit:
-                        await hosted.service.start()
+                        if hosted.objects is None:
+                            await hosted.service.start()
             except Exception as error:  # noqa: BLE001 - one failing service must not stop the others
                 why = f"it has not returned after {_START_S:.0f} s (run a server in `serve`)"
                 self._failed[name] = f"start {name}: {why if limit.expired() else error or repr(error)}"
@@ -648,6 +729,8 @@ class ServiceHost:
 
     async def _stop_service(self, name: str) -> None:
         self._started.discard(name)
+        if self._services[name].objects is not None:
+            return
         try:
             await self._services[name].service.stop()
         except Exception:
@@ -655,6 +738,15 @@ class ServiceHost:
 
     def _vpc_of(self, subnet: str) -> str:
         return self._view.subnets[subnet].vpc if subnet in self._view.subnets else ""
+
+
+async def _end_after_grace(binding: Binding) -> None:
+    """Reset the connections of a closed listener, once their open requests have had time to finish."""
+    if isinstance(binding, ServerBinding) and binding.active:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(GRACE_S):
+                await binding.wait_closed()
+    await binding.unregister()
 
 
 def _port(name: ListenerId) -> str:
@@ -668,12 +760,14 @@ def check(services: Sequence[VirtualService]) -> None:
     for service in services:
         if names.setdefault(service.name, service) is not service:
             raise ServiceError(f"two services have the name {service.name!r} (set `name` in one class)")
-        other = ids.setdefault(service.service_id, service.name)
+        service_id = members.id_of(service)
+        other = ids.setdefault(service_id, service.name)
         if other != service.name:
-            raise ServiceError(f"services {other!r} and {service.name!r} share the id {service.service_id}")
-        if service.service_id < FIRST_FOREIGN_ID and service.service_id not in set(ServiceId):
+            raise ServiceError(f"services {other!r} and {service.name!r} share the id {service_id}")
+        if service_id < FIRST_FOREIGN_ID and service_id not in set(ServiceId):
             raise ServiceError(
-                f"service {service.name!r} has the id {service.service_id}, allowed 1000 and up"
+                f"service {service.name!r} has the id {service_id}, allowed 1000 and up"
+                " (a number in `service_id` is reserved: rename an attribute of your own)"
             )
         opens_servers = type(service).serve, type(service).start
         if opens_servers == (VirtualService.serve, VirtualService.start) and not service.listeners():

@@ -9,6 +9,7 @@ import os
 import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
 from functools import partial
 from ipaddress import IPv4Address, IPv4Network
 from itertools import count
@@ -28,6 +29,7 @@ from juneau.netstack.types import Link, Micros, Misuse
 from juneau.services import (
     Metrics,
     ServiceError,
+    members,
     readiness,
     secret_files,
 )
@@ -127,7 +129,7 @@ class ServiceNetwork(Network):
         instances = [source.first for source in self._sources]
         if any(isinstance(each, ProgramService) for each in instances):
             self._prepare(hides_arguments=True)
-        self._claims = tuple(service.claim for service in instances)
+        self._claims = tuple(map(members.claim_of, instances))
         self._services_known = {claim.name for claim in self._claims}
         if unknown := self._link_local.keys() - self._services_known:
             raise Misuse(f"link_local: no service {', '.join(sorted(unknown))} runs here")
@@ -173,15 +175,33 @@ class ServiceNetwork(Network):
 
     def vpc(self, name: str, *cidrs: str, **fields: Any) -> Vpc:
         """Add a VPC with a Subnet for each of `cidrs`. `fields` are further fields of the class `Vpc`,
-        such as `settings={"greet": {…}}`.
+        such as `settings={"greet": {…}}`, or the `vpc_id` of a deleted VPC.
 
         Raises ServiceError if a service cannot run in one of these Subnets.
         """
         if name in self.view.vpcs:
             raise Misuse(f"vpc {name!r} exists already (to change it, use put)")
-        vpc = Vpc(name, self._last_vpc_id + 1, **fields)
+        defaults: dict[str, Any] = {"vpc_id": self._last_vpc_id + 1, "uid": self._new_uid(f"vpc {name}")}
+        vpc = Vpc(name, **(defaults | fields))
+        if holder := self.view.vpc_by_id.get(vpc.vpc_id):
+            raise Misuse(f"vpc {name!r}: vpc {holder.name} has the id {vpc.vpc_id} (delete it first)")
         subnets = [self._subnet(name, n, IPv4Network(cidr)) for n, cidr in enumerate(cidrs or (CIDR,), 1)]
         self.put(vpc, *subnets)
+        return vpc
+
+    def delete_vpc(self, name: str) -> Vpc:
+        """Delete a VPC with its Subnets and Pods, which are powered off for good. Return the VPC.
+
+        Another can then get its name and its id, as on a cluster: `net.vpc(old.name, vpc_id=old.vpc_id)`.
+        """
+        if name not in self.view.vpcs:
+            raise Misuse(f"delete vpc {name!r}: there is no such VPC")
+        vpc = self.view.vpcs[name]
+        subnets = list(self.view.subnets_by_vpc.get(name, {}).values())
+        for host, pod in tuple(self._pods.items()):
+            if pod.vpc == name:
+                self._retire(host)
+        self.remove(*(pod for pod in self.view.pods.values() if pod.vpc == name), *subnets, vpc)
         return vpc
 
     def pod(
@@ -215,7 +235,7 @@ class ServiceNetwork(Network):
             if is_successor and (old.namespace, old.name) not in self.view.pods:
                 self._retire(host)
         pod = self._add_pod_host(namespace, name, subnet, ip, node)
-        uid = str(UUID(bytes=self._random_of(pod.name).randbytes(16), version=4))
+        uid = self._new_uid(pod.name)
         labels = dict(labels or {})
         self.identities[pod] = PodIdentity(namespace, name, uid, service_account, node.name, labels)
         path = self._paths[pod.name] = PodPath(pod.name)
@@ -246,6 +266,9 @@ class ServiceNetwork(Network):
         self.wire.nodes[host.name] = node.name
         return host
 
+    def _new_uid(self, name: str) -> str:
+        return str(UUID(bytes=self._random_of(name).randbytes(16), version=4))
+
     def _random_of(self, name: str) -> Random:
         """A successor of the same name continues the sequence, so it gets another uid or secret."""
         if name not in self._randoms:
@@ -270,15 +293,25 @@ class ServiceNetwork(Network):
                 self._last_vpc_id = max(self._last_vpc_id, item.vpc_id)
             elif isinstance(item, Subnet):
                 self._last_vni = max(self._last_vni, item.vni)
+            version = self._next_version(item) if isinstance(item, Vpc) else item
             for node in self.nodes.values():
-                node._view.put(item)
+                node._view.put(version)
         self._update()
+
+    def _next_version(self, vpc: Vpc) -> Vpc:
+        """Without a uid, it is a version of the VPC that has its name. With another, it replaces that VPC."""
+        known = self.view.vpcs.get(vpc.name)
+        if known is not None:
+            vpc = replace(vpc, uid=vpc.uid or known.uid)
+            if not vpc.is_same(known):
+                self.remove(known)
+        return vpc
 
     def remove(self, *items: Item) -> None:
         """Remove objects of the cluster, such as a VPC, and reconcile the services."""
         for item in items:
             for node in self.nodes.values():
-                node._view.remove(item)
+                node._remove(item)
         self._update()
 
     def _subnet(self, vpc: str, number: int, cidr: IPv4Network) -> Subnet:

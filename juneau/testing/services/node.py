@@ -10,7 +10,7 @@ from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple
 
-from juneau.model.cluster import ClusterView
+from juneau.model.cluster import ClusterView, Item, Vpc
 from juneau.model.ids import ServiceSpec
 from juneau.model.pod_identity import PodIdentity
 from juneau.netstack.aio import AsyncStack
@@ -63,7 +63,8 @@ class Node(Host):
         self.metrics = Metrics()
         """What its services count with `events_of`."""
         self._cluster, self._view, self._sources = cluster, view, sources
-        self._stacks: dict[int, _VpcStack] = {}
+        self._stacks: dict[str, _VpcStack] = {}
+        """By the name of the VPC."""
         self._is_running = False
         """It has instances of the services. A crash ends them."""
 
@@ -98,7 +99,7 @@ class Node(Host):
         self._is_running = True
 
     def _host_new_services(self) -> None:
-        for vpc in {stack.vpc for stack in self._stacks.values()}:
+        for vpc in self._stacks:
             self.network.wire.detach(self._interface(vpc))
         with new_worker():
             self._host_services([source.again() for source in self._sources])
@@ -123,11 +124,17 @@ class Node(Host):
         return f"{self.name} {vpc}"
 
     def _stack(self, vpc_id: int) -> AsyncStack:
-        if vpc_id not in self._stacks:
-            vpc = self._view.vpc_by_id[vpc_id].name
-            of_removed_vpc = (stack for stack in self._stacks.values() if stack.vpc == vpc)
-            self._stacks[vpc_id] = next(of_removed_vpc, None) or _VpcStack(self, vpc)
-        return self._stacks[vpc_id]
+        """The wire knows VPCs by name, so a VPC gets the stack of a removed one with its name."""
+        vpc = self._view.vpc_by_id[vpc_id].name
+        if vpc not in self._stacks:
+            self._stacks[vpc] = _VpcStack(self, vpc)
+        return self._stacks[vpc]
+
+    def _remove(self, item: Item) -> None:
+        """Within a run, services learn of a deleted VPC at once: its id may be reused before `_bind`."""
+        removed = self._view.remove(item)
+        if isinstance(removed, Vpc) and self._is_running and self.network.loop.is_running():
+            self.boot.run(self._services.view_changed, {removed})
 
 
 @contextlib.contextmanager
@@ -159,7 +166,7 @@ class _VpcStack(AsyncStack):
         network = node.network
         self._network, self._node, self._boot = network, node.name, node.boot
         self._paths = node._cluster.paths
-        self.vpc, self._interface = vpc, node._interface(vpc)
+        self._interface = node._interface(vpc)
         random = node._cluster.random_of(self._interface)
         stack = Stack(
             link=network.link_type,

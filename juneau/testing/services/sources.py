@@ -12,7 +12,16 @@ from types import FunctionType
 from typing import Any
 
 from juneau.netstack.types import Misuse
-from juneau.services import LoadError, Readiness, VirtualService, get_readiness, load_service, readiness
+from juneau.services import (
+    LoadError,
+    Readiness,
+    ServiceContext,
+    VirtualService,
+    VpcService,
+    get_readiness,
+    load_service,
+    readiness,
+)
 from juneau.services.hosting import apps
 from juneau.services.load import is_program
 
@@ -39,7 +48,9 @@ class ServiceSource:
         except LoadError as error:
             raise Misuse(f"ServiceNetwork: {error}") from error
         self.first: VirtualService = result
-        self._attributes = {name: value for name, value in vars(self.first).items() if name != "context"}
+        self._attributes = {
+            name: value for name, value in vars(self.first).items() if not isinstance(value, ServiceContext)
+        }
 
     def check_again(self, what: str, harm: str) -> None:
         """Raise Misuse if `again` would return old state. `harm` says so, for the message.
@@ -47,6 +58,9 @@ class ServiceSource:
         A mutable attribute may be the service's state, or belong to the test. So it is not copied.
         """
         mutable = [name for name, value in self._attributes.items() if not _is_constant(value)]
+        if isinstance(self.first, VpcService):  # each VPC gets a new object, which shares only the arguments
+            args, kwargs = self.first._juneau_arguments
+            mutable = [] if _is_constant((*args, *kwargs.values())) else ["__init__'s arguments"]
         if isinstance(self.first, apps.AppService) and mutable:
             raise Misuse(f"{what}: the application would {harm} (pass a factory)")
         if mutable and self._given is self.first:

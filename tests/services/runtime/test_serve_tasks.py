@@ -54,6 +54,7 @@ async def test_each_vpc_has_a_server_of_its_own(host):
         assert await n.fetch(b"\n", 7, vpc=2) == b"b 1\n"
         assert await n.fetch(b"\n", 7, vpc=1) == b"a 3\n"
         await n.host.update(view(subnet("b-net", "b", 200)))
+        await until(lambda: not n.host.is_starting)  # with the id of `a`, it is another VPC
         assert [row.vpc for row in n.host.status()] == ["b"]
 
 

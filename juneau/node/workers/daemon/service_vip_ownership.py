@@ -219,17 +219,26 @@ class AddressAssignments:
         further = [(name, ip) for name, ip in self.link_local.items() if subnet.address_of(name)]
         return [*subnet.services, *((name, ip) for name, ip in further if ip not in subnet.cidr)]
 
-    def subnet_changed(self, before: Subnet) -> None:
-        """Revoke the addresses that are no longer reserved for the worker, even if it does not release
-        them."""
+    def subnet_changed(self, before: Subnet, *, keeps_disabled: bool = False) -> None:
+        """Revoke the addresses that are no longer reserved for the worker, even if it does not release them.
+
+        `keeps_disabled`: except where a service was only disabled, so that its open requests can finish.
+        """
         for _, ip in self._reserved(before):
             if assignment := self._assignments.get((before.vni, ip)) or self._waiting.get((before.vni, ip)):
                 try:
                     self._check(assignment.vip)
                 except _NotReserved:
-                    self._wait((before.vni, ip), assignment)
+                    if not (keeps_disabled and self._is_unused(before.vni, ip)):
+                        self._wait((before.vni, ip), assignment)
                 except BindError:
                     self.unassign(assignment.vip)
+
+    def _is_unused(self, vni: int, ip: IPv4Address) -> bool:
+        view = self._view()
+        subnet = view.subnet_by_vni[vni]
+        is_of_service = any(address == ip for _, address in subnet.services)
+        return not is_of_service and (subnet.vpc, ip) not in view.pods_by_vpc_ip
 
     def move_to(self, tap: int) -> None:
         """Each address moves to this TAP when it is requested again; after `pause`, all move now."""

@@ -39,6 +39,7 @@ from juneau.packetplane import ReturnPath
 from juneau.packetplane.ifname_lookup import name_of
 from juneau.packetplane.io.tap import Tap, kernel_drops
 from juneau.packetplane.plane import PacketPlane
+from juneau.services.limits import STOP_GRACE_S
 from juneau.services.load import ServicePackage
 from juneau.services.runtime.registry import BindError, Registry
 from juneau.services.runtime.service_host import NOT_READY
@@ -135,9 +136,17 @@ class Worker:
             process.session.send_change(packed)
 
     def subnet_changed(self, before: Subnet) -> None:
-        self._assignments.subnet_changed(before)
+        self._assignments.subnet_changed(before, keeps_disabled=True)
         if self._may_serve:
             self._assignments.retry(before.vni)
+        now = self._context.view().subnet_by_vni.get(before.vni)
+        if now is not None and not set(before.services) <= set(now.services) and self._is_supervising:
+            self._in_background(self._revoke_after_grace(before))
+
+    async def _revoke_after_grace(self, before: Subnet) -> None:
+        """No Pod gets the address meanwhile: a Subnet keeps it for a disabled service."""
+        await asyncio.sleep(STOP_GRACE_S)
+        self._assignments.subnet_changed(before)
 
     def identify(self, ifindex: int, pod: PodIdentity | None) -> None:
         for process in self._processes:

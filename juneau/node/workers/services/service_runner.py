@@ -208,9 +208,9 @@ class ServiceRunner:
         self.stacks.path_removed(path)
 
     async def close(self) -> None:
-        """Reset all connections. The next process takes over the addresses."""
+        """Reset all connections, after open requests. The next process takes over the addresses."""
         self._maps.is_ending = True
-        await self.host.close()
+        await self.host.close(has_grace=True)
         await self.registry.close()
         await asyncio.sleep(0)  # the stacks send their last RSTs and FINs in this loop iteration
         self.stacks.close()

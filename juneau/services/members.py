@@ -1,0 +1,93 @@
+"""Reads those members of a service that the manual does not list.
+
+An author does not know of them, and so may use their names for other things: `self.address` for an upstream
+server, or `mac` for a signature. Built-in services and classes of earlier releases do override them. So a
+member counts as an override only if it has the shape of ours; otherwise juneau uses the default.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable, Mapping
+from ipaddress import IPv4Address
+from types import NoneType
+from typing import Any, Final
+
+from juneau.model.addressing import InstalledService
+from juneau.model.cluster import Subnet
+from juneau.model.ids import Mac
+from juneau.services.framework import ServiceContext, VirtualService, default_claim, foreign_service_id
+from juneau.services.hosting.interfaces import is_async, takes
+
+_MISSING: Final = object()
+_MAC_BYTES: Final = 6
+
+
+def set_context(service: VirtualService, context: ServiceContext) -> None:
+    """Give a service its access to the node. An attribute `context` of the author's own keeps its value."""
+    service._juneau_context = context
+    own = inspect.getattr_static(service, "context", _MISSING)
+    if own is _MISSING or isinstance(own, ServiceContext):
+        service.context = context
+
+
+def id_of(service: VirtualService) -> int:
+    found = getattr(service, "service_id", None)
+    return found if isinstance(found, int) else foreign_service_id(service.name)
+
+
+def claim_of(
+    service: VirtualService, link_local: Mapping[str, IPv4Address] | None = None
+) -> InstalledService:
+    """Describe a service for the control plane. `link_local`: the addresses that the operator has given."""
+    found = getattr(service, "claim", None)
+    claim = found if isinstance(found, InstalledService) else default_claim(service)
+    address = str((link_local or {}).get(service.name, "{address}"))
+    pod_env = {name: value.replace("{link_local}", address) for name, value in claim.pod_env.items()}
+    if (file := claim.pod_file) is not None:
+        claim = claim._replace(pod_file=file._replace(text=file.text.replace("{link_local}", address)))
+    return claim._replace(pod_env=pod_env)
+
+
+def address_of(service: VirtualService, subnet: Subnet) -> IPv4Address | None:
+    """Raises ValueError."""
+    found: IPv4Address | None = _call(service, "address", (subnet,), (IPv4Address, NoneType))
+    return found
+
+
+def mac_of(service: VirtualService, subnet: Subnet, ip: IPv4Address) -> Mac:
+    """Raises ValueError."""
+    found: Mac = _call(service, "mac", (subnet, ip), (bytes,))
+    if len(found) != _MAC_BYTES:
+        raise ValueError(_clash(service, "mac", f"returns {len(found)} bytes"))
+    return found
+
+
+def questions_of(service: VirtualService) -> Mapping[str, Callable[..., Awaitable[Any]]]:
+    """Raises ValueError."""
+    found: Mapping[str, Callable[..., Awaitable[Any]]] = _call(service, "questions", (), (Mapping,))
+    return found
+
+
+def _call(service: VirtualService, name: str, arguments: tuple[object, ...], result: tuple[type, ...]) -> Any:
+    """Call the service's override of a method, or else the default."""
+    default = getattr(VirtualService, name)
+    is_inherited = name not in vars(service) and getattr(type(service), name) is default
+    method: Any = None if is_inherited else getattr(service, name, None)
+    if not callable(method) or is_async(method) or not takes(method, len(arguments)):
+        return default(service, *arguments)
+    try:
+        found = method(*arguments)
+    except (TypeError, AttributeError, LookupError) as error:  # as from arguments that it does not expect
+        raise ValueError(_clash(service, name, f"raises {error!r}")) from error
+    if not isinstance(found, result):
+        raise ValueError(_clash(service, name, f"returns {type(found).__name__}"))
+    return found
+
+
+def _clash(service: VirtualService, name: str, problem: str) -> str:
+    arguments = ", ".join(inspect.signature(getattr(VirtualService, name)).parameters)
+    return (
+        f"{type(service).__name__}.{name} {problem}, but a method {name}({arguments}) is reserved:"
+        " juneau calls it (rename yours, or correct the override)"
+    )

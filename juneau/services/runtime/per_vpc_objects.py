@@ -1,0 +1,85 @@
+"""The objects of a `VpcService`: each is created, started and stopped with the service's use of one VPC."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Collection
+
+from juneau.model.cluster import Vpc
+from juneau.services import members
+from juneau.services.framework import VpcService
+from juneau.services.hosting import own_tasks
+from juneau.services.hosting.open_servers import OpenServers
+
+log = logging.getLogger(__name__)
+
+
+class VpcObjects:
+    def __init__(self, template: VpcService) -> None:
+        """`template` is the object that was loaded. It describes the service, and serves no VPC."""
+        self._template = template
+        self._started: dict[str, VpcService] = {}
+        """By the name of the VPC."""
+
+    async def serve(self, servers: OpenServers, vpc: Vpc) -> None:
+        """Run a new object in `servers` until this is cancelled, or the object fails or has no server."""
+        try:
+            service = self._create(vpc)
+            await service.start()
+            await self._run(service, servers, vpc)
+        finally:
+            await own_tasks.cancel_rest(lambda scope: scope is servers)
+
+    def forget(self, vpc: str) -> None:
+        """Stop notifying the VPC's object. Another VPC may get the name before that object has stopped."""
+        self._started.pop(vpc, None)
+
+    def view_changed(self, vpcs: Collection[Vpc]) -> None:
+        for name in {vpc.name for vpc in vpcs} & self._started.keys():
+            service = self._started[name]
+            if self._refresh(service):
+                try:
+                    service.view_changed({service.vpc})
+                except Exception:
+                    log.exception("service %s in VPC %s: view_changed failed", service.name, name)
+
+    def _refresh(self, service: VpcService) -> bool:
+        """Give an object the current version of its VPC. Return False if that was deleted."""
+        current = self._template.view.vpcs.get(service.vpc.name)
+        if current is None or not current.is_same(service.vpc):
+            return False
+        service.vpc = current
+        return True
+
+    def _create(self, vpc: Vpc) -> VpcService:
+        template = self._template
+        args, kwargs = template._juneau_arguments
+        service = type(template)(*args, **kwargs)
+        service.name = template.name  # a command's options may have changed these two
+        service.offset = template.offset
+        service.vpc = vpc
+        members.set_context(service, template._juneau_context)
+        self._refresh(service)
+        return service
+
+    async def _run(self, service: VpcService, servers: OpenServers, vpc: Vpc) -> None:
+        try:
+            if not servers.is_closed and self._refresh(service):
+                self._started[vpc.name] = service
+            await asyncio.gather(*map(servers.add, service.listeners()))
+            await service.serve(service.vpc)
+            if servers.listeners:
+                await asyncio.Event().wait()
+        except Exception:
+            if not servers.is_closed:
+                await servers.reset()  # no handler may begin after `stop`
+            raise
+        finally:
+            if self._started.get(vpc.name) is service:
+                del self._started[vpc.name]
+            await servers.shutdowns.run()
+            try:
+                await service.stop()
+            except Exception:
+                log.exception("stop %s in VPC %s", service.name, vpc.name)
