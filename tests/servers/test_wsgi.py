@@ -19,7 +19,7 @@ from server_table import HERE
 from waiting import wait_until
 
 from juneau.services import load_service
-from juneau.services.hosting import wsgi_threads
+from juneau.services.hosting import wsgi, wsgi_threads
 from juneau.testing.services import ServiceNetwork
 
 OURS = """
@@ -65,7 +65,7 @@ targets = st.tuples(
 ).map("".join)
 values = joined("a", " ", ",", "\t", "\xe9", '"', "=", most=3)
 request_headers = st.lists(
-    st.tuples(st.sampled_from(["X-A", "x-a", "X_A", "Cookie", "Content_Length", "X-Forwarded-For"]), values),
+    st.tuples(st.sampled_from(["X-A", "x-a", "X_A", "Content_Length", "X-Forwarded-For"]), values),
     max_size=4,
 )
 response_headers = st.lists(
@@ -105,7 +105,12 @@ plans = st.fixed_dictionaries(
 def requests(draw):
     method = draw(st.sampled_from(["GET", "HEAD", "POST", "PROPFIND", "REFRESH"]))
     version = draw(st.sampled_from(["1.1", "1.1", "1.0"]))
-    headers = [("Host", "web"), ("X-Plan", json.dumps(draw(plans))), *draw(request_headers)]
+    headers = [
+        *draw(st.sampled_from([[("Host", "web")], []])),
+        ("X-Plan", json.dumps(draw(plans))),
+        *draw(request_headers),
+    ]
+    headers += draw(st.lists(st.tuples(st.just("Cookie"), values), max_size=1))  # several: see below
     headers += draw(
         st.sampled_from([[], [("Content-Type", "a/b")], [("Connection", "Upgrade"), ("Upgrade", "h2c")]])
     )
@@ -173,6 +178,47 @@ def test_the_comparison_reaches_the_application(both_ports):
     for port in both_ports:
         status, [(_, seen)], _, body, _ = exchange(port, plain("GET /%E9 HTTP/1.1", ("yield", "a")))
         assert (status, json.loads(seen)["PATH_INFO"], body) == (200, "/\xe9", b"a")
+
+
+def reporter(environ, start_response):
+    body = {"/empty": [b""], "/text": [""]}.get(environ["PATH_INFO"])
+    start_response("204 No Content" if body else "200 OK", [])
+    seen = [environ.get(key) for key in ("HTTP_COOKIE", "HTTP_X_A", "HTTP_HOST", "CONTENT_LENGTH")]
+    return body or [bytearray(json.dumps(seen).encode())]
+
+
+def answers_to(*pieces):
+    async def send():
+        reader, writer = await asyncio.open_connection("web", 8000)
+        with closing(writer):
+            for piece in pieces:
+                writer.write(piece)
+                await asyncio.sleep(0.1)
+            writer.write_eof()
+            return (await reader.read()).decode()
+
+    with ServiceNetwork(load_service(reporter, name="web")) as net:
+        return net.run(send(), on=net.pod("blue"), timeout=60)
+
+
+def test_empty_lines_before_a_request_and_empty_chunks_of_a_204_are_accepted():
+    post = b"POST /empty HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\n\r\nx\r"
+    answers = answers_to(post, b"\n\r\nGET /text HTTP/1.1\r\n\r\n\r\nGET / HTTP/1.1\r\n\r\n")
+    assert re.findall(r"HTTP/1.1 (\d+)", answers) == ["204", "204", "200"]
+    assert "[null, null, null, null]" in answers
+
+
+def test_cookies_are_joined_as_one_header_would_have_them():
+    assert '["a=1; b=2", ' in answers_to(b"GET / HTTP/1.0\r\nCookie: a=1\r\nCookie: b=2\r\n\r\n")
+
+
+def test_headers_with_an_underscore_need_an_option_which_the_log_names_once(monkeypatch, caplog):
+    request = b"GET / HTTP/1.1\r\nX_A: 1\r\nContent_Length: 5\r\n\r\n"
+    wsgi._log_dropped_header.cache_clear()
+    assert answers_to(request, request).count("[null, null, null, null]") == 2
+    assert caplog.text.count("JUNEAU_WSGI_HEADER_MAP=dangerous") == 1
+    monkeypatch.setenv(wsgi.HEADER_MAP, "dangerous")
+    assert '[null, "1", null, null]' in answers_to(request)
 
 
 # Threads

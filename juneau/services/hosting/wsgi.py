@@ -7,20 +7,25 @@ from __future__ import annotations
 
 import asyncio
 import io
+import logging
 import os
 import re
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from functools import cache
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 from urllib.parse import unquote_to_bytes
 from wsgiref.types import WSGIApplication
 
+from juneau.services.framework import CannotRun
 from juneau.services.hosting.web_servers import has_client_left
 from juneau.services.hosting.wsgi_threads import Threads
 
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer
+
+log = logging.getLogger(__name__)
 
 _T = TypeVar("_T")
 _Message: TypeAlias = Mapping[str, Any]
@@ -29,6 +34,8 @@ _Send: TypeAlias = Callable[[_Message], Awaitable[None]]
 _ExcInfo: TypeAlias = tuple[type[BaseException] | None, BaseException | None, TracebackType | None]
 
 UVICORN_OPTIONS: Final[Mapping[str, Any]] = {"ws": "none", "lifespan": "off", "proxy_headers": False}
+HEADER_MAP: Final = "JUNEAU_WSGI_HEADER_MAP"
+"""A variable with the meaning of gunicorn's `--header-map`, for request headers with `_` in their name."""
 _STATUS: Final = re.compile(r"[2-5][0-9][0-9]( [^\r\n]*)?")
 _NAME: Final = re.compile(r"[-!#$%&'*+.^_`|~0-9A-Za-z]+")
 _VALUE: Final = re.compile(r"[\t\x20-\x7e\x80-\xff]*")
@@ -48,13 +55,20 @@ class Wsgi:
     """An ASGI application. It has threads of its own, so make one for each VPC, and close it."""
 
     def __init__(self, app: WSGIApplication) -> None:
-        self.juneau_wraps, self._threads = app, Threads()
+        """Raises CannotRun."""
+        header_map = os.environ.get(HEADER_MAP, "drop")
+        if header_map not in ("drop", "dangerous"):
+            raise CannotRun(f"the variable {HEADER_MAP} is {header_map!r}, allowed drop or dangerous")
+        self._admits_underscores = header_map == "dangerous"
+        self.juneau_wraps = app
+        self._threads = Threads()
 
     def close(self) -> None:
         self._threads.close()
 
     async def __call__(self, scope: _Message, receive: _Receive, send: _Send) -> None:
-        environ, response = _environ(scope), _Response(scope, send)
+        environ = _environ(scope, admits_underscores=self._admits_underscores)
+        response = _Response(scope, send)
         has_body = "CONTENT_LENGTH" in environ or "HTTP_TRANSFER_ENCODING" in environ
         environ["wsgi.input"] = io.BufferedReader(_Body(receive, has_body=has_body))
 
@@ -71,7 +85,7 @@ class Wsgi:
             raise error
 
 
-def _environ(scope: _Message) -> dict[str, object]:
+def _environ(scope: _Message, *, admits_underscores: bool) -> dict[str, object]:
     """Return all but `wsgi.input`."""
     target, query = scope["raw_path"].decode("latin-1"), scope["query_string"].decode("latin-1")
     uri = f"{target}?{query}" if query else target
@@ -83,7 +97,7 @@ def _environ(scope: _Message) -> dict[str, object]:
         raise ValueError(f"the path {path!r} does not start with the variable SCRIPT_NAME, {script_name!r}")
     server, client = scope["server"] or ("", 0), scope["client"] or ("", 0)
     return {
-        **_request_headers(scope["headers"]),
+        **_request_headers(scope["headers"], admits_underscores=admits_underscores),
         "REQUEST_METHOD": scope["method"],
         "RAW_URI": uri,
         "SCRIPT_NAME": script_name,
@@ -106,16 +120,23 @@ def _environ(scope: _Message) -> dict[str, object]:
     }
 
 
-def _request_headers(headers: Iterable[tuple[bytes, bytes]]) -> dict[str, str]:
+def _request_headers(headers: Iterable[tuple[bytes, bytes]], *, admits_underscores: bool) -> dict[str, str]:
     values: dict[str, list[str]] = {}
     for name, value in headers:
-        if b"_" in name:  # `X_User` could pass for an `X-User` that a proxy has set
+        if b"_" in name and not admits_underscores:  # `X_User` could pass for the `X-User` of a proxy
+            _log_dropped_header()
             continue
         key = name.decode("latin-1").upper().replace("-", "_")
-        if key not in ("CONTENT_TYPE", "CONTENT_LENGTH"):
+        if name.lower() not in (b"content-type", b"content-length"):
             key = f"HTTP_{key}"
         values.setdefault(key, []).append(value.decode("latin-1"))
-    return {key: ",".join(each) for key, each in values.items()}
+    return {key: ("; " if key == "HTTP_COOKIE" else ",").join(each) for key, each in values.items()}
+
+
+@cache
+def _log_dropped_header() -> None:
+    """Log it once in a process."""
+    log.warning("request headers with `_` in their name are dropped (%s=dangerous admits them)", HEADER_MAP)
 
 
 def _wait(loop: asyncio.AbstractEventLoop, call: Callable[[], Awaitable[_T]]) -> _T:
@@ -184,7 +205,11 @@ class _Response:
         self._room = 0 if self._is_head or code in (204, 304) else room
         return self.write
 
-    def write(self, data: bytes) -> None:
+    def write(self, data: object) -> None:
+        if isinstance(data, bytearray | memoryview):
+            data = bytes(data)
+        elif isinstance(data, str) and not data:  # as in `return [""]`, which is common with 204
+            data = b""
         if not isinstance(data, bytes):
             raise TypeError(f"a WSGI application's body has {type(data).__name__}, allowed bytes")
         if self._room is not None:

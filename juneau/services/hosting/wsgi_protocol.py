@@ -3,7 +3,7 @@
 It parses with h11: httptools refuses unknown methods, drops the body of a request with `Upgrade`, and sends
 chunks to clients of HTTP/1.0.
 
-It uses private parts of uvicorn. tests/servers/test_wsgi.py fails if they change.
+It uses private parts of uvicorn and h11. tests/servers/test_wsgi.py fails if they change.
 """
 
 from __future__ import annotations
@@ -11,7 +11,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from functools import cache
-from typing import cast
+from typing import Any, Final, cast
+
+_NO_HOST: Final = b"missing.invalid"
+"""Stands in for a missing Host header while h11 parses the request."""
 
 
 class _WithClose:
@@ -28,10 +31,36 @@ class _WithClose:
 def protocol_class() -> type[asyncio.Protocol]:
     """A function, because juneau's modules can be imported without uvicorn."""
     import h11
+    from h11._receivebuffer import ReceiveBuffer
     from uvicorn.protocols.http.h11_impl import H11Protocol
+
+    class TolerantBuffer(ReceiveBuffer):
+        """h11 refuses empty lines before a request (RFC 9112, 2.2), and HTTP/1.1 without a Host header."""
+
+        def __init__(self, connection: h11.Connection) -> None:
+            super().__init__()
+            self._connection = connection
+
+        def maybe_extract_lines(self) -> list[bytearray] | None:
+            lines = super().maybe_extract_lines()
+            if self._connection.their_state is not h11.IDLE:  # the trailers of a body
+                return lines
+            while lines == []:
+                lines = super().maybe_extract_lines()
+            if lines and not any(line[:5].lower() == b"host:" for line in lines[1:]):
+                lines.append(bytearray(b"Host: " + _NO_HOST))
+            return lines
+
+        def is_next_line_obviously_invalid_request_line(self) -> bool:
+            is_half_of_empty_line = self._data == b"\r"
+            return not is_half_of_empty_line and super().is_next_line_obviously_invalid_request_line()
 
     class WsgiProtocol(H11Protocol):
         _has_eof = _is_lingering = False
+
+        def __init__(self, *args: Any, **kwargs: Any) -> None:
+            super().__init__(*args, **kwargs)
+            self.conn._receive_buffer = TolerantBuffer(self.conn)
 
         def data_received(self, data: bytes) -> None:
             if not self._is_lingering:
@@ -39,6 +68,8 @@ def protocol_class() -> type[asyncio.Protocol]:
 
         def handle_events(self) -> None:
             super().handle_events()
+            if self.headers and self.headers[-1] == (b"host", _NO_HOST):
+                self.headers.pop()  # the application's task has not begun yet
             # uvicorn sends it at the first read, which is too late if the response has begun.
             if self.conn.they_are_waiting_for_100_continue and not self.transport.is_closing():
                 self.cycle.waiting_for_100_continue = False
