@@ -37,9 +37,15 @@ def vpc_settings(service: VirtualService, texts: Sequence[str]) -> dict[str, dic
         if types.get(name) in (str, str | None):
             given[name] = value
             continue
-        given[name] = _parse(name, value)
-        if not accepts(name, given[name]) and accepts(name, value):  # `off` of a Literal, a SecretStr
-            given[name] = value
+        if not accepts(name, value):
+            given[name] = _parse(name, value)
+            continue
+        given[name] = value  # as for a SecretStr, where YAML would cut off what looks like a comment
+        with suppress(ServiceError):
+            parsed = _parse(name, value)
+            is_text = isinstance(parsed, str) or (parsed is None and value not in ("null", "~", ""))
+            if not is_text and accepts(name, parsed):
+                given[name] = parsed
     try:
         read(model, given)
     except InvalidSettings as error:

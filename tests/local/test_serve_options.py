@@ -75,6 +75,10 @@ class Configured(VirtualService):
         ("mostNames=3", 3),
         ("mode=off", "off"),
         ("key=0123", "0123"),
+        ("key=abc #def", "abc #def"),
+        ("key=#abc", "#abc"),
+        ("key=[abc", "[abc"),
+        ("key=null", None),
         ("rate=1e3", 1000),
     ],
 )
