@@ -9,6 +9,7 @@ import zlib
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
+from ipaddress import ip_address
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Annotated, Final, Literal, NamedTuple
@@ -116,6 +117,14 @@ def serve(
             help="The service's Secret: a directory with a file for each key.",
         ),
     ] = None,
+    add_host: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NAME=ADDRESS",
+            help="With --local: the service finds this name, such as that of a cluster's Service, at this"
+            " address. May be repeated.",
+        ),
+    ] = None,
 ) -> None:
     """Serve a handler to a Pod in a temporary VPC.
 
@@ -125,6 +134,8 @@ def serve(
     if not local:
         if local_port or capture:
             fail("serve: --local-port and --capture need --local (in a lab, use `juneau capture`)", USAGE)
+        if add_host:
+            fail("serve: --add-host needs --local (in a lab, give `juneau lab up` a Service)", USAGE)
         need_root("serve", _USE_LOCAL)
     from juneau.local import CIDR, POD_ADDRESS
     from juneau.services.load import ServiceReference
@@ -149,6 +160,7 @@ def serve(
                 tuple(map(str, allow_read or ())),
                 settings=tuple(setting or ()),
                 secret=str(service_secret or ""),
+                hosts=_hosts(add_host or []),
             )
             raise typer.Exit(command.serve(config, ports, exec_, capture))
 
@@ -208,6 +220,23 @@ def _local_ports(texts: list[str]) -> dict[int, int]:
             fail(f"--local-port {text}: ambiguous (write LOCAL:PORT once for each port)", USAGE)
         ports[port] = int(found[1])
     return ports
+
+
+def _hosts(texts: list[str]) -> tuple[tuple[str, str], ...]:
+    """Return names and their addresses."""
+    found = []
+    for text in texts:
+        name, _, address = text.partition("=")
+        try:
+            ip_address(address)
+        except ValueError:
+            name = ""
+        if not name:
+            fail(
+                f"--add-host {text}: not NAME=ADDRESS (such as redis.data.svc.cluster.local=127.0.0.1)", USAGE
+            )
+        found.append((name, address))
+    return tuple(found)
 
 
 class _Given(NamedTuple):

@@ -77,10 +77,9 @@ class Lab:
         self.state = StateDir(settings.state_dir)
         self.record = _record(settings, references or ())
         self._installation = replace(
-            installation([*services, *in_workers], manifests),
+            installation([*services, *in_workers], manifests, workers.options.addresses if workers else {}),
             tenancy=settings.tenancy,
             extra_pod_cidrs=settings.extra_pod_cidrs,
-            link_local=workers.options.addresses if workers else {},
         )
         self.warnings = [str(each) for each in check(manifests, self._installation)]
         """Warnings for the user: what is allowed, but perhaps not intended."""
@@ -91,7 +90,14 @@ class Lab:
             alone = [package for package in others if package.name not in places]
             service_process_assignment.check_options(workers.options, alone)
         self.warnings += () if settings.uplink else slirp_egress.unconnected(manifests)
-        self._uplink = slirp_egress.Uplink()
+        self._uplink = slirp_egress.Uplink(only_workers=not settings.uplink)
+        self._needs_uplink = settings.uplink
+        if others and (settings.uplink or slirp_egress.is_installed()):
+            self._needs_uplink = True
+            netns = namespaces.path(node_netns(settings.name))
+            workers = replace(workers or WorkerSettings(self.state.control.parent), netns=netns)
+        elif others:
+            self.warnings.append(slirp_egress.WORKERS_OUTSIDE)
         self._reconnecting: asyncio.Task[None] | None = None
         self._packages, inside = load.placed(packages, places)
         self._services = [*services, *(service for each in inside for service in load.load_package(each))]
@@ -142,7 +148,7 @@ class Lab:
             node_host_network.make(self.settings.name, self._installation.pod_cidr)
         except (OSError, NetlinkError) as error:
             raise LabError(f"create the network of the node: {error} (try: juneau doctor)") from error
-        if self.settings.uplink:
+        if self._needs_uplink:
             self._uplink.connect(netns := namespaces.path(node_netns(self.settings.name)))
             slirp_egress.use_ports_in_turn(netns)
 

@@ -23,6 +23,7 @@ from typing import Final, NamedTuple
 from juneau.base import log_levels
 from juneau.base.asyncio_helpers import first_of
 from juneau.linux.libc import raise_file_limit
+from juneau.local import added_hosts, sandbox_warnings
 from juneau.local.node import LocalNode, Loop
 from juneau.local.relay import KernelSocket, Relay, listen
 from juneau.local.sandbox_warnings import SandboxWarnings
@@ -32,7 +33,7 @@ from juneau.netstack.aio import monotonic_us
 from juneau.netstack.capture import Capture
 from juneau.netstack.observer import Observer
 from juneau.node.workers import reload
-from juneau.services import LoadError, ServiceError, VirtualService, secret_files
+from juneau.services import LoadError, ServiceError, VirtualService, members, secret_files
 from juneau.services.framework import USE_ASYNCIO
 from juneau.services.hosting import own_log, process_exit
 from juneau.services.hosting.apps import warning_of
@@ -68,6 +69,8 @@ class Config(NamedTuple):
     """Each is FIELD=VALUE."""
     secret: str = ""
     """The directory with its Secret."""
+    hosts: tuple[tuple[str, str], ...] = ()
+    """Names, each with the address that lookups return for it."""
 
 
 class _Worker(standalone.NoMaps):
@@ -97,6 +100,7 @@ class _Worker(standalone.NoMaps):
         name = self._config.reference.name
         runner = asyncio.Runner(loop_factory=Loop)  # never closed: that would wait for the service's threads
         self._warnings.install()
+        sandbox_warnings.log.addFilter(added_hosts.warning_filter(self._config.hosts))
         try:
             [service] = load_package(self._package, configures_log=True)
             if warning := warning_of(service):
@@ -167,7 +171,7 @@ class _Worker(standalone.NoMaps):
         ports = [(each.proto, each.port) for each in self._node.addresses() if each not in self._transient]
         if ports and ports != self._reported:
             self._reported = ports
-            self._tell("ports", self._service.name, ports, dict(self._service.pod_env))
+            self._tell("ports", self._service.name, ports, dict(members.claim_of(self._service).pod_env))
 
     def _read_secret(self, key: str) -> bytes:
         if not self._config.secret:
@@ -266,6 +270,7 @@ def main(config: str, channel_fd: str) -> None:
     channel.set_inheritable(False)
     (name, tcp, udp, *more), *rest = json.loads(config)
     settings = Config(ServiceReference(name, tuple(tcp), tuple(udp), *more), *rest)
+    added_hosts.install(settings.hosts)
     prepare(settings.state)
     process_exit.end_forks_with_this_process()
     _Worker(settings, channel).run()

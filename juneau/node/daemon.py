@@ -134,7 +134,13 @@ class Daemon:
         self._sweeping = asyncio.create_task(quota.run(), name="sweep the conntrack table")
         self._flow_log = asyncio.create_task(write_flow_log(self.node), name="write the flow log")
         workers = settings.workers or WorkerSettings(settings.control.parent)
-        await self.node.workers.start(self._packages, workers, earlier=earlier, is_takeover=is_takeover)
+        await self.node.workers.start(
+            self._packages,
+            workers,
+            earlier=earlier,
+            is_takeover=is_takeover,
+            cluster_ips=settings.service_cidr,
+        )
         reconciler = self._watch()
         reconciler.attach(self.node)
         self._control = ControlSocket(self.node, progress=self.progress, applied=reconciler.applied)

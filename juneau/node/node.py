@@ -244,7 +244,9 @@ class Node:
     async def _missing(self) -> list[Repair]:
         repairs, rules = await self._host_network.missing(), self.workers.rules
         with host_link.failing("check the rules for workers"):
-            if rules is not None and (self.workers.problems or not await asyncio.to_thread(rules.are_there)):
+            if rules is not None and (
+                self.workers.problems or not await asyncio.to_thread(self.workers.has_rules)
+            ):
                 what = f"rules of the nftables table {rules.table}"
                 repairs.insert(0, Repair(what, self.workers.write_rules))
         for feature in self.features:

@@ -121,8 +121,9 @@ def test_what_another_process_removes_is_restored(shared: LabCli, damage: str):
 
 def test_the_rules_for_workers_are_restored(shared: LabCli):
     rules = egress_rules.rules(shared.settings.plane.tap_name, shared.settings.plane.tunnel_port)
-    listing = ["nft", f"list table {rules.table}"]
+    nft = ["ip", "netns", "exec", f"juneau.{shared.env['JUNEAU_LAB']}.node", "nft"]
+    listing = [*nft, f"list table {rules.table}"]
     before = subprocess.check_output(listing)
-    rules.table.remove()
+    subprocess.run([*nft, f"delete table {rules.table}"], check=True)
     wait_until(lambda: f"has removed: rules of the nftables table {rules.table}" in shared.ok("lab", "logs"))
     assert subprocess.check_output(listing) == before

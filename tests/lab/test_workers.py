@@ -25,6 +25,9 @@ from ports import reserved_port
 from waiting import wait_until
 from workers_lab import _HERE, CLIENTS, MAPS, PODS, SEND, SERVICES, TAP, begin, others_answer, run, worker
 
+from juneau.lab.network import namespaces
+from juneau.node.linux.netns import run_inside
+
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 
 
@@ -155,10 +158,11 @@ def test_a_worker_sees_only_its_own_processes(shared: LabCli) -> None:
 
 
 def test_a_worker_reaches_neither_the_node_nor_its_services(shared: LabCli) -> None:
-    """The machine of a lab is the node."""
-    with socket.create_server(("::", 0), family=socket.AF_INET6, dualstack_ipv6=True) as server:
+    node = namespaces.path(f"juneau.{shared.settings.name}.node")
+    with run_inside(node, lambda: socket.create_server(("0.0.0.0", 0))) as server:
         port = server.getsockname()[1]
-        addresses = ["127.0.0.1", "127.1.2.3", "0.0.0.0", "::1", "::ffff:127.0.0.1", *_own_addresses()]
+        addresses = ["127.0.0.1", "127.1.2.3", "0.0.0.0", "::1", "::ffff:127.0.0.1"]
+        addresses += run_inside(node, _own_addresses)
         code = f"""
 import socket
 result = []
@@ -170,13 +174,26 @@ for host in {addresses}:
         print(host, error)
 """
         assert run(shared, code) == "[]"
-        with socket.create_connection(("127.0.0.1", port)):
+        with run_inside(node, lambda: socket.create_connection(("127.0.0.1", port))):
             pass  # others reach it
 
 
 def _own_addresses() -> list[str]:
     rows = json.loads(subprocess.run(["ip", "-j", "-4", "address"], capture_output=True, check=True).stdout)
-    return [info["local"] for row in rows for info in row["addr_info"] if row["ifname"] != "lo"]
+    return [info["local"] for row in rows for info in row["addr_info"]]
+
+
+def test_a_worker_has_egress_without_an_uplink_but_pods_have_none(tmp_path: Path) -> None:
+    connect = "import socket; result = socket.create_connection(({!r}, {}), timeout=20).getpeername()[0]"
+    with isolated_host(tmp_path) as lab:
+        lab.shell("ip address add 198.51.100.7/32 dev lo")
+        with lab.inside(lambda: socket.create_server(("0.0.0.0", 0))) as server:
+            port = server.getsockname()[1]
+            lab.up(TWO_VPCS + PODS + pod("plain", "default"), *SERVICES)
+            assert run(lab, connect.format("198.51.100.7", port)).strip("'") == "198.51.100.7"
+            assert "Error" in run(lab, connect.format("192.0.0.2", port)), "slirp's alias of the loopback"
+            done = lab.in_pod("plain", sys.executable, "-c", connect.format("198.51.100.7", port))
+            assert "unreachable" in done.stderr
 
 
 def test_a_worker_sends_only_from_its_own_addresses_and_only_to_pods(shared: LabCli) -> None:

@@ -2,6 +2,9 @@
 
 slirp4netns turns the node's packets into calls of ordinary sockets. So the machine needs no forwarding, and
 its routes and rules stay as they are.
+
+Workers are in the node's network too, and always have egress. Without `--uplink`, the default route is in a
+table that only their users look up.
 """
 
 from __future__ import annotations
@@ -29,13 +32,14 @@ from juneau.lab.kube.pod_service_emulation import LabAdmission
 from juneau.lab.state import LabError
 from juneau.node.linux.netns import run_inside
 from juneau.node.linux.nftables import Chain, Rules, Table
+from juneau.node.workers.daemon import egress_rules
 
 log = logging.getLogger(__name__)
 
 IFNAME: Final = "uplink0"
 _PROGRAM: Final = "slirp4netns"
 _OPTIONS: Final = (
-    *("--configure", "--mtu=1500", "--enable-seccomp"),
+    *("--mtu=1500", "--enable-seccomp"),
     "--cidr=192.0.0.0/24",  # no server has such an address (RFC 6890), and no NAT gateway forwards to it
     *("--disable-host-loopback", "--disable-dns"),
 )
@@ -45,6 +49,16 @@ _SOURCE_PORTS: Final = Rules(
     Table("ip", "juneau_uplink"), [Chain("source", "nat hook postrouting priority srcnat - 2", [_IN_TURN])]
 )
 """slirp4netns ignores a SYN from a port that it has in TIME-WAIT, and a gateway reuses a port after 2 s."""
+_ADDRESS: Final = "192.0.0.100/24"
+_GATEWAY: Final = "192.0.0.2"
+"""Both are those that `--configure` would choose."""
+_WORKERS_TABLE: Final = 100
+_AFTER_MAIN: Final = 40_000
+"""The priority of the workers' rule, so that the routes to Pods and Services come first."""
+WORKERS_OUTSIDE: Final = (
+    "services use this machine's network, and cannot reach the lab's Pods and Services"
+    f" (apt install {_PROGRAM})"
+)
 _START_S: Final = 60.0
 _POLL_S: Final = 0.25
 _CLOSED: Final = Refusal(
@@ -69,6 +83,28 @@ class NoUplinkAdmission(LabAdmission):
         return super().complete(objects, new, old, warnings)
 
 
+def is_installed() -> bool:
+    return shutil.which(_PROGRAM) is not None
+
+
+def _route_workers() -> None:
+    """Give only the workers a default route, in the current namespace. Raises LabError."""
+    from pyroute2 import IPRoute
+    from pyroute2.netlink.exceptions import NetlinkError
+
+    try:
+        with IPRoute() as ipr:
+            [index] = ipr.link_lookup(ifname=IFNAME)
+            ipr.link("set", index=index, state="up")
+            ipr.addr("replace", index=index, address=_ADDRESS)
+            ipr.route("replace", dst="0.0.0.0/0", gateway=_GATEWAY, table=_WORKERS_TABLE)
+            if not any(rule.get("priority") == _AFTER_MAIN for rule in ipr.get_rules()):
+                users = f"{egress_rules.FIRST_UID}:{2**32 - 2}"
+                ipr.rule("add", priority=_AFTER_MAIN, table=_WORKERS_TABLE, uid_range=users)
+    except (OSError, NetlinkError, ValueError) as error:
+        raise LabError(f"connect the uplink: add the route for workers: {error}") from error
+
+
 def use_ports_in_turn(netns: Path) -> None:
     """Call it once for the namespace of an uplink. It blocks. Raises PlaneError."""
     run_inside(netns, _SOURCE_PORTS.write)
@@ -77,7 +113,9 @@ def use_ports_in_turn(netns: Path) -> None:
 class Uplink:
     """The slirp4netns process, which exits with this one. `connect` and `close` block."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, only_workers: bool = False) -> None:
+        """`only_workers`: Pods and NAT gateways get no egress."""
+        self._only_workers = only_workers
         self._process: subprocess.Popen[bytes] | None = None
         self.problem = ""
         """Why the lab has no egress now."""
@@ -109,9 +147,10 @@ class Uplink:
         reader, writer = os.pipe()
         with open(reader, "rb", buffering=0) as ready, tempfile.TemporaryFile() as printed:
             place = ("--netns-type=path", str(netns), IFNAME)
+            options = _OPTIONS if self._only_workers else ("--configure", *_OPTIONS)
             try:
                 self._process = subprocess.Popen(
-                    [program, *_OPTIONS, f"--ready-fd={writer}", "--exit-fd=0", *place],
+                    [program, *options, f"--ready-fd={writer}", "--exit-fd=0", *place],
                     stdin=subprocess.PIPE,
                     stdout=subprocess.DEVNULL,
                     stderr=printed,
@@ -126,6 +165,8 @@ class Uplink:
                 printed.seek(0)
                 cause = "; ".join(printed.read().decode(errors="replace").splitlines()) or "no answer"
                 raise LabError(f"connect the uplink: {_PROGRAM}: {cause}")
+        if self._only_workers:
+            run_inside(netns, _route_workers)
 
     def close(self) -> None:
         if self._process is not None:

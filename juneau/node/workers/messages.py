@@ -112,6 +112,8 @@ class Sandbox(NamedTuple):
     """With `state`, it replaces `uid` as the user. The group, by which nftables knows workers, stays."""
     tmp_bytes: int = 0
     """The size of its temporary files on disk, if its profile has limits. 0: a few are kept in memory."""
+    netns: Path | None = None
+    """The network namespace of its ordinary sockets; None: the daemon's."""
 
     @property
     def state_inside(self) -> Path | None:

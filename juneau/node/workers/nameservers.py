@@ -1,6 +1,9 @@
 """The copy of resolv.conf in a sandbox, which follows the machine's.
 
 A bind mount would not: network managers replace the file. So the daemon reads it, and sends each new text.
+
+A worker's copy also names the cluster DNS, so that a service finds its database. It does so only while that
+has a ready endpoint: at a node's start, or on a cluster without one, no lookup waits for it.
 """
 
 from __future__ import annotations
@@ -8,12 +11,23 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable
+from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Final, NamedTuple
+
+from juneau.model import addressing
+from juneau.model.cluster import DEFAULT_VPC, ClusterView
 
 POLL_S: Final = 2.0
 _RESOLV_CONF: Final = Path("/etc/resolv.conf")
 _REAL_RESOLV_CONF: Final = Path("/run/systemd/resolve/resolv.conf")
+_DNS_SERVICES: Final = ("kube-dns", "coredns", "rke2-coredns-rke2-coredns")
+"""The names of the cluster DNS in `kube-system`. Its address is never guessed: a tenant could take that."""
+
+
+class ClusterDns(NamedTuple):
+    address: IPv4Address
+    domain: str
 
 
 class Texts(NamedTuple):
@@ -26,15 +40,25 @@ class Copy:
     """It stays open, because the sandboxed process has no permission to write it."""
 
     def __init__(self) -> None:
-        self._fd, self._text, self._is_worker = -1, "", True
+        self._fd = -1
+        self._text = ""
+        self._is_worker = True
+        self._texts = Texts("", "")
+        self._cluster: ClusterDns | None = None
 
     def create(self, path: Path, *, is_worker: bool) -> None:
         self._fd, self._is_worker = os.open(path, os.O_WRONLY | os.O_CREAT, 0o644), is_worker
         self.update(read())
 
+    def set_cluster_dns(self, cluster: ClusterDns | None) -> None:
+        if cluster != self._cluster:
+            self._cluster = cluster
+            self.update(self._texts)
+
     def update(self, texts: Texts) -> bool:
         """Return whether it has changed."""
-        text = texts.of_workers if self._is_worker else texts.of_node
+        self._texts = texts
+        text = with_cluster_dns(texts.of_workers, self._cluster) if self._is_worker else texts.of_node
         if self._fd < 0 or text == self._text:
             return False
         os.ftruncate(self._fd, os.pwrite(self._fd, text.encode(), 0))
@@ -44,6 +68,39 @@ class Copy:
 
 COPY: Final = Copy()
 """That of this process."""
+
+
+def cluster_dns(view: ClusterView, *, is_in_lab: bool) -> ClusterDns | None:
+    """Return None unless it can answer. `is_in_lab`: the worker is in the network of a lab's node."""
+    if is_in_lab and view.service_cidr is not None:
+        return ClusterDns(addressing.cluster_dns(view.service_cidr), view.domain)
+    for name in _DNS_SERVICES:
+        service = view.services.get(("kube-system", name))
+        if service is None or service.cluster_ip is None or service.vpc != DEFAULT_VPC:
+            continue
+        slices = view.slices_by_service.get(("kube-system", name), {}).values()
+        if any(address.ready for each in slices for address in each.addresses):
+            return ClusterDns(service.cluster_ip, view.domain)
+    return None
+
+
+def with_cluster_dns(text: str, cluster: ClusterDns | None) -> str:
+    """Ask the cluster DNS first, and search its domains last. The node's servers remain as a fallback.
+
+    `ndots` stays the node's, so an outside name is tried as it is before any namespace can capture it.
+    """
+    if cluster is None:
+        return text
+    lines = [f"nameserver {cluster.address}"]
+    domains: list[str] = []
+    for line in text.splitlines():
+        words = line.split()
+        if words[:1] in (["search"], ["domain"]):  # the last one counts
+            domains = [each for each in words[1:] if each != "."]
+        else:
+            lines.append(line)
+    lines.append(" ".join(["search", *domains, f"svc.{cluster.domain}", cluster.domain]))
+    return "\n".join(lines) + "\n"
 
 
 async def watch(send: Callable[[Texts], None]) -> None:

@@ -157,8 +157,11 @@ class WorkerSettings:
     """From `load.built_in`: run the built-in services in a process of their own."""
     supervisor: int = 0
     """The pid of what restarts this daemon. The built-in services exit with it; 0: with the daemon."""
+    netns: Path | None = None
+    """The network namespace of the workers' sockets, in a lab that of its node. None: the daemon's."""
 
     def arguments(self) -> list[str]:
         """Return the options of `juneau` that users of a lab can choose."""
         found = [part for path in self.readable for part in ("--allow-read", str(path))]
+        found += ["--worker-netns", str(self.netns)] if self.netns else []
         return found + self.options.arguments() + (["--reload"] if self.reload else [])

@@ -6,6 +6,7 @@ to Pods of VPCs, and to the cloud's metadata service, which serves the node's cr
 
 from __future__ import annotations
 
+from ipaddress import IPv4Network
 from typing import Final
 
 from juneau.model import addressing
@@ -30,13 +31,17 @@ def uid_of(tap_ifindex: int) -> int:
     return FIRST_UID + tap_ifindex % _UIDS
 
 
-def rules(tap_name: str, tunnel_port: int) -> nftables.Rules:
+def rules(tap_name: str, tunnel_port: int, cluster_ips: IPv4Network | None = None) -> nftables.Rules:
     """Return the rules. `tap_name`: of the packet plane.
+
+    `cluster_ips`: the Service CIDR of a lab. There the packet plane stands in for kube-proxy, so these
+    addresses are behind its link.
 
     Each rule names the workers' users, so that packets without a socket, such as a kernel's RST, pass.
     """
     worker = f"meta skgid {FIRST_UID}-{FIRST_UID + _UIDS - 1}"
     dns = "meta l4proto { tcp, udp } th dport 53 accept"
+    allowed = [f"oifname {host_link.IFNAME} ip daddr {cluster_ips} accept"] if cluster_ips else []
     refused = [
         "ip daddr 224.0.0.0/4 reject",  # multicast would loop back to the node; `seccomp` prevents broadcast
         "ip6 daddr ff00::/8 reject",
@@ -49,7 +54,7 @@ def rules(tap_name: str, tunnel_port: int) -> nftables.Rules:
     dropped = [f"oifname {name} drop" for name in _INTERFACES]
     chains = [
         nftables.Chain(hook, f"filter hook {hook} priority filter", [f"{worker} {rule}" for rule in each])
-        for hook, each in (("output", refused), ("postrouting", dropped))
+        for hook, each in (("output", allowed + refused), ("postrouting", allowed + dropped))
     ]
     return nftables.Rules(_table(tap_name), chains)
 

@@ -7,6 +7,9 @@ import logging
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from functools import partial
+from ipaddress import IPv4Network
+from pathlib import Path
 from typing import Any, Final
 
 from juneau.base.asyncio_helpers import attempt, first_of, in_thread
@@ -15,6 +18,7 @@ from juneau.model.cluster import ClusterView, Item, Subnet
 from juneau.model.pod_identity import PodIdentity
 from juneau.model.tenant_trust import Tenancy
 from juneau.node.linux.host_network import Problems
+from juneau.node.linux.netns import run_inside
 from juneau.node.linux.nftables import Rules
 from juneau.node.workers import messages, state_directories
 from juneau.node.workers.cpu_aware_timeouts import sleep_for
@@ -73,6 +77,8 @@ class Workers:
         """The nftables rules that block workers' access to the node, if they were written."""
         self.problems = Problems()
         self._obstacle = ""
+        self._netns: Path | None = None
+        self._cluster_ips: IPv4Network | None = None
 
     async def start(
         self,
@@ -81,12 +87,16 @@ class Workers:
         *,
         earlier: Workers | None = None,
         is_takeover: bool = False,
+        cluster_ips: IPv4Network | None = None,
     ) -> None:
         """Start the processes. They serve after the first `sync`. What fails is logged, and retried.
 
         `earlier`: after its `release`; its processes go on. `is_takeover`: another daemon serves, and keeps
         doing so if a service of this one fails at once. A slow worker holds back only its own addresses.
+        `cluster_ips`: see `egress_rules.rules`. It applies only with `settings.netns`.
         """
+        self._netns = settings.netns
+        self._cluster_ips = cluster_ips if settings.netns else None
         for problem in settings.options.problems(packages):
             log.error("%s", problem)
         if (package := settings.built_in) is not None:
@@ -114,10 +124,15 @@ class Workers:
 
     async def write_rules(self) -> None:
         """Raises PlaneError."""
-        rules = egress_rules.rules(self._plane.settings.tap_name, self._plane.settings.tunnel_port)
+        plane = self._plane.settings
+        rules = egress_rules.rules(plane.tap_name, plane.tunnel_port, self._cluster_ips)
         with self.problems.recording("workers"):
-            await in_thread(rules.write)
+            await in_thread(lambda: run_inside(self._netns, rules.write))
         self.rules = rules
+
+    def has_rules(self) -> bool:
+        """Return whether the kernel still has `rules`. It blocks."""
+        return self.rules is None or run_inside(self._netns, self.rules.are_there)
 
     def _config(
         self,
@@ -145,6 +160,7 @@ class Workers:
             state=state,
             state_user=state_directories.user_of(name) if state else 0,
             tmp_bytes=options.tmp.get(name, TMP_MIB) << 20,
+            netns=settings.netns if packages else None,  # built-in services use the machine's servers
         )
         link_local = tuple(settings.options.addresses.items())
         config = WorkerConfig(
@@ -220,7 +236,8 @@ class Workers:
         rules, self.rules, self._workers = self.rules, None, []
         if rules is not None and not keep_rules:
             name = self._plane.settings.tap_name
-            await attempt("remove the rules for workers", in_thread(lambda: egress_rules.unprotect(name)))
+            remove = partial(run_inside, self._netns, partial(egress_rules.unprotect, name))
+            await attempt("remove the rules for workers", in_thread(remove))
 
     @property
     def is_idle(self) -> bool:

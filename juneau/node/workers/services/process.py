@@ -21,7 +21,7 @@ from juneau.base.asyncio_helpers import first_of
 from juneau.model.cluster import ClusterView
 from juneau.model.ids import Mac
 from juneau.model.pod_identity import PodIdentity
-from juneau.node.workers import reload
+from juneau.node.workers import nameservers, reload
 from juneau.node.workers.heartbeat import BEAT_S, Heartbeat
 from juneau.node.workers.memory_limit import MemoryLimit
 from juneau.node.workers.messages import Command, WorkerConfig
@@ -150,6 +150,12 @@ class WorkerProcess(ServiceRunner):
         self._paths = PodPaths(
             self._dispatcher, lambda: self.view, lambda ifindex: self._tell(("barrier", ifindex))
         )
+        self._config = config
+        self.replica.on_view = self._find_cluster_dns
+
+    def _find_cluster_dns(self, view: ClusterView) -> None:
+        is_in_lab = self._config.sandbox.netns is not None
+        nameservers.COPY.set_cluster_dns(nameservers.cluster_dns(view, is_in_lab=is_in_lab))
 
     def _new_sender(self, config: WorkerConfig) -> Sender:
         return TapSender(config.settings, self._counters, config.tap_fds[0])

@@ -56,6 +56,8 @@ def enter(sandbox: Sandbox, profile: Profile) -> None:
     flags = namespaces.CLONE_NEWNS | namespaces.CLONE_NEWIPC
     if not sandbox.has_network:
         flags |= namespaces.CLONE_NEWNET
+    elif sandbox.netns is not None:
+        namespaces.set_netns(str(sandbox.netns))
     namespaces.unshare(flags)
     mounts.keep_mounts_here()
     _build(sandbox, visible, profile)

@@ -1,0 +1,36 @@
+"""`serve --local --add-host`: addresses for names that only a cluster knows."""
+
+from __future__ import annotations
+
+import logging
+import socket
+from collections.abc import Callable, Sequence
+from functools import wraps
+from typing import Any
+
+
+def install(hosts: Sequence[tuple[str, str]]) -> None:
+    """Make `socket.getaddrinfo` return these addresses for these names, for good."""
+    if not hosts:
+        return
+    addresses = {_normalized(name): address for name, address in hosts}
+    look_up = socket.getaddrinfo
+
+    @wraps(look_up)
+    def getaddrinfo(host: Any, *args: Any, **kwargs: Any) -> Any:
+        if isinstance(host, str | bytes):
+            host = addresses.get(_normalized(host), host)
+        return look_up(host, *args, **kwargs)
+
+    socket.getaddrinfo = getaddrinfo
+
+
+def warning_filter(hosts: Sequence[tuple[str, str]]) -> Callable[[logging.LogRecord], bool]:
+    """Return a filter for warnings that a node cannot reach these addresses: there, the names have others."""
+    texts = [f"reach {address} port " for _, address in hosts]
+    return lambda record: not any(text in record.getMessage() for text in texts)
+
+
+def _normalized(name: str | bytes) -> str:
+    text = name.decode("latin-1") if isinstance(name, bytes) else name
+    return text.lower().removesuffix(".")

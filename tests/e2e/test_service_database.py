@@ -1,0 +1,85 @@
+"""examples/notes on a cluster, where its Redis is a Service of the cluster network."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+from collections.abc import Iterator
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Final
+
+import greeting_service
+import images
+import pytest
+import yaml
+from doc_blocks import ROOT
+from doc_commands import follow
+from tenants import BLUE, GREEN, run
+from waiting import wait_until
+
+from e2e.cluster.client import Client
+
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200)]
+
+_EXAMPLE: Final = ROOT / "examples" / "notes"
+_REDIS_IMAGE: Final = "localhost/redis:1"
+
+
+def _install(site: Path) -> None:
+    library = find_spec("redis")
+    assert library is not None
+    assert library.origin is not None
+    shutil.copytree(Path(library.origin).parent, site / "redis")
+    shutil.copy(_EXAMPLE / "notes.py", site)
+    (info := site / "notes-0.1.0.dist-info").mkdir()
+    (info / "METADATA").write_text("Name: notes\nVersion: 0.1.0\n")
+    (info / "entry_points.txt").write_text("[juneau.services]\nnotes = notes:Notes\n")
+
+
+def _redis_image(folder: Path) -> Path:
+    """Make an image of this machine's redis-server and its libraries."""
+    program = shutil.which("redis-server")
+    assert program is not None
+    for path in (program, *re.findall(r"(/\S+) \(", subprocess.check_output(["ldd", program], text=True))):
+        (folder / path[1:]).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(path, folder / path[1:])
+    return images.pack(_REDIS_IMAGE, folder)
+
+
+@pytest.fixture(scope="module")
+def notes(vpcs: Client, image: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Client]:
+    work = tmp_path_factory.mktemp("notes")
+    vpcs.load(_redis_image(work / "redis"))
+    _, pod, service = yaml.safe_load_all((_EXAMPLE / "redis.yaml").read_text())
+    pod["spec"]["containers"][0]["image"] = _REDIS_IMAGE
+    vpcs.make_namespace("data")
+    vpcs.apply(pod, service)
+    _install(work / "layer/opt/juneau/services/notes")
+    if not greeting_service.is_mounted(vpcs):
+        image = greeting_service.on_top_of(image, tmp_path_factory.mktemp("greeting"))
+    vpcs.load(images.pack("juneau:notes", work / "layer", *images.layers(image, work)))
+    follow(vpcs, "upgrade", image={"repository": "juneau", "tag": "notes"})
+    vpcs.kubectl("wait", "--for=condition=Ready", "pod/redis", "-n=data")
+    yield vpcs
+    vpcs.kubectl("delete", "namespace", "data", "--wait=false")
+    follow(vpcs, "upgrade")
+
+
+def _send(cluster: Client, pod: str, line: str) -> str:
+    script = f"printf '{line}\\n\\n' | curl -sS --max-time 20 telnet://notes.juneau.cluster.local:7000"
+    return run(cluster, pod, "sh", "-c", script, check=False)
+
+
+def test_each_vpc_has_its_own_keys_on_all_nodes(notes: Client) -> None:
+    """Redis is on the node of one worker, and on another node for the other."""
+    wait_until(lambda: _send(notes, f"{BLUE}1", "set a of blue") == "ok")
+    wait_until(lambda: _send(notes, f"{GREEN}2", "set b of green") == "ok")
+    for number in (1, 2):
+        assert _send(notes, f"{BLUE}{number}", r"get b\nget a") == "of blue"
+        assert _send(notes, f"{GREEN}{number}", r"get a\nget b") == "of green"
+
+
+def test_the_built_in_dns_does_not_show_the_name_to_a_vpc_that_may_not_call_it(notes: Client) -> None:
+    assert run(notes, f"{BLUE}1", "dig", "+short", "redis.data.svc.cluster.local") == ""

@@ -1,0 +1,41 @@
+"""A worker's resolv.conf names the cluster DNS while that can answer. The built-in services' never does."""
+
+from ipaddress import IPv4Address
+
+import pytest
+
+from juneau.model.cluster import ClusterView, EndpointSlice, Service, SliceAddress
+from juneau.node.workers import nameservers
+from juneau.node.workers.nameservers import ClusterDns, Texts
+
+DNS = ClusterDns(IPv4Address("10.96.0.53"), "cluster.local")
+OF_NODE = "nameserver 192.0.2.1\nsearch corp.example\noptions edns0\n"
+
+
+@pytest.mark.parametrize(
+    ("namespace", "is_ready", "found"),
+    [("kube-system", True, DNS), ("kube-system", False, None), ("tenant", True, None)],
+)
+def test_it_is_the_service_in_kube_system_once_that_has_a_ready_endpoint(namespace, is_ready, found):
+    view = ClusterView()
+    view.put(Service(namespace, "kube-dns", cluster_ip=DNS.address))
+    backend = SliceAddress(IPv4Address("10.244.0.2"), ready=is_ready)
+    view.put(EndpointSlice(namespace, "kube-dns-1", "kube-dns", addresses=(backend,)))
+    assert nameservers.cluster_dns(view, is_in_lab=False) == found
+
+
+@pytest.mark.parametrize("is_worker", [True, False])
+def test_only_the_copy_of_a_worker_follows_it(tmp_path, is_worker):
+    path, copy = tmp_path / "resolv.conf", nameservers.Copy()
+    copy.create(path, is_worker=is_worker)
+    copy.set_cluster_dns(DNS)
+    copy.update(Texts(OF_NODE, OF_NODE))
+    with_cluster = [
+        "nameserver 10.96.0.53",
+        "nameserver 192.0.2.1",
+        "options edns0",
+        "search corp.example svc.cluster.local cluster.local",
+    ]
+    assert path.read_text().splitlines() == (with_cluster if is_worker else OF_NODE.splitlines())
+    copy.set_cluster_dns(None)
+    assert path.read_text() == OF_NODE
