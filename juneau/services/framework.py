@@ -113,8 +113,10 @@ SHARED_APP: Final = (
     "share one application object, and so its state (name a function that returns a new one: it is called"
     " once for each VPC)"
 )
-USE_ASYNCIO: Final = "use an asyncio server, or name an ASGI or WSGI application"
-"""The advice for a server that cannot run."""
+USE_DAEMONSET: Final = "run it as a DaemonSet, see docs/service-or-daemonset.md"
+"""The advice for every server that a worker cannot run."""
+USE_ASYNCIO: Final = f"name an ASGI or WSGI application, use an asyncio server, or {USE_DAEMONSET}"
+"""The advice for such a server if its application may still run on another."""
 STATE_VARIABLE: Final = "JUNEAU_SERVICE_STATE"
 
 

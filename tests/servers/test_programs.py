@@ -159,8 +159,9 @@ def socket_server():
     ],
 )
 def test_what_cannot_run_says_why_at_once(main, message):
-    with ServiceNetwork(main) as net, pytest.raises(CannotRun, match=message):
+    with ServiceNetwork(main) as net, pytest.raises(CannotRun, match=message) as raised:
         net.vpc("blue")
+    assert "run it as a DaemonSet" in str(raised.value)
     assert net.now < 1
 
 
@@ -203,7 +204,8 @@ def test_grpcio_is_refused_in_one_line(tmp_path):
     done = serve("server:grpc_aio", cwd=tmp_path, XDG_STATE_HOME=str(tmp_path))
     assert done.returncode == 2
     [line] = done.stderr.splitlines()
-    assert line.endswith("grpcio has its sockets in C, where a service cannot listen (use grpclib)")
+    assert "grpcio has its sockets in C, where a service cannot listen (use grpclib, or " in line
+    assert line.endswith("run it as a DaemonSet, see docs/service-or-daemonset.md)")
 
 
 @pytest.mark.parametrize("name", ["app.main:app", "app/main.py:app"])

@@ -14,7 +14,14 @@ from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Final
 
 from juneau.model.cluster import Vpc
-from juneau.services.framework import HANDLER_OFFSET, SHARED_APP, CannotRun, FunctionService, VirtualService
+from juneau.services.framework import (
+    HANDLER_OFFSET,
+    SHARED_APP,
+    USE_DAEMONSET,
+    CannotRun,
+    FunctionService,
+    VirtualService,
+)
 from juneau.services.hosting import blocking_main, web_servers
 from juneau.services.hosting.interfaces import HINT, Interface, as_application, takes
 from juneau.services.hosting.interfaces import interface_of as interface_of
@@ -29,7 +36,7 @@ if TYPE_CHECKING:
     import uvicorn
     from aiohttp import web
 
-GRPC: Final = "grpcio has its sockets in C, where a service cannot listen (use grpclib)"
+GRPC: Final = f"grpcio has its sockets in C, where a service cannot listen (use grpclib, or {USE_DAEMONSET})"
 
 
 def may_return(function: Callable[..., object]) -> bool:
@@ -162,10 +169,10 @@ def _run_uvicorn(real: object, server: uvicorn.Server, sockets: list[socket.sock
 _REPLACED: dict[str, Callable[..., object]] = {
     "uvicorn.server:Server.run": _run_uvicorn,
     "uvicorn.config:Config.bind_socket": blocking_main.refuse(
-        "uvicorn would start further processes", "omit `reload` and `workers`"
+        "uvicorn would start further processes", f"omit `reload` and `workers`, or {USE_DAEMONSET}"
     ),
     "hypercorn.run:run": blocking_main.refuse(
-        "hypercorn would start further processes", "await hypercorn.asyncio.serve"
+        "hypercorn would start further processes", f"await hypercorn.asyncio.serve, or {USE_DAEMONSET}"
     ),
 }
 _BLOCKS, _FORKS = "uses blocking sockets", "would start further processes"

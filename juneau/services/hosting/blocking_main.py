@@ -19,7 +19,7 @@ from typing import Any, Final, NoReturn, TypeAlias, TypeVar, cast
 from greenlet import getcurrent, greenlet
 
 from juneau.netstack.aio import asyncio_internals
-from juneau.services.framework import USE_ASYNCIO, CannotRun
+from juneau.services.framework import USE_ASYNCIO, USE_DAEMONSET, CannotRun
 from juneau.services.hosting import own_tasks
 
 _T = TypeVar("_T")
@@ -184,7 +184,9 @@ _REPLACED: Replacements = {
     "asyncio:Runner.__init__": _init_runner,
     "uvloop:run": lambda real, main, **options: asyncio.run(main),
     "signal:signal": lambda real, number, handler: signal.SIG_DFL,
-    "asyncio:BaseEventLoop.run_forever": refuse("it runs an event loop of its own", "call asyncio.run"),
+    "asyncio:BaseEventLoop.run_forever": refuse(
+        "it runs an event loop of its own", f"call asyncio.run, or {USE_DAEMONSET}"
+    ),
     "socketserver:BaseServer.serve_forever": refuse("socketserver uses blocking sockets"),
     "trio:run": refuse("trio has an event loop of its own"),
     "twisted.internet.base:ReactorBase.startRunning": refuse("Twisted has an event loop of its own"),

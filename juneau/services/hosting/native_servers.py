@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import wraps
 from typing import Final
 
-from juneau.services.framework import CannotRun
+from juneau.services.framework import USE_DAEMONSET, CannotRun
 from juneau.services.hosting.apps import GRPC
 from juneau.services.hosting.blocking_main import find
 from juneau.sockets.scope import current
@@ -16,7 +16,9 @@ _BINDS: Final = {
     "grpc.aio._server:Server.add_secure_port": GRPC,
     "grpc._server:_Server.add_insecure_port": GRPC,
     "grpc._server:_Server.add_secure_port": GRPC,
-    "zmq.sugar.socket:Socket.bind": "ZeroMQ has its sockets in C, where a service cannot listen (use TCP)",
+    "zmq.sugar.socket:Socket.bind": (
+        f"ZeroMQ has its sockets in C, where a service cannot listen ({USE_DAEMONSET})"
+    ),
 }
 
 

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from juneau.base.backoff import RESTARTS
 from juneau.model.cluster import Vpc
-from juneau.services.framework import CannotRun, VirtualService
+from juneau.services.framework import USE_DAEMONSET, CannotRun, VirtualService
 from juneau.services.hosting import native_servers
 from juneau.services.hosting.open_servers import OpenServers
 from juneau.services.udp_handler_task_queue import cancel_and_wait
@@ -103,7 +103,7 @@ class ServeTask:
         if self.is_starting:
             log.warning("%s: no open server after %.0f s", self._what, _SLOW_S)
             causes = "its startup still waits, or a thread or C code listens, which no Pod can reach"
-            self._settle(f"{self._what}: it has not opened a server yet ({causes})")
+            self._settle(f"{self._what}: it has not opened a server yet ({causes}; if so, {USE_DAEMONSET})")
 
     def _settle(self, error: str = "") -> None:
         self.error, self.is_starting = error, False
