@@ -30,6 +30,7 @@ from juneau.services.metrics import own_metric_names
 from juneau.services.references import LoadError as LoadError
 from juneau.services.references import ServiceReference as ServiceReference
 from juneau.services.references import short
+from juneau.sockets import scoped_socket
 
 NODE_DAEMON: Final = 0
 """The process number of a package that runs with the built-in services, without a worker."""
@@ -91,7 +92,7 @@ def _load_named(reference: str) -> VirtualService:
 @contextmanager
 def _apart(package: str, site: str) -> Iterator[None]:
     """Load with the variables and the site of a package. An error also names its conflicts with juneau."""
-    with ExitStack() as undo:
+    with scoped_socket.loading(), ExitStack() as undo:
         try:
             undo.enter_context(package_env.variables_of(package))
         except ValueError as error:
@@ -220,6 +221,7 @@ def load_service(
     return service_of(target, reference, tcp_ports=tcp_ports, udp_ports=udp_ports, offset=offset, name=name)
 
 
+@scoped_socket.loading()
 def resolve(reference: str) -> Any:
     """Import the object at `FILE_OR_MODULE:NAME`, or at `…:NAME[INTERFACE]`. Raises LoadError."""
     if found := _WITH_INTERFACE.fullmatch(reference):
@@ -246,6 +248,7 @@ def _with_interface(target: object, interface: str, reference: str) -> object:
         raise LoadError(f"load {reference}: {error}") from None
 
 
+@scoped_socket.loading()
 def service_of(
     target: Any,
     reference: str,
