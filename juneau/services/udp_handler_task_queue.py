@@ -6,7 +6,7 @@ import asyncio
 import types
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Generator
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 from juneau.services.limits import STOP_GRACE_S
 
@@ -24,48 +24,48 @@ class Job(NamedTuple):
 
 
 class JobQueue:
-    """Runs jobs in tasks. A task ends when no job is waiting, so an idle queue has no tasks."""
+    """Runs jobs in tasks, and begins them in order. A task ends when no job waits: an idle queue has none."""
 
     def __init__(self, *, at_once: int, depth: int, timeout_s: float) -> None:
-        self._limit, self._depth, self._timeout_s = at_once, depth, timeout_s
+        self._limit = at_once
+        self._timeout_s = timeout_s
+        self._room = at_once + depth
+        """How many more jobs may run or wait."""
         self._waiting: deque[Job] = deque()
-        self._tasks: dict[asyncio.Task[None], Job] = {}
-        """Those that will still look at `_waiting`, each with its first job."""
+        self._tasks: set[asyncio.Task[None]] = set()
         self._is_closed = False
 
     def submit(self, job: Job) -> bool:
-        """Start or queue `job`. If the queue is full, discard it and return False."""
-        if len(self._tasks) < self._limit and not self._is_closed:
-            self._start(job)
-            return True
-        if len(self._waiting) < self._depth and not self._is_closed:
-            self._waiting.append(job)
-            return True
-        _discard(job)
-        return False
+        """Queue `job`. If the queue is full, discard it and return False."""
+        if self._room <= 0 or self._is_closed:
+            _discard(job)
+            return False
+        self._room -= 1
+        self._waiting.append(job)
+        if len(self._tasks) < self._limit:
+            self._add_task()
+        return True
 
     async def close(self) -> None:
         self._is_closed = True
         while self._waiting:
             _discard(self._waiting.popleft())
-        await cancel_and_wait(set(self._tasks))
+        await cancel_and_wait(self._tasks)
 
-    def _start(self, job: Job) -> None:
-        task = asyncio.get_running_loop().create_task(self._run(job))
-        if not task.done():  # a task factory may have run it eagerly
-            self._tasks[task] = job
-            task.add_done_callback(self._replace_cancelled)
+    def _add_task(self) -> None:
+        task = asyncio.get_running_loop().create_task(self._work())
+        self._tasks.add(task)
+        task.add_done_callback(self._on_task_done)
 
-    def _replace_cancelled(self, task: asyncio.Task[None]) -> None:
-        """A handler may cancel its own task, or all tasks. The jobs that wait must run nevertheless."""
-        if (first := self._tasks.pop(task, None)) is None:
-            return
-        _discard(first)  # the task may never have begun it
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        """A job may have come since the task last looked, or a handler may have cancelled the task."""
+        self._tasks.remove(task)
         if self._waiting:
-            self._start(self._waiting.popleft())
+            self._add_task()
 
-    async def _run(self, job: Job) -> None:
-        while True:
+    async def _work(self) -> None:
+        while self._waiting:
+            job = self._waiting.popleft()
             limit = asyncio.timeout(self._timeout_s)
             try:
                 async with limit:
@@ -75,18 +75,17 @@ class JobQueue:
                 if _being_cancelled():
                     raise
                 job.failed(error)  # the handler raised it: this task was not cancelled
+            except TimeoutError as error:
+                job.failed(self._timeout(error) if limit.expired() else error)
             except BaseException as error:  # noqa: BLE001 - a failing handler must not affect others
-                if isinstance(error, TimeoutError) and limit.expired():
-                    timeout = JobTimeout(f"it was cancelled after {self._timeout_s:g} s")
-                    timeout.__cause__ = error.__cause__  # which shows where it waited
-                    job.failed(timeout)
-                else:
-                    job.failed(error)
-            if not self._waiting:
-                # Not in a done callback: a job that is submitted before that runs would wait for no task.
-                self._tasks.pop(cast("asyncio.Task[None]", asyncio.current_task()), None)
-                return
-            job = self._waiting.popleft()
+                job.failed(error)
+            finally:
+                self._room += 1
+
+    def _timeout(self, error: TimeoutError) -> JobTimeout:
+        timeout = JobTimeout(f"it was cancelled after {self._timeout_s:g} s")
+        timeout.__cause__ = error.__cause__  # which shows where the job waited
+        return timeout
 
 
 async def cancel_and_wait(tasks: set[asyncio.Task[None]]) -> int:

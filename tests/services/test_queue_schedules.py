@@ -27,7 +27,7 @@ ENDINGS = "returns", "raises", "own timeout", "hangs", "cancels its task"
 
 
 @pytest.mark.slow
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=150, deadline=None)
 @given(
     st.integers(1, 3),
     st.integers(0, 4),

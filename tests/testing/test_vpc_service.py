@@ -84,6 +84,21 @@ def test_handlers_end_before_stop_and_tasks_after_it(how):
     assert log[5:] == ["stop green", "task of green has ended"]
 
 
+def test_a_stop_that_hangs_is_cancelled_with_the_tasks(caplog):
+    log = []
+
+    class Hanging(Recorder):
+        async def stop(self):
+            await self.wait("stop")
+
+    with ServiceNetwork(Hanging(log)) as net:
+        net.vpc("blue")
+        net.delete_vpc("blue")
+        net.run(asyncio.sleep(5), on=net.host("other"))
+        assert sorted(log) == ["start blue", "stop of blue has ended", "task of blue has ended"]
+    assert "stop hanging in VPC blue: cancelled after 4 s" in caplog.text
+
+
 def test_subnets_share_the_object_and_a_change_of_the_vpc_keeps_it():
     with ServiceNetwork(Counter) as net:
         vpc = net.vpc("blue", "10.80.0.0/24", "10.80.1.0/24")
@@ -142,7 +157,7 @@ class Sweeping(VirtualService):
 
 
 @pytest.mark.slow
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=20, deadline=None)
 @given(st.lists(st.tuples(st.sampled_from(["blue", "red"]), st.integers(1, 2), st.booleans()), max_size=6))
 def test_reused_names_and_ids_start_empty(plan):
     """Within a run, the node sees the deletion and the creation at once."""

@@ -5,14 +5,19 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Collection
+from typing import Final
 
 from juneau.model.cluster import Vpc
 from juneau.services import members
 from juneau.services.framework import VpcService
 from juneau.services.hosting import own_tasks
 from juneau.services.hosting.open_servers import OpenServers
+from juneau.services.limits import STOP_GRACE_S
 
 log = logging.getLogger(__name__)
+
+_STOP_S: Final = STOP_GRACE_S - own_tasks.END_S
+"""The time for an object's `stop`. It leaves the rest to its tasks."""
 
 
 class VpcObjects:
@@ -79,7 +84,14 @@ class VpcObjects:
             if self._started.get(vpc.name) is service:
                 del self._started[vpc.name]
             await servers.shutdowns.run()
-            try:
-                await service.stop()
-            except Exception:
-                log.exception("stop %s in VPC %s", service.name, vpc.name)
+            # In a task of its own: this one is cancelled, which would confuse the timeouts that `stop` uses.
+            _, late = await asyncio.wait([asyncio.create_task(_stop(service))], timeout=_STOP_S)
+            if late:
+                log.error("stop %s in VPC %s: cancelled after %g s", service.name, vpc.name, _STOP_S)
+
+
+async def _stop(service: VpcService) -> None:
+    try:
+        await service.stop()
+    except Exception:
+        log.exception("stop %s in VPC %s", service.name, service.vpc.name)
