@@ -2,7 +2,9 @@
 
 import asyncio
 import threading
-from collections import defaultdict
+import time
+from collections import Counter, defaultdict
+from contextlib import closing
 
 import pytest
 from hypothesis import example, given, settings
@@ -10,8 +12,14 @@ from hypothesis import strategies as st
 from waiting import until
 
 from juneau.model.ids import TenantId
+from juneau.services.dns import forwarder, names
+from juneau.services.dns.message import Type, build_query, parse_query
+from juneau.services.dns.settings import ResolverSettings, Upstream
+from juneau.services.dns.upstream_cache import UpstreamConfig
 from juneau.services.hosting import wsgi_threads
 from juneau.services.proxy import quotas
+from juneau.services.syslog import forwarder as syslog_forwarder
+from juneau.services.syslog.settings import SyslogSettings
 from juneau.services.udp_handler_task_queue import Job, JobQueue, JobTimeout
 from juneau.testing.network import Network
 
@@ -131,3 +139,97 @@ def test_the_threads_of_wsgi(calls):
         patch.setattr(wsgi_threads, "MOST_PER_VPC", 1)
         asyncio.run(main())
     assert begun == sorted(begun)
+
+
+@pytest.mark.slow
+@settings(max_examples=100, deadline=None)
+@given(st.lists(st.tuples(iterations, iterations, st.integers(1, 2), st.sampled_from("ab")), max_size=25))
+def test_the_queues_of_the_dns_forwarder(queries):
+    """Each query is answered once, and those of a Pod that are not refused are forwarded in their order."""
+    forwarded, answered, refused = [], [], set()
+    numbers = {names.encode(f"q{number}.example"): number for number in range(len(queries))}
+
+    class Exchange:
+        """It fails after some iterations. Health probes get no result."""
+
+        is_sent = True
+
+        def __init__(self, poller, query, server, count, done, **options):
+            self._task = None
+            if (number := numbers.get(query.qname)) is not None and count is not forwarder.uncounted:
+                forwarded.append(number)
+                self._task = asyncio.create_task(self._fail(queries[number][1], done))
+
+        async def _fail(self, length, done):
+            await pause(length)
+            done(ConnectionRefusedError())
+
+        def close(self):
+            pass
+
+    async def main():
+        limits = ResolverSettings(in_flight=4, in_flight_per_vpc=2, queued=12, queued_per_vpc=8)
+        with closing(forwarder.Forwarder(limits, clock=time.monotonic)) as upstream:
+            for (name, number), (gap, _, vpc, pod) in zip(numbers.items(), queries, strict=True):
+                await pause(gap)
+                upstream.ask(
+                    parse_query(build_query(name, Type.A)),
+                    UpstreamConfig(vpc, (Upstream("127.0.0.1", 53),)),
+                    pod,
+                    lambda event, number=number: "too_many" in event and refused.add(number),
+                    False,
+                    lambda reply, age, number=number: answered.append(number),
+                )
+            await until(lambda: len(answered) >= len(queries))
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(forwarder, "Exchange", Exchange)
+        asyncio.run(main())
+    assert sorted(answered) == list(range(len(queries)))
+
+    def client_of(number):
+        return queries[number][2:]
+
+    accepted = [number for number in range(len(queries)) if number not in refused]
+    assert sorted(forwarded, key=client_of) == sorted(accepted, key=client_of)
+
+
+@pytest.mark.slow
+@settings(max_examples=100, deadline=None)
+@given(st.lists(st.tuples(iterations, st.sampled_from(["put", "put", "block", "unblock"])), max_size=25))
+def test_the_queue_of_the_syslog_forwarder(steps):
+    queued, sent, connections = [], [], []
+
+    class Connection:
+        error, is_writable = None, True
+
+        def __init__(self, settings, changed):
+            self.changed = changed
+            connections.append(self)
+
+        async def open(self):
+            await pause(2)
+
+        def send(self, batch):
+            sent.extend(batch)
+
+        def close(self):
+            pass
+
+    async def main():
+        sink = syslog_forwarder.Forwarder("blue", SyslogSettings(), Counter())
+        for gap, step in [*steps, (0, "unblock")]:
+            await pause(gap)
+            if step == "put":
+                queued.append(b"%d" % len(queued))
+                sink.put(queued[-1])
+            elif connections:
+                connections[-1].is_writable = step == "unblock"
+                connections[-1].changed.set()
+        await until(lambda: sink.events["syslog.forwarded"] == len(queued))
+        await sink.close()
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(syslog_forwarder, "Connection", Connection)
+        asyncio.run(main())
+    assert sent == queued
