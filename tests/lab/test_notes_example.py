@@ -10,6 +10,7 @@ import socket
 import subprocess
 import sys
 from contextlib import closing, contextmanager
+from datetime import UTC, datetime
 
 import pytest
 from doc_blocks import ROOT
@@ -65,7 +66,10 @@ def test_it_has_under_60_lines():
 
 def test_in_the_test_kit(tmp_path):
     address = own_loopback_address()
-    with redis_at(address, 6379, tmp_path), ServiceNetwork(load_service(SERVICE)) as net:
+    with (
+        redis_at(address, 6379, tmp_path),
+        ServiceNetwork(load_service(SERVICE), date=datetime.now(UTC)) as net,
+    ):
         cache = net.real_server(NAME, (address, 6379))
         blue, green = net.pod("blue"), net.pod("green")
         assert net.run(send("set a of blue", "get a"), on=blue) == ["ok", "of blue"]
