@@ -20,10 +20,10 @@
 
 What is patched, and when:
 
-- For the whole process, by `process.prepare`, before a service is imported: `socket.socket.__new__` and lookups
-  (`juneau.sockets.patches`), `socketserver.TCPServer.server_bind`, `asyncio.all_tasks` (but not for anyio),
-  `sys.argv`, the variable that names the state directory, and juneau's own loggers, which nothing can disable
-  then. The test kit patches `socket` itself, and only while a network runs.
+- For the whole process, by `process.prepare`, before a service is imported: `socket.socket.__new__` and
+  lookups (`juneau.sockets.patches`), `socketserver.TCPServer.server_bind`, `asyncio.all_tasks` (but not for
+  anyio), `sys.argv`, the variable that names the state directory, and juneau's own loggers, which nothing can
+  disable then. The test kit patches `socket` itself, and only while a network runs.
 - For an event loop, when it is made: its methods for sockets, lookups, threads, signals, errors and
   stopping (`loop`). Before the first service starts: its task factory (`task_exits`).
 - Before each `start` and `serve`, for good: the methods by which grpcio and ZeroMQ listen, if these libraries
