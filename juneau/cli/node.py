@@ -149,9 +149,6 @@ def node(
     service_env: ServiceEnv = None,
     service_memory: ServiceMemory = None,
     service_tmp: ServiceTmp = None,
-    worker_netns: Annotated[
-        Path | None, typer.Option(hidden=True, help="From a lab: the network namespace of workers.")
-    ] = None,
 ) -> None:
     """Run the node daemon of a cluster or of a lab, which starts it by itself.
 
@@ -228,7 +225,6 @@ def node(
         options=options,
         built_in=built_in(inside),
         supervisor=supervisor,
-        netns=worker_netns,
     )
     settings = DaemonSettings(
         name,

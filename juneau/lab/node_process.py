@@ -25,7 +25,7 @@ from juneau.lab.pods.launch_plan import node_netns
 from juneau.lab.settings import LabSettings
 from juneau.lab.state import LabError, StateDir
 from juneau.node.observe import client
-from juneau.node.workers.settings import WorkerSettings
+from juneau.node.workers.settings import NETNS_VARIABLE, WorkerSettings
 
 if TYPE_CHECKING:
     from juneau.control.store.embedded import EmbeddedStore
@@ -95,10 +95,12 @@ class NodeProcess:
         arguments += [] if plane.offload else ["--no-offload"]
         arguments += ["--audit-policies"] * plane.audit_policies
         arguments += [] if plane.kernel_dns_cache else ["--no-kernel-dns-cache"]
+        netns = self._workers.netns if self._workers is not None else None
+        env = os.environ | {NETNS_VARIABLE: str(netns or "")}
         with self._log.open("ab") as output:
             spawn = asyncio.create_subprocess_exec(
                 sys.executable, "-P", "-m", "juneau.cli.main", "node", *arguments,
-                stdin=DEVNULL, stdout=output, stderr=output, start_new_session=True,
+                stdin=DEVNULL, stdout=output, stderr=output, start_new_session=True, env=env,
             )  # fmt: skip
             await finish(spawn, then=self._started)
 

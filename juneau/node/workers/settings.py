@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from ipaddress import IPv4Address
@@ -19,6 +20,8 @@ MOST_WORKERS: Final = 16
 """Of one package."""
 TMP_MIB: Final = 1024
 """The default size of a worker's temporary files."""
+NETNS_VARIABLE: Final = "JUNEAU_WORKER_NETNS"
+"""With it, a lab tells its node daemon `WorkerSettings.netns`."""
 
 
 class Shard(NamedTuple):
@@ -140,6 +143,11 @@ def _named(name: str, packages: Sequence[ServicePackage]) -> list[ServicePackage
     return [package for package in packages if normalized(package.name) == name]
 
 
+def _netns_of_lab() -> Path | None:
+    text = os.environ.get(NETNS_VARIABLE)
+    return Path(text) if text else None
+
+
 @dataclass(frozen=True, slots=True)
 class WorkerSettings:
     place: Path
@@ -157,11 +165,10 @@ class WorkerSettings:
     """From `load.built_in`: run the built-in services in a process of their own."""
     supervisor: int = 0
     """The pid of what restarts this daemon. The built-in services exit with it; 0: with the daemon."""
-    netns: Path | None = None
+    netns: Path | None = field(default_factory=_netns_of_lab)
     """The network namespace of the workers' sockets, in a lab that of its node. None: the daemon's."""
 
     def arguments(self) -> list[str]:
         """Return the options of `juneau` that users of a lab can choose."""
         found = [part for path in self.readable for part in ("--allow-read", str(path))]
-        found += ["--worker-netns", str(self.netns)] if self.netns else []
         return found + self.options.arguments() + (["--reload"] if self.reload else [])
