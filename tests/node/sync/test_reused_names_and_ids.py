@@ -85,6 +85,18 @@ class World:
         self.reconciler = NodeReconciler(self.lagging, self.node, "here")
         self.live = {}
         """By name: the id, the uid, and how many calls its Pod has made."""
+        self.held = set()
+        """Names whose changes wait in the node's queue, as behind other work of their tenant."""
+        apply = self.reconciler._apply
+
+        async def apply_unless_held(key):
+            await until(lambda: key.name not in self.held)
+            await apply(key)
+
+        self.reconciler._apply = apply_unless_held
+
+    async def hold(self, name):
+        self.held = {name}
 
     async def create(self, text, **status):
         [manifest] = manifest_reader.parse(text)
@@ -141,6 +153,7 @@ class World:
         return True
 
     async def catch_up(self):
+        self.held = set()
         self.lagging.open_all()
 
         def has_all():
@@ -169,7 +182,7 @@ names = st.sampled_from(["blue", "red"])
 steps = st.one_of(
     st.tuples(st.just("replace"), names, st.sampled_from([2, 3])),
     st.tuples(st.just("lag"), st.sets(st.sampled_from([res.Vpc, res.Subnet]))),
-    st.tuples(st.just("call"), names),
+    st.tuples(st.sampled_from(["call", "hold"]), names),
     st.tuples(st.just("run"), st.integers(1, 40)),
 )
 BOTH = {res.Vpc, res.Subnet}
@@ -180,6 +193,7 @@ BOTH = {res.Vpc, res.Subnet}
 @given(st.lists(steps, max_size=12))
 @example([("lag", BOTH), ("replace", "blue", 2)])
 @example([("lag", BOTH), ("replace", "red", 2)])
+@example([("hold", "blue"), ("replace", "red", 2), ("run", 200), ("call", "red")])
 @example([("lag", {res.Vpc}), ("replace", "blue", 2), ("run", 200), ("call", "blue")])
 def test_no_vpc_sees_the_state_of_another(plan):
     async def main():

@@ -217,3 +217,15 @@ def test_an_address_is_assigned_once_it_is_reserved(world: AssignmentHarness, is
     world.assignments.retry(vni)
     assert world.maps.taps == {ECHO.ip: TAP, port(80).addr: TAP}
     assert world.assignments.refused == {}
+
+
+@pytest.mark.parametrize(("services", "is_kept"), [((), True), ((("other", ECHO.ip),), False)])
+def test_a_disabled_service_keeps_its_address_for_open_requests_unless_another_needs_it(
+    world: AssignmentHarness, services, is_kept
+) -> None:
+    world.assignments.assign(ECHO)
+    world.view.put(replace(BLUE, services=services))
+    world.assignments.subnet_changed(BLUE, keeps_disabled=True)
+    assert bool(world.maps.taps) == is_kept
+    world.assignments.subnet_changed(BLUE)
+    assert world.maps.taps == {}

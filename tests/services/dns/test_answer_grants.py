@@ -21,7 +21,7 @@ from juneau.model import virtual_service_settings
 from juneau.model.cluster import DnsRecord, DnsZone
 from juneau.model.name_grants import EVERY_VPC, GatewayNames, NameRule, PolicyNames, pattern_id
 from juneau.model.netpol.cluster_policy import NamespaceLabels
-from juneau.packetplane.bpf import abi_name_grants
+from juneau.packetplane.bpf import abi, abi_name_grants
 from juneau.services.dns.answer_grants import GRACE_S, MAX_GRANTS, WRITES_PER_S
 from juneau.services.dns.forwarder import STALE_TTL
 from juneau.services.dns.settings import DnsSettings
@@ -256,3 +256,14 @@ async def test_local_names_resolve_but_no_alias_or_forward_rule_avoids_the_allow
 def test_a_wrong_pattern_is_refused_with_its_position(text):
     with pytest.raises(ValueError, match=r"allow\.1: .* allowed example\.com"):
         virtual_service_settings.read(DnsSettings, {"allow": ["a.org", text]})
+
+
+async def test_a_vpc_with_the_id_of_a_deleted_one_gets_neither_its_grants_nor_its_cached_replies(node):
+    await node.ask()
+    old = node.view.remove(node.view.vpcs["alpha"])
+    node.resolver.forget([old])
+    node.put(old)
+    assert not node.is_open()
+    assert not node.maps[abi.RESOLVED_NAME_MAP].held
+    await node.ask()
+    assert len(node.server.asked) == 2
