@@ -38,6 +38,7 @@ from juneau.control.api.resources import (
     Subnet,
     Vpc,
 )
+from juneau.control.api.resources.core import REVOKED
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 
 _BANDWIDTH: Final = ("kubernetes.io/ingress-bandwidth", "kubernetes.io/egress-bandwidth")
@@ -144,6 +145,8 @@ def _move(objects: Objects, given: Service, made: Service, old: Service) -> Iter
 
 
 def _namespace(objects: Objects, made: Namespace) -> Iterator[Refusal]:
+    if made.subnet == REVOKED:
+        return
     key = Key("Subnet", made.subnet or DEFAULT_SUBNET)
     if key.name != DEFAULT_SUBNET and (missing := existing(objects, f"label {ANNOTATION}subnet", key)):
         yield Refusal(f"{missing.cause}, so new Pods are refused", missing.hint, missing.because)
