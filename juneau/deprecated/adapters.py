@@ -6,7 +6,6 @@ import inspect
 from collections.abc import Mapping
 from dataclasses import make_dataclass
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
-from weakref import WeakSet
 
 from juneau.deprecated.alias_helpers import Function, like, warn
 
@@ -56,22 +55,6 @@ if TYPE_CHECKING:
 else:  # A dataclass keeps the order of its base's fields, so positional arguments keep their meaning.
     TcpSettingsOrder = make_dataclass("TcpSettingsOrder", _POSITIONS.split(), frozen=True, slots=True)
 
-DRIVERS: Final = WeakSet[Any]()
-"""Each `aio.driver.Driver` adds itself."""
-
-
-def _set_tap(stack: Any, observer: Any) -> None:
-    """Set the observer on the stack and on its drivers.
-
-    A driver caches `stack.receive`, which an observer replaces, so received packets would bypass it.
-    """
-    stack.observer = observer
-    for each in list(DRIVERS):
-        if each.stack is stack:
-            each.observe(observer)
-
-
-tap: Final = property(lambda stack: stack.observer, _set_tap)
 full: Final = property(lambda listener: listener.waiting > listener.backlog)
 
 # Services

@@ -17,11 +17,15 @@ Adapter: TypeAlias = Callable[[Function], Function]
 
 
 def warn(old: str, successor: str) -> None:
+    warn_caller(f"{old} is deprecated (use {successor})", DeprecationWarning)
+
+
+def warn_caller(text: str, category: type[Warning]) -> None:
     """The warning names the innermost line outside juneau and `dataclasses.replace`."""
     frame, level = sys._getframe().f_back, 2
     while frame and frame.f_globals.get("__name__", "").partition(".")[0] in ("juneau", "dataclasses"):
         frame, level = frame.f_back, level + 1
-    warnings.warn(f"{old} is deprecated (use {successor})", DeprecationWarning, stacklevel=level)
+    warnings.warn(text, category, stacklevel=level)
 
 
 def find(name: str) -> Any:

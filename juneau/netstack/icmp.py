@@ -13,7 +13,7 @@ from juneau.netstack.counters import Counters
 from juneau.netstack.datagram_output import IpOutput
 from juneau.netstack.limits import Limits
 from juneau.netstack.ratelimit import RateLimit
-from juneau.netstack.types import Buffer, FourTuple, Malformed, Micros, Path, is_ipv6
+from juneau.netstack.types import Buffer, FourTuple, Malformed, Micros, Path, is_ipv6, is_loopback
 from juneau.netstack.udp import UdpLayer
 from juneau.netstack.wire import icmp as wire
 from juneau.netstack.wire.icmp import IcmpErrorKind
@@ -115,7 +115,7 @@ class IcmpLayer:
     ) -> None:
         if wire.is_error_packet(ip, packet):
             self._counters.add("icmp.error_about_error")
-        elif not self._errors.allow(path, now):
+        elif not is_loopback(ip.src) and not self._errors.allow(path, now):  # as on Linux
             self._counters.add("icmp.error_rate_limited")
         else:
             self._counters.add("icmp.errors_sent")

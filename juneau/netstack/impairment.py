@@ -5,18 +5,23 @@ The test kit runs it in virtual time, and `aio.EmulatedLink` in real time.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal
 
+from juneau.netstack.durations import takes_seconds
 from juneau.netstack.types import SECOND, Micros
 
 if TYPE_CHECKING:
     from random import Random
 
 
+@takes_seconds(delay=1, jitter=1, reorder_delay=1)
 @dataclass(frozen=True, slots=True)
 class Impairment:
-    """What one direction of the wire does to packets. Probabilities are 0..1, per packet."""
+    """What one direction of the wire does to packets. Probabilities are 0..1, per packet.
+
+    Times are in microseconds. `delay_s`, `jitter_s` and `reorder_delay_s` take them in seconds.
+    """
 
     loss: float = 0.0
     delay: Micros = 0
@@ -38,6 +43,11 @@ class Impairment:
     split: int = 0
     """Cut TCP segments into ones with at most this many bytes of data; 0: never. Each packet then arrives at
     an instant of its own, so that the receiving program runs between any two."""
+
+    if TYPE_CHECKING:  # `takes_seconds` adds them
+        delay_s: float = field(default=0, kw_only=True)
+        jitter_s: float = field(default=0, kw_only=True)
+        reorder_delay_s: float = field(default=0, kw_only=True)
 
 
 class Direction:

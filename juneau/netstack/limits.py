@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from dataclasses import InitVar, dataclass
-from typing import Any
+from dataclasses import InitVar, dataclass, field
+from typing import TYPE_CHECKING, Any
 
 from juneau.deprecated.members import old_argument, take_old
+from juneau.netstack.durations import takes_seconds
 from juneau.netstack.given_fields import given_field, records_given
-from juneau.netstack.types import SECOND, Micros
+from juneau.netstack.types import MILLISECOND, SECOND, Micros
 
 KIB = 1024
 MIB = 1024 * KIB
 
 
+@takes_seconds(fragment_timeout=MILLISECOND)
 @records_given
 @dataclass(frozen=True, slots=True)
 class Limits:
@@ -57,7 +59,8 @@ class Limits:
     fragment_datagrams: int = 256
     """Incomplete datagrams held at the same time."""
     fragment_timeout: Micros = 30 * SECOND
-    """As for IPv4 in Linux. RFC 1122 3.3.2 asks for 60..120 s, but the delays here are microseconds."""
+    """As for IPv4 in Linux. RFC 1122 3.3.2 asks for 60..120 s, but the delays here are microseconds.
+    `fragment_timeout_s` takes it in seconds."""
 
     # ICMP, separately for each path
     icmp_errors_per_second: int = 100
@@ -83,6 +86,9 @@ class Limits:
     tls_connections: int = 0
     """Connections on which asyncio's TLS runs, from the start of its handshake; further ones are reset. An
     idle one takes 24 to 37 KiB, and its buffers never exceed a few records. 0: as many as `connections`."""
+
+    if TYPE_CHECKING:  # `takes_seconds` adds them
+        fragment_timeout_s: float = field(default=0, kw_only=True)
 
     _given: tuple[str, ...] = given_field()
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import ClassVar, Final, Protocol
 
-from juneau.deprecated import adapters
 from juneau.deprecated.members import Old
 from juneau.netstack.counters import Counters
 from juneau.netstack.datagram_output import Flow, IpOutput
@@ -25,6 +24,8 @@ from juneau.netstack.types import (
     COPY_BYTES,
     LOOPBACK_IPV6,
     MAX_IPV4,
+    AnyEndpoint,
+    AnyIp,
     Buffer,
     Endpoint,
     FourTuple,
@@ -35,6 +36,8 @@ from juneau.netstack.types import (
     Path,
     Rng,
     TxPacket,
+    as_endpoint,
+    as_ip,
     format_ip,
     is_ipv6,
     is_loopback,
@@ -114,6 +117,8 @@ class Stack:
 
         `csum_ok`: the TCP or UDP checksum needs no verification. IPv4 and ICMP checksums are always verified.
         """
+        self._on_new_receive: Callable[[], None] | None = None
+        """Tells the driver, which keeps `receive` to save a lookup for each packet."""
         self._odd_to_output = True  # ICMP and UDP get the extra packet of an odd budget; this alternates
         self.loopback = False
         """The link returns packets that the stack sends to itself, so the stack's own addresses, 127.0.0.0/8
@@ -146,12 +151,15 @@ class Stack:
     def has_own_loopback(self, is_on: bool) -> None:
         self._udp.has_own_loopback = is_on
 
-    def is_local(self, ip: int) -> bool:
+    def is_local(self, ip: AnyIp) -> bool:
         """Return whether a socket can have this address."""
-        return self._udp.is_local(ip)
+        return self._udp.is_local(as_ip(ip))
 
-    def add_address(self, ip: int) -> None:
+    def add_address(self, ip: AnyIp) -> None:
         """Add an address. The stack processes IPv6 packets only while it has an IPv6 address."""
+        self._add_address(as_ip(ip))
+
+    def _add_address(self, ip: int) -> None:
         if is_martian(ip) and not (self.loopback and is_loopback(ip)):
             shown = format_ip(ip) if ip >> 128 == ANY_IPV6 >> 128 else f"{ip:#010x}"
             raise Misuse(f"add address {shown}: not a unicast address")
@@ -161,13 +169,14 @@ class Stack:
             self._has_ipv6 = True
         self.addresses.add(ip)
 
-    def remove_address(self, ip: int, now: Micros) -> None:
+    def remove_address(self, ip: AnyIp, now: Micros) -> None:
         """Remove an address and end its connections, listeners and sockets."""
-        self.addresses.discard(ip)
+        number = as_ip(ip)
+        self.addresses.discard(number)
         self._has_ipv6 = self._has_ipv6 and any(map(is_ipv6, self.addresses))
-        self._reassembler.remove_address(ip)
-        self._udp.remove_address(ip)
-        self.tcp.remove_address(ip, now)
+        self._reassembler.remove_address(number)
+        self._udp.remove_address(number)
+        self.tcp.remove_address(number, now)
 
     def remove_path(self, path: Path) -> None:
         """End the connections over a removed interface: a new Pod may reuse the old Pod's addresses."""
@@ -387,23 +396,24 @@ class Stack:
     # `user` is the object that gets the events of the new listener, connection or socket. The stack only
     # stores it; the driver calls its methods, such as `on_readable()` (see `aio.io_scheduler.deliver`).
     # As `local.ip`, 0 means every IPv4 address of the stack, and `ANY_IPV6` every IPv6 address.
+    # An endpoint may also be a pair such as ("10.0.0.1", 80).
 
-    def tcp_listen(self, local: Endpoint, *, backlog: int = 128, user: object = None) -> TcpListener:
+    def tcp_listen(self, local: AnyEndpoint, *, backlog: int = 128, user: object = None) -> TcpListener:
         """Listen on `local`. Raises Misuse if it is in use."""
-        return self.tcp.listen(local, backlog=backlog, user=user)
+        return self.tcp.listen(as_endpoint(local), backlog=backlog, user=user)
 
     def tcp_connect(
-        self, remote: Endpoint, *, local: Endpoint, path: Path, now: Micros, user: object = None
+        self, remote: AnyEndpoint, *, local: AnyEndpoint, path: Path, now: Micros, user: object = None
     ) -> TcpConnection:
         """Start an active open. `local.port` 0 means an ephemeral port; raises Refused if none is free."""
-        return self.tcp.connect(remote, local=local, path=path, now=now, user=user)
+        return self.tcp.connect(as_endpoint(remote), local=as_endpoint(local), path=path, now=now, user=user)
 
-    def udp_bind(self, local: Endpoint, *, user: object = None) -> UdpSocket:
+    def udp_bind(self, local: AnyEndpoint, *, user: object = None) -> UdpSocket:
         """Open a UDP socket; port 0 means an ephemeral port.
 
         Raises Misuse if the endpoint is in use, and Refused if a limit is reached.
         """
-        return self._udp.bind(local, user)
+        return self._udp.bind(as_endpoint(local), user)
 
     def udp_sockets(self) -> list[UdpSocket]:
         return self._udp.sockets()
@@ -464,6 +474,8 @@ class Stack:
     def observer(self, observer: Observer | None) -> None:
         self._observer = self._output.observer = observer
         self.receive = self._receive if observer is None else self._receive_observed
+        if self._on_new_receive is not None:
+            self._on_new_receive()
 
     def _receive_observed(self, packet: Buffer, path: Path, now: Micros, csum_ok: bool = False) -> None:
         self._output.now = now
@@ -475,7 +487,7 @@ class Stack:
     # Names of earlier releases
     in_hurry: ClassVar[Old] = Old("tcp.has_urgent_ack")
     receive_train: ClassVar[Old] = Old("receive_batch")
-    tap: ClassVar[Old] = Old("observer, or AsyncStack.observe", adapters.tap)
+    tap: ClassVar[Old] = Old("observer")
 
 
 def _may_answer_at(ip: int) -> bool:

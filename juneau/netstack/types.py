@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Hashable
 from dataclasses import InitVar, dataclass
 from enum import Enum
-from ipaddress import IPv6Address
+from ipaddress import IPv4Address, IPv6Address
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 from juneau.deprecated.members import old_argument, take_old
@@ -24,6 +24,10 @@ COPY_BYTES: Final = 512
 Path: TypeAlias = Hashable
 """Identifies where a packet came from, such as a Pod's interface, so that the reply can be sent there.
 The stack only stores and compares paths."""
+AnyIp: TypeAlias = int | str | IPv4Address | IPv6Address
+"""An address as a program may pass it, such as "10.0.0.1"."""
+AnyEndpoint: TypeAlias = tuple[Any, ...]
+"""An `Endpoint`, or a pair of an `AnyIp` and a port."""
 
 MAX_IPV4: Final = 0xFFFF_FFFF
 """Greater integers are IPv6 addresses. Fast paths compare with this, to save the call of `is_ipv6`."""
@@ -203,6 +207,16 @@ def format_ip(ip: int) -> str:
         return "::ffff:" + format_ip(ip & MAX_IPV4)
     bits = ip - ANY_IPV6
     return "::" + format_ip(bits) if 0xFFFF < bits <= MAX_IPV4 else str(IPv6Address(bits))
+
+
+def as_ip(ip: AnyIp) -> int:
+    """Return the stack's integer for an address. Raises Misuse as `parse_ip` does."""
+    return ip if isinstance(ip, int) else parse_ip(str(ip))
+
+
+def as_endpoint(pair: Any) -> Endpoint:
+    """Return the `Endpoint` for an `AnyEndpoint`. Raises Misuse as `parse_ip` does."""
+    return Endpoint(as_ip(pair[0]), pair[1])
 
 
 def parse_ip(text: str) -> int:

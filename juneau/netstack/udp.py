@@ -14,6 +14,8 @@ from juneau.netstack.limits import Limits
 from juneau.netstack.types import (
     ANY_IPV6,
     MAX_IPV4,
+    AnyEndpoint,
+    AnyIp,
     Buffer,
     Endpoint,
     Link,
@@ -23,6 +25,8 @@ from juneau.netstack.types import (
     Path,
     Refused,
     Rng,
+    as_endpoint,
+    as_ip,
     is_ipv6,
     is_loopback,
     is_wildcard,
@@ -96,7 +100,7 @@ class UdpSocket:
         """Return up to `limit` datagrams, oldest first. Once none is left, DatagramReady announces more."""
         return self._layer.take(self, limit)
 
-    def send(self, payload: Buffer, remote: Endpoint, path: Path, *, local_ip: int = 0) -> None:
+    def send(self, payload: Buffer, remote: AnyEndpoint, path: Path, *, local_ip: AnyIp = 0) -> None:
         """Queue a datagram, fragmented if it exceeds the MTU. Drop it if the output queue is full.
 
         A socket bound to a wildcard needs `local_ip` as the source address.
@@ -104,8 +108,11 @@ class UdpSocket:
         """
         self.send_on(self.flow(remote, path, local_ip=local_ip), payload)
 
-    def flow(self, remote: Endpoint, path: Path, *, local_ip: int = 0) -> Flow:
+    def flow(self, remote: AnyEndpoint, path: Path, *, local_ip: AnyIp = 0) -> Flow:
         """Return a reusable destination for `send_on`. `local_ip` as for `send`."""
+        return self._flow(as_endpoint(remote), path, as_ip(local_ip))
+
+    def _flow(self, remote: Endpoint, path: Path, local_ip: int) -> Flow:
         src = local_ip if is_wildcard(self.local.ip) else self.local.ip
         if is_wildcard(src):
             raise Misuse(f"udp send {remote}: socket is bound to every address (pass local_ip)")

@@ -6,6 +6,7 @@ import heapq
 from collections.abc import Callable
 from itertools import count
 
+from juneau.netstack.durations import to_micros
 from juneau.netstack.types import Micros
 
 
@@ -73,5 +74,5 @@ class VirtualClock:
             pass
         self.now = max(self.now, when)
 
-    def advance(self, duration: Micros) -> None:
-        self.run_until(self.now + duration)
+    def advance(self, duration: Micros = 0, *, duration_s: float = 0) -> None:
+        self.run_until(self.now + duration + to_micros(duration_s, "advance: duration_s"))

@@ -7,6 +7,7 @@ from random import Random
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
 from juneau.deprecated.members import Old
+from juneau.netstack.durations import to_micros
 from juneau.netstack.stack import Stack
 from juneau.netstack.types import SECOND, Endpoint, Link, Micros, TxPacket, parse_ip
 from juneau.testing.clock import Timer, VirtualClock
@@ -36,9 +37,10 @@ class Sim(Generic[M]):
     def __init__(self, machine: M, now: Micros = 0) -> None:
         self.machine, self.now = machine, now
 
-    def advance(self, duration: Micros) -> list[TxPacket]:
+    def advance(self, duration: Micros = 0, *, duration_s: float = 0) -> list[TxPacket]:
         """Fire every timer due within `duration`, in order; return the packets sent."""
-        end, sent = self.now + duration, self._drain()
+        end = self.now + duration + to_micros(duration_s, "advance: duration_s")
+        sent = self._drain()
         while (due := self.machine.next_timeout()) is not None and due <= end:
             self.now = max(self.now, due)
             self.machine.handle_timeout(self.now)
@@ -164,16 +166,20 @@ class SimNet:
         for host in self.hosts.values():
             host.settle()
 
-    def advance(self, duration: Micros) -> None:
+    def advance(self, duration: Micros = 0, *, duration_s: float = 0) -> None:
         """Advance time by `duration`; packets arrive and timers fire in order."""
         self.settle()
-        self.clock.advance(duration)
+        self.clock.advance(duration, duration_s=duration_s)
 
-    def run_until(self, done: Callable[[], bool], *, timeout: Micros = 60 * SECOND) -> Micros:
+    def run_until(
+        self, done: Callable[[], bool], *, timeout: Micros = 60 * SECOND, timeout_s: float | None = None
+    ) -> Micros:
         """Run until `done()` is true; return how long that took.
 
         Raises AssertionError after `timeout`, or as soon as no timer or packet is pending.
         """
+        if timeout_s is not None:
+            timeout = to_micros(timeout_s, "run_until: timeout_s")
         start = self.now
         self.settle()
         while not done():

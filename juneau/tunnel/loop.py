@@ -12,7 +12,7 @@ from ssl import SSLContext
 from typing import Any, Final, cast
 
 from juneau.netstack.aio import socket_options
-from juneau.netstack.aio.connect import start_protocol
+from juneau.netstack.aio.connect import grouped_errors, start_protocol
 from juneau.netstack.aio.errors import os_error
 from juneau.netstack.aio.server import ProtocolFactory, ServerOptions, checked, resolve
 from juneau.netstack.aio.tls import TlsTimeouts
@@ -107,7 +107,11 @@ class TunnelLoop(ScopedLoop):
             family, local = await _first_address(scope, local, family)
         remote = text_of(host or "localhost")
         remote = _LOOPBACK_OF.get(remote, remote)
-        conn = await scope.resolver._connect(remote, await _port_number(scope, port), family, local)
+        port = await _port_number(scope, port)
+        with grouped_errors(options.get("all_errors", False)):
+            conn = await scope.resolver._connect(
+                remote, port, family, local, options.get("happy_eyeballs_delay")
+            )
         return await start_protocol(
             scope.stack,
             conn,

@@ -109,7 +109,6 @@ class TunnelMachine(Machine):
     def __init__(self, resolver: Resolver) -> None:
         self.aio = resolver.stack
         self.ports = PortTable(self.aio.stack, SystemRandom())
-        self.send_buffer = self.aio.snd_limit
         self.resolver = resolver
         self._thread = threading.get_ident()
         self.aio.resources[self] = None
@@ -118,6 +117,10 @@ class TunnelMachine(Machine):
     @property
     def is_loop_thread(self) -> bool:
         return threading.get_ident() == self._thread
+
+    @property
+    def send_buffer(self) -> int:  # type: ignore[override]
+        return self.aio.snd_limit
 
     def in_loop(self, call: Callable[[], object]) -> None:
         with suppress(RuntimeError):  # the loop is closed

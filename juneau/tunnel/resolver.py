@@ -12,9 +12,10 @@ from ssl import SSLContext
 from typing import Any, Final, TypeAlias
 
 from juneau.netstack.aio import AsyncStack, StreamWriter
-from juneau.netstack.aio.connect import start_protocol
+from juneau.netstack.aio.connect import check_protocol, grouped_errors, start_protocol
 from juneau.netstack.aio.server import ProtocolFactory, SocketAddress, endpoint_of
 from juneau.netstack.aio.streams import LIMIT, StreamProtocol, StreamReader
+from juneau.netstack.aio.tls import TlsTimeouts
 from juneau.netstack.tcp import TcpConnection
 from juneau.netstack.types import Misuse, format_ip, is_ipv6, parse_ip
 from juneau.tunnel.dns_messages import AAAA, A, Question, decode_name, encode_name
@@ -75,11 +76,29 @@ class Resolver:
         *,
         ssl: SSLContext | bool | None = None,
         server_hostname: str | None = None,
+        ssl_handshake_timeout: float | None = None,
+        ssl_shutdown_timeout: float | None = None,
+        local_addr: SocketAddress | None = None,
+        family: int = socket.AF_UNSPEC,
+        proto: int = 0,
+        flags: int = 0,
+        happy_eyeballs_delay: float | None = None,
+        interleave: int | None = None,
+        all_errors: bool = False,
     ) -> tuple[Any, Any]:
-        """As `AsyncStack.create_connection`, for a name. Its addresses are tried as in RFC 8305."""
-        conn = await self._connect(host, port)
+        """As `AsyncStack.create_connection`, for a name. Its addresses are always tried as in RFC 8305."""
+        check_protocol(proto, socket.IPPROTO_TCP)
+        with grouped_errors(all_errors):
+            conn = await self._connect(host, port, family, local_addr, happy_eyeballs_delay)
         name = host.rstrip(".") if server_hostname is None else server_hostname
-        return await start_protocol(self.stack, conn, protocol_factory, ssl=ssl, server_hostname=name)
+        return await start_protocol(
+            self.stack,
+            conn,
+            protocol_factory,
+            ssl=ssl,
+            server_hostname=name,
+            timeouts=TlsTimeouts(ssl_handshake_timeout, ssl_shutdown_timeout),
+        )
 
     async def open_connection(
         self, host: str, port: int, *, limit: int = LIMIT, **kwargs: Any
@@ -124,7 +143,12 @@ class Resolver:
             raise socket.gaierror(socket.EAI_NONAME, f"look up {host!r}: {error}") from None
 
     async def _connect(
-        self, host: str, port: int, family: int = socket.AF_UNSPEC, local: SocketAddress | None = None
+        self,
+        host: str,
+        port: int,
+        family: int = socket.AF_UNSPEC,
+        local: SocketAddress | None = None,
+        delay_s: float | None = None,
     ) -> TcpConnection:
         """Return the first connection that opens. Addresses that arrive late are tried too."""
         if len(known := self.known(host, family)) == 1:
@@ -135,7 +159,9 @@ class Resolver:
             with self._lookups(host, family) as lookups:
                 await asyncio.wait(lookups, return_when=asyncio.FIRST_COMPLETED)
                 await asyncio.wait(lookups[:1], timeout=_RESOLUTION_DELAY_S)
-                winner = await self._race(lookups, attempts, port, local)
+                winner = await self._race(
+                    lookups, attempts, port, local, _NEXT_ADDRESS_S if delay_s is None else delay_s
+                )
                 if winner is not None:
                     return winner.result()
                 if not attempts:
@@ -153,6 +179,7 @@ class Resolver:
         attempts: dict[str, asyncio.Task[TcpConnection]],
         port: int,
         local: SocketAddress | None,
+        delay_s: float,
     ) -> asyncio.Task[TcpConnection] | None:
         """Add one attempt after the other, until one succeeds or all have failed."""
         loop, next_at = self.stack.loop, 0.0
@@ -161,7 +188,7 @@ class Resolver:
             if untried and (loop.time() >= next_at or [*attempts.values()][-1].done()):
                 address = untried.pop(0)
                 attempts[address] = loop.create_task(self.stack._connect(endpoint_of(address, port), local))
-                next_at = loop.time() + _NEXT_ADDRESS_S
+                next_at = loop.time() + delay_s
             running: list[asyncio.Task[Any]] = [
                 task for task in (*lookups, *attempts.values()) if not task.done()
             ]

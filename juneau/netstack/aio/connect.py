@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import errno
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from contextvars import copy_context
+from socket import gaierror
 from ssl import SSLContext
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
@@ -69,6 +71,22 @@ class Opening:
 
     def on_readable(self) -> None:
         """Do nothing: the transport reads the data when it starts."""
+
+
+def check_protocol(proto: int, allowed: int) -> None:
+    if proto not in (0, allowed):
+        raise os_error(errno.EPROTONOSUPPORT, f"proto={proto}")
+
+
+@contextmanager
+def grouped_errors(all_errors: bool) -> Iterator[None]:
+    """Raise the error of an attempt to connect as asyncio does with `all_errors`."""
+    try:
+        yield
+    except OSError as error:
+        if all_errors and not isinstance(error, gaierror):
+            raise ExceptionGroup("create_connection failed", [error]) from None
+        raise
 
 
 async def connect(driver: Driver, remote: Endpoint, local: Endpoint, path: Path) -> TcpConnection:

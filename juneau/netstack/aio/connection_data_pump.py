@@ -40,16 +40,19 @@ MANY_PIECES: Final = 8
 HIGH_WATER: Final = 64 * 1024
 LOW_WATER: Final = HIGH_WATER // 4
 """Limits of the write buffer, bytes: asyncio's defaults."""
+WRITE_BURST: Final = 128
+"""Twice this many writes in one loop iteration pause the protocol until the next iteration. A kernel goes on
+while a task writes, but the stack needs the loop: to send, and to learn that the peer has closed."""
 LOST_WRITES: Final = 5
 """This many writes to a closed transport log a warning (asyncio's value)."""
 
 
 class ConnectionDataPump:
     __slots__ = (
-        "_context", "_delivered_at", "_eof_received", "_has_buffer", "_in_context", "_quick_until",
-        "_read_scheduled", "_scheduler", "_started", "_takes_views", "_transport", "_writes", "closing",
-        "conn", "eof_written", "high_water", "is_like_kernel", "lost", "low_water", "paused", "protocol",
-        "protocol_paused", "read_chunk", "resets_on_close", "snd_limit",
+        "_context", "_delivered_at", "_eof_received", "_has_buffer", "_in_burst", "_in_context",
+        "_quick_until", "_read_scheduled", "_scheduler", "_started", "_takes_views", "_transport", "_writes",
+        "closing", "conn", "eof_written", "high_water", "is_like_kernel", "lost", "low_water", "paused",
+        "protocol", "protocol_paused", "read_chunk", "resets_on_close", "snd_limit",
     )  # fmt: skip
 
     def __init__(
@@ -80,6 +83,7 @@ class ConnectionDataPump:
         self._read_scheduled = False
         self._quick_until = 0
         self._writes = 0  # since data was last delivered
+        self._in_burst = False  # WRITE_BURST was reached in this loop iteration
         self._delivered_at = 0  # `Scheduler.wakes` after the last data, or after connection_made
         self._eof_received = False
         self.eof_written = False
@@ -308,6 +312,22 @@ class ConnectionDataPump:
         if snd.queue.end - snd.una > limit:
             conn.want_writable = True
             self._maybe_pause()
+        if self._writes > WRITE_BURST:
+            self._on_burst()
+
+    def _on_burst(self) -> None:
+        self._writes = 2  # not 1, which predicts a single write
+        if not self._in_burst:
+            self._in_burst = True
+            self._scheduler.loop.call_soon(self._end_burst)
+        elif not self.protocol_paused and not self.lost:
+            self.protocol_paused = True
+            self._call_protocol("pause_writing")
+
+    def _end_burst(self) -> None:
+        self._in_burst = False
+        if not self.lost:
+            self._maybe_resume()
 
     def set_limits(self, high: Any, low: Any) -> None:
         self.high_water, self.low_water = high, low

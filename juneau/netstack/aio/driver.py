@@ -7,13 +7,12 @@ import errno
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Protocol
 
-from juneau.deprecated.adapters import DRIVERS
 from juneau.deprecated.alias_helpers import warn
 from juneau.deprecated.members import Old
 from juneau.netstack.aio.connection_data_pump import SND_LIMIT
 from juneau.netstack.aio.errors import os_error
 from juneau.netstack.aio.io_scheduler import Scheduler, monotonic_us
-from juneau.netstack.types import LOOPBACK_IPV6, Buffer, Micros, Path, TxPacket, is_ipv6
+from juneau.netstack.types import LOOPBACK_IPV6, AnyIp, Buffer, Micros, Path, TxPacket, as_ip, is_ipv6
 
 if TYPE_CHECKING:
     from juneau.netstack.observer import Observer
@@ -53,7 +52,6 @@ class Driver:
         """
         if gone is not None:
             warn("AsyncStack(gone=)", "on_closed=")
-        DRIVERS.add(self)
         self.stack = stack
         self.loop = loop if loop is not None else asyncio.get_running_loop()
         self.clock = clock
@@ -72,12 +70,15 @@ class Driver:
         self.scheduler = Scheduler(stack, send, self.loop, clock)
         self.settle = self.scheduler.settle
         self.wake = self.scheduler.wake
+        stack._on_new_receive = self._on_new_receive
 
     # Packets
 
     def observe(self, observer: Observer | None) -> None:
         """Set `Stack.observer`."""
         self.stack.observer = observer
+
+    def _on_new_receive(self) -> None:
         self.receive = _discard if self.scheduler.is_closed else self.stack.receive
 
     def receive_batch(self, frames: list[bytes], ip_at: int, path: Path, now: Micros) -> bool:
@@ -97,12 +98,13 @@ class Driver:
 
     # Addresses
 
-    def source(self, remote: int) -> int:
+    def source(self, remote: AnyIp) -> int:
         """Return the default source address for `remote`: the one that shares the longest prefix with it
         (rule 8 of RFC 6724), so one in the same Subnet if there is any.
 
         Raises OSError EADDRNOTAVAIL if the stack has no address of that family. `::1` only reaches itself.
         """
+        remote = as_ip(remote)
         usable = [
             ip
             for ip in self.stack.addresses
@@ -113,10 +115,10 @@ class Driver:
             raise os_error(errno.EADDRNOTAVAIL, f"{family}source address of stack {self.name!r}")
         return min(usable, key=lambda ip: ((ip ^ remote).bit_length(), ip))
 
-    def add_address(self, ip: int) -> None:
+    def add_address(self, ip: AnyIp) -> None:
         self.stack.add_address(ip)
 
-    def remove_address(self, ip: int) -> None:
+    def remove_address(self, ip: AnyIp) -> None:
         """Remove an address. Its connections end with ConnectionAbortedError."""
         self.stack.remove_address(ip, self.clock())
         self.wake()

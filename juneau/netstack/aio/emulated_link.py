@@ -24,8 +24,6 @@ class EmulatedLink:
     """
 
     def __init__(self, deliver: Callable[[bytes], object], impairment: Impairment, *, seed: int = 0) -> None:
-        if impairment.split:
-            raise Misuse("emulated link: only the test kit can split segments")
         self.impairment = impairment
         self.fates: Counter[str] = Counter()
         """Packets that were "delivered" or "lost", or found the link "down" or its "queue_full"."""
@@ -36,6 +34,16 @@ class EmulatedLink:
         self._serials = count()
         self._sending: set[asyncio.Future[object]] = set()
         self._timer: asyncio.TimerHandle | None = None
+
+    @property
+    def impairment(self) -> Impairment:
+        return self._impairment
+
+    @impairment.setter
+    def impairment(self, impairment: Impairment) -> None:
+        if impairment.split:
+            raise Misuse("emulated link: only the test kit can split segments")
+        self._impairment = impairment
 
     @property
     def in_flight(self) -> int:

@@ -10,7 +10,7 @@ from typing import Any, Final
 from juneau.netstack.aio.server import Server
 from juneau.netstack.aio.stack import AsyncStack
 from juneau.netstack.stack import Stack
-from juneau.netstack.types import LOOPBACK_IPV6, Path, TxPacket, is_loopback, parse_ip
+from juneau.netstack.types import LOOPBACK_IPV6, AnyIp, Path, TxPacket, as_ip, is_loopback, parse_ip
 
 LINK: Final = "link"
 LOOPBACK: Final = "loopback"
@@ -30,7 +30,8 @@ class LinkStack(AsyncStack):
     def _route(self, ip: int) -> Path:
         return LOOPBACK if self.stack.is_local(ip) else LINK
 
-    def source(self, remote: int) -> int:
+    def source(self, remote: AnyIp) -> int:
+        remote = as_ip(remote)
         if is_loopback(remote):
             return LOOPBACK_IPV6 if remote == LOOPBACK_IPV6 else _LOOPBACK_IPV4
         return super().source(remote)

@@ -28,21 +28,36 @@ SocketAddress: TypeAlias = tuple[Host, int] | tuple[Host, int, int, int]
 ProtocolFactory: TypeAlias = Callable[[], asyncio.BaseProtocol]
 
 
-def local_endpoints(driver: Driver, host: Host | Iterable[Host] | None, port: int | None) -> list[Endpoint]:
+def local_endpoints(
+    driver: Driver, host: Host | Iterable[Host] | None, port: int | None, family: int = socket.AF_UNSPEC
+) -> list[Endpoint]:
     """Return the endpoints for `host` and `port`. "0.0.0.0" and "::" mean every address of their family.
 
     None and "" mean "0.0.0.0", and also "::" if the stack has an IPv6 address other than `::1`.
+    With `family`, they mean only its wildcard.
     Raises OSError EADDRNOTAVAIL for an address that the stack does not have.
     """
+    if host in (None, "") and family:
+        host = "::" if family == socket.AF_INET6 else "0.0.0.0"
     if host in (None, "") and any(ip > LOOPBACK_IPV6 for ip in driver.stack.addresses):
         return [Endpoint(ip, checked(port or 0)) for ip in (0, ANY_IPV6)]
     if host is None or isinstance(host, str | IPv4Address | IPv6Address):
         host = [host or ""]
-    endpoints = [endpoint_of(each or "", port or 0) for each in host]
+    endpoints = []
+    for each in host:
+        check_family(each or "", family)
+        endpoints.append(endpoint_of(each or "", port or 0))
     for endpoint in endpoints:
         if not is_wildcard(endpoint.ip) and not driver.stack.is_local(endpoint.ip):
             raise os_error(errno.EADDRNOTAVAIL, f"bind {endpoint}")
     return endpoints
+
+
+def check_family(host: Host, family: int) -> None:
+    """Raise `socket.gaierror` if `getaddrinfo` would not find this address in `family`."""
+    own = socket.AF_INET6 if ":" in str(host) else socket.AF_INET
+    if host != "" and family not in (socket.AF_UNSPEC, own):
+        raise socket.gaierror(socket.EAI_FAMILY, f"{host} is no address of the family {family!r}")
 
 
 def endpoint_of(host: Host, port: int, flowinfo: int = 0, scope_id: int = 0) -> Endpoint:
@@ -52,8 +67,10 @@ def endpoint_of(host: Host, port: int, flowinfo: int = 0, scope_id: int = 0) -> 
     return Endpoint(resolve(host), checked(port))
 
 
-def checked(port: int) -> int:
-    """Return `port`, or raise OverflowError as kernel sockets do."""
+def checked(port: int | str) -> int:
+    """Return the number of `port`, or raise OverflowError as kernel sockets do."""
+    if isinstance(port, str):
+        port = int(port) if port.isdecimal() else socket.getservbyname(port)
     if not 0 <= port < 65_536:
         raise OverflowError(f"port must be 0-65535, not {port}")
     return port

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import socket
 from collections.abc import Iterable, Mapping
 from contextvars import Context
 from ssl import SSLContext
 from typing import Any
 
 from juneau.netstack.aio.asyncio_internals import SSLProtocol
-from juneau.netstack.aio.connect import connect, start_protocol, wake
+from juneau.netstack.aio.connect import check_protocol, connect, grouped_errors, start_protocol, wake
 from juneau.netstack.aio.datagram import UdpTransport
 from juneau.netstack.aio.driver import Driver
 from juneau.netstack.aio.errors import os_error
@@ -22,10 +23,11 @@ from juneau.netstack.aio.server import (
     Server,
     ServerOptions,
     SocketAddress,
+    check_family,
     endpoint_of,
     local_endpoints,
 )
-from juneau.netstack.aio.socket_options import OptionValues
+from juneau.netstack.aio.socket_options import INT, KEEPALIVE, OptionValues
 from juneau.netstack.aio.streams import LIMIT, StreamHandler, StreamProtocol, StreamReader, StreamWriter
 from juneau.netstack.aio.tls import TlsTimeouts
 from juneau.netstack.aio.transport import TcpTransport
@@ -57,20 +59,31 @@ class AsyncStack(Driver):
         extra: Mapping[str, object] | None = None,
         context: Context | None = None,
         socket_options: OptionValues | None = None,
+        family: int = socket.AF_UNSPEC,
+        flags: int = socket.AI_PASSIVE,
+        sock: None = None,
+        reuse_address: bool | None = None,
+        reuse_port: bool | None = None,
+        keep_alive: bool | None = None,
     ) -> Server:
         """Create a server as `loop.create_server` does. `host` None means every address of the stack.
 
         Protocols see the context variables of `context`. `socket_options` stores the options of
         `Server.sockets`, which connections inherit. Raises OSError EADDRINUSE, EADDRNOTAVAIL.
+
+        Only a listener keeps a port, as with `reuse_address`. Two cannot share one, even with `reuse_port`.
         """
         self._check_open()
+        _check_no_socket(sock)
+        if keep_alive:
+            socket_options = {**(socket_options or {}), KEEPALIVE: INT.pack(1)}
         if ssl is not None and not isinstance(ssl, SSLContext):
             raise TypeError("ssl argument must be an SSLContext or None")
         timeouts = TlsTimeouts(ssl_handshake_timeout, ssl_shutdown_timeout)
         options = ServerOptions(
             protocol_factory, ssl, timeouts, backlog, extra or _NOTHING, gate, context, socket_options
         )
-        server = Server(self, local_endpoints(self, host, port), options)
+        server = Server(self, local_endpoints(self, host, port, family), options)
         if start_serving:
             await server.start_serving()
         else:
@@ -106,15 +119,27 @@ class AsyncStack(Driver):
         ssl_handshake_timeout: float | None = None,
         ssl_shutdown_timeout: float | None = None,
         extra: Mapping[str, object] | None = None,
+        family: int = socket.AF_UNSPEC,
+        proto: int = 0,
+        flags: int = 0,
+        sock: None = None,
+        happy_eyeballs_delay: float | None = None,
+        interleave: int | None = None,
+        all_errors: bool = False,
     ) -> tuple[Any, Any]:
         """Open a connection over `path`, as `loop.create_connection` does.
 
         Raises ConnectionRefusedError on RST, TimeoutError, OSError EHOSTUNREACH (reported by ICMP, or no path
-        is known), EADDRNOTAVAIL.
+        is known), EADDRNOTAVAIL. `host` is one address, so the arguments for lookups and for Happy Eyeballs
+        have nothing to choose from.
         """
         if server_hostname is not None and not ssl:
             raise ValueError("server_hostname is only meaningful with ssl")
-        conn = await self._connect(endpoint_of(host, port), local_addr, path)
+        _check_no_socket(sock)
+        check_protocol(proto, socket.IPPROTO_TCP)
+        check_family(host, family)
+        with grouped_errors(all_errors):
+            conn = await self._connect(endpoint_of(host, port), local_addr, path)
         return await start_protocol(
             self,
             conn,
@@ -144,14 +169,27 @@ class AsyncStack(Driver):
         unordered: bool = False,
         extra: Mapping[str, object] | None = None,
         context: Context | None = None,
+        family: int = socket.AF_UNSPEC,
+        proto: int = 0,
+        flags: int = 0,
+        sock: None = None,
+        reuse_port: bool | None = None,
+        allow_broadcast: bool | None = None,
     ) -> tuple[Any, Any]:
         """Open a UDP socket as `loop.create_datagram_endpoint` does.
 
         Host "" or "0.0.0.0" means every IPv4 address of the stack, "::" every IPv6 address.
-        `unordered`: see `UdpSocket.unordered`. `context`: see `create_server`.
+        `unordered`: see `UdpSocket.unordered`. `context`, `reuse_port`: see `create_server`. Datagrams may
+        go to a broadcast address also without `allow_broadcast`.
         """
         self._check_open()
+        _check_no_socket(sock)
+        check_protocol(proto, socket.IPPROTO_UDP)
+        for given in filter(None, (local_addr, remote_addr)):
+            check_family(str(given[0]), family)
         local = endpoint_of(*local_addr) if local_addr else Endpoint(0, 0)
+        if family == socket.AF_INET6 and not local.ip:
+            local = Endpoint(ANY_IPV6, local.port)
         connected = None
         if remote_addr is not None:
             remote = endpoint_of(*remote_addr)
@@ -236,6 +274,11 @@ class AsyncStack(Driver):
         if path is None:
             raise os_error(errno.EHOSTUNREACH, f"connect {remote}: no path is known")
         return path
+
+
+def _check_no_socket(sock: object) -> None:
+    if sock is not None:
+        raise ValueError("sock: a stack takes no socket (pass its address, or use juneau.tunnel.through)")
 
 
 def _local_for(local_addr: SocketAddress | None, remote: Endpoint) -> Endpoint:

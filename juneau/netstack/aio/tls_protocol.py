@@ -140,7 +140,13 @@ class TlsProtocol(TlsInternals):
         if records:
             starts = range(0, len(records), _JOINED)
             self._transport.writelines([b"".join(records[at : at + _JOINED]) for at in starts])
-        self._control_app_writing()
+        if not self._ssl_writing_paused or self._transport.get_write_buffer_size():
+            self._control_app_writing()
+        elif (
+            not self._app_writing_paused
+        ):  # the pause is for `WRITE_BURST`, so no count of bytes would end it
+            self._app_writing_paused = True
+            self._app_protocol.pause_writing()
 
     def _get_write_buffer_size(self) -> int:
         return self._held + self._write_buffer_size

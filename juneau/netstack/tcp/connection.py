@@ -11,6 +11,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, ClassVar, Final
 
 from juneau.deprecated.members import Old
+from juneau.netstack.durations import to_micros
 from juneau.netstack.tcp import output, timeouts, transitions
 from juneau.netstack.tcp.handshake import Handshake
 from juneau.netstack.tcp.header_builder import HeaderBuilder
@@ -281,17 +282,27 @@ class TcpConnection:
         return gather(self)
 
     def set_keepalive(
-        self, on: bool, now: Micros, *, idle: Micros = 0, interval: Micros = 0, probes: int = 0
+        self,
+        on: bool,
+        now: Micros,
+        *,
+        idle: Micros = 0,
+        interval: Micros = 0,
+        probes: int = 0,
+        idle_s: float = 0.0,
+        interval_s: float = 0.0,
     ) -> None:
         """Set SO_KEEPALIVE, TCP_KEEPIDLE, TCP_KEEPINTVL and TCP_KEEPCNT; 0 keeps the current value."""
+        idle = to_micros(idle_s, "set_keepalive: idle_s") or idle
+        interval = to_micros(interval_s, "set_keepalive: interval_s") or interval
         old = self.keepalive
         self.keepalive = Keepalive(on, idle or old.idle, interval or old.interval, probes or old.probes)
         if self.state >= SYNCHRONIZED:
             transitions.start_keepalive(self, now)
 
-    def set_user_timeout(self, timeout: Micros) -> None:
+    def set_user_timeout(self, timeout: Micros = 0, *, timeout_s: float = 0.0) -> None:
         """Set TCP_USER_TIMEOUT; see `TcpSettings.user_timeout`."""
-        self.user_timeout = timeout
+        self.user_timeout = to_micros(timeout_s, "set_user_timeout: timeout_s") or timeout
         self._rearm()
 
     # --- for the timer heap ---

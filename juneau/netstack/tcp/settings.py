@@ -7,11 +7,12 @@ for other links. Test suites written for Linux or FreeBSD run with other values 
 
 from __future__ import annotations
 
-from dataclasses import InitVar, dataclass
-from typing import Any, Literal, NamedTuple
+from dataclasses import InitVar, dataclass, field
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from juneau.deprecated.adapters import TcpSettingsOrder
 from juneau.deprecated.members import old_argument, take_old
+from juneau.netstack.durations import takes_seconds
 from juneau.netstack.given_fields import given_field, records_given
 from juneau.netstack.types import MILLISECOND, SECOND, Micros
 from juneau.netstack.wire.tcp import OptionStyle
@@ -26,10 +27,27 @@ class Keepalive(NamedTuple):
     probes: int
 
 
+@takes_seconds(
+    user_timeout=MILLISECOND,
+    keepalive_idle=10 * MILLISECOND,
+    keepalive_interval=MILLISECOND,
+    delayed_ack=10,
+    rto_initial=MILLISECOND,
+    rto_min=MILLISECOND,
+    rto_margin=1,
+    rto_max=MILLISECOND,
+    tlp_min=10,
+    tlp_max_ack_delay=10,
+    time_wait=MILLISECOND,
+    fin_wait_2=MILLISECOND,
+    challenge_ack_window=MILLISECOND,
+)
 @records_given
 @dataclass(frozen=True, slots=True)
 class TcpSettings(TcpSettingsOrder):
     """Times are in microseconds and sizes in bytes, unless a docstring names another unit.
+
+    Each time can be given in seconds instead, under its name with `_s`: `user_timeout_s=30`.
 
     A GSO packet is one buffer of up to 64 KiB that the kernel splits into segments.
     """
@@ -46,7 +64,8 @@ class TcpSettings(TcpSettingsOrder):
     ecn: Literal["off", "passive", "active"] = "off"
     """RFC 3168. "passive" accepts ECN if the peer offers it. Off, as a virtual link never marks packets."""
     user_timeout: Micros = 0
-    """Longest time that data may stay unacknowledged (RFC 5482); 0: only `data_retries` applies."""
+    """Longest time that data may stay unacknowledged (RFC 5482); 0: only `data_retries` applies.
+    No connection would survive a value below a millisecond, so that warns, and means `rto_min`."""
     syn_retries: int = 6
     """Retransmissions of a SYN: about 127 s in all (Linux's tcp_syn_retries)."""
     data_retries: int = 15
@@ -169,6 +188,21 @@ class TcpSettings(TcpSettingsOrder):
     drop_syn_fin: bool = True
     """Drop a SYN that also has FIN: only port scanners send it. False: ignore the FIN."""
 
+    if TYPE_CHECKING:  # `takes_seconds` adds them
+        user_timeout_s: float = field(default=0, kw_only=True)
+        keepalive_idle_s: float = field(default=0, kw_only=True)
+        keepalive_interval_s: float = field(default=0, kw_only=True)
+        delayed_ack_s: float = field(default=0, kw_only=True)
+        rto_initial_s: float = field(default=0, kw_only=True)
+        rto_min_s: float = field(default=0, kw_only=True)
+        rto_margin_s: float = field(default=0, kw_only=True)
+        rto_max_s: float = field(default=0, kw_only=True)
+        tlp_min_s: float = field(default=0, kw_only=True)
+        tlp_max_ack_delay_s: float = field(default=0, kw_only=True)
+        time_wait_s: float = field(default=0, kw_only=True)
+        fin_wait_2_s: float = field(default=0, kw_only=True)
+        challenge_ack_window_s: float = field(default=0, kw_only=True)
+
     _given: tuple[str, ...] = given_field()
 
     # Names of earlier releases
@@ -178,3 +212,5 @@ class TcpSettings(TcpSettingsOrder):
 
     def __post_init__(self, judge_by_buffer: Any, rack: Any, limited_transmit: Any) -> None:
         take_old(self, judge_by_buffer=judge_by_buffer, rack=rack, limited_transmit=limited_transmit)
+        if 0 < self.user_timeout < MILLISECOND:
+            object.__setattr__(self, "user_timeout", self.rto_min)

@@ -36,7 +36,7 @@ def test_what_the_user_has_set_stays():
     assert (limits.rcv_buffer, limits.max_buffer, limits.connections_per_client) == (9_000, 0, 3)
     assert limits.buffered_bytes == 50_000
     assert tunnel_limits().connections_per_client == Limits().connections
-    assert tunnel_tcp(TcpSettings(rto_min=5, ooo_ranges=7)).ooo_ranges == 7
+    assert tunnel_tcp(TcpSettings(rto_min=5_000, ooo_ranges=7)).ooo_ranges == 7
 
 
 @pytest.mark.parametrize(("cls", "adapt"), [(Limits, tunnel_limits), (TcpSettings, tunnel_tcp)])

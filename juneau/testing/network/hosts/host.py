@@ -18,10 +18,12 @@ from juneau.netstack.stack import Stack
 from juneau.netstack.tcp import TcpConnection
 from juneau.netstack.types import (
     LOOPBACK_IPV6,
+    AnyIp,
     Micros,
     Misuse,
     Path,
     TxPacket,
+    as_ip,
     format_ip,
     is_ipv6,
     is_loopback,
@@ -81,8 +83,9 @@ class _HostStack(AsyncStack):
             self._numbers[conn] = self._descriptors.add(TransportFile(conn))
         return self._numbers[conn]
 
-    def source(self, remote: int) -> int:
+    def source(self, remote: AnyIp) -> int:
         """For IPv4, this is the host's first address, also towards loopback."""
+        remote = as_ip(remote)
         first = next((ip for ip in self.host_ips if not is_ipv6(ip)), None)
         return _source(self.host_ips, remote) if first is None or is_ipv6(remote) else first
 

@@ -1,0 +1,63 @@
+"""Lets a program give the durations of a dataclass in seconds.
+
+The stack counts in microseconds, but asyncio and `open_stack` take seconds. So `user_timeout=30` is an easy
+mistake. Each such field gets a second name that ends in `_s`, and the first warns of a value that is too
+small to be meant in microseconds.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from functools import partial
+from math import isnan
+from numbers import Real
+from typing import Any, TypeVar
+
+from juneau.deprecated.alias_helpers import like, warn_caller
+from juneau.netstack.types import SECOND, Micros
+
+_T = TypeVar("_T")
+
+
+def to_micros(seconds: object, what: str) -> Micros:
+    """Raises TypeError or ValueError, whose message begins with `what`."""
+    if not isinstance(seconds, Real):
+        raise TypeError(f"{what}={seconds!r}: it must be a number of seconds")
+    if isnan(seconds) or seconds < 0:
+        raise ValueError(f"{what}={seconds!r}: it must be 0 or more seconds")
+    return round(min(float(seconds) * SECOND, sys.maxsize))
+
+
+def takes_seconds(**least: Micros) -> Callable[[type[_T]], type[_T]]:
+    """Decorate a dataclass. `least`: for each duration, the smallest plausible value above 0.
+
+    If a call has both names, that in seconds counts: `dataclasses.replace` adds the other by itself.
+    """
+
+    def decorate(cls: Any) -> Any:
+        init = cls.__init__
+
+        @like(init, **{f"{name}_s": None for name in least})
+        def converting(self: Any, *args: Any, **kwargs: Any) -> None:
+            given = dict(zip(cls.__match_args__, args, strict=False)) | kwargs
+            for name, smallest in least.items():
+                value = given.get(name)
+                is_new = name not in (kwargs.get("_given") or ())  # else `replace` has only copied it
+                if (seconds := kwargs.pop(f"{name}_s", None)) is not None:
+                    kwargs[name] = to_micros(seconds, f"{cls.__name__}: {name}_s")
+                elif is_new and isinstance(value, int | float) and 0 < value < smallest:
+                    text = f"{cls.__name__}({name}={value}) is in microseconds (for seconds, use {name}_s=)"
+                    warn_caller(text, RuntimeWarning)
+            init(self, *args, **kwargs)
+
+        cls.__init__ = converting
+        for name in least:
+            setattr(cls, f"{name}_s", property(partial(_in_seconds, name)))
+        return cls
+
+    return decorate
+
+
+def _in_seconds(name: str, settings: object) -> float:
+    return float(getattr(settings, name) / SECOND)
