@@ -83,7 +83,7 @@ coverage: setup-test
 
 ## fuzz    Hypothesis for longer: every property test with many times the examples
 fuzz: setup-test
-	@HYPOTHESIS_PROFILE=long $(PY) -m pytest --timeout 3600 tests/testing tests/netstack
+	@HYPOTHESIS_PROFILE=long $(PY) -m pytest --timeout 3600 tests/testing tests/netstack tests/sockets
 
 ## foreign  other projects' test suites and libraries on a simulated network (docs/network-in-a-process.md) and on a tunnel's stack (docs/tunnels.md)
 foreign: setup-test

@@ -395,7 +395,7 @@ MOVED_MODULES: Final = {
     "juneau.testing.network.aliases": "juneau.testing.network.patching.imported_aliases",
     "juneau.testing.network.calls": "juneau.testing.network.aio.loop_methods",
     "juneau.testing.network.capture": "juneau.testing.network.hosts.capture",
-    "juneau.testing.network.claims": "juneau.testing.network.aio.sock_argument_handling",
+    "juneau.testing.network.claims": "juneau.sockets.file_socket",
     "juneau.testing.network.clocks": "juneau.testing.network.stdlib.clocks",
     "juneau.testing.network.descriptors": "juneau.testing.network.hosts.descriptors",
     "juneau.testing.network.ends": "juneau.sockets.kernel.base_socket",

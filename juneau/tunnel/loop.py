@@ -19,6 +19,7 @@ from juneau.netstack.aio.tls import TlsTimeouts
 from juneau.netstack.types import ANY_IPV6, Endpoint, Misuse, is_ipv6, is_loopback, is_wildcard
 from juneau.sockets import patches
 from juneau.sockets.buffers import Buffer
+from juneau.sockets.file_socket import adopt_connection, file_of
 from juneau.sockets.kernel.tcp_socket import TcpSocketFile
 from juneau.sockets.loop import DatagramEndpoint, ScopedLoop, is_connected, until_ready
 from juneau.sockets.scope import Address, AddressInfo, Connection, current
@@ -154,7 +155,7 @@ class TunnelLoop(ScopedLoop):
             None if isinstance(sock, TunnelSocket) else sock, keep_alive=options.get("keep_alive")
         )
         if isinstance(sock, TunnelSocket):
-            file = _tcp_file(sock)
+            file = file_of(sock, TcpSocketFile)
             if not file.local.port:
                 sock.bind(("", 0))
             endpoints = list(file.endpoints)
@@ -271,33 +272,17 @@ def _timeouts(options: Mapping[str, Any]) -> TlsTimeouts:
     return TlsTimeouts(options.get("ssl_handshake_timeout"), options.get("ssl_shutdown_timeout"))
 
 
-def _tcp_file(sock: TunnelSocket) -> TcpSocketFile:
-    file = sock.open_file()
-    if not isinstance(file, TcpSocketFile):
-        raise ValueError(f"A Stream Socket was expected, got {sock!r}")
-    if file.is_taken_over:
-        raise os_error(errno.EBUSY, f"{sock!r} already has a transport, or is the duplicate of an open one")
-    return file
-
-
 async def _adopt(
     factory: ProtocolFactory, sock: TunnelSocket, options: Mapping[str, Any], *, server_side: bool
 ) -> Connection:
-    """Put a transport directly on the connection of a socket."""
-    file = _tcp_file(sock)
-    conn = file.call(file.connection)
-    file.pass_to_transport()
-    sock.release()
-    return await start_protocol(
-        file.machine.aio,
-        conn,
+    asyncio.get_running_loop().call_soon(sock.release)
+    return await adopt_connection(
+        sock,
         factory,
         ssl=options.get("ssl"),
         server_hostname=options.get("server_hostname"),
         timeouts=_timeouts(options),
-        extra={"family": file.family},
         transport_class=TunnelTransport,
-        options=file.options.given,
         server_side=server_side,
     )
 

@@ -73,10 +73,11 @@ class TunnelSocket(FileSocket):
         return self._released or super().open_file()
 
     def release(self) -> None:
-        """Close the descriptor, which a transport does not need. Addresses and options still work."""
-        self._released = self.open_file()
-        self._released.users += 1
-        self.close()
+        """Close the descriptor if a transport has the connection. Addresses and options still work."""
+        if self.fileno() >= 0 and self.open_file().is_taken_over:
+            self._released = self.open_file()
+            self._released.users += 1
+            self.close()
 
     def dup(self) -> Self:
         sock = type(self)(self.family, self.type, self.proto, DESCRIPTORS.add(self.open_file()))

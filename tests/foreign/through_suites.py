@@ -1,4 +1,4 @@
-"""Run the network tests of aiohttp, uvicorn, asyncssh and anyio on kernel sockets, and inside `through`.
+"""Run the network tests of aiohttp, uvicorn, asyncssh, aioftp and anyio on the kernel, and inside `through`.
 
     python tests/foreign/through_suites.py [--why] [-k EXPRESSION] [--on NETWORK] [NAME…]
 
@@ -83,6 +83,13 @@ SUITES = {
             version="2.25.0",
             tests="tests/test_forward.py tests/test_stream.py tests/test_channel.py",
             needs=("bcrypt", "pyOpenSSL"),
+        ),
+        ThroughSuite(
+            name="aioftp",
+            version="0.28.3",
+            tests="tests",
+            needs=("pytest-mock", "async_timeout", "siosocks", "trustme"),
+            options=("-p", "pytest_mock", "-p", "asyncio"),
         ),
         ThroughSuite(
             name="anyio",

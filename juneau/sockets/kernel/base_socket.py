@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import errno
 import socket
+from abc import abstractmethod
 from collections.abc import Callable
 from typing import ClassVar, Final, TypeVar
 
@@ -59,24 +60,29 @@ class SocketFile(File):
 
     # System calls
 
+    @abstractmethod
     def bind(self, local: Endpoint) -> None:
-        raise NotImplementedError
+        """Take a local address."""
 
+    @abstractmethod
     def connect(self, remote: Endpoint) -> None:
-        raise NotImplementedError
+        """Open a connection, or choose the peer of a UDP socket."""
 
+    @abstractmethod
     def receive(self, size: int, flags: int) -> Received:
-        raise NotImplementedError
+        """Return up to `size` bytes."""
 
+    @abstractmethod
     def send(self, data: memoryview, flags: int, to: Endpoint | None = None) -> int:
-        raise NotImplementedError
+        """Return how many bytes were taken."""
 
+    @abstractmethod
     def shutdown(self, how: int) -> None:
-        raise NotImplementedError
+        """Close one direction, or both."""
 
+    @abstractmethod
     def unread(self) -> int:
         """Return the result of FIONREAD."""
-        raise NotImplementedError
 
     def listen(self, backlog: int) -> None:
         raise os_error(errno.EOPNOTSUPP)

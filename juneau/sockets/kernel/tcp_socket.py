@@ -9,7 +9,6 @@ from typing import Final
 
 from juneau.netstack.aio import socket_options
 from juneau.netstack.aio.errors import close_error, os_error
-from juneau.netstack.aio.socket_options import Option
 from juneau.netstack.aio.transport_socket import apply_options
 from juneau.netstack.tcp import TcpConnection, TcpListener
 from juneau.netstack.tcp.states import CLOSED, SYNCHRONIZED, TIME_WAIT
@@ -191,12 +190,12 @@ class TcpSocketFile(SocketFile):
             self._has_port = False
             release_port(self.machine.ports.streams, self)
 
-    def set_option(self, option: Option, value: bytes) -> None:
+    def set_option(self, option: socket_options.Option, value: bytes) -> None:
         super().set_option(option, value)
         self._apply_options(option)
         self.machine.settle_kernel()
 
-    def _apply_options(self, *changed: Option) -> None:
+    def _apply_options(self, *changed: socket_options.Option) -> None:
         if self._conn is not None:
             apply_options(self.machine.aio, self._conn, self.options.given, *changed)
 
@@ -432,16 +431,17 @@ class TcpSocketFile(SocketFile):
 
     # For asyncio
 
-    def connection(self) -> TcpConnection:
-        """Return the connection for a transport, also if it has ended meanwhile."""
+    def pass_to_transport(self) -> TcpConnection:
+        """Return the connection, also if it has ended meanwhile. Addresses and options still work here."""
         if self._conn is None or self._is_opening:
             raise os_error(errno.ENOTCONN, "the socket is not connected")
-        return self._conn
-
-    def pass_to_transport(self) -> None:
-        """Leave the connection to its new transport. Addresses and options still work on this socket."""
+        if self.is_taken_over:
+            raise os_error(errno.EBUSY, "the socket's connection already has a transport")
+        if self.failure:
+            raise os_error(self.failure, "the stack is closed")
         self.is_taken_over = True
         self._release_port(even_if_bound=True)
+        return self._conn
 
     def pass_to_server(self) -> tuple[Endpoint, ...]:
         """Give the addresses to a server, which listens there instead of this socket."""

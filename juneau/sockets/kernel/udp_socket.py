@@ -157,7 +157,7 @@ class UdpSocketFile(SocketFile):
 
     def send(self, data: memoryview, flags: int, to: Endpoint | None = None) -> int:
         self._autobind()
-        if len(data) > 0xFFFF:
+        if len(data) > 0xFFFF and not self.ipv6:
             raise os_error(errno.EMSGSIZE)
         if flags & OOB:
             raise os_error(errno.EOPNOTSUPP)

@@ -19,11 +19,14 @@ from typing import Any, NoReturn
 
 from juneau.netstack.aio import Server, socket_options, start_tls
 from juneau.netstack.aio.tls import TlsTimeouts
-from juneau.netstack.aio.transport_socket import StackSocket
+from juneau.netstack.aio.transport_socket import StackSocket, address
 from juneau.netstack.types import Endpoint, format_ip, parse_ip, unmap_ipv4
-from juneau.testing.network.aio import happy_eyeballs, sock_argument_handling
+from juneau.sockets.file_socket import adopt_connection, file_of
+from juneau.sockets.kernel.tcp_socket import TcpSocketFile
+from juneau.sockets.kernel.udp_socket import UdpSocketFile
+from juneau.testing.network.aio import happy_eyeballs
 from juneau.testing.network.aio.executor_methods import ExecutorLoop
-from juneau.testing.network.aio.socket_transports import adopt_connection, adopt_datagram
+from juneau.testing.network.aio.socket_transports import adopt_datagram
 from juneau.testing.network.errors import refuse
 from juneau.testing.network.hosts.getaddrinfo import AddressInfo
 from juneau.testing.network.hosts.host import current_boot
@@ -71,7 +74,7 @@ class NetworkLoop(ExecutorLoop):
         if sock is not None:
             if host is not None or port is not None:
                 raise ValueError("host/port and sock can not be specified at the same time")
-            endpoints = sock_argument_handling.claim_listener(sock)
+            endpoints = file_of(sock, TcpSocketFile).pass_to_server()
             hosts, port = [format_ip(endpoint.ip) for endpoint in endpoints], endpoints[0].port
             if sock.family == socket.AF_INET6:
                 extra["family"] = sock.family  # IPv4 clients have mapped addresses
@@ -294,9 +297,12 @@ class NetworkLoop(ExecutorLoop):
         if sock is not None:
             if any((local_addr, remote_addr, family, proto, flags, reuse_port, allow_broadcast)):
                 raise ValueError("socket modifier keyword arguments can not be used when sock is specified")
-            if sock_argument_handling.is_ipv6_datagram(sock):
+            file = file_of(sock, UdpSocketFile)
+            if file.ipv6:
                 return await adopt_datagram(sock, protocol_factory)
-            local_addr, remote_addr = sock_argument_handling.claim_datagram(sock)
+            sock.close()
+            local_addr = address(file.local) if file.local.port else None
+            remote_addr = None if file.remote is None else address(file.remote)
         elif not (family or local_addr or remote_addr):
             raise ValueError("unexpected address family")
         by_family: dict[int, list[Any]] = {}

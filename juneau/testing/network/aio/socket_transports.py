@@ -1,4 +1,4 @@
-"""Turn a simulated socket into an asyncio transport."""
+"""Turn a simulated UDP socket into an asyncio transport."""
 
 from __future__ import annotations
 
@@ -7,35 +7,7 @@ from asyncio import selector_events
 from collections.abc import Callable
 from typing import Any
 
-from juneau.netstack.aio.connect import start_protocol
-from juneau.netstack.aio.tls import TlsTimeouts
-from juneau.testing.network.aio.sock_argument_handling import claim_connection
 from juneau.testing.network.stdlib.sockets import SimSocket
-
-
-async def adopt_connection(
-    sock: Any,
-    protocol_factory: Callable[[], asyncio.BaseProtocol],
-    *,
-    ssl: Any,
-    timeouts: TlsTimeouts,
-    server_side: bool = False,
-    server_hostname: str | None = None,
-) -> tuple[Any, Any]:
-    """Return the transport and the protocol, after `connection_made` and, with `ssl`, the TLS handshake."""
-    file = claim_connection(sock)
-    file.pass_to_transport()
-    return await start_protocol(
-        file.machine.aio,
-        file.connection(),
-        protocol_factory,
-        ssl=ssl,
-        server_hostname=server_hostname,
-        timeouts=timeouts,
-        extra={"family": file.family} if file.ipv6 else {},
-        options=file.options.given,
-        server_side=server_side,
-    )
 
 
 class _DatagramTransport(selector_events._SelectorDatagramTransport):  # type: ignore[name-defined,misc]

@@ -1,0 +1,158 @@
+"""A service's own sockets lose no data, and refuse what they cannot do."""
+
+import asyncio
+import errno
+import socket
+import ssl
+import struct
+from contextlib import closing
+
+import pytest
+
+from juneau.services import VirtualService
+from juneau.services.hosting.open_servers import OpenServers
+from juneau.services.hosting.process import prepare
+from juneau.sockets import scoped_socket
+from juneau.testing.services import ServiceNetwork
+
+HUGE = bytes(8 << 20)
+
+
+def run(use, client):
+    """Return `await use(sock)` for a socket that a service has accepted, after `client(reader, writer)`."""
+
+    class Accepting(VirtualService):
+        name = "accepting"
+
+        async def serve(self, vpc):
+            with socket.create_server(("", 7)) as listener:
+                listener.setblocking(False)
+                sock, _ = await asyncio.get_running_loop().sock_accept(listener)
+                await asyncio.sleep(1)
+                with sock:
+                    results.append(await use(sock))
+                await asyncio.Event().wait()
+
+    async def in_pod():
+        reader, writer = await asyncio.open_connection("accepting", 7)
+        with closing(writer):
+            results.append(await client(reader, writer))
+            await asyncio.sleep(2)
+
+    results = []
+    with ServiceNetwork(Accepting) as net:
+        net.run(in_pod(), on=net.pod("blue"))
+    return [result for result in results if result is not None]
+
+
+async def says_hello(reader, writer):
+    writer.write(b"hello")
+
+
+async def reads_all(reader, writer):
+    return len(await reader.read())
+
+
+def test_data_can_be_read_after_the_reading_half_is_shut_down():
+    async def use(sock):
+        sock.shutdown(socket.SHUT_RD)
+        return sock.recv(9), sock.recv(9)
+
+    assert run(use, says_hello) == [(b"hello", b"")]
+
+
+def test_its_descriptor_is_given_to_nobody_and_it_stays_usable():
+    async def use(sock):
+        secure = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        for call in (sock.dup, sock.detach, lambda: secure.wrap_socket(sock, server_side=True)):
+            with pytest.raises(OSError, match="carries no data"):
+                call()
+        return sock.recv(9)
+
+    assert run(use, says_hello) == [b"hello"]
+
+
+def test_send_takes_a_part_and_the_loop_sends_the_rest():
+    async def use(sock):
+        sent = sock.send(HUGE)
+        assert 0 < sent <= 1 << 20
+        await asyncio.get_running_loop().sock_sendall(sock, HUGE[sent:])
+
+    assert run(use, reads_all) == [len(HUGE)]
+
+
+def test_a_protocol_that_gets_a_full_socket_is_paused_before_it_is_resumed():
+    class Noting(asyncio.Protocol):
+        def pause_writing(self):
+            calls.append("pause")
+
+        def resume_writing(self):
+            calls.append("resume")
+
+    async def use(sock):
+        with pytest.raises(BlockingIOError):
+            sock.sendall(HUGE)
+        transport, _ = await asyncio.get_running_loop().connect_accepted_socket(Noting, sock)
+        transport.close()
+
+    calls = []
+    assert run(use, reads_all) == [2 << 20]
+    assert calls == ["pause", "resume"]
+
+
+def test_a_socket_in_blocking_mode_takes_many_small_writes_and_a_large_one():
+    async def use(sock):
+        sock.setblocking(True)
+        for _ in range(1_000):
+            sock.send(b"x")
+        sock.sendall(HUGE)
+
+    assert run(use, reads_all) == [1_000 + len(HUGE)]
+
+
+def test_a_reset_is_reported_once_and_after_the_data():
+    async def resets(reader, writer):
+        writer.write(b"hello")
+        writer.get_extra_info("socket").setsockopt(
+            socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0)
+        )
+        writer.close()
+
+    async def use(sock):
+        data = sock.recv(9)
+        with pytest.raises(ConnectionResetError):
+            sock.recv(9)
+        with pytest.raises(BrokenPipeError):
+            sock.send(b"x")
+        return data
+
+    assert run(use, resets) == [b"hello"]
+
+
+class AllArePods(OpenServers):
+    def route(self, host, *, only_stack=False):
+        return object()
+
+
+async def test_a_subclass_that_calls_its_base_by_name_does_not_reach_the_nodes_network():
+    class ByName(socket.socket):
+        def connect(self, address):
+            socket.socket.connect(self, address)
+
+    with socket.create_server(("127.0.0.1", 0)) as listener, prepare(None):
+        address = listener.getsockname()
+        with AllArePods(None).entered(), ByName() as sock, pytest.raises(OSError, match="super") as raised:
+            sock.connect(address)
+        assert raised.value.errno == errno.EOPNOTSUPP
+        with ByName() as sock:
+            assert type(sock) is ByName
+            sock.connect(address)
+
+
+async def test_a_socket_that_is_made_while_a_service_is_loaded_joins_its_first_scope():
+    with prepare(None):
+        with scoped_socket.loading():
+            sock = socket.socket()
+        with sock, (scope := OpenServers(None)).entered():
+            sock.bind(("", 80))
+            assert sock.scope is scope
