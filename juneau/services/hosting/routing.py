@@ -16,6 +16,7 @@ from typing import Final
 from juneau.model.cluster import Subnet, Vpc
 from juneau.netstack.aio import AsyncStack
 from juneau.netstack.types import Path
+from juneau.services import members
 from juneau.services.framework import VirtualService
 from juneau.sockets.scope import AddressInfo, Route
 from juneau.sockets.udp import MAPPED
@@ -141,7 +142,7 @@ class Router:
         return {"tenant": view.tenant(subnet), "service": name, "vpc": self.vpc.name, "subnet": subnet.name}
 
     def _addresses(self, subnet: Subnet | None) -> list[IPv4Address]:
-        in_subnet = None if subnet is None else self._service.address(subnet)
+        in_subnet = None if subnet is None else members.address_of(self._service, subnet)
         return [ip for ip in (in_subnet, self._link_local) if ip is not None]
 
 
