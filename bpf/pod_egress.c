@@ -18,6 +18,7 @@
 #include <uapi/linux/tcp.h>
 
 #include "lib/arp.h"
+#include "lib/callers.h"
 #include "lib/conntrack.h"
 #include "lib/kernel_conntrack_sweep.h"
 #include "lib/service_nat.h"
@@ -43,13 +44,15 @@ static __always_inline int from_ipv4(struct __sk_buff *skb, const struct nic_val
 	struct iphdr *ip = find_ipv4(skb);
 	struct route_value route = {};
 	struct subnet_value *subnet = 0;
+	struct caller_vpc *provider;
 	struct packet *packet;
 	int verdict, to_gateway;
+	__be32 next_hop;
 
 	/* Which Pod sent it? */
 	if (!ip)
 		return drop(DROP_MALFORMED);
-	if (ip->saddr != nic->ip && !nic->is_host)
+	if (!nic->is_host && (ip->saddr != nic->ip || is_caller_address(ip->saddr)))
 		return drop(DROP_SPOOFED_IP);
 	if (destination_mac(ip)[0] & 1)
 		return drop(DROP_BROADCAST);
@@ -81,15 +84,23 @@ static __always_inline int from_ipv4(struct __sk_buff *skb, const struct nic_val
 	to_gateway = nic->is_host || same_mac(destination_mac(ip), subnet->gateway_mac);
 	if (to_gateway)
 		route = find_port_route(subnet, ip->daddr, packet->dst_port, packet->proto);
-	if (is_service_route(&route) || route.type == ROUTE_GATEWAY)
+	next_hop = ip->daddr;
+	provider = to_gateway ? provider_for(nic, ip->daddr, &route) : 0;
+	if (provider) { /* a reply to a caller on another node: no route of the VPC applies */
+		next_hop = node_of_caller(provider, ip->daddr);
+		if (!next_hop)
+			return drop_without_flow(packet);
+		route = (struct route_value){ROUTE_CONNECTED, provider->nat_subnet_id};
+	} else if (is_service_route(&route) || route.type == ROUTE_GATEWAY) {
 		return to_endpoint(skb, nic, subnet, ip, packet, &route, config);
+	}
 	if (ip->daddr == subnet->nat_ip || (nic->is_host && ip->daddr == bpf_htonl(GATEWAY_SOURCE)))
 		return drop_without_flow(packet);
 
 	/* Another Pod? */
 	if (nic->is_host && !route.type) /* no Pod has this probe port: the stack refuses the connection */
 		return to_tap(skb, nic->subnet_id, 0);
-	return to_other_pod(skb, nic, ip, packet, to_gateway, &route, config);
+	return to_other_pod(skb, nic, ip, packet, to_gateway, &route, next_hop, config);
 }
 
 /* Returns 0, or the drop reason. */

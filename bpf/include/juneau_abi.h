@@ -438,6 +438,31 @@ struct endpoint_stats {
 	__u64 dropped; /* other reasons: see counter_map */
 };
 
+/* Caller addresses: see callers.h. juneau/model/caller_addresses.py has the same numbers. */
+#define CALLER_SPACE 0xf0000000u /* 240.0.0.0/4: both its first address and its mask */
+#define CALLER_NODES 2048 /* addresses in the lower half of a range */
+#define CALLER_PODS 2048
+#define CALLER_BACKENDS 64
+#define CALLER_RECENT_S 60
+
+/* caller_service_map: the Services whose backends see caller addresses. The key is the ClusterIP; the value, a __u32, is
+ * unused.
+ */
+
+/* caller_vpc_map: the VPCs that have a range, or allow caller addresses for their Services. The key is the vpc_id. */
+struct caller_vpc {
+	__be32 range; /* its first address; 0: the VPC has none */
+	__u32 nat_subnet_id; /* the natSourceSubnet; 0: the VPC does not allow caller addresses */
+	__be32 nat_base; /* the first address of that Subnet */
+};
+
+/* caller_map: the caller addresses of this node's Pods. The key is the address. */
+struct caller {
+	__u32 ifindex;
+	__u32 pad;
+	__u64 calls[CALLER_BACKENDS]; /* a backend's ifindex << 32 | the second of the last packet to it: written at once */
+};
+
 /* probe_map: the kubelet probes a Pod at its address, which Pods of other VPCs may have too. So each probed port of a
  * Pod has a second port number, its probe port, which no other Pod with this address has on the node. probe_reply_map
  * has the same entries, with key and value exchanged.
@@ -454,7 +479,7 @@ struct pod_port {
 	__u16 pad;
 };
 
-/* packet_map, per CPU: the packet that a program is working on. If it were on the BPF stack instead, the verifier would
+/* In struct scratch: the packet that a program is working on. If it were on the BPF stack instead, the verifier would
  * have to follow the rest of the program once for each kind of packet.
  *
  * An ICMP error about a packet has the addresses of a reply to that packet: so the same lookup finds the flow of a
@@ -695,7 +720,7 @@ struct cluster_rule {
 	__u32 action;
 };
 
-/* cluster_scratch_map, per CPU: the variables of one decision, for which the stack is too small. */
+/* In struct scratch: the variables of one decision, for which the stack is too small. */
 struct cluster_scratch {
 	struct cluster_pod_key own;
 	struct cluster_pod_key peer;
@@ -727,7 +752,7 @@ struct flow_log_key {
 	__u8 proto;
 	__u8 reason; /* of the drop; 0: allowed */
 	__u32 name; /* as in endpoint_flow */
-	__u32 pad;
+	__be32 caller_address; /* the source that the backend sees; 0: the flow has no caller address */
 };
 
 struct flow_log_record {
@@ -749,7 +774,7 @@ struct flow_log_quota {
 	__u64 skipped; /* packets without a record */
 };
 
-/* Per CPU, because it does not fit on the BPF stack. */
+/* In struct scratch, because it does not fit on the BPF stack. */
 struct flow_log_scratch {
 	__u8 key[24]; /* of earlier releases */
 	struct flow_log_record empty;
@@ -793,7 +818,7 @@ struct dns_reply {
 	__u64 serial; /* unique for each write */
 };
 
-/* Per CPU, because it does not fit on the BPF stack. */
+/* In struct scratch, because it does not fit on the BPF stack. */
 struct dns_scratch {
 	struct dns_reply_key key;
 	struct dns_reply reply;
@@ -821,8 +846,6 @@ struct name_grant {
 	__u32 name; /* the id of its resolved_name, and GRANT_USED */
 };
 
-/* pattern_search_map, per CPU: a struct name_grant_key, the input of `pattern_search`. */
-
 #define GRANT_USED 1 /* it has opened a flow since it was written */
 
 /* resolved_name_map: the names that a VPC has resolved to an address. */
@@ -840,6 +863,17 @@ struct resolved_name {
 	__u32 id; /* even, and not 0 */
 	__u32 pad;
 	__u64 patterns[NAME_PATTERNS]; /* check << 32 | id of all that match its allowed names, listed or not; then 0 */
+};
+
+/* scratch_map, per CPU: variables that are not on the BPF stack. They share a map, because a program can use only 64. */
+struct scratch {
+	struct packet packet;
+	__u32 pad;
+	struct name_grant_key pattern_search; /* the input of that function */
+	struct flow_log_scratch flow_log;
+	struct cluster_scratch cluster;
+	struct dns_scratch dns;
+	struct caller new_caller; /* always without calls */
 };
 
 /* kernel_stack_map: the Pods that use the kernel's network stack. The key is the ifindex; the value is unused. */
@@ -907,7 +941,8 @@ enum plane_counter {
 	DROP_GATEWAY_DOMAIN = 58,
 	DROP_GATEWAY_EXPIRED = 59,
 	FLOW_NOT_LOGGED = 62, /* above a VPC's quota in flow_log_map */
-	PLANE_COUNTERS = 64, /* array size, with spare slots for new counters: a pinned map cannot grow */
+	DROP_NO_CALLER_ADDRESS = 63, /* the Service wants one, and the client's VPC, node or Pod has none */
+	PLANE_COUNTERS = 64, /* the size of the array */
 };
 
 #endif

@@ -29,9 +29,7 @@ static __always_inline struct cluster_policies *get_cluster_policies(void)
 
 static __always_inline struct cluster_scratch *get_cluster_scratch(void)
 {
-	__u32 zero = 0;
-
-	return cluster_scratch_map.lookup(&zero);
+	return scratch_of(cluster);
 }
 
 /* `volatile`, or the compiler keeps copies of the words on the stack. */
@@ -63,8 +61,7 @@ static __always_inline const struct cluster_pod *pod_at(const struct cluster_pol
 /* Whether a peer without a route is a link-local service or an external client. Otherwise its route is missing. */
 static __always_inline int is_outside_subnets(__be32 ip)
 {
-	__u32 zero = 0;
-	struct packet *packet = packet_map.lookup(&zero);
+	struct packet *packet = scratch_of(packet);
 
 	return bpf_ntohl(ip) >> 16 == (169 << 8 | 254) || (packet && packet->has_host_client);
 }

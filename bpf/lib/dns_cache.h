@@ -169,7 +169,7 @@ static __always_inline int write_dns_reply(struct __sk_buff *skb, struct udp_hea
 static __always_inline int answer_from_dns_cache(struct __sk_buff *skb, const struct nic_value *nic, const struct iphdr *ip,
 						 const struct virtual_service_value *service)
 {
-	__u32 zero = 0, vpc_id = nic->vpc_id;
+	__u32 vpc_id = nic->vpc_id;
 	struct dns_scratch *scratch;
 	struct udp_header udp;
 	__u64 *generation, *hits;
@@ -181,7 +181,7 @@ static __always_inline int answer_from_dns_cache(struct __sk_buff *skb, const st
 	generation = dns_generation_map.lookup(&vpc_id);
 	if (!generation)
 		return NEXT;
-	scratch = dns_scratch_map.lookup(&zero);
+	scratch = scratch_of(dns);
 	if (!scratch || !read_dns_query(skb, ip, &udp, &scratch->key))
 		return NEXT;
 	scratch->key.generation = *generation;

@@ -1,10 +1,12 @@
 // SPDX-License-Identifier: (GPL-2.0 OR BSD-2-Clause)
-/* Flow logs: sums of the packets that a VPC's routes and NATGateways drop, and of those that pass a NATGateway. The
- * node removes all records and quotas every few seconds. It reads policy denials from policy_denial_map instead.
+/* Flow logs: sums of the packets that a VPC's routes and NATGateways drop, and of those that pass a NATGateway or
+ * have a caller address. The node removes all records and quotas every few seconds. It reads policy denials from
+ * policy_denial_map instead.
  */
 #ifndef JUNEAU_FLOW_LOG_H
 #define JUNEAU_FLOW_LOG_H
 
+#include "callers.h"
 #include "frame_actions.h"
 #include "maps.h"
 #include "name_grants.h"
@@ -13,9 +15,9 @@
 /* Returns 0 unless the VPC logs at least `wanted`. The caller sets the key. */
 static __always_inline struct flow_log_scratch *begin_log(const __u32 *vpc_id, __u32 wanted)
 {
-	__u32 zero = 0, *mode = flow_log_mode_map.lookup((__u32 *)vpc_id);
+	__u32 *mode = flow_log_mode_map.lookup((__u32 *)vpc_id);
 
-	return mode && *mode >= wanted ? flow_log_scratch_map.lookup(&zero) : 0;
+	return mode && *mode >= wanted ? scratch_of(flow_log) : 0;
 }
 
 /* Returns 0 above the VPC's quota. CPUs that race may exceed it by one record each. */
@@ -101,17 +103,30 @@ static __always_inline int log_and_drop(const struct __sk_buff *skb, const struc
 	return drop(reason);
 }
 
+/* Returns 0 unless the allowed packets of this flow are logged. */
+static __always_inline struct flow_log_scratch *begin_egress_log(const struct endpoint_flow *flow)
+{
+	return flow->gateway || has_caller_address(flow) ? begin_log(&flow->vpc_id, FLOW_LOG_EGRESS) : 0;
+}
+
+/* Without a branch: the mask is all ones unless the flow has a gateway. */
+static __always_inline __be32 logged_caller_address(const struct endpoint_flow *flow)
+{
+	return flow->nat_ip & barrier_ptr((__u64)flow->gateway - 1) >> 32;
+}
+
 /* Call it before the packet is counted in its flow. */
 static __always_inline void log_egress(const struct __sk_buff *skb, const struct packet *packet,
 				       const struct endpoint_flow *flow)
 {
-	struct flow_log_scratch *log = flow->gateway ? begin_log(&flow->vpc_id, FLOW_LOG_EGRESS) : 0;
+	struct flow_log_scratch *log = begin_egress_log(flow);
 	struct flow_log_record *record;
 
 	if (!log)
 		return;
 	set_log_key(&log->at, skb, flow->vpc_id, packet, flow->gateway, 0);
 	log->at.name = flow->name;
+	log->at.caller_address = logged_caller_address(flow);
 	record = log_packet(skb, log, 0);
 	if (record && !flow->packets)
 		__sync_fetch_and_add(&record->connections, 1);
@@ -120,7 +135,7 @@ static __always_inline void log_egress(const struct __sk_buff *skb, const struct
 static __always_inline void log_egress_reply(const struct __sk_buff *skb, const struct endpoint_flow_key *client,
 					     const struct endpoint_flow *flow)
 {
-	struct flow_log_scratch *log = flow->gateway ? begin_log(&flow->vpc_id, FLOW_LOG_EGRESS) : 0;
+	struct flow_log_scratch *log = begin_egress_log(flow);
 
 	if (!log)
 		return;
@@ -131,7 +146,8 @@ static __always_inline void log_egress_reply(const struct __sk_buff *skb, const 
 					.dst = client->endpoint_ip,
 					.port = client->endpoint_port,
 					.proto = client->proto,
-					.name = flow->name};
+					.name = flow->name,
+					.caller_address = logged_caller_address(flow)};
 	log_packet(skb, log, 1);
 }
 

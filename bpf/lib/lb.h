@@ -3,6 +3,7 @@
 #ifndef JUNEAU_LB_H
 #define JUNEAU_LB_H
 
+#include "callers.h"
 #include "conntrack.h"
 #include "maps.h"
 #include "routes.h"
@@ -81,14 +82,14 @@ static __always_inline struct service_value *find_service(const struct nic_value
 }
 
 /* Whether an address is external for the Pods of a Subnet: not that of a Pod, a Service, an endpoint or a
- * node that they can reach. So no selector matches it (`class_of_peer`).
+ * node that they can reach, and no caller address. So no selector matches it (`class_of_peer`).
  */
 static __always_inline int is_external(__u32 subnet_id, const struct subnet_value *subnet, __be32 ip)
 {
 	struct arp_key neighbour = {.subnet_id = subnet_id, .ip = ip};
 	__u32 type;
 
-	if (bpf_ntohl(ip) >> 16 == LINK_LOCAL || arp_table.lookup(&neighbour))
+	if (bpf_ntohl(ip) >> 16 == LINK_LOCAL || is_caller_address(ip) || arp_table.lookup(&neighbour))
 		return 0;
 	type = find_route(subnet, ip).type;
 	return !type || type == ROUTE_GATEWAY || type == ROUTE_BLACKHOLE;
@@ -204,8 +205,11 @@ static __always_inline int has_backend(const struct nic_value *nic, const struct
 	backend_subnet = subnet_map.lookup(&barrier_ptr(flow)->backend_subnet_id);
 	if (!backend_subnet)
 		return 0;
+	if (has_caller_address(flow))
+		return keeps_caller_address(key, flow, backend_subnet->nat_ip);
+	/* When a Service turns on caller addresses, connections go on, but a UDP flow might never end by itself. */
 	if (flow->nat_ip == backend_subnet->nat_ip)
-		return 1;
+		return key->proto == IPPROTO_TCP || !wants_caller_address(flow);
 	if (nic->is_host) /* an external client's address may also belong to a Pod by now */
 		return keeps_client_address(key, flow) && is_external(flow->backend_subnet_id, backend_subnet, key->client_ip);
 	return flow->nat_ip == key->client_ip || flow->nat_ip == key->endpoint_ip;

@@ -16,6 +16,8 @@
 #define POLICY_DECISION BPF_FUNC_get_numa_node_id
 #define PORT_CHOICE BPF_FUNC_jiffies64
 #define PATTERN_SEARCH BPF_FUNC_ktime_get_boot_ns
+#define CALLER_CHOICE BPF_FUNC_get_smp_processor_id
+#define CALL_RECORD BPF_FUNC_get_current_task
 #define call_global(placeholder, argument) ((int (*)(__u64))(void *)placeholder)(argument)
 
 /* The optional last argument is flags. */
@@ -23,7 +25,7 @@
 
 PINNED("array", __u32, struct plane_config, plane_config_map);
 PINNED("percpu_array", __u32, __u64, counter_map);
-PINNED("percpu_array", __u32, struct packet, packet_map);
+PINNED("percpu_array", __u32, struct scratch, scratch_map);
 PINNED("hash", __u32, struct nic_value, nic_map, BPF_F_NO_PREALLOC);
 PINNED("hash", __u32, __u32, kernel_stack_map, BPF_F_NO_PREALLOC);
 PINNED("hash", __u32, struct subnet_value, subnet_map, BPF_F_NO_PREALLOC);
@@ -45,12 +47,10 @@ PINNED("array", __u32, struct dns_lease, dns_lease_map);
 PINNED("hash", __u32, __u64, dns_generation_map, BPF_F_NO_PREALLOC);
 PINNED("hash", struct dns_reply_key, struct dns_reply, dns_reply_map, BPF_F_NO_PREALLOC);
 PINNED("array", __u32, __u64, dns_hit_map);
-PINNED("percpu_array", __u32, struct dns_scratch, dns_scratch_map);
 
 PINNED("hash", struct name_pattern_key, __u32, name_pattern_map, BPF_F_NO_PREALLOC);
 PINNED("hash", struct name_grant_key, struct name_grant, name_grant_map, BPF_F_NO_PREALLOC);
 PINNED("hash", struct resolved_name_key, struct resolved_name, resolved_name_map, BPF_F_NO_PREALLOC);
-PINNED("percpu_array", __u32, struct name_grant_key, pattern_search_map);
 
 PINNED("hash", struct endpoint_key, struct endpoint_value, endpoint_map, BPF_F_NO_PREALLOC);
 PINNED("hash", struct service_key, struct service_value, service_map, BPF_F_NO_PREALLOC);
@@ -71,10 +71,13 @@ PINNED("hash", struct conntrack_key, struct conntrack_entry, conntrack_map, BPF_
 PINNED("hash", __u32, struct endpoint_load, conntrack_load_map, BPF_F_NO_PREALLOC);
 PINNED("percpu_hash", struct endpoint_key, struct endpoint_stats, endpoint_stats_map, BPF_F_NO_PREALLOC);
 
+PINNED("hash", __be32, __u32, caller_service_map, BPF_F_NO_PREALLOC);
+PINNED("hash", __u32, struct caller_vpc, caller_vpc_map, BPF_F_NO_PREALLOC);
+PINNED("hash", __be32, struct caller, caller_map, BPF_F_NO_PREALLOC);
+
 PINNED("hash", __u32, __u32, flow_log_mode_map, BPF_F_NO_PREALLOC);
 PINNED("hash", struct flow_log_key, struct flow_log_record, flow_log_map, BPF_F_NO_PREALLOC);
 PINNED("hash", __u32, struct flow_log_quota, flow_log_quota_map, BPF_F_NO_PREALLOC);
-PINNED("percpu_array", __u32, struct flow_log_scratch, flow_log_scratch_map);
 
 PINNED("hash", __u32, struct policy_nic, policy_nic_map, BPF_F_NO_PREALLOC);
 PINNED("hash", struct arp_key, __u64, policy_class_map, BPF_F_NO_PREALLOC);
@@ -90,6 +93,15 @@ PINNED("hash", __u32, struct cluster_policies, cluster_policy_map);
 PINNED("hash", struct cluster_rule_key, struct cluster_rule, cluster_rule_map, BPF_F_NO_PREALLOC);
 PINNED("hash", struct cluster_pod_key, struct cluster_pod_value, cluster_pod_map, BPF_F_NO_PREALLOC);
 PINNED("lpm_trie", struct cluster_prefix_key, struct cluster_rules, cluster_prefix_map, BPF_F_NO_PREALLOC);
-PINNED("percpu_array", __u32, struct cluster_scratch, cluster_scratch_map);
+
+static __always_inline struct scratch *get_scratch(void)
+{
+	__u32 zero = 0;
+
+	return scratch_map.lookup(&zero);
+}
+
+/* Return a pointer to a field of this CPU's struct scratch; 0 only for the verifier. */
+#define scratch_of(field) ({ struct scratch *all = get_scratch(); all ? barrier_ptr(&all->field) : 0; })
 
 #endif

@@ -38,17 +38,10 @@ static __always_inline __u32 name_id(__u32 vpc_id, __be32 ip)
 	return name ? name->id : 0;
 }
 
-static __always_inline struct name_grant_key *get_pattern_search(void)
-{
-	__u32 zero = 0;
-
-	return pattern_search_map.lookup(&zero);
-}
-
 /* Not a program: call it with `other_pattern`. */
 int pattern_search(__u64 unused)
 {
-	struct name_grant_key *wanted = get_pattern_search();
+	struct name_grant_key *wanted = scratch_of(pattern_search);
 	struct resolved_name *name = wanted ? find_name(wanted->vpc_id, wanted->ip) : 0;
 	struct name_pattern_key key = {};
 	__u32 *check;
@@ -69,7 +62,7 @@ int pattern_search(__u64 unused)
 /* Returns a pattern of the rule that matches a name of the address, in place of one that was removed; 0: none. */
 static __always_inline __u32 other_pattern(__u32 vpc_id, __be32 ip, __u64 rule)
 {
-	struct name_grant_key *wanted = get_pattern_search();
+	struct name_grant_key *wanted = scratch_of(pattern_search);
 
 	if (!wanted)
 		return 0;

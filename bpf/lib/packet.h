@@ -174,8 +174,7 @@ static __always_inline int read_ports(struct __sk_buff *skb, const struct iphdr 
 /* `sender`: see struct fragment_key. */
 static __always_inline struct packet *read_packet(struct __sk_buff *skb, __u32 sender, const struct iphdr *ip)
 {
-	__u32 zero = 0;
-	struct packet *packet = packet_map.lookup(&zero);
+	struct packet *packet = scratch_of(packet);
 	int has_flows = ip->protocol == IPPROTO_TCP || ip->protocol == IPPROTO_UDP || ip->protocol == IPPROTO_ICMP;
 
 	if (!packet)

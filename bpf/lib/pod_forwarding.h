@@ -31,9 +31,9 @@ static __always_inline int switch_frame(const struct __sk_buff *skb, const struc
 
 /* Change the frame as the gateway of its Subnet would. Returns 0, or the drop reason. */
 static __always_inline int route_frame(const struct nic_value *nic, struct iphdr *ip, const struct route_value *route,
-				       struct hop *hop)
+				       __be32 next_hop, struct hop *hop)
 {
-	struct arp_key key = {.subnet_id = route->target, .ip = ip->daddr};
+	struct arp_key key = {.subnet_id = route->target, .ip = next_hop};
 	struct ether_pair *ether = (void *)ip - ETH_HLEN;
 	int to_peer = route->type == ROUTE_PEER;
 	struct subnet_value *subnet;
@@ -67,15 +67,16 @@ static __always_inline int route_frame(const struct nic_value *nic, struct iphdr
 }
 
 /* Forward a frame to another Pod, if NetworkPolicies allow it. `to_gateway`: the frame is addressed to the
- * gateway's MAC. Only then is `route` used: the destination's entry in the sender's route table.
+ * gateway's MAC. Only then is `route` used: the destination's entry in the sender's route table. `next_hop` is the
+ * destination, or for a caller address, the SNAT address of its node.
  */
 static __always_inline int to_other_pod(struct __sk_buff *skb, const struct nic_value *nic, struct iphdr *ip,
 					struct packet *packet, int to_gateway, const struct route_value *route,
-					const struct plane_config *config)
+					__be32 next_hop, const struct plane_config *config)
 {
 	struct policy_nic *sender = isolation_of(ifindex_of(skb));
 	struct hop hop = {};
-	int problem = to_gateway ? route_frame(nic, ip, route, &hop) : switch_frame(skb, nic, ip, &hop);
+	int problem = to_gateway ? route_frame(nic, ip, route, next_hop, &hop) : switch_frame(skb, nic, ip, &hop);
 
 	if (problem)
 		return log_and_drop(skb, nic, packet, problem);

@@ -11,6 +11,7 @@
 #ifndef JUNEAU_SERVICE_NAT_H
 #define JUNEAU_SERVICE_NAT_H
 
+#include "callers.h"
 #include "conntrack.h"
 #include "flow_log.h"
 #include "frame_actions.h"
@@ -127,6 +128,10 @@ static __always_inline int open_flow(const struct nic_value *nic, const struct s
 	problem = check_service_egress(key, barrier_ptr(flow));
 	if (problem)
 		return problem;
+	problem = use_caller_address(key);
+	if (problem)
+		return problem;
+	flow = barrier_ptr(flow);
 	if (is_charged(nic, flow, config) && !has_conntrack_quota(flow, config))
 		return DROP_CONNTRACK_QUOTA;
 	is_local = nic->is_host ? keeps_client_address(key, flow) : flow->backend_vpc_id == nic->vpc_id;
@@ -183,6 +188,7 @@ static __always_inline int to_backend(struct __sk_buff *skb, const struct nic_va
 	if (packet->error == ICMP_TOO_BIG && flow->nat_ip != packet->src && !nic->is_host)
 		return drop(DROP_TOO_BIG_OF_CLIENT);
 	log_egress(skb, barrier_ptr(packet), barrier_ptr(flow));
+	record_call(barrier_ptr(flow));
 	if (!packet->error)
 		track_request(flow, skb, packet, now);
 	if (stats) {
@@ -295,7 +301,7 @@ static __always_inline int to_client(struct __sk_buff *skb, const struct subnet_
 	struct packet to;
 	int problem;
 
-	if (packet->problem || !may_be_reply(subnet, packet->dst, packet->dst_port))
+	if (packet->problem || !(may_be_reply(subnet, packet->dst, packet->dst_port) || is_caller_address(packet->dst)))
 		return NEXT;
 	flow = find_flow_by_reply(skb, subnet->vpc_id, node, packet, &key);
 	if (!flow)

@@ -31,7 +31,7 @@ static __always_inline int from_node(struct __sk_buff *skb, const struct vxlan_k
 	verdict = to_client(skb, subnet, vxlan->node, ip, packet, config);
 	if (verdict != NEXT)
 		return verdict;
-	if (ip->daddr == subnet->nat_ip)
+	if (ip->daddr == subnet->nat_ip || is_caller_address(ip->daddr))
 		return drop_without_flow(packet);
 	__builtin_memcpy(key.mac, destination_mac(ip), JUNEAU_MAC_LEN);
 	port = fdb_map.lookup(&key);

@@ -92,6 +92,7 @@ def traffic(found: Mapping[str, Any]) -> str:
         "received": f"{found['reply_packets']} packets, {found['reply_bytes']} bytes",
         "not passed": {_DROPS[reason]: count for reason, count in found["drops"].items() if count},
         "ready backends": ", ".join(backends) or "none",
+        "backends see clients in": found.get("caller_range", ""),
     }
     return "\n".join(_fields({"traffic": shown}))
 

@@ -53,6 +53,10 @@ class Vpc:
     """Pods of this VPC may connect to its own Services, although it is neither provider nor consumer."""
     uid: str = ""
     """Tells it from earlier and later VPCs, which may have the same name and id."""
+    caller_addresses: bool = False
+    """Services of this VPC may ask for caller addresses."""
+    caller_range: IPv4Network | None = None
+    """The caller addresses of this VPC's Pods."""
 
     def is_same(self, other: Vpc) -> bool:
         """Return whether both are versions of one VPC."""
@@ -135,6 +139,8 @@ class Service:
     only_local: bool = False
     """`internalTrafficPolicy: Local`: each node uses only its local backends."""
     balancer_ips: tuple[IPv4Address, ...] = ()
+    caller_addresses: bool = False
+    """It asks for caller addresses. `policy.uses_caller_addresses` says whether it gets them."""
 
 
 @dataclass(frozen=True, slots=True)

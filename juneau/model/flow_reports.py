@@ -37,6 +37,8 @@ class Flow(NamedTuple):
     pod: str = ""
     """NAMESPACE/NAME of the source; for ingress, of the destination."""
     pod_uid: str = ""
+    caller_address: str = ""
+    """The source as the backend sees it, if the Service uses caller addresses."""
 
     def of_pod(self, pod: PodIdentity | None) -> Flow:
         return self._replace(pod=f"{pod.namespace}/{pod.name}", pod_uid=pod.uid) if pod else self

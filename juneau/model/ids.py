@@ -43,6 +43,7 @@ class ServiceId(IntEnum):
     NTP = 2
     SYSLOG = 3
     HTTP_PROXY = 4
+    CALLER_LOOKUP = 5
 
 
 class Mac(bytes):

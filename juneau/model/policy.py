@@ -122,6 +122,11 @@ def callers_of(service: Service, vpcs: Mapping[str, Vpc]) -> set[Vpc]:
     return {vpc for vpc in candidates if may_call(service, vpc, owner)}
 
 
+def uses_caller_addresses(service: Service, owner: Vpc | None) -> bool:
+    """Return whether the backends of `service` see Pods of other VPCs at their caller addresses."""
+    return service.caller_addresses and owner is not None and owner.caller_addresses
+
+
 def is_carried(protocol: str) -> bool:
     """Return whether Pods can reach ports of this protocol through a Service. SCTP is not carried."""
     return protocol in ("TCP", "UDP")

@@ -33,7 +33,7 @@ from juneau.packetplane.io.dispatcher import Dispatcher, Receiver
 from juneau.packetplane.io.reader import TapReader
 from juneau.packetplane.io.sender import Sender
 from juneau.packetplane.io.tap import Tap, is_persistent
-from juneau.packetplane.maps import map_entries, pinned_map_readers, tap_handover
+from juneau.packetplane.maps import callers, map_entries, pinned_map_readers, tap_handover
 from juneau.packetplane.maps.dns_cache import SWEEP_SHARE, DnsCache
 from juneau.packetplane.maps.map_entries import MapEntry, OwnedEntries
 from juneau.packetplane.maps.name_grants import NameGrantMaps
@@ -103,6 +103,7 @@ class PacketPlane:
         self._wakeups = IdleClientWaker(settings, self.counters, self._paths, self.send)
         self._udp_gso = udp_gso.UdpGso(self.maps.opened[abi.KERNEL_STACK_MAP], self._paths)
         self.name_grants = NameGrantMaps(self.maps.opened)
+        self.callers = callers.CallerMap(self.maps.opened)
         self.dns_cache = DnsCache(self.maps.opened, settings.mtu)
         if not settings.kernel_dns_cache:
             self.dns_cache.clear()
@@ -115,6 +116,7 @@ class PacketPlane:
             BackgroundJob(self._upkeep.begin, expired_flow_gc.SHARE),
             BackgroundJob(self._policy_upkeep.begin, expired_flow_gc.SHARE),
             BackgroundJob(self._wakeups.begin, removed_backend_reset.SHARE),
+            BackgroundJob(self.callers.begin_sweep, callers.SWEEP_SHARE),
             BackgroundJob(self._udp_gso.begin, udp_gso.SHARE),
         )
         self._reader: TapReader | None = None

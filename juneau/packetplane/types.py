@@ -149,6 +149,8 @@ class ServiceEntry(NamedTuple):
     ports: tuple[ServicePortEntry, ...] = ()
     callers: tuple[int, ...] = ()
     """The VPCs whose Pods may connect to the ClusterIP. 0 stands for all consumers of shared Services."""
+    caller_addresses: bool = False
+    """Its backends see Pods of other VPCs at their caller addresses."""
 
 
 class EndpointEntry(NamedTuple):

@@ -6,6 +6,7 @@ from typing import Any, Final
 
 from juneau.node.features import (
     api_server_access,
+    caller_addresses,
     cluster_network_policies,
     egress_domain_patterns,
     flow_log_modes,
@@ -42,6 +43,7 @@ FEATURES: Final[tuple[type[Feature[Any]], ...]] = (
     routes.RouteTables,
     subnets.Subnets,
     nodes_and_neighbours.Neighbours,
+    caller_addresses.CallerAddresses,
     services.Services,
     vpc_endpoints.Endpoints,
     vpc_endpoint_pod_addresses.EndpointPods,

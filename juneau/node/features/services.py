@@ -21,7 +21,7 @@ from juneau.model.cluster import (
     Vpc,
 )
 from juneau.model.ids import Protocol
-from juneau.model.policy import ANY_CONSUMER, may_call
+from juneau.model.policy import ANY_CONSUMER, may_call, uses_caller_addresses
 from juneau.node import change_impact
 from juneau.node.features.backends import backend_pods, ports_in_steps, ports_of, slice_of
 from juneau.node.features.base import Feature, FeatureContext, Kind
@@ -79,6 +79,8 @@ class Services(Feature[IPv4Address]):
         callers = _callers_here(cluster, service) if service else None
         if service is None or callers is None:
             return
+        uses_callers = uses_caller_addresses(service, cluster.vpc(service.vpc))
+        yield from map_entries.of_service(ServiceEntry(key, caller_addresses=uses_callers))
         shown, count = [], 0
         for port in ports_in_steps(cluster, service, partial(cluster.warn, key_of(service))):
             if port is None:
@@ -89,7 +91,7 @@ class Services(Feature[IPv4Address]):
                 shown.append(port)
                 count += len(port.backends)
         yield from map_entries.of_service(ServiceEntry(key, (), callers))
-        cluster.summary = ServiceEntry(key, tuple(shown), callers)
+        cluster.summary = ServiceEntry(key, tuple(shown), callers, uses_callers)
 
     def record(self, key: IPv4Address, summary: ServiceEntry | None) -> None:
         if summary is None:
@@ -129,7 +131,8 @@ def service_entry(cluster: Lookup, service: Service) -> ServiceEntry | None:
     callers = _callers_here(cluster, service)
     if service.cluster_ip is None or callers is None:
         return None
-    return ServiceEntry(service.cluster_ip, tuple(ports_of(cluster, service)), callers)
+    uses_callers = uses_caller_addresses(service, cluster.vpc(service.vpc))
+    return ServiceEntry(service.cluster_ip, tuple(ports_of(cluster, service)), callers, uses_callers)
 
 
 def _callers_here(cluster: Lookup, service: Service) -> tuple[int, ...] | None:

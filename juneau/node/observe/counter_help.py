@@ -66,6 +66,7 @@ bpf.lost_fragment      drop: a fragment before the first one, to or from an endp
 bpf.no_flow            drop: a backend's reply without a conntrack entry, mostly after the connection closed
 bpf.no_source          drop: this node has no SNAT address in the backend's VPC (ServiceNATAttachment)
 bpf.no_source_port     drop: this node has no SNAT port left for the backend
+bpf.no_caller_address  drop: a Service uses caller addresses, and the client's VPC, node or Pod has none
 bpf.too_many_flows     drop: a new connection of a VPC at its flow quota, which includes just closed flows
 bpf.conntrack_quota    drop: a new connection of a VPC that is at its quota of the node's conntrack table
 bpf.no_backend_link    drop: the backend of an endpoint is not connected (yet)
@@ -255,6 +256,10 @@ proxy.connect_timeout  answered by 504: the server did not accept the connection
 proxy.bad_response     responses with invalid or ambiguous HTTP
 proxy.server_gone      requests and tunnels whose server ended the connection too early
 proxy.idle             requests and tunnels ended after idleSeconds or tunnelIdleSeconds
+caller-lookup.bad_request refused (400 or 404): invalid HTTP, an unknown path, or not an IPv4 address
+caller-lookup.over_quota refused (429): the backend asks too often
+caller-lookup.other_node refused (403): the caller is on another node than the backend
+caller-lookup.unknown  refused (403): no Pod with the address has just called the backend that asks
 dns.SERVFAIL           responses with this response code
 dns.REFUSED            responses with this response code
 """,
@@ -296,6 +301,7 @@ proxy.status.*         responses of servers or the proxy by class of status, as 
 proxy.audited          connections that a ClusterNetworkPolicy would deny; they pass in audit mode
 proxy.slowed           transfers that had to go on with small buffers, because the Pod or its VPC has many
 proxy.client_gone      requests and tunnels whose client ended the connection too early
+caller-lookup.not_a_caller_address refused (403): an address such as that of a probe, or of the backend's Vpc
 proxy.not_logged       lines left out of the access log, because there were too many
 """,
     traffic="""
@@ -304,6 +310,7 @@ tcp.accepted           connections passed to the service
 tcp.served             handlers that returned normally
 udp.requests           datagrams passed to the handler
 udp.responses          responses sent
+caller-lookup.found    answers that name a Pod
 dns.queries_tcp        queries received over TCP
 dns.queries_udp        queries received over UDP
 dns.cache.hits         queries answered from the cache

@@ -91,7 +91,10 @@ def summary(node: Node, name: str) -> Row:
     if status is None:
         return {}
     stats = status.stats
+    uses_callers = status.service is not None and status.service.caller_addresses
+    caller_range = node.view.vpcs[endpoint.vpc].caller_range if endpoint and uses_callers else None
     return {
+        "caller_range": str(caller_range or ""),
         "connections": stats.connections,
         "source_ports": status.source_ports,
         "packets": stats.packets,

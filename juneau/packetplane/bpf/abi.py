@@ -15,6 +15,7 @@ from itertools import accumulate
 from struct import Struct
 from typing import Final, NamedTuple
 
+from juneau.packetplane.bpf import abi_callers as callers
 from juneau.packetplane.bpf import abi_cluster_policy as cluster
 from juneau.packetplane.bpf import abi_dns as dns
 from juneau.packetplane.bpf import abi_flow_log as flow_log
@@ -120,6 +121,7 @@ class PlaneCounter(IntEnum):
     DROP_GATEWAY_DOMAIN = 58
     DROP_GATEWAY_EXPIRED = 59
     FLOW_NOT_LOGGED = 62
+    DROP_NO_CALLER_ADDRESS = 63
 
     @property
     def is_drop(self) -> bool:
@@ -649,7 +651,15 @@ class MapSpec(NamedTuple):
 
 CONFIG_MAP: Final = MapSpec("plane_config_map", _U32.size, _PLANE_CONFIG.size, 1)
 COUNTER_MAP: Final = MapSpec("counter_map", _U32.size, _U64.size, COUNTER_SLOTS)
-PACKET_MAP: Final = MapSpec("packet_map", _U32.size, 20, 1)
+_SCRATCH_FIELDS: Final = (
+    24,  # the packet, and padding
+    names.GRANT_KEY.size,
+    flow_log.SCRATCH_BYTES,
+    cluster.SCRATCH.size,
+    dns.REPLY_KEY.size + dns.REPLY.size,
+    callers.CALLER.size,
+)
+SCRATCH_MAP: Final = MapSpec("scratch_map", _U32.size, sum(_SCRATCH_FIELDS), 1)
 NIC_MAP: Final = MapSpec("nic_map", _U32.size, _NIC_VALUE.size, 32_768)
 SUBNET_MAP: Final = MapSpec("subnet_map", _U32.size, _SUBNET_VALUE.size, 16_384)
 ARP_TABLE: Final = MapSpec("arp_table", _ARP_KEY.size, _ARP_VALUE.size, 131_072)
@@ -699,12 +709,15 @@ CONNTRACK_MAP: Final = MapSpec("conntrack_map", _CONNTRACK_KEY.size, _CONNTRACK_
 CONNTRACK_LOAD_MAP: Final = MapSpec("conntrack_load_map", _U32.size, _U32.size, NIC_MAP.max_entries)
 ENDPOINT_STATS_MAP: Final = MapSpec("endpoint_stats_map", _ENDPOINT_KEY.size, _ENDPOINT_STATS.size, 65_536)
 
+CALLER_SERVICE_MAP: Final = MapSpec("caller_service_map", _U32.size, _U32.size, SERVICE_MAP.max_entries)
+CALLER_VPC_MAP: Final = MapSpec("caller_vpc_map", _U32.size, callers.VPC.size, SUBNET_MAP.max_entries)
+CALLER_MAP: Final = MapSpec("caller_map", _U32.size, callers.CALLER.size, 2 * NIC_MAP.max_entries)
+
 FLOW_LOG_MODE_MAP: Final = MapSpec("flow_log_mode_map", _U32.size, _U32.size, SUBNET_MAP.max_entries)
 FLOW_LOG_MAP: Final = MapSpec("flow_log_map", flow_log.KEY.size, flow_log.RECORD.size, 65_536)
 FLOW_LOG_QUOTA_MAP: Final = MapSpec(
     "flow_log_quota_map", _U32.size, flow_log.QUOTA.size, SUBNET_MAP.max_entries
 )
-FLOW_LOG_SCRATCH_MAP: Final = MapSpec("flow_log_scratch_map", _U32.size, flow_log.SCRATCH_BYTES, 1)
 
 POLICY_NIC_MAP: Final = MapSpec("policy_nic_map", _U32.size, policy.NIC.size, 2 * NIC_MAP.max_entries)
 """Sized so that it never fills up: a Pod without an entry would not be isolated."""
@@ -725,7 +738,6 @@ CLUSTER_PREFIX_MAP: Final = MapSpec(
     "cluster_prefix_map", cluster.PREFIX_KEY.size, cluster.RULES.size, 131_072
 )
 CLUSTER_POD_MAP: Final = MapSpec("cluster_pod_map", cluster.POD_KEY.size, cluster.POD_VALUE.size, 131_072)
-CLUSTER_SCRATCH_MAP: Final = MapSpec("cluster_scratch_map", _U32.size, cluster.SCRATCH.size, 1)
 _CLUSTER_TABLES: Final = (CLUSTER_RULE_MAP, CLUSTER_PREFIX_MAP, CLUSTER_POD_MAP)
 
 DNS_LEASE_MAP: Final = MapSpec("dns_lease_map", _U32.size, dns.LEASE.size, 1)
@@ -733,24 +745,18 @@ DNS_GENERATION_MAP: Final = MapSpec("dns_generation_map", _U32.size, _U64.size, 
 DNS_REPLY_MAP: Final = MapSpec("dns_reply_map", dns.REPLY_KEY.size, dns.REPLY.size, 32_768)
 """Not preallocated. An entry takes 1 KiB."""
 DNS_HIT_MAP: Final = MapSpec("dns_hit_map", _U32.size, _U64.size, DNS_REPLY_MAP.max_entries)
-DNS_SCRATCH_MAP: Final = MapSpec("dns_scratch_map", _U32.size, dns.REPLY_KEY.size + dns.REPLY.size, 1)
 
 NAME_PATTERN_MAP: Final = MapSpec("name_pattern_map", names.PATTERN_KEY.size, _U32.size, 131_072)
 NAME_GRANT_MAP: Final = MapSpec("name_grant_map", names.GRANT_KEY.size, names.GRANT.size, 131_072)
 RESOLVED_NAME_MAP: Final = MapSpec("resolved_name_map", names.NAME_KEY.size, names.NAME.size, 65_536)
-PATTERN_SEARCH_MAP: Final = MapSpec("pattern_search_map", _U32.size, names.GRANT_KEY.size, 1)
 
 PER_CPU: Final = (
-    DNS_SCRATCH_MAP,
     COUNTER_MAP,
-    PACKET_MAP,
+    SCRATCH_MAP,
     NEW_FLOW_MAP,
-    FLOW_LOG_SCRATCH_MAP,
     ENDPOINT_STATS_MAP,
     GATEWAY_STATS_MAP,
     POLICY_VERDICT_MAP,
-    CLUSTER_SCRATCH_MAP,
-    PATTERN_SEARCH_MAP,
 )
 """Maps with a value for each CPU."""
 
@@ -776,6 +782,8 @@ RECONCILED: Final = (
     PROBE_MAP,
     PROBE_REPLY_MAP,
     VIRTUAL_SERVICE_MAP,
+    CALLER_VPC_MAP,
+    CALLER_SERVICE_MAP,
     BACKEND_MAP,
     SLOT_MAP,
     SERVICE_MAP,
@@ -801,13 +809,14 @@ may allow or deny the same packets under another key. In other maps, it deletes 
 
 WRITTEN_BY_BPF: Final = (
     COUNTER_MAP,
-    PACKET_MAP,
+    SCRATCH_MAP,
     FLOW_MAP,
     HANDOVER_FLOW_MAP,
     AFFINITY_MAP,
     ENDPOINT_FLOW_MAP,
     ENDPOINT_REPLY_MAP,
     NEW_FLOW_MAP,
+    CALLER_MAP,
     FRAGMENT_MAP,
     KERNEL_STACK_MAP,
     ENDPOINT_LOAD_MAP,
@@ -816,16 +825,13 @@ WRITTEN_BY_BPF: Final = (
     CONNTRACK_LOAD_MAP,
     FLOW_LOG_MAP,
     FLOW_LOG_QUOTA_MAP,
-    FLOW_LOG_SCRATCH_MAP,
     POLICY_FLOW_MAP,
     POLICY_LOAD_MAP,
-    CLUSTER_SCRATCH_MAP,
     POLICY_VERDICT_MAP,
     POLICY_DENIAL_MAP,
-    PATTERN_SEARCH_MAP,
 )
 
-DNS_CACHE: Final = (DNS_LEASE_MAP, DNS_GENERATION_MAP, DNS_REPLY_MAP, DNS_HIT_MAP, DNS_SCRATCH_MAP)
+DNS_CACHE: Final = (DNS_LEASE_MAP, DNS_GENERATION_MAP, DNS_REPLY_MAP, DNS_HIT_MAP)
 """The maps of `DnsCache`. No resync compares them: a missing entry is only a cache miss."""
 
 NAME_GRANTS: Final = (NAME_GRANT_MAP, RESOLVED_NAME_MAP)
@@ -871,6 +877,7 @@ STRUCTS: Final[dict[str, tuple[Struct, tuple[str, ...]]]] = {
     "probe_key": (_PROBE_KEY, ProbeKey._fields),
     "pod_port": (_POD_PORT, PodPort._fields),
     "stamp": (_STAMP, Stamp._fields),
+    **callers.STRUCTS,
     **flow_log.STRUCTS,
     **cluster.STRUCTS,
     **policy.STRUCTS,

@@ -20,6 +20,8 @@ from juneau.packetplane.bpf.maps import bpf
 FUNCTIONS: Final = {
     b"policy_decision": 42,  # BPF_FUNC_get_numa_node_id
     b"port_choice": 118,  # BPF_FUNC_jiffies64
+    b"caller_choice": 8,  # BPF_FUNC_get_smp_processor_id
+    b"call_record": 35,  # BPF_FUNC_get_current_task
     b"pattern_search": 125,  # BPF_FUNC_ktime_get_boot_ns
 }
 """The placeholder of each function: a helper that the programs do not use. A function may call later ones."""

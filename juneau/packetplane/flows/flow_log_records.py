@@ -34,7 +34,9 @@ def take_records(settings: PlaneSettings) -> Iterator[Record]:
     """Raises PlaneError or OSError."""
     booted = time.time() - time.monotonic()
     for key, value in _take(settings, abi.FLOW_LOG_MAP):
-        vpc_id, ifindex, gateway, src, dst, port, proto, reason, name_id = abi_flow_log.KEY.unpack(key)
+        vpc_id, ifindex, gateway, src, dst, port, proto, reason, name_id, caller = abi_flow_log.KEY.unpack(
+            key
+        )
         first_ns, last_ns, *counts = abi_flow_log.RECORD.unpack(value)
         flow = Flow(
             "gateway" if gateway else "router",
@@ -44,6 +46,7 @@ def take_records(settings: PlaneSettings) -> Iterator[Record]:
             port=int.from_bytes(port, "big"),
             protocol=protocol_name(proto),
             reason=_REASONS.get(reason, str(reason)),  # a later release may have written it
+            caller_address=inet_ntoa(caller) if any(caller) else "",
         )
         totals = Totals(booted + first_ns / 1e9, booted + last_ns / 1e9, 0, *counts)
         yield Record(vpc_id, ifindex, gateway, flow, totals, name_id)

@@ -137,6 +137,8 @@ def of_service(service: ServiceEntry, *, is_local: bool = False) -> Iterator[Map
     `is_local`: these are the backends of `externalTrafficPolicy: Local`, for clients in the host network.
     """
     cluster_ip = service.cluster_ip.packed
+    if service.caller_addresses:
+        yield MapEntry(abi.CALLER_SERVICE_MAP, cluster_ip, abi.u32(1))
     for port in service.ports:
         key, ready = abi.ServiceKey(cluster_ip, port.port, port.proto, is_local), []
         for backend in port.backends:

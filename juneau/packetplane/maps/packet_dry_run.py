@@ -15,12 +15,14 @@ from ipaddress import IPv4Address
 from struct import Struct
 from typing import Final, NamedTuple
 
+from juneau.model import caller_addresses
 from juneau.model.ids import Protocol, ServiceId
 from juneau.model.netpol.semantics import Direction
 from juneau.packetplane.bpf import abi, abi_policy, prog_load
 from juneau.packetplane.bpf.abi import PlaneCounter
 from juneau.packetplane.bpf.compiled_program_format import EGRESS, CompiledPrograms
 from juneau.packetplane.bpf.maps import BpfMap, create_map, cut, possible_cpus
+from juneau.packetplane.maps.callers import CallerMap
 from juneau.packetplane.types import PlaneError
 
 _CHOSEN: Final = (abi.SERVICE_MAP, abi.SLOT_MAP)
@@ -82,6 +84,8 @@ class Prediction(NamedTuple):
     """If the packet to a Service is dropped: the backend that was selected for it."""
     verdicts: tuple[Verdict, ...] = ()
     """Of the sender, then of the receiver, if they are isolated; for each backend if nothing is dropped."""
+    caller_addresses: tuple[IPv4Address, ...] = ()
+    """The sources that backends see, if the Service uses caller addresses."""
 
 
 class Predictor:
@@ -136,12 +140,20 @@ class Predictor:
         )
         service = abi.ServiceKey(first.cluster_ip.packed, port, probe.proto)
         last, verdicts = first, list[Verdict]()
+        sources: set[IPv4Address] = set()
+        self._copy_caller(probe.ifindex)
         for number in self._offer_backends(self._with_local_backends(service) if nic.is_host else service):
             last = self._send(probe, nic, mac, 1 + number)._replace(route=first.route)
             if last.counter.is_drop:
                 return last
             verdicts += last.verdicts
-        return last._replace(verdicts=tuple(verdicts))
+            sources.update(last.caller_addresses)
+        return last._replace(verdicts=tuple(verdicts), caller_addresses=tuple(sorted(sources)))
+
+    def _copy_caller(self, ifindex: int) -> None:
+        """Give the copy the caller address that the Pod has. Without one, it predicts the first choice."""
+        for address in CallerMap(self._maps).addresses_of(ifindex):
+            self._copy(abi.CALLER_MAP, address.packed, address.packed)
 
     def _with_local_backends(self, service: abi.ServiceKey) -> abi.ServiceKey:
         """Return the key of the local backends, if there are any. Otherwise that of all backends.
@@ -184,8 +196,11 @@ class Predictor:
         flow = abi.EndpointFlowValue.unpack(raw)
         records = map(abi.FlowValue.unpack, self._private[abi.FLOW_MAP].items().values())
         is_served = probe.proto == Protocol.ICMP or any(each.service_id != ServiceId.ICMP for each in records)
+        source = IPv4Address(flow.nat_ip)
+        is_caller = source in caller_addresses.SPACE and flow.vpc_id != flow.backend_vpc_id
         return Prediction(
             counter,
+            caller_addresses=(source,) if is_caller else (),
             is_refused=counter is PlaneCounter.PASS_TO_SERVICE and not is_served,
             cluster_ip=None if flow.gateway else _address(flow.cluster_ip),
             backend=_address(flow.backend_ip) if counter.is_drop else None,

@@ -7,6 +7,7 @@ from ipaddress import IPv4Address
 from typing import Final, NamedTuple
 
 from juneau.control.api.resources import Key
+from juneau.model.caller_addresses import is_of_pod
 from juneau.model.ids import Protocol
 from juneau.model.netpol.cluster_policy import Action, ClusterPolicy, ClusterRule, Tier
 from juneau.model.netpol.cluster_rule_table import PodRules, RuleTable, table_of
@@ -97,6 +98,12 @@ def _isolated(rule_sets: RuleSets, packet: TracedPacket, denied: _Verdict) -> Ca
         return Cause(
             text, f"wait until juneau's controller has copied the labels of {_key(call.peer)}", reason
         )
+    caller_range = packet.view.vpcs[packet.pod.vpc].caller_range
+    if direction is Direction.INGRESS and caller_range and call.address in caller_range:
+        rule = ingress_rule(caller_range, [{"port": call.port, "protocol": Protocol(call.protocol).name}])
+        return Cause(
+            text, f"add the ingress rule {rule}: that is the caller range of Vpc {packet.pod.vpc}", reason
+        )
     service = receivers_of(packet).service
     is_snat = direction is Direction.INGRESS and call.address == _snat_address(packet)
     if is_snat and service and (subnet := packet.view.subnet_at(service.vpc, call.address)):
@@ -124,7 +131,8 @@ def _verdicts(rule_sets: RuleSets, packet: TracedPacket) -> Iterator[_Verdict]:
 
 def _elsewhere(rule_sets: RuleSets, packet: TracedPacket) -> Iterator[_Verdict]:
     view, sender, probe = packet.view, packet.pod, packet.probe
-    source = _snat_address(packet) or sender.ip
+    of_node = (each for each in packet.predicted.caller_addresses if not is_of_pod(each))
+    source = next(of_node, None) or _snat_address(packet) or sender.ip
     caller = rule_sets.peer(peer_key_of(packet.subnet.vni, sender.ip)) if source == sender.ip else None
     for receiver, port in receivers_of(packet).pods:
         subnet = view.subnet(receiver.subnet) if view.is_elsewhere(receiver) else None

@@ -21,6 +21,7 @@ class Stage(IntEnum):
     GATEWAY = auto()
     ENDPOINT = auto()
     SERVICE = auto()
+    SOURCE = auto()
     RECEIVER = auto()
 
 

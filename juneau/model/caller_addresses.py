@@ -1,0 +1,65 @@
+"""Caller addresses: source addresses that tell a backend which VPC, and which Pod, calls it.
+
+Each calling VPC has one range. Its lower half has an address for each node, and its upper half one for each
+Pod of the node that the backend is on. bpf/lib/callers.h chooses the addresses, and decision 0092 says why.
+"""
+
+from __future__ import annotations
+
+from ipaddress import IPv4Address, IPv4Network
+from typing import Final, NamedTuple, Protocol
+
+from juneau.model.pod_identity import PodIdentity
+
+SPACE: Final = IPv4Network("240.0.0.0/4")
+"""It contains every pool. Admission keeps Subnets and endpoint pools out of it, and BPF all other senders."""
+DEFAULT_POOL: Final = IPv4Network("240.0.0.0/6")
+RANGE_PREFIX: Final = 20
+NODES: Final = 2048
+"""A node needs a SNAT address among the first so many of the provider's natSourceSubnet."""
+
+ANNOTATION: Final = "caller-addresses"
+"""The annotation with which a Service asks for them, without juneau's prefix."""
+FIELD: Final = "spec.service.provider.callerAddresses"
+"""The field with which a Vpc allows them."""
+LOOKUP: Final = "caller-lookup"
+"""The name of the built-in service that tells the Pod behind an address."""
+
+RECENT_S: Final = 60
+"""For so long after a Pod's last packet to a backend, the lookup tells that backend about the Pod."""
+MAX_AGE_S: Final = 30
+"""For so long a backend may cache an answer of the lookup."""
+REUSE_DELAY_S: Final = 120
+"""For so long after a Pod has gone, no other gets its address. It exceeds the sum of the two times above."""
+
+
+def range_of(address: IPv4Address) -> IPv4Network:
+    """Return the range that contains a caller address."""
+    return IPv4Network((address, RANGE_PREFIX), strict=False)
+
+
+def is_of_pod(address: IPv4Address) -> bool:
+    """Return whether a caller address stands for one Pod, and not for all Pods of its VPC on another node."""
+    return int(address) - int(range_of(address).network_address) >= NODES
+
+
+def check_pool(pool: IPv4Network) -> None:
+    """Raise ValueError if ranges cannot be allocated from `pool`."""
+    if not pool.subnet_of(SPACE):
+        raise ValueError(f"{pool} is not inside {SPACE}, the only addresses that no Subnet can have")
+    if pool.prefixlen > RANGE_PREFIX:
+        raise ValueError(f"{pool} is smaller than the /{RANGE_PREFIX} that one Vpc needs")
+
+
+class Call(NamedTuple):
+    """A recent packet of a Pod to a backend."""
+
+    pod: PodIdentity | None
+    """The caller, or None while this process has not yet learned which Pod it is."""
+
+
+class Calls(Protocol):
+    """What the node has recorded about the calls of its Pods."""
+
+    def recent(self, address: IPv4Address, backend: PodIdentity) -> Call | None:
+        """Return the call of the Pod with this address to `backend`, if it is at most `RECENT_S` old."""

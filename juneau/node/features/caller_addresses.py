@@ -1,0 +1,85 @@
+"""Tells BPF the caller range of each Vpc, and which providers allow caller addresses.
+
+Which Services use them is an entry of `services.Services`, so that a Service is never reachable without it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from ipaddress import IPv4Address
+
+from juneau.control.api.resources import Key
+from juneau.model import caller_addresses
+from juneau.model.cluster import ClusterView, Subnet, Vpc
+from juneau.node import change_impact
+from juneau.node.features.base import Feature
+from juneau.node.features.causes import Cause, Reason
+from juneau.node.features.causes.traced_packet import Stage, Step, TracedPacket
+from juneau.node.features.tracked_lookup import Lookup
+from juneau.packetplane.bpf import abi, abi_callers
+from juneau.packetplane.bpf.abi import PlaneCounter
+from juneau.packetplane.maps.map_entries import MapEntry
+
+_NONE = bytes(4)
+
+
+class CallerAddresses(Feature[int]):
+    """The key is the id of a Vpc."""
+
+    triggers = (Vpc,)
+
+    def keys(self, view: ClusterView, item: Vpc) -> Iterator[int]:
+        if item.caller_range or item.caller_addresses:
+            yield item.vpc_id
+
+    def tenant(self, view: ClusterView, key: int) -> str:
+        return change_impact.tenant(view, view.vpc_by_id.get(key))
+
+    def entries(self, cluster: Lookup, key: int) -> Iterator[MapEntry]:
+        vpc = cluster.view.vpc_by_id.get(key)
+        if vpc is None or not cluster.uses(vpc.name):
+            return
+        own_range = vpc.caller_range.network_address.packed if vpc.caller_range else _NONE
+        subnet = _snat_subnet(cluster, vpc)
+        if subnet is not None:
+            value = abi_callers.VPC.pack(own_range, subnet.vni, subnet.cidr.network_address.packed)
+            yield MapEntry(abi.CALLER_VPC_MAP, abi.u32(key), value)
+        elif vpc.caller_range:
+            yield MapEntry(abi.CALLER_VPC_MAP, abi.u32(key), abi_callers.VPC.pack(own_range, 0, _NONE))
+
+    def path(self, packet: TracedPacket) -> Iterator[Step]:
+        for address in packet.predicted.caller_addresses:
+            yield Step(Stage.SOURCE, _describe(packet, address))
+
+    def cause(self, packet: TracedPacket) -> Cause | None:
+        if packet.predicted.counter is not PlaneCounter.DROP_NO_CALLER_ADDRESS or packet.service is None:
+            return None
+        view = packet.view
+        client = Key("Vpc", packet.pod.vpc)
+        if view.vpcs[client.name].caller_range is None:
+            text = f"the Service uses caller addresses, and {client} has no caller range"
+            return Cause(text, f"juneau describe vpc {client.name}", Reason.NOT_READY, client)
+        backend = view.pods_by_vpc_ip.get((packet.service.vpc, packet.predicted.backend or packet.probe.dst))
+        if backend is not None and view.is_elsewhere(backend):
+            text = (
+                f"this node has no caller address: its SNAT address in Vpc {backend.vpc} is not among the"
+                f" first {caller_addresses.NODES} of the natSourceSubnet"
+            )
+            return Cause(text, "name a natSourceSubnet without Pods")
+        text = f"other Pods of {client} on this node have the caller addresses that this Pod can get"
+        delay = caller_addresses.REUSE_DELAY_S
+        return Cause(text, f"wait: the address of a deleted Pod is free after {delay} s")
+
+
+def _snat_subnet(cluster: Lookup, vpc: Vpc) -> Subnet | None:
+    """Return the natSourceSubnet of a provider that allows caller addresses."""
+    subnet = cluster.subnet(vpc.nat_source_subnet) if vpc.caller_addresses else None
+    return subnet if subnet is not None and subnet.vpc == vpc.name else None
+
+
+def _describe(packet: TracedPacket, address: IPv4Address) -> str:
+    if caller_addresses.is_of_pod(address):
+        owner = "this Pod, for backends on its node"
+    else:
+        owner = f"Vpc {packet.pod.vpc} on this node, for backends on other nodes"
+    return f"SNAT from {packet.probe.src} to {address}: the caller address of {owner}"

@@ -1,0 +1,18 @@
+"""The structs of caller addresses in bpf/include/juneau_abi.h. `abi` has the conventions, and the maps."""
+
+from __future__ import annotations
+
+from struct import Struct
+from typing import Final
+
+BACKENDS: Final = 64
+
+VPC: Final = Struct("=4sI4s")
+CALLER: Final = Struct(f"=I4x{8 * BACKENDS}s")
+CALL: Final = Struct("=Q")
+"""An element of `calls`: the backend's ifindex in the upper half, and the second of the call in the lower."""
+
+STRUCTS: Final[dict[str, tuple[Struct, tuple[str, ...]]]] = {
+    "caller_vpc": (VPC, ("range", "nat_subnet_id", "nat_base")),
+    "caller": (CALLER, ("ifindex", "calls")),
+}

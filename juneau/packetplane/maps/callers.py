@@ -1,0 +1,77 @@
+"""Reads the caller addresses that BPF has given to this node's Pods, and frees those of deleted Pods.
+
+A backend may cache which Pod has an address. So an address stays allocated for `REUSE_DELAY_S` after its
+Pod's interface has gone. A new daemon does not know since when that is, and starts the delay again.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Mapping
+from ipaddress import IPv4Address
+from typing import Final
+
+from juneau.model.caller_addresses import RECENT_S, REUSE_DELAY_S
+from juneau.packetplane.bpf import abi, abi_callers
+from juneau.packetplane.bpf.maps import BpfMap
+
+SWEEP_SHARE: Final = 0.01
+_SWEEP_INTERVAL_S: Final = 10.0
+
+
+class CallerMap:
+    def __init__(
+        self, maps: Mapping[abi.MapSpec, BpfMap], clock: Callable[[], float] = time.monotonic
+    ) -> None:
+        """`maps` must have CALLER_MAP, and NIC_MAP too for a sweep. `clock` must be that of BPF."""
+        self._maps = maps
+        self._clock = clock
+        self._gone_since: dict[bytes, float] = {}
+        """When a sweep first found that the interface was gone, by the key of its address."""
+        self._next_sweep = 0.0
+
+    def recent_caller(self, address: IPv4Address, backend_ifindex: int) -> int | None:
+        """Return the interface that has `address`, if it has recently sent a packet to the backend."""
+        value = self._maps[abi.CALLER_MAP].get(address.packed)
+        if value is None:
+            return None
+        ifindex: int
+        ifindex, calls = abi_callers.CALLER.unpack(value)
+        oldest = self._clock() - RECENT_S
+        for (call,) in abi_callers.CALL.iter_unpack(calls):
+            backend, second = divmod(call, 1 << 32)
+            if backend == backend_ifindex and second >= oldest:
+                return ifindex
+        return None
+
+    def addresses_of(self, ifindex: int) -> list[IPv4Address]:
+        """Return the addresses of an interface: one for each range that its VPC has had meanwhile."""
+        entries = self._maps[abi.CALLER_MAP].items()
+        return [IPv4Address(key) for key, value in entries.items() if _ifindex(value) == ifindex]
+
+    def begin_sweep(self) -> Iterator[None] | None:
+        """Return the steps of a sweep if one is due, for a `BackgroundJob`."""
+        if self._clock() < self._next_sweep:
+            return None
+        self._next_sweep = self._clock() + _SWEEP_INTERVAL_S
+        return self._sweep()
+
+    def _sweep(self) -> Iterator[None]:
+        callers = self._maps[abi.CALLER_MAP]
+        gone_since = {}
+        for key in list(callers.keys()):
+            yield
+            value = callers.get(key)
+            if value is None or self._maps[abi.NIC_MAP].get(abi.u32(_ifindex(value))) is not None:
+                continue
+            since = self._gone_since.get(key, self._clock())
+            if self._clock() - since >= REUSE_DELAY_S:
+                self._gone_since.pop(key)
+                callers.delete(key)
+            else:
+                gone_since[key] = since
+        self._gone_since = gone_since
+
+
+def _ifindex(value: bytes) -> int:
+    return int(abi_callers.CALLER.unpack(value)[0])
