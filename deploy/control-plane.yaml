@@ -63,6 +63,7 @@ spec:
         - --pod-cidr=10.244.0.0/16
         - --log-level=info
         - --health-port=8081
+        - --caller-pool=240.0.0.0/6
         ports: [{name: health, containerPort: 8081}]
         readinessProbe: {httpGet: {path: /healthz, port: health}, periodSeconds: 2, timeoutSeconds: 5}
         livenessProbe: {httpGet: {path: /healthz, port: health}, periodSeconds: 30, timeoutSeconds: 15}

@@ -12,6 +12,9 @@ podCIDR: 10.244.0.0/16
 extraPodCIDRs: []  # if ordinary Pods get addresses from several CIDRs; NAT gateways and the proxy reach none of them
 clusterDomain: cluster.local
 
+# Each Vpc that calls Services with caller addresses gets a /20 of it. It must be in 240.0.0.0/4; see docs/caller-addresses.md.
+callerPool: 240.0.0.0/6
+
 # For tenants that must not reach each other: see docs/tenants.md.
 tenancy:
   strict: false

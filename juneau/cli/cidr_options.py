@@ -8,8 +8,10 @@ from typing import Annotated, Final
 import typer
 
 from juneau.cli.terminal_output import USAGE, fail
+from juneau.model import caller_addresses
 
 SERVICE_CIDR: Final = "10.96.0.0/12"
+CALLER_POOL: Final = str(caller_addresses.DEFAULT_POOL)
 _LONGEST_PREFIX: Final = 28
 _MAX_EXTRA_POD_CIDRS: Final = 64
 
@@ -20,6 +22,9 @@ ExtraServiceCidrs = Annotated[
 PodCidr = Annotated[str, typer.Option(help="The Pod CIDR of the cluster network: Subnet default.")]
 ExtraPodCidrs = Annotated[
     list[str] | None, typer.Option(help="An additional Pod CIDR of the cluster network. May be repeated.")
+]
+CallerPool = Annotated[
+    str, typer.Option(help="The CIDR from which Vpcs get their caller ranges. It must be in 240.0.0.0/4.")
 ]
 
 
@@ -38,6 +43,15 @@ def extra_pod_cidrs(given: list[str] | None) -> tuple[IPv4Network, ...]:
     if len(given or ()) > _MAX_EXTRA_POD_CIDRS:
         fail(f"--extra-pod-cidr: at most {_MAX_EXTRA_POD_CIDRS} ranges (join adjacent ones)", USAGE)
     return tuple(cidr("--extra-pod-cidr", each) for each in given or ())
+
+
+def parse_caller_pool(text: str) -> IPv4Network:
+    pool = cidr("--caller-pool", text)
+    try:
+        caller_addresses.check_pool(pool)
+    except ValueError as error:
+        fail(f"--caller-pool: {error}", USAGE)
+    return pool
 
 
 def with_dns(found: IPv4Network) -> IPv4Network:

@@ -12,13 +12,16 @@ import typer
 
 from juneau.base import log_levels
 from juneau.cli.cidr_options import (
+    CALLER_POOL,
     SERVICE_CIDR,
+    CallerPool,
     ExtraPodCidrs,
     ExtraServiceCidrs,
     PodCidr,
     ServiceCidr,
     cidr,
     extra_pod_cidrs,
+    parse_caller_pool,
     service_cidrs,
 )
 from juneau.cli.lab import Services
@@ -72,6 +75,7 @@ def controller(
     servers: AllowedServers = None,
     extra_pod_cidr: ExtraPodCidrs = None,
     overlap: AllowSubnetOverlap = False,
+    caller_pool: CallerPool = CALLER_POOL,
 ) -> None:
     """Run the controllers of a cluster.
 
@@ -84,6 +88,7 @@ def controller(
     installation = _installation(service_cidr, extra_service_cidr, pod_cidr, cluster_domain, services)
     installation = replace(installation, extra_pod_cidrs=extra_pod_cidrs(extra_pod_cidr))
     installation = replace(installation, tenancy=tenancy(strict, servers, overlap))
+    installation = replace(installation, caller_pool=parse_caller_pool(caller_pool))
     try:
         _run(run(ClusterConnection(kubeconfig), installation, namespace, health_port=health_port))
     except LeadershipLost as error:

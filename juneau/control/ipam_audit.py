@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 from juneau.control.api import generated_names
 from juneau.control.api.conversion.recorded_addresses import SERVICE_FIELD
 from juneau.control.api.graph.object_index import Objects
+from juneau.control.api.ipam import caller_ranges
 from juneau.control.api.ipam.pods_outside_pod_cidrs import EXPOSED, address_outside
 from juneau.control.api.resources import (
     AllocationClaim,
@@ -47,7 +48,21 @@ class _Use(NamedTuple):
 def audit(objects: Objects) -> list[str]:
     """Return one line for each contradiction."""
     uses = [use for use in _uses(objects) if use.value not in ("", "0")]
-    return [*_claims(objects), *_leases(objects), *_duplicates(uses), *_statuses(objects, uses)]
+    return [
+        *_claims(objects),
+        *_leases(objects),
+        *_duplicates(uses),
+        *_statuses(objects, uses),
+        *_caller_ranges(objects),
+    ]
+
+
+def _caller_ranges(objects: Objects) -> Iterator[str]:
+    for vpc in objects.all(Vpc):
+        lease = caller_ranges.lease_of(objects, vpc)
+        for cidr in vpc.status.caller_ranges:
+            if lease is None or caller_ranges.range_in(lease) != cidr:
+                yield f"{vpc} has the caller range {cidr}, but not its AllocationLease"
 
 
 def service_ranges(objects: Objects) -> Iterator[str]:
@@ -101,6 +116,8 @@ def _claims(objects: Objects) -> Iterator[str]:
 def _leases(objects: Objects) -> Iterator[str]:
     values: dict[Key, AllocationLease] = {}
     for lease in objects.all(AllocationLease):
+        if caller_ranges.is_lease(lease):  # it has no claim, and outlives its Vpc
+            continue
         claim = objects.get(AllocationClaim, lease.spec.claim_ref.name)
         if claim is None or not lease.is_owned_by(claim):
             yield f"{lease} has no owner: AllocationClaim {lease.spec.claim_ref.name} does not exist"

@@ -28,6 +28,9 @@ spec:
     - name: Pool-Free
       type: integer
       jsonPath: .status.addresses.free
+    - name: Caller-Ranges
+      type: string
+      jsonPath: .status.callerRanges[*]
     - name: Endpoint-Pool
       type: string
       jsonPath: .spec.endpointPool.cidrs
@@ -79,6 +82,11 @@ spec:
                         description: 'Honours externalTrafficPolicy Local: each node uses only its own backends,
                           and these Pods and their NetworkPolicies see the client''s address instead of one from
                           natSourceSubnet. Needs nodePorts.'
+                        type: boolean
+                      callerAddresses:
+                        description: Lets Services of the Vpc use the annotation juneau.loutres.me/caller-addresses.
+                          Their backends then see each calling Vpc at its own addresses, and can look up the name
+                          and labels of a Pod that calls.
                         type: boolean
                     required:
                     - natSourceSubnet
@@ -174,7 +182,8 @@ spec:
                 type: object
               flowLog:
                 description: 'What each node logs about the Pods of the Vpc, as JSON lines: nothing (the default),
-                  denied traffic, or also the egress through NATGateways and the HTTP proxy.'
+                  denied traffic, or also the egress through NATGateways and the HTTP proxy, and to Services with
+                  caller addresses.'
                 enum:
                 - None
                 - Denials
@@ -258,6 +267,18 @@ spec:
                 - used
                 - free
                 type: object
+              callerRanges:
+                description: The source addresses of the Vpc's Pods at Services that use caller addresses. A Vpc
+                  gets a range once it can call other Vpcs and one of those allows caller addresses, and then keeps
+                  it.
+                items:
+                  maxLength: 18
+                  type: string
+                  x-kubernetes-validations:
+                  - message: must be an IPv4 CIDR without host bits, for example 10.80.0.0/24
+                    rule: isCIDR(self) && cidr(self).ip().family() == 4 && string(cidr(self).masked()) == self
+                maxItems: 16
+                type: array
             type: object
         required:
         - metadata

@@ -48,6 +48,7 @@ spec:
         - --log-level={{ $.Values.logLevel }}
         {{- if eq $part "controller" }}
         - --health-port=8081
+        - --caller-pool={{ $.Values.callerPool | default "240.0.0.0/6" }}
         ports: [{name: health, containerPort: 8081}]
         readinessProbe: {httpGet: {path: /healthz, port: health}, periodSeconds: 2, timeoutSeconds: 5}
         livenessProbe: {httpGet: {path: /healthz, port: health}, periodSeconds: 30, timeoutSeconds: 15}

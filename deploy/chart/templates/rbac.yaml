@@ -76,7 +76,7 @@ rules:
   - vpcs/status
   verbs: [patch]
 - apiGroups: [juneau.loutres.me]  # only for the annotation that keeps addresses over a restore
-  resources: [subnets, vpcendpoints]
+  resources: [subnets, vpcendpoints, vpcs]
   verbs: [patch]
 - apiGroups: [""]  # only to name the Vpc of a Service that waits, and for its labels and conditions
   resources: [services, services/status]

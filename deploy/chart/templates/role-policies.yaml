@@ -163,7 +163,7 @@ spec:
   variables:
   - name: records
     expression: >-
-      request.kind.kind in ['Subnet', 'VpcEndpoint'] && object.spec == oldObject.spec
+      request.kind.kind in ['Subnet', 'Vpc', 'VpcEndpoint'] && object.spec == oldObject.spec
       && object.metadata.?labels == oldObject.metadata.?labels && object.metadata.?finalizers == oldObject.metadata.?finalizers
       && [object, oldObject].all(each, each.metadata.?annotations.orValue({}).all(key, key == 'juneau.loutres.me/allocated'
       || object.metadata.?annotations[?key] == oldObject.metadata.?annotations[?key]))

@@ -245,6 +245,18 @@ webhooks:
   namespaceSelector:
     matchExpressions:
     - {key: kubernetes.io/metadata.name, operator: NotIn, values: [kube-system, juneau-system]}
+# Only for warnings about backends of Services with caller addresses. Webhook Pods of earlier releases answer 404 at this path.
+- name: daemonsets.juneau.loutres.me
+  clientConfig: {service: {namespace: juneau-system, name: juneau-webhook, path: /daemonsets}}
+  admissionReviewVersions: [v1]
+  sideEffects: None
+  timeoutSeconds: 1
+  failurePolicy: Ignore
+  rules:
+  - {apiGroups: [apps], apiVersions: [v1], resources: [daemonsets], operations: [CREATE, UPDATE]}
+  namespaceSelector:
+    matchExpressions:
+    - {key: kubernetes.io/metadata.name, operator: NotIn, values: [kube-system, juneau-system]}
 # Only for warnings, so it fails open: our key misspelt or as a label, and copies of Pods that have lost their annotations.
 - name: strays.juneau.loutres.me
   clientConfig: *validate

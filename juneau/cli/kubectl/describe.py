@@ -69,6 +69,7 @@ def sections(cluster: Cluster, resource: Resource) -> Iterator[Iterable[Fact]]:
             yield of_pod(cluster, resource)
             yield pod_denial_events.of_pod(cluster, resource)
             yield _pod_routes(cluster, resource)
+            yield _caller_range(cluster, cluster.vpc_of(resource))
         case res.NetworkPolicy():
             yield of_policy(cluster, resource)
         case Service():
@@ -87,6 +88,7 @@ def sections(cluster: Cluster, resource: Resource) -> Iterator[Iterable[Fact]]:
             yield zip(map(str.lower, header[1:]), row[1:], strict=True)
     if isinstance(resource, VpcEndpoint):
         yield (("dns name", name) for name in resource.spec.dns_names)
+        yield _caller_range(cluster, resource.spec.vpc)
         yield (
             ("pod address", f"{each.address} for {each.pod}{', freed' if each.freed_at else ''}")
             for each in resource.status.pod_addresses
@@ -213,6 +215,12 @@ def _pod(cluster: Cluster, pod: Pod) -> Iterator[Fact]:
             yield label, f"{service} of Vpc {service.vpc}"
 
 
+def _caller_range(cluster: Cluster, name: str) -> Iterator[Fact]:
+    vpc = cluster.get(Vpc, name)
+    for cidr in vpc.status.caller_ranges if vpc else ():
+        yield "caller range", f"{cidr}: the source for Services that use caller addresses"
+
+
 def _pod_routes(cluster: Cluster, pod: Pod) -> Iterator[Fact]:
     if cluster.vpc_of(pod) != DEFAULT_VPC:
         yield from _routes(cluster, cluster.find(Subnet, pod.subnet))
@@ -265,6 +273,9 @@ def _vpc(cluster: Cluster, vpc: Vpc) -> Iterator[Fact]:
         if spec.nat_source_subnet
         else "no",
     )
+    if spec.caller_addresses:
+        yield "provider", "its Services may use caller addresses"
+    yield "caller range", ", ".join(map(str, vpc.status.caller_ranges))
     for subnet in objects.referring(Subnet, vpc):
         yield "subnet", f"{subnet.name}, {_addresses(cluster, subnet)}"
     yield "endpoint pool", ", ".join(map(str, spec.endpoint_pool.cidrs if spec.endpoint_pool else ()))

@@ -16,7 +16,7 @@ from juneau.cli.kubectl.cluster_client import Cluster, Forbidden, full_name
 from juneau.cli.kubectl.findings_report import UNSEEN, Fact, Finding
 from juneau.control.api import resources as res
 from juneau.control.api.resources import ANNOTATION, Pod, R, Resource, Service
-from juneau.control.api.resources.core import NODE_PORTS
+from juneau.control.api.resources.core import CALLER_ADDRESSES, NODE_PORTS
 from juneau.control.api.watch_selectors import VPC_LABEL, label_of
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 
@@ -166,6 +166,8 @@ def _service(own: RestrictedCluster, service: Service) -> list[Finding]:
         found.append(condition_findings.of_service(service, problem))
     elif (node_ports := service.condition(NODE_PORTS)) and node_ports.status == "False":
         found.append(condition_findings.of_service(service, node_ports))
+    if callers := service.condition(CALLER_ADDRESSES):
+        found.append(condition_findings.of_service(service, callers))
     if problem is None or problem.reason not in _WITHOUT_VPC:
         found += _allowed(
             service_checks.backends(own, service), service_exposure.denied_clients(own, service)

@@ -58,6 +58,8 @@ def client_addresses(cluster: Cluster, service: Service) -> Iterator[Fact]:
     if clients := _snat_clients(cluster, service):
         subnet = _snat_subnet(cluster, service)
         yield "snat", f"{', '.join(clients)}: into {subnet.spec.cidr}" if subnet else ""
+    if _uses_caller_addresses(cluster, service):
+        yield "snat", "Pods of other Vpcs: into the caller range of their Vpc, which kubectl get vpcs shows"
     if _keeps_client_address(cluster, service):
         yield "snat", "none for external clients of node ports, unless their address is also used in the Vpc"
 
@@ -145,12 +147,22 @@ def _snat_clients(cluster: Cluster, service: Service) -> list[str]:
         e.spec for e in cluster.objects.referring(res.VpcEndpoint, service) if e.spec.vpc != vpc.name
     ]
     has_node_ports = service.has_node_ports and vpc.spec.node_ports
+    others = [each.vpc for each in endpoints if not each.ingress]
+    if _uses_caller_addresses(cluster, service):
+        has_other_clients = DEFAULT_VPC in others
+    else:
+        has_other_clients = service.shared or bool(others)
     kinds = {
         _CONTROLLER: any(each.ingress for each in endpoints),
         "clients of node ports": has_node_ports and not _keeps_client_address(cluster, service),
-        "clients in other Vpcs": service.shared or any(not each.ingress for each in endpoints),
+        "clients in other Vpcs": has_other_clients,
     }
     return [name for name, is_published in kinds.items() if is_published]
+
+
+def _uses_caller_addresses(cluster: Cluster, service: Service) -> bool:
+    vpc = cluster.get(Vpc, service.vpc) if service.caller_addresses else None
+    return vpc is not None and vpc.spec.caller_addresses
 
 
 def _keeps_client_address(cluster: Cluster, service: Service) -> bool:

@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple
 
 from juneau.deprecated.members import Old
 from juneau.model.addressing import InstalledService
+from juneau.model.caller_addresses import DEFAULT_POOL
 from juneau.model.cluster import CLUSTER_DOMAIN
 from juneau.model.tenant_trust import TRUSTING, Tenancy
 from juneau.model.virtual_service_settings import (
@@ -68,6 +69,8 @@ class Installation:
     """Additional Pod CIDRs, such as a second IP pool of the cluster's CNI plugin."""
     link_local: Mapping[str, IPv4Address] = field(default_factory=dict, hash=False)
     """The link-local addresses that the operator has given to services, by name."""
+    caller_pool: IPv4Network = DEFAULT_POOL
+    """The addresses from which new caller ranges are allocated."""
 
     @property
     def pod_cidrs(self) -> list[IPv4Network]:

@@ -30,6 +30,7 @@ from juneau.control.api.resources import (
     VpcEndpoint,
 )
 from juneau.control.api.resources.meta import ALLOCATED
+from juneau.control.api.resources.vpc import CALLER_RANGE
 from juneau.control.store.informer import Informer
 from juneau.control.store.interface import AlreadyExists, Conflict, NotFound, Store, StoreError
 
@@ -39,7 +40,7 @@ C = TypeVar("C", bound=Resource)
 
 WITHIN_LIMITS: Final = "WithinLimits"
 """The type of a condition that an object has only while it is False."""
-_ONLY_WHILE_FALSE: Final = (WITHIN_LIMITS, ADDRESS_KEPT, SERVICES_CONFIGURED)
+_ONLY_WHILE_FALSE: Final = (WITHIN_LIMITS, ADDRESS_KEPT, SERVICES_CONFIGURED, CALLER_RANGE)
 """A report that lacks one of these conditions removes it."""
 _MESSAGE: Final = 1024
 """The maximum length of a message. Some list a tenant's ports or names, and the schema refuses long ones."""

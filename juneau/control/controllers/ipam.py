@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple
 
 from juneau.control.api import generated_names
 from juneau.control.api.conversion import recorded_addresses
-from juneau.control.api.ipam import address_usage
+from juneau.control.api.ipam import address_usage, caller_ranges
 from juneau.control.api.ipam.pool_allocation_order import PoolValues
 from juneau.control.api.resources import (
     BY_KIND,
@@ -152,12 +152,24 @@ class PoolController(Controller[AllocationPool]):
 
 
 class LeaseController(Controller[AllocationLease]):
-    """Deletes the leases of a backup that Kubernetes' garbage collector would leave."""
+    """Deletes the leases of a backup that Kubernetes' garbage collector would leave.
+
+    It also records since when no Vpc has held the lease of a caller range.
+    """
 
     kind = AllocationLease
 
+    def related(self, changed: Resource) -> Iterator[Key | Resource]:
+        if isinstance(changed, Vpc):
+            yield from caller_ranges.leases_named(self.objects, changed.name)
+
     async def reconcile(self, lease: AllocationLease) -> None:
-        if _is_restored(lease):
+        if caller_ranges.is_lease(lease):
+            is_held = caller_ranges.is_held(self.objects, lease)
+            reason = "InUse" if is_held else "VpcDeleted"
+            if not is_held or lease.status.condition(caller_ranges.RELEASED):
+                await self.report(lease, condition(caller_ranges.RELEASED, not is_held, reason))
+        elif _is_restored(lease):
             await self.disown(lease)
 
 

@@ -20,9 +20,9 @@ from juneau.control.api.resources import (
     Service,
     Status,
 )
-from juneau.control.api.resources.core import NODE_PORTS
+from juneau.control.api.resources.core import CALLER_ADDRESSES, NODE_PORTS
 from juneau.control.api.resources.network_interface import NAMESPACE_ALLOWED
-from juneau.control.api.resources.vpc import ADDRESSES_AVAILABLE
+from juneau.control.api.resources.vpc import ADDRESSES_AVAILABLE, CALLER_RANGE
 from juneau.control.store.api_requests import Connection
 from juneau.control.store.kubernetes_event_writer import write_event
 
@@ -61,7 +61,10 @@ class ConditionEventRecorder:
 
 
 def _ready(resource: Resource) -> Condition | None:
-    if isinstance(resource, Service) and (found := resource.problem or resource.condition(NODE_PORTS)):
+    found = None
+    if isinstance(resource, Service):
+        found = resource.problem or resource.condition(CALLER_ADDRESSES) or resource.condition(NODE_PORTS)
+    if found:
         state: Any = "True" if found.status == "True" else "False"
         return Condition(type="Ready", status=state, reason=found.reason or "NotReady", message=found.message)
     status = getattr(resource, "status", None)
@@ -71,6 +74,7 @@ def _ready(resource: Resource) -> Condition | None:
     if warning and warning.status == "False":
         return warning
     lesser = status.condition(SERVICES_CONFIGURED) or status.condition(ADDRESS_KEPT)
+    lesser = status.condition(CALLER_RANGE) or lesser
     if (room := status.condition(ADDRESSES_AVAILABLE)) and room.status == "False":
         lesser = room
     return lesser if lesser and status.is_true("Ready") else status.condition("Ready")

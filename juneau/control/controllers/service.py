@@ -6,7 +6,12 @@ from collections.abc import Iterator
 from typing import Final
 
 from juneau.base.time_slices import paced
-from juneau.control.api.admission import node_port_and_ingress, tenancy, unserved_service_reasons
+from juneau.control.api.admission import (
+    caller_addresses,
+    node_port_and_ingress,
+    tenancy,
+    unserved_service_reasons,
+)
 from juneau.control.api.mutation.service_labels import mutate_service, with_vpc
 from juneau.control.api.resources import (
     ANNOTATION,
@@ -20,7 +25,7 @@ from juneau.control.api.resources import (
     Vpc,
     now,
 )
-from juneau.control.api.resources.core import NODE_PORTS, SERVICE_READY, ServiceStatus
+from juneau.control.api.resources.core import CALLER_ADDRESSES, NODE_PORTS, SERVICE_READY, ServiceStatus
 from juneau.control.controllers.base import WITHIN_LIMITS, Controller, condition, ready
 from juneau.model.cluster import DEFAULT_VPC
 
@@ -52,6 +57,7 @@ class ServiceController(Controller[Service]):
         wanted = {
             SERVICE_READY: problem,
             NODE_PORTS: self._node_ports(service, problem),
+            CALLER_ADDRESSES: self._caller_addresses(service),
             ANNOTATION + WITHIN_LIMITS: self.above_limits(service),
         }
         if all(_text(state) == _text(service.condition(type_)) for type_, state in wanted.items()):
@@ -79,6 +85,13 @@ class ServiceController(Controller[Service]):
             ):
                 return ready(False, reason, problem.message)
         return None
+
+    def _caller_addresses(self, service: Service) -> Condition | None:
+        found = caller_addresses.without_effect(self.objects, service)
+        if found is None:
+            return None
+        reason, problem = found
+        return condition(CALLER_ADDRESSES, False, reason, problem.message)
 
     def _node_ports(self, service: Service, problem: Condition | None) -> Condition | None:
         if service.vpc == DEFAULT_VPC or not service.has_node_ports:

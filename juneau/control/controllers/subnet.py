@@ -108,7 +108,7 @@ class SubnetController(Controller[Subnet]):
 
     def _levels(self, subnet: Subnet) -> list[Settings]:
         vpc = self.objects.get(Vpc, subnet.spec.vpc)
-        return [each.spec.virtual_services for each in (vpc, subnet) if each]
+        return [vpc.spec.service_settings if vpc else {}, subnet.spec.virtual_services]
 
     def _settings_problems(self, subnet: Subnet) -> list[SettingsProblem]:
         vpc = self.objects.get(Vpc, subnet.spec.vpc)

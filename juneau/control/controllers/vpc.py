@@ -1,15 +1,20 @@
-"""Reconciles Vpcs: allocates the id, and creates the main RouteTable and the endpoint pool."""
+"""Reconciles Vpcs: allocates the id and the caller range, creates the main RouteTable and endpoint pool."""
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Iterator
-from typing import Final
+from ipaddress import IPv4Network
+from typing import Any, Final
 
 from juneau.control.api import generated_names
 from juneau.control.api.admission import tenancy, vpc_api_server_address
+from juneau.control.api.conversion.recorded_addresses import ADDRESS_KEPT
 from juneau.control.api.graph.deletion_protection import users
+from juneau.control.api.ipam import caller_ranges
 from juneau.control.api.ipam.pool_allocation_order import PoolValues, endpoint_range
 from juneau.control.api.resources import (
+    AllocationLease,
     AllocationPool,
     AllocationPoolSpec,
     Condition,
@@ -23,21 +28,33 @@ from juneau.control.api.resources import (
     Subnet,
     Vpc,
     VpcEndpoint,
+    now,
 )
-from juneau.control.api.resources.vpc import ADDRESSES_AVAILABLE
+from juneau.control.api.resources.vpc import ADDRESSES_AVAILABLE, CALLER_RANGE
 from juneau.control.controllers.base import Controller, claimed_id, condition, pending, ready
 from juneau.model.cluster import DEFAULT_VPC
 from juneau.model.ids import DEFAULT_VPC_ID
 
 _API_SERVER: Final = "APIServerReachable"
+_RETRY_S: Final = 600.0
+"""No event tells a Vpc that waits for a caller range when the reuse delay of one ends."""
 
 
 class VpcController(Controller[Vpc]):
     kind = Vpc
     works_while_deleted = True
 
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
+        self._providers: set[str] = set()
+        """The Vpcs that allow caller addresses."""
+
     def related(self, changed: Resource) -> Iterator[Key | Resource]:
         match changed:
+            case Vpc():
+                yield from self._after_provider(changed.name)
+            case AllocationLease() if caller_ranges.is_lease(changed):
+                yield Key("Vpc", caller_ranges.vpc_name(changed))
             case Subnet():
                 yield from self.objects.referring(Vpc, changed)
             case Service() if changed.is_api_server:
@@ -49,6 +66,16 @@ class VpcController(Controller[Vpc]):
                 if vpc is not None and vpc.spec.endpoint_pool is None:
                     yield vpc
 
+    def _after_provider(self, name: str) -> Iterator[Vpc]:
+        """Yield the Vpcs that need a caller range because this one has begun to allow caller addresses."""
+        vpc = self.objects.get(Vpc, name)
+        if vpc is None or not vpc.spec.caller_addresses or name == DEFAULT_VPC:
+            self._providers.discard(name)
+        elif name not in self._providers:
+            self._providers.add(name)
+            waiting = (each for each in self.objects.all(Vpc) if not each.status.caller_ranges)
+            yield from filter(self._needs_range, waiting)
+
     async def reconcile(self, vpc: Vpc) -> None:
         claim = (
             None
@@ -58,6 +85,7 @@ class VpcController(Controller[Vpc]):
         vpc_id = DEFAULT_VPC_ID if vpc.name == DEFAULT_VPC else claimed_id(claim)
         table = await self._main_table(vpc)
         await self._endpoint_pool(vpc)
+        cidr = await self._caller_range(vpc)
         problem = self._problem(vpc, table) if vpc_id else ready(False, "NotReady", pending(claim))
         state = problem or ready(True, "ReconcileSucceeded", self._too_many_nodes(vpc))
         restricted = tenancy.is_restricted(vpc, self.installation.tenancy)
@@ -68,12 +96,63 @@ class VpcController(Controller[Vpc]):
             vpc,
             state,
             *([self._api_server(vpc)] if is_open else []),
+            *self._range_conditions(vpc, cidr),
             conditions=tuple(each for each in vpc.status.conditions if not ended.get(each.type)),
             addresses=vpc.status.addresses if has_pool else None,
             vpc_id=vpc_id,
             main_route_table=table.name if table else "",
             restricted=restricted,
+            caller_ranges=(cidr,) if cidr else (),
         )
+        if cidr is not None:
+            await self.record(vpc.key, caller_ranges.record(vpc, cidr))
+
+    def _needs_range(self, vpc: Vpc) -> bool:
+        """Return whether Pods of the Vpc can call a Vpc that allows caller addresses.
+
+        It does not depend on Services: teams write those, and must not be able to use up the pool.
+        """
+        calls_others = vpc.spec.consume or vpc.spec.endpoint_pool is not None
+        has_provider = any(name != vpc.name for name in self._providers)
+        return calls_others and has_provider and vpc.name != DEFAULT_VPC and not vpc.is_deleted
+
+    async def _caller_range(self, vpc: Vpc) -> IPv4Network | None:
+        """Return the range of a Vpc, after allocating one if it needs or had one."""
+        held = caller_ranges.lease_of(self.objects, vpc)
+        if held is not None:
+            return caller_ranges.range_in(held)
+        cidr = caller_ranges.earlier(vpc)
+        if cidr is None or caller_ranges.lease_at(self.objects, cidr) is not None:
+            cidr = await self._free_range() if self._needs_range(vpc) else None
+        if cidr is not None:
+            await self._create(caller_ranges.new_lease(vpc, cidr))
+        return cidr
+
+    async def _free_range(self) -> IPv4Network | None:
+        """Choose at random, because a restored backup does not know the ranges that were allocated later."""
+        cidr = caller_ranges.never_used(self.objects, self.installation, secrets.randbits(32))
+        if cidr is not None:
+            return cidr
+        released = caller_ranges.longest_released(self.objects, self.installation, now())
+        if released is None:
+            return None
+        await self.disown(released)
+        return caller_ranges.range_in(released)
+
+    def _range_conditions(self, vpc: Vpc, cidr: IPv4Network | None) -> Iterator[Condition]:
+        if cidr is None and self._needs_range(vpc):
+            self.again_after(vpc.key, _RETRY_S)
+            text = (
+                f"all ranges of {self.installation.caller_pool} are in use, or were until less than a day"
+                " ago, so Pods cannot call Services with caller addresses: enlarge the chart's callerPool"
+            )
+            yield condition(CALLER_RANGE, False, "Exhausted", text)
+        earlier = caller_ranges.earlier(vpc)
+        if earlier not in (None, cidr):
+            text = f"the caller range was {earlier}, which another Vpc has had since: update your backends"
+            yield condition(ADDRESS_KEPT, False, "AddressChanged", text)
+        else:
+            yield from filter(None, [vpc.status.condition(ADDRESS_KEPT)])
 
     def _api_server(self, vpc: Vpc) -> Condition:
         for found in vpc_api_server_address.hidden(self.objects, vpc, self.installation):

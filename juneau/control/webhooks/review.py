@@ -42,6 +42,7 @@ from juneau.control.store.embedded import Admit
 from juneau.control.store.informer import Informer
 from juneau.control.store.interface import StoreError
 from juneau.control.webhooks import (
+    daemon_set_warnings,
     ingress_warnings,
     init_container_size,
     network_policy_review,
@@ -101,6 +102,9 @@ class Reviewer:
         objects, found, run = self._informer.objects, request["object"], self._scheduler.run
         if ingress_warnings.is_ingress(request):
             notes = await run(tenant, lambda: ingress_warnings.warnings(objects, request))
+            return {"allowed": True, "warnings": list(map(str, notes))}
+        if daemon_set_warnings.is_daemon_set(request):
+            notes = await run(tenant, lambda: daemon_set_warnings.warnings(objects, request))
             return {"allowed": True, "warnings": list(map(str, notes))}
         if (
             found

@@ -95,9 +95,8 @@ async def serving(
     listener = QuotaListener(quotas.of)
     app = web.Application(client_max_size=_MAX_BODY, middlewares=[listener.middleware])
     app.add_routes([web.post("/mutate", handle_review), web.post("/validate", handle_review)])
-    app.add_routes(
-        [web.post("/policies", handle_review)]
-    )  # a path that earlier releases lack; see webhooks.yaml
+    # Earlier releases lack these paths; see webhooks.yaml.
+    app.add_routes([web.post("/policies", handle_review), web.post("/daemonsets", handle_review)])
     app.add_routes([web.get("/readyz", ready), web.get("/healthz", healthy), web.get("/metrics", metrics)])
     # A handler that outlived its connection would keep a body that no quota counts.
     runner = web.AppRunner(app, access_log=None, handler_cancellation=True, **RUNNER_OPTIONS)

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from ipaddress import IPv4Network
 from typing import Final
 
+from juneau.control.api.admission import caller_addresses
 from juneau.control.api.admission.refusal_and_common_rules import Refusal, expressions
 from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.object_index import Objects
@@ -186,6 +187,7 @@ def service(
     objects: Objects, new: Service, old: Service | None, installation: Installation
 ) -> Iterator[Refusal]:
     """A Service whose namespace has lost access may still be updated, but not shared with more Vpcs."""
+    yield from caller_addresses.of_service(new, old)
     is_shared_anew = new.shared and not (
         old and old.shared and old.allowed_consumers == new.allowed_consumers
     )

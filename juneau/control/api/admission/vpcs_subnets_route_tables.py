@@ -7,6 +7,7 @@ from ipaddress import IPv4Network
 from typing import Final
 
 from juneau.control.api.admission import (
+    caller_addresses,
     cidr_overlaps,
     cluster_cidrs,
     link_local_pools,
@@ -66,6 +67,7 @@ def vpc(objects: Objects, new: Vpc, old: Vpc | None, installation: Installation)
         yield Refusal("spec.flowLog: juneau does not see the traffic of the cluster network", "leave it out")
     yield from vpc_api_server_address.of_vpc(objects, new, old, installation)
     yield from node_port_and_ingress.of_vpc(new)
+    yield from caller_addresses.of_vpc(new)
     yield from tenancy.selector(new)
     yield from virtual_service_settings.of_vpc(objects, new, old, installation)
 

@@ -8,6 +8,7 @@ from ipaddress import IPv4Network
 from typing import Final
 
 from juneau.control.api.admission import (
+    caller_addresses,
     cluster_cidrs,
     copied_pod_warnings,
     link_local_pools,
@@ -55,12 +56,15 @@ def find(
         yield from nat_gateways.differing_lists(objects, made)
     if isinstance(made, Vpc):
         yield from link_local_pools.warnings(made, old)
+        yield from caller_addresses.large_snat_subnet(objects, made)
     match given, made:
         case Pod(), Pod() if old is None:
             yield from _label(made, "subnet", made.subnet)
             yield from _pod(objects, given, made)
             yield from copied_pod_warnings.traces(objects, given, made, installation)
+            yield from caller_addresses.of_backend(objects, made, "it is")
         case Service(), Service():
+            yield from caller_addresses.warnings(objects, made)
             yield from _label(made, "vpc", made.vpc)
             yield from _label(made, "subnet", made.vpc, annotation="vpc")
             yield from _move(objects, given, made, old) if isinstance(old, Service) else ()

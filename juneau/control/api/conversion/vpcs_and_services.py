@@ -5,7 +5,7 @@ from __future__ import annotations
 from ipaddress import IPv4Address
 
 from juneau.control.api import resources as res
-from juneau.model.cluster import Service, ServicePort, Vpc
+from juneau.model.cluster import DEFAULT_VPC, Service, ServicePort, Vpc
 from juneau.model.ids import Protocol
 from juneau.model.policy import is_carried
 
@@ -21,10 +21,12 @@ def vpc_of(vpc: res.Vpc) -> Vpc | None:
         consume=spec.consume,
         internal=spec.internal,
         endpoint_pool=spec.endpoint_pool.cidrs if spec.endpoint_pool else (),
-        settings=spec.virtual_services,
+        settings=spec.service_settings,
         api_server=spec.api_server,
         flow_log=spec.flow_log or "None",
         uid=vpc.metadata.uid,
+        caller_addresses=spec.caller_addresses and vpc.name != DEFAULT_VPC,
+        caller_range=next(iter(vpc.status.caller_ranges), None),
     )
 
 
@@ -53,4 +55,5 @@ def service_of(service: res.Service) -> Service | None:
         affinity_s=service.affinity_s,
         only_local=service.spec.internal_traffic_policy == "Local",
         balancer_ips=service.balancer_ips + service.external_ips,
+        caller_addresses=service.caller_addresses,
     )

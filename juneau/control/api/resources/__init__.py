@@ -138,7 +138,7 @@ from juneau.control.api.resources.vpc_endpoint import (
     VpcEndpointStatus,
 )
 from juneau.deprecated import forward
-from juneau.model import probe_ports
+from juneau.model import caller_addresses, probe_ports
 
 R = TypeVar("R", bound=Resource)
 
@@ -152,7 +152,8 @@ ANNOTATIONS: Final = {
         "networks",
         "elastic-ip",
     ),
-    "Service": ("vpc", "shared-service", "shared-service-allowed-consumer-vpcs"),
+    "Service": ("vpc", "shared-service", "shared-service-allowed-consumer-vpcs", caller_addresses.ANNOTATION),
+    "Vpc": (ALLOCATED,),
     "Subnet": (ALLOCATED,),
     "VpcEndpoint": (ALLOCATED,),
 }

@@ -27,7 +27,7 @@ from juneau.control.api.resources.meta import (
     Registration,
 )
 from juneau.control.api.resources.network_interface import MAX_NAMED_PORTS, NamedPort
-from juneau.model import policy
+from juneau.model import caller_addresses, policy
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 from juneau.model.netpol.semantics import NAME_LABEL
 
@@ -43,6 +43,8 @@ SERVICE_READY: Final = f"{ANNOTATION}Ready"
 """The type of a condition that a Service has only while it is False."""
 NODE_PORTS: Final = f"{ANNOTATION}NodePorts"
 """The type of a condition of each Service of a Vpc that has node ports."""
+CALLER_ADDRESSES: Final = f"{ANNOTATION}CallerAddresses"
+"""The type of a condition that a Service has only while it asks for caller addresses, and gets none."""
 PACKAGE_CONDITION: Final = f"package.{ANNOTATION}"
 """With the name of a package of third-party services, the type of a condition of each node daemon's Pod."""
 
@@ -347,6 +349,10 @@ class Service(BuiltinResource):
     @property
     def allowed_consumers(self) -> frozenset[str]:
         return policy.parse_consumers(self.metadata.annotation("shared-service-allowed-consumer-vpcs"))
+
+    @property
+    def caller_addresses(self) -> bool:
+        return self.metadata.annotation(caller_addresses.ANNOTATION) == "true"
 
     def selects(self, pod: Pod) -> bool:
         selector, labels = self.spec.selector, pod.metadata.labels

@@ -27,12 +27,15 @@ from juneau.control.api.resources.meta import (
     StrictModel,
     prefix_in,
 )
+from juneau.model.caller_addresses import LOOKUP
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC, FlowLogMode
 
 SUBNET_PREFIX: Final = range(16, 29)
 POOL_PREFIX: Final = range(16, 33)
 ADDRESSES_AVAILABLE: Final = "AddressesAvailable"
 """The type of a condition of each Subnet, and of each Vpc with an endpoint pool. False: it is nearly full."""
+CALLER_RANGE: Final = "CallerRangeAllocated"
+"""The type of a condition that a Vpc has only while it needs a caller range, and none is free."""
 
 _NO_OVERLAPS: Final = CelRule(
     "!self.all(a, isCIDR(a))"
@@ -63,6 +66,9 @@ class Provider(StrictModel):
     preserve_client_ip: Annotated[bool, Field(alias="preserveClientIP")] = False
     """Honours externalTrafficPolicy Local: each node uses only its own backends, and these Pods and their
     NetworkPolicies see the client's address instead of one from natSourceSubnet. Needs nodePorts."""
+    caller_addresses: bool = False
+    """Lets Services of the Vpc use the annotation juneau.loutres.me/caller-addresses. Their backends then
+    see each calling Vpc at its own addresses, and can look up the name and labels of a Pod that calls."""
 
 
 class VpcService(StrictModel):
@@ -101,7 +107,7 @@ class VpcSpec(StrictModel):
     chart's tenancy.strict, only those whose label juneau.loutres.me/subnet names one of its Subnets."""
     flow_log: FlowLogMode | None = None
     """What each node logs about the Pods of the Vpc, as JSON lines: nothing (the default), denied traffic, or
-    also the egress through NATGateways and the HTTP proxy."""
+    also the egress through NATGateways and the HTTP proxy, and to Services with caller addresses."""
 
     @property
     def nat_source_subnet(self) -> str:
@@ -123,6 +129,18 @@ class VpcSpec(StrictModel):
     def preserve_client_ip(self) -> bool:
         return bool(self.service and self.service.provider and self.service.provider.preserve_client_ip)
 
+    @property
+    def caller_addresses(self) -> bool:
+        return bool(self.service and self.service.provider and self.service.provider.caller_addresses)
+
+    @property
+    def service_settings(self) -> ServiceSettingsMap:
+        """`virtual_services`, in which caller addresses turn on their lookup by default."""
+        if not self.caller_addresses:
+            return self.virtual_services
+        lookup = {"enabled": True, **self.virtual_services.get(LOOKUP, {})}
+        return {**self.virtual_services, LOOKUP: lookup}
+
 
 class AddressUsage(StrictModel):
     used: Annotated[int, Field(ge=0)]
@@ -140,6 +158,9 @@ class VpcStatus(Status):
     """Whether some namespaces may not use the Vpc."""
     addresses: AddressUsage | None = None
     """The usage of spec.endpointPool."""
+    caller_ranges: Annotated[tuple[Cidr, ...], Field(max_length=16)] = ()
+    """The source addresses of the Vpc's Pods at Services that use caller addresses. A Vpc gets a range once
+    it can call other Vpcs and one of those allows caller addresses, and then keeps it."""
 
 
 class Vpc(CustomResource):
@@ -150,6 +171,7 @@ class Vpc(CustomResource):
         READY,
         Column("Pool-Used", ".status.addresses.used", type="integer", is_count=True),
         Column("Pool-Free", ".status.addresses.free", type="integer", is_count=True),
+        Column("Caller-Ranges", ".status.callerRanges[*]"),
         Column("Endpoint-Pool", ".spec.endpointPool.cidrs", wide=True),
         *REASON_AND_AGE,
     )

@@ -1,0 +1,113 @@
+"""Admission rules and warnings for caller addresses."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Final
+
+from juneau.control.api.admission.refusal_and_common_rules import Refusal
+from juneau.control.api.graph.object_index import Objects
+from juneau.control.api.resources import ANNOTATION, Namespace, NetworkInterface, Pod, Service, Subnet, Vpc
+from juneau.model import caller_addresses
+from juneau.model.caller_addresses import FIELD, NODES
+from juneau.model.cluster import DEFAULT_VPC
+
+_KEY: Final = ANNOTATION + caller_addresses.ANNOTATION
+_MATCHED_PODS: Final = 256
+"""The selector of a Service is evaluated for this many Pods of its namespace."""
+
+
+def of_vpc(vpc: Vpc) -> Iterator[Refusal]:
+    if vpc.name == DEFAULT_VPC and vpc.spec.caller_addresses:
+        cause = f"{FIELD}: any host of the cluster network could forge a caller address"
+        yield Refusal(cause, "run the backends in a Vpc of their own")
+
+
+def of_service(new: Service, old: Service | None) -> Iterator[Refusal]:
+    value = new.metadata.annotations.get(_KEY)
+    is_changed = old is None or old.metadata.annotations.get(_KEY) != value
+    if is_changed and value not in (None, "true", "false"):
+        yield Refusal(f"annotation {_KEY}: {value!r:.40} is not allowed", 'write "true" or "false"')
+
+
+def large_snat_subnet(objects: Objects, vpc: Vpc) -> Iterator[Refusal]:
+    """Warn if IPAM may give a node a SNAT address for which a range has no caller address."""
+    subnet = objects.get(Subnet, vpc.spec.nat_source_subnet) if vpc.spec.caller_addresses else None
+    if subnet is not None and subnet.spec.cidr.num_addresses > NODES:
+        cause = (
+            f"{FIELD}: a node whose SNAT address is not among the first {NODES} of {subnet} cannot call"
+            " backends on other nodes"
+        )
+        yield Refusal(cause, "name a natSourceSubnet without Pods", (subnet.key,))
+
+
+def without_effect(objects: Objects, service: Service) -> tuple[str, Refusal] | None:
+    """Return why a Service that asks for caller addresses gets none, with the reason for its condition."""
+    vpc = objects.get(Vpc, service.vpc)
+    if not service.caller_addresses or service.awaited_subnet or vpc is None:
+        return None
+    no_effect = f"annotation {_KEY} has no effect"
+    if vpc.name == DEFAULT_VPC:
+        cause = f"{no_effect} in the cluster network, which does not check source addresses"
+        return "NotInVpc", Refusal(cause, f"move the Service and its Pods into a Vpc with {FIELD}")
+    if not vpc.spec.caller_addresses:
+        cause = f"{no_effect}, because {vpc} does not allow it"
+        return "NotAllowed", Refusal(cause, f"ask an operator to set {FIELD}: true", (vpc.key,))
+    if service.spec.type == "ExternalName" or service.spec.cluster_ip == "None":
+        return "NoClusterIP", Refusal(f"{no_effect} without a ClusterIP", "give the Service one")
+    return None
+
+
+def warnings(objects: Objects, service: Service) -> Iterator[Refusal]:
+    problem = without_effect(objects, service)
+    if problem is not None:
+        yield problem[1]
+    elif service.caller_addresses and not service.awaited_subnet:
+        yield from _backends_outside(objects, service)
+
+
+def _backends_outside(objects: Objects, service: Service) -> Iterator[Refusal]:
+    """Warn if the Service selects Pods of another Vpc, or if its namespace puts new Pods there."""
+    selected = [
+        each
+        for each in objects.inside(NetworkInterface, service.namespace)[:_MATCHED_PODS]
+        if _selects(service, each.status.pod_labels or {})
+    ]
+    for interface in selected:
+        if _vpc_of(objects, interface.spec.subnet) != service.vpc:
+            yield outside(service, f"Pod {interface.spec.pod_ref.name} is")
+            return
+    namespace = objects.get(Namespace, service.namespace)
+    is_elsewhere = namespace is not None and _vpc_of(objects, namespace.subnet) != service.vpc
+    if is_elsewhere and service.spec.selector and not selected:
+        yield outside(service, f"Pods of this namespace without the annotation {ANNOTATION}subnet are")
+
+
+def of_backend(objects: Objects, pod: Pod, subject: str) -> Iterator[Refusal]:
+    """Warn of a Pod outside the Vpc of a Service that selects it. `subject` names it, with a verb."""
+    namespace = objects.get(Namespace, pod.namespace)
+    subnet = pod.metadata.annotation("subnet") or (namespace.subnet if namespace else "")
+    vpc = DEFAULT_VPC if pod.spec.host_network else _vpc_of(objects, subnet)
+    for service in services_of(objects, pod):
+        if service.vpc not in (vpc, DEFAULT_VPC) and not service.awaited_subnet:
+            yield outside(service, subject)
+
+
+def services_of(objects: Objects, pod: Pod) -> list[Service]:
+    """Return the Services that select a Pod and ask for caller addresses."""
+    services = objects.inside(Service, pod.namespace)
+    return [each for each in services if each.caller_addresses and each.selects(pod)]
+
+
+def outside(service: Service, subject: str) -> Refusal:
+    cause = f"{subject} outside Vpc {service.vpc}, where {service} cannot send its callers"
+    return Refusal(cause, "backends must be in a Subnet of that Vpc, without hostNetwork")
+
+
+def _selects(service: Service, labels: Mapping[str, str]) -> bool:
+    return bool(service.spec.selector) and service.spec.selector.items() <= labels.items()
+
+
+def _vpc_of(objects: Objects, subnet: str) -> str:
+    found = objects.get(Subnet, subnet)
+    return found.spec.vpc if found else DEFAULT_VPC

@@ -1,0 +1,155 @@
+"""Which caller range a Vpc has, and which one it gets. The functions only read.
+
+Backends name a tenant by its range, in files that juneau cannot see. So a range must stay with its Vpc, and
+must not soon go to another. An AllocationLease marks each range that was ever allocated. Unlike other leases
+it has no owner and no claim, and outlives its Vpc. See decision 0092.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import datetime, timedelta
+from hashlib import blake2b
+from ipaddress import IPv4Address, IPv4Network
+from typing import Final
+
+from juneau.control.api import generated_names
+from juneau.control.api.cluster_settings import Installation
+from juneau.control.api.graph.object_index import Objects
+from juneau.control.api.resources import (
+    ANNOTATION,
+    AllocationClaim,
+    AllocationLease,
+    AllocationLeaseSpec,
+    AllocationValue,
+    ClaimReference,
+    Key,
+    ObjectMeta,
+    PoolReference,
+    Vpc,
+)
+from juneau.control.api.resources.meta import ALLOCATED
+from juneau.model.caller_addresses import RANGE_PREFIX, SPACE, range_of
+
+POOL: Final = "caller-range"
+"""The pool that the leases name. There is no AllocationPool of this name."""
+RELEASED: Final = "Released"
+"""The type of a lease's condition. While it is True, its time tells since when no Vpc has the range."""
+REUSE_DELAY: Final = timedelta(days=1)
+
+_SIZE: Final = 1 << (32 - RANGE_PREFIX)
+_BROADCAST: Final = IPv4Address("255.255.255.255")
+
+
+def is_lease(lease: AllocationLease) -> bool:
+    return lease.spec.pool_ref.name == POOL and _parsed(f"{lease.spec.value.ip}/{RANGE_PREFIX}") is not None
+
+
+def range_in(lease: AllocationLease) -> IPv4Network:
+    return range_of(IPv4Address(lease.spec.value.ip))
+
+
+def vpc_name(lease: AllocationLease) -> str:
+    """Return the name of the Vpc for which a lease was made."""
+    return lease.metadata.annotation("vpc")
+
+
+def new_lease(vpc: Vpc, cidr: IPv4Network) -> AllocationLease:
+    value = AllocationValue(ip=str(cidr.network_address))
+    metadata = ObjectMeta(name=generated_names.lease(POOL, value), annotations={f"{ANNOTATION}vpc": vpc.name})
+    claim = ClaimReference(name=_claim(vpc.name).name, uid=vpc.metadata.uid)
+    spec = AllocationLeaseSpec(pool_ref=PoolReference(name=POOL), value=value, claim_ref=claim)
+    return AllocationLease(metadata=metadata, spec=spec)
+
+
+def leases_named(objects: Objects, vpc: str) -> list[AllocationLease]:
+    """Return the leases of all Vpcs that have had this name."""
+    return [each for each in objects.referring(AllocationLease, _claim(vpc)) if is_lease(each)]
+
+
+def lease_at(objects: Objects, cidr: IPv4Network) -> AllocationLease | None:
+    value = AllocationValue(ip=str(cidr.network_address))
+    return objects.get(AllocationLease, generated_names.lease(POOL, value))
+
+
+def lease_of(objects: Objects, vpc: Vpc) -> AllocationLease | None:
+    """Return the lease that a Vpc holds. A restored Vpc has a new uid, and shows its record instead."""
+    leases = leases_named(objects, vpc.name)
+    in_status = (each for each in leases if range_in(each) in vpc.status.caller_ranges)
+    by_uid = (each for each in leases if each.spec.claim_ref.uid == vpc.metadata.uid)
+    by_record = (each for each in leases if range_in(each) == recorded(vpc))
+    return next(in_status, None) or next(by_uid, None) or next(by_record, None)
+
+
+def record(vpc: Vpc, cidr: IPv4Network) -> str:
+    """Return the annotation for a restore. It has the name, so that a copy of the Vpc gets another range."""
+    return f"{vpc.name}={cidr}"
+
+
+def recorded(vpc: Vpc) -> IPv4Network | None:
+    name, _, cidr = vpc.metadata.annotation(ALLOCATED).partition("=")
+    return _parsed(cidr) if name == vpc.name else None
+
+
+def earlier(vpc: Vpc) -> IPv4Network | None:
+    """Return the range that a Vpc has or had, whether it holds the lease or not."""
+    return next(iter(vpc.status.caller_ranges), None) or recorded(vpc)
+
+
+def never_used(objects: Objects, installation: Installation, start: int) -> IPv4Network | None:
+    """Return the first range from position `start` of the pool on that no Vpc has had or has recorded."""
+    reserved = {each.metadata.annotation(ALLOCATED).partition("=")[2] for each in objects.all(Vpc)}
+    for cidr in _ranges(installation, start):
+        if lease_at(objects, cidr) is None and str(cidr) not in reserved:
+            return cidr
+    return None
+
+
+def longest_released(objects: Objects, installation: Installation, now: datetime) -> AllocationLease | None:
+    """Return the lease of the pool that no Vpc has held for longest, if that is at least `REUSE_DELAY`."""
+    found: dict[str, tuple[datetime, AllocationLease]] = {}
+    for lease in objects.referring(AllocationLease, Key("AllocationPool", POOL)):
+        state = lease.status.condition(RELEASED)
+        since = state.last_transition_time if state and state.status == "True" else None
+        if since is None or now - since < REUSE_DELAY or not is_lease(lease):
+            continue
+        if _is_usable(range_in(lease), installation) and not is_held(objects, lease):
+            found[lease.name] = since, lease
+    return min(found.values(), key=lambda each: each[0])[1] if found else None
+
+
+def is_held(objects: Objects, lease: AllocationLease) -> bool:
+    vpc = objects.get(Vpc, vpc_name(lease))
+    held = lease_of(objects, vpc) if vpc else None
+    return held is not None and held.name == lease.name
+
+
+def _ranges(installation: Installation, start: int) -> Iterator[IPv4Network]:
+    pool = installation.caller_pool
+    count = pool.num_addresses // _SIZE
+    for position in range(start, start + count):
+        cidr = range_of(pool[position % count * _SIZE])
+        if _is_usable(cidr, installation):
+            yield cidr
+
+
+def _is_usable(cidr: IPv4Network, installation: Installation) -> bool:
+    """Return whether a range is in the pool, and has no address of the cluster's Pods or Services."""
+    taken = (*installation.service_cidrs, *installation.pod_cidrs)
+    in_pool = cidr.subnet_of(installation.caller_pool)
+    return in_pool and _BROADCAST not in cidr and not any(map(cidr.overlaps, taken))
+
+
+def _claim(vpc: str) -> Key:
+    """Return the key by which leases are indexed. Its name is none that IPAM would give to a real claim."""
+    return Key(AllocationClaim.__name__, f"{POOL}-of-{blake2b(vpc.encode(), digest_size=16).hexdigest()}")
+
+
+def _parsed(text: str) -> IPv4Network | None:
+    """Return the range that a text names, or None if it is none. Users can write any text."""
+    try:
+        cidr = IPv4Network(text)
+    except ValueError:
+        return None
+    is_range = cidr.prefixlen == RANGE_PREFIX and cidr.subnet_of(SPACE) and _BROADCAST not in cidr
+    return cidr if is_range else None

@@ -1,0 +1,44 @@
+"""Warns of a DaemonSet that cannot serve a Service with caller addresses. juneau caches no DaemonSets."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from juneau.control.api.admission import Refusal, caller_addresses
+from juneau.control.api.admission.refusal_and_common_rules import first_of
+from juneau.control.api.graph.object_index import Objects
+from juneau.control.api.resources import ObjectMeta, Pod, PodSpec
+
+
+def is_daemon_set(request: Mapping[str, Any]) -> bool:
+    return bool((request["object"] or {}).get("kind") == "DaemonSet")
+
+
+def warnings(objects: Objects, request: Mapping[str, Any]) -> list[Refusal]:
+    return first_of(_warnings(objects, str(request.get("namespace", "")), request["object"].get("spec", {})))
+
+
+def _warnings(objects: Objects, namespace: str, spec: Mapping[str, Any]) -> Iterator[Refusal]:
+    pod = _pod_of(namespace, spec.get("template", {}))
+    yield from caller_addresses.of_backend(objects, pod, "its Pods are")
+    max_surge = spec.get("updateStrategy", {}).get("rollingUpdate", {}).get("maxSurge", 0)
+    if max_surge not in (0, "0%"):
+        return
+    for service in caller_addresses.services_of(objects, pod):
+        if service.spec.internal_traffic_policy == "Local":
+            cause = f"{service} uses only the backend on the caller's node, so each update refuses requests"
+            yield Refusal(cause, "set updateStrategy.rollingUpdate to {maxSurge: 1, maxUnavailable: 0}")
+
+
+def _pod_of(namespace: str, template: Mapping[str, Any]) -> Pod:
+    """Return a Pod with the fields of a template that decide its Vpc and its Services."""
+    given = template.get("metadata", {})
+    metadata = ObjectMeta.model_construct(
+        name="template",
+        namespace=namespace,
+        labels=given.get("labels", {}),
+        annotations=given.get("annotations", {}),
+    )
+    spec = PodSpec.model_construct(host_network=template.get("spec", {}).get("hostNetwork", False))
+    return Pod.model_construct(metadata=metadata, spec=spec)
