@@ -29,6 +29,7 @@ from juneau.deprecated import adapters
 from juneau.deprecated.members import old_argument, old_calls, take_old
 from juneau.model import addressing
 from juneau.model.addressing import InstalledService, PodFile
+from juneau.model.caller_addresses import Calls
 from juneau.model.cluster import DEFAULT_VPC, ClusterView, Subnet, Vpc
 from juneau.model.flow_reports import FlowReports
 from juneau.model.ids import Mac, Protocol, TenantId
@@ -90,6 +91,8 @@ class ServiceContext:
     """For the built-in services: their records for the flow log."""
     name_grants: NameGrants | None = None
     """For the built-in DNS service. None: this process cannot write BPF maps."""
+    calls: Calls | None = None
+    """For the built-in caller lookup. None: this process cannot read BPF maps."""
 
 
 HANDLER_OFFSET: Final = 3

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple, Protocol, Self, TypeVar
 
 from juneau.deprecated.alias_helpers import renamed_argument
 from juneau.deprecated.members import Old, old_calls
+from juneau.model.caller_addresses import Calls
 from juneau.model.flow_reports import FlowReports
 from juneau.model.ids import MAX_VNI, Bound, ServiceId, ServiceSpec, Vip
 from juneau.model.ids import Protocol as IpProtocol
@@ -182,7 +183,9 @@ class Registry:
         kernel_dns_cache: KernelDnsCache | None = None,
         flow_reports: FlowReports | None = None,
         name_grants: NameGrants | None = None,
+        calls: Calls | None = None,
     ) -> None:
+        self.calls = calls
         self.kernel_dns_cache = kernel_dns_cache
         self.flow_reports = flow_reports or FlowReports()
         self.name_grants = name_grants

@@ -263,6 +263,7 @@ class ServiceHost:
                 partial(hosted.read_secret, read_secret),
                 registry.flow_reports,
                 registry.name_grants,
+                registry.calls,
             )
             members.set_context(hosted.service, context)
 

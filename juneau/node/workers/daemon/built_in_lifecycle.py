@@ -44,6 +44,7 @@ WRITABLE_MAPS: Final = (
     abi.DNS_REPLY_MAP,
     abi.DNS_HIT_MAP,
     *abi.NAME_GRANTS,
+    abi.CALLER_MAP,
 )
 _FAILOVER_POLL_S: Final = 0.1
 _QUEUE_BYTES: Final = 16 << 20

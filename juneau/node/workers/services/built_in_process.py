@@ -27,11 +27,13 @@ from juneau.node.workers.heartbeat import Heartbeat
 from juneau.node.workers.messages import BuiltInConfig, Command, FdCommand, WorkerConfig, receive_fds
 from juneau.node.workers.pod_identities import PodIdentities
 from juneau.node.workers.services import sandbox, service_runner
+from juneau.node.workers.services.recent_calls import RecentCalls
 from juneau.node.workers.services.service_runner import ServiceRunner
 from juneau.node.workers.worker_metrics import family_to_json
 from juneau.packetplane import Nic, ReturnPath
 from juneau.packetplane.bpf.maps import BpfMap
 from juneau.packetplane.io.sender import Sender
+from juneau.packetplane.maps.callers import CallerMap
 from juneau.packetplane.maps.dns_cache import SWEEP_SHARE, DnsCache
 from juneau.packetplane.maps.name_grants import NameGrantMaps
 from juneau.packetplane.periodic_job import BackgroundJob
@@ -102,9 +104,11 @@ class BuiltInProcess(ServiceRunner):
         self._bpf_maps = {spec: BpfMap(fd, spec, max_entries=size) for spec, fd, size in given.maps}
         self._dns_cache = DnsCache(self._bpf_maps, config.settings.mtu)
         self._grants = NameGrantMaps(self._bpf_maps)
+        self._calls = RecentCalls(CallerMap(self._bpf_maps))
         super().__init__(config, services, channel)
         self._beat, self._loop = beat, asyncio.get_running_loop()
         self._pods = PodSockets(self._dispatcher.paths, self._path_removed)
+        self._pods.identities.on_change = self._calls.on_pod
         self._sender.open_socket, self._dispatcher.new_path = self._pods.socket_of, self._new_path
         self._dispatcher.receiver = self._receiver
         self._gateways: dict[str, Callable[[], None]] = {}
@@ -124,7 +128,9 @@ class BuiltInProcess(ServiceRunner):
 
     def _new_registry(self, config: WorkerConfig) -> Registry:
         cache = self._dns_cache if config.settings.kernel_dns_cache else None
-        return Registry(self._maps, self.stacks.get, kernel_dns_cache=cache, name_grants=self._grants)
+        return Registry(
+            self._maps, self.stacks.get, kernel_dns_cache=cache, name_grants=self._grants, calls=self._calls
+        )
 
     # Packets
 
