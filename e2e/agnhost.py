@@ -34,6 +34,7 @@ class _Handler(BaseHTTPRequestHandler):
         url = urlsplit(self.path)
         bodies = dict.fromkeys(("/", "/healthz", "/make-serving"), "")
         bodies |= {"/hostname": socket.gethostname(), "/echo": dict(parse_qsl(url.query)).get("msg", "")}
+        bodies["/clientip"] = "{}:{}".format(*self.client_address).removeprefix("::ffff:")
         if url.path not in bodies:
             self.send_error(HTTPStatus.NOT_IMPLEMENTED, "e2e/agnhost.py lacks this path")
             return

@@ -14,6 +14,7 @@ import sys
 import tomllib
 from collections.abc import Callable, Iterator
 from functools import partial
+from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 from typing import Any, Final
 
@@ -23,7 +24,7 @@ import pytest
 import traffic
 from doc_blocks import ROOT
 from doc_commands import follow
-from objects import ours
+from objects import ours, pod, service
 from stored_data import by_name, lost
 from waiting import wait_until, wait_until_gone
 
@@ -35,6 +36,8 @@ pytestmark = pytest.mark.cluster
 EARLIER: Final = "28287f016bc72da72f258ec8e840fc095d5c9e10"
 _LOADABLE: Final = "f34993d56a3f97fb197365e9446ff61de8144f2b"
 """0.5.0 with a simpler BPF program. It stands in on a kernel whose verifier rejects that of 0.5.0."""
+_PLATFORM: Final = "10.90.0.0/24"
+_TO_PLATFORM: Final = "10.80.255.9"
 _RECORDS: Final = "/var/lib/juneau/cni"
 _BUILD: Final = "import sys, pathlib, juneau.packetplane.bpf.loader as l; l.build(pathlib.Path(sys.argv[1]))"
 
@@ -99,10 +102,50 @@ def test_an_upgrade_interrupts_no_traffic_and_keeps_what_was_stored(
     for node in earlier.nodes:  # the route and the SNAT rule of NATGateways
         assert "juneau0" in node.run("ip", "route", "show", "169.254.77.4").stdout
         assert "169.254.77.4" in node.run("nft", "list", "chain", "ip", "juneau", "gateway_source").stdout
+    record = _use_caller_addresses(earlier)
+    records = _records(earlier)
     with traffic.undisturbed(earlier, say, new_pods=True):  # the rollback
         _install(earlier, tmp_path / "source", "earlier")
         traffic.wait_for_daemons(earlier)
     assert _records(earlier) == records
+    assert _source_at_platform(earlier) in IPv4Network(_PLATFORM)  # SNATed, and in no tenant's range
+    assert _caller_record(earlier) == record
+    lease = f"caller-range--{record.partition('=')[2].partition('/')[0]}"
+    assert earlier.kubectl("get", "allocationlease", lease, "-o=name").strip().endswith(lease)
+
+
+def _use_caller_addresses(cluster: Client) -> str:
+    """Let Vpc red, which the earlier release stored, call a backend on the other node. Return its record."""
+    provider = {"natSourceSubnet": "platform", "callerAddresses": True}
+    cluster.apply(
+        ours("Vpc", "platform", service={"provider": provider}),
+        ours("Subnet", "platform", vpc="platform", cidr=_PLATFORM),
+    )
+    cluster.kubectl("wait", "--for=condition=Ready", "subnet/platform")
+    backend = service("platform", traffic.NAMESPACE, vpc="platform")
+    backend["metadata"]["annotations"]["juneau.loutres.me/caller-addresses"] = "true"
+    target = {"namespace": traffic.NAMESPACE, "name": "platform"}
+    cluster.apply(
+        backend,
+        pod("platform", cluster.nodes[1].name, traffic.NAMESPACE, subnet="platform"),
+        ours("VpcEndpoint", "platform", vpc="red", service=target, address=_TO_PLATFORM),
+    )
+    cluster.kubectl("wait", "--for=condition=Ready", "vpcendpoint/platform")
+    record = wait_until(lambda: _caller_record(cluster))
+    assert _source_at_platform(cluster) in IPv4Network(record.removeprefix("red="))
+    return record
+
+
+def _caller_record(cluster: Client) -> str:
+    return cluster.kubectl(
+        "get", "vpc/red", r"-o=jsonpath={.metadata.annotations.juneau\.loutres\.me/allocated}"
+    )
+
+
+def _source_at_platform(cluster: Client) -> IPv4Address:
+    curl = f"until curl -s --max-time 2 {_TO_PLATFORM}/clientip; do sleep 0.2; done"
+    seen = cluster.kubectl("exec", f"-n={traffic.NAMESPACE}", "red", "--", "timeout", "180", "sh", "-c", curl)
+    return IPv4Address(seen.partition(":")[0])
 
 
 def check_out_earlier(source: Path) -> str:
