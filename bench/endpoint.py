@@ -155,8 +155,9 @@ def compare(
     pairs: Callable[[Settings], AbstractContextManager[list[Pair]]],
     description: str,
     arguments: Sequence[str] | None,
+    titles: tuple[str, str] = ("juneau", "kernel"),
 ) -> None:
-    """Read the command line, and measure each pair."""
+    """Read the command line, and measure each pair. `titles` are those of the two columns of speeds."""
     parser = argparse.ArgumentParser(description=description)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=int, default=2)
@@ -167,7 +168,7 @@ def compare(
         for server in {route.server for pair in found for route in pair}:
             stack.enter_context(iperf(server, settings))
         rows = [row for pair in found for row in measure(pair, settings, options.rounds, options.seconds)]
-    print(markdown(("Gbit/s", "juneau", "kernel", "ratio", "min", "max", "by CPU time"), rows))
+    print(markdown(("Gbit/s", *titles, "ratio", "min", "max", "by CPU time"), rows))
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

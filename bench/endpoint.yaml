@@ -18,7 +18,7 @@ spec:
 apiVersion: juneau.loutres.me/v1alpha1
 kind: Vpc
 metadata: {name: provider}
-spec: {service: {provider: {natSourceSubnet: provider}}}
+spec: {service: {provider: {natSourceSubnet: provider, callerAddresses: true}}}
 ---
 apiVersion: juneau.loutres.me/v1alpha1
 kind: Subnet
@@ -42,6 +42,21 @@ apiVersion: juneau.loutres.me/v1alpha1
 kind: VpcEndpoint
 metadata: {name: provider}
 spec: {vpc: client, service: {namespace: default, name: provider}}
+---
+# The same backend with caller addresses, for bench.callers.
+apiVersion: v1
+kind: Service
+metadata:
+  name: callers
+  annotations: {juneau.loutres.me/vpc: provider, juneau.loutres.me/caller-addresses: "true"}
+spec:
+  selector: {app: provider}
+  ports: [{name: tcp, port: 5201}, {name: udp, port: 5201, protocol: UDP}]
+---
+apiVersion: juneau.loutres.me/v1alpha1
+kind: VpcEndpoint
+metadata: {name: callers}
+spec: {vpc: client, service: {namespace: default, name: callers}}
 ---
 apiVersion: v1
 kind: Pod
