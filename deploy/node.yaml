@@ -67,6 +67,7 @@ spec:
         env:
         - {name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
         - {name: ADDRESS, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
+        - {name: JUNEAU_NODE_ADDRESSES, valueFrom: {fieldRef: {fieldPath: status.hostIPs}}}  # the first may be IPv6
         - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
         - {name: JUNEAU_POD, value: juneau-system/$(POD)}  # it gets a condition for each package of services
         # Kubernetes allows only a privileged container to mount for the node (Bidirectional), and to write /proc/sys.
