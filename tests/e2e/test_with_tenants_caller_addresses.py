@@ -105,7 +105,7 @@ def test_nginx_tells_pods_apart_that_all_have_its_own_address(platform):
 def test_pgbouncer_admits_each_tenant_only_as_its_own_user_from_both_nodes(platform):
     table = platform.kubectl("get", "vpcs", *TENANTS).splitlines()
     assert table[0].split()[-1] == "CALLER-RANGES"
-    ranges = {line.split()[0]: line.split()[-1] for line in table[1:]}
+    ranges = {line.split()[0]: json.loads(line.split()[-1])[0] for line in table[1:]}
     as_team(platform, *backends.pgbouncer(platform.nodes[0].name, ranges))
     platform.kubectl("wait", "--for=condition=Ready", "-n=platform", "pod/db")
 

@@ -30,7 +30,7 @@ spec:
       jsonPath: .status.addresses.free
     - name: Caller-Ranges
       type: string
-      jsonPath: .status.callerRanges[*]
+      jsonPath: .status.callerRanges
     - name: Endpoint-Pool
       type: string
       jsonPath: .spec.endpointPool.cidrs

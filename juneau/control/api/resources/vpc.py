@@ -171,7 +171,7 @@ class Vpc(CustomResource):
         READY,
         Column("Pool-Used", ".status.addresses.used", type="integer", is_count=True),
         Column("Pool-Free", ".status.addresses.free", type="integer", is_count=True),
-        Column("Caller-Ranges", ".status.callerRanges[*]"),
+        Column("Caller-Ranges", ".status.callerRanges"),
         Column("Endpoint-Pool", ".spec.endpointPool.cidrs", wide=True),
         *REASON_AND_AGE,
     )
