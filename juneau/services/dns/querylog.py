@@ -44,6 +44,10 @@ class QueryLog:
         if self._kept > KEPT:
             self._evict()
 
+    def forget(self, vpc: str) -> None:
+        """Drop the entries of a deleted VPC, whose name another may get."""
+        self._kept -= len(self._by_vpc.pop(vpc, ()))
+
     def _evict(self) -> None:
         longest = max(self._by_vpc.values(), key=len)
         vpc, share = longest[0].vpc, KEPT // len(self._by_vpc)

@@ -266,6 +266,7 @@ class Resolver:
                 self.forwarder.flush(vpc.vpc_id)
                 self._statistics.forget(vpc.vpc_id)
                 del self._evicted_grants[vpc.name]
+                self.log.forget(vpc.name)
 
     def flush(self, vpc: Vpc) -> int:
         """Drop all cached replies of upstream servers for a VPC. Return how many there were."""

@@ -259,11 +259,14 @@ def test_a_wrong_pattern_is_refused_with_its_position(text):
 
 
 async def test_a_vpc_with_the_id_of_a_deleted_one_gets_neither_its_grants_nor_its_cached_replies(node):
+    node.configure(queryLog=True)
     await node.ask()
+    assert node.resolver.log.after(0, "alpha")
     old = node.view.remove(node.view.vpcs["alpha"])
     node.resolver.forget([old])
     node.put(old)
     assert not node.is_open()
     assert not node.maps[abi.RESOLVED_NAME_MAP].held
+    assert not node.resolver.log.after(0, "alpha")
     await node.ask()
     assert len(node.server.asked) == 2
