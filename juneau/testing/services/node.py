@@ -15,7 +15,7 @@ from juneau.model.ids import ServiceSpec
 from juneau.model.pod_identity import PodIdentity
 from juneau.netstack.aio import AsyncStack
 from juneau.netstack.stack import Stack
-from juneau.netstack.types import TxPacket, format_ip
+from juneau.netstack.types import AnyIp, TxPacket, as_ip, format_ip
 from juneau.services import (
     Binding,
     Metrics,
@@ -185,15 +185,15 @@ class _VpcStack(AsyncStack):
         )
         network.wire.attach(self._interface, self._from_wire, vpc=vpc)
 
-    def add_address(self, ip: int) -> None:
+    def add_address(self, ip: AnyIp) -> None:
         super().add_address(ip)
         if self._boot.alive:
-            self._network.wire.add_address(self._interface, ip, node=self._node)
+            self._network.wire.add_address(self._interface, as_ip(ip), node=self._node)
 
-    def remove_address(self, ip: int) -> None:
+    def remove_address(self, ip: AnyIp) -> None:
         super().remove_address(ip)
         if self._boot.alive:
-            self._network.wire.remove_address(self._interface, ip)
+            self._network.wire.remove_address(self._interface, as_ip(ip))
 
     def _to_wire(self, packets: list[TxPacket]) -> None:
         for packet in packets if self._boot.alive else ():
