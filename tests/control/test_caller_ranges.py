@@ -271,6 +271,7 @@ async def test_what_admission_refuses(cluster):
     default = "{service: {provider: {natSourceSubnet: default, callerAddresses: true}}}"
     for text, cause in (
         (service('"True"'), 'write "true" or "false"'),
+        (service().replace("web, namespace: team", "caller-lookup, namespace: juneau"), "search domains"),
         (vpc("default", default), "could forge"),
         (subnet("forged", "platform", "240.1.16.0/24"), "no unicast addresses"),
         (vpc("forged", "{endpointPool: {cidrs: [240.1.16.0/28]}}"), "no unicast addresses"),

@@ -9,7 +9,8 @@ from juneau.control.api.admission.refusal_and_common_rules import Refusal
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import ANNOTATION, Namespace, NetworkInterface, Pod, Service, Subnet, Vpc
 from juneau.model import caller_addresses
-from juneau.model.caller_addresses import FIELD, NODES
+from juneau.model.addressing import SERVICES_LABEL
+from juneau.model.caller_addresses import FIELD, LOOKUP, NODES
 from juneau.model.cluster import DEFAULT_VPC
 
 _KEY: Final = ANNOTATION + caller_addresses.ANNOTATION
@@ -24,6 +25,9 @@ def of_vpc(vpc: Vpc) -> Iterator[Refusal]:
 
 
 def of_service(new: Service, old: Service | None) -> Iterator[Refusal]:
+    if (new.namespace, new.name) == (SERVICES_LABEL, LOOKUP):
+        cause = f"through their search domains, Pods would take it for the built-in service {LOOKUP}"
+        yield Refusal(cause, "choose another name")
     value = new.metadata.annotations.get(_KEY)
     is_changed = old is None or old.metadata.annotations.get(_KEY) != value
     if is_changed and value not in (None, "true", "false"):
