@@ -379,10 +379,11 @@ class ScopedSocket(socket.socket):
             super().bind((local[0], 0))
 
     def shutdown(self, how: int, /) -> None:
-        if self.buffer is None or self.is_in_kernel:
+        if isinstance(self.buffer, Stream | Inbox):
+            self.buffer.shutdown(how)
+        if self.is_in_kernel:
             super().shutdown(how)
         elif not isinstance(self.buffer, Backlog):
-            self.buffer.shutdown(how)
             self.getpeername()  # Linux too reports ENOTCONN only after the shutdown
         elif how != socket.SHUT_WR:
             self._close_parts()
@@ -492,7 +493,7 @@ class ScopedSocket(socket.socket):
             address = self.port.peer
         if not address:
             raise os_error(errno.EDESTADDRREQ)
-        if self.buffer.is_write_shut:
+        if self.buffer.is_write_shut or isinstance(self.buffer.error, ConnectionRefusedError):
             raise self.buffer.take_error() or os_error(errno.EPIPE)
         payload = bytes(data)
         if self.port is not None:
