@@ -122,7 +122,10 @@ class ScopedLoop(_Loop):
         used["socket_options"] = socket_options.of_listener(sock, keep_alive=options.get("keep_alive"))
         if sock is not None:
             host, port = sock.getsockname()[:2]
-            sock.close()
+            if isinstance(sock, ScopedSocket):
+                sock.release()  # hypercorn still reads its address
+            else:
+                sock.close()
         server = scope.tcp_server(factory, host, int(port or 0), used)
         if start_serving:
             await server.start_serving()
@@ -237,11 +240,11 @@ class ScopedLoop(_Loop):
     def _is_on_stack(self, sock: object) -> bool:
         return isinstance(sock, ScopedSocket) and (sock.buffer is not None or sock.was_only_on_stack)
 
-    async def sock_sendall(self, sock: socket.socket, data: Any) -> None:
+    async def sock_sendall(self, sock: socket.socket, *args: Any) -> None:
         if not self._is_on_stack(sock):
-            await super().sock_sendall(sock, data)
+            await super().sock_sendall(sock, *args)
             return
-        view = readable(data)
+        view = readable(*args)
         sent = await self._sock_send(sock, view)
         while sent < len(view):
             sent += await self._sock_send(sock, view[sent:])

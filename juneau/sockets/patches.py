@@ -27,6 +27,7 @@ class Arguments(NamedTuple):
     fileno: int | None = None
 
 
+DEFAULTS: Final = Arguments()
 Chooser: TypeAlias = Callable[[type, Arguments], type]
 """Returns the class to create in place of the given one, or that class itself."""
 
@@ -65,7 +66,7 @@ def derived(cls: type, ours: type) -> type:
 
 
 def _new(cls: type, /, *args: Any, **kwargs: Any) -> Any:
-    arguments = Arguments()
+    arguments = DEFAULTS
     with suppress(TypeError):  # a subclass may take other arguments
         arguments = Arguments(*args, **kwargs)
     for choose in tuple(_choosers):

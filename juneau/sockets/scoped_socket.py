@@ -58,7 +58,7 @@ def loading() -> Iterator[None]:
         _is_loading.reset(token)
 
 
-def class_for(cls: type, arguments: patches.Arguments) -> type:
+def class_for(cls: type, arguments: patches.Arguments = patches.DEFAULTS) -> type:
     """Return the class to create in place of `cls`, which is `socket.socket` or a subclass."""
     if issubclass(cls, ssl.SSLSocket):  # it takes the descriptor before `detach` could refuse, and closes it
         for (_, number), sock in list(BY_DESCRIPTOR.items()):

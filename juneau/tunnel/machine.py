@@ -30,11 +30,10 @@ from juneau.tunnel.resolver import Resolver
 class Descriptor(Buffer):
     """An open descriptor, with the callbacks of `add_reader` and `add_writer`."""
 
-    def __init__(self, file: SocketFile) -> None:
+    def __init__(self, file: SocketFile, number: int) -> None:
         super().__init__(file.machine.aio.loop)
         self.file = file
-        self.number = _socket.socket(socket.AF_INET, file.kind).detach()
-        self.inode = os.fstat(self.number).st_ino
+        self.inode = os.fstat(number).st_ino
         self._is_watching = False
 
     def is_ready(self, is_write: bool) -> bool:
@@ -57,20 +56,34 @@ class _Descriptors:
 
     def __init__(self) -> None:
         self.open: dict[int, Descriptor] = {}
+        self._by_inode: WeakValueDictionary[int, Descriptor] = WeakValueDictionary()
 
-    def add(self, file: File, /) -> int:
-        descriptor = Descriptor(cast(SocketFile, file))
+    def add(self, file: File, number: int | None = None, /) -> int:
+        assert isinstance(file, SocketFile)
+        if number is None:
+            number = _socket.socket(socket.AF_INET, file.kind).detach()
+        descriptor = Descriptor(file, number)
         file.users += 1
-        self._forget(descriptor.number)
-        self.open[descriptor.number] = descriptor
-        return descriptor.number
+        self._forget(number)
+        self.open[number] = descriptor
+        self._by_inode.setdefault(descriptor.inode, descriptor)
+        return number
+
+    def claim(self, number: int) -> bool:
+        """Return whether a descriptor is ours. A copy of one, as `socket.fromfd` makes, becomes ours."""
+        if self.find(number) is None:
+            with suppress(OSError, TypeError):  # `socket.socket` reports a bad descriptor
+                original = self._by_inode.get(os.fstat(number).st_ino)
+                if original is not None and original.inode and original.file.users:  # macOS has inode 0
+                    self.add(original.file, number)
+        return number in self.open
 
     def get(self, number: int, /) -> SocketFile:
         if number not in self.open:
             raise os_error(errno.EBADF)
         return self.open[number].file
 
-    def find(self, number: int | None) -> Descriptor | None:
+    def find(self, number: int) -> Descriptor | None:
         """Return None for any other descriptor, also one that has the number of ours after `os.close`."""
         if number not in self.open:
             return None

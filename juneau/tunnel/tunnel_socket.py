@@ -34,7 +34,7 @@ def class_for(cls: type, arguments: Arguments) -> type:
         is_tcp_or_udp = is_internet and file_class(arguments.type, arguments.proto) is not None
         is_ours = is_tcp_or_udp and tunnel_scope() is not None
     else:
-        is_ours = DESCRIPTORS.find(arguments.fileno) is not None
+        is_ours = DESCRIPTORS.claim(arguments.fileno)
         if is_ours and issubclass(cls, ssl.SSLSocket):
             raise OSError(
                 errno.EOPNOTSUPP,
@@ -49,6 +49,10 @@ class TunnelSocket(FileSocket):
     """As for `ScopedSocket`."""
     _machine: TunnelMachine
     _released: SocketFile | None = None
+
+    def __init__(self, family: int = -1, type: int = -1, proto: int = -1, fileno: int | None = None) -> None:
+        """With `fileno`, the family is that of the descriptor: uvicorn passes AF_UNIX for any."""
+        super().__init__(family if fileno is None else -1, type, proto, fileno)
 
     def _find_file(self, family: int, type: int, proto: int, fileno: int | None) -> SocketFile:
         scope = self._scope = tunnel_scope()

@@ -718,6 +718,13 @@ async def test_a_duplicate_and_a_detached_descriptor_keep_the_connection_also_af
             assert await loop.sock_recv(other, 9) == b"x"
 
 
+async def test_a_copy_of_a_descriptor_is_the_same_socket_and_not_the_kernels(net):
+    with through(net[0]), socket.socket() as sock:
+        copy = socket.fromfd(sock.fileno(), socket.AF_UNIX, socket.SOCK_STREAM)  # as uvicorn's --fd
+        async with await asyncio.start_server(echo, sock=copy):
+            await echoed(*sock.getsockname())
+
+
 async def test_a_number_that_the_program_has_closed_is_no_longer_taken_for_its_socket(net):
     with through(net[0]):
         number = socket.create_server(("", 80)).detach()

@@ -8,6 +8,7 @@ import os
 from collections.abc import AsyncIterator
 from contextlib import ExitStack, asynccontextmanager
 from random import SystemRandom
+from types import TracebackType
 from typing import Final
 
 from juneau.netstack.aio.framing import Framing, framing_of
@@ -80,34 +81,43 @@ async def open_stack(
         elif read is not None and write is not None:
             io = CallableIo(stack, read, write)
         try:
-            async with _cancelled_by(io.failure):
+            async with _CancelledBy(io.failure):
                 yield io.astack
             await _linger(io, linger_s)
         finally:
             await io.close()
 
 
-@asynccontextmanager
-async def _cancelled_by(failure: asyncio.Future[Exception]) -> AsyncIterator[None]:
-    """A TaskGroup would do the same, but wrap the block's own errors in an ExceptionGroup."""
-    block, is_running = asyncio.timeout(None), True
+class _CancelledBy:
+    """Cancels its block after `failure`, and raises that error.
 
-    def cancel(_: object) -> None:
-        if is_running:  # the application may finish with the last packets
-            block.reschedule(failure.get_loop().time() + LAST_PACKETS_S)
+    A TaskGroup would do the same, but wrap the block's own errors in an ExceptionGroup. This is no generator,
+    because a loop that ends with an open stack would close it and `open_stack` in any order.
+    """
 
-    try:
-        async with block:
-            failure.add_done_callback(cancel)
-            try:
-                yield
-            finally:
-                is_running = False
-    except TimeoutError:
-        if not block.expired():
-            raise
-    if block.expired():
-        raise failure.result()
+    def __init__(self, failure: asyncio.Future[Exception]) -> None:
+        self._failure = failure
+        self._block = asyncio.timeout(None)
+        self._is_running = True
+
+    async def __aenter__(self) -> None:
+        await self._block.__aenter__()
+        self._failure.add_done_callback(self._cancel)
+
+    def _cancel(self, _: object) -> None:
+        if self._is_running:  # the application may finish with the last packets
+            self._block.reschedule(self._failure.get_loop().time() + LAST_PACKETS_S)
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        self._is_running = False
+        try:
+            await self._block.__aexit__(kind, error, traceback)
+        except TimeoutError:
+            error = None
+        if self._block.expired() and (error is None or isinstance(error, TimeoutError)):
+            raise self._failure.result()
 
 
 async def _linger(io: PacketIo, seconds: float) -> None:

@@ -13,7 +13,7 @@ import pytest
 from linked_stacks import Datagrams, two_stacks
 from self_signed import certificate
 
-from juneau.netstack.aio import EmulatedLink, Impairment
+from juneau.netstack.aio import EmulatedLink, Impairment, open_stack
 from juneau.netstack.aio.connection_data_pump import WRITE_BURST
 from juneau.netstack.limits import Limits
 from juneau.netstack.tcp import TcpSettings
@@ -47,6 +47,19 @@ async def greeted(stack, *args, **options):
     reader, writer = await stack.open_connection(*args, **options)
     with closing(writer):
         return await reader.read() == b"hello"
+
+
+def test_a_loop_may_end_while_its_stacks_are_open():
+    async def main():
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
+        for _ in range(10):  # the loop closes generators in the order of a set
+            left_open.append(open_stack(FAR, read=asyncio.Queue().get, write=len))
+            await left_open[-1].__aenter__()
+
+    errors = []
+    left_open = []
+    asyncio.run(main())
+    assert errors == []
 
 
 # --- attributes ---

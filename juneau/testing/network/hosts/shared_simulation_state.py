@@ -15,7 +15,7 @@ from typing import Any, Final, Protocol
 from juneau.netstack.limits import Limits
 from juneau.netstack.tcp import TcpSettings
 from juneau.netstack.types import SECOND, Link, Micros, Misuse
-from juneau.sockets.patches import Arguments
+from juneau.sockets.patches import DEFAULTS, Arguments
 from juneau.testing.clock import VirtualClock
 from juneau.testing.network.errors import OutOfTime
 from juneau.testing.network.hosts.capture import RECORDER, Capture, CapturedPacket, CaptureLog
@@ -44,7 +44,7 @@ class Simulation:
     """The base of `Network`, without hosts."""
 
     @staticmethod
-    def socket_class(cls: type, arguments: Arguments) -> type:
+    def socket_class(cls: type, arguments: Arguments = DEFAULTS) -> type:
         """Return the class to create when the program calls `cls`, which is `socket.socket` or a subclass."""
         return cls
 
