@@ -115,14 +115,17 @@ def _pss_mb(pid: int) -> float:
 
 
 def _start(juneau: Sequence[str]) -> dict[str, float]:
-    found, command = {}, (*juneau, "run", f"--allow={_NAME}", "--")
+    """With --allow, the stack is loaded before the command starts, so only the lookup has that option."""
+    found = {}
+    idle = (*juneau, "run", "--", "sh", "-c")
+    allowing = (*juneau, "run", f"--allow={_NAME}", "--", "sh", "-c")
     lookup = "getent hosts denied.test; true"
-    for label, script in (("`true`, s", "true"), ("one lookup, s", lookup)):
+    for label, command, script in (("`true`, s", idle, "true"), ("one lookup, s", allowing, lookup)):
         began = time.monotonic()
-        run(*command, "sh", "-c", script)
+        run(*command, script)
         found[label] = time.monotonic() - began
-    for label, script in (("idle, MB", "true"), ("after a lookup, MB", lookup)):
-        with _started(*command, "sh", "-c", f"{script}; echo; cat") as process:
+    for label, command, script in (("idle, MB", idle, "true"), ("after a lookup, MB", allowing, lookup)):
+        with _started(*command, f"{script}; echo; cat") as process:
             _line(process)
             found[label] = _pss_mb(process.pid)
     return found

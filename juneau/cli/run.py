@@ -153,7 +153,8 @@ def run(
         rate=rate,
         capture=str(capture or ""),
     )
-    options = _read_profiles(profile or ()).extended(given)
+    on_command_line = {name: value for name, value in given._asdict().items() if value}
+    options = _read_profiles(profile or ()).extended(on_command_line)
     network = _network(options)
     if print_profile:
         try:

@@ -16,8 +16,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from juneau.model.domain_patterns import parse_name
-from juneau.run import etc_files
+from juneau.run import etc_files, git
 from juneau.run.confinement import Confinement
+from juneau.run.paths import Access, read_untrusted
 
 if TYPE_CHECKING:
     from juneau.model.flow_reports import Flow
@@ -54,19 +55,32 @@ def for_files(confinement: Confinement) -> Iterator[str]:
     """Yield a line for each thing that the working directory needs, and the command cannot see."""
     cwd = confinement.cwd
     with suppress(OSError, ValueError):
-        top = next((each for each in (cwd, *cwd.parents) if os.path.lexists(each / ".git")), None)
-        if top is not None:
-            missing = [each for each in (top, *_repository_of(top)) if not confinement.paths.shows(each)]
+        for top in git.tops(cwd)[:1]:
+            missing = [each for each in (top, *git.repository_of(top)) if not confinement.paths.shows(each)]
             if missing:
                 yield f"Git cannot see its repository (add {_options('--allow-write', missing)})"
     for venv in _VENVS:
         with suppress(OSError, ValueError):
-            found = re.search(r"^home = (/.*)/bin$", _read(cwd / venv / "pyvenv.cfg"), re.MULTILINE)
+            config = os.fsdecode(read_untrusted(cwd / venv / "pyvenv.cfg", _LONGEST))
+            found = re.search(r"^home = (/.*)/bin$", config, re.MULTILINE)
             if found is None:
                 continue
             prefix = Path(found[1]).resolve()
             if not confinement.paths.shows(prefix) and any(prefix.glob("lib/python3*/os.py")):
                 yield f"the Python of {venv} is not visible (add {_options('--allow-read', [prefix])})"
+
+
+def for_hidden(confinement: Confinement) -> Iterator[str]:
+    """Yield a warning for each hidden path that the command would commit as empty."""
+    for path, access in confinement.paths.items():
+        with suppress(OSError, ValueError):
+            if access is Access.HIDDEN and git.is_tracked(path):
+                name = os.path.relpath(path, confinement.cwd)
+                remedy = _options("git ls-files -z", [Path(name)])
+                yield (
+                    f"{name} is hidden, but Git tracks it, so `git commit -a` would commit it as empty"
+                    f" (to prevent that, first run: {remedy} | git update-index -z --skip-worktree --stdin)"
+                )
 
 
 def for_bubblewrap(bwrap: str, error: OSError) -> str:
@@ -91,27 +105,6 @@ def for_namespaces(error: OSError) -> str:
     if os.geteuid():
         text += " (user namespaces may be restricted, as on Ubuntu: use `sudo juneau run`)"
     return text
-
-
-def _repository_of(top: Path) -> list[Path]:
-    """Return the Git directory of a worktree or a submodule, if that knows it as its own."""
-    if (top / ".git").is_dir():
-        return []
-    own = (top / _read(top / ".git").removeprefix("gitdir: ").strip()).resolve()
-    if (own / "gitdir").is_file():
-        if (own / _read(own / "gitdir").strip()).resolve() != top / ".git":
-            return []
-        return [(own / _read(own / "commondir").strip()).resolve()]
-    named = re.search(r"^\s*worktree = (.*)$", _read(own / "config"), re.MULTILINE)
-    if named and (own / named[1]).resolve() == top:
-        return [own]
-    return []
-
-
-def _read(path: Path) -> str:
-    """It may be a pipe, or very long."""
-    with open(os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW), "rb") as file:
-        return os.fsdecode(file.read(_LONGEST) or b"")
 
 
 def _options(option: str, paths: list[Path]) -> str:

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 from juneau.linux import seccomp
 from juneau.linux.user import NOBODY, User
-from juneau.run import RunError, home
+from juneau.run import RunError, git, home
 from juneau.run.paths import SYSTEM, Access, Paths, callers_home, is_direct
 
 _KERNEL: Final = (Path("/proc"), Path("/sys"), Path("/dev"))
@@ -58,6 +58,8 @@ class Confinement:
         """Those of `paths` that may be missing, so that the command of an earlier run may have made them."""
 
         self._show(files)
+        self._protect_repositories(files)
+        files = self._with_hidden_of_repositories(files)
         if files.home is not None:  # --hide must find in the first run what it finds in later ones
             home.create(self._checked_home(files.home), self.user)
         for given in files.hidden:
@@ -98,6 +100,45 @@ class Confinement:
                 self._follow(option, given, access)
         for given in missing:
             self._do_without(given)
+
+    def _protect_repositories(self, files: Files) -> None:
+        """A profile is written for the top of a plain clone. Let it hold in Git's other layouts too.
+
+        That is done for every repository around the working directory, because the command of an earlier run
+        may have made the innermost.
+        """
+        for top in git.tops(self.cwd):
+            for given in files.readable:
+                if given.parts[:1] == (".git",):
+                    for path in git.counterparts(top, given.relative_to(".git")):
+                        if path != self.cwd / given:
+                            self._restrict(path)
+                elif _is_of_project(given, files) and top != self.cwd and os.path.lexists(top / given):
+                    self._restrict(top / given)
+
+    def _restrict(self, path: Path) -> None:
+        """Make it read-only if it is writable, or warn. It never shows anything."""
+        real = Path(os.path.realpath(path))
+        warning = ""
+        if not os.path.exists(real):
+            if self.paths.can_change(path):
+                warning = f"{str(path)!r} does not exist, so the command can create it"
+        elif self.paths.is_writable(real) and self.cwd.is_relative_to(real):
+            warning = f"Git runs what {str(path)!r} contains, but it has the working directory"
+        elif self.paths.is_writable(real):
+            self.paths[real] = Access.READ
+            self._may_be_planted.add(real)
+        if self.paths.can_redirect(path):
+            warning = f"the command can replace the symbolic link to {str(path)!r}"
+        if warning and warning not in self.warnings:
+            self.warnings.append(warning)
+
+    def _with_hidden_of_repositories(self, files: Files) -> Files:
+        """In a subdirectory, also hide what a profile would hide at the top of the repository."""
+        relative = [given for given in files.hidden if _is_of_project(given, files)]
+        above = [top / given for top in git.tops(self.cwd) if top != self.cwd for given in relative]
+        found = [path for path in above if os.path.lexists(path) and not self.cwd.is_relative_to(path)]
+        return files._replace(hidden=[*files.hidden, *found])
 
     def _homes(self) -> list[Path]:
         """In CI jobs and containers, HOME is often not the directory that /etc/passwd names."""
@@ -256,6 +297,13 @@ class Confinement:
         for path in self._in_home(self.paths):  # no link can take the place of a mount point
             for above in path.relative_to(self.user.home).parents:
                 mounts[self.user.home / above] = "--bind", directory / above
+
+
+def _is_of_project(given: Path, files: Files) -> bool:
+    """Return whether a profile names it, as a path below the working directory."""
+    return (
+        given in files.optional and bool(given.parts) and not given.is_absolute() and ".." not in given.parts
+    )
 
 
 def _user(given: str) -> User:

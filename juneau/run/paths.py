@@ -70,6 +70,15 @@ def is_direct(given: Path) -> bool:
     return os.path.realpath(given) == os.path.abspath(given)
 
 
+def read_untrusted(path: Path, most: int) -> bytes:
+    """Read a file that the command may have made: it may be a link, a pipe, or very long. Raises OSError."""
+    fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW)
+    try:
+        return os.read(fd, min(most, os.fstat(fd).st_size))
+    finally:
+        os.close(fd)
+
+
 def _steps(name: str | Path) -> Iterator[Path]:
     """Yield each directory entry that the kernel would visit to open the file."""
     if not os.path.isabs(name):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -41,14 +41,11 @@ class Options(NamedTuple):
     rate: str = ""
     capture: str = ""
 
-    def extended(self, later: Options) -> Options:
-        """Lists are joined, and a later value replaces an earlier one."""
+    def extended(self, later: Mapping[str, Any]) -> Options:
+        """`later`: only the options that were given. Lists are joined, and other values are replaced."""
         values = self._asdict()
-        for name, value in later._asdict().items():
-            if not isinstance(value, str | bool):
-                values[name] = (*values[name], *value)
-            elif value:
-                values[name] = value
+        for name, value in later.items():
+            values[name] = value if isinstance(value, str | bool) else (*values[name], *value)
         return Options(**values)
 
     def check_printable(self) -> None:
@@ -76,8 +73,8 @@ class Options(NamedTuple):
         return "".join(f"{line}\n" for line in lines)
 
 
-def read(path: Path) -> Options:
-    """Raises ValueError."""
+def read(path: Path) -> dict[str, Any]:
+    """Return the options that it has, by their names in `Options`. Raises ValueError."""
     import tomllib
 
     try:
@@ -86,7 +83,7 @@ def read(path: Path) -> Options:
         if len(content) > _LARGEST:
             raise ValueError("larger than 1 MiB")
         table = tomllib.loads(content.decode("utf-8-sig"))
-        return Options(**{key.replace("-", "_"): _value(key, value) for key, value in table.items()})
+        return {key.replace("-", "_"): _value(key, value) for key, value in table.items()}
     except OSError as error:
         raise ValueError(f"--profile {path}: {error.strerror}") from None
     except UnicodeDecodeError:

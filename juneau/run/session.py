@@ -1,6 +1,7 @@
 """One run, from the sandbox to the command's exit.
 
-Loading the gateway takes longer than all else. So unless an option needs it before, the first packet does.
+Loading the gateway takes longer than all else; on a busy machine, longer than a resolver waits. So it is
+loaded before the command starts, unless the command can reach no name. Then its first packet loads it.
 """
 
 from __future__ import annotations
@@ -57,9 +58,10 @@ def run(command: Sequence[str], streams: Streams, confinement: Confinement, netw
         raise_file_limit(4 * CONNECTIONS)
         confinement.prepare_home()
         hints = [*advice.for_files(confinement), *streams.hints]
+        confinement.warnings += advice.for_hidden(confinement)  # the guard would deny us the index
         guard = _guard(confinement, network)
         env: dict[str, str] = {}
-        is_early = bool(network.served or network.capture or network.learns)
+        is_early = bool(network.allowed or network.served or network.capture or network.learns)
         if is_early:
             files |= gateway().files
             env = gateway().env

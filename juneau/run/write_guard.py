@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import site
 import sys
 from collections.abc import Callable
@@ -83,25 +84,28 @@ class WriteGuard:
         """Python searches these places before any code of ours runs, also for modules that do not exist."""
         for each in (sys.prefix, sys.base_prefix, *juneau.__path__):
             self.protect(Path(each))
-        searched = [*sys.path]
+        searched = [(each, _why_on_path(each)) for each in sys.path]
         if sys.pycache_prefix:
-            searched.append(sys.pycache_prefix)
-        if libraries := os.environ.get("LD_LIBRARY_PATH"):
-            searched += libraries.split(":")
+            searched.append((sys.pycache_prefix, "PYTHONPYCACHEPREFIX names it"))
+        if os.environ.get("LD_LIBRARY_PATH"):
+            searched += [(each, _entry_of("LD_LIBRARY_PATH", each)) for each in _entries("LD_LIBRARY_PATH")]
         if site.ENABLE_USER_SITE and site.USER_SITE and self.paths.can_change(site.USER_SITE):
             if not self.paths.can_redirect(site.USER_SITE):
                 with suppress(OSError):
                     os.makedirs(site.USER_SITE, exist_ok=True)
-            searched.append(site.USER_SITE)
-        for each in filter(self.paths.can_change, searched):
-            self._protect_searched(Path(os.path.abspath(each)))
+            searched.append((site.USER_SITE, "it has the packages of `pip install --user`"))
+        causes: dict[Path, dict[str, None]] = {}
+        for each, cause in searched:
+            if self.paths.can_change(each):
+                causes.setdefault(Path(os.path.abspath(each)), {})[cause] = None
+        for directory, its_causes in causes.items():
+            self._protect_searched(directory, "; ".join(its_causes))
         programs = [each for each in (sys.executable, sys.argv[0]) if os.path.exists(each)]
         for each in (juneau.__file__, os.__file__, *programs):
             if not self.protect(Path(each)):
                 raise RunError(f"the command could change juneau's own code, {each} (install it elsewhere)")
 
-    def _protect_searched(self, directory: Path) -> None:
-        remedy = "see PYTHONPATH, LD_LIBRARY_PATH, editable installs and `python -m` without -P"
+    def _protect_searched(self, directory: Path, remedy: str) -> None:
         if not os.path.exists(directory) or self.paths.can_redirect(directory):
             raise RunError(f"the command could replace {directory}, from which juneau loads code ({remedy})")
         self._make_read_only(Path(os.path.realpath(directory)))
@@ -133,6 +137,28 @@ class WriteGuard:
         if event in _LOADS and not is_pythons:
             self.tell(f"denied {name!r} to a handler: the command can change it ({ADVICE})")
         raise PermissionError(errno.EACCES, f"the command can change it ({ADVICE})", name)
+
+
+def _entries(variable: str) -> list[str]:
+    """The dynamic linker also takes semicolons."""
+    value = os.environ.get(variable)
+    return re.split("[:;]" if variable == "LD_LIBRARY_PATH" else ":", value) if value else []
+
+
+def _entry_of(variable: str, entry: str) -> str:
+    if entry:
+        return f"{variable} names it"
+    return f"{variable} has an empty entry, which means the working directory: remove the stray colon"
+
+
+def _why_on_path(directory: str) -> str:
+    """Return why it is in `sys.path`."""
+    for entry in _entries("PYTHONPATH"):
+        if os.path.abspath(entry) == os.path.abspath(directory):
+            return _entry_of("PYTHONPATH", entry)
+    if directory == sys.path[0] and not sys.flags.safe_path:
+        return "Python searches the directory of its program, and with -m the working directory: add -P"
+    return "an editable install or a .pth file names it: install juneau in an environment of its own"
 
 
 def _is_exempt(event: str, caller: CodeType) -> bool:

@@ -3,6 +3,8 @@
 import inspect
 import json
 import os
+import subprocess
+import sys
 import tomllib
 from pathlib import Path
 from types import SimpleNamespace
@@ -11,7 +13,7 @@ import pytest
 from typer.testing import CliRunner
 
 from juneau.cli.main import only
-from juneau.cli.run import run
+from juneau.cli.run import _read_profiles, run
 from juneau.linux.user import User
 from juneau.model import denials
 from juneau.run import advice, etc_files
@@ -175,7 +177,7 @@ def test_a_profile_may_name_what_a_project_lacks(tmp_path, monkeypatch):
     made = Confinement(files, [], unix_sockets=False)
     assert made.warnings == [".git/hooks does not exist, so the command can create it"]
     assert made.missing == readable[1:]
-    Path(".git").write_text("gitdir: elsewhere")
+    Path(".git").write_text("gitdir: ../elsewhere")
     Path(".env").write_text("perhaps by the command")
     made = Confinement(files, [], unix_sockets=False)
     assert (made.warnings, made.paths.can_change(".git"), made.for_guard().can_change(".env")) == (
@@ -243,3 +245,30 @@ def test_a_user_of_a_directory_service_gets_an_entry_in_etc(monkeypatch):
     assert files["passwd"] == b"ada:x:60123:60124:Ada:/home/ada:/bin/sh\n" + Path("/etc/passwd").read_bytes()
     assert files["group"].startswith(b"staff:x:60124:\n")
     assert "passwd" not in etc_files.for_names(User(0, 0, "root", "/root"))
+
+
+@pytest.mark.parametrize("key", ["learn", "allow-unix-sockets"])
+def test_a_later_profile_turns_a_flag_off_and_the_command_line_on_again(key, tmp_path):
+    for name, text in {"on": f"{key} = true", "off": f"{key} = false", "empty": ""}.items():
+        (tmp_path / name).write_text(text)
+    options = _read_profiles([tmp_path / "on", tmp_path / "empty"])
+    name = key.replace("-", "_")
+    assert getattr(options, name)
+    options = _read_profiles([tmp_path / "on", tmp_path / "off"])
+    assert not getattr(options, name)
+    assert getattr(options.extended({name: True}), name)
+
+
+@pytest.mark.slow
+def test_a_handler_cannot_rename_a_file_to_where_the_command_can_write(tmp_path):
+    (tmp_path / "writable").mkdir()
+    (tmp_path / "secret").touch()
+    code = """
+import os, pathlib
+from juneau.run.paths import Access, Paths
+from juneau.run.write_guard import WriteGuard
+WriteGuard(Paths({pathlib.Path("writable").absolute(): Access.WRITE}), None).seal()
+os.rename("secret", "writable/secret")
+"""
+    done = subprocess.run([sys.executable, "-c", code], cwd=tmp_path, capture_output=True, text=True)
+    assert "PermissionError: [Errno 13] the command can change it" in done.stderr

@@ -159,3 +159,32 @@ def test_the_example_fetches_a_package_into_its_home(machine, cwd, project, tool
     )
     assert (done.returncode, done.stdout) == (0, ""), done.stderr
     assert list((cwd / ".sandbox-home").glob(cached))
+
+
+def test_in_a_worktree_the_command_can_commit_but_not_add_a_hook(user, cwd):
+    script = """cd writable; git init -q; echo A=1 >.env; git add .env
+        git -c user.name=a -c user.email=a@a.test commit -qm a
+        git worktree add -q ../cwd/tree; chown -R $0 . ../cwd"""
+    subprocess.run(["sh", "-ec", f"chown 0 writable; {script}", str(UID)], cwd=cwd.parent, check=True)
+    repository = cwd.parent / "writable/.git"
+    options = f"--profile={ROOT}/examples/profiles/go.toml", f"--allow-write={repository}"
+    changes = [f"echo >>{repository}/{name}" for name in ("hooks/new", "config", "worktrees/tree/commondir")]
+    commit = "git -c user.name=a -c user.email=a@a.test commit -qm b --allow-empty"
+    done = user.run(*options, "sh", "-c", ATTEMPT, "-", *changes, commit, cwd=cwd / "tree")
+    assert done.stdout.splitlines() == [commit]
+    assert "juneau: .env is hidden, but Git tracks it" in done.stderr
+
+
+@pytest.mark.parametrize("variable", ["LD_LIBRARY_PATH", "PYTHONPATH"])
+def test_an_empty_entry_of_a_search_path_is_named_as_the_only_cause(user, variable):
+    [line] = user.run("true", env={variable: "/usr/lib:"}).stderr.splitlines()
+    cause = f"({variable} has an empty entry, which means the working directory: remove the stray colon)"
+    assert line.endswith(cause)
+
+
+def test_the_stack_is_loaded_before_a_command_that_may_reach_a_name(user):
+    """A lookup would wait for that, and time out on a busy machine."""
+    done = user.run(
+        "--allow=www.example.com", "sh", "-c", "echo started >&2", env={"PYTHONPROFILEIMPORTTIME": "1"}
+    )
+    assert "juneau.run.gateway" in done.stderr.partition("started\n")[0]

@@ -1,0 +1,150 @@
+"""Where Git keeps a repository's files, in a worktree, a submodule or a subdirectory; and what it tracks.
+
+The command of an earlier run may have written each file that this module reads. So it never runs `git`, which
+would execute what they name, and its results serve only to restrict the command, or to advise the user.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import struct
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from juneau.run.paths import read_untrusted
+
+_LARGEST_CONFIG: Final = 1 << 20
+_LARGEST_INDEX: Final = 1 << 28
+_MOST_DIRECTORIES: Final = 500
+_STAT_BYTES: Final = 40
+_ASSUME_UNCHANGED, _EXTENDED, _SKIP_WORKTREE = 0x8000, 0x4000, 0x4000
+"""Flags of an index entry (gitformat-index(5)). The last is in its second field of flags."""
+
+
+def tops(path: Path) -> list[Path]:
+    """Return the top directories of all working trees that contain the path, the innermost first."""
+    return [each for each in (path, *path.parents) if os.path.lexists(each / ".git")]
+
+
+def repository_of(top: Path) -> list[Path]:
+    """Return the Git directory of a worktree or a submodule, if that knows it as its own."""
+    if (top / ".git").is_dir():
+        return []
+    own = _directory_of(top)
+    if top not in _trees_of(own):
+        return []
+    return [_common(own)]
+
+
+def counterparts(top: Path, inner: Path) -> Iterator[Path]:
+    """Yield what has the role of `.git/INNER` for this working tree, its worktrees and its submodules.
+
+    The files that lead Git to these come too, because another target would have other hooks.
+    """
+    own = _directory_of(top)
+    common = _common(own)
+    yield common / inner
+    pointers = [top / ".git"]
+    for directory in dict.fromkeys([own, common, *_below(common)]):
+        is_worktrees = (directory / "commondir").is_file()
+        if not is_worktrees:
+            yield directory / inner
+        pointers += [directory / "commondir", directory / "gitdir"]
+        pointers += [tree / ".git" for tree in _trees_of(directory)]
+        if inner == Path("config"):
+            pointers.append(directory / "config.worktree")
+    yield from filter(os.path.isfile, pointers)
+    hooks = _setting(common, "hooksPath")
+    if inner == Path("hooks") and hooks:
+        yield top / os.path.expanduser(hooks)
+
+
+def is_tracked(path: Path) -> bool:
+    """Return whether `git commit -a` would record a change of this file, or of one below it."""
+    for top in tops(path.parent)[:1]:
+        directory = _directory_of(top)
+        name = os.fsencode(path.relative_to(top))
+        hash_bytes = 32 if _setting(_common(directory), "objectFormat") == "sha256" else 20
+        for index in (directory / "index", *directory.glob("sharedindex.*")):
+            with suppress(OSError, ValueError, IndexError, struct.error):
+                for entry in _entries(read_untrusted(index, _LARGEST_INDEX), hash_bytes):
+                    if entry == name or entry.startswith(name + b"/"):
+                        return True
+    return False
+
+
+def _entries(index: bytes, hash_bytes: int) -> Iterator[bytes]:
+    """Yield the paths in an index, except those whose changes Git ignores."""
+    _, version, count = struct.unpack_from("!4sII", index)
+    at = 12
+    name = b""
+    for _ in range(count):
+        start = at
+        at += _STAT_BYTES + hash_bytes
+        flags, more_flags = struct.unpack_from("!HH", index, at)
+        is_ignored = flags & _ASSUME_UNCHANGED or (flags & _EXTENDED and more_flags & _SKIP_WORKTREE)
+        at += 4 if flags & _EXTENDED else 2
+        prefix = b""
+        if version == 4:  # a name begins with the previous one, less so many bytes
+            removed = index[at] & 0x7F
+            while index[at] & 0x80 and removed <= len(name):
+                at += 1
+                removed = (removed + 1) << 7 | index[at] & 0x7F
+            at += 1
+            prefix = name[: len(name) - removed]
+        end = index.index(0, at)
+        name = prefix + index[at:end]
+        at = end + 1 if version == 4 else start + (end - start + 8) // 8 * 8
+        if not is_ignored:
+            yield name
+
+
+def _directory_of(top: Path) -> Path:
+    named = _text(top / ".git").removeprefix("gitdir: ")
+    return _real(top, named or ".git")
+
+
+def _common(directory: Path) -> Path:
+    return _real(directory, _text(directory / "commondir"))
+
+
+def _trees_of(directory: Path) -> list[Path]:
+    """Return the working tree that the Git directory of a worktree or a submodule names."""
+    if link := _text(directory / "gitdir"):
+        return [_real(directory, link).parent]
+    named = _setting(directory, "worktree")
+    return [_real(directory, named)] if named else []
+
+
+def _below(common: Path) -> list[Path]:
+    """Return the Git directories of worktrees and submodules. A submodule's name may contain slashes."""
+    found: list[Path] = []
+    waiting = [common / "worktrees", common / "modules"]
+    while waiting and len(found) < _MOST_DIRECTORIES:
+        with suppress(OSError), os.scandir(waiting.pop()) as entries:
+            for path in [Path(each) for each in entries if each.is_dir(follow_symlinks=False)]:
+                if os.path.lexists(path / "HEAD"):
+                    found.append(path)
+                    waiting += [path / "worktrees", path / "modules"]
+                else:
+                    waiting.append(path)
+    return found
+
+
+def _setting(directory: Path, key: str) -> str:
+    values = re.findall(rf'(?im)^\s*{key}\s*=\s*"?([^"\n]*)', _text(directory / "config"))
+    return str(values[-1]).strip() if values else ""
+
+
+def _real(start: Path, named: str) -> Path:
+    return Path(os.path.realpath(start / named))
+
+
+def _text(path: Path) -> str:
+    try:
+        return os.fsdecode(read_untrusted(path, _LARGEST_CONFIG)).replace("\0", "").strip()
+    except OSError:
+        return ""

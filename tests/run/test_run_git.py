@@ -1,0 +1,120 @@
+"""What a profile protects holds in each layout of Git. Git makes the layouts, and says what it uses."""
+
+import os
+import shlex
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from juneau.run import advice, git
+from juneau.run.confinement import Confinement, Files
+
+pytestmark = pytest.mark.slow
+
+START = """git init -q $INIT main; cd main; mkdir sub; echo A=1 >.env; touch sub/f
+    git add -A; git commit -qm a"""
+LAYOUTS = {
+    "clone": ("", "main"),
+    "subdirectory": ("", "main/sub"),
+    "worktree": ("git worktree add -q ../tree", "tree"),
+    "subdirectory of a worktree": ("git worktree add -q ../tree", "tree/sub"),
+    "worktree inside": ("git worktree add -q tree", "main/tree"),
+    "worktree of a bare repository": (
+        "git clone -q --bare . ../bare; git -C ../bare worktree add -q ../tree",
+        "tree",
+    ),
+    "submodule": ("git clone -q . ../lib; git submodule -q add ../lib a/lib", "main/a/lib"),
+    "separate directory": ("git init -q --separate-git-dir ../apart", "main"),
+    "hooksPath": ("mkdir own-hooks; git config core.hooksPath own-hooks", "main"),
+}
+READABLE, HIDDEN = [Path(".git/hooks"), Path(".git/config")], [Path(".env")]
+
+
+@pytest.fixture
+def shell(tmp_path, monkeypatch, require_programs):
+    require_programs("git")
+    monkeypatch.setattr("shutil.which", lambda *_, **__: "bwrap")
+    config = "[user]\nname = a\nemail = a@example.com\n[protocol]\nallow = always\n"
+    (tmp_path / "gitconfig").write_text(config)
+    monkeypatch.setenv("GIT_CONFIG_GLOBAL", str(tmp_path / "gitconfig"))
+    monkeypatch.chdir(tmp_path)
+    return lambda script: subprocess.check_output(["sh", "-ec", script], text=True)
+
+
+def confined(*writable, readable=READABLE):
+    files = Files(readable, writable, HIDDEN, optional=readable + HIDDEN)
+    return Confinement(files, [], unix_sockets=False)
+
+
+def used_by_git(shell, directory="."):
+    """Return the hooks and the configuration, and the files that lead there."""
+    ask = f"git -C {directory} rev-parse --path-format=absolute"
+    hooks, config, common, top = shell(
+        f"{ask} --git-path hooks --git-path config --git-path commondir --show-toplevel"
+    ).splitlines()
+    return [f"{hooks}/pre-commit", config, *filter(os.path.isfile, [common, f"{top}/.git"])]
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_neither_our_hint_nor_a_wider_option_undoes_a_profile(layout, shell, tmp_path):
+    script, place = LAYOUTS[layout]
+    shell(f"{START}; {script}".removesuffix("; "))
+    os.chdir(place)
+    hints = [line.partition("(add ")[2].removesuffix(")") for line in advice.for_files(confined())]
+    hinted = [Path(path) for hint in hints for path in shlex.split(hint)[1::2]]
+    index, top = shell("git rev-parse --path-format=absolute --git-path index --show-toplevel").split()
+    for writable in (hinted, [tmp_path]):
+        paths = confined(*writable).paths
+        assert [path for path in used_by_git(shell) if paths.can_change(path)] == []
+        assert not paths.shows(Path(top, ".env"))
+        assert paths.can_change(index) or (layout, writable) == ("separate directory", [])
+
+
+@pytest.mark.parametrize(("layout", "inner"), [("submodule", "a/lib"), ("worktree inside", "tree")])
+def test_the_submodules_and_worktrees_of_a_clone_are_protected_too(layout, inner, shell):
+    shell(f"{START}; {LAYOUTS[layout][0]}")
+    os.chdir("main")
+    paths = confined().paths
+    assert [path for path in used_by_git(shell, inner) if paths.can_change(path)] == []
+
+
+def test_a_repository_that_the_command_has_made_does_not_hide_the_real_one(shell, tmp_path):
+    shell(f"{START}; git init -q sub")
+    os.chdir("main/sub")
+    assert not confined(tmp_path / "main").paths.can_change("../.git/hooks/pre-commit")
+
+
+def test_a_profile_may_protect_the_whole_repository_of_a_worktree(shell, tmp_path):
+    shell(f"{START}; {LAYOUTS['worktree'][0]}")
+    os.chdir("tree")
+    paths = confined(tmp_path / "main/.git", readable=[Path(".git")]).paths
+    assert paths.shows(tmp_path / "main/.git")
+    assert not paths.can_change(tmp_path / "main/.git/worktrees/tree/index")
+
+
+def test_missing_hooks_give_a_warning(shell, tmp_path):
+    shell(f"{START}; {LAYOUTS['worktree'][0]}; rm -r .git/hooks")
+    os.chdir("tree")
+    [warning] = confined(tmp_path / "main/.git").warnings
+    assert warning.endswith("main/.git/hooks' does not exist, so the command can create it")
+
+
+@pytest.mark.parametrize("init", ["", "--object-format=sha256"])
+@pytest.mark.parametrize("option", ["--index-version=2", "--index-version=4", "--split-index"])
+def test_the_index_is_read_as_git_reads_it(init, option, shell):
+    names = [f"{'d' * size}/{'f' * size}" for size in (1, 2, 7, 8, 150)]
+    make = "; ".join(f"mkdir {os.path.dirname(name)}; touch {name}" for name in names)
+    shell(f"INIT={init}; {START}; {make}; git add -A; touch new; git add -N new; git update-index {option}")
+    os.chdir("main")
+    tracked = [*shell("git ls-files").split(), "sub"]
+    assert [name for name in [*tracked, "su", "other"] if git.is_tracked(Path(name).absolute())] == tracked
+
+
+def test_a_hidden_tracked_file_gives_a_warning_whose_remedy_works(shell):
+    shell(START)
+    os.chdir("main")
+    [warning] = advice.for_hidden(confined())
+    shell(warning.partition("first run: ")[2].removesuffix(")"))
+    assert list(advice.for_hidden(confined())) == []
+    assert shell(": >.env; echo 2 >sub/f; git commit -qam b; git show HEAD:.env") == "A=1\n"
