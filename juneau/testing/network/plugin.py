@@ -5,7 +5,7 @@ Put `pytest_plugins = ["juneau.testing.network.plugin"]` into the top-level conf
 - If a test fails, the packets of its last network are in a file that the report names.
 - The fixture `juneau_seed` runs a test once for each of `--juneau-seeds`; `juneau_network` is a network with
   such a seed. The name of each test contains the seed, so that `pytest -k` can repeat a failing one.
-- An `async def` test with the fixture `juneau_host` runs on that host, and so do its async fixtures.
+- A test with the fixture `juneau_host` runs on that host, and so do its async fixtures.
 - `--juneau-check-determinism` runs tests twice, and compares the runs.
 """
 
@@ -15,6 +15,8 @@ import functools
 import re
 import sys
 import tempfile
+import unittest
+import warnings
 from collections.abc import Callable, Generator, Iterator
 from datetime import datetime
 from inspect import isasyncgen, isasyncgenfunction, iscoroutinefunction, ismethod, unwrap
@@ -59,16 +61,30 @@ def pytest_configure(config: pytest.Config) -> None:
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     if "juneau_seed" in metafunc.fixturenames:
-        first, _, last = metafunc.config.getoption("--juneau-seeds").partition("-")
-        seeds = range(int(first), int(last or first) + 1)
+        seeds = _seeds(metafunc.config)
         metafunc.parametrize("juneau_seed", seeds, indirect=True, ids=lambda seed: f"seed{seed}")
+
+
+def _seeds(config: pytest.Config) -> range:
+    """An empty range would skip the tests, and pytest would pass."""
+    text = config.getoption("--juneau-seeds")
+    found = re.fullmatch(r"\s*(\d+)\s*(?:-\s*(\d*)\s*)?", text)
+    seeds = range(int(found[1]), int(found[2] or found[1]) + 1) if found else range(0)
+    if not seeds:
+        raise pytest.UsageError(f"--juneau-seeds {text}: it names no seed (write it as 7 or 0-19)")
+    return seeds
 
 
 @pytest.fixture(scope="module")
 def juneau_seed(request: pytest.FixtureRequest) -> int:
     """A seed for networks that the test creates itself, such as one for each example of Hypothesis."""
-    seed: int = request.param
-    return seed
+    if hasattr(request, "param"):
+        return cast("int", request.param)
+    seeds = _seeds(request.config)
+    if len(seeds) > 1:
+        cause = "pytest cannot repeat a method of a unittest class, or a test that calls getfixturevalue"
+        warnings.warn(f"--juneau-seeds: only seed {seeds[0]} is used, because {cause}", stacklevel=1)
+    return seeds[0]
 
 
 @pytest.fixture
@@ -86,7 +102,7 @@ def juneau_network(juneau_seed: int, juneau_date: datetime | None) -> Iterator[N
 
 @pytest.fixture
 def juneau_host(juneau_network: Network) -> Host:
-    """The host "test" of `juneau_network`. An `async def` test runs on it."""
+    """The host "test" of `juneau_network`. The test runs on it."""
     return juneau_network.host("test")
 
 
@@ -116,12 +132,20 @@ def _variables_of_anyio(request: pytest.FixtureRequest) -> Variables:
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_runtest_call(item: pytest.Item) -> Generator[None, object, object]:
-    """Run an `async def` test on its host, or each example of one with `@given`."""
+    """Run a test on its host, or each example of one with `@given`."""
     if not isinstance(item, pytest.Function) or HOST not in item.funcargs:
         return (yield)
+    if isinstance(item.instance, unittest.TestCase) and (
+        isinstance(item.instance, unittest.IsolatedAsyncioTestCase) or iscoroutinefunction(item.obj)
+    ):
+        cause = "unittest would run it on a real event loop (write an async def test outside of a TestCase)"
+        pytest.fail(f"{HOST}: {item.name} cannot run on a simulated host: {cause}", pytrace=False)
     owner, name = (item.obj.hypothesis, "inner_test") if hasattr(item.obj, "hypothesis") else (item, "obj")
-    if not iscoroutinefunction(test := getattr(owner, name)):
-        return (yield)
+    test = getattr(owner, name)
+    if not iscoroutinefunction(test):
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(owner, name, _entering(cast("Host", item.funcargs[HOST]), test))
+            return (yield)
     task = _task_of(item._request)
 
     @functools.wraps(test)
@@ -136,6 +160,16 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, object, object]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(owner, name, for_pytest_asyncio if is_awaited else plain)
         return (yield)
+
+
+def _entering(host: Host, test: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(test)
+    def on_host(*args: Any, **kwargs: Any) -> Any:
+        __tracebackhide__ = True
+        with cast("Network", host.network).entered(host):
+            return test(*args, **kwargs)
+
+    return on_host
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)

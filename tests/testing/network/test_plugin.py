@@ -407,3 +407,52 @@ async def test_client_hello(juneau_host):
         await asyncio.open_connection("test", 443, ssl=ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
 """
     run(pytester, tests, "--juneau-check-determinism").assert_outcomes(passed=1)
+
+
+@pytest.mark.slow
+def test_a_plain_test_and_a_unittest_method_run_on_the_host_or_are_refused(pytester):
+    result = run(
+        pytester,
+        """
+import pytest, socket, time, unittest
+
+pytestmark = pytest.mark.usefixtures("juneau_host")
+
+def is_simulated():
+    return socket.gethostname() == "test" and not time.sleep(3600)
+
+def test_plain():
+    assert is_simulated()
+
+@settings(max_examples=2, deadline=None, database=None, suppress_health_check=["function_scoped_fixture"])
+@given(st.integers())
+def test_given(number):
+    assert is_simulated()
+
+def test_it_may_still_run_the_network_or_make_another(juneau_network, juneau_host):
+    juneau_network.run(asyncio.sleep(5), on=juneau_host)
+    with juneau_network.entered(juneau_network.host("other")):
+        assert socket.gethostname() == "other"
+    with Network() as net:
+        send_in(net, 5)
+    juneau_host.crash()
+    juneau_host.restart()
+
+class TestPlain(unittest.TestCase):
+    def test_it(self):
+        assert is_simulated()
+
+class TestAsync(unittest.IsolatedAsyncioTestCase):
+    async def test_it(self):
+        pass
+""",
+    )
+    result.assert_outcomes(passed=4, failed=1)
+    result.stdout.fnmatch_lines(["*test_it cannot run on a simulated host: unittest would run it on a real*"])
+
+
+@pytest.mark.parametrize("seeds", ["5-3", "many"])
+def test_seeds_that_would_run_no_test_are_refused(pytester, seeds):
+    result = run(pytester, "def test(juneau_seed): pass", f"--juneau-seeds={seeds}")
+    assert result.ret != 0
+    assert "it names no seed" in result.stdout.str() + result.stderr.str()

@@ -24,6 +24,7 @@ from juneau.testing.network.errors import Deadlock, Livelock, OutOfTime
 from juneau.testing.network.patching.shims import THIS_THREAD
 from juneau.testing.network.scheduler.deterministic_task_hashes import SimFuture, SimTask, describe
 from juneau.testing.network.scheduler.host_crash_cleanup import is_effect_of_crash
+from juneau.testing.network.scheduler.signals import exceptions_of_handlers
 from juneau.testing.network.scheduler.uncaught import UncaughtExceptions
 
 
@@ -48,6 +49,7 @@ ITERATIONS_AT_DEADLINE: Final = 1_000
 """Iterations at the instant of a timer, after which the clock advances by one microsecond."""
 GC_ITERATIONS: Final = 20_000
 """Iterations between two garbage collections: finalizers then run at the same point in every run."""
+_STOP_WHEN_DONE: Final = asyncio.base_events._run_until_complete_cb  # type: ignore[attr-defined]
 
 
 def running_boot() -> TaskOwner | None:
@@ -71,6 +73,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
     _ready: deque[asyncio.Handle]
     _current_handle: asyncio.Handle | None
+    _stopping: bool
     _check_closed: Callable[[], None]
 
     def __init__(self, clock: VirtualClock, *, seed: int = 0) -> None:
@@ -163,7 +166,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self._poll()
         if self.until is not None and self.until():
             self.stop()
-        if not self._ready and not threads_ran and not self._stopping:  # type: ignore[attr-defined]
+        if not self._ready and not threads_ran and not self._stopping:
             self._jump()
         self._detect_livelock()
         batch = self._interleave()
@@ -357,12 +360,32 @@ class VirtualLoop(asyncio.BaseEventLoop):
         gc.disable()
         THIS_THREAD.boot = None
         try:
-            with _real_loop_suspended():
+            with _real_loop_suspended(), self._ended_by_signals():
                 super().run_forever()
         finally:
             THIS_THREAD.boot = boot
             if collecting:
                 gc.enable()
+
+    @contextlib.contextmanager
+    def _ended_by_signals(self) -> Iterator[None]:
+        """Stop the loop if a signal handler raises an exception, and raise it, whoever has caught it."""
+        raised: list[BaseException] = []
+
+        def on_exception(error: BaseException) -> None:
+            raised.append(error)
+            self.stop()
+
+        try:
+            with exceptions_of_handlers(on_exception):
+                yield
+        finally:
+            if raised:
+                self._stopping = False
+                for handle in self._ready:
+                    if handle._callback is _STOP_WHEN_DONE:  # type: ignore[attr-defined]
+                        handle.cancel()  # it would stop the next run, which cleans up
+                raise raised[0]
 
     def run_until_complete(self, future: Any) -> Any:
         with _real_loop_suspended():
