@@ -73,7 +73,7 @@ def fuzz(
         list[str] | None,
         typer.Option(
             metavar="CHECK",
-            help="Turn off a check: segmentation, pipelining, exceptions, buffers, leaks, hangs,"
+            help="Turn off a check: segmentation, pipelining, exceptions, buffers, truncation, leaks, hangs,"
             " next-client, no-reply, results, idle, latency, duplicates or reconnects. May be repeated.",
         ),
     ] = None,
@@ -119,6 +119,7 @@ def fuzz(
     from hypothesis import settings
 
     from juneau.testing import fuzz as fuzzer
+    from juneau.testing.fuzz.options import subject_of
 
     def save(report: fuzzer.Report) -> None:
         for path, text in ((json, report.to_json()), (junit, report.to_junit())):
@@ -130,7 +131,9 @@ def fuzz(
         save(so_far)  # CI may end the process at any time
         progress.print(f"{len(so_far.findings)}. {finding}\n")
 
-    so_far = fuzzer.Report(error="the fuzzer has not run to its end")
+    given = {"tcp": tcp, "udp": udp, "client": client, "calls": calls, "session": strategy or session}
+    subject = subject_of(server, given)
+    so_far = fuzzer.Report(error="the fuzzer has not run to its end", subject=subject)
     save(so_far)  # no report of an earlier run may stay
     if isinstance(sys.stdout, io.TextIOWrapper):  # a finding may quote any character
         sys.stdout.reconfigure(errors="backslashreplace")
@@ -167,7 +170,7 @@ def fuzz(
             print(summary)
         if isinstance(error, KeyboardInterrupt):
             raise typer.Exit(130) from None
-        save(error.report or fuzzer.Report(error=str(error)))
+        save(error.report or fuzzer.Report(error=str(error), subject=subject))
         print(f"error: {error}", file=sys.stderr)
         raise typer.Exit(USAGE) from error
     except Exception as error:  # Python's own exit status would mean findings

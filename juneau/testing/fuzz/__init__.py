@@ -32,7 +32,13 @@ from juneau.testing.fuzz.clients.checks import KINDS
 from juneau.testing.fuzz.clients.driver import CallFault
 from juneau.testing.fuzz.clients.search import ClientSearch
 from juneau.testing.fuzz.machine import Connection, ServerMachine
-from juneau.testing.fuzz.options import accepted_in, check_call_runs, check_outside_network, checks_to_skip
+from juneau.testing.fuzz.options import (
+    accepted_in,
+    check_call_runs,
+    check_outside_network,
+    checks_to_skip,
+    subject_of,
+)
 from juneau.testing.fuzz.recording import record
 from juneau.testing.fuzz.report import BugsFound, Finding, Report
 from juneau.testing.fuzz.run import Case
@@ -104,6 +110,7 @@ def fuzz(
     *,
     budget_s: float = 30.0,
     settings: hypothesis.settings | None = None,
+    examples: Iterable[Any] | None = None,
     seed: int | None = None,
     max_findings: int | None = None,
     progress: Callable[[str], object] | None = None,
@@ -113,15 +120,22 @@ def fuzz(
     """Fuzz `server`: a function without arguments that starts one, or whatever `juneau serve` takes.
 
     It tries cases for `budget_s` of CPU time, in an order that `seed` decides. `settings` are for Hypothesis.
-    `on_finding` gets each finding at once. Raises BugsFound, which is an AssertionError, and FuzzError if
-    the fuzzer cannot run.
+    `examples` go with a strategy, and are tried before what it draws. `on_finding` gets each finding at once.
+    Raises BugsFound, which is an AssertionError, and FuzzError if the fuzzer cannot run.
     """
     __tracebackhide__ = True
     if not budget_s > 0 or (max_findings is not None and max_findings < 1):
         raise FuzzError(f"fuzz: {budget_s=}, {max_findings=} (allowed: more than 0)")
     check_call_runs("progress", progress)
     check_call_runs("on_finding", on_finding)
+    if not isinstance(settings, hypothesis.settings | None):
+        raise FuzzError(f"settings: {settings!r} is not allowed (pass hypothesis.settings(…))")
     search = _prepare(server, options)
+    if examples is not None:
+        if not isinstance(search, StrategySearch):
+            raise FuzzError("examples: they go with a strategy (pass one as session, or call replay)")
+        search.add_examples(examples)
+    search.report.subject = subject_of(server, options)
     search.max_findings, search.progress = max_findings, progress or search.progress
     search.on_finding = on_finding or search.on_finding
     try:
@@ -173,10 +187,12 @@ def replay(
             fault.kind not in KINDS
             or fault.beside not in ("", "before", "after")
             or fault.call < -1
-            or fault.at < 0
+            or min(fault.at, fault.length) < 0
+            or not isinstance(fault.data, bytes)
         ):
             raise FuzzError(f"replay: {fault} is invalid (kinds: {', '.join(KINDS)})")
     search = _prepare(server, options)
+    search.report.subject = subject_of(server, options)
     if isinstance(search, ClientSearch):
         search.replay(faults)
     else:

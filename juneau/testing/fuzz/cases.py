@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator, Sequence
 from itertools import pairwise, product
 from random import Random
@@ -16,6 +17,7 @@ from juneau.testing.fuzz.run import Case
 from juneau.testing.fuzz.search import Family
 from juneau.testing.fuzz.session import CUT, Session, Steps, cut, duration, is_valid, joined, messages
 from juneau.testing.fuzz.sources import Program
+from juneau.testing.fuzz.target import SOCKET_BUFFER
 from juneau.testing.strategies import (
     Abort,
     Close,
@@ -39,6 +41,8 @@ MANY: Final = 20
 PAUSES: Final = Pause(1_300 * MILLISECOND), Pause(70 * SECOND)
 """Longer than common intervals of polling, and than common timeouts."""
 _STALL: Final = Pause(4 * SECOND)
+_BRIEF_STALL: Final = Pause(500 * MILLISECOND)
+"""No server may take a client for dead after this time."""
 _CHANGES: Final = 1, 1, 2, 2, 3, 4, 8, 16, 16, 32
 """In one case. A connection costs as much as twenty messages, and many servers go on after an error."""
 _MAX_REPEATED: Final = 40
@@ -93,6 +97,7 @@ class Cases:
         paused = [(*point, pause) for point in points for pause in self._pauses(point[0])]
         return [
             _listed("whole", self._whole(pairs)),
+            _listed("read slowly and closed", self._closed_by_server())._replace(weight=4),
             _listed("ended between messages", self._ended(), may_batch=True),
             _family("cut", points, lambda index, at: self._cut(index, [at], CUT), count)._replace(weight=2),
             _family("half-closed", points, lambda i, at: self._until(i, at, Shutdown(), Receive()), count),
@@ -187,6 +192,28 @@ class Cases:
             yield Case(self._cut(index, edges(self._messages[index]), Pause(MILLISECOND)))
             for pause in PAUSES:
                 yield Case((*self._steps[:index], pause, *self._steps[index:]))
+
+    def _closed_by_server(self) -> Iterator[Case]:
+        """Read a large reply slowly, and give the server a reason to close after it.
+
+        The reasons are a half-close, further bytes, and another number in the request, such as an older
+        version of its protocol.
+        """
+        for index, data in self._messages.items():
+            waits = self._waits(index)
+            if sum(step.size for step in waits if isinstance(step, Receive)) <= SOCKET_BUFFER:
+                continue
+            reads = [step for step in waits if isinstance(step, Receive)]
+            rest: Steps = (_BRIEF_STALL, ResumeReading(), *reads)
+            stalled = self._slow_reader(index, index, CUT, CUT)[:-1]
+            yield Case((*stalled, *rest))
+            yield Case((*stalled, Shutdown(), *rest))
+            yield Case((*stalled, Send(b"\0qz\r\n\r\n"), *rest))
+            at = stalled.index(Send(data), index)
+            for number in re.finditer(rb"[0-9]{1,9}", data[:EDGE]):
+                edit = Edit(*number.span(), b"%d" % abs(int(number[0]) - 1))
+                changed = Send(apply(data, edit, with_lengths=True))
+                yield Case((*stalled[:at], changed, *stalled[at + 1 :], *rest))
 
     def _ended(self) -> Iterator[Case]:
         """End the session before, during and after each reply. Timers of the server may fire much later."""

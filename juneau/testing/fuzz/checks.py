@@ -17,11 +17,13 @@ from juneau.netstack.types import MILLISECOND, SECOND
 from juneau.testing.fuzz import ids
 from juneau.testing.fuzz.exceptions import Raised
 from juneau.testing.fuzz.mutations import LONG, unknown_word
+from juneau.testing.fuzz.places import COMBINED, Trace
 from juneau.testing.fuzz.problems import VALID, Problem, fatal_problems, problem_of, problem_of_leak
 from juneau.testing.fuzz.replies import Pattern, common_prefix
 from juneau.testing.fuzz.report import OWN_CHECK
+from juneau.testing.fuzz.reproducers.verdicts import LINGER_S
 from juneau.testing.fuzz.run import NEXT_BYTES, REPORTED, Case, Conditions, Outcome, Reply, run
-from juneau.testing.fuzz.search import first_of
+from juneau.testing.fuzz.search import first_of, is_new
 from juneau.testing.fuzz.session import CUT, Session, Shape, Steps, cut, duration, messages, positioned
 from juneau.testing.fuzz.sources import Program
 from juneau.testing.fuzz.target import FuzzError, Target
@@ -51,6 +53,7 @@ CHECKS: Final = (
     "latency",
     "duplicates",
     "reconnects",
+    "truncation",
 )
 HANG_S: Final = 4.0
 """CPU seconds at one virtual instant that confirm an endless loop, beyond thrice those of the session.
@@ -63,6 +66,8 @@ _DELAYS_S: Final = 1, 3, 6, 11, 21, 31, 61, 121, 301, 650
 """Just above common timeouts."""
 NOT_SERVED: Final = "the next client is not served"
 ONE_OF_TWO: Final = "one of two clients gets no reply"
+_DEPENDS_ON_CUT: Final = Problem("segmentation", "", "the reply depends on where the request is cut", "")
+_CUT_SHORT: Final = "the server's own close cuts its reply short"
 _SAMPLES: Final = 4
 _SHOWN: Final = 400
 
@@ -90,6 +95,7 @@ class Judge:
         self._kept: Counter[str] = Counter()
         self._patterns: dict[Case, Pattern] = {}
         self._learned: set[tuple[Case, int]] = set()
+        self._traces: dict[Steps, Trace] = {}
         self.rejects_replays = False
 
     def use(self, session: Session, *, is_refused: bool) -> None:
@@ -151,7 +157,7 @@ class Judge:
             if last_next is not None and outcome.next is not last_next:
                 break
             problem = self.verdict(case, outcome, compare=False) if outcome.next or outcome.hang else None
-            result[case] = not problem.is_among(self.known) if problem else self._is_suspicious(case, outcome)
+            result[case] = is_new(self, case, problem) if problem else self._is_suspicious(case, outcome)
             if outcome.next is not None and not self._may_go_on(case, outcome.next):
                 last_next = outcome.next
         return result
@@ -161,9 +167,11 @@ class Judge:
             return True
         steps, reply = case.steps or (), outcome.replies[0]
         control = self.session.shape(steps).control
-        if control is None or "segmentation" in self.skip or ("segmentation", "") in self.known:
+        if control is None or "segmentation" in self.skip:
             return False
-        return not (self.fits(control, reply.data) or _may_have_timed_out(steps, control, reply))
+        if self.fits(control, reply.data) or _may_have_timed_out(steps, control, reply):
+            return False
+        return is_new(self, case, _DEPENDS_ON_CUT)
 
     def _may_go_on(self, case: Case, next_reply: Reply) -> bool:
         """Damaged input may have stored anything. Other cases need about the replies of a fresh server."""
@@ -201,6 +209,20 @@ class Judge:
         self.known.add(problem.key)
         if problem.check == "leaks":
             self._kept += Counter({each.kind: REPORTED for each in self.observe(case).leaked})
+
+    def place(self, case: Case, problem: Problem) -> str:
+        if problem.key != _DEPENDS_ON_CUT.key:
+            return ""
+        steps = case.steps or ()
+        shape = self.session.shape(steps)
+        if len(shape.cuts) != 1 or shape.is_pipelined or case != Case(steps):
+            return COMBINED
+        return self._trace(steps[: shape.cuts[0] + 1]).of_parser(self._trace(self.session.steps))
+
+    def _trace(self, steps: Steps) -> Trace:
+        if steps not in self._traces:
+            self._traces[steps] = self._run(Case(steps), traces=True, hang_s=HANG_S + 10 * self._cpu_s).trace
+        return self._traces[steps]
 
     # What a reply should be
 
@@ -294,6 +316,8 @@ class Judge:
                 details = f"It writes although its transport has asked for a pause:\n{outcome.overflow.stack}"
                 place = outcome.overflow.place
                 yield Problem("buffers", ids.function_at(*place) if place else "", summary, details)
+        if case.steps is not None and case.clients == 1 and not self.session.udp:
+            yield from self._truncation(case.steps, shape, outcome)
         if case.steps is None and case.split and first.error:
             yield Problem("segmentation", "", "the client fails if its data is cut", first.error)
         if compare and case.steps is not None and shape.control is not None and not self.session.udp:
@@ -316,6 +340,27 @@ class Judge:
                 yield problem_of(raised, is_valid=False)._replace(summary=summary, involves_next=True)
         if case.steps is not None and case.clients == 1 and self.repeats and not self.session.udp:
             yield from self._no_reply(case.steps, first)
+
+    def _truncation(self, steps: Steps, shape: Shape, outcome: Outcome) -> Iterator[Problem]:
+        """A server may drop a slow client after a while, or if it has too much to send. But not at once."""
+        reply = outcome.replies[0]
+        if StopReading() not in steps or Abort() in steps or Close() in steps or not reply.is_closed:
+            return
+        for loss, stack, place in outcome.discarded:
+            is_complete = shape.control is not None and not shape.is_pipelined
+            is_complete = is_complete and loss.written >= len(self._pattern(shape.control or ()).example)
+            if loss.silent_s < LINGER_S and (loss.is_after_close or is_complete):
+                details = f"It aborts a transport that has {loss.unsent:,} unsent bytes:\n{stack}"
+                yield Problem("truncation", ids.function_at(*place) if place else "", _CUT_SHORT, details)
+        is_brief = shape.longest_pause < LINGER_S * SECOND
+        if reply.error and is_brief and shape.control and not (shape.is_pipelined or outcome.discarded):
+            pattern = self._pattern(shape.control)
+            if pattern.is_cut_short(reply.data):
+                details = (
+                    f"It resets the connection after {len(reply.data):,} of {len(pattern.example):,} bytes."
+                )
+                details += "\nLinux does that for a socket with unread input, or with SO_LINGER of 0."
+                yield Problem("truncation", "reset", _CUT_SHORT, details)
 
     def _no_reply(self, steps: Steps, reply: Reply) -> Iterator[Problem]:
         if not (_ends_in_silence(reply) and (replaced := self.session.replaced_word(steps))):
@@ -378,11 +423,11 @@ class Judge:
         may_reorder = shape.is_pipelined or case.split or _is_answered_early(shape, reply)
         if (may_reorder and pattern.is_reordered(reply.data)) or _may_have_timed_out(steps, control, reply):
             return
-        if is_cut and ("segmentation", "") in self.known:
+        if is_cut and not is_new(self, case, _DEPENDS_ON_CUT):
             return
         if not shape.is_pipelined:
             if not self._depends_on_time(case, steps, shape, control, reply):
-                yield Problem("segmentation", "", "the reply depends on where the request is cut", details)
+                yield _DEPENDS_ON_CUT._replace(details=details)
         elif reply.is_closed_promptly:
             return
         elif is_cut and (alone := self.verdict(case._replace(steps=_in_turn(steps, control)))):

@@ -16,13 +16,26 @@ from juneau.testing.fuzz.except_clauses import parsed
 from juneau.testing.fuzz.sources import is_stdlib, module_of
 
 Key: TypeAlias = tuple[str, str]
-"""A check and an origin. Joined by a colon, they are an id. A plus joins several origins of one finding."""
+"""A check and an origin. Joined by a colon, they are an id. A plus joins several origins of one finding.
+
+If the origin is only a symptom, an @ and a place in the code may follow; see `places`.
+"""
 
 _SCOPES: Final = ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef
 
 
 def id_of(key: Key) -> str:
-    return ":".join(filter(None, key))
+    return ":".join(filter(None, key)).replace(":@", "@")
+
+
+def at_place(key: Key, place: str) -> Key:
+    check, origin = key
+    return (check, f"{origin}@{place}") if place else key
+
+
+def _symptom(key: Key) -> Key:
+    check, origin = key
+    return check, origin.partition("@")[0]
 
 
 def as_origin(*words: str) -> str:
@@ -104,24 +117,33 @@ class Accepted:
                 continue
             name, *rest = line.split(maxsplit=1)
             name = name.removesuffix(":")  # as in "ID: reason"
-            if name.partition(":")[0] not in checks:
+            if _parts(name)[0][0] not in checks:
                 raise ValueError(f"accept {path}, line {number}: {name!r} is not the id of a finding")
             if not (reason := "".join(rest).strip().lstrip("# ")):
                 raise ValueError(f"accept {path}, line {number}: no reason (write it after the id)")
             self.reasons[name] = reason
         self._keys = {part for name in self.reasons for part in _parts(name)}
+        self._symptoms = set(map(_symptom, self._keys))
 
     def covers(self, key: Key, same_cause: tuple[Key, ...] = ()) -> bool:
-        return self._keys.issuperset(_parts(id_of(key))) or not self._keys.isdisjoint(same_cause)
+        """An entry without a place covers its symptom at every place."""
+        if self._keys.issuperset(_parts(id_of(key))) or _symptom(key) in self._keys:
+            return True
+        return any(map(self.has_symptom, same_cause))
+
+    def has_symptom(self, key: Key) -> bool:
+        """Return whether an entry has this symptom, at whatever place."""
+        return key in self._symptoms
 
     def count(self, key: Key) -> None:
         """Note that this finding has occurred."""
-        self._occurred.update(_parts(id_of(key)))
+        self._occurred.update([*_parts(id_of(key)), _symptom(key)])
 
     def has_occurred(self, name: str) -> bool:
         return not self._occurred.isdisjoint(_parts(name))
 
 
 def _parts(name: str) -> list[Key]:
-    check, _, origins = name.partition(":")
-    return [(check, origin) for origin in origins.split("+")]
+    symptom, _, place = name.partition("@")
+    check, _, origins = symptom.partition(":")
+    return [at_place((check, origin), place) for origin in origins.split("+")]

@@ -14,12 +14,14 @@ import pickle
 import ssl
 import sys
 import textwrap
+import time
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import replace
 from typing import Any, ClassVar, Final
 
-from hypothesis import reject
+from hypothesis import currently_in_test_context, reject
 from hypothesis import strategies as st
+from hypothesis.control import current_build_context
 from hypothesis.stateful import RuleBasedStateMachine, StateMachineMeta, precondition, rule
 
 from juneau.netstack.types import SECOND
@@ -40,6 +42,7 @@ from juneau.testing.strategies import Abort, Close, Receive, Send, Shutdown, Sta
 FAULTS: Final = "cut", "loss", "reset"
 _EDGE: Final = 64
 """Bytes at either end of a request that are sent one by one."""
+_OWN_TIME: Final = "execute:server"
 
 
 def _check_amount(what: str, amount: float) -> None:
@@ -119,6 +122,18 @@ class Connection:
             raise FuzzError(f"{operation}: a rule has closed this connection (call its reconnect)")
 
 
+@contextlib.contextmanager
+def _outside_deadline() -> Iterator[None]:
+    """Hypothesis exempts the time of rules from its deadline. Book the server's start and end as a rule's."""
+    began = time.perf_counter()
+    try:
+        yield
+    finally:
+        if currently_in_test_context():
+            times = getattr(current_build_context().data, "_stateful_run_times", {})
+            times[_OWN_TIME] = times.get(_OWN_TIME, 0.0) + time.perf_counter() - began
+
+
 class _ClosedIfInitFails(StateMachineMeta):
     """Hypothesis calls no `teardown` after an `__init__` that raises, which may have started a process."""
 
@@ -127,7 +142,8 @@ class _ClosedIfInitFails(StateMachineMeta):
         machine: Any = cls.__new__(cls, *args, **kwargs)  # type: ignore[arg-type]
         machine._resources = contextlib.ExitStack()
         try:
-            machine.__init__(*args, **kwargs)
+            with _outside_deadline():
+                machine.__init__(*args, **kwargs)
         except BaseException:
             machine._resources.close()
             raise
@@ -252,10 +268,11 @@ class ServerMachine(RuleBasedStateMachine, metaclass=_ClosedIfInitFails):
 
     def _teardown_fully(self) -> None:
         __tracebackhide__ = True
-        try:
-            type(self).teardown(self)
-        finally:
-            ServerMachine.teardown(self)  # a second call does nothing
+        with _outside_deadline():
+            try:
+                type(self).teardown(self)
+            finally:
+                ServerMachine.teardown(self)  # a second call does nothing
 
     # The network's process
 

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import hashlib
 import inspect
 import os
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
+from typing import Any, Final
 
 from juneau.testing.fuzz.checks import CHECKS
 from juneau.testing.fuzz.ids import Accepted
 from juneau.testing.fuzz.report import OWN_CHECK
 from juneau.testing.fuzz.target import FuzzError
 from juneau.testing.network.patching.shims import THIS_THREAD
+
+_NAMING: Final = "tcp", "udp", "client", "calls", "session"
 
 
 def check_outside_network() -> None:
@@ -31,6 +35,24 @@ def checks_to_skip(given: Collection[str]) -> set[str]:
     if unknown := names - set(CHECKS):
         raise FuzzError(f"skip {min(unknown)}: no such check (checks: {', '.join(CHECKS)})")
     return names
+
+
+def subject_of(server: object, options: Mapping[str, Any]) -> str:
+    """Return a name for what is fuzzed. It differs between two runs of one CI job, and lasts over commits."""
+    parts = [_name_of(server)]
+    parts += [f"{key}={_name_of(options[key])}" for key in _NAMING if options.get(key) is not None]
+    return " ".join(parts)
+
+
+def _name_of(value: object) -> str:
+    if isinstance(value, str) and os.path.isabs(value):
+        return os.path.relpath(value)
+    if isinstance(value, str | int):
+        return str(value)
+    if isinstance(value, bytes | list | tuple):
+        return hashlib.sha256(repr(value).encode()).hexdigest()[:8]
+    named: Any = value if hasattr(value, "__qualname__") else type(value)
+    return f"{named.__module__}:{named.__qualname__}"
 
 
 def accepted_in(path: str | os.PathLike[str] | None) -> Accepted:

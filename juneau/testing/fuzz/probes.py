@@ -17,9 +17,10 @@ from typing import Any, Final, NamedTuple
 from juneau.netstack.aio import TcpTransport
 from juneau.testing.fuzz.exceptions import own_frames, place_of, stack_of
 from juneau.testing.fuzz.ids import as_origin
-from juneau.testing.fuzz.reproducers.verdicts import watch_writes
+from juneau.testing.fuzz.reproducers.verdicts import Loss, watch_losses, watch_writes
 from juneau.testing.fuzz.sources import RUNTIME
 from juneau.testing.fuzz.target import Testbed
+from juneau.testing.network.hosts.host import Boot
 from juneau.testing.network.kernel.tcp_socket import TcpSocketFile
 from juneau.testing.network.patching.shims import outside_simulation
 from juneau.testing.network.scheduler.deterministic_task_hashes import describe
@@ -50,6 +51,26 @@ def watch_buffers(bed: Testbed, overflow: Overflow) -> None:
     watch_writes(lambda: running_boot() is bed.host.boot, on_overflow, TcpTransport)
 
 
+class Discarded(NamedTuple):
+    """The server has aborted a transport that had unsent data."""
+
+    loss: Loss
+    stack: str
+    place: tuple[str, int] | None
+
+
+def watch_aborts(bed: Testbed, discarded: list[Discarded]) -> None:
+    def is_servers_code() -> bool:
+        return running_boot() is bed.host.boot and bool(own_frames(sys._getframe()))
+
+    def on_loss(loss: Loss) -> None:
+        frame = sys._getframe()
+        if running_boot() is bed.host.boot:
+            discarded.append(Discarded(loss, stack_of(frame), place_of(own_frames(frame))))
+
+    watch_losses(is_servers_code, lambda: bed.net.now, on_loss, TcpTransport)
+
+
 class Resource(NamedTuple):
     kind: str
     """The same for all tasks or threads of one function."""
@@ -64,9 +85,9 @@ class Resource(NamedTuple):
         return self.description.endswith(("within sleep", "time.sleep"))
 
 
-def resources(bed: Testbed) -> Iterator[Resource]:
-    """Yield the server's tasks, busy threads and open connections."""
-    net, boot = bed.net, bed.host.boot
+def running(bed: Testbed, boot: Boot) -> Iterator[Resource]:
+    """Yield the tasks and busy threads of a host."""
+    net = bed.net
     tasks = net.loop.tasks(boot)
     with outside_simulation():
         tasks += [
@@ -82,6 +103,12 @@ def resources(bed: Testbed) -> Iterator[Resource]:
                 where = f"{os.path.basename(code.co_filename)}:{line} in {code.co_name}"
                 kind = f"thread {own[-1][0].co_qualname}"
                 yield Resource(kind, f"{kind}() waits at {where} for {thread.waits_for or 'a lock'}")
+
+
+def resources(bed: Testbed) -> Iterator[Resource]:
+    """Yield the server's tasks, busy threads and open connections."""
+    net, boot = bed.net, bed.host.boot
+    yield from running(bed, boot)
     connections = {conn for aio in (bed.aio, boot.aio) for conn in aio.stack.tcp.connections()}
     for file in net.descriptors._files.values():  # after a reset, only the descriptor is left
         if isinstance(file, TcpSocketFile) and file.boot is boot and file._conn is not None:

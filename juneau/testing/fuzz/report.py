@@ -71,6 +71,10 @@ class Report:
     """What only `strict` counts: for each id, a summary."""
     error: str = ""
     """Why the fuzzer could not run to its end."""
+    not_checked: dict[str, str] = field(default_factory=dict)
+    """Instead of `not_seen`, if the run has stopped early and so may not have reached them."""
+    subject: str = ""
+    """Names the server, and the client or session, so that the JUnit reports of two runs differ."""
 
     @property
     def is_sampled(self) -> bool:
@@ -104,6 +108,10 @@ class Report:
         lines += [
             f"Accepted, but no longer occurs: {n} ({shown(reason)})" for n, reason in self.not_seen.items()
         ]
+        lines += [
+            f"Accepted, and not reached before the run stopped: {name} ({shown(reason)})"
+            for name, reason in self.not_checked.items()
+        ]
         if self.not_seen and self.is_sampled:
             lines.append("Not all cases were tried, so another seed may still find these.")
         return "\n".join([*lines, f"{result} and {self.cpu_s:.1f} s of CPU time."])
@@ -126,6 +134,7 @@ class Report:
             "findings": findings,
             "accepted": [{"id": name, "reason": reason} for name, reason in self.accepted.items()],
             "not_seen": [{"id": name, "reason": reason} for name, reason in self.not_seen.items()],
+            "not_checked": [{"id": name, "reason": reason} for name, reason in self.not_checked.items()],
             "may_be_meant": [{"id": name, "summary": text} for name, text in self.may_be_meant.items()],
             "session": self.session,
             "tried": {name: {"run": n, "of": size} for name, (n, size) in self.tried.items()},
@@ -139,10 +148,11 @@ class Report:
         """Each finding is a test that has failed, and each accepted one a test that was skipped."""
 
         def add(name: str, verdict: str = "", message: str = "", text: str = "") -> None:
-            test = ElementTree.SubElement(suite, "testcase", classname="juneau.fuzz", name=shown(name))
+            test = ElementTree.SubElement(suite, "testcase", classname=classname, name=shown(name))
             if verdict:
                 ElementTree.SubElement(test, verdict, message=shown(message)).text = text
 
+        classname = f"juneau.fuzz {shown(self.subject)}".rstrip()
         root = ElementTree.Element("testsuites")
         suite = ElementTree.SubElement(root, "testsuite", name="juneau fuzz", time=f"{self.cpu_s:.3f}")
         add("run", "error" if self.error else "", self.error.partition("\n")[0], shown(self.error))
@@ -152,6 +162,8 @@ class Report:
             add(name, "skipped", f"accepted: {reason}")
         for name in self.not_seen:
             add(name)
+        for name in self.not_checked:
+            add(name, "skipped", "not reached before the run stopped")
         counts = {"tests": ".", "failures": "failure", "errors": "error", "skipped": "skipped"}
         for key, child in counts.items():
             suite.set(key, str(len(suite.findall(f"testcase/{child}"))))

@@ -24,7 +24,8 @@ from juneau.testing.conversation import Client, Conversation
 from juneau.testing.fuzz import probes, process, sources, unobservable
 from juneau.testing.fuzz.clients.driver import Result
 from juneau.testing.fuzz.exceptions import Raised, own_frames, place_of, stack_of, summarize, watch_exceptions
-from juneau.testing.fuzz.probes import CONNECTION, Overflow, Resource
+from juneau.testing.fuzz.places import Trace, Tracer
+from juneau.testing.fuzz.probes import CONNECTION, Discarded, Overflow, Resource
 from juneau.testing.fuzz.session import Recorder, Steps
 from juneau.testing.fuzz.sources import Profiler, Program
 from juneau.testing.fuzz.target import FuzzError, Target, Testbed, call
@@ -83,6 +84,8 @@ class Conditions(NamedTuple):
     batch: tuple[Case, ...] = ()
     """Further cases for the same server. The next client comes after every `_GROUP`, and after a reset."""
     profiles: bool = False
+    traces: bool = False
+    """The run ends with the case, and fills in `Outcome.trace`."""
     records: bool = False
     preload: tuple[str, ...] = ()
     capture: Path | None = None
@@ -145,6 +148,8 @@ class Outcome:
     results: list[Result] = field(default_factory=list)
     """Of the calls of a client that is fuzzed."""
     program: Program = field(default_factory=Program)
+    trace: Trace = field(default_factory=Trace)
+    discarded: list[Discarded] = field(default_factory=list)
 
 
 End: TypeAlias = Callable[[Outcome], NoReturn]
@@ -178,6 +183,7 @@ class Run:
         self._modules = set(sys.modules) if conditions.records else set()
         self._overflow = Overflow()
         self._has_started = False
+        self._has_sent_all = False
 
     def run(self) -> NoReturn:
         given, outcome = self.conditions, self._first
@@ -192,6 +198,7 @@ class Run:
                 probes.watch_handshakes(outcome.handshake_errors)
             if StopReading() in (self.case.steps or ()):
                 probes.watch_buffers(self.bed, self._overflow)
+                probes.watch_aborts(self.bed, outcome.discarded)
             self.bed.net.complete(self._main_and_finish(), on=self.bed.net.host("fuzzer", "192.0.2.1"))
         except Livelock:
             self._on_hang(None)
@@ -249,6 +256,8 @@ class Run:
     async def main(self) -> None:
         given, bed = self.conditions, self.bed
         profiler = Profiler(lambda: self._has_started and running_boot() is bed.host.boot, given.profiles)
+        if given.traces:
+            Tracer(self.outcome.trace, self._is_traced)
         await self.start()
         self._allow_present_resources()
         group: list[Outcome] = []
@@ -263,6 +272,9 @@ class Run:
                 group = []
         await self._let_next_client_come(group)
         self._first.program = profiler.stop()
+
+    def _is_traced(self) -> bool:
+        return self._has_started and not self._has_sent_all and running_boot() is self.bed.host.boot
 
     def within_batch(self, cases: Sequence[T]) -> Iterator[T]:
         """Yield cases while there is time, and give each an outcome of its own."""
@@ -379,6 +391,7 @@ class Run:
                     reply.sizes.append(len(client.received))
                     note_end()
                 await asyncio.sleep(FLIGHT_S)
+                self._has_sent_all = True
             except OSError as error:
                 client.error, reply.is_refused = error, not isinstance(error, ConnectionResetError)
             note_end()

@@ -16,7 +16,8 @@ from typing import Any, Final, Generic, NamedTuple, Protocol, TypeVar
 import hypothesis
 
 from juneau.testing.fuzz import process, script
-from juneau.testing.fuzz.ids import Accepted, Key, id_of
+from juneau.testing.fuzz.ids import Accepted, Key, at_place, id_of
+from juneau.testing.fuzz.places import COMBINED
 from juneau.testing.fuzz.problems import Problem
 from juneau.testing.fuzz.report import Finding, Report, shown
 from juneau.testing.fuzz.reproducers.assembly import Draft, NoScript, write_script
@@ -31,6 +32,10 @@ SHRINK_S: Final = 3.0
 FRESH_RUNS: Final = 8
 MAX_BATCH: Final = 64
 """A family is screened in at least `FRESH_RUNS` batches, each on a new server."""
+MAX_PLACES: Final = 5
+"""Findings with one symptom. Beyond that, they are likely to have one cause."""
+_EVERYWHERE: Final = "*"
+"""In `Checks.known`: a symptom needs no further finding, at any place."""
 
 
 class Reporting(NamedTuple):
@@ -65,6 +70,19 @@ class Checks(Protocol[C]):
     def screen(self, cases: Sequence[C]) -> dict[C, bool]: ...
     def rerun(self, case: C, problem: Problem, capture: Path | None = None) -> Problem | None: ...
     def on_reported(self, case: C, problem: Problem) -> None: ...
+    def place(self, case: C, problem: Problem) -> str:
+        """Return the code that the case's fault hits (see `places`), or "" if the origin is enough."""
+
+
+def is_new(judge: Checks[C], case: C, problem: Problem) -> bool:
+    """Return whether it is unknown, or has a known symptom at a new place."""
+    if not problem.is_among(judge.known):
+        return True
+    hiding = at_place(problem.key, _EVERYWHERE), *problem.same_cause
+    if problem.key not in judge.known or not judge.known.isdisjoint(hiding):
+        return False
+    place = judge.place(case, problem)
+    return place != COMBINED and at_place(problem.key, place) not in judge.known
 
 
 def first_of(problems: Iterable[Problem], judge: Checks[Any]) -> Problem | None:
@@ -110,6 +128,8 @@ class Search(ABC, Generic[C]):
         """An exception for bad input is not announced yet, because valid input may raise it too."""
         self._queues: list[_Queue[C]] = []
         self._unconfirmed = 0
+        self._has_stopped_early = True
+        """Until a search has used its budget. A replay says nothing of other findings either."""
         self._budget_s = self._deadline = float("inf")
         self._examining_s = 0.0
 
@@ -139,6 +159,8 @@ class Search(ABC, Generic[C]):
         self._budget_s = budget_s
         with contextlib.suppress(Stop), process.shims_installed():
             self._explore(settings, seed)
+            self._check_findings()
+            self._has_stopped_early = False
         if self.report.is_sampled and self._deadline <= budget_s < self._spent():
             self.report.notes.append(
                 f"A budget of more than {budget_s:g} s (--budget, budget_s) tries more cases."
@@ -161,8 +183,12 @@ class Search(ABC, Generic[C]):
             else:
                 report.may_be_meant[id_of(key)] = problem.summary
         for name, reason in self._accepted.reasons.items():
-            entries = report.accepted if self._accepted.has_occurred(name) else report.not_seen
-            entries[name] = reason
+            if self._accepted.has_occurred(name):
+                report.accepted[name] = reason
+            elif self._has_stopped_early:
+                report.not_checked[name] = reason
+            else:
+                report.not_seen[name] = reason
         self._awaits_valid_input = False
         self._announce()
         return report
@@ -221,7 +247,7 @@ class Search(ABC, Generic[C]):
         self._check_limits()
         problem = self._verdict(case)
         self._count(family)
-        return None if problem is None or problem.is_among(self.judge.known) else problem
+        return problem if problem is not None and is_new(self.judge, case, problem) else None
 
     def _verdict(self, case: C) -> Problem | None:
         """Slow code looks like a hang at first, which must not hide what the case does afterwards."""
@@ -270,26 +296,35 @@ class Search(ABC, Generic[C]):
         if problem.check in self.judge.skip:  # a hang, which only a longer run could tell from slow code
             self.judge.on_reported(case, problem)
             return True
-        if not self._accepted.covers(problem.key, problem.same_cause):
-            return False
-        self._accepted.count(problem.key)
-        if self._accepted.covers(problem.key):
+        place = self.judge.place(case, problem)
+        key = at_place(problem.key, place)
+        if self._accepted.covers(key) or (place == COMBINED and self._accepted.has_symptom(problem.key)):
             self.judge.on_reported(case, problem)
-        else:  # without that other cause, it would be a new finding
-            self.judge.known.add(problem.key_with_causes)
+            self.judge.known.add(key)
+        elif self._accepted.covers(key, problem.same_cause):  # without that cause, it would be a new finding
+            self.judge.known.update([problem.key_with_causes, *[key] * bool(place)])
+        else:
+            return False
+        self._accepted.count(key)
+        if self._accepted.covers(problem.key):
+            self.judge.known.add(at_place(problem.key, _EVERYWHERE))
         return True
 
     def _shortest(self, case: C, problem: Problem) -> tuple[C, bool]:
         """Also return whether there was time to try all simpler forms."""
         deadline = process.cpu_time() + (SHRINK_S if self._examining_s < self._budget_s else SHRINK_S / 6)
         shortest, passing = case, set()
+        place = self.judge.place(case, problem)
+
+        def is_same(candidate: C, found: Problem) -> bool:
+            return found.key == problem.key and place in (COMBINED, self.judge.place(candidate, found))
 
         def fails(candidate: C) -> bool:
             nonlocal shortest
             if process.cpu_time() > deadline:
                 raise Stop
             if candidate not in passing and (found := self.judge.verdict(candidate)):
-                shortest = candidate if found.key == problem.key else shortest
+                shortest = candidate if is_same(candidate, found) else shortest
             passing.add(candidate)
             return shortest is candidate
 
@@ -312,6 +347,7 @@ class Search(ABC, Generic[C]):
             return False
         with contextlib.suppress(FileNotFoundError):  # the process may have ended first
             unconfirmed.replace(capture)
+        key = at_place(problem.key, self.judge.place(case, problem))
         details, versions = without_directories(problem.details), self.program.versions
         arguments, lists = self._replay_arguments(case, problem)
         saved = script.code_of_import_path(self.program.import_path, output, versions)
@@ -331,13 +367,17 @@ class Search(ABC, Generic[C]):
             capture,
             path if path.exists() else None,
             versions,
-            id_of(problem.key),
+            id_of(key),
             self._code_of_case(arguments, lists),
             script_problem,
         )
         self.report.findings[index : index + 1], self._reported[index : index + 1] = [finding], [problem]
         self._announce()
         self.judge.on_reported(case, problem)
+        self.judge.known.add(key)
+        if sum(each.key == problem.key for each in self._reported) == MAX_PLACES:
+            self.judge.known.add(at_place(problem.key, _EVERYWHERE))
+            self.report.notes.append(f"Further places with this symptom were left out: {id_of(problem.key)}")
         return True
 
     def _code_of_case(self, arguments: script.Arguments, lists: dict[str, Any]) -> str:

@@ -10,9 +10,12 @@ from typing import Any, Final, TypeAlias
 import hypothesis
 from hypothesis import Phase
 from hypothesis import strategies as st
+from hypothesis.database import ExampleDatabase
 from hypothesis.errors import Flaky, Unsatisfiable
+from hypothesis.internal.reflection import function_digest
+from hypothesis.reporting import current_reporter, with_reporter
 
-from juneau.testing.fuzz import process, script
+from juneau.testing.fuzz import process, script, stored_examples
 from juneau.testing.fuzz.cases import Cases, on_the_link
 from juneau.testing.fuzz.checks import Judge
 from juneau.testing.fuzz.problems import Problem, problem_of
@@ -174,6 +177,7 @@ class ServerSearch(Search[Case]):
             problem = problem and self._confirm(case, problem)
             return None if problem is None or self._is_accepted(case, problem) else problem
 
+        # Its source is part of the key in Hypothesis' database: after a change, extend `stored_examples`.
         def attempt(data: st.DataObject) -> None:
             nonlocal found_at
             try:
@@ -192,19 +196,29 @@ class ServerSearch(Search[Case]):
 
         # The key in Hypothesis' database, which its pytest plugin sets likewise for parametrized tests.
         attempt._hypothesis_internal_add_digest = self._database_key().encode()  # type: ignore[attr-defined]
+        if settings.database is not None and Phase.reuse in settings.phases:
+            self._migrate_examples(settings.database, function_digest(attempt))
         health_checks = list(hypothesis.HealthCheck)
         settings = hypothesis.settings(
             settings, deadline=None, suppress_health_check=health_checks, report_multiple_bugs=False
         )
         test: Any = settings(hypothesis.given(st.data())(attempt))
         test._hypothesis_internal_use_seed = seed  # `hypothesis.seed` would turn the database off
-        with contextlib.suppress(_Failing, Stop, Flaky, Unsatisfiable, unittest.SkipTest):
+        # Hypothesis takes each exception for the test's failure, and would print how to reproduce it.
+        is_verbose = settings.verbosity in (hypothesis.Verbosity.verbose, hypothesis.Verbosity.debug)
+        with (
+            with_reporter(current_reporter() if is_verbose else lambda text: None),
+            contextlib.suppress(_Failing, Stop, Flaky, Unsatisfiable, unittest.SkipTest),
+        ):
             test()
         if errors:
             raise errors[0]
         if failing:
             self._examining_s += process.cpu_time() - found_at
         return failing
+
+    def _migrate_examples(self, database: ExampleDatabase, key: bytes) -> None:
+        stored_examples.migrate(database, str(self._arguments["server"]), len(self.session.data), key)
 
     def _database_key(self) -> str:
         return f"{self._arguments['server']} {len(self.session.data)}"

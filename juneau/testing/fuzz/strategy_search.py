@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import traceback
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import replace
 from itertools import takewhile
 from random import Random
@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 
 import hypothesis
 from hypothesis import strategies as st
+from hypothesis.database import ExampleDatabase
 from hypothesis.errors import HypothesisException, NoSuchExample
 
 from juneau.testing.fuzz import script
@@ -66,8 +67,15 @@ class StrategySearch(ServerSearch):
             target, recording = start_server(target, tls=tls)
         super().__init__(target, recording, arguments, skip=skip, strict=strict, reporting=reporting)
         self.report.notes.clear()
+        self._examples: list[tuple[bytes | Step, ...]] = []
         _ = self.program
         self._use(self._record(simplest))
+
+    def add_examples(self, examples: Iterable[Any]) -> None:
+        """Each is a value that the strategy might draw. Raises FuzzError."""
+        if isinstance(examples, bytes | str) or not isinstance(examples, Iterable):
+            raise FuzzError(f"examples: {examples!r} is not a list (write examples=[…])")
+        self._examples += [_items(each, "examples: it has") for each in examples]
 
     def finish(self) -> Report:
         report = super().finish()
@@ -100,6 +108,8 @@ class StrategySearch(ServerSearch):
                 return drawn, drawn.plain
             return drawn, data.draw(Cases(drawn.session, 0).variations())
 
+        if hypothesis.Phase.explicit in settings.phases:
+            self._try_examples()
         self._run_hypothesis(draw, DRAWN_SHARE * self._budget_s, settings, seed)
         self._check_findings()
         problems: list[Problem] = []
@@ -120,6 +130,17 @@ class StrategySearch(ServerSearch):
         if problems and all(each.check in self.judge.skip for each in problems):
             raise FuzzError(f"the drawn sessions have a bug that hides all others: {problems[0].summary}")
         self.report.notes.append("No drawn session was mutated, because those that were tried have findings.")
+
+    def _try_examples(self) -> None:
+        """As with `@example`, each is tried whatever the budget, and is not shrunk."""
+        for example in self._examples:
+            self._use(self._record(example))
+            problem = self._try(self.plain, "your examples")
+            if problem is not None:
+                self._examine(self.plain, problem, shrinks=False)
+
+    def _migrate_examples(self, database: ExampleDatabase, key: bytes) -> None:
+        """Do nothing: 0.4.0 took no strategies."""
 
     def _database_key(self) -> str:
         """The text of a strategy may contain addresses, and changes when the user refines it."""
@@ -154,16 +175,14 @@ def _variety(drawn: _Drawn) -> tuple[bool, bool, int, int]:
     return not drawn.is_refused, len(session.data) <= _SHORT, len(kinds), -len(session.data)
 
 
-def _items(example: Any) -> tuple[bytes | Step, ...]:
+def _items(example: Any, source: str = "session: the strategy draws") -> tuple[bytes | Step, ...]:
     items = tuple(example) if isinstance(example, list | tuple) else (example,)
     for item in items:
         if not isinstance(item, bytes | Step):
             hint = "; for text, add .map(str.encode)" * isinstance(item, str)
-            raise FuzzError(
-                f"session: the strategy draws {item!r} (allowed: bytes, steps, lists of them{hint})"
-            )
+            raise FuzzError(f"{source} {item!r} (allowed: bytes, steps, lists of them{hint})")
     if not is_valid(_steps(items)):
-        raise FuzzError(f"session: the strategy draws a message after Shutdown: {items!r}")
+        raise FuzzError(f"{source} a message after Shutdown: {items!r}")
     return items
 
 

@@ -101,7 +101,9 @@ def test_stale_replies_are_one_finding_however_they_show(tmp_path):
     ):
         if problem := search._try(tuple(case), "given"):
             search._examine(tuple(case), problem)
-    assert [finding.id for finding in search.report.findings] == ["results:later-call:cancellation"]
+    assert [finding.id for finding in search.report.findings] == [
+        "results:later-call:cancellation@fuzzed_clients.Client.exchange"
+    ]
 
 
 def test_a_lost_slot_shows_when_the_pool_is_empty(run):

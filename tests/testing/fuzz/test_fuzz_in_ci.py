@@ -9,8 +9,9 @@ import fuzzed_clients
 import fuzzed_servers as servers
 import pytest
 
-from juneau.testing.fuzz import BugsFound, CallFault, FuzzError, Report, _prepare, checks, replay
+from juneau.testing.fuzz import BugsFound, CallFault, FuzzError, Report, _prepare, checks, fuzz, replay
 from juneau.testing.fuzz.ids import Accepted, statement_at
+from juneau.testing.fuzz.reproducers.assembly import attempt
 from juneau.testing.strategies import Abort, Receive, Send, Shutdown
 
 CODE = """\
@@ -178,7 +179,7 @@ def test_a_run_that_is_killed_leaves_its_printed_findings_in_the_reports(tmp_pat
             run.kill()
     report = json.loads((tmp_path / "report.json").read_text())
     assert first.startswith(b"1. segmentation")
-    assert [each["id"] for each in report["findings"]] == ["segmentation"]
+    assert [each["id"].partition("@")[0] for each in report["findings"]] == ["segmentation"]
     assert report["error"] == "the fuzzer has not run to its end"
     suite = ElementTree.parse(tmp_path / "report.xml").find("testsuite")
     assert (suite.get("failures"), suite.get("errors")) == ("1", "1")
@@ -187,3 +188,42 @@ def test_a_run_that_is_killed_leaves_its_printed_findings_in_the_reports(tmp_pat
 def test_junit_xml_stays_valid_with_any_text():
     report = Report(notes=["\0<&\ud800"], accepted={"idle": "\x1b"}, error="a\0\nb")
     assert ElementTree.fromstring(report.to_junit().encode()).find("testsuite").get("tests") == "2"
+
+
+@pytest.mark.slow
+def test_two_servers_have_different_names_in_junit(tmp_path):
+    def names(server, **options):
+        with pytest.raises(BugsFound) as found:
+            fuzz(server, session=b"ab\n", max_findings=1, output=tmp_path, run_scripts=False, **options)
+        tests = ElementTree.fromstring(found.value.report.to_junit()).iterfind(".//testcase")
+        return {(test.get("classname"), test.get("name")) for test in tests}
+
+    async def shop(reader, writer):
+        writer.write(await reader.readline())
+        await writer.drain()
+        raise KeyError
+
+    async def bank(reader, writer):
+        await shop(reader, writer)
+
+    assert names(shop, tcp=1).isdisjoint(names(bank, tcp=1))
+
+
+@pytest.mark.slow
+def test_a_run_that_stops_early_does_not_say_that_a_finding_is_gone(tmp_path):
+    (tmp_path / "accepted").write_text("pipelining known")
+    options = {"accept": tmp_path / "accepted", "output": tmp_path, "run_scripts": False}
+    with pytest.raises(BugsFound) as found:
+        fuzz(servers.BUGGY["answer_each_read"][0], session=b"ab\n", max_findings=1, **options)
+    report = found.value.report
+    assert (report.not_seen, report.not_checked) == ({}, {"pipelining": "known"})
+    assert "no longer occurs" not in str(report)
+    assert (
+        ElementTree.fromstring(report.to_junit()).find(".//testcase[@name='pipelining']/skipped") is not None
+    )
+    assert fuzz(servers.upper, session=b"a\n", budget_s=0.1, **options).not_seen == {"pipelining": "known"}
+
+
+def test_a_script_that_crashes_is_not_taken_for_the_bug(tmp_path):
+    (tmp_path / "script.py").write_text("raise KeyError")
+    assert attempt(tmp_path / "script.py") == (2, "KeyError")

@@ -8,6 +8,7 @@ import runpy
 import shlex
 import subprocess
 import sys
+import time
 
 import fuzzed_servers as servers
 import hypothesis
@@ -21,6 +22,7 @@ from hypothesis.stateful import rule, run_state_machine_as_test
 
 from juneau.testing.fuzz import BugsFound, FuzzError, ServerMachine, checks, fuzz, replay
 from juneau.testing.fuzz.session import messages
+from juneau.testing.network.patching.shims import outside_simulation
 from juneau.testing.strategies import Abort, Receive, Send, conversations
 
 pytestmark = pytest.mark.slow
@@ -375,3 +377,69 @@ def test_a_machine_refuses_text_as_the_end_of_a_reply():
             machine.connection.ask(b"a\n", until="\n")
     finally:
         machine.teardown()
+
+
+def test_an_explicit_example_is_tried_although_the_strategy_never_draws_it(tmp_path):
+    options = {"session": st.just(b"1\n"), "examples": [[b"2\n", b"7\n"]]}
+    found = finding(LIMITED, tmp_path, settings=settings(phases=[Phase.explicit]), **options)
+    assert messages(found.steps) == [b"2\n", b"7\n"]
+
+
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [
+        ({"session": b"1\n", "examples": [b"2\n"]}, "go with a strategy"),
+        ({"session": NUMBERS, "examples": b"2\n"}, "not a list"),
+        ({"session": NUMBERS, "examples": ["2"]}, "examples: it has '2'"),
+        ({"session": NUMBERS, "settings": {"max_examples": 1}}, "pass hypothesis.settings"),
+    ],
+)
+def test_wrong_examples_and_settings_are_refused(options, text):
+    with pytest.raises(FuzzError, match=text):
+        fuzz(LIMITED, **options)
+
+
+def test_a_passing_test_prints_nothing_when_the_budget_ends_hypothesis():
+    printed = []
+    endless = settings(max_examples=10**6, derandomize=False, database=None, print_blob=True)
+    with hypothesis.reporting.with_reporter(printed.append):
+        report = fuzz(servers.upper, session=NUMBERS, settings=endless, budget_s=1)
+    assert (report.is_sampled, printed) == (True, [])
+
+
+def test_the_start_and_the_end_of_the_server_do_not_count_against_the_deadline():
+    @settings(max_examples=2, stateful_step_count=2, deadline=1_000, database=None)
+    class Slow(ServerMachine):
+        server = servers.upper
+
+        def __init__(self):
+            super().__init__()
+            self.on_network(block)
+
+        @rule()
+        def ask(self):
+            assert self.connection.ask(b"a\n") == b"A\n"
+
+    run_state_machine_as_test(Slow)
+
+
+def block(network):
+    with outside_simulation():
+        time.sleep(1.3)
+
+
+@pytest.mark.parametrize(
+    "key",
+    [
+        "e3832b5cfeb438e6655cf55d7c9395b2058ceac366fd0b92054029cfdf1acbbb849340d3a3ff9c6396c0228763c884e3",
+        "bc2727dd79f6bb0c4cd96db85ecbb2c510c3569a43374f39391715be37c07a7de75fe0c193929b3a28d5b2b39c9e0258",
+    ],
+    ids=["0.4.0", "0.5.0"],
+)
+def test_an_example_that_a_release_has_stored_is_tried(key):
+    """The keys are those that the releases use for this server and session."""
+    database = InMemoryExampleDatabase()
+    database.save(bytes.fromhex(key), bytes.fromhex("41000041004104"))
+    reuse = settings(database=database, phases=[Phase.reuse], derandomize=False)
+    report = fuzz("fuzzed_servers:upper", session=b"a\n", settings=reuse, budget_s=0.5)
+    assert "drawn by Hypothesis" in report.tried

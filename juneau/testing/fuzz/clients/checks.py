@@ -9,7 +9,9 @@ from typing import Any, Final
 
 from juneau.testing.fuzz.checks import HANG_S
 from juneau.testing.fuzz.clients.driver import (
+    DAMAGES,
     DELAYS_S,
+    DROPS,
     TRICKLED,
     CallFault,
     Result,
@@ -18,17 +20,34 @@ from juneau.testing.fuzz.clients.driver import (
 from juneau.testing.fuzz.clients.run import REST_S, Faults, name_of, run_calls, without_runtime
 from juneau.testing.fuzz.exceptions import Raised
 from juneau.testing.fuzz.ids import Key, function_at
+from juneau.testing.fuzz.places import COMBINED, Trace
 from juneau.testing.fuzz.problems import Problem
 from juneau.testing.fuzz.replies import Pattern
 from juneau.testing.fuzz.run import PATIENCE_S, Conditions, Outcome
-from juneau.testing.fuzz.search import first_of
+from juneau.testing.fuzz.search import first_of, is_new
 from juneau.testing.fuzz.sources import Program
 from juneau.testing.fuzz.target import FuzzError, Target
 
 CUTS: Final = "cut", "trickle"
 SLOW_S: Final = 0.5
 """What a call may take beyond twice the longest without faults."""
-_CAUSES: Final = {"cancellation": "a cancellation", "network": "a fault of the network", "idle": "idle time"}
+_CAUSES: Final = {
+    "cancellation": "a cancellation",
+    "network": "a fault of the network",
+    "idle": "idle time",
+    "idle-close": "the server has ended an idle connection",
+    "restart": "a restart of the server",
+    "damage": "a wrong reply",
+}
+_CAUSE_OF_KIND: Final = {
+    **dict.fromkeys(("cancel", "cancel-suspended", "cancel-resumed", "cancel-scope"), "cancellation"),
+    **dict.fromkeys(("idle-end", "idle-reset"), "idle-close"),
+    **dict.fromkeys(DAMAGES, "damage"),
+    "idle": "idle",
+    "restart": "restart",
+}
+"""For all others, it is the network."""
+_GARBAGE: Final = b"\1qz"
 _PACKET_S: Final = 0.002
 """CPU seconds for one, on a slow machine."""
 _SHOWN: Final = 400
@@ -46,6 +65,12 @@ _WHAT_HAPPENS: Final = {
     "cancel-suspended": "it is cancelled when its suspension {at} begins",
     "cancel-resumed": "it is cancelled when its suspension {at} ends",
     "cancel-scope": "its anyio scope is cancelled when its suspension {at} begins",
+    "idle-end": "the server has closed its idle connections {idle_s:g} s earlier",
+    "idle-reset": "the server has reset its idle connections {idle_s:g} s earlier",
+    "restart": "the server restarts, and refuses connections for {idle_s:g} s",
+    "mutate": "{length} bytes at offset {at} of its replies are replaced by {data}",
+    "insert": "the reply {data} is inserted at offset {at} of its replies",
+    "repeat": "its replies arrive twice",
 }
 KINDS: Final = tuple(_WHAT_HAPPENS)
 
@@ -76,6 +101,7 @@ class CallsJudge:
         self.runs = self.work = self.server_failures = 0
         self._cpu_s, self._suspicious_s, self._certain_s = plain.cpu_s, 0.3, HANG_S
         self._controls: dict[tuple[Faults, float], list[Result]] = {}
+        self._traces: dict[Faults, Trace] = {}
         self._requests: dict[int, tuple[dict[bytes, int], int]] = {}
         self.count = 1 + max(each.function for each in plain.results)
         self.plain = {each.call: each for each in plain.results}
@@ -122,9 +148,7 @@ class CallsJudge:
         if not first.cpu_s:  # the process has died, at any case
             return dict.fromkeys(cases, True)
         problems = {c: self.verdict(c, o) for c, o in zip(cases, [first, *first.batch], strict=False)}
-        return {
-            case: bool(problem and not problem.is_among(self.known)) for case, problem in problems.items()
-        }
+        return {case: bool(problem and is_new(self, case, problem)) for case, problem in problems.items()}
 
     def verdict(self, case: Faults, outcome: Outcome | None = None) -> Problem | None:
         problems = self._problems(case, outcome or self._run(case, self._suspicious_s))
@@ -141,6 +165,23 @@ class CallsJudge:
 
     def on_reported(self, case: Faults, problem: Problem) -> None:
         self.known.add(problem.key)
+
+    def place(self, case: Faults, problem: Problem) -> str:
+        if problem.evidence is None or problem.check in ("exceptions", "reconnects"):
+            return ""
+        if len(case) != 1 or case[0].kind == "trickle":
+            return COMBINED
+        [fault] = case
+        if fault.kind.startswith("cancel-"):
+            return self._trace(CallFault(fault.call, fault.kind, fault.at)).of_exchange()
+        if problem.check == "segmentation" or problem.origin == "own-call:network":
+            return self._trace(CallFault(fault.call, "cut", fault.at)).of_parser(self._trace())
+        return self._trace(CallFault(fault.call, "cut")).of_exchange()
+
+    def _trace(self, *faults: CallFault) -> Trace:
+        if faults not in self._traces:
+            self._traces[faults] = self._run(faults, 1 + 10 * self._cpu_s, traces=True).trace
+        return self._traces[faults]
 
     def allows_concurrent_calls(self) -> bool:
         controls = [CallFault(call, "none", beside="after") for call in range(self.count + 1)]
@@ -180,8 +221,13 @@ class CallsJudge:
         if not self._survives(REST_S):
             last_round = max(fault.call for fault in case) + 1 + self.count
             results = [each for each in results if each.call < last_round]
+        if damages := [fault for fault in case if fault.kind in DAMAGES]:
+            yield from self._after_damage(case, damages[0], results)
+            return
         yield from self._of_results(case, results)
         yield from self._unusable(case, results)
+        if len(case) == 1 and case[0].kind in DROPS:
+            yield from self._after_drop(case[0], results)
         yield from self._waits_for_timeout(case, results)
         yield from self._of_later_calls(case, results)
 
@@ -198,6 +244,109 @@ class CallsJudge:
                     yield Problem("idle", "", summary, self._both(result), evidence=result)
                 return
         yield from self._of_later_calls(case, results)
+
+    def _after_drop(self, fault: CallFault, results: list[Result]) -> Iterator[Problem]:
+        """A client cannot know that a connection has ended until it uses it. So one call may fail."""
+        failed = self._failed_after(fault, results)
+        allowed = self.allowed_failures(fault, results)
+        if len(failed) <= allowed or not self._reconnects:
+            return
+        if fault.kind == "restart":  # a circuit breaker may have opened
+            rested = self._control(fault, rest_s=PATIENCE_S)
+            if len(self._failed_after(fault, rested)) <= allowed:
+                return
+        result = failed[allowed]
+        summary = "more than one call fails"
+        problem = _problem((fault,), result, "idle", "", summary, self._both(result))
+        if fault.kind != "restart" and self._reconnects_by_itself(fault):
+            summary = "calls fail while the client reconnects in the background"
+            yield problem._replace(origin="reconnecting", summary=summary, may_be_meant=True)
+        else:
+            yield problem._replace(same_cause=(("leaks", problem.origin),))
+
+    def _reconnects_by_itself(self, fault: CallFault) -> bool:
+        """Return whether a call that comes much later finds a new connection."""
+        later = self._control(CallFault(fault.call, fault.kind, round(1000 * REST_S)))
+        return any(e.call == fault.call and self._is_plain(e) and e.connected_s is None for e in later)
+
+    def _failed_after(self, fault: CallFault, results: list[Result]) -> list[Result]:
+        """Return the calls that fail before the last round, although the server accepts connections."""
+        first = fault.call + (fault.kind == "restart")
+        later = [each for each in results if first <= each.call <= fault.call + self.count]
+        return [each for each in later if self._has_failed(each) and not self._is_plain(each)]
+
+    def allowed_failures(self, fault: CallFault, results: list[Result]) -> int:
+        """A client may also refuse calls for a while after any lost connection, as while it reconnects."""
+        reset = CallFault(fault.call, "reset")
+        usual = self._failed_after(reset, self._control(reset))
+        return max(1, len(usual), *(each.lost for each in results))
+
+    def _after_damage(self, case: Faults, fault: CallFault, results: list[Result]) -> Iterator[Problem]:
+        """Any result may follow from a wrong reply, while the client cannot know that it is wrong."""
+        for result in results:
+            if result.waits_at and " in sleep\n" not in result.waits_at:  # a mutated number may ask for that
+                yield _problem(case, result, "hangs", "", "a call hangs", self._both(result))
+        later = [each for each in results if fault.call <= each.call <= fault.call + self.count]
+        if len(later) <= self.count or any(each.waits_at for each in results):
+            return
+        yield from self._ended_reader(case, later)
+        noticed = next((each for each in later if self._has_failed(each)), None)
+        if noticed is not None and self._has_noticed(fault, noticed):
+            yield from self._after_noticing(case, noticed, [e for e in later if e.call > noticed.call])
+        closed = self._control(CallFault(fault.call + 1, "idle-end", 100))
+        if self._is_plain(closed[-1]):
+            yield from self._unusable(case, results)
+
+    def _ended_reader(self, case: Faults, later: list[Result]) -> Iterator[Problem]:
+        lasting = frozenset.intersection(*(self.plain[self.count + n].background for n in range(self.count)))
+        last = later[-1]
+        ended = sorted(lasting - last.background)
+        is_left_open = last.size and last.ended_s is None and last.connected_s is None
+        if ended and is_left_open and self._has_failed(last) and self._has_timed_out(last, last.seconds):
+            details = f"The {ended[0]} has ended, but its connection is still used.\n{self._both(last)}"
+            problem = _problem(case, last, "hangs", "reader", "the client stops reading", details)
+            yield problem._replace(same_cause=(("hangs", "damage"),))
+
+    def _has_noticed(self, fault: CallFault, result: Result) -> bool:
+        """Return whether the client itself has raised an exception because the reply is malformed.
+
+        A mutation may also yield a well-formed error reply, or a value that only the caller rejects.
+        """
+        raised = result.error
+        if not isinstance(raised, Raised) or raised.is_expected or result.ended_s is not None:
+            return False
+        if self._is_callers(raised, result):
+            return False
+        if not raised.is_deliberate:
+            return fault.kind == "mutate"
+        garbage = CallFault(fault.call, "mutate", data=_GARBAGE)
+        errors = [each.error for each in self._control(garbage) if each.call == fault.call]
+        own = [each.kind for each in errors if isinstance(each, Raised) and not each.is_expected]
+        return fault.kind != "mutate" or not own or raised.kind in own
+
+    def _is_callers(self, raised: Raised, result: Result) -> bool:
+        """Return whether it comes from a function inside `calls` that leaves the exchange to other code."""
+        code = getattr(self.target.calls, "__code__", None)
+        _, file, line, _ = raised.root
+        if code is None or file != code.co_filename:
+            return False
+        function = function_at(file, line)
+        is_inside = f".{code.co_name}." in function
+        return is_inside and function != self._trace(CallFault(result.call, "cut")).of_exchange()
+
+    def _after_noticing(self, case: Faults, noticed: Result, later: list[Result]) -> Iterator[Problem]:
+        story = f"The client notices it in {name_of(noticed)}: {noticed.error.summary}\n"
+        for result in later:
+            if not (self._is_plain(result) or self._has_failed(result)):
+                summary = "a later call returns a wrong result"
+                problem = _problem(case, result, "results", "later-call", summary, story + self._both(result))
+                if result.value not in set(self._after_lost_calls(case, result, [noticed, *later])):
+                    yield problem
+        # The server answers as usual on the same connection, so only the client is at fault.
+        is_same = all(e.size and e.connected_s is None and e.ended_s is None for e in later)
+        if len(later) > 1 and is_same and all(map(self._has_failed, later)) and self._reconnects:
+            summary = "later calls fail on a connection that the client keeps"
+            yield _problem(case, later[-1], "results", "later-call", summary, story + self._both(later[-1]))
 
     def _of_results(self, case: Faults, results: list[Result]) -> Iterator[Problem]:
         is_only_cut = all(fault.kind in CUTS for fault in case)
@@ -230,7 +379,7 @@ class CallsJudge:
             return
         details += f"\n{PATIENCE_S:.0f} s have passed. After a single reset, it does reconnect."
         problem = _problem(case, results[-1], "leaks", "", "the client stays unusable", details)
-        if problem.is_among(self.known) or (
+        if not is_new(self, case, problem) or (
             all_fail(self._control(*case, rest_s=PATIENCE_S)) and self._survives(PATIENCE_S)
         ):
             yield problem
@@ -329,7 +478,7 @@ class CallsJudge:
             stale = tuple(("results", f"later-call:{cause}") for cause in _causes(case))
             problem = problem._replace(same_cause=problem.same_cause + stale)
         explained = (value == result.value for value in self._after_lost_calls(case, result, results))
-        if problem.is_among(self.known) or not any(explained):
+        if not is_new(self, case, problem) or not any(explained):
             yield problem
 
     def values_after_lost_calls(self, case: Faults, result: Result) -> set[str]:
@@ -359,16 +508,16 @@ class CallsJudge:
             name, what = name_of(Result(fault.call, fault.call % self.count)), _WHAT_HAPPENS[fault.kind]
             beside = f", while another call starts just {fault.beside} it" * bool(fault.beside)
             times = f", {fault.times} times" * (fault.times > 1)
-            lines.append(f"In {name}, {what.format(at=fault.at, idle_s=fault.at / 1000)}{beside}{times}.")
+            data = repr(fault.data[:_SHOWN]) + "…" * (len(fault.data) > _SHOWN)
+            what = what.format(at=fault.at, idle_s=fault.at / 1000, length=fault.length, data=data)
+            lines.append(f"In {name}, {what}{beside}{times}.")
         return "\n".join(lines)
 
 
 def _causes(case: Faults) -> list[str]:
     """Return the kinds of its faults. The first is blamed, unless another is known to cause the problem."""
-    kinds = {fault.kind for fault in case}
-    cancels = {kind for kind in kinds if "cancel" in kind}
-    present = {"cancellation": cancels, "network": kinds - cancels - {"idle"}, "idle": kinds & {"idle"}}
-    return [cause for cause, of_kinds in present.items() if of_kinds]
+    present = {_CAUSE_OF_KIND.get(fault.kind, "network") for fault in case}
+    return [cause for cause in _CAUSES if cause in present]
 
 
 def _problem(case: Faults, result: Result, check: str, origin: str, what: str, details: str) -> Problem:

@@ -6,6 +6,7 @@ It imports only the standard library, because the script of a finding contains i
 import asyncio
 import concurrent.futures
 import contextlib
+import contextvars
 import dataclasses
 import gc
 import inspect
@@ -23,7 +24,13 @@ DELAYS_S = {"delay": 1.3, "stall": 61.0}
 TRICKLED = 2_000
 """Bytes of a call's replies that "trickle" cuts."""
 KEPT_BYTES = 65_536
-"""Of a call's requests."""
+"""Of a call's requests, and of its replies."""
+DROPS = "idle-end", "idle-reset", "restart"
+"""The kinds of faults that end the connections between two calls."""
+DAMAGES = "mutate", "insert", "repeat"
+"""The kinds of faults that change what the replies contain."""
+GIVE_UP_S = 70.0
+"""After a wrong reply, a correct client may wait for more. The server closes after so long a wait."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -35,6 +42,12 @@ class CallFault:
     "cancel-suspended" cancels it when its suspension number `at` begins, "cancel-resumed" when that ends, and
     "cancel-scope" as the first, with a scope of anyio. With "idle", the client is not used for `at`
     milliseconds before the call.
+
+    "idle-end" and "idle-reset" close all connections `at` milliseconds before the call. "restart" resets
+    them just before it, and refuses new ones for `at` milliseconds.
+
+    "mutate" replaces `length` bytes at offset `at` of the replies by `data`. "insert" adds `data` there,
+    which is a whole reply. "repeat" sends the replies twice, `at` milliseconds apart.
     """
 
     call: int
@@ -43,6 +56,8 @@ class CallFault:
     beside: str = ""
     """Another call runs at the same time, and starts "before" or "after" this one."""
     times: int = 1
+    length: int = 0
+    data: bytes = b""
 
 
 class Timing(NamedTuple):
@@ -80,6 +95,12 @@ class Result:
     """Before its end, the server has closed a connection that the client still kept, without a reply."""
     is_behind_a_pause: bool = False
     """At its start, the relay still held back an earlier reply."""
+    received: bytes = b""
+    """Its replies, as the server has sent them."""
+    lost: int = 0
+    """How many connections a fault has ended just before it."""
+    background: frozenset[str] = frozenset()
+    """The functions of the client's tasks and threads at its end. Only the fuzzer fills it in."""
 
 
 class Relay:
@@ -89,16 +110,36 @@ class Relay:
         self.began, self.paused, self.has_dropped = 0.0, 0, False
         self.fault: CallFault | None = None
         self.cancel: Callable[[], object] = lambda: None
+        self.has_struck = False
+        """The client has had all that comes before a fault."""
+        self.is_damaged = False
         self._writers: set[asyncio.StreamWriter] = set()
+        self._context = contextvars.copy_context()
+        """On a simulated network, the context decides on which host code runs."""
 
-    async def start(self, host: str) -> None:
-        self._listener = await asyncio.start_server(self._on_client, host, 0)
+    async def start(self, host: str, port: int = 0) -> None:
+        self._context = contextvars.copy_context()
+        self._listener = await asyncio.start_server(self._on_client, host, port)
         self.address = self._listener.sockets[0].getsockname()
 
     def stop(self) -> None:
-        self._listener.close()
-        for writer in self._writers:
-            reset(writer)
+        self._context.run(self._listener.close)
+        self.drop(reset)
+
+    def drop(self, end: Callable[[asyncio.StreamWriter], None] = asyncio.StreamWriter.close) -> int:
+        """End all connections to the client, and return their number."""
+        writers = [writer for writer in self._writers if not writer.is_closing()]
+        for writer in writers:
+            self._context.run(end, writer)
+        return len(writers)
+
+    def restart(self, seconds: float) -> asyncio.Task[None]:
+        async def start_later() -> None:
+            await self.timing.sleep(seconds)
+            await self.start(*self.address)
+
+        self.stop()
+        return asyncio.create_task(start_later(), context=self._context.copy())
 
     async def _on_client(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._writers.add(writer)
@@ -110,7 +151,7 @@ class Relay:
             with contextlib.closing(requests):
                 while data := await self._read(replies, forwarding):
                     await asyncio.sleep(self.timing.cut_s)
-                    if not await self._reply(data, writer):
+                    if writer.is_closing() or not await self._reply(data, writer):
                         break
                 else:
                     await asyncio.sleep(self.timing.cut_s)
@@ -146,7 +187,16 @@ class Relay:
         """Pass data to the client. Return whether the connection stays open."""
         fault, start = self.fault, self.result.size
         self.result.size += len(data)
-        if fault is not None and fault.kind == "trickle":
+        self.result.received += data[: KEPT_BYTES - len(self.result.received)]
+        if fault is not None and fault.kind in DAMAGES:
+            self.is_damaged = True
+            if fault.kind == "repeat":
+                writer.write(data * (1 if fault.at else 2))
+                await asyncio.sleep(fault.at / 1000)
+                data = data if fault.at else b""
+            else:
+                data = edited(data, start, fault)
+        elif fault is not None and fault.kind == "trickle":
             for _ in range(min(len(data), TRICKLED - start)):
                 writer.write(data[:1])
                 data = data[1:]
@@ -158,6 +208,7 @@ class Relay:
             self.paused += 1
             await self.timing.sleep(DELAYS_S.get(fault.kind, self.timing.cut_s))
             self.paused -= 1
+            self.has_struck = True
             if fault.kind == "reset":
                 reset(writer)
             if fault.kind in ("reset", "end"):
@@ -169,6 +220,13 @@ class Relay:
         writer.write(data)
         await writer.drain()
         return True
+
+
+def edited(data: bytes, start: int, fault: CallFault) -> bytes:
+    """Apply the fault to the part of the replies that begins at offset `start`."""
+    first = fault.at - start
+    is_here = 0 < first <= len(data) or fault.at == start == 0
+    return data[: max(0, first)] + (fault.data if is_here else b"") + data[max(0, first + fault.length) :]
 
 
 def reset(writer: asyncio.StreamWriter) -> None:
@@ -220,6 +278,8 @@ class Caller:
             end = max(of_call, default=-1) + 1 + count
             for call in range(end + count):
                 if call == end:
+                    if self._relay.is_damaged:
+                        self._relay.drop()
                     await self._relay.timing.sleep(self._relay.timing.rest_s)
                     gc.collect()
                 fault = of_call.get(call)
@@ -237,13 +297,17 @@ class Caller:
             relay.stop()
         if fault.kind == "idle":
             await relay.timing.sleep(fault.at / 1000)
-        is_of_relay = "-" not in fault.kind and fault.kind not in ("none", "idle")
+        restarting = await self._drop(fault, own) if fault.kind in DROPS else None
+        is_of_relay = "-" not in fault.kind and fault.kind not in ("none", "idle", "restart")
         relay.result, relay.fault = own, fault if is_of_relay else None
         relay.began, own.is_behind_a_pause = asyncio.get_running_loop().time(), relay.paused > 0
         results = {"before": [other, own], "after": [own, other]}.get(fault.beside, [own])
         tasks = [asyncio.create_task(self._attempt(each, fault if each is own else None)) for each in results]
         relay.cancel = tasks[fault.beside == "before"].cancel
-        _, pending = await asyncio.wait(tasks, timeout=relay.timing.hang_s + DELAYS_S.get(fault.kind, 0))
+        if relay.is_damaged or fault.kind in DAMAGES:
+            await self._close_if_it_waits(tasks, own)
+        pause_s = fault.at / 1000 if restarting else DELAYS_S.get(fault.kind, 0)
+        _, pending = await asyncio.wait(tasks, timeout=relay.timing.hang_s + pause_s)
         relay.result, relay.fault = relay.idle, None
         for result, task in zip(results, tasks, strict=True):
             running = self._running.pop(id(result), None)
@@ -253,7 +317,26 @@ class Caller:
             self._on_result(result)
         if pending:
             raise TimeoutError
+        if restarting is not None:
+            await restarting
+            await relay.timing.sleep(relay.timing.rest_s)  # for a client that reconnects with backoff
         return own
+
+    async def _drop(self, fault: CallFault, result: Result) -> asyncio.Task[None] | None:
+        """End the connections before a call. Return the task that ends a restart."""
+        relay = self._relay
+        await asyncio.sleep(5 * relay.timing.cut_s)  # so that they are idle
+        result.lost = relay.drop(asyncio.StreamWriter.close if fault.kind == "idle-end" else reset)
+        if fault.kind == "restart":
+            return relay.restart(fault.at / 1000)
+        if fault.at:
+            await relay.timing.sleep(fault.at / 1000)
+        return None
+
+    async def _close_if_it_waits(self, tasks: list[asyncio.Task[None]], result: Result) -> None:
+        _, pending = await asyncio.wait(tasks, timeout=GIVE_UP_S)
+        if pending and self._relay.drop():
+            result.ended_s = self._relay.elapsed()
 
     async def _attempt(self, result: Result, fault: CallFault | None) -> None:
         loop, task = asyncio.get_running_loop(), asyncio.current_task()
@@ -268,6 +351,7 @@ class Caller:
 
         def on_suspension(future: Any) -> None:
             if fault and task and result.suspensions == fault.at and kind.startswith("cancel-"):
+                self._relay.has_struck = True
                 if kind == "cancel-resumed" and future is not None:
                     future.add_done_callback(lambda _: task.cancel())
                 else:

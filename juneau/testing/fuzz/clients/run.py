@@ -8,7 +8,9 @@ from collections.abc import Sequence
 from typing import IO, Final, TypeAlias
 
 from juneau.netstack.types import SECOND
+from juneau.testing.fuzz import probes
 from juneau.testing.fuzz.clients.driver import (
+    DAMAGES,
     Caller,
     CallFault,
     Relay,
@@ -16,10 +18,12 @@ from juneau.testing.fuzz.clients.driver import (
     Timing,
 )
 from juneau.testing.fuzz.exceptions import Raised, summarize
+from juneau.testing.fuzz.places import Tracer
 from juneau.testing.fuzz.run import PATIENCE_S, Case, Conditions, End, Outcome, Run, in_process
 from juneau.testing.fuzz.session import CUT
 from juneau.testing.fuzz.sources import RUNTIME, Profiler
 from juneau.testing.fuzz.target import Target
+from juneau.testing.network.scheduler.loop import running_boot
 from juneau.testing.network.scheduler.uncaught import PROGRAMMING_ERRORS
 
 Faults: TypeAlias = tuple[CallFault, ...]
@@ -54,17 +58,35 @@ class _CallsRun(Run):
 
     async def _use_a_client(self, faults: Faults, results: list[Result]) -> None:
         def describe(error: BaseException) -> Raised | str:
-            return summarize(error) if not faults or isinstance(error, PROGRAMMING_ERRORS) else repr(error)
+            is_needed = not faults or is_damaged or isinstance(error, PROGRAMMING_ERRORS)
+            return summarize(error) if is_needed else repr(error)
+
+        def on_result(result: Result) -> None:
+            if is_damaged or not faults:
+                result.background = frozenset(each.kind for each in probes.running(self.bed, client.boot))
+            results.append(result)
+            if self.conditions.traces and faults and result.call == faults[0].call:
+                self._finish()
+
+        def is_traced() -> bool:
+            if running_boot() is not client.boot:
+                return False
+            if not faults:
+                return True
+            is_faulty_call = relay.result is not relay.idle and relay.result.call == faults[0].call
+            return is_faulty_call and not relay.has_struck
 
         assert self.target.calls is not None
+        is_damaged = any(fault.kind in DAMAGES for fault in faults)
         self.watchdog.progress = lambda: id(results) + len(results)
         is_idle = all(fault.kind == "idle" for fault in faults)  # also without faults
         timing = Timing(CUT.duration / SECOND, 0 if is_idle else self._rest_s, PATIENCE_S)
         relay, (host, address) = Relay((self.bed.address, self.bed.port), timing), self.bed.beside_server()
         await host.run(relay.start(address))
-        await self.bed.add_client().run(
-            Caller(relay, results.append, describe).run(self.target.calls, faults)
-        )
+        client = self.bed.add_client()
+        if self.conditions.traces:
+            Tracer(self.outcome.trace, is_traced)
+        await client.run(Caller(relay, on_result, describe).run(self.target.calls, faults))
         host.boot.run(relay.stop)
 
 

@@ -16,9 +16,11 @@ from juneau.testing.fuzz.clients import driver
 from juneau.testing.fuzz.clients.checks import CallsJudge
 from juneau.testing.fuzz.clients.driver import CallFault
 from juneau.testing.fuzz.clients.run import Faults, failure_of, run_calls
-from juneau.testing.fuzz.mutations import EDGE
+from juneau.testing.fuzz.dictionary import Dictionary
+from juneau.testing.fuzz.mutations import EDGE, Mutator, apply
 from juneau.testing.fuzz.problems import Problem
 from juneau.testing.fuzz.recording import with_imports
+from juneau.testing.fuzz.replies import common_prefix
 from juneau.testing.fuzz.report import Report
 from juneau.testing.fuzz.reproducers import of_clients
 from juneau.testing.fuzz.reproducers.assembly import Draft, NoScript
@@ -29,11 +31,25 @@ from juneau.testing.fuzz.target import FuzzError, Target
 REPEATS: Final = 11, 101
 """Of a fault, to use up a pool that loses a slot each time. Common defaults are 10 and 100 slots."""
 _MAX_POINTS: Final = 2_000
-_WEIGHTS: Final = {"cancelled": 2, "beside another call": 2, "repeated 11 times": 4, "repeated 101 times": 4}
+_WEIGHTS: Final = {
+    "cancelled": 2,
+    "mutated": 3,
+    "ended while idle": 2,
+    "beside another call": 2,
+    "repeated 11 times": 4,
+    "repeated 101 times": 4,
+}
 _COMMON_IDLE_S: Final = 1, 2, 3, 5, 10, 15, 30, 60, 120, 300, 600
 _OTHER_IDLE_S: Final = 0, 0.2, 0.5, *range(4, 30), *range(35, 120, 5), *range(135, 600, 45), 900, 1800, 3600
 _IDLE_MS: Final = [round(1000 * s) + 100 for s in dict.fromkeys((*_COMMON_IDLE_S, *_OTHER_IDLE_S))]
 """Just above whole numbers, at which timers fire."""
+_DROPPED_MS: Final = {
+    "idle-reset": (100, 0, 61_100),
+    "idle-end": (100, 0, 61_100),
+    "restart": (1_300, 61_100),
+}
+"""With 0, the client learns of the end only during its call."""
+_NOT_COMBINED: Final = "idle", "restart", *driver.DAMAGES
 
 
 class ClientSearch(Search[Faults]):
@@ -76,7 +92,11 @@ class ClientSearch(Search[Faults]):
             cases = [(fault,) for fault in faults]
             self._add([Family(name, len(cases), iter(cases), _WEIGHTS.get(name, 1))])
         self._take_turns(self._budget_s, also_endless=False)
-        single = [faults for faults in families.values() if faults[0].times == 1 and faults[0].kind != "idle"]
+        single = [
+            [fault for fault in faults if fault.kind not in _NOT_COMBINED]
+            for faults in families.values()
+            if faults[0].times == 1 and faults[0].kind not in _NOT_COMBINED
+        ]
 
         def several() -> Faults:
             drawn = [random.choice(random.choice(single)) for _ in range(random.choice((2, 2, 3)))]
@@ -89,9 +109,51 @@ class ClientSearch(Search[Faults]):
             milliseconds = round(10 ** random.uniform(2, 6))
             return (CallFault(random.randrange(self.judge.count + 1), "idle", milliseconds),)
 
+        def mutated() -> Faults:
+            call, reply = random.choice(list(self._replies.items()))
+            return (_mutation(call, reply, mutator.mutate(reply)),)
+
+        if self._replies:
+            mutator = self._mutator(random)
+            self._add([Family("mutated at random", None, iter(mutated, None), 4)])
         self._add([Family("combined at random", None, iter(several, None), 8)])
         self._add([Family("idle at random", None, iter(idle, None))])
         self._take_turns(self._budget_s, also_endless=True)
+
+    @property
+    def _replies(self) -> dict[int, bytes]:
+        """The plain replies to the calls that get faults, by the number of the call."""
+        plain = self.judge.plain.items()
+        return {call: each.received for call, each in plain if 0 <= call <= self.judge.count and each.size}
+
+    def _mutator(self, random: Random) -> Mutator:
+        return Mutator(Dictionary(self.program), list(self._replies.values()), random)
+
+    def _whole_replies(self) -> Iterator[CallFault]:
+        """Repeat each reply, and put each other one before and after it."""
+        for call, reply in self._replies.items():
+            yield CallFault(call, "repeat")
+            yield CallFault(call, "repeat", 1)
+            others = [
+                self.judge.plain[self.judge.count + function]
+                for function in range(self.judge.count)
+                if function != call % self.judge.count
+            ]
+            for at in (0, self.judge.plain[call].size):
+                whole = (each.received for each in others if 0 < each.size == len(each.received))
+                yield from (CallFault(call, "insert", at, data=data) for data in whole)
+                for garbage in (b"\0", b"qz\r\n", b"\xff" * min(len(reply), EDGE)):
+                    yield CallFault(call, "mutate", at, data=garbage)
+
+    def _mutations(self, random: Random) -> list[CallFault]:
+        mutator = self._mutator(random)
+        faults = []
+        for call, reply in self._replies.items():
+            for edit in [*mutator.of_bytes(reply), *mutator.of_sizes(reply), *mutator.of_words(reply)]:
+                for with_lengths in (False, True):
+                    faults.append(_mutation(call, reply, apply(reply, edit, with_lengths=with_lengths)))
+        distinct = list(dict.fromkeys(faults))
+        return random.sample(distinct, len(distinct))
 
     def _faults(self, random: Random) -> Iterator[tuple[str, list[CallFault]]]:
         """Yield the name and the faults of each family. The first function is also tried on a used client."""
@@ -129,6 +191,10 @@ class ClientSearch(Search[Faults]):
         common = len(_COMMON_IDLE_S) * len(calls)
         again = [CallFault(0, "idle", at, times=REPEATS[0]) for at in _IDLE_MS[: len(_COMMON_IDLE_S)]]
         yield "idle", idle[:common] + again + random.sample(idle[common:], len(idle) - common)
+        drops = [(kind, at) for kind, pauses in _DROPPED_MS.items() for at in pauses]
+        yield "ended while idle", [CallFault(call, kind, at) for call in calls for kind, at in drops]
+        yield "repeated or inserted replies", list(self._whole_replies())
+        yield "mutated", self._mutations(random)
         yield "cancelled", cancels + at_bytes(["cancel"], points)
         if waiting and self.judge.allows_concurrent_calls():
             beside = [replace(fault, beside=side) for fault in mixed for side in ("before", "after")]
@@ -148,6 +214,10 @@ class ClientSearch(Search[Faults]):
 
     def _shrink(self, case: Faults, fails: Callable[[Faults], bool]) -> None:
         case = tuple(minimize(case, lambda fewer: bool(fewer) and fails(tuple(fewer))))
+        if len(case) == 1 and case[0].kind == "trickle":
+            size = max(each.size for each in self.judge.plain.values())
+            cuts = ((CallFault(case[0].call, "cut", at),) for at in range(1, min(size, driver.TRICKLED)))
+            case = next(filter(fails, cuts), case)
         for index, fault in enumerate(case):
             changes: dict[str, Iterable[Any]] = {
                 "beside": [""] * bool(fault.beside),
@@ -170,3 +240,12 @@ class ClientSearch(Search[Faults]):
         if not isinstance(calls := self._arguments["calls"], script.Function):
             raise NoScript("it cannot import your calls (define the function at the top level of a module)")
         return of_clients.drafts(self.judge, cases[0], problem, calls)
+
+
+def _mutation(call: int, reply: bytes, mutated: bytes) -> CallFault:
+    """Return the fault that makes this change. The rest of a live reply stays, with its ids and dates."""
+    start = common_prefix(reply, mutated)
+    tail = common_prefix(reply[start:][::-1], mutated[start:][::-1])
+    return CallFault(
+        call, "mutate", start, length=len(reply) - tail - start, data=mutated[start : len(mutated) - tail]
+    )

@@ -113,13 +113,20 @@ def confine(port: int, is_bound: threading.Event) -> None:
     def audit(event: str, arguments: tuple[Any, ...]) -> None:
         if event in ("socket.connect", "socket.sendto", "socket.sendmsg"):
             to = arguments[1]
-            if isinstance(to, tuple) and not (is_local(to[0]) and to[1] in own_ports):
+            if isinstance(to, tuple) and to != State.address and not (is_local(to[0]) and to[1] in own_ports):
                 raise ConnectionRefusedError(f"this script allows no traffic to {to}")
         elif event.startswith(("socket.getaddrinfo", "socket.gethostby")) and not is_local(arguments[0]):
             raise socket.gaierror(socket.EAI_NONAME, f"this script allows no lookup of {arguments[0]}")
 
     socket.socket.bind = bind  # type: ignore[method-assign,assignment]
     sys.addaudithook(audit)
+
+
+def reach_only_the_server() -> None:
+    """Confine the script also if the server runs in another process."""
+    if not State.is_hosted:
+        State.address = socket.gethostbyname(State.address[0]), State.address[1]
+        confine(-1, threading.Event())
 
 
 def serving(handler: Callable[..., Any], port: int) -> Any:

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from juneau.testing.fuzz.clients.checks import CallsJudge
-from juneau.testing.fuzz.clients.driver import DELAYS_S, CallFault, Result
+from juneau.testing.fuzz.clients.driver import DAMAGES, DELAYS_S, DROPS, CallFault, Result
 from juneau.testing.fuzz.clients.run import REST_S, Faults
 from juneau.testing.fuzz.exceptions import Raised
 from juneau.testing.fuzz.problems import Problem
@@ -38,12 +38,14 @@ def _draft(
         )
         pauses = [2 if seconds > LONG_PAUSE_S else seconds for seconds in pauses]
     code = f"def main():\n    faults = [{', '.join(map(code_of, case))}]\n    make = {calls.loaded()}\n"
+    if any(fault.kind in DAMAGES for fault in case):
+        code += "    reach_only_the_server()  # a mutated reply may name another host\n"
     code += "".join(f"    {line}\n" for line in _statements(judge, case, problem))
     return Draft(code, sum(seconds + 0.2 for seconds in pauses), tuple(settings))
 
 
 def _pause_s(fault: CallFault) -> float:
-    return fault.at / 1000 if fault.kind == "idle" else DELAYS_S.get(fault.kind, 0)
+    return fault.at / 1000 if fault.kind in ("idle", *DROPS) else DELAYS_S.get(fault.kind, 0)
 
 
 def _statements(judge: CallsJudge, case: Faults, problem: Problem) -> Iterator[str]:
@@ -54,6 +56,8 @@ def _statements(judge: CallsJudge, case: Faults, problem: Problem) -> Iterator[s
     rest_s, hang_s, skips_waiting = REST_S, PATIENCE_S, problem.check == "hangs"
     failures = sorted(filter(None, judge.failure_values[result.function]))
     this_call = f"result.call == {result.call}"
+    is_damaged = any(fault.kind in DAMAGES for fault in case)
+    skips_waiting |= is_damaged
     match problem.check:
         case "leaks" | "reconnects":
             rest_s = PATIENCE_S
@@ -61,6 +65,22 @@ def _statements(judge: CallsJudge, case: Faults, problem: Problem) -> Iterator[s
             yield f"last = calls.with_faults(faults, skips_waiting=True)[-{judge.count}:]"
             yield 'return "" if any(map(calls.is_plain, last)) else f"much later, {show(last[-1])}"'
             return
+        case "idle" if case[0].kind in DROPS:
+            first = case[0].call + (case[0].kind == "restart")
+            yield f"calls = Calls(make, {rest_s=:g}, {hang_s=:g})"
+            yield "results = calls.with_faults(faults, skips_waiting=True)"
+            yield f"later = [result for result in results if {first} <= result.call <= {result.call}]"
+            most = judge.allowed_failures(case[0], [])
+            yield "failed = [result for result in later if not calls.is_plain(result)]"
+            yield f"allowed = max({most}, *(result.lost for result in results))"
+            yield 'return f"even {show(failed[-1])}" if len(failed) > allowed else ""'
+            return
+        case "hangs" if problem.origin.startswith("reader"):
+            is_wrong = f"{this_call} and result.size and (result.is_timeout or result.seconds > 1)"
+            is_wrong += " and not calls.is_plain(result)"
+        case "results" if is_damaged:
+            is_wrong = f"{this_call} and not calls.is_plain(result)"
+            is_wrong += " and result.value is not None" if result.value else " and result.size"
         case "hangs":
             is_wrong = "result.waits_at"
         case "segmentation":

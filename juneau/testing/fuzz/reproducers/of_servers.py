@@ -98,6 +98,10 @@ def _verdict(
             return f"leaks(clients, {kind!r}, {function!r})", None
         case "buffers" if problem.origin != "stuck":
             return f"overflows(clients, largest_cap={LARGEST_CAP:_})", None
+        case "truncation" if problem.origin == "reset":
+            return "reply_is_reset(clients, ORDINARY)", control
+        case "truncation":
+            return "discards_reply(clients)", None
         case "next-client" if problem.summary == NOT_SERVED:
             return f"next_is_not_served(clients, ORDINARY, any_difference={not evidence})", session.steps
         case "segmentation":

@@ -2,6 +2,7 @@
 
 import asyncio
 import collections
+import contextlib
 import faulthandler
 import gc
 import inspect
@@ -13,9 +14,10 @@ import sys
 import threading
 import time
 import traceback
+import weakref
 from asyncio import selector_events, sslproto
 from collections.abc import Callable, Iterator
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 from juneau.testing.fuzz.except_clauses import caught_by_name, parsed
 from juneau.testing.fuzz.replies import Pattern
@@ -28,6 +30,8 @@ CLEANUP_S = 650
 """What a server may take to clean up."""
 OVERFLOW_WRITES, OVERFLOW_BYTES = 8, 1 << 20
 """A server may write this often, or this much, to a transport that has asked for a pause."""
+LINGER_S = 1
+"""A server that gives up on a client within this time after a write has not waited for it at all."""
 
 
 def becomes_true(condition: Callable[[], object], seconds: float) -> bool:
@@ -231,6 +235,76 @@ def overflows(clients: Clients, largest_cap: int) -> str:
     require_hosting()
     if max(sizes) > (largest_cap if is_dropped else 0):
         return f"the server buffers {max(sizes):,} bytes for a client that does not read"
+    return ""
+
+
+class Loss(NamedTuple):
+    unsent: int
+    written: int
+    """Both are bytes."""
+    is_after_close: bool
+    """The program has first closed the transport, which would have sent the rest."""
+    silent_s: float
+    """Since the latest write."""
+
+
+def watch_losses(
+    is_programs_call: Callable[[], bool],
+    now: Callable[[], float],
+    on_loss: Callable[[Loss], None],
+    *kinds: Any,
+) -> None:
+    """Tell `on_loss` when a transport is aborted with data in its buffer."""
+    # The keys are weak, because a reference would keep a socket open that the program has dropped.
+    written: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
+    written_at: weakref.WeakKeyDictionary[Any, float] = weakref.WeakKeyDictionary()
+    closed: weakref.WeakSet[Any] = weakref.WeakSet()
+
+    def write(transport: Any, data: Any) -> None:
+        written[transport] = written.get(transport, 0) + len(data)
+        written_at[transport] = now()
+
+    def writelines(transport: Any, lines: Any) -> None:
+        written_at[transport] = now()
+
+    def close(transport: Any) -> None:
+        if not transport.is_closing() and is_programs_call():
+            closed.add(transport)
+
+    def abort(transport: Any) -> None:
+        if transport in written_at and (unsent := transport.get_write_buffer_size()):
+            silent_s = now() - written_at[transport]
+            on_loss(Loss(unsent, written.get(transport, 0), transport in closed, silent_s))
+
+    def observed(real: Callable[..., None], observe: Callable[..., None]) -> Callable[..., None]:
+        def method(*arguments: Any) -> None:
+            with contextlib.suppress(AttributeError, TypeError):  # the real method reports misuse
+                observe(*arguments)
+            real(*arguments)
+
+        return method
+
+    plain = selector_events._SelectorSocketTransport  # type: ignore[attr-defined]
+    for kind in (*kinds, sslproto._SSLProtocolTransport, plain):
+        for observe in (write, writelines, close, abort):
+            setattr(kind, observe.__name__, observed(getattr(kind, observe.__name__), observe))
+
+
+def discards_reply(clients: Clients) -> str:
+    losses: list[Loss] = []
+    watch_losses(lambda: True, time.monotonic, losses.append)
+    clients()
+    require_hosting()
+    for loss in losses:
+        if loss.silent_s < LINGER_S:
+            return f"the server closes, and discards the last {loss.unsent:,} bytes of its reply"
+    return ""
+
+
+def reply_is_reset(clients: Clients, ordinary: Clients) -> str:
+    for pattern, client, reply in compared(clients, ordinary):
+        if pattern.is_cut_short(reply) and "Reset" in client.end:
+            return f"the connection is reset after {len(reply):,} of {len(pattern.example):,} bytes"
     return ""
 
 
