@@ -18,11 +18,11 @@ from dataclasses import dataclass, replace
 from types import FrameType, TracebackType
 from typing import Any, Final
 
+from juneau.base.import_patches import ImportPatches, Patch
 from juneau.testing.fuzz import ids
 from juneau.testing.fuzz.except_clauses import caught_by_name, parsed
 from juneau.testing.fuzz.sources import RUNTIME, file_of, is_cython, is_juneaus, is_stdlib, is_users
 from juneau.testing.fuzz.target import Testbed
-from juneau.testing.network.native.patch_libraries_on_import import ImportPatches, Patch
 from juneau.testing.network.scheduler.loop import running_boot
 from juneau.testing.network.scheduler.uncaught import PROGRAMMING_ERRORS, is_lost_connection
 from juneau.testing.services import LOGS

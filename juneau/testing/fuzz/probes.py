@@ -15,13 +15,13 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from juneau.netstack.aio import TcpTransport
+from juneau.sockets.kernel.tcp_socket import TcpSocketFile
 from juneau.testing.fuzz.exceptions import own_frames, place_of, stack_of
 from juneau.testing.fuzz.ids import as_origin
 from juneau.testing.fuzz.reproducers.verdicts import Loss, watch_losses, watch_writes
 from juneau.testing.fuzz.sources import RUNTIME
 from juneau.testing.fuzz.target import Testbed
 from juneau.testing.network.hosts.host import Boot
-from juneau.testing.network.kernel.tcp_socket import TcpSocketFile
 from juneau.testing.network.patching.shims import outside_simulation
 from juneau.testing.network.scheduler.deterministic_task_hashes import describe
 from juneau.testing.network.scheduler.loop import running_boot
@@ -111,7 +111,7 @@ def resources(bed: Testbed) -> Iterator[Resource]:
     yield from running(bed, boot)
     connections = {conn for aio in (bed.aio, boot.aio) for conn in aio.stack.tcp.connections()}
     for file in net.descriptors._files.values():  # after a reset, only the descriptor is left
-        if isinstance(file, TcpSocketFile) and file.boot is boot and file._conn is not None:
+        if isinstance(file, TcpSocketFile) and file.machine is boot and file._conn is not None:
             connections.add(file._conn)
     for conn in connections:
         if not conn.detached:

@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 
 from juneau.netstack.limits import KIB, Limits
 from juneau.netstack.types import LOOPBACK_IPV6, Link, Misuse, format_ip, is_ipv6, is_loopback
-from juneau.services import VirtualService
+from juneau.services import VirtualService, members
 from juneau.services.framework import STATE_VARIABLE
 from juneau.services.hosting.apps import interface_of, required_arguments, serve_app
 from juneau.services.hosting.process import prepare
@@ -180,7 +180,8 @@ class Testbed:
                 net.vpc("fuzz", settings={service.name: {"enabled": True}} if service.settings_class else {})
             self._vpc = next(iter(net.view.vpcs.values()))
             self.host, self.aio = net.node, net._stack(self._vpc.vpc_id)
-            self.address = str(service.address(next(iter(net.view.subnets_by_vpc[self._vpc.name].values()))))
+            subnet = next(iter(net.view.subnets_by_vpc[self._vpc.name].values()))
+            self.address = str(members.address_of(service, subnet))
         else:
             self.address = "127.0.0.1"
             self.host = self._on_loopback("server", self.address, f"10.0.0.{len(net.hosts) + 1}")

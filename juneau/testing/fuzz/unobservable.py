@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable
 from typing import Any, Final, NoReturn
 
-from juneau.testing.network.native.patch_libraries_on_import import ImportPatches, Patcher
+from juneau.base.import_patches import ImportPatches, Patcher
 
 _FORK: Final = (
     "the program calls fork or starts a multiprocessing.Process, and the fuzzer cannot observe another"

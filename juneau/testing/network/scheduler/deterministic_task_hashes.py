@@ -12,9 +12,9 @@ from collections.abc import Iterator
 from types import CodeType, FrameType
 from typing import Any
 
-from juneau import netstack, testing
+from juneau import netstack, sockets, testing
 
-SKIPPED = tuple(module.__path__[0] + os.sep for module in (asyncio, netstack, testing))
+SKIPPED = tuple(module.__path__[0] + os.sep for module in (asyncio, netstack, sockets, testing))
 """Directories whose code is not named as the place where a task waits: the user's code is more helpful."""
 
 
