@@ -21,13 +21,14 @@ from contextlib import closing
 from dataclasses import dataclass
 from http import HTTPStatus
 from http.client import HTTPConnection
-from ipaddress import IPv4Address, IPv4Network, IPv6Address, ip_address
+from ipaddress import IPv4Address, IPv6Address, ip_address
 from time import monotonic
 from typing import Any, Final, TypeAlias
 from urllib.parse import urlsplit
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
 from juneau.base.rate_limit import RateLimit
+from juneau.model.caller_addresses import LOOKUP, SPACE, is_of_pod
 from juneau.model.pod_identity import PodIdentity
 
 __all__ = ["AsgiCallerMiddleware", "WsgiCallerMiddleware"]
@@ -38,8 +39,7 @@ _Message: TypeAlias = MutableMapping[str, Any]
 _Receive: TypeAlias = Callable[[], Awaitable[_Message]]
 _Send: TypeAlias = Callable[[_Message], Awaitable[None]]
 
-SPACE: Final = IPv4Network("240.0.0.0/4")
-LOOKUP_URL: Final = "http://caller-lookup.juneau"
+LOOKUP_URL: Final = f"http://{LOOKUP}.juneau"
 TIMEOUT_S: Final = 5.0
 """For a whole lookup, including the DNS query for its name."""
 CACHE_ENTRIES: Final = 1024
@@ -140,7 +140,7 @@ async def _send_failure(scope: _Message, receive: _Receive, send: _Send) -> None
 
 
 def _caller_address(peer: Any) -> IPv4Address | None:
-    """Return the host of a socket address if it is a caller address, and otherwise None."""
+    """Return the host of a socket address if it is the caller address of one Pod, and otherwise None."""
     if not peer or isinstance(peer, str | bytes):  # a Unix socket
         return None
     try:
@@ -148,7 +148,7 @@ def _caller_address(peer: Any) -> IPv4Address | None:
     except ValueError:
         return None
     address = host.ipv4_mapped if isinstance(host, IPv6Address) else host
-    if address is None or address not in SPACE:
+    if address is None or address not in SPACE or not is_of_pod(address):
         return None
     return address
 

@@ -31,6 +31,7 @@ pytestmark = pytest.mark.slow
 
 ANN = "240.0.8.1"
 BOB = "240.0.24.1"
+ANOTHER_NODE = "240.0.0.1"
 
 
 def pod_at(address):
@@ -264,7 +265,9 @@ def test_a_caller_address_in_each_notation(get, host):
     assert get(host) == (200, pod_at(ANN))
 
 
-@pytest.mark.parametrize("host", ["239.255.255.255", "10.0.0.1", "::ffff:10.0.0.1", "f000::1", "a/b", None])
+@pytest.mark.parametrize(
+    "host", ["239.255.255.255", ANOTHER_NODE, "10.0.8.1", "::ffff:10.0.8.1", "f000::1", "a/b", None]
+)
 def test_other_addresses_are_not_looked_up(get, lookup, host):
     assert get(host) == (200, None)
     assert lookup.asked == []
