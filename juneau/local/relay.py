@@ -11,7 +11,7 @@ from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from ipaddress import IPv4Address
-from typing import Any, Final
+from typing import Any, Final, Self
 
 from juneau.base.splice import splice
 from juneau.model.ids import Protocol, VirtualAddr
@@ -29,8 +29,13 @@ REPLY_PORTS: Final = 256
 """Each UDP port from which the service sends has a kernel socket. Above this, the idlest one is closed."""
 _LARGEST: Final = 65_535
 _ACCEPT_RETRY_S: Final = 1.0
-KernelSocket: Final = socket.socket
-"""A worker replaces that name for the service."""
+
+
+class KernelSocket(socket.socket):
+    """A socket of the relay. It is the kernel's, also if the service's code has caused the call."""
+
+    def __new__(cls, *args: Any, **kwargs: Any) -> Self:
+        return socket.SocketType.__new__(cls)
 
 
 def listen(proto: Protocol, port: int) -> socket.socket:

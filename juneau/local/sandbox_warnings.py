@@ -19,6 +19,7 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, Final
 
+from juneau.local.relay import KernelSocket
 from juneau.model import addressing
 from juneau.node.workers.heartbeat import BEAT_S, BLOCKED_S
 from juneau.node.workers.visible_files import ETC, WRITABLE, shown
@@ -54,7 +55,7 @@ class SandboxWarnings:
         def listen_and_warn(sock: socket.socket, /, *backlog: int) -> None:
             """Python reports only `bind`, with which libraries also probe for IPv6 or a free port."""
             listen(sock, *backlog)
-            if sock.family != socket.AF_UNIX:
+            if sock.family != socket.AF_UNIX and not isinstance(sock, KernelSocket):
                 self._warn(
                     "listen in a thread of its own, or when it is imported", "open the server in `serve`"
                 )
@@ -96,6 +97,8 @@ class SandboxWarnings:
 
     def _on_socket(self, event: str, sock: socket.socket, address: Any = None, *_: Any) -> None:
         if event == "socket.__new__" or address is None:  # a worker may use a socket pair
+            return
+        if isinstance(sock, KernelSocket):
             return
         if sock.family == socket.AF_UNIX:
             self._warn(f"use the Unix socket {address!r}", "use TCP")
