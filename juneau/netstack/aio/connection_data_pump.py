@@ -49,7 +49,7 @@ LOST_WRITES: Final = 5
 
 class ConnectionDataPump:
     __slots__ = (
-        "_context", "_delivered_at", "_eof_received", "_has_buffer", "_in_burst", "_in_context",
+        "_burst_at", "_context", "_delivered_at", "_eof_received", "_has_buffer", "_in_context",
         "_quick_until", "_read_scheduled", "_scheduler", "_started", "_takes_views", "_transport", "_writes",
         "closing", "conn", "eof_written", "high_water", "is_like_kernel", "lost", "low_water", "paused",
         "protocol", "protocol_paused", "read_chunk", "resets_on_close", "snd_limit",
@@ -83,7 +83,7 @@ class ConnectionDataPump:
         self._read_scheduled = False
         self._quick_until = 0
         self._writes = 0  # since data was last delivered
-        self._in_burst = False  # WRITE_BURST was reached in this loop iteration
+        self._burst_at = -1  # `Scheduler.wakes` before the wake of the last WRITE_BURST
         self._delivered_at = 0  # `Scheduler.wakes` after the last data, or after connection_made
         self._eof_received = False
         self.eof_written = False
@@ -317,15 +317,14 @@ class ConnectionDataPump:
 
     def _on_burst(self) -> None:
         self._writes = 2  # not 1, which predicts a single write
-        if not self._in_burst:
-            self._in_burst = True
-            self._scheduler.loop.call_soon(self._end_burst)
+        if self._scheduler.has_iterated_since(self._burst_at):
+            self._burst_at = self._scheduler.wakes - 1
         elif not self.protocol_paused and not self.lost:
             self.protocol_paused = True
+            self._scheduler.loop.call_soon(self._end_burst)
             self._call_protocol("pause_writing")
 
     def _end_burst(self) -> None:
-        self._in_burst = False
         if not self.lost:
             self._maybe_resume()
 
