@@ -11,13 +11,13 @@ import functools
 import re
 import sys
 import threading
-import traceback
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from types import FrameType
 from typing import Any, Final, TypeAlias
 
 from juneau.testing.fuzz import ids
+from juneau.testing.fuzz.exceptions import own_frames
 from juneau.testing.fuzz.sources import RUNTIME, is_stdlib
 
 Line: TypeAlias = tuple[str, int]
@@ -101,7 +101,7 @@ class Tracer:
         return self._on_read
 
     def _note_requester(self, callee: FrameType) -> None:
-        stack = [each for each, _ in traceback.walk_stack(callee) if _is_programs(each.f_code.co_filename)]
+        stack = [each for each, _ in own_frames(callee) if _is_programs(each.f_code.co_filename)]
         if _WRITES.search(callee.f_code.co_name):
             self._senders = stack
         for frame in stack:

@@ -2,6 +2,7 @@
 
 import asyncio
 
+import framed_clients
 import pytest
 from fuzzed_servers import PORT
 
@@ -108,6 +109,11 @@ def test_accepting_one_of_two_bugs_leaves_the_other(program, tmp_path):
     assert first.partition("@")[0] == second.partition("@")[0]
     report = report_of(program, tmp_path, [first])
     assert ([finding.id for finding in report.findings], list(report.accepted)) == ([second], [first])
+
+
+def test_a_place_is_in_the_client_also_if_another_task_reads():
+    search = _prepare(framed_clients.serve, {"tcp": PORT, "calls": framed_clients.multiplexer})
+    assert search.judge._trace(CallFault(2, "cut", 3)).of_exchange() == "framed_clients.Multiplexer.call"
 
 
 @pytest.mark.parametrize(

@@ -362,9 +362,11 @@ class Caller:
             value = await loop.run_in_executor(self._thread, in_thread) if self._thread else function()
             if inspect.isawaitable(value):
                 self._running[id(result)] = value
+                has_returned = False
                 with scope:
                     value = await stepwise(value, on_suspension)
-                if getattr(scope, "cancelled_caught", False):
+                    has_returned = True
+                if not has_returned:  # the scope has caught its cancellation
                     raise asyncio.CancelledError
             if isinstance(value, BaseException):
                 raise value
