@@ -22,7 +22,7 @@ known = {name for name in imported if name in sys.stdlib_module_names or name.st
 print(*sorted(imported - known - {"__mp_main__"}))  # which multiprocessing adds
 """
 
-DEPENDENCIES = {"greenlet", "hypothesis", "pydantic", "pydantic_core", "annotated_types"}
+DEPENDENCIES = {"greenlet", "h11", "hypothesis", "pydantic", "pydantic_core", "annotated_types"}
 DEPENDENCIES |= {"typing_extensions", "typing_inspection"}  # of pydantic
 """Those that every installation has, see pyproject.toml. The stack itself needs none."""
 
