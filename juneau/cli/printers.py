@@ -92,8 +92,9 @@ def traffic(found: Mapping[str, Any]) -> str:
         "received": f"{found['reply_packets']} packets, {found['reply_bytes']} bytes",
         "not passed": {_DROPS[reason]: count for reason, count in found["drops"].items() if count},
         "ready backends": ", ".join(backends) or "none",
-        "backends see clients in": found.get("caller_range", ""),
     }
+    if found.get("caller_range"):
+        shown["backends see clients in"] = found["caller_range"]
     return "\n".join(_fields({"traffic": shown}))
 
 

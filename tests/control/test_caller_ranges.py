@@ -284,3 +284,21 @@ async def test_what_admission_refuses(cluster):
 async def test_a_large_nat_source_subnet_gets_a_warning(cluster):
     await cluster.apply(*platform("false", "10.80.0.0/20"))
     assert "not among the first 2048" in warnings(cluster, platform()[0])
+
+
+@embedded
+async def test_turning_them_off_names_the_services_that_use_them(cluster):
+    await cluster.apply(*platform(), namespace("platform"), service())
+    [new] = parse(platform("false")[0])
+    [warning] = cluster.warn(cluster.objects, new, cluster.get(Vpc, "platform"))
+    assert "Service team/web" in warning.cause
+
+
+@embedded
+async def test_the_advice_for_a_namespace_selector_names_caller_ranges(cluster):
+    await cluster.apply(*platform(), namespace("platform"))
+    spec = "{podSelector: {}, ingress: [{from: [{namespaceSelector: {matchLabels: {tenant: red}}}]}]}"
+    kind = "apiVersion: networking.k8s.io/v1, kind: NetworkPolicy"
+    assert "caller range" in warnings(
+        cluster, f"{{{kind}, metadata: {{name: a, namespace: team}}, spec: {spec}}}"
+    )

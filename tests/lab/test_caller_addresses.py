@@ -128,6 +128,16 @@ def test_a_connection_and_the_lookup_survive_the_daemon(lab):
         client.communicate(timeout=TIMEOUT_S)
 
 
+def test_a_backend_resolves_a_caller_without_upstream_servers_and_cannot_call_it(lab):
+    address = caller_address(lab)
+    answer = lab.ok_in_pod("platform/whoami", "dig", "-x", str(address))
+    assert "NXDOMAIN" in answer
+    assert "flags: qr aa" in answer
+    for target in (address, caller_range(lab, "red")[4]):
+        trace = lab.run("trace", "--from", "platform/whoami", "--to", f"{target}:80")
+        assert "is a caller address, which only takes replies" in trace.stdout
+
+
 def test_an_ip_block_names_a_tenant(lab):
     rule = {"from": [{"ipBlock": {"cidr": str(caller_range(lab, "red"))}}]}
     policy = {

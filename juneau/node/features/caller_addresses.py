@@ -52,6 +52,9 @@ class CallerAddresses(Feature[int]):
             yield Step(Stage.SOURCE, _describe(packet, address))
 
     def cause(self, packet: TracedPacket) -> Cause | None:
+        if _is_to_caller(packet):
+            text = f"{packet.probe.dst} is a caller address, which only takes replies"
+            return Cause(text, "to call a tenant, create a VpcEndpoint for one of its Services")
         if packet.predicted.counter is not PlaneCounter.DROP_NO_CALLER_ADDRESS or packet.service is None:
             return None
         view = packet.view
@@ -69,6 +72,14 @@ class CallerAddresses(Feature[int]):
         text = f"other Pods of {client} on this node have the caller addresses that this Pod can get"
         delay = caller_addresses.REUSE_DELAY_S
         return Cause(text, f"wait: the address of a deleted Pod is free after {delay} s")
+
+
+def _is_to_caller(packet: TracedPacket) -> bool:
+    """Return whether a backend sends to a caller address. BPF on the caller's node drops such a packet."""
+    vpc = packet.view.vpcs.get(packet.pod.vpc)
+    is_provider = vpc is not None and vpc.caller_addresses
+    is_to_service = packet.route is not None and packet.route.via == "service"
+    return is_provider and packet.probe.dst in caller_addresses.SPACE and not is_to_service
 
 
 def _snat_subnet(cluster: Lookup, vpc: Vpc) -> Subnet | None:

@@ -31,6 +31,7 @@ from juneau.node.features.base import Feature
 
 FEATURES: Final[tuple[type[Feature[Any]], ...]] = (
     node_port_trace_explanations.NodePortCauses,
+    caller_addresses.CallerAddresses,
     egress_domain_patterns.NamePatterns,
     network_policies.Policies,
     cluster_network_policies.ClusterNetworkPolicies,
@@ -43,7 +44,6 @@ FEATURES: Final[tuple[type[Feature[Any]], ...]] = (
     routes.RouteTables,
     subnets.Subnets,
     nodes_and_neighbours.Neighbours,
-    caller_addresses.CallerAddresses,
     services.Services,
     vpc_endpoints.Endpoints,
     vpc_endpoint_pod_addresses.EndpointPods,

@@ -8,6 +8,7 @@ from __future__ import annotations
 from ipaddress import IPv4Address, IPv4Network
 from typing import Final
 
+from juneau.model import caller_addresses
 from juneau.model.cluster import Vpc
 from juneau.services.dns import names
 from juneau.services.dns.cluster_zone import Node, Zone, answer_from
@@ -63,8 +64,13 @@ def _node(zone: Zone, name: bytes, prefix: IPv4Network, caller: Vpc) -> Node | N
 
 
 def _local_network(zone: Zone, prefix: IPv4Network, caller: Vpc) -> IPv4Network | None:
-    """Return the private network, or the Subnet of the client's VPC, that contains `prefix`."""
-    own = (subnet.cidr for subnet in zone.view.subnets_by_vpc.get(caller.name, {}).values())
+    """Return the private network, or the Subnet of the client's VPC, that contains `prefix`.
+
+    Servers such as rsyslog look up each new client, so a provider's caller addresses count as private too.
+    """
+    own = [subnet.cidr for subnet in zone.view.subnets_by_vpc.get(caller.name, {}).values()]
+    if caller.caller_addresses:
+        own.append(caller_addresses.SPACE)
     return next((network for network in (*LOCAL_NETWORKS, *own) if prefix.subnet_of(network)), None)
 
 

@@ -7,7 +7,16 @@ from typing import Final
 
 from juneau.control.api.admission.refusal_and_common_rules import Refusal
 from juneau.control.api.graph.object_index import Objects
-from juneau.control.api.resources import ANNOTATION, Namespace, NetworkInterface, Pod, Service, Subnet, Vpc
+from juneau.control.api.resources import (
+    ANNOTATION,
+    Namespace,
+    NetworkInterface,
+    Pod,
+    Resource,
+    Service,
+    Subnet,
+    Vpc,
+)
 from juneau.model import caller_addresses
 from juneau.model.addressing import SERVICES_LABEL
 from juneau.model.caller_addresses import FIELD, LOOKUP, NODES
@@ -34,7 +43,17 @@ def of_service(new: Service, old: Service | None) -> Iterator[Refusal]:
         yield Refusal(f"annotation {_KEY}: {value!r:.40} is not allowed", 'write "true" or "false"')
 
 
-def large_snat_subnet(objects: Objects, vpc: Vpc) -> Iterator[Refusal]:
+def vpc_warnings(objects: Objects, new: Vpc, old: Resource | None) -> Iterator[Refusal]:
+    yield from _large_snat_subnet(objects, new)
+    if isinstance(old, Vpc) and old.spec.caller_addresses and not new.spec.caller_addresses:
+        users = [each for each in objects.referring(Service, new) if each.caller_addresses]
+        if users:
+            others = f" and {len(users) - 1} more" if len(users) > 1 else ""
+            cause = f"{FIELD}: the backends of {users[0]}{others} can no longer tell their callers apart"
+            yield Refusal(cause, "their connections from other Vpcs end")
+
+
+def _large_snat_subnet(objects: Objects, vpc: Vpc) -> Iterator[Refusal]:
     """Warn if IPAM may give a node a SNAT address for which a range has no caller address."""
     subnet = objects.get(Subnet, vpc.spec.nat_source_subnet) if vpc.spec.caller_addresses else None
     if subnet is not None and subnet.spec.cidr.num_addresses > NODES:

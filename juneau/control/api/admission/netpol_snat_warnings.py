@@ -40,6 +40,7 @@ def unmatched_clients(objects: Objects, given: NetworkPolicy) -> Iterator[Refusa
             selectors = (peer.namespace_selector for peer in rule.peers if peer.namespace_selector)
             if not all(_names_only(objects, each, given.namespace, vpc) for each in selectors):
                 yield _warning(index, rule, subnet)
+                yield from _about_callers(objects, vpc)
 
 
 def _warning(index: int, rule: IngressRule, subnet: Subnet) -> Refusal:
@@ -51,6 +52,13 @@ def _warning(index: int, rule: IngressRule, subnet: Subnet) -> Refusal:
     ports = () if is_long else (port.model_dump(by_alias=True) for port in rule.ports)
     hint = f"to allow them all, add the rule {ingress_rule(subnet.spec.cidr, ports)}"
     return Refusal(cause, hint + ", with the same ports" * is_long)
+
+
+def _about_callers(objects: Objects, name: str) -> Iterator[Refusal]:
+    vpc = objects.get(Vpc, name)
+    if vpc is not None and vpc.spec.caller_addresses:
+        cause = "behind a Service with caller addresses, that rule does not match Pods of other Vpcs"
+        yield Refusal(cause, "allow each tenant with an ipBlock for its caller range: kubectl get vpcs")
 
 
 def _vpc_of(objects: Objects, subnet: str) -> str:

@@ -56,7 +56,7 @@ def find(
         yield from nat_gateways.differing_lists(objects, made)
     if isinstance(made, Vpc):
         yield from link_local_pools.warnings(made, old)
-        yield from caller_addresses.large_snat_subnet(objects, made)
+        yield from caller_addresses.vpc_warnings(objects, made, old)
     match given, made:
         case Pod(), Pod() if old is None:
             yield from _label(made, "subnet", made.subnet)
