@@ -28,10 +28,11 @@ _REDIS_IMAGE: Final = "localhost/redis:1"
 
 
 def _install(site: Path) -> None:
-    library = find_spec("redis")
-    assert library is not None
-    assert library.origin is not None
-    shutil.copytree(Path(library.origin).parent, site / "redis")
+    for name in ("redis", "async_timeout"):  # redis needs the latter before Python 3.11.3, as in the image
+        library = find_spec(name)
+        assert library is not None, f"{name} is not installed"
+        assert library.origin is not None
+        shutil.copytree(Path(library.origin).parent, site / name)
     shutil.copy(_EXAMPLE / "notes.py", site)
     (info := site / "notes-0.1.0.dist-info").mkdir()
     (info / "METADATA").write_text("Name: notes\nVersion: 0.1.0\n")
