@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import _thread
 import contextlib
+import itertools
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from importlib.machinery import ModuleSpec
@@ -54,8 +55,11 @@ class ImportPatches:
     ) -> ModuleSpec | None:
         if name not in self._patchers:
             return None
-        for finder in sys.meta_path:
-            if finder is not self and (spec := finder.find_spec(name, path, target)) is not None:
+        # Only the later finders: an earlier one may patch this module too, and would ask us again.
+        finders = itertools.dropwhile(lambda finder: finder is not self, sys.meta_path)
+        for finder in itertools.islice(finders, 1, None):
+            spec = finder.find_spec(name, path, target)
+            if spec is not None:
                 if spec.loader is not None:
                     spec.loader = _PatchingLoader(spec, self._patch)  # type: ignore[assignment]
                 return spec
