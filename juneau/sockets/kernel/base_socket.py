@@ -41,7 +41,7 @@ class SocketFile(File):
 
     def __init__(self, machine: Machine, *, ipv6: bool = False) -> None:
         super().__init__()
-        self.machine = self.boot = machine
+        self.machine = machine
         self.ipv6 = ipv6
         self.options = machine.options_class(tcp=self.kind is socket.SOCK_STREAM, ipv6=ipv6)
         self._wildcard = ANY_IPV6 if ipv6 else 0

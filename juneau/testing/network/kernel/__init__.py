@@ -1,1 +1,0 @@
-"""Its modules are in `juneau.sockets.kernel`."""
