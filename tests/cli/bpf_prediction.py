@@ -46,7 +46,7 @@ def predict(held: Mapping[str, DictMap], probe: TracePacket) -> Prediction:
 @cache
 def _kernel() -> tuple[dict[abi.MapSpec, BpfMap], Predictor]:
     compiled, maps = loader.compiled(PlaneSettings()), {}
-    for spec in _READ:
+    for spec in (*_READ, abi.CALLER_MAP):
         info = compiled.maps[spec.name]._replace(max_entries=min(spec.max_entries, 1_024))
         maps[spec] = BpfMap(create_map(spec.name, info), spec, max_entries=info.max_entries)
     return maps, Predictor(maps, compiled)

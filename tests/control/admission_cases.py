@@ -803,9 +803,11 @@ SHOP = "apiVersion: v1\nkind: Namespace\nmetadata: {name: shop, annotations: {},
 NAMES = {
     "annotation of another kind": Case(
         (BLUE,),
-        vpc("a").replace("name: a", "name: a, annotations: {juneau.loutres.me/vpc: blue}"),
-        "Vpc a: annotation juneau.loutres.me/vpc: unknown (juneau reads none of a Vpc)",
-        vpc("a").replace("name: a", "name: a, annotations: {example.org/vpc: blue}"),
+        ours("TransitGateway", "a", "{}").replace(
+            "name: a", "name: a, annotations: {juneau.loutres.me/vpc: blue}"
+        ),
+        "TransitGateway a: annotation juneau.loutres.me/vpc: unknown (juneau reads none of a TransitGateway)",
+        ours("TransitGateway", "a", "{}").replace("name: a", "name: a, annotations: {example.org/vpc: blue}"),
     ),
     "added to an object": Case(
         (pod("p"),),

@@ -20,9 +20,10 @@ SMALL = vpc("blue"), subnet("a", "blue", "10.80.0.0/28")
 
 
 def shown(cluster, kind, name):
-    """Return the last two columns, and the condition's reason."""
-    _, row = rows(kind, [cluster.get(kind, name)])
-    return *row[-2:], cluster.state(kind, name, ADDRESSES_AVAILABLE).reason
+    """Return the columns of used and free addresses, and the condition's reason."""
+    header, row = rows(kind, [cluster.get(kind, name)])
+    counts = (cell for title, cell in zip(header, row, strict=True) if title.endswith(("USED", "FREE")))
+    return *counts, cluster.state(kind, name, ADDRESSES_AVAILABLE).reason
 
 
 async def test_a_vpc_shows_its_endpoint_pool_while_it_has_one(cluster):

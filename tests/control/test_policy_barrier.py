@@ -43,6 +43,7 @@ class InterruptibleStore:
         self._store, self._proxy = store, proxy
         self.list, self.update_status = store.list, admin.update_status
         self.current_version = store.current_version
+        self.get = store.get
         self.calls: Counter[str] = Counter()
         self.answers = True
         self._kind, self._restored = None, asyncio.Event()
