@@ -8,7 +8,7 @@ from cluster import Cluster, parse
 from manifest_text import subnet, vpc
 
 from juneau.control.api.admission import Denied
-from juneau.control.api.ipam import caller_ranges
+from juneau.control.api.conversion import caller_ranges
 from juneau.control.api.resources import AllocationLease, Service, Subnet, Vpc, now
 from juneau.control.api.resources.core import CALLER_ADDRESSES
 from juneau.control.controllers import vpc as vpc_controller

@@ -20,8 +20,8 @@ from math import inf
 from typing import Any, Final, NamedTuple
 
 from juneau.control.api import generated_names
-from juneau.control.api.conversion import recorded_addresses
-from juneau.control.api.ipam import address_usage, caller_ranges
+from juneau.control.api.conversion import caller_ranges, recorded_addresses
+from juneau.control.api.ipam import address_usage
 from juneau.control.api.ipam.pool_allocation_order import PoolValues
 from juneau.control.api.resources import (
     BY_KIND,

@@ -9,9 +9,9 @@ from typing import Any, Final
 
 from juneau.control.api import generated_names
 from juneau.control.api.admission import tenancy, vpc_api_server_address
+from juneau.control.api.conversion import caller_ranges
 from juneau.control.api.conversion.recorded_addresses import ADDRESS_KEPT
 from juneau.control.api.graph.deletion_protection import users
-from juneau.control.api.ipam import caller_ranges
 from juneau.control.api.ipam.pool_allocation_order import PoolValues, endpoint_range
 from juneau.control.api.resources import (
     AllocationLease,
