@@ -8,6 +8,8 @@ from collections.abc import Callable, Sequence
 from functools import wraps
 from typing import Any
 
+from juneau.sockets.scope import on_lookup
+
 
 def install(hosts: Sequence[tuple[str, str]]) -> None:
     """Make `socket.getaddrinfo` return these addresses for these names, for good."""
@@ -18,8 +20,8 @@ def install(hosts: Sequence[tuple[str, str]]) -> None:
 
     @wraps(look_up)
     def getaddrinfo(host: Any, *args: Any, **kwargs: Any) -> Any:
-        if isinstance(host, str | bytes):
-            host = addresses.get(_normalized(host), host)
+        if isinstance(host, str | bytes) and (address := addresses.get(_normalized(host))):
+            return on_lookup(host, look_up(address, *args, **kwargs))  # the scope needs the name
         return look_up(host, *args, **kwargs)
 
     socket.getaddrinfo = getaddrinfo
