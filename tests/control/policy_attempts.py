@@ -329,9 +329,30 @@ async def check_tenants(plane: ControlPlane) -> None:
             try:
                 await until(lambda: follows(attempts[-1].expected))
                 await _check(ada, iter(attempts))
+                await _check(admin, _labels())
             finally:
                 plane.kubectl("delete", "-f", str(STRICT))
                 await until(lambda: follows(ADMITTED))
+
+
+def _labels() -> Iterator[Attempt]:
+    for expected, namespace, value in (
+        ("juneau-tenancy-namespaces", "labelled", None),
+        ("juneau-tenancy-namespaces", "labelled", ""),
+        ("juneau-tenancy-namespaces", "ordinary", ""),
+        (ADMITTED, "labelled", "Revoked"),
+        (ADMITTED, "labelled", "default"),
+    ):
+        patch = {"metadata": {"labels": {f"{J}subnet": value}}}
+        yield Attempt(expected, "PATCH", f"/api/v1/namespaces/{namespace}", patch)
+    for expected, value in ((ADMITTED, "true"), ("juneau-tenancy-nodes", "false")):
+        node = {"metadata": {"name": "new", "labels": {f"{J}ready": value}}}
+        yield Attempt(expected, "POST", "/api/v1/nodes", node)
+    term = {"labelSelector": {}, "topologyKey": f"{J}ready"}
+    ours = {"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}
+    for expected, affinity in ((ADMITTED, ours), ("juneau-tenancy", {})):
+        pod = _pod("new", "red", nodeSelector={}, affinity=affinity)
+        yield Attempt(expected, "POST", "/api/v1/namespaces/labelled/pods", pod)
 
 
 def _proxy_requests() -> Iterator[Attempt]:

@@ -262,7 +262,8 @@ class TestStrict:
     async def test_the_refusal_names_the_ways_out_and_both_work(self, operator):
         _, said = await operator.attempt(relabelled(operator, None))
         assert "to revoke access, set it to Revoked; to move the namespace, name a Subnet, or default" in said
-        revoked, _ = await operator.attempt(relabelled(operator, "Revoked"))
+        revoked, said = await operator.attempt(relabelled(operator, "Revoked"))
+        assert said == ""
         assert [each for each in operator.access(revoked) if each[0] == HOME] == []
         moved, _ = await operator.attempt(relabelled(operator, "default"))
         assert (HOME, res.Key("Subnet", "default")) in operator.access(moved)
