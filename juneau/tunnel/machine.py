@@ -72,7 +72,8 @@ class _Descriptors:
     def claim(self, number: int) -> bool:
         """Return whether a descriptor is ours. A copy of one, as `socket.fromfd` makes, becomes ours."""
         if self.find(number) is None:
-            with suppress(OSError, TypeError):  # `socket.socket` reports a bad descriptor
+            # `socket.socket` reports a bad descriptor. The test kit refuses `fstat` for one of its own.
+            with suppress(OSError, TypeError, NotImplementedError):
                 original = self._by_inode.get(os.fstat(number).st_ino)
                 if original is not None and original.inode and original.file.users:  # macOS has inode 0
                     self.add(original.file, number)

@@ -298,7 +298,7 @@ def test_the_webhooks_cover_every_kind_that_has_rules():
     assert validating == {("DELETE", plural) for plural in deleted} | {
         (operation, plural)
         for operation in ("CREATE", "UPDATE")
-        for plural in {*with_rules, "ingresses", "networkpolicies"}
+        for plural in {*with_rules, "daemonsets", "ingresses", "networkpolicies"}
     }
     assert all(issubclass(kind, CustomResource) for kind in PROTECTED)
 
