@@ -42,11 +42,20 @@ async def serve_and_ask():
         return await ask("localhost")
 
 
+async def accept_blocking():
+    """`accept` makes its socket from a descriptor, which `through` must not take for one of its own."""
+    with socket.create_server(("127.0.0.1", 7)) as listener, socket.create_connection(("127.0.0.1", 7)):
+        accepted, _ = listener.accept()
+        with accepted:
+            return type(accepted).__name__
+
+
 def kit():
     from juneau.testing.network import Network
 
     with Network() as net:
         assert net.run(serve_and_ask(), on=net.host("a")) == "SimSocket"
+        assert net.run(accept_blocking(), on=net.host("b")) == "SimSocket"
 
 
 def tunnel():
