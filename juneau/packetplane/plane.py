@@ -25,6 +25,7 @@ from juneau.netstack.observer import Observer
 from juneau.netstack.types import Endpoint, Link, TxPacket
 from juneau.packetplane import ifname_lookup, tc_filters, udp_gso, vxlan
 from juneau.packetplane.bpf import abi, bpffs, loader
+from juneau.packetplane.bpf.maps import BpfMap
 from juneau.packetplane.flows import expired_flow_gc, removed_backend_reset, wakeup_segment
 from juneau.packetplane.flows.policy_flow_gc import PolicyFlowCollector
 from juneau.packetplane.flows.removed_backend_reset import IdleClientWaker
@@ -104,6 +105,8 @@ class PacketPlane:
         self._udp_gso = udp_gso.UdpGso(self.maps.opened[abi.KERNEL_STACK_MAP], self._paths)
         self.name_grants = NameGrantMaps(self.maps.opened)
         self.callers = callers.CallerMap(self.maps.opened)
+        self.read_only_callers = BpfMap.open(settings.pin_path, abi.CALLER_MAP, read_only=True)
+        """For the lookup, whose process must not be able to give an address to another Pod."""
         self.dns_cache = DnsCache(self.maps.opened, settings.mtu)
         if not settings.kernel_dns_cache:
             self.dns_cache.clear()
@@ -454,6 +457,7 @@ class PacketPlane:
         self._policy_upkeep.close()
         self._predictor.close()
         self._wakeups.close()
+        self.read_only_callers.close()
         self.maps.close()
 
     def _use_tap(self, tap: Tap) -> None:

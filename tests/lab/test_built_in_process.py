@@ -17,6 +17,7 @@ from services_lab import DNS, ECHO, check_new_pod, no_connection_lost, no_query_
 from waiting import wait_until
 
 from juneau.node.workers.daemon.built_in_lifecycle import WRITABLE_MAPS
+from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps.dns_cache import LEASE_S
 from juneau.packetplane.maps.pinned_map_readers import open_map
 
@@ -96,12 +97,15 @@ def test_the_sandbox(shared, code, result):
 
 def test_it_has_the_tap_and_only_its_own_maps(shared):
     held = "".join(map(read_if_there, Path(f"/proc/{shared.status()['servicesPid']}/fdinfo").iterdir()))
-    opened = [open_map(shared.settings.plane, spec) for spec in WRITABLE_MAPS]
+    opened = [open_map(shared.settings.plane, spec) for spec in (*WRITABLE_MAPS, abi.CALLER_MAP)]
     allowed = "".join(Path(f"/proc/self/fdinfo/{each.fd}").read_text() for each in opened)
     for each in opened:
         each.close()
     assert set(re.findall("map_id:.*", held)) == set(re.findall("map_id:.*", allowed))
     assert all(spec.name.startswith(("dns_", "name_", "resolved_")) for spec in WRITABLE_MAPS)
+    callers = re.findall("map_id:.*", allowed)[-1]
+    [info] = (each for each in re.split("(?m)^pos:", held) if f"{callers}\n" in each)
+    assert int(re.findall(r"(?m)^flags:\s+(\d+)", info)[0], 8) & os.O_ACCMODE == os.O_RDONLY
     assert set(re.findall(r"iff:\s(.*)", held)) == {shared.settings.plane.tap_name}
 
 

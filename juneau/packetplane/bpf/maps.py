@@ -33,6 +33,7 @@ _ELEM_ATTR: Final = Struct("=I4xQQQ")  # map_fd, key, value or next_key, flags
 _BATCH_ATTR: Final = Struct("=QQQQIIQQ")  # in, out, keys, values, count, map_fd, elem_flags, flags
 _BATCH_COUNT: Final = Struct("=32xI20x")
 _BATCH_ENTRIES: Final = 4_096
+_READ_ONLY: Final = 8  # BPF_F_RDONLY
 _OBJ_ATTR: Final = Struct("=QII")  # pathname, bpf_fd, file_flags
 NAME_BYTES: Final = 15
 """What the kernel keeps of the name of a map or program, for `bpftool`."""
@@ -48,10 +49,10 @@ def bpf(command: int, attr: bytes | ctypes.Array[ctypes.c_char]) -> int:
     return checked(libc.syscall(_SYSCALL_NUMBER, command, attr, len(attr)))
 
 
-def open_pin(path: str) -> int:
+def open_pin(path: str, *, read_only: bool = False) -> int:
     """Return a file descriptor for a pinned object. Raises OSError."""
     name = ctypes.create_string_buffer(os.fsencode(path))
-    return bpf(_OBJ_GET, _OBJ_ATTR.pack(ctypes.addressof(name), 0, 0))
+    return bpf(_OBJ_GET, _OBJ_ATTR.pack(ctypes.addressof(name), 0, _READ_ONLY if read_only else 0))
 
 
 def pin(fd: int, path: str) -> None:
@@ -116,8 +117,8 @@ class BpfMap:
         self._value_size = spec.value_size if not per_cpu else -(-spec.value_size // 8) * 8 * per_cpu
 
     @classmethod
-    def open(cls, directory: str, spec: MapSpec, *, per_cpu: int = 0) -> BpfMap:
-        fd = open_pin(f"{directory}/{spec.name}")
+    def open(cls, directory: str, spec: MapSpec, *, per_cpu: int = 0, read_only: bool = False) -> BpfMap:
+        fd = open_pin(f"{directory}/{spec.name}", read_only=read_only)
         return cls(fd, spec, max_entries=map_info(fd).max_entries, per_cpu=per_cpu)
 
     def get(self, key: bytes) -> bytes | None:

@@ -44,7 +44,6 @@ WRITABLE_MAPS: Final = (
     abi.DNS_REPLY_MAP,
     abi.DNS_HIT_MAP,
     *abi.NAME_GRANTS,
-    abi.CALLER_MAP,
 )
 _FAILOVER_POLL_S: Final = 0.1
 _QUEUE_BYTES: Final = 16 << 20
@@ -67,6 +66,7 @@ class BuiltInWorker(Worker):
         self._directory, self._supervisor = settings.place, settings.supervisor or os.getpid()
         self._assignments.is_built_in = True
         self._maps = [self._plane.maps.opened[spec] for spec in WRITABLE_MAPS]
+        self._maps.append(self._plane.read_only_callers)
         self._refused: dict[Request, str] = {}
         """For example because a map was full. Each resync tries them again."""
         self._sending = threading.Lock()
