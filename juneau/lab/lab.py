@@ -148,8 +148,10 @@ class Lab:
             node_host_network.make(self.settings.name, self._installation.pod_cidr)
         except (OSError, NetlinkError) as error:
             raise LabError(f"create the network of the node: {error} (try: juneau doctor)") from error
+        netns = namespaces.path(node_netns(self.settings.name))
         if self._needs_uplink:
-            self._uplink.connect(netns := namespaces.path(node_netns(self.settings.name)))
+            self._uplink.connect(netns)
+        if self.settings.uplink:  # only NAT gateways need it: the kernel gives workers their ports in turn
             slirp_egress.use_ports_in_turn(netns)
 
     async def _start_cluster(self) -> None:
