@@ -91,7 +91,8 @@ def test_dns_and_workers_follow_a_replaced_resolv_conf(shared):
     wait_until(lambda: is_cached(shared, lambda: dig(shared, "moved.example")))
     use_nameservers(shared, SECOND, "192.0.2.53")
     wait_until(lambda: dig(shared, "moved.example") == ANSWERS[SECOND])
-    wait_until(lambda: of_worker.read_text() == "nameserver 192.0.2.53\n")
+    expected = "nameserver 10.96.0.10\nnameserver 192.0.2.53\nsearch svc.cluster.local cluster.local\n"
+    wait_until(lambda: of_worker.read_text() == expected)
     use_nameservers(shared, FIRST)
     wait_until(lambda: dig(shared, "moved.example") == ANSWERS[FIRST])
 

@@ -142,9 +142,8 @@ class TlsProtocol(TlsInternals):
             self._transport.writelines([b"".join(records[at : at + _JOINED]) for at in starts])
         if not self._ssl_writing_paused or self._transport.get_write_buffer_size():
             self._control_app_writing()
-        elif (
-            not self._app_writing_paused
-        ):  # the pause is for `WRITE_BURST`, so no count of bytes would end it
+        elif not self._app_writing_paused:
+            # The transport has paused for `WRITE_BURST`, so no count of bytes would pause the application.
             self._app_writing_paused = True
             self._app_protocol.pause_writing()
 

@@ -91,6 +91,9 @@ class Wire(asyncio.Transport):
     def write(self, data):
         self.to_client.write(data)
 
+    def get_write_buffer_size(self):
+        return PIECE if self.is_full else 0
+
     def pause_reading(self):
         self.is_paused = True
 
