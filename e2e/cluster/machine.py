@@ -41,7 +41,12 @@ class Machine(Host):
         self._programs: dict[str, subprocess.Popen[bytes]] = {}
 
     def start(self, program: str, *arguments: str) -> None:
-        """Start a program that runs until `stop`. It writes into a log with its name."""
+        """Start a program that runs until `stop`. It writes into a log with its name.
+
+        If it was started before, that process must have ended.
+        """
+        if program in self._programs:
+            self._programs[program].wait(timeout=60)
         with (self.folder / f"{program}.log").open("ab") as log:
             self._programs[program] = subprocess.Popen(
                 [*self.enter, program, *arguments], stdin=subprocess.DEVNULL, stdout=log, stderr=log
