@@ -105,8 +105,7 @@ class PacketPlane:
         self._udp_gso = udp_gso.UdpGso(self.maps.opened[abi.KERNEL_STACK_MAP], self._paths)
         self.name_grants = NameGrantMaps(self.maps.opened)
         self.callers = callers.CallerMap(self.maps.opened)
-        self.read_only_callers = BpfMap.open(settings.pin_path, abi.CALLER_MAP, read_only=True)
-        """For the lookup, whose process must not be able to give an address to another Pod."""
+        self._read_only_callers: BpfMap | None = None
         self.dns_cache = DnsCache(self.maps.opened, settings.mtu)
         if not settings.kernel_dns_cache:
             self.dns_cache.clear()
@@ -457,8 +456,15 @@ class PacketPlane:
         self._policy_upkeep.close()
         self._predictor.close()
         self._wakeups.close()
-        self.read_only_callers.close()
+        if self._read_only_callers is not None:
+            self._read_only_callers.close()
         self.maps.close()
+
+    def read_only_callers(self) -> BpfMap:
+        """Return `caller_map` for the lookup, whose process must not give an address to another Pod."""
+        if self._read_only_callers is None:
+            self._read_only_callers = BpfMap.open(self.settings.pin_path, abi.CALLER_MAP, read_only=True)
+        return self._read_only_callers
 
     def _use_tap(self, tap: Tap) -> None:
         tap.steer(self._program.steering_fd)

@@ -66,7 +66,7 @@ class BuiltInWorker(Worker):
         self._directory, self._supervisor = settings.place, settings.supervisor or os.getpid()
         self._assignments.is_built_in = True
         self._maps = [self._plane.maps.opened[spec] for spec in WRITABLE_MAPS]
-        self._maps.append(self._plane.read_only_callers)
+        self._maps.append(self._plane.read_only_callers())
         self._refused: dict[Request, str] = {}
         """For example because a map was full. Each resync tries them again."""
         self._sending = threading.Lock()
