@@ -20,6 +20,7 @@ SERVICE_NAME = re.compile(
     r'"((?:tcp|udp|ntp|syslog)\.\w+|dns(?:\.\w+)*\.[a-z_]+)"|events(?:_of)?\(.*\)\["(\w+)"\]'
 )
 PROXY_NAME = re.compile(r'"(proxy\.[\w.]+)')
+LOOKUP_EVENT = re.compile(r'(?:HTTPStatus\.\w+|refusal\(status),\s+"([a-z_]+)",')
 NO_COUNTERS = re.compile(r"dns\.(label|name|opt|option|pointers?|question|rdata|rr|soa|trailer)$")
 """Fields of Malformed errors, which look like counters."""
 BY_NUMBER = re.compile(r"dns\.[A-Z]+|proxy\.status\.\dxx")
@@ -38,7 +39,8 @@ USED = {
     "plane": {*names("packetplane", PLANE_NAME)}
     | {f"bpf.{which.label}" for which in PlaneCounter}
     | {f"nft.{name}" for name in (*nat_gateway_rules.COUNTERS, *probe_routes.RULES.counters)},
-    "service": {name for name in names("services", SERVICE_NAME, PROXY_NAME) if not NO_COUNTERS.match(name)},
+    "service": {name for name in names("services", SERVICE_NAME, PROXY_NAME) if not NO_COUNTERS.match(name)}
+    | {f"caller-lookup.{name}" for name in names("services/caller_lookup", LOOKUP_EVENT)},
 }
 LINES = {"stack": STACK, "plane": PLANE, "service": SERVICE}
 
