@@ -53,7 +53,8 @@ def takes_seconds(**least: Micros) -> Callable[[type[_T]], type[_T]]:
 
         cls.__init__ = converting
         for name in least:
-            setattr(cls, f"{name}_s", property(partial(_in_seconds, name)))
+            doc = f"The value of `{name}` in seconds."
+            setattr(cls, f"{name}_s", property(partial(_in_seconds, name), doc=doc))
         return cls
 
     return decorate
