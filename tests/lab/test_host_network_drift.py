@@ -124,6 +124,8 @@ def test_the_rules_for_workers_are_restored(shared: LabCli):
     nft = ["ip", "netns", "exec", f"juneau.{shared.env['JUNEAU_LAB']}.node", "nft"]
     listing = [*nft, f"list table {rules.table}"]
     before = subprocess.check_output(listing)
+    message = f"has removed: rules of the nftables table {rules.table}"
+    earlier = shared.ok("lab", "logs").count(message)  # `nft flush ruleset` removes this table too
     subprocess.run([*nft, f"delete table {rules.table}"], check=True)
-    wait_until(lambda: f"has removed: rules of the nftables table {rules.table}" in shared.ok("lab", "logs"))
+    wait_until(lambda: shared.ok("lab", "logs").count(message) > earlier)
     assert subprocess.check_output(listing) == before
