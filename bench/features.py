@@ -24,6 +24,7 @@ class Feature(NamedTuple):
 
 FEATURES: Final = {
     "endpoint": Feature("vpc-endpoint.md", ("--rounds=7", "--seconds=1")),
+    "callers": Feature("caller-addresses.md", ("--rounds=7", "--seconds=1")),
     "gateway": Feature("nat-gateway.md", ("--rounds=7", "--seconds=1")),
     "domains": Feature("nat-gateway.md"),
     "policy": Feature("network-policy.md"),
