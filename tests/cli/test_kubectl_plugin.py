@@ -14,9 +14,9 @@ from doc_blocks import ROOT
 from typer.testing import CliRunner
 
 from juneau.cli.kubectl import sysdump
-from juneau.cli.kubectl.cluster_client import SYSTEM, Cluster
+from juneau.cli.kubectl.cluster_client import SYSTEM, Cluster, Forbidden, full_name
 from juneau.cli.kubectl.commands import app
-from juneau.control.api.resources import ANNOTATION
+from juneau.control.api.resources import ANNOTATION, BY_KIND
 
 READY = {"phase": "Running", "podIP": "10.0.0.9", "conditions": [{"type": "Ready", "status": "True"}]}
 CRASHING = {
@@ -97,6 +97,33 @@ def test_a_name_that_is_no_service(name: str, cause: str, monkeypatch: pytest.Mo
     reply = {"rcode": "SERVFAIL", "source": "none: no usable reply", "message": "00" * 12}
     monkeypatch.setattr(Cluster, "ask_many", lambda *_: [reply])
     assert cause in run(f"dns query {name} --pod web", item("Namespace", "default"))[1].partition("cause")[2]
+
+
+def test_describe_shows_the_caller_range_of_a_pod():
+    vpc = item("Vpc", "blue", {"service": {"consume": True}}, {"callerRanges": ["240.1.0.0/16"]})
+    _, shown = run("describe pod web", vpc)
+    assert re.search(r"caller range +240\.1\.0\.0/16", shown)
+
+
+@pytest.mark.parametrize(
+    "readable",
+    [pod(), pod(status={}), service(), service(caller_addresses="true"), item("NetworkPolicy", "web")],
+    ids=["running Pod", "waiting Pod", "Service", "Service with caller addresses", "NetworkPolicy"],
+)
+def test_describe_needs_no_permission_but_for_the_object_itself(readable, monkeypatch):
+    kind = readable["kind"]
+    allowed = ("get", full_name(BY_KIND[kind]), "--namespace=default")
+
+    def kubectl(_, *arguments):
+        if arguments[:3] != allowed:
+            raise Forbidden("forbidden")
+        return json.dumps({"items": [readable]})
+
+    monkeypatch.setattr(Cluster, "kubectl", kubectl)
+    cluster = Cluster(namespace="default")
+    result = CliRunner().invoke(app, f"describe {kind} web", obj=cluster, catch_exceptions=False)
+    assert "default/web" in result.output
+    assert "you may not read these" in result.output
 
 
 def test_a_url_is_not_taken_for_a_name():

@@ -71,7 +71,7 @@ def sections(cluster: Cluster, resource: Resource) -> Iterator[Iterable[Fact]]:
             yield of_pod(cluster, resource)
             yield pod_denial_events.of_pod(cluster, resource)
             yield _pod_routes(cluster, resource)
-            yield _caller_range(cluster, cluster.vpc_of(resource))
+            yield _pod_caller_range(cluster, resource)
         case res.NetworkPolicy():
             yield of_policy(cluster, resource)
         case Service():
@@ -233,6 +233,12 @@ def _caller_range(cluster: Cluster, name: str) -> Iterator[Fact]:
     vpc = cluster.get(Vpc, name)
     for cidr in vpc.status.caller_ranges if vpc else ():
         yield "caller range", f"{cidr}: the source for Services that use caller addresses"
+
+
+def _pod_caller_range(cluster: Cluster, pod: Pod) -> Iterator[Fact]:
+    """Look the Vpc up only when the lines are read, because RBAC may forbid it."""
+    vpc = cluster.vpc_of(pod)
+    yield from _caller_range(cluster, vpc)
 
 
 def _pod_routes(cluster: Cluster, pod: Pod) -> Iterator[Fact]:
