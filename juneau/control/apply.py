@@ -1,7 +1,8 @@
 """Applies manifests to a store, with a three-way merge like `kubectl apply`.
 
 The manifest applied last is kept in an annotation, the same one that kubectl uses. So a field that was
-removed from the manifest is removed from the object, and fields that others have set stay.
+removed from the manifest is removed from the object, and fields that others have added stay. A field of the
+manifest that others have changed gets the manifest's value again.
 """
 
 from __future__ import annotations
@@ -53,7 +54,9 @@ async def _apply(store: Store, resource: Resource) -> Outcome:
         await store.create(wanted)
         return "created"
     last = live.metadata.annotations.get(LAST_APPLIED, "{}")
-    if last == text or exported_object_cleanup.as_written(live).to_json() == resource.to_json():
+    if last == text and not _has_drifted(live, resource):
+        return "unchanged"
+    if exported_object_cleanup.as_written(live).to_json() == resource.to_json():
         return "unchanged"
     owner = next((each for each in live.owners if each.controller), None)
     if isinstance(live, Pod) and owner:
@@ -62,8 +65,29 @@ async def _apply(store: Store, resource: Resource) -> Outcome:
         await replace(store, live, wanted)
         return "replaced"
     merged = merge(live.to_json(), json.loads(last), wanted.to_json())
-    await store.update(type(live).model_validate(merged))
+    stored = await store.update(type(live).model_validate(merged))
+    if stored.metadata.resource_version == live.metadata.resource_version:
+        return "unchanged"
     return "configured"
+
+
+def _has_drifted(live: Resource, manifest: Resource) -> bool:
+    """Return whether somebody has changed or removed a field that the manifest sets.
+
+    A Pod or Job never counts: admission rewrites a Pod's fields, and a replacement would run either again.
+    """
+    if isinstance(live, Pod | Job):
+        return False
+    return not _contains(live.to_json(), manifest.to_json())
+
+
+def _contains(live: Any, wanted: Any) -> bool:
+    """Return whether the JSON value `live` is `wanted`, perhaps with further keys, such as defaults."""
+    if isinstance(live, dict) and isinstance(wanted, dict):
+        return all(_contains(live.get(key), value) for key, value in wanted.items())
+    if isinstance(live, list) and isinstance(wanted, list):
+        return len(live) == len(wanted) and all(map(_contains, live, wanted))
+    return bool(live == wanted)
 
 
 async def replace(store: Store, old: Resource, new: Resource) -> None:

@@ -14,6 +14,7 @@ from juneau.control.api import resources as res
 from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.manifest.manifest_errors import ManifestError
 from juneau.control.api.resources import EndpointSlice, Pod, Service
+from juneau.control.apply import apply
 from juneau.control.controllers.bootstrap import CONTROLLERS, bootstrap
 from juneau.control.controllers.manager import Manager
 from juneau.control.store.embedded import EmbeddedStore
@@ -80,6 +81,20 @@ async def test_cluster_ips_skip_those_in_use(objects: Objects):
     await objects.store.delete(Service, "x", "default")
     await objects.create(service("again"))
     assert (await objects.store.get(Service, "again", "default")).spec.cluster_ip == "10.96.0.1"
+
+
+async def test_an_update_with_empty_fields_keeps_the_cluster_ip_and_the_node_port(objects: Objects):
+    """tests/control/test_apply.py shows the same of Kubernetes."""
+    spec = "{type: NodePort, clusterIP: '', ports: [{port: 80, nodePort: 0}]}"
+    [manifest] = manifest_reader.parse(service("web", spec))
+    await apply(objects.store, manifest.resource)
+    before = await objects.store.get(Service, "web", "default")
+    assert before.has_cluster_ip
+    assert await apply(objects.store, manifest.resource) == "unchanged"
+    labelled = manifest.resource.with_metadata(labels={"team": "x"})
+    assert await apply(objects.store, labelled) == "configured"
+    after = await objects.store.get(Service, "web", "default")
+    assert after.spec == before.spec
 
 
 async def test_endpoint_slices_list_the_pods_that_a_service_selects(objects: Objects):

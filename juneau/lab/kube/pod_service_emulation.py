@@ -78,17 +78,21 @@ class LabAdmission(Admission):
         admitted = super().__call__(objects, new, old, warnings)
         assert admitted is not None
         if isinstance(admitted, Service):
-            return self._with_cluster_ip(objects, node_port_allocator.assign(objects, admitted, old))
+            with_ports = node_port_allocator.assign(objects, admitted, old)
+            return self._with_cluster_ip(objects, with_ports, old)
         if isinstance(admitted, Pod) and old is None:
             return _scheduled(admitted)
         return admitted
 
-    def _with_cluster_ip(self, objects: Objects, service: Service) -> Service:
+    def _with_cluster_ip(self, objects: Objects, service: Service, old: Resource | None) -> Service:
         if service.spec.type == "ExternalName" or service.spec.cluster_ip == "None":
             return service
         text = service.spec.cluster_ip
         if not text:
-            address = self._free(objects)
+            if isinstance(old, Service) and old.has_cluster_ip:
+                address = IPv4Address(old.spec.cluster_ip)
+            else:
+                address = self._free(objects)
             spec = service.spec.model_copy(update={"cluster_ip": str(address)})
             service = service.model_copy(update={"spec": spec})
         else:
