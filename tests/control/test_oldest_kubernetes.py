@@ -87,7 +87,7 @@ def test_every_kind_is_served(plane):
 
 
 def test_hooks_and_strict_tenancy_are_accepted(plane):
-    values = "--set=tenancy.strict=true,webhook.port=10250"
+    values = "--set=renderHooks=true,tenancy.strict=true,webhook.port=10250"
     text = helm(plane, "template", "juneau", CHART, "--validate", "--is-upgrade", values)
     assert "kind: Job" in text
     plane.kubectl("apply", "--server-side", "--force-conflicts", "--dry-run=server", "-f", "-", text=text)
