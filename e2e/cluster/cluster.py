@@ -10,7 +10,7 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -45,15 +45,16 @@ class Cluster(Client):
     def __exit__(self, *_: object) -> None:
         self._open.close()
 
-    def keep_logs(self) -> Path:
-        """Copy the logs of all programs and containers to a folder that stays, and return it."""
-        shutil.rmtree(LOGS, ignore_errors=True)
+    def keep_logs(self, folder: Path = LOGS) -> Path:
+        """Replace `folder` by a copy of the logs of all programs and containers, and return it."""
+        shutil.rmtree(folder, ignore_errors=True)
         for pattern in ("*.log", "*/*.log", "*/root/var/log/pods/**/*.log"):
             for file in self.folder.glob(pattern):
-                kept = LOGS / str(file.relative_to(self.folder)).replace("root/var/log/", "")
+                kept = folder / str(file.relative_to(self.folder)).replace("root/var/log/", "")
                 kept.parent.mkdir(parents=True, exist_ok=True)
-                shutil.copy(file, kept)
-        return LOGS
+                with suppress(FileNotFoundError):  # The kubelet removes the logs of deleted Pods.
+                    shutil.copy(file, kept)
+        return folder
 
     @contextmanager
     def api_server_down(self) -> Iterator[None]:

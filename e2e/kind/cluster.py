@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shlex
+import shutil
 import subprocess
 import tempfile
 from collections.abc import Iterator
@@ -57,11 +58,12 @@ class KindCluster(Client):
     def __exit__(self, *_: object) -> None:
         self._open.close()
 
-    def keep_logs(self) -> Path:
-        """Copy the logs of all programs and containers to a folder that stays, and return it."""
+    def keep_logs(self, folder: Path = LOGS) -> Path:
+        """Replace `folder` by a copy of the logs of all programs and containers, and return it."""
+        shutil.rmtree(folder, ignore_errors=True)
         with suppress(Failed):  # it copies the logs, and then fails because our nodes have no crictl
-            self._kind.run("export", "logs", str(LOGS))
-        return LOGS
+            self._kind.run("export", "logs", str(folder))
+        return folder
 
     @contextmanager
     def api_server_down(self) -> Iterator[None]:

@@ -6,6 +6,7 @@ import os
 import subprocess
 import time
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -17,7 +18,7 @@ import shop_example
 import tenants
 from doc_commands import follow
 
-from e2e.cluster.client import Client, made_by
+from e2e.cluster.client import LOGS, Client, made_by
 from e2e.cluster.cluster import Cluster
 from e2e.kind.cluster import KindCluster
 
@@ -29,6 +30,14 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
         pytest.fail("it needs Kubernetes from source (set JUNEAU_KUBERNETES=newest)", pytrace=False)
 
 
+def pytest_exception_interact(node: pytest.Item | pytest.Collector) -> None:
+    """Keep the logs at the first failure, before fixtures delete the Pods that wrote them."""
+    fixtures = getattr(node, "funcargs", None) or {}
+    if node.session.testsfailed == 1 and "cluster" in fixtures:
+        with suppress(FileNotFoundError):  # An error in this hook would end the whole run.
+            fixtures["cluster"].keep_logs(LOGS / "first-failure")
+
+
 @pytest.fixture(scope="session")
 def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster | KindCluster]:
     began = time.monotonic()
@@ -36,7 +45,8 @@ def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster | KindCluster]:
         _say(request, f"cluster up in {time.monotonic() - began:.0f} s")
         yield running
         if request.session.testsfailed:
-            _say(request, f"logs of the cluster: {running.keep_logs()}")
+            running.keep_logs(LOGS / "end")
+            _say(request, f"logs of the cluster: {LOGS}")
         began = time.monotonic()
     _say(request, f"cluster down in {time.monotonic() - began:.0f} s")
 
