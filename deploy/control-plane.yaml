@@ -54,7 +54,7 @@ spec:
         matchLabelKeys: [pod-template-hash]
       containers:
       - name: controller
-        image: juneau:0.6.0
+        image: juneau:0.7.0
         imagePullPolicy: IfNotPresent
         terminationMessagePolicy: FallbackToLogsOnError
         command: [juneau, controller]
@@ -101,7 +101,7 @@ spec:
         matchLabelKeys: [pod-template-hash]
       containers:
       - name: webhook
-        image: juneau:0.6.0
+        image: juneau:0.7.0
         imagePullPolicy: IfNotPresent
         terminationMessagePolicy: FallbackToLogsOnError
         command: [juneau, webhook]
