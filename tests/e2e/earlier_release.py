@@ -18,28 +18,17 @@ from objects import ours
 
 from e2e.cluster.client import Client
 
-EARLIER: Final = "28287f016bc72da72f258ec8e840fc095d5c9e10"
-_LOADABLE: Final = "f34993d56a3f97fb197365e9446ff61de8144f2b"
-"""0.5.0 with a simpler BPF program. It stands in on a kernel whose verifier rejects that of 0.5.0."""
+EARLIER: Final = "be642acb2176a66ff92040772fc88d139ab84be7"
 _BUILD: Final = "import sys, pathlib, juneau.packetplane.bpf.loader as l; l.build(pathlib.Path(sys.argv[1]))"
 
 
 def check_out(source: Path) -> str:
     """Write the files of the earlier release into the new folder `source`, and return their commit."""
     source.mkdir()
-    _extract(EARLIER, source)
-    build = [sys.executable, "-c", _BUILD, source.with_name("programs.bpf")]
-    built = subprocess.run(build, cwd=source, capture_output=True, text=True, check=False)
-    if "Argument list too long" not in built.stderr:  # E2BIG: the verifier has reached its limit
-        return EARLIER
-    _extract(_LOADABLE, source)
-    return _LOADABLE
-
-
-def _extract(commit: str, folder: Path) -> None:
-    archive = subprocess.run(["git", "archive", commit], cwd=ROOT, stdout=subprocess.PIPE, check=False)
+    archive = subprocess.run(["git", "archive", EARLIER], cwd=ROOT, stdout=subprocess.PIPE, check=False)
     assert archive.returncode == 0, "this clone lacks an earlier commit (try: git fetch --unshallow)"
-    subprocess.run(["tar", "-x"], input=archive.stdout, cwd=folder, check=True)
+    subprocess.run(["tar", "-x"], input=archive.stdout, cwd=source, check=True)
+    return EARLIER
 
 
 def wait_for_new_controllers(cluster: Client) -> None:

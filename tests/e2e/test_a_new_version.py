@@ -72,11 +72,15 @@ def test_an_upgrade_interrupts_no_traffic_and_keeps_what_was_stored(
     wait_until(lambda: traffic.call_back(earlier) == "red")
     traffic.isolate(earlier)
     wait_until(lambda: "timed out" in traffic.call_back(earlier))
+    record = _use_caller_addresses(earlier)
+    caller_address = _source_at_platform(earlier)
     objects, records = list_objects(earlier, "juneau"), _records(earlier)
     assert len({item["kind"] for item in objects}) == 17
     assert all(records.values())
+
     if folder := os.environ.get("JUNEAU_KEEP_STORED"):
         _keep(earlier, Path(folder))
+
     with traffic.undisturbed(earlier, say, new_pods=True):
         follow(earlier, "kustomize install")
         wait_for_rollouts(earlier)
@@ -84,28 +88,29 @@ def test_an_upgrade_interrupts_no_traffic_and_keeps_what_was_stored(
     assert "timed out" in traffic.call_back(earlier)
     logs = earlier.kubectl("logs", "-n=juneau-system", "-l=app=juneau-node", "--tail=-1").splitlines()
     assert sum("converted" in line and "endpoint_flow_map" in line for line in logs) == len(earlier.nodes)
+
     wait_for_new_controllers(earlier)
     assert not list(lost(by_name(objects), by_name(list_objects(earlier, "juneau"))))
     assert _records(earlier) == records
+    assert _source_at_platform(earlier) == caller_address
     earlier.apply(ours("NATGateway", "shop", vpc="shop"))  # it gets an id from a pool of the earlier release
     earlier.kubectl("wait", "--for=condition=Ready", "natgateway/shop")
     for node in earlier.nodes:  # the route and the SNAT rule of NATGateways
         assert "juneau0" in node.run("ip", "route", "show", "169.254.77.4").stdout
         assert "169.254.77.4" in node.run("nft", "list", "chain", "ip", "juneau", "gateway_source").stdout
-    record = _use_caller_addresses(earlier)
-    records = _records(earlier)
+
     with traffic.undisturbed(earlier, say, new_pods=True):  # the rollback
         _install(earlier, tmp_path / "source", "earlier")
         traffic.wait_for_daemons(earlier)
     assert _records(earlier) == records
-    assert _source_at_platform(earlier) in IPv4Network(_PLATFORM)  # SNATed, and in no tenant's range
+    assert _source_at_platform(earlier) == caller_address
     assert _caller_record(earlier) == record
     lease = f"caller-range--{record.partition('=')[2].partition('/')[0]}"
     assert earlier.kubectl("get", "allocationlease", lease, "-o=name").strip().endswith(lease)
 
 
 def _use_caller_addresses(cluster: Client) -> str:
-    """Let Vpc red, which the earlier release stored, call a backend on the other node. Return its record."""
+    """Let Vpc red call a backend on the other node. Return the record of its caller range."""
     provider = {"natSourceSubnet": "platform", "callerAddresses": True}
     cluster.apply(
         ours("Vpc", "platform", service={"provider": provider}),
