@@ -72,6 +72,15 @@ class Vpc:
     """The range of the source addresses with which this VPC's Pods reach other VPCs' Services that use caller
     addresses, or None if it has none.
     """
+    original_uid: str = ""
+    """The uid that the VPC had before it was first restored from a backup, or "" if it never was."""
+
+    @property
+    def storage_key(self) -> str:
+        """The key under which a service stores this VPC's data. It is the VPC's first uid, so it survives a
+        restore from a backup, and no other VPC of the cluster has it.
+        """
+        return self.original_uid or self.uid
 
     def is_same(self, other: Vpc) -> bool:
         """Return whether both are versions of one VPC, which they are if name, id and uid are equal."""
