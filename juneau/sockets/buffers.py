@@ -33,7 +33,8 @@ class Buffer:
         self.loop = loop
         self.error: Exception | None = None
         self.is_read_shut = self.is_write_shut = False
-        self._watchers: dict[bool, tuple[Context, Callable[[], object]]] = {}
+        self._watchers: dict[tuple[bool, int], tuple[Context, Callable[[], object]]] = {}
+        """The callbacks, by `is_write` and descriptor. Duplicates of a socket share their buffer."""
         self._is_scheduled = False
 
     def is_ready(self, is_write: bool) -> bool:
@@ -52,25 +53,25 @@ class Buffer:
     def close(self) -> None:
         self._watchers.clear()
 
-    def watch(self, is_write: bool, callback: Callable[[], object]) -> None:
-        self._watchers[is_write] = copy_context(), callback
+    def watch(self, number: int, is_write: bool, callback: Callable[[], object]) -> None:
+        self._watchers[is_write, number] = copy_context(), callback
         self.changed()
 
-    def unwatch(self, is_write: bool) -> bool:
-        return self._watchers.pop(is_write, None) is not None
+    def unwatch(self, number: int, is_write: bool) -> bool:
+        return self._watchers.pop((is_write, number), None) is not None
 
     def changed(self) -> None:
         """Schedule the `add_reader` and `add_writer` callbacks, if the socket is ready for one of them."""
-        if not self._is_scheduled and any(map(self.is_ready, self._watchers)):
+        if not self._is_scheduled and any(self.is_ready(is_write) for is_write, _ in self._watchers):
             self._is_scheduled = True
             self.loop.call_soon(self._notify)
 
     def _notify(self) -> None:
         self._is_scheduled = False
         try:
-            for is_write in (False, True):
-                if is_write in self._watchers and self.is_ready(is_write):
-                    context, callback = self._watchers[is_write]
+            for is_write, number in sorted(self._watchers):
+                if (is_write, number) in self._watchers and self.is_ready(is_write):
+                    context, callback = self._watchers[is_write, number]
                     context.run(callback)
         finally:
             self.changed()

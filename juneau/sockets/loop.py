@@ -326,8 +326,7 @@ class ScopedLoop(SocketCalls):
         return self._unwatch(fd, True) or bool(super().remove_writer(fd))
 
     def _buffer_of(self, fd: FileDescriptorLike) -> Buffer | None:
-        number = fd if isinstance(fd, int) else fd.fileno()
-        sock = BY_DESCRIPTOR.get((id(self), number))
+        sock = BY_DESCRIPTOR.get((id(self), _number_of(fd)))
         return None if sock is None else sock.buffer
 
     def _watch(self, fd: FileDescriptorLike, is_write: bool, callback: Callable[[], object]) -> bool:
@@ -339,7 +338,7 @@ class ScopedLoop(SocketCalls):
         buffer = self._buffer_of(fd)
         if buffer is None:
             return True
-        buffer.watch(is_write, callback)
+        buffer.watch(_number_of(fd), is_write, callback)
         return isinstance(buffer, Inbox)
 
     def _unwatch(self, fd: FileDescriptorLike, is_write: bool) -> bool:
@@ -352,7 +351,7 @@ class ScopedLoop(SocketCalls):
         buffer = self._buffer_of(fd)
         if buffer is None:
             return False
-        return buffer.unwatch(is_write) and not isinstance(buffer, Inbox)
+        return buffer.unwatch(_number_of(fd), is_write) and not isinstance(buffer, Inbox)
 
     # Lookups and threads
 
@@ -373,6 +372,10 @@ class ScopedLoop(SocketCalls):
         if scope is not None and (executor is None or has_threads(executor)):
             func = partial(run_in, scope, func)
         return super().run_in_executor(executor, func, *args)
+
+
+def _number_of(fd: FileDescriptorLike) -> int:
+    return fd if isinstance(fd, int) else fd.fileno()
 
 
 def has_threads(executor: Executor) -> bool:
@@ -413,9 +416,9 @@ def _adopt_port(factory: ProtocolFactory, sock: ScopedSocket, inbox: Inbox) -> D
     """Give the UDP port of a socket to a new transport, with the datagrams that wait in its inbox."""
     assert sock.port is not None
     transport = PortTransport(factory(), sock.getsockname()[0])
-    sock.port.receiver = transport
     transport.is_ipv6 = sock.family == socket.AF_INET6
     sock.release()
+    sock.port.receiver = transport
     transport.start(sock.port)
     error = inbox.take_error()
     if error is not None:

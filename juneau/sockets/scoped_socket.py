@@ -25,9 +25,10 @@ import warnings
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
 from contextvars import ContextVar
-from functools import cache, partial
+from functools import cache, cached_property, partial
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, Self
-from weakref import WeakValueDictionary
+from weakref import WeakSet, WeakValueDictionary
 
 from juneau.deprecated import forward
 from juneau.netstack.aio import asyncio_internals, socket_options
@@ -140,6 +141,26 @@ def _receive_method(name: str) -> Any:
     return method
 
 
+class _SharedState:
+    """The state that a socket shares with its duplicates, like an open file description of the kernel."""
+
+    buffer = server = port = local = problem = None
+    takes_any_port = wants_packet_info = False
+    is_taken_over = False
+    """Whether a transport or server has taken the connection or port, which a duplicate must not close."""
+
+    @cached_property
+    def duplicates(self) -> WeakSet[ScopedSocket]:
+        return WeakSet()
+
+
+def _shared(name: str) -> Any:
+    """Return a property of `ScopedSocket` that is stored as `name` in the socket's `_SharedState`."""
+    return property(
+        attrgetter(f"_shared_state.{name}"), lambda sock, value: setattr(sock._shared_state, name, value)
+    )
+
+
 class ScopedSocket(socket.socket):
     """A socket of a service, in its VPC or in the node's network.
 
@@ -150,18 +171,18 @@ class ScopedSocket(socket.socket):
     scope: Scope | None = None
     """The scope that the socket has joined, or None before its first use in a scope and after it is closed.
     """
-    buffer: Buffer | None = None
-    server: ScopedServer | None = None
-    port: UdpPort | None = None
-    local: Address | None = None
+    buffer: Buffer | None = _shared("buffer")
+    server: ScopedServer | None = _shared("server")
+    port: UdpPort | None = _shared("port")
+    local: Address | None = _shared("local")
     """The local address that only the stack knows, from a `bind`, a `listen` or a UDP `connect`. It is None
     if the socket has no address yet, or if the kernel has bound it.
     """
-    _takes_any_port = False
+    _takes_any_port: bool = _shared("takes_any_port")
     """Whether the port in `local` is a free one that was chosen for the program, which had asked for port 0.
     """
-    _problem: Exception | None = None
-    _wants_packet_info = False
+    _problem: Exception | None = _shared("problem")
+    _wants_packet_info: bool = _shared("wants_packet_info")
     was_only_on_stack = False
     """Whether the socket had a TCP connection or listener on the stack, and has closed it or passed it on.
     The event loop then does not hand calls such as `remove_reader` for it to the kernel, which has never
@@ -172,6 +193,10 @@ class ScopedSocket(socket.socket):
         super().__init__(family, type, proto, fileno)
         if self.type == socket.SOCK_DGRAM:
             self._join()
+
+    @cached_property
+    def _shared_state(self) -> _SharedState:
+        return _SharedState()
 
     def _join(self) -> Scope | None:
         """Return the socket's scope, or None. An open IPv4 or IPv6 socket that has none first joins that of
@@ -203,8 +228,19 @@ class ScopedSocket(socket.socket):
     def release(self) -> None:
         """Close the descriptor only, because a transport or server takes over the connection or port.
 
-        The socket's addresses stay readable.
+        The socket's addresses stay readable. Its duplicates can still send, but no longer receive or accept.
+        Raise OSError (EOPNOTSUPP) if one of them was already taken over.
         """
+        if self.buffer is not None and self._shared_state.duplicates:
+            problem = os_error(errno.EOPNOTSUPP, "asyncio has taken over a duplicate of this socket")
+            if self._shared_state.is_taken_over:
+                raise problem
+            self._shared_state.is_taken_over = True
+            self._problem = problem
+
+        self._leave_scope_and_close()
+
+    def _leave_scope_and_close(self) -> None:
         if self.scope is not None:
             BY_DESCRIPTOR.pop((id(self.scope.loop), self.fileno()), None)
         self.scope = None
@@ -216,20 +252,36 @@ class ScopedSocket(socket.socket):
         return super().detach()
 
     def dup(self) -> Self:
-        """Return a duplicate of the socket.
-
-        Raise OSError (EOPNOTSUPP) if the socket is on the stack, or may still move there: the duplicate would
-        stay in the kernel.
+        """Return a duplicate, which shares the socket's address and data, also if either moves to the stack
+        later. Raise OSError (EOPNOTSUPP) if the socket is on the stack of another VPC than the caller's.
         """
-        self._check_descriptor("dup", may_move=self._join() is not None and not super().getsockname()[1])
-        return super().dup()
+        scope = self._join()
+        if scope is None:
+            return super().dup()
 
-    def _check_descriptor(self, what: str, *, may_move: bool = False) -> None:
+        is_of_caller = current.get() in (scope, None)
+        is_bound_in_kernel = not self._is_on_stack and super().getsockname()[1]
+        if not is_of_caller or is_bound_in_kernel:
+            # Each VPC can so serve its own duplicate of a socket that was made at import.
+            self._check_descriptor("dup")
+            return super().dup()
+
+        with scope.entered():
+            duplicate = super().dup()
+            duplicate._join()
+        duplicate._shared_state = self._shared_state
+        self._shared_state.duplicates.update((self, duplicate))
+        return duplicate
+
+    @property
+    def _is_on_stack(self) -> bool:
+        return self.scope is not None and bool(self.local or self.port or not self.is_in_kernel)
+
+    def _check_descriptor(self, what: str) -> None:
         """Raise OSError (EOPNOTSUPP) if the socket's address or data is on the stack, so that its descriptor
-        must not be passed on. `what` names the refused call, such as "dup". With `may_move`, a socket that
-        has joined a scope is refused even if it is not on the stack yet.
+        must not be passed on. `what` names the refused call, such as "detach".
         """
-        if self.scope is not None and (may_move or self.local or self.port or not self.is_in_kernel):
+        if self._is_on_stack:
             raise OSError(
                 errno.EOPNOTSUPP,
                 f"{what}: in a service, a socket's descriptor carries no data"
@@ -469,9 +521,22 @@ class ScopedSocket(socket.socket):
 
     def _close_now(self) -> None:
         if self.scope is not None:
-            self._close_parts()
-            self.local = None
-        self.release()
+            state = self._shared_state
+            has_open_duplicate = any(sock is not self and sock.fileno() >= 0 for sock in state.duplicates)
+            if has_open_duplicate or state.is_taken_over:
+                self._leave_parts()
+            else:
+                self._close_parts()
+                self.local = None
+        self._leave_scope_and_close()
+
+    def _leave_parts(self) -> None:
+        """Leave the server, port and buffer to the socket's duplicates."""
+        self.was_only_on_stack = isinstance(self.buffer, Stream | Backlog)
+        if self.buffer is not None:
+            for is_write in (False, True):
+                self._in_loop(partial(self.buffer.unwatch, self.fileno(), is_write))
+        self._shared_state = _SharedState()
 
     def _close_parts(self) -> None:
         self.was_only_on_stack = isinstance(self.buffer, Stream | Backlog)

@@ -64,12 +64,81 @@ def test_data_can_be_read_after_the_reading_half_is_shut_down():
 def test_its_descriptor_is_given_to_nobody_and_it_stays_usable():
     async def use(sock):
         secure = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        for call in (sock.dup, sock.detach, lambda: secure.wrap_socket(sock, server_side=True)):
+        for call in (sock.detach, lambda: secure.wrap_socket(sock, server_side=True)):
             with pytest.raises(OSError, match="carries no data"):
                 call()
         return sock.recv(9)
 
     assert run(use, says_hello) == [b"hello"]
+
+
+def test_a_duplicate_shares_the_connection_until_both_are_closed():
+    async def use(sock):
+        with sock.dup() as duplicate:
+            start = sock.recv(2)
+            sock.close()
+            duplicate.send(duplicate.recv(9) + start)
+
+    async def client(reader, writer):
+        writer.write(b"hello")
+        return await reader.read()
+
+    assert run(use, client) == [b"llohe"]
+
+
+def test_a_socket_and_its_duplicate_can_both_wait_for_data():
+    async def use(sock):
+        loop = asyncio.get_running_loop()
+        with sock.dup() as duplicate:
+            return sorted(await asyncio.gather(loop.sock_recv(sock, 1), loop.sock_recv(duplicate, 1)))
+
+    async def client(reader, writer):
+        await asyncio.sleep(2)
+        writer.write(b"ab")
+
+    assert run(use, client) == [[b"a", b"b"]]
+
+
+def test_a_transport_on_a_duplicate_outlives_the_socket():
+    async def use(sock):
+        _, writer = await asyncio.open_connection(sock=sock.dup())
+        with pytest.raises(OSError, match="taken over a duplicate"):
+            sock.recv(1)
+        with pytest.raises(OSError, match="taken over a duplicate"):
+            await asyncio.open_connection(sock=sock)
+
+        sock.close()
+        writer.write(b"hello")
+        writer.close()
+
+    assert run(use, reads_all) == [5]
+
+
+def test_the_duplicate_of_a_new_socket_reaches_the_nodes_network():
+    async def main():
+        with (
+            OpenServers(None).entered(),
+            socket.socket(type=socket.SOCK_DGRAM) as sock,
+            sock.dup() as duplicate,
+        ):
+            duplicate.sendto(b"hit", upstream.getsockname())
+            return sock.getsockname()[1]
+
+    with socket.socket(type=socket.SOCK_DGRAM) as upstream, prepare(None):
+        upstream.bind(("127.0.0.1", 0))
+        port = asyncio.run(main())
+        assert upstream.recvfrom(9) == (b"hit", ("127.0.0.1", port))
+
+
+async def test_duplicates_in_two_vpcs_share_nothing():
+    with prepare(None), OpenServers(None).entered(), socket.socket() as sock:
+        sock.dup().close()  # the socket now belongs to the first scope
+        with OpenServers(None).entered(), sock.dup() as duplicate:
+            duplicate.bind(("", 81))
+
+        sock.bind(("", 80))
+        with OpenServers(None).entered(), pytest.raises(OSError, match="carries no data"):
+            sock.dup()
 
 
 def test_send_takes_a_part_and_the_loop_sends_the_rest():

@@ -91,5 +91,5 @@ def test_a_service():
         pod = net.pod("blue")
         ours = net.run(in_pod(), on=pod, timeout=10_000)
     found = differences(FIXED, on_linux("127.0.0.1")[: len(FIXED)], ours[: len(FIXED)])
-    refused = {kind for kind in found if kind[1] in ("dup", "detach") and kind[3] == "ENOTSUP"}
+    refused = {kind for kind in found if kind[1] == "detach" and kind[3] == "ENOTSUP"}
     assert {kind: steps for kind, steps in found.items() if kind not in IN_A_SERVICE | refused} == {}
