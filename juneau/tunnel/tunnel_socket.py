@@ -17,7 +17,7 @@ from juneau.netstack.aio.errors import os_error
 from juneau.sockets.file_socket import FileSocket, file_class, option_bytes
 from juneau.sockets.kernel.base_socket import SocketFile
 from juneau.sockets.patches import Arguments
-from juneau.sockets.receiving import readable
+from juneau.sockets.receiving import DONTWAIT, c_int, readable
 from juneau.sockets.scoped_socket import ScopedSocket
 from juneau.tunnel.machine import DESCRIPTORS, TunnelMachine
 from juneau.tunnel.scope import TunnelScope, tunnel_scope
@@ -126,6 +126,8 @@ class TunnelSocket(FileSocket):
         Any thread may send a datagram, as handlers of `logging` do. For a thread other than the event loop's,
         the datagram is sent later, the result is its full length, and errors are ignored.
         """
+        if self.timeout and self.type == socket.SOCK_STREAM and self._machine.is_loop_thread:
+            return self._send_as_if_blocking(data, flags, to)
         if self._machine.is_loop_thread or self.type != socket.SOCK_DGRAM:
             return super()._send_once(data, flags, to, deadline)
         file = self.open_file()
@@ -137,3 +139,15 @@ class TunnelSocket(FileSocket):
 
         self._machine.in_loop(send)
         return len(data)
+
+    def _send_as_if_blocking(self, data: memoryview, flags: int, to: Any) -> int:
+        """Queue all of `data` on a socket with a timeout. CPython would send a part and wait for more room,
+        which no call can do here.
+        """
+        file = self.open_file()
+        was_blocking = file.blocking
+        file.blocking = True
+        try:
+            return file.call(lambda: file.send(data, c_int(flags) & ~DONTWAIT, to))
+        finally:
+            file.blocking = was_blocking

@@ -749,11 +749,34 @@ async def test_a_server_gets_the_connections_that_wait_at_its_socket(place):
                 assert await reader.read() == b"x"
 
 
-async def test_a_socket_in_blocking_mode_takes_all_that_it_sends(net):
+@pytest.mark.parametrize("timeout", [None, 5])
+async def test_a_socket_that_may_block_refuses_to_overfill_its_buffer_further(net, timeout):
     with through(net[0]):
         async with connected() as (client, accepted):
-            client.setblocking(True)
-            client.sendall(DATA * 6)
+            client.settimeout(timeout)
+            client.sendall(bytes(1 << 20))
+            client.sendall(bytes(1 << 20))
+            with pytest.raises(OSError, match="cannot block"):
+                client.sendall(b"x")
+
+            client.close()
+            assert await receive_all(accepted) == bytes(2 << 20)
+
+
+def write_to_file(sock, data):
+    with sock.makefile("wb") as file:
+        file.write(data)
+
+
+@pytest.mark.parametrize("timeout", [None, 5])
+@pytest.mark.parametrize(
+    "send", [lambda sock, data: sock.sendall(data), write_to_file], ids=["sendall", "file"]
+)
+async def test_a_socket_that_may_block_takes_all_that_it_sends(net, timeout, send):
+    with through(net[0]):
+        async with connected() as (client, accepted):
+            client.settimeout(timeout)
+            send(client, DATA * 6)
             client.close()
             assert await receive_all(accepted) == DATA * 6
 

@@ -47,8 +47,8 @@ class Machine(ABC):
     can_block = True
     """Whether a system call may block on this host: True in the test kit, and False inside `through`.
 
-    If not, `send` on a blocking TCP socket queues all of its data if the send buffer has room for one byte,
-    and raises OSError if that buffer is full.
+    If not, `send` on a blocking TCP socket queues all of its data, even beyond the send buffer. It raises
+    OSError if earlier calls have overfilled that buffer.
     """
     sends_multicast = False
     """Whether UDP sockets may send to multicast and broadcast addresses, even without SO_BROADCAST. If not,

@@ -19,6 +19,7 @@ from enum import Enum
 from typing import Final
 
 from juneau.netstack.aio import socket_options
+from juneau.netstack.aio.connection_data_pump import HIGH_WATER
 from juneau.netstack.aio.errors import close_error, os_error
 from juneau.netstack.aio.transport_socket import apply_options
 from juneau.netstack.tcp import TcpConnection, TcpListener
@@ -401,14 +402,18 @@ class TcpSocketFile(SocketFile):
                 errno.EOPNOTSUPP, self.machine.unsupported("urgent data", "send it without MSG_OOB")
             )
         deadline = self._deadline(flags, socket_options.SNDTIMEO)
+
+        # A call that must send everything but cannot wait for space may overfill the send buffer.
+        takes_all = self.blocking and not (flags & DONTWAIT or self.machine.can_block)
+        can_send = self._can_overfill if takes_all else self._can_send
+
         sent = 0
-        while self.wait(self._can_send if data else lambda: not self._is_opening, deadline, "send"):
+        while self.wait(can_send if data else lambda: not self._is_opening, deadline, "send"):
             if self._is_broken():
                 if sent:
                     return sent
                 raise os_error(self.take_error() or errno.EPIPE)
             assert self._conn is not None
-            takes_all = self.blocking and not (flags & DONTWAIT or self.machine.can_block)
             piece = bytes(data if takes_all else data[sent : sent + self._send_space()])
             if piece:
                 self._conn.send(piece, self._now())
@@ -428,6 +433,14 @@ class TcpSocketFile(SocketFile):
 
     def _can_send(self) -> bool:
         return not self._is_opening and (self._is_broken() or self._send_space() > 0)
+
+    def _can_overfill(self) -> bool:
+        """Return whether the send buffer has room, or holds no more than a transport takes unpaused."""
+        if self._can_send():
+            return True
+        if self._is_opening or self._conn is None:
+            return False
+        return self._conn.send_queue_bytes <= self.machine.send_buffer + HIGH_WATER
 
     # Closing
 
