@@ -14,7 +14,7 @@ from itertools import combinations
 
 import pytest
 import uvloop
-from hypothesis import HealthCheck, settings
+from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, precondition, rule, run_state_machine_as_test
 from self_signed import certificate
@@ -146,6 +146,18 @@ class Connections(Comparison):
     def flood(self, side, then):
         self.step(side, ["flood", *then])
 
+    def write_small_pieces(self, side, count, size):
+        """asyncio's loop alone is the reference here, because uvloop buffers the writes of an iteration."""
+        for world in self.worlds:
+            for program in world.programs:
+                program.wakes_tasks = False  # the pieces in which the data arrives differ
+            world.step(side, partial(world.programs[side].write_small_pieces, count, size))
+
+        on_asyncio, _, ours = self.worlds
+        assert ours.log == on_asyncio.log
+        for world in self.worlds:
+            world.log.clear()
+
 
 class Endpoints(Comparison):
     @precondition(lambda self: not self.worlds)
@@ -191,6 +203,38 @@ def test_programs_observe_what_they_do_on_the_kernel(machines, protocol, ours):
 def test_a_few_programs(machines, protocol):
     """For the samples that leave slow tests out, such as that of the compiled stack."""
     run(partial(machines[protocol], "stack-uvloop"), 8 if protocol == "tcp" else 4)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ours", OURS)
+@settings(max_examples=max(settings().max_examples // 20, 3), suppress_health_check=list(HealthCheck))
+@given(
+    protocol=st.sampled_from(["tcp", "tls"]),
+    kind=st.sampled_from([Plain, Buffered, Streams]),
+    side=SIDES,
+    of_peer=st.lists(st.sampled_from(["write", "write_eof"]), max_size=2),
+    count=st.integers(1_000, 6_000),
+    size=st.integers(1, 5),
+    then=TCP_ACTIONS,
+)
+@example(protocol="tcp", kind=Plain, side=SERVER, of_peer=["write_eof"], count=20_000, size=1, then=["close"])
+@example(
+    protocol="tcp", kind=Streams, side=SERVER, of_peer=["write_eof"], count=5_000, size=4, then=["close"]
+)
+@example(protocol="tls", kind=Plain, side=CLIENT, of_peer=[], count=1_000, size=4, then=["close"])
+def test_thousands_of_small_writes(machines, ours, protocol, kind, side, of_peer, count, size, then):
+    """They fit the buffers of Linux, so the comparison does not depend on the size of ours."""
+    if protocol == "tls":
+        count = min(count, 1_500)  # a record adds 22 bytes
+
+    machine = machines[protocol](ours)
+    try:
+        machine.start(*(partial(kind, keep_open=True, tls=tls) for tls in machine.tls), ({}, {}))
+        machine.step(1 - side, of_peer)
+        machine.write_small_pieces(side, count, size)
+        machine.step(side, then)
+    finally:
+        machine.teardown()
 
 
 @pytest.mark.slow

@@ -183,6 +183,18 @@ class Tcp(Program):
             self.write(FLOOD)
             self.flood_end = self.sent
 
+    def write_small_pieces(self, count, size):
+        """Write `count` times in one callback, and then a byte whose position the peer logs."""
+        for _ in range(count):
+            self.transport.write(bytes(size))
+            self.sent += size
+            self.after_small_write()
+        self.note("write buffer", self.transport.get_write_buffer_size())
+        self.write()
+
+    def after_small_write(self):
+        pass
+
     def write_eof(self):
         if not self.tls and not self.transport.is_closing() and self._may_send():
             self.transport.write_eof()
@@ -225,7 +237,7 @@ class Plain(Tcp, asyncio.Protocol):
 
 class Buffered(Tcp, asyncio.BufferedProtocol):
     def get_buffer(self, sizehint):
-        self._buffer = bytearray(50_000 if self.peer.flood_end else 2)
+        self._buffer = bytearray(50_000 if self.peer.flood_end or self.peer.sent > 200 else 2)
         return memoryview(self._buffer)
 
     def buffer_updated(self, size):
@@ -279,6 +291,11 @@ class Streams(Tcp):
     def write(self, *before):
         super().write(*before)
         self.spawn(self._drain())
+
+    def after_small_write(self):
+        with contextlib.closing(self._writer.drain()) as drain, contextlib.suppress(StopIteration):
+            drain.send(None)
+            self.note("drain yields")
 
     def pause(self):
         self.is_reading = False

@@ -7,7 +7,6 @@ document promises it. The stack has no socket between itself and the protocol, s
   the transport's write buffer, which pauses the protocol.
 - The protocol learns of EOF or of a reset by a read or a write: after all data, and after the tasks that
   this data woke have run once.
-- A protocol that writes in a loop is paused from time to time, because the stack runs on the same loop.
 
 A change must keep that order, which tests/netstack/test_like_kernel.py compares with kernel sockets.
 
@@ -55,11 +54,12 @@ LOW_WATER: Final = HIGH_WATER // 4
 """The default limits of the write buffer in bytes, which are those of asyncio. The protocol's writing is
 paused above HIGH_WATER, and resumed at or below LOW_WATER.
 """
-WRITE_BURST: Final = 128
-"""The number of writes after which the pump checks whether the event loop has run. If it has not run by the
-next check, the protocol is paused until the next iteration. A kernel continues while a task writes, but the
-stack needs the loop to send, and to learn that the peer has closed.
+WRITES_AFTER_FIN: Final = HIGH_WATER // 4
+"""The number of writes in one loop iteration, after the peer's FIN, at which a stream's `drain` waits to
+learn whether that peer still reads. It grows in proportion to a raised high-water mark.
 """
+PEER_WAIT_S: Final = 0.2
+"""The most seconds of that wait. A peer whose window is closed acknowledges nothing."""
 LOST_WRITES: Final = 5
 """The number of the write to a closed transport that logs a warning, as in asyncio. All such writes are
 discarded. A TCP transport warns only once, and a UDP transport also at each later write.
@@ -68,10 +68,10 @@ discarded. A TCP transport warns only once, and a UDP transport also at each lat
 
 class ConnectionDataPump:
     __slots__ = (
-        "_burst_at", "_context", "_delivered_at", "_eof_received", "_has_buffer", "_in_context",
-        "_quick_until", "_read_scheduled", "_scheduler", "_started", "_takes_views", "_transport", "_writes",
-        "closing", "conn", "eof_written", "high_water", "is_like_kernel", "lost", "low_water", "paused",
-        "protocol", "protocol_paused", "read_chunk", "resets_on_close", "snd_limit",
+        "_burst_at", "_burst_writes", "_context", "_delivered_at", "_eof_received", "_has_buffer",
+        "_in_context", "_quick_until", "_read_scheduled", "_scheduler", "_started", "_takes_views",
+        "_transport", "_writes", "closing", "conn", "eof_written", "high_water", "is_like_kernel", "lost",
+        "low_water", "paused", "protocol", "protocol_paused", "read_chunk", "resets_on_close", "snd_limit",
     )  # fmt: skip
 
     def __init__(
@@ -104,7 +104,8 @@ class ConnectionDataPump:
         self._read_scheduled = False
         self._quick_until = 0
         self._writes = 0  # the writes since data was last delivered
-        self._burst_at = -1  # the value of `Scheduler.wakes` before the wake of the last WRITE_BURST
+        self._burst_at = -1  # the value of `Scheduler.wakes` at the last write after the peer's FIN
+        self._burst_writes = 0  # the writes at that value, and so in one loop iteration
         self._delivered_at = 0  # the value of `Scheduler.wakes` after the last data or connection_made
         self._eof_received = False
         self.eof_written = False
@@ -348,8 +349,8 @@ class ConnectionDataPump:
         if snd.queue.end - snd.una > limit:
             conn.want_writable = True
             self._maybe_pause()
-        if self._writes > WRITE_BURST:
-            self._on_burst()
+        if conn.rcv.fin_seq is not None:
+            self._on_write_after_fin()
 
     def send_all(self, pieces: list[BytesLike]) -> None:
         """Queue one or more pieces as a single write, so that they can share packets."""
@@ -363,19 +364,30 @@ class ConnectionDataPump:
                 return
         self.send(pieces[-1])
 
-    def _on_burst(self) -> None:
-        """Pause the protocol's writing for one loop iteration, unless the event loop has run during the last
-        WRITE_BURST writes.
+    def _on_write_after_fin(self) -> None:
+        """Let a loop of `write` and `drain` notice that the peer has closed.
+
+        A FIN does not say whether the peer still reads; only its ACK or RST for our data does. A kernel gets
+        that answer while the task writes, but the stack needs the event loop
+        (docs/decisions/0062-transports.md).
         """
-        self._writes = 2  # not 1, which predicts a single write
-        if self._scheduler.has_iterated_since(self._burst_at):
-            self._burst_at = self._scheduler.wakes - 1
-        elif not self.protocol_paused and not self.lost:
+        if self._burst_at != self._scheduler.wakes:
+            self._burst_at = self._scheduler.wakes
+            self._burst_writes = 0
+        self._burst_writes += 1
+        if self._burst_writes < WRITES_AFTER_FIN or self._burst_writes < self.high_water / 4:
+            return
+
+        # A protocol with its own `pause_writing` would take the call for a sign of a slow reader.
+        pause_writing = getattr(getattr(self.protocol, "pause_writing", None), "__func__", None)
+        only_drain_waits = pause_writing is asyncio.StreamReaderProtocol.pause_writing
+        if only_drain_waits and not self.protocol_paused and not self.lost:
             self.protocol_paused = True
-            self._scheduler.loop.call_soon(self._end_burst)
+            self.conn.want_writable = True
+            self._scheduler.loop.call_later(PEER_WAIT_S, self._stop_waiting_for_peer)
             self._call_protocol("pause_writing")
 
-    def _end_burst(self) -> None:
+    def _stop_waiting_for_peer(self) -> None:
         if not self.lost:
             self._maybe_resume()
 
@@ -461,7 +473,8 @@ class ConnectionDataPump:
         """
         if self.lost or not self._started or reason is CloseReason.NORMAL:
             return
-        if reason is CloseReason.ABORTED or reason is CloseReason.QUOTA or self.buffered():
+        waits_to_write = self.protocol_paused or self.buffered() > 0
+        if reason is CloseReason.ABORTED or reason is CloseReason.QUOTA or waits_to_write:
             while self.is_reading() and self.conn.recv_queue_bytes:
                 self._read_data()
             self._fail()

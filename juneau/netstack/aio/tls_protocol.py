@@ -163,12 +163,7 @@ class TlsProtocol(TlsInternals):
             self._held += sum(map(len, records))
         if records:
             self._transport.writelines(records)  # not joined: a copy costs half as much as the encryption
-        if not self._ssl_writing_paused or self._transport.get_write_buffer_size():
-            self._control_app_writing()
-        elif not self._app_writing_paused:
-            # The transport has paused for `WRITE_BURST`, so no count of bytes would pause the application.
-            self._app_writing_paused = True
-            self._app_protocol.pause_writing()
+        self._control_app_writing()
 
     def _get_write_buffer_size(self) -> int:
         return self._held + self._write_buffer_size

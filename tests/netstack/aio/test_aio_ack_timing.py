@@ -7,7 +7,6 @@ import asyncio
 from aio_backends import SERVER, Pair
 from virtual_loop import VirtualLoop, run
 
-from juneau.netstack.aio.connection_data_pump import WRITE_BURST
 from juneau.netstack.aio.transport import SMALL_PIECE
 
 ROUNDS = 6
@@ -77,9 +76,8 @@ def test_a_request_is_acknowledged_if_the_expected_response_does_not_come() -> N
     run(main)
 
 
-async def test_large_pieces_of_writelines_are_one_write(pair: Pair) -> None:
-    """More writes would pause the protocol, and the first piece would be sent without the others."""
-    pieces = [bytes([number % 256]) * SMALL_PIECE for number in range(3 * WRITE_BURST)]
+async def test_large_pieces_of_writelines_arrive_without_a_pause(pair: Pair) -> None:
+    pieces = [bytes([number % 256]) * SMALL_PIECE for number in range(384)]
     paused = []
 
     async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

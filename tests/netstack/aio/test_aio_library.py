@@ -1,4 +1,4 @@
-"""What a program may pass to the stack, or set on it, and that its writes cannot starve the stack."""
+"""What a program may pass to the stack, or set on it, and when its `drain` waits."""
 
 import asyncio
 import dataclasses
@@ -14,12 +14,12 @@ from linked_stacks import Datagrams, two_stacks
 from self_signed import certificate
 
 from juneau.netstack.aio import EmulatedLink, Impairment, open_stack
-from juneau.netstack.aio.connection_data_pump import WRITE_BURST
 from juneau.netstack.limits import Limits
 from juneau.netstack.tcp import TcpSettings
 from juneau.netstack.tunnel_defaults import tunnel_tcp
 from juneau.netstack.types import SECOND, Endpoint, Misuse, parse_ip
 from juneau.testing.clock import VirtualClock
+from juneau.testing.network import Network
 from juneau.tunnel import Resolver
 
 FAR = "10.0.0.2"
@@ -82,8 +82,22 @@ async def test_an_impairment_is_checked_whenever_it_is_set():
 # --- writes ---
 
 
+async def count_yields(writer, writes):
+    """Write single bytes with `drain`, and return during how many of them the event loop has run."""
+    yields = 0
+    has_run = []
+    asyncio.get_running_loop().call_soon(has_run.append, True)
+    for _ in range(writes):
+        writer.write(b"x")
+        await writer.drain()
+        if has_run:
+            yields += 1
+            asyncio.get_running_loop().call_soon(has_run.append, has_run.pop())
+    return yields
+
+
 @pytest.mark.parametrize("is_secure", [False, True])
-async def test_a_loop_of_write_and_drain_lets_the_event_loop_run(stacks, tmp_path, is_secure):
+async def test_drain_does_not_yield_below_the_high_water_mark(stacks, tmp_path, is_secure):
     async def count(reader, writer):
         with closing(writer):
             received.set_result(len(await reader.readexactly(2_000)))
@@ -101,25 +115,51 @@ async def test_a_loop_of_write_and_drain_lets_the_event_loop_run(stacks, tmp_pat
     _, writer = await stacks[0].open_connection(
         FAR, 7, ssl=trusting, server_hostname=trusting and "localhost"
     )
-    waits = []
-    for number in range(2_000):
-        loop.call_soon(lambda since=number: waits.append(number - since))  # noqa: B023
-        writer.write(b"x")
-        await writer.drain()
+    assert await count_yields(writer, 2_000) == 0
     assert await received == 2_000
-    assert WRITE_BURST < max(waits) <= 2 * WRITE_BURST + 1
     writer.close()
     await writer.wait_closed()
 
 
-async def test_a_loop_of_write_and_drain_notices_that_the_peer_has_closed(stacks):
+def test_a_loop_of_write_and_drain_notices_that_the_peer_has_closed():
+    async def main():
+        async with two_stacks(linger_s=0) as (near, far):
+            await far.start_server(greet, port=7)
+            reader, writer = await near.open_connection(FAR, 7)
+            await reader.read()
+            with closing(writer), pytest.raises(ConnectionError):
+                await count_yields(writer, 20_000)
+
+    with Network() as net:  # in virtual time, a busy machine cannot delay the RST
+        net.run(main(), on=net.host("here"))
+
+
+@pytest.mark.parametrize(
+    ("sends_fin", "high_water", "yields"), [(False, None, 0), (True, None, 1), (True, 1 << 20, 0)]
+)
+async def test_drain_waits_for_a_reading_peer_only_after_its_fin(stacks, sends_fin, high_water, yields):
+    accepted = asyncio.Queue()
+    await stacks[1].start_server(lambda *streams: accepted.put_nowait(streams), port=7)
+    reader, writer = await stacks[0].open_connection(FAR, 7)
+    peer_reader, peer_writer = await accepted.get()
+    if sends_fin:
+        peer_writer.write_eof()
+        await reader.read()
+
+    with closing(writer), closing(peer_writer):
+        writer.transport.set_write_buffer_limits(high_water)
+        assert await count_yields(writer, 20_000) == yields
+        assert await peer_reader.readexactly(20_000) == b"x" * 20_000
+
+
+async def test_drain_goes_on_if_a_peer_is_silent_after_its_fin(stacks):
     await stacks[1].start_server(greet, port=7)
     reader, writer = await stacks[0].open_connection(FAR, 7)
     await reader.read()
-    with closing(writer), pytest.raises(ConnectionError):  # noqa: PT012
-        for _ in range(20 * WRITE_BURST):
-            writer.write(b"x")
-            await writer.drain()
+
+    stacks[1].pause_sending()
+    with closing(writer):
+        assert await count_yields(writer, 20_000) == 1
 
 
 # --- durations ---
