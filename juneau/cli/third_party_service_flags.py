@@ -71,6 +71,13 @@ ServiceTmp = Annotated[
         " in memory. May be repeated.",
     ),
 ]
+ClusterDns = Annotated[
+    str,
+    typer.Option(
+        metavar="IP",
+        help="The nameserver of third-party services. Default: the cluster DNS's Service in kube-system.",
+    ),
+]
 _MEMORY_MIB: Final = range(64, 1 << 20)
 _TMP_MIB: Final = range(1 << 20)
 
@@ -144,6 +151,20 @@ def service_addresses(given: list[str] | None) -> dict[str, IPv4Address]:
         return link_local_service_addresses.parse_addresses(_pairs("--service-address", given, str))
     except ValueError as error:
         fail(f"--service-address {error}", USAGE)
+
+
+def parse_cluster_dns(text: str) -> IPv4Address | None:
+    if not text:
+        return None
+
+    hint = "use the nameserver in /etc/resolv.conf of an ordinary Pod"
+    try:
+        address = IPv4Address(text)
+    except ValueError:
+        fail(f"--cluster-dns {text}: not an IPv4 address ({hint})", USAGE)
+    if address.is_unspecified or address.is_loopback or address.is_multicast:
+        fail(f"--cluster-dns {text}: no Pod could reach a nameserver at this address ({hint})", USAGE)
+    return address
 
 
 def _pairs(flag: str, given: list[str] | None, key: Callable[[str], str]) -> dict[str, str]:

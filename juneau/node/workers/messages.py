@@ -144,6 +144,8 @@ class Sandbox(NamedTuple):
     """
     netns: Path | None = None
     """The path of the network namespace for the worker's kernel sockets, or None for the daemon's."""
+    cluster_dns: IPv4Address | None = None
+    """The nameserver that the operator has named for workers, or None."""
 
     @property
     def state_inside(self) -> Path | None:

@@ -2,25 +2,26 @@
 
 A bind mount would not: network managers replace the file. So the daemon reads it, and sends each new text.
 
-A worker's copy also names the cluster DNS, so that a service finds its database. It does so only while that
-has a ready endpoint: at a node's start, or on a cluster without one, no lookup waits for it.
+A worker's copy names the cluster DNS instead, so that a service finds its database. It does so only while
+that has a ready endpoint: at a node's start, or on a cluster without one, no lookup waits for it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from juneau.model import addressing
-from juneau.model.cluster import DEFAULT_VPC, ClusterView
+from juneau.model.cluster import DEFAULT_VPC, ClusterView, Item, Service
 
 POLL_S: Final = 2.0
 _RESOLV_CONF: Final = Path("/etc/resolv.conf")
 _REAL_RESOLV_CONF: Final = Path("/run/systemd/resolve/resolv.conf")
+_DNS_NAMESPACE: Final = "kube-system"
 _DNS_SERVICES: Final = ("kube-dns", "coredns", "rke2-coredns-rke2-coredns")
 """The names that the cluster DNS's Service may have in `kube-system`, in the order in which they are tried.
 Its address is never guessed: a tenant could take that.
@@ -30,6 +31,7 @@ Its address is never guessed: a tenant could take that.
 class ClusterDns(NamedTuple):
     address: IPv4Address
     domain: str
+    is_ready: bool = True
 
 
 class Texts(NamedTuple):
@@ -82,44 +84,68 @@ COPY: Final = Copy()
 """The resolv.conf of this process's sandbox."""
 
 
-def cluster_dns(view: ClusterView, *, is_in_lab: bool) -> ClusterDns | None:
-    """Return the cluster DNS's address and domain, or None if its Service is missing or has no ready
-    endpoint.
+def cluster_dns(view: ClusterView, *, is_in_lab: bool, named: IPv4Address | None = None) -> ClusterDns | None:
+    """Return the cluster DNS that a worker uses, or None if the cluster has none.
 
     `is_in_lab` says whether the worker is in the network of a lab's node. There the address follows from the
-    Service CIDR, and needs no Service.
+    Service CIDR, and needs no Service. `named` is the address that the operator has configured.
     """
     if is_in_lab and view.service_cidr is not None:
         return ClusterDns(addressing.cluster_dns(view.service_cidr), view.domain)
+
+    servers = list(candidates(view, named))
+    ready = [server for server in servers if server.is_ready]
+    return next(iter(ready or servers), None)
+
+
+def candidates(view: ClusterView, named: IPv4Address | None) -> Iterator[ClusterDns]:
+    """Yield the servers that may be the cluster DNS, the preferred one first."""
+    if named is not None:
+        yield ClusterDns(named, view.domain)  # it may be a node-local cache, which has no endpoints
+        return
+
     for name in _DNS_SERVICES:
-        service = view.services.get(("kube-system", name))
+        service = view.services.get((_DNS_NAMESPACE, name))
         if service is None or service.cluster_ip is None or service.vpc != DEFAULT_VPC:
             continue
-        slices = view.slices_by_service.get(("kube-system", name), {}).values()
-        if any(address.ready for each in slices for address in each.addresses):
-            return ClusterDns(service.cluster_ip, view.domain)
-    return None
+        slices = view.slices_by_service.get((_DNS_NAMESPACE, name), {}).values()
+        is_ready = any(address.ready for endpoints in slices for address in endpoints.addresses)
+        yield ClusterDns(service.cluster_ip, view.domain, is_ready)
+
+
+def is_dns_service(item: Item) -> bool:
+    return isinstance(item, Service) and item.namespace == _DNS_NAMESPACE and item.name in _DNS_SERVICES
 
 
 def with_cluster_dns(text: str, cluster: ClusterDns | None) -> str:
-    """Return the resolv.conf `text`, changed to ask the cluster DNS first and to search the cluster's domains
-    last. It is unchanged if `cluster` is None.
+    """Return the resolv.conf `text`, changed to use the cluster DNS. It is unchanged if `cluster` is None.
 
-    The node's servers remain as a fallback. `ndots` stays the node's, so an outside name is tried as it is
-    before any namespace can capture it.
+    `ndots` stays the node's, so an outside name is tried as it is before any namespace can capture it.
     """
     if cluster is None:
         return text
-    lines = [f"nameserver {cluster.address}"]
+
+    servers: list[str] = []
     domains: list[str] = []
+    options: list[str] = []
     for line in text.splitlines():
-        words = line.split()
-        if words[:1] in (["search"], ["domain"]):  # the last one counts
-            domains = [each for each in words[1:] if each != "."]
-        else:
-            lines.append(line)
-    lines.append(" ".join(["search", *domains, f"svc.{cluster.domain}", cluster.domain]))
-    return "\n".join(lines) + "\n"
+        match line.split():
+            case ["nameserver", *_]:
+                servers.append(line)
+            case ["search" | "domain", *names]:  # the last such line counts
+                domains = [name for name in names if name != "."]
+            case _:
+                options.append(line)
+
+    if cluster.is_ready:
+        # The node's servers are no fallback: after one lost query, they would deny that a Service exists.
+        servers = [f"nameserver {cluster.address}"]
+        # The node's domains come last, because a wildcard in one of them matches the name of every Service.
+        domains = [f"svc.{cluster.domain}", cluster.domain, *domains]
+    else:
+        # Outside names still resolve. The name of a Service must fail, and not match such a wildcard.
+        domains = ["."]
+    return "\n".join([*servers, *options, f"search {' '.join(domains)}"]) + "\n"
 
 
 async def watch(send: Callable[[Texts], None]) -> None:

@@ -200,6 +200,8 @@ class WorkerSettings:
     """The network namespace of the third-party workers' sockets, or None for the daemon's. In a lab, it is
     the node's.
     """
+    cluster_dns: IPv4Address | None = None
+    """The nameserver of third-party workers, or None to look for the cluster DNS's Service."""
 
     def arguments(self) -> list[str]:
         """Return the command-line options that reproduce these settings, for those that a lab's user can

@@ -1,12 +1,18 @@
 """A worker's resolv.conf names the cluster DNS while that can answer. The built-in services' never does."""
 
+import asyncio
 from ipaddress import IPv4Address, IPv4Network
+from unittest.mock import Mock
 
 import pytest
+import typer
 
+from juneau.cli.third_party_service_flags import parse_cluster_dns
 from juneau.model.cluster import ClusterView, EndpointSlice, Service, SliceAddress
 from juneau.node.workers import nameservers
+from juneau.node.workers.daemon import supervisor
 from juneau.node.workers.nameservers import ClusterDns, Texts
+from juneau.packetplane import PlaneSettings
 
 DNS = ClusterDns(IPv4Address("10.96.0.53"), "cluster.local")
 OF_NODE = "nameserver 192.0.2.1\nsearch corp.example\noptions edns0\n"
@@ -14,7 +20,11 @@ OF_NODE = "nameserver 192.0.2.1\nsearch corp.example\noptions edns0\n"
 
 @pytest.mark.parametrize(
     ("namespace", "is_ready", "found"),
-    [("kube-system", True, DNS), ("kube-system", False, None), ("tenant", True, None)],
+    [
+        ("kube-system", True, DNS),
+        ("kube-system", False, DNS._replace(is_ready=False)),
+        ("tenant", True, None),
+    ],
 )
 def test_it_is_the_service_in_kube_system_once_that_has_a_ready_endpoint(namespace, is_ready, found):
     view = ClusterView()
@@ -32,9 +42,8 @@ def test_only_the_copy_of_a_worker_follows_it(tmp_path, is_worker):
     copy.update(Texts(OF_NODE, OF_NODE))
     with_cluster = [
         "nameserver 10.96.0.53",
-        "nameserver 192.0.2.1",
         "options edns0",
-        "search corp.example svc.cluster.local cluster.local",
+        "search svc.cluster.local cluster.local corp.example",
     ]
     assert path.read_text().splitlines() == (with_cluster if is_worker else OF_NODE.splitlines())
     copy.set_cluster_dns(None)
@@ -53,3 +62,37 @@ def test_only_a_lab_derives_the_address_from_the_service_cidr():
     view = ClusterView(service_cidr=IPv4Network("10.96.0.0/16"))
     assert nameservers.cluster_dns(view, is_in_lab=True).address in view.service_cidr
     assert nameservers.cluster_dns(view, is_in_lab=False) is None
+
+
+def test_the_operators_address_needs_no_service_and_takes_precedence():
+    view = ClusterView()
+    view.put(Service("kube-system", "kube-dns", cluster_ip=DNS.address))
+    named = parse_cluster_dns("169.254.20.10")
+    assert nameservers.cluster_dns(view, is_in_lab=False, named=named) == DNS._replace(address=named)
+
+
+@pytest.mark.parametrize("text", ["kube-dns", "fd00::a", "127.0.0.53", "0.0.0.0"])
+def test_an_address_that_no_pod_could_use_is_refused(text, capsys):
+    with pytest.raises(typer.Exit):
+        parse_cluster_dns(text)
+    assert f"--cluster-dns {text}: " in capsys.readouterr().err
+
+
+async def test_the_egress_rules_follow_the_service(monkeypatch):
+    written = asyncio.Queue()
+    monkeypatch.setattr(supervisor, "in_thread", written.put)
+    view = ClusterView()
+    workers = supervisor.Workers(Mock(settings=PlaneSettings()), Mock(), lambda: view, (), Mock())
+    await workers.write_rules()
+    await written.get()
+
+    service = Service("kube-system", "kube-dns", cluster_ip=DNS.address)
+    view.put(service)
+    await workers.sync()
+    written.get_nowait()
+    assert workers.rules.sets == {"cluster_dns": {DNS.address}}
+
+    view.remove(service)
+    workers.remove(service)
+    await written.get()
+    assert workers.rules.sets == {"cluster_dns": set()}

@@ -68,7 +68,7 @@ async def test_only_a_lab_opens_the_host_link_and_only_for_cluster_ips(namespace
     await start(workers, netns)
     rules = [rule for chain in workers.rules.chains for rule in chain.rules]
     await workers.close()
-    opening = [rule for rule in rules if rule.endswith("accept") and "dport 53" not in rule]
+    opening = [rule for rule in rules if rule.endswith("accept") and " 53 accept" not in rule]
     assert len(opening) == exceptions
     assert all(rule.endswith(f"oifname juneau0 ip daddr {CLUSTER_IPS} accept") for rule in opening)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
+import subprocess
 import sys
 import time
 from contextlib import suppress
@@ -50,3 +51,16 @@ def test_a_module_that_is_saved_while_the_services_load_is_noticed(
     os.utime(file, ns=(0, time.time_ns() + saved_s * 10**9))
     monkeypatch.setitem(sys.modules, "helper", SimpleNamespace(__file__=str(file)))
     assert [changed(), changed()] == [is_noticed, False]
+
+
+@pytest.mark.slow
+def test_breakpoint_without_a_terminal_warns_and_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("PYTHONBREAKPOINT", raising=False)
+    program = (
+        f"from {WorkerProcess.__module__} import _debug_with\n_debug_with(None)\nbreakpoint()\nprint('done')"
+    )
+    done = subprocess.run(
+        [sys.executable, "-c", program], stdin=subprocess.DEVNULL, capture_output=True, text=True, check=True
+    )
+    assert done.stdout == "done\n"
+    assert "breakpoint() at <string>:3 is skipped: no terminal" in done.stderr

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from ipaddress import IPv4Network
+from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 from typing import Any, Final
 
@@ -24,7 +24,7 @@ from juneau.model.tenant_trust import Tenancy
 from juneau.node.linux.host_network import Problems
 from juneau.node.linux.netns import run_inside
 from juneau.node.linux.nftables import Rules
-from juneau.node.workers import messages, state_directories
+from juneau.node.workers import messages, nameservers, state_directories
 from juneau.node.workers.cpu_aware_timeouts import sleep_for
 from juneau.node.workers.daemon import egress_rules
 from juneau.node.workers.daemon.built_in_lifecycle import BuiltInWorker
@@ -90,6 +90,11 @@ class Workers:
         self._obstacle = ""
         self._netns: Path | None = None
         self._cluster_ips: IPv4Network | None = None
+        self._named_dns: IPv4Address | None = None
+        self._dns_addresses: set[IPv4Address] | None = None
+        """The addresses whose port 53 the rules open, or None before the first `sync`."""
+        self._dns_updates: set[asyncio.Task[None]] = set()
+        self._writing_rules = asyncio.Lock()
 
     async def start(
         self,
@@ -111,6 +116,7 @@ class Workers:
         """
         self._netns = settings.netns
         self._cluster_ips = cluster_ips if settings.netns else None
+        self._named_dns = settings.cluster_dns
         for problem in settings.options.problems(packages):
             log.error("%s", problem)
         package = settings.built_in
@@ -140,10 +146,30 @@ class Workers:
     async def write_rules(self) -> None:
         """Write the workers' egress rules to nftables. Raises PlaneError."""
         plane = self._plane.settings
-        rules = egress_rules.rules(plane.tap_name, plane.tunnel_port, self._cluster_ips)
-        with self.problems.recording("workers"):
-            await in_thread(lambda: run_inside(self._netns, rules.write))
-        self.rules = rules
+        async with self._writing_rules:
+            rules = egress_rules.rules(
+                plane.tap_name, plane.tunnel_port, self._cluster_ips, self._dns_addresses
+            )
+            with self.problems.recording("workers"):
+                await in_thread(lambda: run_inside(self._netns, rules.write))
+            self.rules = rules
+
+    async def _allow_cluster_dns(self) -> None:
+        """Write the rules again if the addresses of the cluster DNS have changed."""
+        servers = nameservers.candidates(self._context.view(), self._named_dns)
+        addresses = {server.address for server in servers}
+        if self.rules is None or addresses == self._dns_addresses:
+            return
+
+        self._dns_addresses = addresses
+        with suppress(PlaneError):  # it is in `problems`, so the node's next repair tries again
+            await self.write_rules()
+
+    def _follow_cluster_dns(self, changed: Item) -> None:
+        if nameservers.is_dns_service(changed):
+            update = asyncio.create_task(self._allow_cluster_dns(), name="allow the cluster DNS")
+            self._dns_updates.add(update)
+            update.add_done_callback(self._dns_updates.discard)
 
     def has_rules(self) -> bool:
         """Return whether the kernel still has the workers' egress rules, or True if none were written. It
@@ -180,6 +206,7 @@ class Workers:
             state_user=state_directories.user_of(name) if state else 0,
             tmp_bytes=options.tmp.get(name, TMP_MIB) << 20,
             netns=settings.netns if packages else None,  # built-in services use the machine's servers
+            cluster_dns=settings.cluster_dns,
         )
         link_local = tuple(settings.options.addresses.items())
         config = WorkerConfig(
@@ -267,6 +294,7 @@ class Workers:
         if self._activation is not None:
             self._activation.cancel()
         await asyncio.gather(*(attempt("stop a worker", worker.stop()) for worker in self._workers))
+        await asyncio.gather(*self._dns_updates)  # or they would write the rules after their removal
         rules = self.rules
         self.rules = None
         self._workers = []
@@ -290,6 +318,7 @@ class Workers:
         """
         self._obstacle = obstacle
         self._prune_inherited()
+        await self._allow_cluster_dns()  # first, because services resolve names when they start
         await asyncio.gather(*(worker.sync() for worker in self._workers))
         self._synced.set()
 
@@ -297,10 +326,12 @@ class Workers:
         """Send a new or changed object to all workers. `before` is the object that it replaced, if any."""
         self._send(("put", item))
         self._check_assignments(before)
+        self._follow_cluster_dns(item)
 
     def remove(self, item: Item) -> None:
         self._send(("remove", item))
         self._check_assignments(item)
+        self._follow_cluster_dns(item)
 
     def _check_assignments(self, before: Item | None) -> None:
         if isinstance(before, Subnet):

@@ -177,7 +177,8 @@ class WorkerProcess(ServiceRunner):
 
     def _find_cluster_dns(self, view: ClusterView) -> None:
         is_in_lab = self._config.sandbox.netns is not None
-        nameservers.COPY.set_cluster_dns(nameservers.cluster_dns(view, is_in_lab=is_in_lab))
+        named = self._config.sandbox.cluster_dns
+        nameservers.COPY.set_cluster_dns(nameservers.cluster_dns(view, is_in_lab=is_in_lab, named=named))
 
     def _new_sender(self, config: WorkerConfig) -> Sender:
         return TapSender(config.settings, self._counters, config.tap_fds[0])
@@ -208,6 +209,9 @@ class WorkerProcess(ServiceRunner):
 def _debug_with(beat: Heartbeat) -> None:
     """Make `breakpoint()` pause the heartbeats, so that the daemon does not kill the worker as blocked. Do
     nothing if PYTHONBREAKPOINT is set.
+
+    In a detached lab and on a cluster, the debugger would read EOF and raise BdbQuit. There `breakpoint()`
+    only logs a warning.
     """
 
     class Debugger(pdb.Pdb):
@@ -218,8 +222,14 @@ def _debug_with(beat: Heartbeat) -> None:
     def stop(*_: Any, **options: Any) -> None:
         Debugger(stdout=sys.__stdout__, **options).set_trace(sys._getframe(1))
 
+    def skip(*_: Any, **__: Any) -> None:
+        caller = sys._getframe(1)
+        where = f"{caller.f_code.co_filename}:{caller.f_lineno}"
+        log.warning("breakpoint() at %s is skipped: no terminal (debug with `juneau serve`)", where)
+
     if "PYTHONBREAKPOINT" not in os.environ:
-        sys.breakpointhook = stop
+        reads_dev_null = os.fstat(0).st_rdev == os.stat(os.devnull).st_rdev
+        sys.breakpointhook = skip if reads_dev_null else stop
 
 
 def _start_processes_by_spawn() -> None:
