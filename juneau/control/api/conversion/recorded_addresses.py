@@ -15,6 +15,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from juneau.control.api import generated_names
+from juneau.control.api.conversion import storage_keys
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import (
     ANNOTATION,
@@ -186,8 +187,9 @@ def updated(objects: Objects, subnet: Subnet) -> tuple[str, int]:
 
 
 def others(resource: Resource) -> dict[str, str]:
-    """Return the annotations of an object, except the one that records addresses."""
-    return {key: text for key, text in resource.metadata.annotations.items() if key != ANNOTATION + ALLOCATED}
+    """Return the annotations of an object, except those that controllers record for a restore."""
+    records = (ANNOTATION + ALLOCATED, storage_keys.RECORD)
+    return {key: text for key, text in resource.metadata.annotations.items() if key not in records}
 
 
 def only_record_differs(old: Resource | None, new: Resource | None) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from ipaddress import IPv4Address
 
 from juneau.control.api import resources as res
+from juneau.control.api.conversion import storage_keys
 from juneau.model.cluster import DEFAULT_VPC, Service, ServicePort, Vpc
 from juneau.model.ids import Protocol
 from juneau.model.policy import is_carried
@@ -14,6 +15,7 @@ def vpc_of(vpc: res.Vpc) -> Vpc | None:
     if not vpc.status.vpc_id:
         return None
     spec = vpc.spec
+    storage_key = storage_keys.key_of(vpc)
     return Vpc(
         vpc.name,
         vpc.status.vpc_id,
@@ -27,6 +29,7 @@ def vpc_of(vpc: res.Vpc) -> Vpc | None:
         uid=vpc.metadata.uid,
         caller_addresses=spec.caller_addresses and vpc.name != DEFAULT_VPC,
         caller_range=next(iter(vpc.status.caller_ranges), None),
+        original_uid="" if storage_key == vpc.metadata.uid else storage_key,
     )
 
 

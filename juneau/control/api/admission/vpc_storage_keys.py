@@ -1,0 +1,42 @@
+"""Keeps a Vpc's storage key immutable, and different from that of every other Vpc."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from juneau.control.api.admission.refusal_and_common_rules import Refusal
+from juneau.control.api.conversion.storage_keys import RECORD, annotation_of, key_of, recorded_key
+from juneau.control.api.graph.object_index import Objects
+from juneau.control.api.resources import Vpc
+
+
+def with_key_kept(new: Vpc, old: Vpc) -> Vpc:
+    """Return `new`, which is to replace `old`, with the key of `old`.
+
+    A change is undone instead of refused, because `kubectl replace` with the Vpc's manifest must still work.
+    """
+    annotations = new.metadata.annotations
+    if annotations.get(RECORD) == old.metadata.annotations.get(RECORD):
+        return new
+    return new.with_metadata(annotations=annotations | annotation_of(old))
+
+
+def refusals(objects: Objects, new: Vpc, old: Vpc | None) -> Iterator[Refusal]:
+    key = recorded_key(new)
+    if old is not None or not key:
+        return
+
+    for other in objects.all(Vpc):
+        # A restore creates thousands of Vpcs, so compute checksums only for those that may match.
+        may_match = key == other.metadata.uid or key in other.metadata.annotations.get(RECORD, "")
+        if may_match and other.name != new.name and key_of(other) == key:
+            cause = f"annotation {RECORD}: {other} has this storage key"
+            yield Refusal(cause, "leave the annotation out", (other.key,))
+
+
+def warnings(given: Vpc, old: Vpc) -> Iterator[Refusal]:
+    """Warn if a backup is applied over a Vpc that was created again. `given` is the Vpc before mutation."""
+    key = recorded_key(given)
+    if key and key != key_of(old):
+        cause = f"its storage key stays {key_of(old)}, so services do not find the data of {key}"
+        yield Refusal(cause, "to restore that key, delete the Vpc and then apply the backup")

@@ -1,0 +1,42 @@
+"""The key under which services store a Vpc's data. See decision 0099.
+
+The key is the Vpc's first uid. A restore from a backup gives the Vpc a new uid and no status, so the key is
+recorded in an annotation, as `KEY.CHECKSUM`. The checksum covers the Vpc's name. So a copy under another name
+gets a new key, even if its author has replaced the name throughout the file.
+"""
+
+from __future__ import annotations
+
+import re
+from hashlib import blake2b
+from typing import Final
+
+from juneau.control.api.resources import GROUP, Vpc
+
+RECORD: Final = f"storage.{GROUP}/key"
+"""The annotation. It lacks juneau's usual prefix, under which releases up to 0.6.0 refuse unknown names."""
+
+_KEY: Final = re.compile("[0-9a-z-]{1,64}")
+"""Services put the key into file names and queries, and users can write any text into an annotation."""
+
+
+def key_of(vpc: Vpc) -> str:
+    return recorded_key(vpc) or vpc.metadata.uid
+
+
+def recorded_key(vpc: Vpc) -> str:
+    """Return the key in the Vpc's annotation, or "" if that is missing, invalid or from another Vpc."""
+    text = vpc.metadata.annotations.get(RECORD, "")
+    key = text.partition(".")[0]
+    is_valid = _KEY.fullmatch(key) and text == _record(vpc.name, key)
+    return key if is_valid else ""
+
+
+def annotation_of(vpc: Vpc) -> dict[str, str]:
+    """Return the annotation that records the key of a stored Vpc."""
+    return {RECORD: _record(vpc.name, key_of(vpc))}
+
+
+def _record(name: str, key: str) -> str:
+    checksum = blake2b(f"{name}={key}".encode(), digest_size=8).hexdigest()
+    return f"{key}.{checksum}"
