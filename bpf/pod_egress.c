@@ -34,73 +34,79 @@
 
 #define BPF_LICENSE Dual BSD/GPL
 
-/* The steps are those of docs/design/architecture.md. A step that returns NEXT leaves the packet to the following ones. Each
- * step that forwards it checks NetworkPolicy first, except the one for probes.
+/* The last stages, which depend on the route: a Service or a NATGateway, or another Pod. */
+static __always_inline int by_route(struct __sk_buff *skb, const struct nic_value *nic, const struct subnet_value *subnet,
+				    struct packet *packet, __be32 dst)
+{
+	struct iphdr *ip = ip_of(skb);
+	struct route_value route;
+	struct caller_vpc *provider;
+	__be32 next_hop = dst;
+
+	if (!ip)
+		return drop(DROP_MALFORMED);
+	if (!nic->is_host && !same_mac(destination_mac(ip), subnet->gateway_mac)) /* inside the Subnet */
+		return dst == subnet->nat_ip ? drop_without_flow(packet) : to_other_pod(skb, nic, packet, 0, dst);
+
+	route = find_port_route(subnet, dst, packet->dst_port, packet->proto);
+	provider = provider_for(nic, dst, &route);
+	if (provider) { /* a reply to a caller on another node: no route of the VPC applies */
+		next_hop = node_of_caller(provider, dst);
+		if (!next_hop)
+			return drop_without_flow(packet);
+		route = (struct route_value){ROUTE_CONNECTED, provider->nat_subnet_id};
+	} else if (is_service_route(&route) || route.type == ROUTE_GATEWAY) {
+		return to_endpoint(skb, nic, subnet, packet, &route);
+	}
+
+	if (dst == subnet->nat_ip || (nic->is_host && dst == bpf_htonl(GATEWAY_SOURCE)))
+		return drop_without_flow(packet);
+	if (nic->is_host && !route.type) /* no Pod has this probe port: the stack refuses the connection */
+		return to_tap(skb, nic->subnet_id, 0);
+	return to_other_pod(skb, nic, packet, &route, next_hop);
+}
+
+/* The dispatcher. Its stages are those of docs/design/architecture.md, and each is a GLOBAL function. One that returns NEXT
+ * leaves the packet to the following ones. Each that forwards it checks NetworkPolicy first, except the one for probes.
  */
 static __always_inline int from_ipv4(struct __sk_buff *skb, const struct nic_value *nic)
 {
-	struct virtual_service_value *service = 0;
-	struct plane_config *config = get_config();
+	struct packet *packet = scratch_of(packet);
+	struct virtual_service_value *service;
 	struct iphdr *ip = find_ipv4(skb);
-	struct route_value route = {};
-	struct subnet_value *subnet = 0;
-	struct caller_vpc *provider;
-	struct packet *packet;
-	int verdict, to_gateway;
-	__be32 next_hop;
+	struct subnet_value *subnet;
+	int verdict;
+	__be32 dst;
 
 	/* Which Pod sent it? */
-	if (!ip)
+	if (!ip || !packet)
 		return drop(DROP_MALFORMED);
 	if (!nic->is_host && (ip->saddr != nic->ip || is_caller_address(ip->saddr)))
 		return drop(DROP_SPOOFED_IP);
 	if (destination_mac(ip)[0] & 1)
 		return drop(DROP_BROADCAST);
-	if (!config)
-		return drop(DROP_UNKNOWN_SUBNET);
-	packet = read_packet(skb, ifindex_of(skb), ip);
-	if (!packet)
-		return drop(DROP_MALFORMED);
+	dst = ip->daddr;
+	read_packet(skb, ifindex_of(skb), ip, barrier_ptr(packet));
 
-	/* A virtual address, or a probe of the kubelet? The gateway is a virtual address, and probes come from it. */
-	if (is_unfragmented_l4(packet))
-		service = find_virtual(nic, ip->daddr, packet->dst_port, packet->proto);
-	if (!service) {
-		if ((verdict = to_known_backend(skb, nic, ip, packet, config)) != NEXT)
-			return verdict;
-		subnet = subnet_map.lookup((__u32 *)&nic->subnet_id);
-		if (subnet && (verdict = pass_probe(skb, nic, subnet, ip, packet, config)) != NEXT)
-			return verdict;
-		service = find_virtual(nic, ip->daddr, 0, 0);
-	}
-	if (service)
-		return to_virtual(skb, nic, ip, packet, service);
+	/* The port of a virtual service, or a known UDP flow? */
+	if (is_unfragmented_l4(packet) && (service = find_virtual(nic, dst, packet->dst_port, packet->proto)))
+		return to_virtual(skb, nic, packet, service);
+	if (may_be_udp_request(packet) && (verdict = to_known_backend(skb, nic, packet)) != NEXT)
+		return verdict;
+
+	/* A probe of the kubelet, or else a virtual address? The gateway is one, and probes come from it. */
+	subnet = subnet_of(nic->subnet_id);
+	if (subnet && may_be_probe(nic, subnet, packet) && (verdict = pass_probe(skb, nic, subnet, packet)) != NEXT)
+		return verdict;
+	if ((service = find_virtual(nic, dst, 0, 0)))
+		return to_virtual(skb, nic, packet, service);
 	if (!subnet)
 		return drop(DROP_UNKNOWN_SUBNET);
 
-	/* A Service or a NATGateway, or a reply from one? */
-	if ((verdict = to_client(skb, subnet, 0, ip, packet, config)) != NEXT)
+	/* A reply from a Service or through a NATGateway? */
+	if (may_be_reply(subnet, packet) && (verdict = to_client(skb, subnet->vpc_id, 0, packet)) != NEXT)
 		return verdict;
-	to_gateway = nic->is_host || same_mac(destination_mac(ip), subnet->gateway_mac);
-	if (to_gateway)
-		route = find_port_route(subnet, ip->daddr, packet->dst_port, packet->proto);
-	next_hop = ip->daddr;
-	provider = to_gateway ? provider_for(nic, ip->daddr, &route) : 0;
-	if (provider) { /* a reply to a caller on another node: no route of the VPC applies */
-		next_hop = node_of_caller(provider, ip->daddr);
-		if (!next_hop)
-			return drop_without_flow(packet);
-		route = (struct route_value){ROUTE_CONNECTED, provider->nat_subnet_id};
-	} else if (is_service_route(&route) || route.type == ROUTE_GATEWAY) {
-		return to_endpoint(skb, nic, subnet, ip, packet, &route, config);
-	}
-	if (ip->daddr == subnet->nat_ip || (nic->is_host && ip->daddr == bpf_htonl(GATEWAY_SOURCE)))
-		return drop_without_flow(packet);
-
-	/* Another Pod? */
-	if (nic->is_host && !route.type) /* no Pod has this probe port: the stack refuses the connection */
-		return to_tap(skb, nic->subnet_id, 0);
-	return to_other_pod(skb, nic, ip, packet, to_gateway, &route, next_hop, config);
+	return by_route(skb, nic, subnet, packet, dst);
 }
 
 /* Returns 0, or the drop reason. */
@@ -128,7 +134,6 @@ int pod_egress(struct __sk_buff *skb)
 	case ETH_P_IP:
 		return from_ipv4(skb, nic);
 	case ETH_P_ARP:
-		detect_stack(skb);
 		return from_arp(skb, nic);
 	case ETH_P_IPV6:
 		return drop(DROP_IPV6);
@@ -174,6 +179,20 @@ int tap_queue(struct __sk_buff *skb)
 	return bpf_ntohl(stamp.ifindex) & 0xffff;
 }
 
+GLOBAL int expire_flow(const struct endpoint_flow_key *candidate, __u64 now)
+{
+	struct endpoint_flow_key key;
+	struct endpoint_flow *flow;
+
+	if (!candidate)
+		return 0;
+	key = *candidate;
+	flow = endpoint_flow_map.lookup(&key);
+	if (flow && (is_expired(flow->state, key.proto, flow->last_seen_ns, now) || !nic_of(key.ifindex)))
+		remove_flow(&key, flow);
+	return 0;
+}
+
 /* Removes expired flows, and those of clients whose interface is gone. The node finds them, and runs this program
  * (BPF_PROG_TEST_RUN) with a frame of their keys. If the node removed them itself, it could delete a new flow with the
  * same key.
@@ -182,15 +201,26 @@ int remove_flows(struct __sk_buff *skb)
 {
 	__u64 now = bpf_ktime_get_ns();
 	struct endpoint_flow_key key;
-	struct endpoint_flow *flow;
 
 	for (int i = 0; i < ENDPOINT_REMOVED_AT_ONCE; i++) {
 		if (bpf_skb_load_bytes(skb, ETH_HLEN + i * sizeof(key), &key, sizeof(key)))
 			break;
-		flow = endpoint_flow_map.lookup(&key);
-		if (flow && (is_expired(flow->state, key.proto, flow->last_seen_ns, now) || !nic_of(key.ifindex)))
-			remove_flow(&key, flow);
+		expire_flow(&key, now);
 	}
+	return 0;
+}
+
+GLOBAL int expire_policy_flow(const struct policy_flow_key *candidate, __u64 now)
+{
+	struct policy_flow_key key;
+	struct policy_flow *flow;
+
+	if (!candidate)
+		return 0;
+	key = *candidate;
+	flow = policy_flow_map.lookup(&key);
+	if (flow && (is_expired(flow->state, key.proto, flow->last_seen_ns, now) || !isolation_of(key.ifindex)))
+		remove_policy_flow(&key, flow->vpc_id);
 	return 0;
 }
 
@@ -199,14 +229,11 @@ int remove_policy_flows(struct __sk_buff *skb)
 {
 	__u64 now = bpf_ktime_get_ns();
 	struct policy_flow_key key;
-	struct policy_flow *flow;
 
 	for (int i = 0; i < ENDPOINT_REMOVED_AT_ONCE; i++) {
 		if (bpf_skb_load_bytes(skb, ETH_HLEN + i * sizeof(key), &key, sizeof(key)))
 			break;
-		flow = policy_flow_map.lookup(&key);
-		if (flow && (is_expired(flow->state, key.proto, flow->last_seen_ns, now) || !isolation_of(key.ifindex)))
-			remove_policy_flow(&key, flow->vpc_id);
+		expire_policy_flow(&key, now);
 	}
 	return 0;
 }
@@ -242,6 +269,6 @@ int release_conntrack(struct __sk_buff *skb)
 		return 0;
 	account = entry->account;
 	if (!conntrack_map.delete(&tuple))
-		add_to_account(account, -1);
+		count_flows(LOAD_CONNTRACK, account, -1);
 	return 0;
 }

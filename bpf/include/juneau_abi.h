@@ -366,8 +366,6 @@ struct endpoint_flow {
 	__u32 name; /* with `gateway`: the id of the server's resolved_name when the flow began, or 0 */
 };
 
-/* new_flow_map, per CPU: one struct endpoint_flow, in which a new flow is put together. */
-
 /* endpoint_reply_map: finds the flow of a reply. Its value is the flow's key. An entry whose flow no longer exists
  * is stale, and is replaced.
  */
@@ -381,24 +379,28 @@ struct endpoint_reply_key {
 	__u8 pad[3];
 };
 
-/* endpoint_load_map: how many flows to endpoints a quota account has. The key is the client's vpc_id, or for flows from
- * the cluster network into a VPC, CONNTRACK_INGRESS with the backend's. The node corrects the numbers from time to time.
+/* endpoint_load_map: how many entries a quota account has in each flow table. The node corrects the numbers from time to
+ * time.
  */
+enum load_table {
+	LOAD_ENDPOINT = 0, /* endpoint_flow_map */
+	LOAD_POLICY = 1, /* policy_flow_map */
+	LOAD_CONNTRACK = 2, /* conntrack_map */
+	LOAD_TOTALS = 3, /* its accounts are the other tables, each with the sum of its accounts */
+};
+
+struct load_key {
+	__u32 account; /* the client's vpc_id; from the cluster network into a VPC, CONNTRACK_INGRESS with the backend's */
+	__u32 table; /* enum load_table */
+};
+
 struct endpoint_load {
 	__s32 flows;
 };
 
-/* total_load_map: the sum of all entries of one of the other load maps, as a struct endpoint_load. The key names that
- * map. */
-enum load_table {
-	LOAD_ENDPOINT = 0,
-	LOAD_POLICY = 1,
-	LOAD_CONNTRACK = 2,
-};
-
 /* conntrack_map: the entries that flows of VPCs have caused in the conntrack table of the node's kernel. The key is the
  * tuple of the packets that BPF passes to the kernel. An entry outlives its flow, until the node has deleted the
- * kernel's. conntrack_load_map counts them by account, as endpoint_load_map does.
+ * kernel's.
  */
 struct conntrack_key {
 	__be32 src;
@@ -568,9 +570,7 @@ struct policy_rule_key {
 	__u32 pad_end;
 };
 
-/* policy_flow_map: the flows of isolated Pods, with the addresses that the Pod sees. policy_load_map counts them, as
- * endpoint_load_map does.
- */
+/* policy_flow_map: the flows of isolated Pods, with the addresses that the Pod sees. */
 struct policy_flow_key {
 	__u32 ifindex;
 	__be32 peer_ip;
@@ -605,7 +605,7 @@ struct policy_denial {
 	__u32 name; /* for egress: the id of the peer's resolved_name at that time; 0: none */
 };
 
-/* policy_verdict_map, per CPU: input and result of the last rule lookup for ingress (0) and egress (1). */
+/* In struct scratch: input and result of the last rule lookup of a direction. */
 struct policy_verdict {
 	__u64 rule_set;
 	__u64 peer_class;
@@ -869,11 +869,14 @@ struct resolved_name {
 struct scratch {
 	struct packet packet;
 	__u32 pad;
-	struct name_grant_key pattern_search; /* the input of that function */
+	struct name_grant_key pattern_search; /* of earlier releases */
 	struct flow_log_scratch flow_log;
 	struct cluster_scratch cluster;
 	struct dns_scratch dns;
 	struct caller new_caller; /* always without calls */
+	struct endpoint_flow new_flow; /* the flow that is being opened */
+	struct policy_verdict ingress_verdict;
+	struct policy_verdict egress_verdict;
 };
 
 /* kernel_stack_map: the Pods that use the kernel's network stack. The key is the ifindex; the value is unused. */
@@ -942,7 +945,7 @@ enum plane_counter {
 	DROP_GATEWAY_EXPIRED = 59,
 	FLOW_NOT_LOGGED = 62, /* above a VPC's quota in flow_log_map */
 	DROP_NO_CALLER_ADDRESS = 63, /* the Service wants one, and the client's VPC, node or Pod has none */
-	PLANE_COUNTERS = 64, /* the size of the array */
+	PLANE_COUNTERS = 128, /* the size of the array */
 };
 
 #endif

@@ -22,13 +22,14 @@ struct arp_frame {
 	__be32 target_ip;
 } __attribute__((packed));
 
-static __always_inline int from_arp(struct __sk_buff *skb, struct nic_value *nic)
+GLOBAL int from_arp(struct __sk_buff *skb, const struct nic_value *nic)
 {
 	struct arp_frame arp;
 	struct arp_key key = {};
 	struct arp_value *target;
 
-	if (bpf_skb_load_bytes(skb, 0, &arp, sizeof(arp)))
+	detect_stack(skb);
+	if (!nic || bpf_skb_load_bytes(skb, 0, &arp, sizeof(arp)))
 		return drop(DROP_MALFORMED);
 	if (arp.hardware != bpf_htons(ARP_HARDWARE_ETHERNET) || arp.protocol != bpf_htons(ETH_P_IP) ||
 	    arp.hardware_len != JUNEAU_MAC_LEN || arp.protocol_len != 4)

@@ -31,17 +31,29 @@ static __always_inline int has_caller_address(const struct endpoint_flow *flow)
 	return is_caller_address(flow->nat_ip) && flow->vpc_id != flow->backend_vpc_id;
 }
 
+static __always_inline struct caller_vpc *caller_vpc_of(__u32 vpc_id)
+{
+	return caller_vpc_map.lookup(&vpc_id);
+}
+
+static __always_inline struct caller *holder_of(__be32 address)
+{
+	return caller_map.lookup(&address);
+}
+
 /* Clients of the cluster network get none, because that network does not check source addresses. */
 static __always_inline int wants_caller_address(const struct endpoint_flow *flow)
 {
+	__be32 cluster_ip = flow->cluster_ip;
+
 	return !flow->gateway && flow->vpc_id != JUNEAU_DEFAULT_VPC && flow->vpc_id != flow->backend_vpc_id &&
-	       caller_service_map.lookup((__be32 *)&flow->cluster_ip);
+	       caller_service_map.lookup(&cluster_ip);
 }
 
 /* Return the caller address of the node with the SNAT address `nat_ip`; 0: it has none. */
 static __always_inline __be32 address_of_node(const struct endpoint_flow *flow, __be32 range, __be32 nat_ip)
 {
-	struct caller_vpc *provider = caller_vpc_map.lookup((__u32 *)&flow->backend_vpc_id);
+	struct caller_vpc *provider = caller_vpc_of(flow->backend_vpc_id);
 	__u32 offset;
 
 	if (!provider || !provider->nat_subnet_id)
@@ -83,53 +95,46 @@ static __always_inline __be32 address_of_pod(__be32 range, __u32 ifindex)
 	return 0;
 }
 
-/* Not a program: call it with `use_caller_address`. */
-int caller_choice(__u64 ifindex)
+/* If its Service wants caller addresses, replace the SNAT address of a new flow, which must have its backend's node.
+ * `ifindex`: the client's. Returns 0, or the drop reason.
+ */
+GLOBAL int use_caller_address(struct endpoint_flow *flow, __u32 ifindex)
 {
-	struct endpoint_flow *flow = get_new_flow();
 	struct caller_vpc *client;
 
 	if (!flow || !wants_caller_address(flow))
 		return 0;
-	client = caller_vpc_map.lookup(&flow->vpc_id);
+	client = caller_vpc_of(flow->vpc_id);
 	if (!client || !client->range)
 		flow->nat_ip = 0;
 	else if (flow->backend_node)
 		flow->nat_ip = address_of_node(flow, client->range, flow->nat_ip);
 	else
 		flow->nat_ip = address_of_pod(client->range, ifindex);
-	return !flow->nat_ip;
-}
-
-/* If its Service wants caller addresses, replace the SNAT address of the flow in new_flow_map. The flow must have its
- * backend's node. Returns 0, or the drop reason.
- */
-static __always_inline int use_caller_address(const struct endpoint_flow_key *key)
-{
-	return call_global(CALLER_CHOICE, key->ifindex) ? DROP_NO_CALLER_ADDRESS : 0;
+	return flow->nat_ip ? 0 : DROP_NO_CALLER_ADDRESS;
 }
 
 /* Whether a new flow would get the caller address of this one. `nat_ip`: this node's SNAT address in the backend's VPC. */
 static __always_inline int keeps_caller_address(const struct endpoint_flow_key *key, struct endpoint_flow *flow, __be32 nat_ip)
 {
-	struct caller_vpc *client = caller_vpc_map.lookup(&flow->vpc_id);
+	struct caller_vpc *client = caller_vpc_of(flow->vpc_id);
 	struct caller *holder;
 
 	if (!client || client->range != (flow->nat_ip & bpf_htonl(~(CALLER_OFFSETS - 1))) || !wants_caller_address(flow))
 		return 0;
 	if (flow->backend_node)
 		return flow->nat_ip == address_of_node(flow, client->range, nat_ip);
-	holder = caller_map.lookup(&flow->nat_ip);
+	holder = holder_of(flow->nat_ip);
 	return holder && holder->ifindex == key->ifindex;
 }
 
-/* Not a program: call it with `record_call`. If a Pod has more recent backends than slots, the call is not recorded. */
-int call_record(__u64 ends)
+/* Record that the Pod with a caller address has sent a packet to a backend on its node. The lookup tells that backend,
+ * and no other, about it. If the Pod has more recent backends than slots, the call is not recorded.
+ */
+GLOBAL int record_call(__be32 address, __u32 backend)
 {
-	__be32 address = ends >> 32;
-	struct caller *caller = caller_map.lookup(&address);
+	struct caller *caller = holder_of(address);
 	__u32 now_s = bpf_ktime_get_coarse_ns() / SECOND;
-	__u32 backend = ends;
 
 	if (!caller)
 		return 0;
@@ -146,13 +151,6 @@ int call_record(__u64 ends)
 	return 0;
 }
 
-/* Record that a Pod has sent a packet to a backend on its node. The lookup tells that backend, and no other, about it. */
-static __always_inline void record_call(const struct endpoint_flow *flow)
-{
-	if (is_caller_address(flow->nat_ip) && !flow->backend_node)
-		call_global(CALL_RECORD, (__u64)flow->nat_ip << 32 | flow->backend_ifindex);
-}
-
 /* Return the VPC of a Pod if it is a provider with caller addresses, and `dst` may be one of them. */
 static __always_inline struct caller_vpc *provider_for(const struct nic_value *nic, __be32 dst, const struct route_value *route)
 {
@@ -160,7 +158,7 @@ static __always_inline struct caller_vpc *provider_for(const struct nic_value *n
 
 	if (!is_caller_address(dst) || route->type == ROUTE_SERVICE)
 		return 0;
-	provider = caller_vpc_map.lookup((__u32 *)&nic->vpc_id);
+	provider = caller_vpc_of(nic->vpc_id);
 	return provider && provider->nat_subnet_id ? provider : 0;
 }
 

@@ -225,6 +225,18 @@ static __always_inline int allows_name(const struct cluster_rule *rule, const st
 	return !!pattern;
 }
 
+/* Whether the rule `index`, which has `domainNames`, matches the port and allows the server's name. */
+GLOBAL int matches_name_rule(__u32 index, struct policy_verdict *verdict)
+{
+	struct cluster_scratch *work = get_cluster_scratch();
+	struct cluster_rule *rule;
+
+	if (!work || !verdict || !(work->ports[index / 64 % CLUSTER_WORDS] >> index % 64 & 1))
+		return 0;
+	rule = rule_at(work, index);
+	return rule && allows_name(rule, work, verdict);
+}
+
 /* Lower `work->first` to an earlier rule with `domainNames` that has a grant, or had one when the flow began. */
 static __always_inline void match_domain_names(const struct cluster_pod *own, struct cluster_scratch *work,
 					       struct policy_verdict *verdict)
@@ -232,14 +244,10 @@ static __always_inline void match_domain_names(const struct cluster_pod *own, st
 #pragma nounroll
 	for (int i = 0; i < CLUSTER_NAME_RULES; i++) {
 		__u32 index = own->name_rules[i];
-		struct cluster_rule *rule;
 
 		if (!index || index >= work->first)
 			return;
-		if (!(work->ports[index / 64 % CLUSTER_WORDS] >> index % 64 & 1))
-			continue;
-		rule = rule_at(work, index);
-		if (rule && allows_name(rule, work, verdict)) {
+		if (matches_name_rule(index, verdict)) {
 			work->first = work->rule.index;
 			return;
 		}

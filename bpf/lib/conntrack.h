@@ -38,32 +38,17 @@ static __always_inline void set_reply_key(struct endpoint_reply_key *reply, cons
 /* The flows of an account are limited, so that one tenant cannot evict those of others. Closed ones count until they
  * are removed.
  */
-static __always_inline __s32 flow_count_of(__u32 account)
-{
-	struct endpoint_load *load = endpoint_load_map.lookup(&account);
-
-	return load ? load->flows : 0;
-}
-
 static __always_inline int is_at_limit(__u32 account, const struct plane_config *config)
 {
-	__s32 load = flow_count_of(account);
+	__s32 load = flow_count_of(LOAD_ENDPOINT, account);
 
 	return load >= (__s32)config->max_flows || !is_within_quota(LOAD_ENDPOINT, load, ENDPOINT_FLOWS);
 }
 
-/* Return the flow that this CPU is opening. It is too large for the BPF stack. */
-static __always_inline struct endpoint_flow *get_new_flow(void)
-{
-	__u32 zero = 0;
-
-	return new_flow_map.lookup(&zero);
-}
-
-/* Return an empty flow for `add_flow`. */
+/* Return an empty flow for `add_flow`. It is too large for the BPF stack. */
 static __always_inline struct endpoint_flow *new_flow(void)
 {
-	struct endpoint_flow *flow = get_new_flow();
+	struct endpoint_flow *flow = scratch_of(new_flow);
 
 	if (flow)
 		__builtin_memset(flow, 0, sizeof(*flow));
@@ -76,39 +61,32 @@ static __always_inline __u32 dns_flag(__u8 proto, __be16 port)
 	return proto == IPPROTO_UDP && port == bpf_htons(DNS_PORT) ? FLOW_DNS : 0;
 }
 
+static __always_inline void free_port(const struct endpoint_flow *flow, __u8 proto)
+{
+	struct endpoint_reply_key reply = {};
+
+	set_reply_key(&reply, flow, proto);
+	endpoint_reply_map.delete(&reply);
+}
+
 /* Returns 0, and frees the flow's source port, if the kernel has no memory or another CPU has just added the flow. */
 static __always_inline int add_flow(struct endpoint_flow_key *key, struct endpoint_flow *flow)
 {
-	__u32 account = account_of(flow);
-	struct endpoint_load *load = endpoint_load_map.lookup(&account), first = {.flows = 1};
-
 	flow->state = dns_flag(key->proto, key->endpoint_port) | dns_flag(key->proto, flow->backend_port);
 	if (endpoint_flow_map.insert(key, flow)) {
-		struct endpoint_reply_key reply = {};
-
-		set_reply_key(&reply, barrier_ptr(flow), key->proto);
-		endpoint_reply_map.delete(&reply);
+		free_port(barrier_ptr(flow), key->proto);
 		return 0;
 	}
-	if (load)
-		__sync_fetch_and_add(&load->flows, 1);
-	else
-		endpoint_load_map.update(&account, &first);
-	add_to_total(LOAD_ENDPOINT, 1);
+	count_flows(LOAD_ENDPOINT, account_of(flow), 1);
 	count(FLOW_OPENED);
 	return 1;
 }
 
 static __always_inline void delete_flow(struct endpoint_flow_key *key, __u32 account)
 {
-	struct endpoint_load *load;
-
 	if (endpoint_flow_map.delete(key))
 		return;
-	load = endpoint_load_map.lookup(&account);
-	if (load)
-		__sync_fetch_and_add(&load->flows, -1);
-	add_to_total(LOAD_ENDPOINT, -1);
+	count_flows(LOAD_ENDPOINT, account, -1);
 	count(FLOW_REMOVED);
 }
 
@@ -126,14 +104,17 @@ static __always_inline int has_port(const struct endpoint_flow_key *key, const s
 	       holder->endpoint_port == key->endpoint_port;
 }
 
-static __always_inline void remove_flow(struct endpoint_flow_key *key, struct endpoint_flow *flow)
+GLOBAL int remove_flow(const struct endpoint_flow_key *key, const struct endpoint_flow *flow)
 {
-	struct endpoint_reply_key reply = {};
+	struct endpoint_flow_key copy;
 
-	set_reply_key(&reply, flow, key->proto);
+	if (!key || !flow)
+		return 0;
 	if (has_port(key, flow))
-		endpoint_reply_map.delete(&reply);
-	delete_flow(key, account_of(flow));
+		free_port(flow, key->proto);
+	copy = *key;
+	delete_flow(&copy, account_of(flow));
+	return 0;
 }
 
 static __always_inline __s64 idle_timeout_s(__u32 state, __u8 proto)
@@ -237,12 +218,6 @@ static __always_inline void track_reply(struct endpoint_flow *flow, struct __sk_
 	flow->reply_packets += packets_in(skb);
 	flow->reply_bytes += bytes_in(skb);
 	flow->last_seen_ns = bpf_ktime_get_ns();
-}
-
-/* Whether the packet's destination allows it to be a reply from an endpoint's backend. */
-static __always_inline int may_be_reply(const struct subnet_value *subnet, __be32 dst, __be16 dst_port)
-{
-	return dst == subnet->nat_ip || dst == bpf_htonl(GATEWAY_SOURCE) || bpf_ntohs(dst_port) >= ENDPOINT_LOCAL_PORT;
 }
 
 /* Find the flow of a reply, or of an ICMP error about a packet to a backend. `key` is set to the flow's key. `node`:

@@ -62,6 +62,22 @@ static __always_inline int read_dns_query(struct __sk_buff *skb, const struct ip
 	       folded(pseudo + datagram_sum(udp, key->query, sizeof(key->query))) == 0xffff;
 }
 
+#ifdef __x86_64__
+#define HAS_WEAK_MEMORY_ORDER 0
+#else
+#define HAS_WEAK_MEMORY_ORDER 1 /* as on arm64: the CPU may reorder its loads, and see another's stores out of order */
+#endif
+
+/* Finish all earlier loads before any later one. BPF has no fence, but an atomic exchange is fully ordered. */
+static __always_inline void read_barrier(void)
+{
+	if (HAS_WEAK_MEMORY_ORDER) {
+		__u64 unused = 0;
+
+		__sync_lock_test_and_set(barrier_ptr((volatile __u64 *)&unused), 1);
+	}
+}
+
 /* The kernel reuses the memory of a deleted entry at once, perhaps for another tenant's reply, and even while a program
  * reads it. So the copy is valid only if the key still leads to the same entry afterwards.
  */
@@ -76,9 +92,18 @@ static __always_inline int copy_dns_reply(struct dns_scratch *scratch)
 		return 0;
 	from = (void *)entry;
 	serial = *(volatile __u64 *)&entry->serial;
+	read_barrier();
+
+	/* The serial is written last, but may be visible first. The kernel links an entry only when it is complete. */
+	if (HAS_WEAK_MEMORY_ORDER && dns_reply_map.lookup(key) != entry)
+		return 0;
+	read_barrier();
+
 #pragma unroll
 	for (int i = 0; i < sizeof(*entry) / sizeof(*from); i++)
 		to[i] = from[i];
+	read_barrier();
+
 	entry = dns_reply_map.lookup(key);
 	return entry && entry->serial == serial;
 }
@@ -105,8 +130,10 @@ static __always_inline void age_ttls(struct dns_reply *reply, __u32 age, __u32 m
 }
 
 /* Fisher-Yates, as in the resolver. */
-static __always_inline void shuffle_addresses(struct dns_reply *reply)
+GLOBAL int shuffle_addresses(struct dns_reply *reply)
 {
+	if (!reply)
+		return 0;
 #pragma nounroll
 	for (__u32 i = 1; i < DNS_CACHE_RECORDS && i < reply->addresses; i++) {
 		__u32 other = bpf_get_prandom_u32() % (i + 1);
@@ -117,16 +144,17 @@ static __always_inline void shuffle_addresses(struct dns_reply *reply)
 		*a = *b;
 		*b = first;
 	}
+	return 0;
 }
 
 /* Update the TTLs of `reply` for this moment. Returns the counter for it, or 0 if the resolver must answer. */
-static __always_inline int refresh_dns_reply(struct dns_reply *reply, __u64 now)
+GLOBAL int refresh_dns_reply(struct dns_reply *reply, __u64 now)
 {
 	__u32 zero = 0;
 	struct dns_lease *lease = dns_lease_map.lookup(&zero);
 	int is_down;
 
-	if (!lease)
+	if (!reply || !lease)
 		return 0;
 	is_down = now >= lease->until_ns;
 	if (is_down ? now >= reply->stale_until_ns || now >= lease->stale_until_ns :

@@ -13,9 +13,9 @@
 #include "routes.h"
 
 /* Returns 0 unless the VPC logs at least `wanted`. The caller sets the key. */
-static __always_inline struct flow_log_scratch *begin_log(const __u32 *vpc_id, __u32 wanted)
+static __always_inline struct flow_log_scratch *begin_log(__u32 vpc_id, __u32 wanted)
 {
-	__u32 *mode = flow_log_mode_map.lookup((__u32 *)vpc_id);
+	__u32 *mode = flow_log_mode_map.lookup(&vpc_id);
 
 	return mode && *mode >= wanted ? scratch_of(flow_log) : 0;
 }
@@ -78,7 +78,7 @@ static __always_inline void set_log_key(struct flow_log_key *key, const struct _
 /* The route is looked up again, because keeping it until a drop would take BPF stack. */
 static __always_inline __u32 gateway_towards(const struct nic_value *nic, const struct packet *packet)
 {
-	struct subnet_value *subnet = subnet_map.lookup((__u32 *)&nic->subnet_id);
+	struct subnet_value *subnet = subnet_of(nic->subnet_id);
 	struct route_value route = {};
 
 	if (subnet)
@@ -87,16 +87,18 @@ static __always_inline __u32 gateway_towards(const struct nic_value *nic, const 
 }
 
 /* As `drop`, for a packet that a Pod has sent. */
-static __always_inline int log_and_drop(const struct __sk_buff *skb, const struct nic_value *nic,
-					const struct packet *packet, int reason)
+GLOBAL int log_and_drop(const struct __sk_buff *skb, const struct nic_value *nic, const struct packet *packet, int reason)
 {
-	struct flow_log_scratch *log = begin_log(&barrier_ptr(nic)->vpc_id, FLOW_LOG_DENIALS);
+	struct flow_log_scratch *log;
 
-	packet = barrier_ptr(packet);
+	if (!nic || !packet)
+		return drop(reason);
+
 	/* The addresses of an ICMP error are those that it quotes, which the Pod can choose. */
+	log = begin_log(nic->vpc_id, FLOW_LOG_DENIALS);
 	if (log && reason != DROP_POLICY_EGRESS && !packet->error) {
-		set_log_key(&log->at, skb, barrier_ptr(nic)->vpc_id, packet, 0, reason);
-		log->at.gateway = gateway_towards(barrier_ptr(nic), barrier_ptr(packet));
+		set_log_key(&log->at, skb, nic->vpc_id, packet, 0, reason);
+		log->at.gateway = gateway_towards(nic, packet);
 		log->at.name = name_id(log->at.vpc_id, log->at.dst);
 		log_packet(skb, log, 0);
 	}
@@ -106,7 +108,7 @@ static __always_inline int log_and_drop(const struct __sk_buff *skb, const struc
 /* Returns 0 unless the allowed packets of this flow are logged. */
 static __always_inline struct flow_log_scratch *begin_egress_log(const struct endpoint_flow *flow)
 {
-	return flow->gateway || has_caller_address(flow) ? begin_log(&flow->vpc_id, FLOW_LOG_EGRESS) : 0;
+	return flow->gateway || has_caller_address(flow) ? begin_log(flow->vpc_id, FLOW_LOG_EGRESS) : 0;
 }
 
 /* Without a branch: the mask is all ones unless the flow has a gateway. */

@@ -18,14 +18,30 @@ static __always_inline __u32 account_of(const struct endpoint_flow *flow)
 }
 
 /* `table`: enum load_table. */
-static __always_inline void add_to_total(__u32 table, __s32 change)
+static __always_inline __s32 flow_count_of(__u32 table, __u32 account)
 {
-	struct endpoint_load *total = total_load_map.lookup(&table), first = {.flows = change};
+	struct load_key key = {.account = account, .table = table};
+	struct endpoint_load *load = endpoint_load_map.lookup(&key);
 
-	if (total)
-		__sync_fetch_and_add(&total->flows, change);
-	else
-		total_load_map.update(&table, &first);
+	return load ? load->flows : 0;
+}
+
+static __always_inline void add_to_load(__u32 table, __u32 account, __s32 change)
+{
+	struct load_key key = {.account = account, .table = table};
+	struct endpoint_load *load = endpoint_load_map.lookup(&key), first = {.flows = change};
+
+	if (load)
+		__sync_fetch_and_add(&load->flows, change);
+	else if (change > 0)
+		endpoint_load_map.update(&key, &first);
+}
+
+GLOBAL int count_flows(__u32 table, __u32 account, __s32 change)
+{
+	add_to_load(table, account, change);
+	add_to_load(LOAD_TOTALS, table, change);
+	return 0;
 }
 
 /* Whether a VPC with `own` entries gets another one.
@@ -36,8 +52,7 @@ static __always_inline void add_to_total(__u32 table, __s32 change)
  */
 static __always_inline int is_within_quota(__u32 table, __s32 own, __u32 capacity)
 {
-	struct endpoint_load *load = total_load_map.lookup(&table);
-	__s32 total = load ? load->flows : 0;
+	__s32 total = flow_count_of(LOAD_TOTALS, table);
 
 	return own + total < (__s32)(capacity / 4 * 3) ||
 	       (own < (__s32)(capacity / GUARANTEED_SHARES) && total < (__s32)capacity);

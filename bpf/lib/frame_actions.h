@@ -6,7 +6,7 @@
 #include "maps.h"
 
 #define SECOND 1000000000ull /* of bpf_ktime_get_ns */
-#define NEXT TC_ACT_UNSPEC /* what a step returns if the packet is not for it */
+#define NEXT TC_ACT_UNSPEC /* what a stage returns if the packet is not for it */
 #define REFUSED (-1) /* instead of a drop reason: the VPC's stack refuses the packet */
 
 struct ether_pair {
@@ -21,10 +21,15 @@ static __always_inline struct plane_config *get_config(void)
 	return plane_config_map.lookup(&zero);
 }
 
-/* A key takes BPF stack until its function returns, so long functions call this one. */
+/* A key takes BPF stack until its function returns, so long functions call these. */
 static __always_inline struct nic_value *nic_of(__u32 ifindex)
 {
 	return nic_map.lookup(&ifindex);
+}
+
+static __always_inline struct subnet_value *subnet_of(__u32 subnet_id)
+{
+	return subnet_map.lookup(&subnet_id);
 }
 
 /* The verifier rejects a pointer to a field of `skb`. */

@@ -23,21 +23,7 @@ static __always_inline int is_charged(const struct nic_value *client, const stru
 
 static __always_inline int has_conntrack_quota(const struct endpoint_flow *flow, const struct plane_config *config)
 {
-	__u32 account = account_of(flow);
-	struct endpoint_load *load = conntrack_load_map.lookup(&account);
-
-	return is_within_quota(LOAD_CONNTRACK, load ? load->flows : 0, config->max_conntrack);
-}
-
-static __always_inline void add_to_account(__u32 account, __s32 change)
-{
-	struct endpoint_load *load = conntrack_load_map.lookup(&account), first = {.flows = change};
-
-	if (load)
-		__sync_fetch_and_add(&load->flows, change);
-	else
-		conntrack_load_map.update(&account, &first);
-	add_to_total(LOAD_CONNTRACK, change);
+	return is_within_quota(LOAD_CONNTRACK, flow_count_of(LOAD_CONNTRACK, account_of(flow)), config->max_conntrack);
 }
 
 /* The kernel has one entry for a tuple. So a flow that reuses a tuple takes over the charge. */
@@ -51,9 +37,9 @@ static __always_inline void charge_conntrack(const struct endpoint_flow_key *key
 					       key->proto, .is_reply = 1};
 	old = conntrack_map.lookup(&tuple);
 	if (old)
-		add_to_account(old->account, -1);
+		count_flows(LOAD_CONNTRACK, old->account, -1);
 	if (!conntrack_map.update(&tuple, &entry))
-		add_to_account(entry.account, 1);
+		count_flows(LOAD_CONNTRACK, entry.account, 1);
 }
 
 /* Whether the node is deleting the kernel's entry for a source port. That would also delete the entry of a new flow

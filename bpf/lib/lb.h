@@ -202,7 +202,7 @@ static __always_inline int has_backend(const struct nic_value *nic, const struct
 	if (!backend || (backend->ready == BACKEND_NOT_READY && key->proto != IPPROTO_TCP))
 		return 0;
 	/* The node's former SNAT address may belong to a Pod by now. */
-	backend_subnet = subnet_map.lookup(&barrier_ptr(flow)->backend_subnet_id);
+	backend_subnet = subnet_of(flow->backend_subnet_id);
 	if (!backend_subnet)
 		return 0;
 	if (has_caller_address(flow))
@@ -219,7 +219,7 @@ static __always_inline int has_backend(const struct nic_value *nic, const struct
 static __always_inline int resolve_backend(struct endpoint_flow *flow, const struct plane_config *config)
 {
 	struct arp_key at = {.subnet_id = flow->backend_subnet_id, .ip = flow->backend_ip};
-	struct subnet_value *subnet = subnet_map.lookup(&flow->backend_subnet_id);
+	struct subnet_value *subnet = subnet_of(flow->backend_subnet_id);
 	struct arp_value *pod;
 
 	if (!subnet)

@@ -10,15 +10,14 @@
  */
 #define barrier_ptr(pointer) ({ __typeof__(pointer) same = (pointer); asm volatile("" : "+r"(same)); same; })
 
-/* Call a global function, which the verifier checks once instead of on each path to the call. bcc cannot emit such a
- * call. So these helpers are placeholders, which juneau/packetplane/bpf/global_function.py replaces.
+/* The verifier checks a function that is defined as `GLOBAL int name(…)` once, and inlined code on each path to it.
+ * juneau/packetplane/bpf/global_function.py implements the keyword. The verifier knows nothing of the callers, so:
+ *
+ * - The arguments, at most five, are numbers, `skb`, or pointers to structs. The function must check the latter for 0.
+ * - No pointer into the packet can be passed, or be kept over a call that changes the packet: use `ip_of`.
+ * - Linux 6.1 takes no key or value of a map from the struct behind an argument: copy it first.
+ * - The stack frames of nested calls add up.
  */
-#define POLICY_DECISION BPF_FUNC_get_numa_node_id
-#define PORT_CHOICE BPF_FUNC_jiffies64
-#define PATTERN_SEARCH BPF_FUNC_ktime_get_boot_ns
-#define CALLER_CHOICE BPF_FUNC_get_smp_processor_id
-#define CALL_RECORD BPF_FUNC_get_current_task
-#define call_global(placeholder, argument) ((int (*)(__u64))(void *)placeholder)(argument)
 
 /* The optional last argument is flags. */
 #define PINNED(type, key, value, name, ...) BPF_F_TABLE(type, key, value, name, 1, __VA_ARGS__ + 0)
@@ -61,14 +60,11 @@ PINNED("lpm_trie", struct source_range_key, __u32, source_range_map, BPF_F_NO_PR
 PINNED("lru_hash", struct affinity_key, struct affinity_value, affinity_map);
 PINNED("hash", struct endpoint_flow_key, struct endpoint_flow, endpoint_flow_map, BPF_F_NO_PREALLOC);
 PINNED("hash", struct endpoint_reply_key, struct endpoint_flow_key, endpoint_reply_map, BPF_F_NO_PREALLOC);
-PINNED("percpu_array", __u32, struct endpoint_flow, new_flow_map);
 PINNED("hash", struct probe_key, struct pod_port, probe_map, BPF_F_NO_PREALLOC);
 PINNED("hash", struct pod_port, struct probe_key, probe_reply_map, BPF_F_NO_PREALLOC);
 PINNED("lru_hash", struct fragment_key, struct fragment_value, fragment_map);
-PINNED("hash", __u32, struct endpoint_load, endpoint_load_map, BPF_F_NO_PREALLOC);
-PINNED("hash", __u32, struct endpoint_load, total_load_map);
+PINNED("hash", struct load_key, struct endpoint_load, endpoint_load_map, BPF_F_NO_PREALLOC);
 PINNED("hash", struct conntrack_key, struct conntrack_entry, conntrack_map, BPF_F_NO_PREALLOC);
-PINNED("hash", __u32, struct endpoint_load, conntrack_load_map, BPF_F_NO_PREALLOC);
 PINNED("percpu_hash", struct endpoint_key, struct endpoint_stats, endpoint_stats_map, BPF_F_NO_PREALLOC);
 
 PINNED("hash", __be32, __u32, caller_service_map, BPF_F_NO_PREALLOC);
@@ -85,8 +81,6 @@ PINNED("hash", struct policy_remote_key, __u64, policy_remote_map, BPF_F_NO_PREA
 PINNED("lpm_trie", struct policy_block_key, __u64, policy_block_map, BPF_F_NO_PREALLOC);
 PINNED("lpm_trie", struct policy_rule_key, __u32, policy_rule_map, BPF_F_NO_PREALLOC);
 PINNED("hash", struct policy_flow_key, struct policy_flow, policy_flow_map, BPF_F_NO_PREALLOC);
-PINNED("hash", __u32, struct endpoint_load, policy_load_map, BPF_F_NO_PREALLOC);
-PINNED("percpu_array", __u32, struct policy_verdict, policy_verdict_map);
 PINNED("lru_hash", struct policy_denial_key, struct policy_denial, policy_denial_map);
 
 PINNED("hash", __u32, struct cluster_policies, cluster_policy_map);

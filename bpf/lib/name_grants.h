@@ -38,17 +38,15 @@ static __always_inline __u32 name_id(__u32 vpc_id, __be32 ip)
 	return name ? name->id : 0;
 }
 
-/* Not a program: call it with `other_pattern`. */
-int pattern_search(__u64 unused)
+/* Returns a pattern of the rule that matches a name of the address, in place of one that was removed; 0: none. */
+GLOBAL int other_pattern(__u32 vpc_id, __be32 ip, __u64 rule)
 {
-	struct name_grant_key *wanted = scratch_of(pattern_search);
-	struct resolved_name *name = wanted ? find_name(wanted->vpc_id, wanted->ip) : 0;
-	struct name_pattern_key key = {};
+	struct resolved_name *name = find_name(vpc_id, ip);
+	struct name_pattern_key key = {.rule = rule};
 	__u32 *check;
 
 	if (!name)
 		return 0;
-	key.rule = wanted->rule;
 #pragma nounroll
 	for (__u64 i = 0; i < NAME_PATTERNS; i++) {
 		key.pattern = barrier_ptr(name)->patterns[i];
@@ -57,17 +55,6 @@ int pattern_search(__u64 unused)
 			return key.pattern;
 	}
 	return 0;
-}
-
-/* Returns a pattern of the rule that matches a name of the address, in place of one that was removed; 0: none. */
-static __always_inline __u32 other_pattern(__u32 vpc_id, __be32 ip, __u64 rule)
-{
-	struct name_grant_key *wanted = scratch_of(pattern_search);
-
-	if (!wanted)
-		return 0;
-	*wanted = (struct name_grant_key){.vpc_id = vpc_id, .ip = ip, .rule = rule};
-	return call_global(PATTERN_SEARCH, 0);
 }
 
 /* Returns the id of the pattern of an unexpired grant, which the rule may list no longer; 0: there is none. */

@@ -10,62 +10,73 @@
 #include "packet.h"
 
 #define PORT_TRIES 16
-#define WANTS_LOCAL_PORT 0x100 /* in the argument of `port_choice`, whose lowest byte is the protocol */
 
-/* The flow count of the account that holds the source port `reply->nat_port`; 0 if the port is free, -1 if it cannot be
- * allocated now.
+/* The addresses and ports that NAT gives a packet. */
+struct translation {
+	__be32 src, dst;
+	__be16 src_port, dst_port;
+};
+
+/* The flow count of the account that holds the source port `port` towards the backend of a new flow; 0 if the port is
+ * free, -1 if it cannot be allocated now.
  */
-static __always_inline __s32 flow_count_of_holder(struct endpoint_reply_key *reply, __u64 now)
+GLOBAL int flow_count_of_holder(const struct endpoint_flow *flow, __u8 proto, __be16 port)
 {
-	struct endpoint_flow_key *holder = endpoint_reply_map.lookup(reply);
-	struct endpoint_flow *flow;
+	struct endpoint_reply_key reply = {};
+	struct endpoint_flow_key *holder;
+	struct endpoint_flow *other;
 
+	if (!flow)
+		return -1;
+	set_reply_key(&reply, flow, proto);
+	reply.nat_port = port;
+	holder = endpoint_reply_map.lookup(&reply);
 	if (!holder)
-		return is_conntrack_ending(reply) ? -1 : 0;
-	flow = endpoint_flow_map.lookup(holder);
-	if (!flow || flow->nat_port != reply->nat_port || is_expired(flow->state, reply->proto, flow->last_seen_ns, now))
+		return is_conntrack_ending(&reply) ? -1 : 0;
+
+	other = endpoint_flow_map.lookup(holder);
+	if (!other || other->nat_port != port || is_expired(other->state, proto, other->last_seen_ns, flow->first_seen_ns))
 		return 0;
-	return flow_count_of(account_of(flow)) | 1; /* not 0, even if the count has drifted */
+	return flow_count_of(LOAD_ENDPOINT, account_of(other)) | 1; /* not 0, even if the count has drifted */
 }
 
-/* Not a program: call it with `allocate_port`. It sets the source port of the flow in new_flow_map, or leaves it 0.
+/* Set the source port of a new flow, or leave it 0.
  *
  * All VPCs share the ports towards a backend. So if none is free, take that of an account with more than twice as many
  * flows: no tenant can lock out the others.
  */
-int port_choice(__u64 wanted)
+GLOBAL int choose_port(struct endpoint_flow *flow, __u8 proto, int is_local)
 {
-	__u32 first = wanted & WANTS_LOCAL_PORT ? ENDPOINT_LOCAL_PORT : ENDPOINT_NODE_PORT;
-	__u32 ports = wanted & WANTS_LOCAL_PORT ? ENDPOINT_LOCAL_PORTS : ENDPOINT_NODE_PORTS;
-	struct endpoint_flow *flow = get_new_flow();
-	struct endpoint_reply_key reply = {};
-	__s32 load, most;
+	__u32 first = is_local ? ENDPOINT_LOCAL_PORT : ENDPOINT_NODE_PORT;
+	__u32 ports = is_local ? ENDPOINT_LOCAL_PORTS : ENDPOINT_NODE_PORTS;
+	__s32 load, largest_load;
+	__be16 port;
 
 	if (!flow)
 		return 0;
-	most = 2 * flow_count_of(account_of(flow));
-	set_reply_key(&reply, flow, wanted);
+	largest_load = 2 * flow_count_of(LOAD_ENDPOINT, account_of(flow));
+#pragma nounroll
 	for (int i = 0; i < PORT_TRIES; i++) {
-		reply.nat_port = bpf_htons(first + bpf_get_prandom_u32() % ports);
-		load = flow_count_of_holder(&reply, flow->first_seen_ns);
-		if (!load || load > most)
-			flow->nat_port = reply.nat_port;
+		port = bpf_htons(first + bpf_get_prandom_u32() % ports);
+		load = flow_count_of_holder(flow, proto, port);
+		if (load && load <= largest_load)
+			continue;
+		flow->nat_port = port;
 		if (!load)
 			break;
-		if (load > most)
-			most = load;
+		largest_load = load;
 	}
 	return 0;
 }
 
-/* Allocate a source port for the flow in new_flow_map. Returns 0 if none was found. */
+/* Allocate a source port for a new flow. Returns 0 if none was found. */
 static __always_inline int allocate_port(struct endpoint_flow_key *key, struct endpoint_flow *flow, int is_local)
 {
 	struct endpoint_reply_key reply = {};
 	struct endpoint_flow_key *holder, old;
 	struct endpoint_flow *other;
 
-	call_global(PORT_CHOICE, is_local ? key->proto | WANTS_LOCAL_PORT : key->proto);
+	choose_port(flow, key->proto, is_local);
 	flow = barrier_ptr(flow);
 	if (!flow->nat_port)
 		return 0;
@@ -82,18 +93,18 @@ static __always_inline int allocate_port(struct endpoint_flow_key *key, struct e
 }
 
 /* MSS clamping: limit the MSS option of a SYN to what fits the MTU between both ends. */
-static __always_inline void clamp_mss(struct __sk_buff *skb, __u16 largest)
+GLOBAL int clamp_mss(struct __sk_buff *skb, __u16 largest)
 {
 	__u32 tcp = ETH_HLEN + sizeof(struct iphdr), at = tcp + sizeof(struct tcphdr);
 	__u8 option[4], header;
 	__u16 found, wanted = bpf_htons(largest);
 
 	if (bpf_skb_load_bytes(skb, tcp + 12, &header, sizeof(header)))
-		return;
+		return 0;
 	for (int i = 0; i < 8; i++) {
 		if (at + sizeof(option) > tcp + (header >> 4) * 4 ||
 		    bpf_skb_load_bytes(skb, at, option, sizeof(option)) || !option[0])
-			return;
+			return 0;
 		if (option[0] == 1) { /* no operation */
 			at += 1;
 			continue;
@@ -101,24 +112,25 @@ static __always_inline void clamp_mss(struct __sk_buff *skb, __u16 largest)
 		if (option[0] == 2) {
 			found = *(__u16 *)(option + 2);
 			if (bpf_ntohs(found) <= largest)
-				return;
+				return 0;
 			bpf_skb_store_bytes(skb, at + 2, &wanted, sizeof(wanted), 0);
 			if (at & 1) {
 				found = __builtin_bswap16(found);
 				wanted = __builtin_bswap16(wanted);
 			}
 			bpf_l4_csum_replace(skb, tcp + 16, found, wanted, sizeof(found));
-			return;
+			return 0;
 		}
 		if (option[1] < 2)
-			return;
+			return 0;
 		at += option[1] & 0x3f;
 	}
+	return 0;
 }
 
 /* Replace the identifier of the echo request or reply at the offset `at`. One of the two ports is 0. */
 static __always_inline void translate_echo(struct __sk_buff *skb, __u32 at, const struct packet *packet,
-					   const struct packet *to)
+					   const struct translation *to)
 {
 	__be16 id = to->src_port | to->dst_port;
 
@@ -127,7 +139,7 @@ static __always_inline void translate_echo(struct __sk_buff *skb, __u32 at, cons
 }
 
 /* Replace the addresses and ports of the packet that an ICMP error quotes. */
-static __always_inline void translate_error(struct __sk_buff *skb, const struct packet *packet, const struct packet *to)
+static __always_inline void translate_error(struct __sk_buff *skb, const struct packet *packet, const struct translation *to)
 {
 	struct icmp_error error;
 	__u64 ports, addresses;
@@ -150,7 +162,7 @@ static __always_inline void translate_error(struct __sk_buff *skb, const struct 
 		translate_echo(skb, L4_AT + offsetof(struct icmp_error, src_port), packet, to);
 }
 
-static __always_inline void translate_ports(struct __sk_buff *skb, const struct packet *packet, const struct packet *to)
+static __always_inline void translate_ports(struct __sk_buff *skb, const struct packet *packet, const struct translation *to)
 {
 	__u32 checksum = L4_AT + (packet->proto == IPPROTO_TCP ? 16 : 6);
 	__u32 flags = packet->proto == IPPROTO_TCP ? 0 : BPF_F_MARK_MANGLED_0;
@@ -164,7 +176,7 @@ static __always_inline void translate_ports(struct __sk_buff *skb, const struct 
 
 /* Give the packet the addresses and ports `to`, and the Ethernet addresses `ether`. */
 static __always_inline void translate(struct __sk_buff *skb, struct iphdr *ip, const struct packet *packet,
-				      const struct packet *to, const __u8 *ether, const struct plane_config *config)
+				      const struct translation *to, const __u8 *ether, const struct plane_config *config)
 {
 	__builtin_memcpy((void *)ip - ETH_HLEN, ether, 2 * JUNEAU_MAC_LEN);
 	/* If the source is not SNATed, an error keeps the address of the router that sent it. */

@@ -67,9 +67,7 @@ static __always_inline __u64 class_of_peer(const struct nic_value *nic, __be32 i
 
 static __always_inline struct policy_verdict *verdict_for(__u32 direction)
 {
-	__u32 index = direction == EGRESS;
-
-	return policy_verdict_map.lookup(&index);
+	return direction == EGRESS ? scratch_of(egress_verdict) : scratch_of(ingress_verdict);
 }
 
 /* Return a verdict for `decide`, in which the caller sets the peer. `isolation` may be 0. */

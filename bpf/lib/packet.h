@@ -75,7 +75,17 @@ static __always_inline struct iphdr *find_ipv4(struct __sk_buff *skb)
 	header = ip->ihl * 4;
 	if (ip->version != 4 || header < sizeof(*ip) || total < header || skb->len < ETH_HLEN + total)
 		return 0;
-	return ip;
+	return barrier_ptr(ip); /* or the compiler repeats a condition in place of the caller's check, which the verifier needs */
+}
+
+/* Return the header that `find_ipv4` has checked; 0 only for the verifier. */
+static __always_inline struct iphdr *ip_of(struct __sk_buff *skb)
+{
+	void *data = (void *)(long)barrier_ptr(skb)->data, *end = (void *)(long)barrier_ptr(skb)->data_end;
+
+	if (data + L4_AT > end)
+		return 0;
+	return barrier_ptr(data + ETH_HLEN);
 }
 
 static __always_inline int is_icmp_error(__u8 type)
@@ -130,24 +140,27 @@ static __always_inline int read_echo(struct __sk_buff *skb, __u32 at, __be16 *sr
 	return 1;
 }
 
-static __always_inline void read_icmp(struct __sk_buff *skb, struct packet *packet)
+GLOBAL int read_icmp(struct __sk_buff *skb, struct packet *packet)
 {
 	struct icmp_error error;
 
+	if (!packet)
+		return 0;
 	packet->has_ports = read_echo(skb, L4_AT, &packet->src_port, &packet->dst_port);
 	if (packet->is_fragment || bpf_skb_load_bytes(skb, L4_AT, &error, sizeof(error)) || !is_icmp_error(error.type) ||
 	    error.ip.ihl != 5 || error.ip.version != 4 || (error.ip.frag_off & bpf_htons(IP_FRAGMENT_OFFSET)))
-		return;
+		return 0;
 	packet->error = error.type == ICMP_DEST_UNREACH && error.code == ICMP_FRAG_NEEDED ? ICMP_TOO_BIG : ICMP_ERROR;
 	packet->proto = error.ip.protocol;
 	packet->src = error.ip.daddr;
 	packet->dst = error.ip.saddr;
 	if (packet->proto == IPPROTO_ICMP) {
 		read_echo(skb, L4_AT + offsetof(struct icmp_error, src_port), &packet->dst_port, &packet->src_port);
-		return;
+		return 0;
 	}
 	packet->src_port = error.dst_port;
 	packet->dst_port = error.src_port;
+	return 0;
 }
 
 /* Read a TCP or UDP header. Returns 0, or the drop reason. */
@@ -171,14 +184,11 @@ static __always_inline int read_ports(struct __sk_buff *skb, const struct iphdr 
 	return packet->is_fragment && ip->protocol == IPPROTO_UDP && !head[3] ? DROP_MALFORMED : 0;
 }
 
-/* `sender`: see struct fragment_key. */
-static __always_inline struct packet *read_packet(struct __sk_buff *skb, __u32 sender, const struct iphdr *ip)
+/* Fill in `packet`. `sender`: see struct fragment_key. It is inlined, because every packet would pay for the call. */
+static __always_inline void read_packet(struct __sk_buff *skb, __u32 sender, const struct iphdr *ip, struct packet *packet)
 {
-	struct packet *packet = scratch_of(packet);
 	int has_flows = ip->protocol == IPPROTO_TCP || ip->protocol == IPPROTO_UDP || ip->protocol == IPPROTO_ICMP;
 
-	if (!packet)
-		return 0;
 	*packet = (struct packet){.src = ip->saddr, .dst = ip->daddr, .proto = ip->protocol};
 	packet->is_fragment = !!(ip->frag_off & bpf_htons(IP_FRAGMENT_OFFSET | IP_MORE_FRAGMENTS));
 	if (has_flows && !is_later_fragment(ip)) {
@@ -191,7 +201,6 @@ static __always_inline struct packet *read_packet(struct __sk_buff *skb, __u32 s
 		packet->problem = DROP_IP_OPTIONS;
 	else if (has_flows && packet->is_fragment && !packet->problem)
 		packet->problem = read_fragment(sender, ip, packet);
-	return barrier_ptr(packet);
 }
 
 #endif

@@ -66,25 +66,29 @@ static __always_inline int route_frame(const struct nic_value *nic, struct iphdr
 	return 0;
 }
 
-/* Forward a frame to another Pod, if NetworkPolicies allow it. `to_gateway`: the frame is addressed to the
- * gateway's MAC. Only then is `route` used: the destination's entry in the sender's route table. `next_hop` is the
- * destination, or for a caller address, the SNAT address of its node.
+/* Forward a frame to another Pod, if NetworkPolicies allow it. `route` is the destination's entry in the sender's route
+ * table, or 0 if the frame is not addressed to the gateway's MAC. `next_hop` is the destination, or for a caller address,
+ * the SNAT address of its node.
  */
-static __always_inline int to_other_pod(struct __sk_buff *skb, const struct nic_value *nic, struct iphdr *ip,
-					struct packet *packet, int to_gateway, const struct route_value *route,
-					__be32 next_hop, const struct plane_config *config)
+GLOBAL int to_other_pod(struct __sk_buff *skb, const struct nic_value *nic, struct packet *packet,
+			const struct route_value *route, __be32 next_hop)
 {
 	struct policy_nic *sender = isolation_of(ifindex_of(skb));
+	struct iphdr *ip = ip_of(skb);
 	struct hop hop = {};
-	int problem = to_gateway ? route_frame(nic, ip, route, next_hop, &hop) : switch_frame(skb, nic, ip, &hop);
+	int problem;
 
+	if (!nic || !packet || !ip)
+		return drop(DROP_MALFORMED);
+
+	problem = route ? route_frame(nic, ip, route, next_hop, &hop) : switch_frame(skb, nic, ip, &hop);
 	if (problem)
 		return log_and_drop(skb, nic, packet, problem);
 	if (hop.ifindex != ifindex_of(skb)) { /* a Pod may always reach itself */
-		demote_unrelated_error(packet, ip);
-		if ((!to_gateway && (problem = check_mac_binding(sender, ifindex_of(skb), nic, ip, packet))) ||
-		    (problem = check_policy(sender, ifindex_of(skb), packet, EGRESS, config)) ||
-		    (!hop.node && (problem = check_policy(isolation_of(hop.ifindex), hop.ifindex, packet, INGRESS, config))))
+		demote_unrelated_error(barrier_ptr(packet), barrier_ptr(ip));
+		if ((!route && (problem = check_mac_binding(sender, ifindex_of(skb), nic, ip, packet))) ||
+		    (problem = check_policy(sender, ifindex_of(skb), packet, EGRESS)) ||
+		    (!hop.node && (problem = check_policy(isolation_of(hop.ifindex), hop.ifindex, packet, INGRESS))))
 			return drop(problem);
 	}
 	return to_neighbour(skb, hop.subnet_id, hop.ifindex, hop.node, hop.counter);

@@ -52,36 +52,21 @@ static __always_inline int check_direction(const struct policy_nic *isolation, c
 	return decide(direction);
 }
 
-/* Returns 1 for a rule set, and 0 for none. Without a branch, which the verifier would follow on every path to it. */
-static __always_inline __u32 is_rule_set(__u64 rule_set)
-{
-	__u64 negated = -rule_set;
-
-	asm volatile("" : "+r"(negated)); /* or the compiler makes a branch of it */
-	return (rule_set | negated) >> 63;
-}
-
 /* Check a flow against the rules of the directions `opened`. Returns 0, or the drop reason. */
 static __always_inline int check_new_flow(const struct policy_nic *isolation, const struct policy_flow_key *key,
 					  __u8 proto, __u32 opened)
 {
-	if (!get_cluster_policies())
-		opened &= is_rule_set(isolation->ingress) * INGRESS | is_rule_set(isolation->egress) * EGRESS;
-	if ((opened & INGRESS) && check_direction(isolation, key, proto, INGRESS))
+	if ((opened & INGRESS) && has_rules(isolation, INGRESS) && check_direction(isolation, key, proto, INGRESS))
 		return DROP_POLICY_INGRESS;
-	return opened & EGRESS ? check_direction(isolation, key, proto, EGRESS) : 0;
+	if ((opened & EGRESS) && has_rules(isolation, EGRESS) && check_direction(isolation, key, proto, EGRESS))
+		return DROP_POLICY_EGRESS;
+	return 0;
 }
 
 static __always_inline void remove_policy_flow(struct policy_flow_key *key, __u32 account)
 {
-	struct endpoint_load *load;
-
-	if (policy_flow_map.delete(key))
-		return;
-	load = policy_load_map.lookup(&account);
-	if (load)
-		__sync_fetch_and_add(&load->flows, -1);
-	add_to_total(LOAD_POLICY, -1);
+	if (!policy_flow_map.delete(key))
+		count_flows(LOAD_POLICY, account, -1);
 }
 
 /* If the map or the quota is full, the packet still passes. Its replies are then checked without a flow entry, which
@@ -89,19 +74,14 @@ static __always_inline void remove_policy_flow(struct policy_flow_key *key, __u3
 static __always_inline void add_policy_flow(struct policy_flow_key *key, struct policy_flow *flow,
 					    const struct plane_config *config)
 {
-	struct endpoint_load *load = policy_load_map.lookup(&flow->vpc_id), first = {.flows = 1};
-	__s32 own = load ? load->flows : 0;
+	__s32 own = flow_count_of(LOAD_POLICY, flow->vpc_id);
 
 	if (own >= (__s32)config->max_flows || !is_within_quota(LOAD_POLICY, own, ENDPOINT_FLOWS) ||
 	    policy_flow_map.insert(key, flow)) {
 		count(FLOW_UNTRACKED);
 		return;
 	}
-	if (load)
-		__sync_fetch_and_add(&load->flows, 1);
-	else
-		policy_load_map.update(&flow->vpc_id, &first);
-	add_to_total(LOAD_POLICY, 1);
+	count_flows(LOAD_POLICY, flow->vpc_id, 1);
 }
 
 /* Whether an allowed packet without a flow entry creates one. Only packets that the ingress rules allow as a request
@@ -142,12 +122,10 @@ static __always_inline int track_policy_flow(struct policy_flow *flow, const str
 	return 0;
 }
 
-/* Check a packet that a Pod sends (EGRESS) or receives (INGRESS), with the addresses that the Pod sees. Returns 0, or
- * the drop reason. A known flow costs one lookup.
- */
-static __always_inline int check_policy(const struct policy_nic *isolation, __u32 ifindex, const struct packet *packet,
-				 __u32 direction, const struct plane_config *config)
+/* `check_policy` for a Pod that a policy selects. A known flow costs one lookup. */
+GLOBAL int check_isolated(const struct policy_nic *isolation, __u32 ifindex, const struct packet *packet, __u32 direction)
 {
+	struct plane_config *config = get_config();
 	struct policy_flow_key key;
 	struct policy_flow *flow;
 	struct nic_value *nic;
@@ -155,16 +133,16 @@ static __always_inline int check_policy(const struct policy_nic *isolation, __u3
 	int is_known, problem;
 	__u64 now;
 
-	if (!isolation)
-		return 0;
-	packet = barrier_ptr(packet);
+	if (!isolation || !packet || !config)
+		return DROP_MALFORMED;
 	if (packet->problem)
 		return is_enforced(isolation, direction) ? packet->problem : 0;
-	key = (struct policy_flow_key){.ifindex = ifindex,
-				       .peer_ip = direction == EGRESS ? packet->dst : packet->src,
-				       .own_port = direction == EGRESS ? packet->src_port : packet->dst_port,
-				       .peer_port = direction == EGRESS ? packet->dst_port : packet->src_port,
-				       .proto = packet->proto};
+
+	if (direction == EGRESS)
+		key = (struct policy_flow_key){ifindex, packet->dst, .own_port = packet->src_port, .peer_port = packet->dst_port};
+	else
+		key = (struct policy_flow_key){ifindex, packet->src, .own_port = packet->dst_port, .peer_port = packet->src_port};
+	key.proto = packet->proto;
 	now = bpf_ktime_get_coarse_ns();
 	flow = policy_flow_map.lookup(&key);
 	is_known = flow && !is_syn(packet) && !is_expired(flow->state, key.proto, flow->last_seen_ns, now);
@@ -180,6 +158,7 @@ static __always_inline int check_policy(const struct policy_nic *isolation, __u3
 				flow->state = 0;
 			return problem;
 		}
+		packet = barrier_ptr(packet);
 		if (!is_known) {
 			struct policy_flow fresh = {.epoch = epoch,
 						    .state = dns_flag(key.proto, packet->dst_port),
@@ -200,12 +179,22 @@ static __always_inline int check_policy(const struct policy_nic *isolation, __u3
 		}
 		flow->epoch = epoch;
 	}
+	packet = barrier_ptr(packet);
 	if (packet->error)
 		return 0;
 	flow->last_seen_ns = now;
 	if (track_policy_flow(flow, packet, direction))
 		remove_policy_flow(&key, flow->vpc_id);
 	return 0;
+}
+
+/* Check a packet that a Pod sends (EGRESS) or receives (INGRESS), with the addresses that the Pod sees. Returns 0, or
+ * the drop reason.
+ */
+static __always_inline int check_policy(const struct policy_nic *isolation, __u32 ifindex, const struct packet *packet,
+					__u32 direction)
+{
+	return isolation ? check_isolated(isolation, ifindex, packet, direction) : 0;
 }
 
 /* Return a verdict for `decide` about the egress of a flow to a Service. */

@@ -41,25 +41,19 @@ static __always_inline int tiers_allow(struct policy_verdict *verdict)
 	return !verdict->rule_set || is_allowed(verdict);
 }
 
-/* Not a program: call it with `decide`. */
-int policy_decision(__u64 direction)
+/* Decide about the last `new_verdict` of a direction. Returns 0, or the drop reason. */
+GLOBAL int decide(__u32 direction)
 {
 	struct policy_verdict *verdict = verdict_for(direction);
 
 	if (!verdict)
-		return DROP_POLICY_EGRESS;
+		return denial_of(direction);
 	verdict->allowed = tiers_allow(verdict);
 	if (verdict->allowed)
 		return 0;
 	if (verdict->is_unrecorded)
 		return verdict->audit ? 0 : denial_of(verdict->direction);
 	return deny(verdict);
-}
-
-/* Decide about the last `new_verdict` of a direction. Returns 0, or the drop reason. */
-static __always_inline int decide(__u32 direction)
-{
-	return call_global(POLICY_DECISION, direction) ? denial_of(direction) : 0;
 }
 
 #endif

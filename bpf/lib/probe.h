@@ -14,19 +14,29 @@
 #include "nat.h"
 #include "packet.h"
 
-/* Pass a packet of the node to a probed Pod, or its reply. Returns NEXT for other packets. `subnet`: the sender's. */
-static __always_inline int pass_probe(struct __sk_buff *skb, const struct nic_value *nic, const struct subnet_value *subnet,
-				      struct iphdr *ip, const struct packet *packet, const struct plane_config *config)
+/* `subnet`: the sender's. */
+static __always_inline int may_be_probe(const struct nic_value *nic, const struct subnet_value *subnet,
+					const struct packet *packet)
 {
+	return (nic->is_host || packet->dst == subnet->gateway_ip) && packet->proto == IPPROTO_TCP &&
+	       is_unfragmented_l4(packet) && !packet->problem;
+}
+
+/* Pass a packet that `may_be_probe` from the node to a probed Pod, or back. Returns NEXT if it is no probe. */
+GLOBAL int pass_probe(struct __sk_buff *skb, const struct nic_value *nic, const struct subnet_value *subnet,
+		      const struct packet *packet)
+{
+	struct plane_config *config = get_config();
+	struct iphdr *ip = ip_of(skb);
 	__u8 ether[2 * JUNEAU_MAC_LEN];
 	struct nic_value *receiver;
-	struct packet to;
+	struct translation to;
 	__u32 ifindex;
 
-	if (!(nic->is_host || packet->dst == subnet->gateway_ip) || packet->proto != IPPROTO_TCP ||
-	    !is_unfragmented_l4(packet) || packet->problem)
-		return NEXT;
-	to = *packet;
+	if (!nic || !subnet || !packet || !config || !ip)
+		return drop(DROP_MALFORMED);
+
+	to = (struct translation){packet->src, packet->dst, packet->src_port, packet->dst_port};
 	if (nic->is_host) {
 		struct probe_key at = {.ip = packet->dst, .port = packet->dst_port};
 		struct pod_port *probed = packet->src == nic->ip ? probe_map.lookup(&at) : 0;
@@ -53,7 +63,7 @@ static __always_inline int pass_probe(struct __sk_buff *skb, const struct nic_va
 	}
 	__builtin_memcpy(ether, receiver->mac, JUNEAU_MAC_LEN);
 	__builtin_memcpy(ether + JUNEAU_MAC_LEN, subnet->gateway_mac, JUNEAU_MAC_LEN);
-	translate(skb, barrier_ptr(ip), barrier_ptr(packet), &to, ether, config);
+	translate(skb, ip, packet, &to, ether, config);
 	if (ifindex == config->host_ifindex)
 		return to_host(skb, config, PASS_PROBE);
 	return to_pod(skb, ifindex, PASS_PROBE);

@@ -41,13 +41,13 @@ static __always_inline struct endpoint_stats *stats_of_route(const struct nic_va
 }
 
 /* Whether the client's route table still routes the flow to its backend. */
-static __always_inline int is_routed(const struct endpoint_flow_key *key, struct endpoint_flow *flow)
+GLOBAL int is_routed(const struct endpoint_flow_key *key, struct endpoint_flow *flow)
 {
-	struct nic_value *nic = nic_of(key->ifindex);
-	struct subnet_value *subnet = nic ? subnet_map.lookup(&nic->subnet_id) : 0;
+	struct nic_value *nic = key ? nic_of(key->ifindex) : 0;
+	struct subnet_value *subnet = nic ? subnet_of(nic->subnet_id) : 0;
 	struct route_value route;
 
-	if (!subnet)
+	if (!subnet || !flow)
 		return 0;
 	route = find_route(subnet, key->endpoint_ip); /* in two steps, so that the port is not kept on the stack */
 	route = route_for_port(route, subnet, key->endpoint_ip, key->endpoint_port, key->proto);
@@ -57,13 +57,16 @@ static __always_inline int is_routed(const struct endpoint_flow_key *key, struct
 /* Revalidate a flow after a change: is it still allowed, and does its backend still exist? Returns 0, DROP_NO_FLOW if
  * the flow has ended, or the drop reason of a policy denial. A denied flow is kept, and each of its packets is checked.
  */
-static __always_inline int check_flow(const struct endpoint_flow_key *key, struct endpoint_flow *flow,
-				      const struct plane_config *config)
+GLOBAL int check_flow(const struct endpoint_flow_key *key, struct endpoint_flow *flow)
 {
-	__u32 ifindex, node;
-	__u32 epoch = config->epoch; /* before the maps are read: they may change meanwhile */
+	struct plane_config *config = get_config();
+	__u32 epoch, ifindex, node;
 	int denied;
 
+	if (!key || !flow || !config)
+		return DROP_MALFORMED;
+
+	epoch = config->epoch; /* before the maps are read: they may change meanwhile */
 	if (!is_routed(key, flow))
 		return DROP_NO_FLOW;
 	ifindex = flow->backend_ifindex;
@@ -79,14 +82,17 @@ static __always_inline int check_flow(const struct endpoint_flow_key *key, struc
 }
 
 /* Give a new flow its Service and a backend. Returns 0, REFUSED, or the drop reason. */
-static __always_inline int target_service(const struct nic_value *nic, const struct packet *packet,
-					  const struct endpoint_flow_key *key, struct endpoint_flow *flow,
-					  const struct route_value *route, const struct plane_config *config)
+GLOBAL int target_service(const struct nic_value *nic, const struct packet *packet, const struct endpoint_flow_key *key,
+			  struct endpoint_flow *flow, const struct route_value *route)
 {
-	struct endpoint_value *endpoint = find_endpoint(nic->vpc_id, key, route);
+	struct endpoint_value *endpoint;
 	struct service_value *service;
 	struct backend_key at = {};
 
+	if (!nic || !packet || !key || !flow || !route)
+		return DROP_MALFORMED;
+
+	endpoint = find_endpoint(nic->vpc_id, key, route);
 	if (!endpoint)
 		return DROP_NO_ENDPOINT;
 	flow->cluster_ip = endpoint->cluster_ip;
@@ -101,48 +107,59 @@ static __always_inline int target_service(const struct nic_value *nic, const str
 	return choose_backend(nic, key, flow, &at, service, flow->first_seen_ns);
 }
 
-/* Choose a backend, a source address and a port. Returns 0, REFUSED, or the drop reason. */
-static __always_inline int open_flow(const struct nic_value *nic, const struct subnet_value *subnet,
-				     const struct packet *packet, struct endpoint_flow_key *key,
-				     const struct route_value *route, const struct plane_config *config, __u64 now)
+/* Give the `new_flow` a source port, and store it within the quotas. Returns 0, or the drop reason. */
+GLOBAL int store_flow(const struct nic_value *nic, const struct endpoint_flow_key *flow_key)
 {
-	struct endpoint_flow *flow = new_flow();
-	int problem, is_local;
+	struct endpoint_flow *flow = scratch_of(new_flow);
+	struct plane_config *config = get_config();
+	struct endpoint_flow_key key;
+	int is_local;
 
-	if (!flow)
-		return DROP_NO_FLOW;
+	if (!nic || !flow_key || !flow || !config)
+		return DROP_MALFORMED;
+	if (is_charged(nic, flow, config) && !has_conntrack_quota(flow, config))
+		return DROP_CONNTRACK_QUOTA;
+
+	key = *flow_key;
+	is_local = nic->is_host ? keeps_client_address(&key, flow) : flow->backend_vpc_id == nic->vpc_id;
+	if (!allocate_port(&key, flow, is_local))
+		return DROP_NO_SOURCE_PORT;
+	if (!add_flow(&key, flow))
+		return endpoint_flow_map.lookup(&key) ? 0 : DROP_TOO_MANY_FLOWS;
+
+	/* After the flow is added, or a sweep could treat it as ended. */
+	if (is_charged(nic, flow, config))
+		charge_conntrack(&key, flow);
+	return 0;
+}
+
+/* Fill in the `new_flow` with a backend and a source address. Returns 0, REFUSED, or the drop reason. */
+GLOBAL int prepare_flow(const struct nic_value *nic, const struct subnet_value *subnet, const struct packet *packet,
+			const struct endpoint_flow_key *key, const struct route_value *route)
+{
+	struct plane_config *config = get_config();
+	struct endpoint_flow *flow = new_flow();
+	int problem;
+
+	if (!nic || !subnet || !packet || !key || !route || !config || !flow)
+		return DROP_MALFORMED;
+
 	flow->epoch = config->epoch;
 	flow->vpc_id = nic->vpc_id;
-	flow->first_seen_ns = flow->last_seen_ns = now;
+	flow->first_seen_ns = flow->last_seen_ns = bpf_ktime_get_ns();
 	__builtin_memcpy(flow->client_ether, nic->mac, JUNEAU_MAC_LEN);
 	__builtin_memcpy(flow->client_ether + JUNEAU_MAC_LEN, subnet->gateway_mac, JUNEAU_MAC_LEN);
 	problem = route->type == ROUTE_GATEWAY ? target_gateway(packet, flow, route->target, config) :
-						 target_service(nic, packet, key, flow, route, config);
+						 target_service(nic, packet, key, flow, route);
 	if (problem)
 		return problem;
-	flow = barrier_ptr(flow);
+
 	if (is_at_limit(account_of(flow), config))
 		return DROP_TOO_MANY_FLOWS;
 	if (!resolve_backend(flow, config))
 		return DROP_NO_BACKEND_LINK;
-	problem = check_service_egress(key, barrier_ptr(flow));
-	if (problem)
-		return problem;
-	problem = use_caller_address(key);
-	if (problem)
-		return problem;
-	flow = barrier_ptr(flow);
-	if (is_charged(nic, flow, config) && !has_conntrack_quota(flow, config))
-		return DROP_CONNTRACK_QUOTA;
-	is_local = nic->is_host ? keeps_client_address(key, flow) : flow->backend_vpc_id == nic->vpc_id;
-	if (!allocate_port(key, flow, is_local))
-		return DROP_NO_SOURCE_PORT;
-	if (!add_flow(key, flow))
-		return endpoint_flow_map.lookup(key) ? 0 : DROP_TOO_MANY_FLOWS;
-	/* After the flow is added, or a sweep could treat it as ended. */
-	if (is_charged(barrier_ptr(nic), barrier_ptr(flow), barrier_ptr(config)))
-		charge_conntrack(key, barrier_ptr(flow));
-	return 0;
+	problem = check_service_egress(key, flow);
+	return problem ? problem : use_caller_address(flow, key->ifindex);
 }
 
 static __always_inline void count_new_flow(struct endpoint_stats *stats, int problem)
@@ -159,180 +176,250 @@ static __always_inline void count_new_flow(struct endpoint_stats *stats, int pro
 		stats->dropped += 1;
 }
 
-/* Return a client's packet as the backend will see it. */
-static __always_inline struct packet for_backend(const struct packet *packet, const struct endpoint_flow *flow)
-{
-	struct packet to = *packet;
-
-	to.src = flow->nat_ip;
-	to.dst = flow->backend_ip;
-	to.src_port = flow->nat_port;
-	to.dst_port = flow->backend_port;
-	return to;
-}
-
 /* Returns 0 unless the backend is an isolated Pod of this node, and not the client itself. */
 static __always_inline struct policy_nic *isolation_of_backend(const struct __sk_buff *skb, const struct endpoint_flow *flow)
 {
 	return flow->backend_node || flow->backend_ifindex == ifindex_of(skb) ? 0 : isolation_of(flow->backend_ifindex);
 }
 
-/* Send a client's packet through its flow. */
-static __always_inline int to_backend(struct __sk_buff *skb, const struct nic_value *nic, struct iphdr *ip,
-				      const struct packet *packet, struct endpoint_flow *flow,
-				      struct endpoint_stats *stats, __u64 now, const struct plane_config *config)
+/* Check a client's packet as the backend will see it. Returns 0, or the drop reason. */
+static __always_inline int check_backend_ingress(const struct __sk_buff *skb, struct packet *packet,
+						 const struct endpoint_flow *flow)
 {
-	struct packet to = for_backend(packet, flow);
+	struct policy_nic *isolation = isolation_of_backend(skb, flow);
+	struct packet translated;
 
-	/* The backend would lower its path MTU for all clients of this node, because they share one SNAT address. */
-	if (packet->error == ICMP_TOO_BIG && flow->nat_ip != packet->src && !nic->is_host)
-		return drop(DROP_TOO_BIG_OF_CLIENT);
-	log_egress(skb, barrier_ptr(packet), barrier_ptr(flow));
-	record_call(barrier_ptr(flow));
+	if (!isolation)
+		return 0;
+	packet->has_host_client = flow->vpc_id == JUNEAU_DEFAULT_VPC;
+	translated = *packet;
+	translated.src = flow->nat_ip;
+	translated.dst = flow->backend_ip;
+	translated.src_port = flow->nat_port;
+	translated.dst_port = flow->backend_port;
+	return check_isolated(isolation, flow->backend_ifindex, &translated, INGRESS);
+}
+
+/* Send a client's packet through its flow. */
+GLOBAL int to_backend(struct __sk_buff *skb, const struct packet *packet, const struct endpoint_flow_key *key,
+		      struct endpoint_flow *flow, __u64 now)
+{
+	struct plane_config *config = get_config();
+	struct iphdr *ip = ip_of(skb);
+	struct endpoint_stats *stats;
+	struct translation to;
+
+	if (!packet || !key || !flow || !config || !ip)
+		return drop(DROP_MALFORMED);
+
+	log_egress(skb, packet, flow);
+	if (is_caller_address(flow->nat_ip) && !flow->backend_node)
+		record_call(flow->nat_ip, flow->backend_ifindex);
 	if (!packet->error)
 		track_request(flow, skb, packet, now);
+	stats = stats_of(flow->gateway, flow->vpc_id, key);
 	if (stats) {
 		stats->packets += packets_in(skb);
 		stats->bytes += bytes_in(skb);
 	}
-	translate(skb, barrier_ptr(ip), barrier_ptr(packet), &to, flow->backend_ether, config);
+
+	to = (struct translation){flow->nat_ip, flow->backend_ip, flow->nat_port, flow->backend_port};
+	translate(skb, ip, packet, &to, flow->backend_ether, config);
 	if (flow->backend_ifindex == config->host_ifindex)
 		return to_host(skb, config, PASS_TO_BACKEND);
 	return to_neighbour(skb, flow->backend_subnet_id, flow->backend_ifindex, flow->backend_node, PASS_TO_BACKEND);
 }
 
-/* A shortcut for a datagram whose flow needs no check: no route is looked up. Returns NEXT for other packets. */
-static __always_inline int to_known_backend(struct __sk_buff *skb, const struct nic_value *nic, struct iphdr *ip,
-					    const struct packet *packet, const struct plane_config *config)
+/* Whether a client's next packet must `check_flow`: after a change, and after a pause. */
+static __always_inline int needs_check(const struct endpoint_flow *flow, __u64 now)
+{
+	struct plane_config *config = get_config();
+
+	return !config || flow->epoch != config->epoch || flow->last_seen_ns + SECOND < now;
+}
+
+static __always_inline int may_be_udp_request(const struct packet *packet)
+{
+	return packet->proto == IPPROTO_UDP && is_unfragmented_l4(packet) && !packet->problem &&
+	       bpf_ntohs(packet->dst_port) < ENDPOINT_LOCAL_PORT;
+}
+
+/* A shortcut for a packet that `may_be_udp_request`: no route is looked up. Returns NEXT unless it has a flow that needs
+ * no check.
+ */
+GLOBAL int to_known_backend(struct __sk_buff *skb, const struct nic_value *nic, const struct packet *packet)
 {
 	struct endpoint_flow_key key = {};
+	struct iphdr *ip = ip_of(skb);
 	struct endpoint_flow *flow;
 	__u64 now;
 
-	if (packet->proto != IPPROTO_UDP || !is_unfragmented_l4(packet) || packet->problem ||
-	    bpf_ntohs(packet->dst_port) >= ENDPOINT_LOCAL_PORT || ip->ttl <= 1)
+	if (!nic || !packet || !ip || ip->ttl <= 1)
 		return NEXT;
+
 	set_flow_key(&key, skb, packet);
 	flow = endpoint_flow_map.lookup(&key);
-	if (!flow || flow->epoch != config->epoch ||
-	    !(nic->is_host || same_mac(destination_mac(ip), flow->client_ether + JUNEAU_MAC_LEN)))
+	if (!flow || !(nic->is_host || same_mac(destination_mac(ip), flow->client_ether + JUNEAU_MAC_LEN)))
 		return NEXT;
 	now = bpf_ktime_get_ns();
-	if (flow->last_seen_ns + SECOND < now || isolation_of_backend(skb, flow))
+	if (needs_check(flow, now) || isolation_of_backend(skb, flow))
 		return NEXT;
-	return to_backend(skb, nic, ip, packet, flow, stats_of(flow->gateway, nic->vpc_id, &key), now, config);
+	return to_backend(skb, packet, &key, flow, now);
+}
+
+/* Returns 0 if a client's packet may use the flow, DROP_NO_FLOW if it needs a new one, or else the drop reason. */
+static __always_inline int check_request(const struct nic_value *nic, const struct packet *packet,
+					 const struct route_value *route, const struct endpoint_flow_key *key,
+					 struct endpoint_flow *flow, __u64 now)
+{
+	struct endpoint_stats *stats;
+	int problem = 0;
+
+	if (needs_check(flow, now)) {
+		problem = check_flow(key, flow);
+		if (problem == DROP_NO_FLOW || !has_port(key, flow)) {
+			stats = stats_of_route(nic, route, key);
+			if (stats)
+				stats->ended += 1;
+			return DROP_NO_FLOW;
+		}
+	}
+	/* Port reuse. After a denial, the client may get another backend. */
+	return is_syn(packet) && (problem || (flow->state & FLOW_CLOSED)) ? DROP_NO_FLOW : problem;
+}
+
+/* Open a flow for the packet, and return NEXT. If that fails, refuse or drop the packet. */
+static __always_inline int open_flow(struct __sk_buff *skb, const struct nic_value *nic, const struct subnet_value *subnet,
+				     const struct packet *packet, const struct endpoint_flow_key *key,
+				     const struct route_value *route)
+{
+	int problem = prepare_flow(nic, subnet, packet, key, route);
+	struct endpoint_stats *stats;
+
+	if (!problem)
+		problem = store_flow(nic, key);
+	stats = stats_of_route(nic, route, key);
+	if (stats)
+		count_new_flow(stats, problem);
+	if (!problem)
+		return NEXT;
+
+	if (problem == REFUSED)
+		return to_tap(skb, nic->subnet_id, 0);
+	log_and_drop(skb, nic, packet, problem);
+	return is_denied_destination(problem) && is_unfragmented_l4(packet) ? reject(skb, nic->subnet_id) : TC_ACT_SHOT;
 }
 
 /* A packet to an address of an endpoint pool, to a ClusterIP, or through a NATGateway. */
-static __always_inline int to_endpoint(struct __sk_buff *skb, const struct nic_value *nic, const struct subnet_value *subnet,
-				       struct iphdr *ip, struct packet *packet, const struct route_value *route,
-				       const struct plane_config *config)
+GLOBAL int to_endpoint(struct __sk_buff *skb, const struct nic_value *nic, const struct subnet_value *subnet,
+		       struct packet *packet, const struct route_value *route)
 {
 	struct endpoint_flow_key key = {};
-	struct endpoint_stats *stats;
+	struct iphdr *ip = ip_of(skb);
 	struct endpoint_flow *flow;
-	struct policy_nic *backend;
-	__u64 now = bpf_ktime_get_ns();
-	int problem;
+	int problem, verdict;
+	__u64 now = 0;
 
+	if (!nic || !packet || !route || !ip)
+		return drop(DROP_MALFORMED);
 	if (packet->problem)
 		return drop(packet->problem);
 	if (ip->ttl <= 1)
 		return drop(DROP_TTL_EXCEEDED);
+
 	set_flow_key(&key, skb, packet);
 	flow = endpoint_flow_map.lookup(&key);
-	if (flow && (flow->epoch != config->epoch || flow->last_seen_ns + SECOND < now)) {
-		problem = check_flow(&key, barrier_ptr(flow), config);
-		if (problem == DROP_NO_FLOW || !has_port(&key, flow)) {
-			stats = stats_of_route(nic, route, &key);
-			if (stats)
-				stats->ended += 1;
+	if (flow) {
+		now = bpf_ktime_get_ns();
+		problem = check_request(nic, packet, route, &key, flow, now);
+		if (problem == DROP_NO_FLOW) {
 			remove_flow(&key, flow);
 			flow = 0;
-		} else if (problem && !is_syn(packet)) {
+		} else if (problem) {
 			return drop(problem);
-		} else if (problem) { /* port reuse: the client may get another backend */
-			remove_flow(&key, flow);
-			flow = 0;
 		}
 	}
-	if (flow && is_syn(packet) && (flow->state & FLOW_CLOSED)) { /* port reuse */
-		remove_flow(&key, flow);
-		flow = 0;
-	}
+
 	if (!flow) {
 		if (packet->error)
 			return drop(DROP_NO_FLOW);
-		problem = open_flow(barrier_ptr(nic), subnet, barrier_ptr(packet), &key, route, barrier_ptr(config), now);
-		stats = stats_of_route(barrier_ptr(nic), route, &key);
-		if (stats)
-			count_new_flow(stats, problem);
-		if (problem == REFUSED)
-			return to_tap(skb, nic->subnet_id, 0);
-		if (problem) {
-			log_and_drop(skb, nic, packet, problem);
-			return is_denied_destination(problem) && is_unfragmented_l4(packet) ? reject(skb, nic->subnet_id) : TC_ACT_SHOT;
-		}
+		if ((verdict = open_flow(skb, nic, subnet, packet, &key, route)) != NEXT)
+			return verdict;
 		flow = endpoint_flow_map.lookup(&key);
 		if (!flow)
 			return drop(DROP_NO_FLOW);
+		now = flow->last_seen_ns;
 	}
-	backend = isolation_of_backend(skb, flow);
-	if (backend) {
-		struct packet to = for_backend(packet, flow);
 
-		packet->has_host_client = flow->vpc_id == JUNEAU_DEFAULT_VPC;
-		problem = check_policy(backend, flow->backend_ifindex, &to, INGRESS, config);
-		if (problem)
-			return drop(problem);
-	}
-	return to_backend(skb, nic, ip, packet, flow, stats_of(flow->gateway, nic->vpc_id, &key), now, config);
-}
-
-/* Reverse the NAT of a backend's reply, and send it to its client. Returns NEXT for other packets. `subnet`: the
- * sender's, or the overlay's. `node`: from which the packet came; 0: this one.
- */
-static __always_inline int to_client(struct __sk_buff *skb, const struct subnet_value *subnet, __u32 node, struct iphdr *ip,
-				     struct packet *packet, const struct plane_config *config)
-{
-	struct endpoint_flow_key key;
-	struct endpoint_stats *stats;
-	struct endpoint_flow *flow;
-	struct packet to;
-	int problem;
-
-	if (packet->problem || !(may_be_reply(subnet, packet->dst, packet->dst_port) || is_caller_address(packet->dst)))
-		return NEXT;
-	flow = find_flow_by_reply(skb, subnet->vpc_id, node, packet, &key);
-	if (!flow)
-		return NEXT;
-	packet->has_host_client = flow->vpc_id == JUNEAU_DEFAULT_VPC;
-	problem = flow->epoch == config->epoch ? 0 : check_flow(&key, barrier_ptr(flow), config);
-	/* A revoked download keeps its flow, by which the node finds the waiting client: removed_backend_reset.py. */
-	if (problem == DROP_NO_FLOW && !(flow->gateway && key.proto == IPPROTO_TCP))
-		remove_flow(&key, flow);
-	if (!problem && !node && key.ifindex != ifindex_of(skb)) /* whether the backend still admits the flow */
-		problem = check_policy(isolation_of(ifindex_of(skb)), ifindex_of(skb), packet, EGRESS, config);
+	problem = check_backend_ingress(skb, packet, flow);
 	if (problem)
 		return drop(problem);
+	/* The backend would lower its path MTU for all clients of this node, because they share one SNAT address. */
+	if (packet->error == ICMP_TOO_BIG && flow->nat_ip != packet->src && !nic->is_host)
+		return drop(DROP_TOO_BIG_OF_CLIENT);
+	return to_backend(skb, packet, &key, flow, now);
+}
+
+/* Whether the packet's destination allows it to be a reply from a backend. `subnet`: the sender's, or the overlay's. */
+static __always_inline int may_be_reply(const struct subnet_value *subnet, const struct packet *packet)
+{
+	return !packet->problem && (packet->dst == subnet->nat_ip || packet->dst == bpf_htonl(GATEWAY_SOURCE) ||
+				    bpf_ntohs(packet->dst_port) >= ENDPOINT_LOCAL_PORT || is_caller_address(packet->dst));
+}
+
+/* Send a backend's reply through its flow. */
+GLOBAL int reverse_nat(struct __sk_buff *skb, const struct packet *packet, const struct endpoint_flow_key *key,
+		       struct endpoint_flow *flow, const struct plane_config *config)
+{
+	struct iphdr *ip = ip_of(skb);
+	struct endpoint_stats *stats;
+	struct translation to;
+
+	if (!packet || !key || !flow || !config || !ip)
+		return drop(DROP_MALFORMED);
 	if (ip->ttl <= 1)
 		return drop(DROP_TTL_EXCEEDED);
+
 	if (!packet->error)
 		track_reply(flow, skb, packet);
-	log_egress_reply(skb, &key, barrier_ptr(flow));
-	stats = stats_of(flow->gateway, flow->vpc_id, &key);
+	log_egress_reply(skb, key, flow);
+	stats = stats_of(flow->gateway, flow->vpc_id, key);
 	if (stats) {
 		stats->reply_packets += packets_in(skb);
 		stats->reply_bytes += bytes_in(skb);
 	}
-	to.src = key.endpoint_ip;
-	to.dst = key.client_ip;
-	to.src_port = key.endpoint_port;
-	to.dst_port = key.client_port;
-	translate(skb, barrier_ptr(ip), barrier_ptr(packet), &to, flow->client_ether, config);
-	if (key.ifindex == config->host_ifindex)
+
+	to = (struct translation){key->endpoint_ip, key->client_ip, key->endpoint_port, key->client_port};
+	translate(skb, ip, packet, &to, flow->client_ether, config);
+	if (key->ifindex == config->host_ifindex)
 		return to_host(skb, config, PASS_TO_CLIENT);
-	return to_pod(skb, key.ifindex, PASS_TO_CLIENT);
+	return to_pod(skb, key->ifindex, PASS_TO_CLIENT);
+}
+
+/* Send a packet that `may_be_reply` to the client of its flow. Returns NEXT if it has none. `vpc_id` and `node`: from
+ * which the packet came; this node is 0.
+ */
+GLOBAL int to_client(struct __sk_buff *skb, __u32 vpc_id, __u32 node, struct packet *packet)
+{
+	struct plane_config *config = get_config();
+	struct endpoint_flow_key key;
+	struct endpoint_flow *flow;
+	int problem;
+
+	if (!packet || !config)
+		return drop(DROP_MALFORMED);
+	flow = find_flow_by_reply(skb, vpc_id, node, packet, &key);
+	if (!flow)
+		return NEXT;
+
+	packet->has_host_client = flow->vpc_id == JUNEAU_DEFAULT_VPC;
+	problem = flow->epoch == config->epoch ? 0 : check_flow(&key, flow);
+	/* A revoked download keeps its flow, by which the node finds the waiting client: removed_backend_reset.py. */
+	if (problem == DROP_NO_FLOW && !(flow->gateway && key.proto == IPPROTO_TCP))
+		remove_flow(&key, flow);
+	if (!problem && !node && key.ifindex != ifindex_of(skb)) /* whether the backend still admits the flow */
+		problem = check_policy(isolation_of(ifindex_of(skb)), ifindex_of(skb), packet, EGRESS);
+	return problem ? drop(problem) : reverse_nat(skb, packet, &key, flow, config);
 }
 
 /* A packet to a SNAT address of the node without a flow entry: this address accepts no connections. */

@@ -128,11 +128,16 @@ static __always_inline __u32 choose_tap(const struct nic_value *nic, const struc
 	return taps && tap_ifindex ? tap_of_connection(nic, packet, taps, tap_ifindex) : tap_ifindex;
 }
 
-static __always_inline int to_virtual(struct __sk_buff *skb, const struct nic_value *nic, const struct iphdr *ip,
-				      struct packet *packet, const struct virtual_service_value *service)
+GLOBAL int to_virtual(struct __sk_buff *skb, const struct nic_value *nic, struct packet *packet,
+		      const struct virtual_service_value *service)
 {
-	int denied = check_virtual_egress(skb, nic, ip, packet), verdict;
+	struct iphdr *ip = ip_of(skb);
+	int denied, verdict;
 
+	if (!nic || !packet || !service || !ip)
+		return drop(DROP_MALFORMED);
+
+	denied = check_virtual_egress(skb, nic, ip, packet);
 	if (denied)
 		return drop(denied);
 	record_flow(skb, nic, ip, packet, service);

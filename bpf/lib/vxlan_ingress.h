@@ -15,22 +15,22 @@ static __always_inline int from_node(struct __sk_buff *skb, const struct vxlan_k
 {
 	struct subnet_value *subnet = subnet_map.lookup((__u32 *)&vxlan->subnet_id);
 	struct fdb_key key = {.subnet_id = vxlan->subnet_id};
-	struct plane_config *config = get_config();
+	struct packet *packet = scratch_of(packet);
 	struct iphdr *ip = find_ipv4(skb);
-	struct packet *packet;
 	struct fdb_value *port;
 	int verdict, denied;
 
+	if (!ip || !packet)
+		return drop(DROP_MALFORMED);
+	if (!subnet)
+		return drop(DROP_UNKNOWN_SUBNET);
+	read_packet(skb, FROM_NODE | vxlan->subnet_id, ip, barrier_ptr(packet));
+	if (may_be_reply(subnet, packet) && (verdict = to_client(skb, subnet->vpc_id, vxlan->node, packet)) != NEXT)
+		return verdict;
+
+	ip = ip_of(skb);
 	if (!ip)
 		return drop(DROP_MALFORMED);
-	if (!subnet || !config)
-		return drop(DROP_UNKNOWN_SUBNET);
-	packet = read_packet(skb, FROM_NODE | vxlan->subnet_id, ip);
-	if (!packet)
-		return drop(DROP_MALFORMED);
-	verdict = to_client(skb, subnet, vxlan->node, ip, packet, config);
-	if (verdict != NEXT)
-		return verdict;
 	if (ip->daddr == subnet->nat_ip || is_caller_address(ip->daddr))
 		return drop_without_flow(packet);
 	__builtin_memcpy(key.mac, destination_mac(ip), JUNEAU_MAC_LEN);
@@ -38,7 +38,7 @@ static __always_inline int from_node(struct __sk_buff *skb, const struct vxlan_k
 	if (!port || port->node)
 		return drop(DROP_UNKNOWN_MAC);
 	demote_unrelated_error(packet, ip);
-	denied = check_policy(isolation_of(port->ifindex), port->ifindex, packet, INGRESS, config);
+	denied = check_policy(isolation_of(port->ifindex), port->ifindex, packet, INGRESS);
 	return denied ? drop(denied) : to_pod(skb, port->ifindex, PASS_FROM_NODE);
 }
 

@@ -17,8 +17,7 @@ from juneau.packetplane.bpf import abi, compiler, loader
 from juneau.packetplane.bpf.maps import BpfMap, create_map
 from juneau.packetplane.maps.packet_dry_run import Prediction, Predictor, TracePacket
 
-_LOADS = abi.ENDPOINT_LOAD_MAP, abi.CONNTRACK_LOAD_MAP, abi.TOTAL_LOAD_MAP
-_READ = {*abi.MAPS}.difference(abi.WRITTEN_BY_BPF, abi.DNS_CACHE, abi.PER_CPU).union(_LOADS)
+_READ = {*abi.MAPS}.difference(abi.WRITTEN_BY_BPF, abi.DNS_CACHE, abi.PER_CPU) | {abi.ENDPOINT_LOAD_MAP}
 
 
 def predict(held: Mapping[str, DictMap], probe: TracePacket) -> Prediction:

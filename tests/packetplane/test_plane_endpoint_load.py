@@ -107,7 +107,7 @@ def take_all_ports(scene: Tenants) -> None:
             flow = with_field("endpoint_flow", flow, "state", abi.u32(abi.FlowState.ANSWERED))
             opened.set(client, flow)
             replies.set(abi.EndpointFlowValue.unpack(flow).reply_key(6), client)
-        loads.set(abi.u32(ATTACKER.vpc_id), abi.u32(len(NODE_PORTS)))
+        loads.set(abi.LoadTable.ENDPOINT.key(ATTACKER.vpc_id), abi.u32(len(NODE_PORTS)))
 
 
 def with_field(struct: str, raw: bytes, name: str, value: bytes) -> bytes:

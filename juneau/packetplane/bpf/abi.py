@@ -156,7 +156,7 @@ class PlaneCounter(IntEnum):
         return self.name.partition("_")[2].lower()
 
 
-COUNTER_SLOTS: Final = 64
+COUNTER_SLOTS: Final = 128
 """The size of the array `counter_map` (PLANE_COUNTERS)."""
 
 _U32: Final = Struct("=I")
@@ -466,14 +466,21 @@ class SourceRangeKey(NamedTuple):
         return _SOURCE_RANGE_KEY.pack(32 + self.length, self.cluster_ip, self.client_ip)
 
 
+LOAD_KEY: Final = Struct("=II")
+
+
 class LoadTable(IntEnum):
-    """The keys of `total_load_map`, one for each flow table that has quotas (enum load_table). The value at a
-    key is the number of flows that all VPCs together have in that table.
-    """
+    """The flow tables that have quotas (enum load_table). `endpoint_load_map` counts their flows."""
 
     ENDPOINT = 0
     POLICY = 1
     CONNTRACK = 2
+    TOTALS = 3
+    """No flow table: its accounts are the other tables, each with the flows of all VPCs together."""
+
+    def key(self, account: int) -> bytes:
+        """Return the key under which the flows of a quota account in this table are counted."""
+        return LOAD_KEY.pack(account, self)
 
 
 class ConntrackKey(NamedTuple):
@@ -718,15 +725,19 @@ class MapSpec(NamedTuple):
 
 CONFIG_MAP: Final = MapSpec("plane_config_map", _U32.size, _PLANE_CONFIG.size, 1)
 COUNTER_MAP: Final = MapSpec("counter_map", _U32.size, _U64.size, COUNTER_SLOTS)
-_SCRATCH_FIELDS: Final = (
-    24,  # the packet, and padding
-    names.GRANT_KEY.size,
-    flow_log.SCRATCH_BYTES,
-    cluster.SCRATCH.size,
-    dns.REPLY_KEY.size + dns.REPLY.size,
-    callers.CALLER.size,
-)
-SCRATCH_MAP: Final = MapSpec("scratch_map", _U32.size, sum(_SCRATCH_FIELDS), 1)
+_SCRATCH_FIELDS: Final = {
+    "packet": 24,  # with padding
+    "pattern_search": names.GRANT_KEY.size,
+    "flow_log": flow_log.SCRATCH_BYTES,
+    "cluster": cluster.SCRATCH.size,
+    "dns": dns.REPLY_KEY.size + dns.REPLY.size,
+    "new_caller": callers.CALLER.size,
+    "new_flow": _ENDPOINT_FLOW.size,
+    "ingress_verdict": policy.VERDICT.size,
+    "egress_verdict": policy.VERDICT.size,
+}
+_SCRATCH: Final = Struct("=" + "".join(f"{size}s" for size in _SCRATCH_FIELDS.values()))
+SCRATCH_MAP: Final = MapSpec("scratch_map", _U32.size, _SCRATCH.size, 1)
 NIC_MAP: Final = MapSpec("nic_map", _U32.size, _NIC_VALUE.size, 32_768)
 SUBNET_MAP: Final = MapSpec("subnet_map", _U32.size, _SUBNET_VALUE.size, 16_384)
 ARP_TABLE: Final = MapSpec("arp_table", _ARP_KEY.size, _ARP_VALUE.size, 131_072)
@@ -775,15 +786,14 @@ It is not preallocated, unless an earlier release made it.
 ENDPOINT_REPLY_MAP: Final = MapSpec(
     "endpoint_reply_map", _ENDPOINT_FLOW_KEY.size, _ENDPOINT_FLOW_KEY.size, ENDPOINT_FLOW_MAP.max_entries
 )
-NEW_FLOW_MAP: Final = MapSpec("new_flow_map", _U32.size, _ENDPOINT_FLOW.size, 1)
 KERNEL_STACK_MAP: Final = MapSpec("kernel_stack_map", _U32.size, _U32.size, NIC_MAP.max_entries)
 FRAGMENT_MAP: Final = MapSpec("fragment_map", 16, 4, 8_192)
 PROBE_MAP: Final = MapSpec("probe_map", _PROBE_KEY.size, _POD_PORT.size, 65_536)
 PROBE_REPLY_MAP: Final = MapSpec("probe_reply_map", _POD_PORT.size, _PROBE_KEY.size, PROBE_MAP.max_entries)
-ENDPOINT_LOAD_MAP: Final = MapSpec("endpoint_load_map", _U32.size, _U32.size, NIC_MAP.max_entries)
-TOTAL_LOAD_MAP: Final = MapSpec("total_load_map", _U32.size, _U32.size, 8)
+ENDPOINT_LOAD_MAP: Final = MapSpec(
+    "endpoint_load_map", LOAD_KEY.size, _U32.size, len(LoadTable) * NIC_MAP.max_entries
+)
 CONNTRACK_MAP: Final = MapSpec("conntrack_map", _CONNTRACK_KEY.size, _CONNTRACK_ENTRY.size, ENDPOINT_FLOWS)
-CONNTRACK_LOAD_MAP: Final = MapSpec("conntrack_load_map", _U32.size, _U32.size, NIC_MAP.max_entries)
 ENDPOINT_STATS_MAP: Final = MapSpec("endpoint_stats_map", _ENDPOINT_KEY.size, _ENDPOINT_STATS.size, 65_536)
 
 CALLER_SERVICE_MAP: Final = MapSpec("caller_service_map", _U32.size, _U32.size, SERVICE_MAP.max_entries)
@@ -807,8 +817,6 @@ POLICY_RULE_MAP: Final = MapSpec("policy_rule_map", policy.RULE_KEY.size, _U32.s
 POLICY_FLOW_MAP: Final = MapSpec(
     "policy_flow_map", policy.FLOW_KEY.size, policy.FLOW.size, ENDPOINT_FLOW_MAP.max_entries
 )
-POLICY_LOAD_MAP: Final = MapSpec("policy_load_map", _U32.size, _U32.size, NIC_MAP.max_entries)
-POLICY_VERDICT_MAP: Final = MapSpec("policy_verdict_map", _U32.size, policy.VERDICT.size, 2)
 POLICY_DENIAL_MAP: Final = MapSpec("policy_denial_map", policy.DENIAL_KEY.size, policy.DENIAL.size, 4_096)
 
 CLUSTER_POLICY_MAP: Final = MapSpec("cluster_policy_map", _U32.size, cluster.POLICIES.size, 2)
@@ -832,10 +840,8 @@ RESOLVED_NAME_MAP: Final = MapSpec("resolved_name_map", names.NAME_KEY.size, nam
 PER_CPU: Final = (
     COUNTER_MAP,
     SCRATCH_MAP,
-    NEW_FLOW_MAP,
     ENDPOINT_STATS_MAP,
     GATEWAY_STATS_MAP,
-    POLICY_VERDICT_MAP,
 )
 """The maps that have a separate value for each CPU."""
 
@@ -897,19 +903,14 @@ WRITTEN_BY_BPF: Final = (
     AFFINITY_MAP,
     ENDPOINT_FLOW_MAP,
     ENDPOINT_REPLY_MAP,
-    NEW_FLOW_MAP,
     CALLER_MAP,
     FRAGMENT_MAP,
     KERNEL_STACK_MAP,
     ENDPOINT_LOAD_MAP,
-    TOTAL_LOAD_MAP,
     CONNTRACK_MAP,
-    CONNTRACK_LOAD_MAP,
     FLOW_LOG_MAP,
     FLOW_LOG_QUOTA_MAP,
     POLICY_FLOW_MAP,
-    POLICY_LOAD_MAP,
-    POLICY_VERDICT_MAP,
     POLICY_DENIAL_MAP,
 )
 
@@ -964,6 +965,8 @@ STRUCTS: Final[dict[str, tuple[Struct, tuple[str, ...]]]] = {
     "conntrack_batch": (CONNTRACK_BATCH, ("next", "ended")),
     "probe_key": (_PROBE_KEY, ProbeKey._fields),
     "pod_port": (_POD_PORT, PodPort._fields),
+    "load_key": (LOAD_KEY, ("account", "table")),
+    "scratch": (_SCRATCH, tuple(_SCRATCH_FIELDS)),
     "stamp": (_STAMP, Stamp._fields),
     **callers.STRUCTS,
     **flow_log.STRUCTS,

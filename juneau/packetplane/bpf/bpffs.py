@@ -5,16 +5,17 @@ from __future__ import annotations
 import ctypes
 import logging
 import os
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Final
 
 from juneau.linux.libc import checked, libc
 from juneau.packetplane import private_directories
-from juneau.packetplane.bpf import abi, maps
+from juneau.packetplane.bpf import abi, maps, tcx
+from juneau.packetplane.bpf.errors import KernelRejected, failing
 from juneau.packetplane.bpf.maps import MapInfo
-from juneau.packetplane.bpf.migration import MapMigration, is_usable, new_flows_paused
+from juneau.packetplane.bpf.migration import MERGED_LOAD_MAPS, is_usable, migrations_between, new_flows_paused
 from juneau.packetplane.types import PlaneError
 
 log = logging.getLogger(__name__)
@@ -37,12 +38,17 @@ def ensure_directory(pin_path: str) -> None:
                 f"pin maps in {pin_path}: not on a bpf file system (choose a directory below {MOUNT_POINT})"
             )
         _mount()
-    try:
-        private_directories.make(Path(pin_path), 0o700)
-    except private_directories.UnsafeDirectory as err:
-        raise PlaneError(f"pin maps in {err.filename}: {err.strerror} (remove it)") from err
-    except OSError as err:
-        raise PlaneError(f"make directory {pin_path}: {err.strerror} (needs root)") from err
+
+    # bpffs answers these with EPERM, which would look like a missing privilege.
+    if any(
+        "." in part.name for part in (Path(pin_path), *Path(pin_path).parents) if not os.path.exists(part)
+    ):
+        raise PlaneError(f"make directory {pin_path}: bpffs allows no dot in a name (choose another one)")
+    with failing(f"make directory {pin_path}"):
+        try:
+            private_directories.make(Path(pin_path), 0o700)
+        except private_directories.UnsafeDirectory as err:
+            raise PlaneError(f"pin maps in {err.filename}: {err.strerror} (remove it)") from err
 
 
 def is_on_bpffs(path: str) -> bool:
@@ -67,11 +73,8 @@ def file_system_of(path: str, mountinfo: str) -> str:
 
 
 def _mount() -> None:
-    try:
+    with failing(f"mount bpffs on {MOUNT_POINT}"):
         checked(libc.mount(b"bpf", MOUNT_POINT.encode(), b"bpf", ctypes.c_ulong(0), None))
-    except OSError as error:
-        hint = f"needs root; try: mount -t bpf bpf {MOUNT_POINT}"
-        raise PlaneError(f"mount bpffs on {MOUNT_POINT}: {error.strerror} ({hint})") from None
 
 
 @contextmanager
@@ -90,44 +93,63 @@ def open_maps(
     """
     with ExitStack() as closing:
         old = {}
+        for name in (*wanted, *MERGED_LOAD_MAPS):
+            path = f"{pin_path}/{name}"
+            if pin_path and os.path.exists(path):
+                with failing(f"open map {path}"):
+                    old[name] = maps.open_pin(path)
+                closing.callback(os.close, old[name])
+
         new = {}
         for name, info in wanted.items():
-            with _failing(f"create map {name}"):
-                path = f"{pin_path}/{name}"
-                if pin_path and os.path.exists(path):
-                    old[name] = maps.open_pin(path)
-                    closing.callback(os.close, old[name])
-                if name not in old or not is_usable(maps.map_info(old[name]), info):
-                    new[name] = maps.create_map(name, info)
-                    closing.callback(os.close, new[name])
-        yield old | new
+            if name not in old or not is_usable(maps.map_info(old[name]), info):
+                new[name] = _create_map(name, info)
+                closing.callback(os.close, new[name])
+
+        yield {name: new[name] if name in new else old[name] for name in wanted}
         if pin_path:
-            with _failing(f"pin maps in {pin_path}"):
-                _take_over(pin_path, old, new, switch)
+            with failing(f"pin maps in {pin_path}"):
+                _migrate(old, new, switch)
+                _replace_pins(pin_path, new, wanted)
 
 
-def _take_over(directory: str, old: dict[str, int], new: dict[str, int], switch: Callable[[], None]) -> None:
-    """Pin the `new` maps in `directory`, and remove the pins of maps that this version does not use.
+def _create_map(name: str, info: MapInfo) -> int:
+    try:
+        return maps.create_map(name, info)
+    except OSError as err:
+        raise KernelRejected(f"create map {name}", err) from err
 
-    `old` and `new` have file descriptors by map name. If a name is in both, the entries are first copied to
-    the new map, and `switch` is called to replace the attached programs. The pins are replaced last, so if
-    this process is killed earlier, the next one repeats the migration.
+
+def _migrate(old: dict[str, int], new: dict[str, int], switch: Callable[[], None]) -> None:
+    """Copy the entries of the `old` maps that `new` ones replace, and call `switch` if there are such maps.
+
+    Both have file descriptors by map name. The pins are replaced only afterwards, so if this process is
+    killed here, the next one repeats the migration.
     """
-    migrations = {name: MapMigration(name, old[name], new[name]) for name in sorted(old.keys() & new)}
-    if migrations:
-        with new_flows_paused(old, new):
-            for migration in migrations.values():
-                migration.copy()
-            switch()
-            for migration in migrations.values():
-                migration.catch_up()
-        log.info("converted to the layout of this version: %s", ", ".join(migrations))
-    for pin in _pins(directory):
-        if pin.name not in old:  # a map that only another version uses: it would be stale after a rollback
-            pin.unlink()
+    migrations = migrations_between(old, new)
+    if not migrations:
+        return
+    with new_flows_paused(old, new):
+        for migration in migrations.values():
+            migration.copy()
+        switch()
+        for migration in migrations.values():
+            migration.catch_up()
+    log.info("converted to the layout of this version: %s", ", ".join(migrations))
+
+
+def _replace_pins(directory: str, new: dict[str, int], wanted: Collection[str]) -> None:
+    """Pin the `new` maps in `directory`, and remove the pins of maps that are not `wanted`."""
+    unfinished = Path(directory, _UNFINISHED)
+    unfinished.unlink(missing_ok=True)
     for name, fd in new.items():
-        maps.pin(fd, f"{directory}/{_UNFINISHED}")
-        os.replace(f"{directory}/{_UNFINISHED}", f"{directory}/{name}")
+        maps.pin(fd, str(unfinished))
+        unfinished.replace(f"{directory}/{name}")
+
+    # A map that only another version uses would be stale after a rollback.
+    for pin in _pins(directory):
+        if pin.name not in wanted and not pin.match(tcx.PINS):
+            pin.unlink()
 
 
 def _pins(directory: str) -> list[Path]:
@@ -136,14 +158,6 @@ def _pins(directory: str) -> list[Path]:
     """
     names = {spec.name for spec in abi.MAPS}
     return sorted(pin for pin in Path(directory).glob("*") if pin.name in names or pin.name.endswith("_map"))
-
-
-@contextmanager
-def _failing(what: str) -> Iterator[None]:
-    try:
-        yield
-    except OSError as err:
-        raise PlaneError(f"{what}: {err.strerror} (needs root)") from err
 
 
 def remove_pins(pin_path: str) -> list[str]:

@@ -9,8 +9,9 @@ import hashlib
 import json
 import sys
 from collections.abc import Mapping
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
+from juneau.packetplane.bpf.global_function import Function
 from juneau.packetplane.bpf.maps import MapInfo
 
 EGRESS: Final = "pod_egress"
@@ -44,6 +45,7 @@ class Program(NamedTuple):
     map_places: tuple[tuple[int, str], ...]
     """The places where `code` needs a map's file descriptor, each as an offset in bytes and the map's name.
     """
+    functions: tuple[Function, ...] = ()
 
     def linked(self, fds: Mapping[str, int]) -> bytes:
         code = bytearray(self.code)
@@ -63,7 +65,10 @@ def to_bytes(compiled: CompiledPrograms, key: str) -> bytes:
     """Serialize the programs, preceded by a digest of the content and of `key`. `key` is the cache key, a
     hash of the compiler's input, and `from_bytes` needs the same one.
     """
-    programs = {name: (program.code.hex(), program.map_places) for name, program in compiled.programs.items()}
+    programs = {
+        name: (program.code.hex(), program.map_places, program.functions)
+        for name, program in compiled.programs.items()
+    }
     body = json.dumps([compiled.license, compiled.maps, programs]).encode()
     return _digest(key, body) + body
 
@@ -77,10 +82,15 @@ def from_bytes(raw: bytes, key: str) -> CompiledPrograms | None:
     return CompiledPrograms(
         license_,
         {name: MapInfo._make(info) for name, info in maps.items()},
-        {
-            name: Program(bytes.fromhex(code), tuple((place, of) for place, of in places))
-            for name, (code, places) in programs.items()
-        },
+        {name: _program(*fields) for name, fields in programs.items()},
+    )
+
+
+def _program(code: str, map_places: list[Any], functions: list[Any]) -> Program:
+    return Program(
+        bytes.fromhex(code),
+        tuple((place, name) for place, name in map_places),
+        tuple(Function(name, start, tuple(arguments)) for name, start, arguments in functions),
     )
 
 

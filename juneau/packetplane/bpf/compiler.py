@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import ctypes
 import hashlib
+import os
 import platform
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -18,24 +20,27 @@ from importlib.util import module_from_spec
 from pathlib import Path
 from typing import Any, Final
 
-from juneau.packetplane.bpf import compiled_program_format, global_function, kernel_headers
+from juneau.packetplane.bpf import compiled_program_format, global_function, kernel_headers, prog_load
 from juneau.packetplane.bpf.compiled_program_format import PROGRAMS, CompiledPrograms, Program
+from juneau.packetplane.bpf.errors import KernelRejected, tail
 from juneau.packetplane.bpf.maps import map_info
-from juneau.packetplane.bpf.prog_load import tail
 from juneau.packetplane.types import PlaneError
 
 INSTALL: Final = "apt install python3-bpfcc, or install a wheel of a release; PyPI's bcc is another package"
 
-_FORMAT: Final = 3
+_FORMAT: Final = 4
 """A version number that is part of the cache key of compiled programs.
 
-Increase it when a change of this module or of `compiled_program_format` makes the same C source give a
-different result.
+Increase it when a change of this module, of `global_function` or of `compiled_program_format` makes the same
+C source give a different result.
 """
 _FLAGS: Final = ("-Wno-macro-redefined",)  # bcc's headers redefine macros of the kernel headers
 # The opcode and the source register of an instruction that loads a map's address by its file descriptor.
 _LOAD_64_BITS = 0x18
 _MAP_FD = 1
+_CLEAR_R0: Final = global_function.INSTRUCTION.pack(0xB7, 0, 0, 0)
+_EXIT: Final = global_function.INSTRUCTION.pack(0x95, 0, 0, 0)
+_LOG_EACH_INSTRUCTION: Final = 2
 _SYSTEM: Final = ("/usr/lib/python3/dist-packages", "/usr/lib*/python3*/site-packages")
 """The directories where distributions install bcc. It uses only ctypes, so any Python can import it."""
 
@@ -84,7 +89,7 @@ def compile_source(text: str) -> CompiledPrograms:
     compiled = compiled_program_format.from_bytes(done.stdout, "") if done.returncode == 0 else None
     if compiled is None:
         cause = done.stdout.decode() or f"the compiler exited with {done.returncode}"
-        raise PlaneError(f"{cause}{tail(done.stderr)}")
+        raise PlaneError(f"{cause}{tail(done.stderr.decode(errors='replace'))}")
     return compiled
 
 
@@ -92,7 +97,7 @@ def main() -> int:
     try:
         bcc = _import_bcc()
         with kernel_headers.provided():
-            compiled = _compile(bcc, sys.stdin.buffer.read())
+            compiled = _compile(bcc, sys.stdin.buffer.read().decode())
     except PlaneError as err:
         print(err, end="")
         return 1
@@ -112,20 +117,61 @@ def _import_bcc() -> Any:
     return bcc
 
 
-def _compile(bcc: Any, text: bytes) -> CompiledPrograms:
+def _compile(bcc: Any, text: str) -> CompiledPrograms:
     try:
-        module = bcc.BPF(text=text, cflags=_FLAGS)
-        for name, kind in PROGRAMS.items():
-            module.load_func(name.encode(), kind)  # here, because bcc's log of the verifier has source lines
+        module = bcc.BPF(text=global_function.rewritten(text).encode(), cflags=_FLAGS)
+        fds = dict(_maps(bcc, module))
+        programs = {}
+        for name in PROGRAMS:
+            code, functions = global_function.linked(
+                name, text, lambda symbol: module.dump_func(symbol.encode())
+            )
+            programs[name] = Program(code, _map_places(code, fds), functions)
     except Exception as err:  # bcc raises plain Exception
         raise PlaneError(str(err)) from err
-    fds = dict(_maps(bcc, module))
-    codes = {name: global_function.linked(name, module.dump_func) for name in PROGRAMS}
-    return CompiledPrograms(
-        bcc.lib.bpf_module_license(module.module).decode(),
-        {name: map_info(fd) for fd, name in fds.items()},
-        {name: _program(code, fds) for name, code in codes.items()},
-    )
+    license_ = bcc.lib.bpf_module_license(module.module).decode()
+    compiled = CompiledPrograms(license_, {name: map_info(fd) for fd, name in fds.items()}, programs)
+
+    # The programs are verified here, because only bcc knows the source lines for an error.
+    fd_by_name = {name: fd for fd, name in fds.items()}
+    for name, program in programs.items():
+        try:
+            os.close(prog_load.load(compiled, name, fd_by_name))
+        except KernelRejected as err:
+            if not err.verifier_log:
+                raise
+            log = _with_source_lines(err.verifier_log, _source_lines(bcc, module, name, program))
+            raise PlaneError(f"{err.cause}{tail(log)}") from err
+    return compiled
+
+
+def _source_lines(bcc: Any, module: Any, name: str, program: Program) -> dict[int, str]:
+    """Return the verifier's comment on each instruction that begins a source line, by its index in `program`.
+
+    bcc tells the lines only to the kernel, and cannot load a linked program. So in place of each function, it
+    loads as many instructions that do nothing, and the verifier logs these with the function's lines.
+    """
+    starts = {global_function.symbol_of(function.name): function.start for function in program.functions}
+    comments = {}
+    for symbol, start in {name: 0, **starts}.items():
+        length = len(module.dump_func(symbol.encode())) // len(_EXIT)
+        code = _CLEAR_R0 * (length - 1) + _EXIT
+        log = ctypes.create_string_buffer(1 << 22)
+        what = PROGRAMS[name], symbol.encode(), code, len(code), b"GPL", 0
+        bcc.lib.bcc_func_load(module.module, *what, _LOG_EACH_INSTRUCTION, log, len(log), None, -1)
+        for comment, index in re.findall(r"^(; .*)\n(\d+): \(", log.value.decode(), re.MULTILINE):
+            comments[start + int(index)] = comment
+    return comments
+
+
+def _with_source_lines(log: str, comments: dict[int, str]) -> str:
+    lines = []
+    for line in log.splitlines():
+        instruction = re.match(r"(\d+): \(", line)
+        if instruction and int(instruction[1]) in comments:
+            lines.append(comments[int(instruction[1])])
+        lines.append(line)
+    return "\n".join(lines)
 
 
 def _maps(bcc: Any, module: Any) -> Iterator[tuple[int, str]]:
@@ -137,8 +183,8 @@ def _maps(bcc: Any, module: Any) -> Iterator[tuple[int, str]]:
         yield bcc.lib.bpf_table_fd_id(handle, at), bcc.lib.bpf_table_name(handle, at).decode()
 
 
-def _program(code: bytes, maps: dict[int, str]) -> Program:
-    """Return the program with the places where it refers to maps. `maps` has their names by descriptor."""
+def _map_places(code: bytes, maps: dict[int, str]) -> tuple[tuple[int, str], ...]:
+    """Return the places where `code` refers to maps. `maps` has their names by descriptor."""
     places = []
     for start in range(0, len(code), 8):
         opcode = code[start]
@@ -147,4 +193,4 @@ def _program(code: bytes, maps: dict[int, str]) -> Program:
             at = start + 4
             fd = int.from_bytes(code[at : at + 4], sys.byteorder)
             places.append((at, maps[fd]))
-    return Program(code, tuple(places))
+    return tuple(places)

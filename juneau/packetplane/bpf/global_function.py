@@ -1,84 +1,101 @@
-"""Links some C functions into the programs as BPF global functions, which bcc cannot do.
+"""Makes BPF global functions of the C functions that are marked GLOBAL, which bcc cannot do.
 
-The verifier checks a global function once, but inlined code once for each path that reaches it. In C, the
-programs call a placeholder helper instead: see `call_global` in bpf/lib/maps.h. A function takes one integer
-and returns one. It gets everything else from per-CPU maps.
+The verifier checks inlined code once for each path that reaches it, but a global function only once. bcc
+knows only programs and inlined code. So `rewritten` changes the source such that bcc compiles each GLOBAL
+function alone, and each call of it as that of a helper that does not exist, its placeholder. `linked` then
+appends the functions to a program, and replaces the placeholders. See decision 0094.
 """
 
 from __future__ import annotations
 
-import ctypes
-import os
+import re
 from bisect import bisect_right
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
-from struct import Struct, pack
-from typing import Final
+from collections.abc import Callable, Sequence
+from struct import Struct
+from typing import Final, NamedTuple
 
-from juneau.packetplane.bpf.maps import bpf
+from juneau.packetplane.types import PlaneError
 
-FUNCTIONS: Final = {
-    b"policy_decision": 42,  # BPF_FUNC_get_numa_node_id
-    b"port_choice": 118,  # BPF_FUNC_jiffies64
-    b"caller_choice": 8,  # BPF_FUNC_get_smp_processor_id
-    b"call_record": 35,  # BPF_FUNC_get_current_task
-    b"pattern_search": 125,  # BPF_FUNC_ktime_get_boot_ns
-}
-"""The placeholder of each function, which is the number of a helper that the programs do not use.
+INSTRUCTION: Final = Struct("=BBhi")
+"""The layout of struct bpf_insn: opcode, registers, offset and immediate value."""
+NUMBER: Final = 0
+SKB: Final = -1
 
-A function may call only functions that come later in this dictionary.
-"""
-INFO: Final = Struct("=II")
-"""The layout of struct bpf_func_info: the index of a function's first instruction, and its BTF type."""
+_CALL: Final = 0x85
+_PSEUDO_CALL: Final = 0x10
+_FIRST_PLACEHOLDER: Final = 0x10000
+_DEFINITION: Final = re.compile(r"^GLOBAL int (\w+)\(([^)]*)\)", re.MULTILINE)
+_POINTER: Final = re.compile(r"(?:const )?struct (\w+) \*\w+")
+_PACKET_STRUCT: Final = "__sk_buff"
 
-_INSTRUCTION: Final = Struct("=BBhi")
-_CALL = 0x85
-_PSEUDO_CALL = 0x10
-_BTF_LOAD: Final = 18
-_INT = 1 << 24
-_FUNC = 12 << 24
-_FUNC_PROTO = 13 << 24
-_GLOBAL: Final = 1
-_PROGRAM_TYPE = 3
-_FUNCTION_TYPE = 5
+# bcc returns the code only of functions that are not static, but it rewrites their arguments as those of a
+# kprobe. So it is shown an inline function, which has no code, and a static one takes that function's symbol.
+_REWRITTEN: Final = (
+    "static int (*const {name})({flat_arguments}) = (void *){placeholder}; "
+    'extern inline __attribute__((gnu_inline)) int {symbol}(void *unused) asm("unused_{name}"); '
+    "extern inline __attribute__((gnu_inline)) int {symbol}(void *unused) {{ return 0; }} "
+    'static int body_of_{name}({flat_arguments}) asm("{symbol}"); '
+    'static __attribute__((used, section(".bpf.fn.{symbol}"))) int body_of_{name}({arguments})'
+)
 
 
-def linked(name: str, code_of: Callable[[bytes], bytes]) -> bytes:
-    """Return the code of the program `name`, followed by the global functions that it calls.
+class Function(NamedTuple):
+    """A global function in the code of a program."""
 
-    `code_of` returns the compiled instructions of a C function, given its name.
+    name: str
+    start: int
+    """The index of its first instruction."""
+    arguments: tuple[int, ...]
+    """For each argument: NUMBER, SKB, or the size of the struct to which it points."""
+
+
+def symbol_of(name: str) -> str:
+    """Return the name under which bcc knows a GLOBAL function."""
+    return f"global_{name}"
+
+
+def rewritten(source: str) -> str:
+    """Return the C source for bcc. Raises PlaneError if a GLOBAL function has an unsupported argument."""
+    definitions = _definitions(source)
+
+    def rewrite(definition: re.Match[str]) -> str:
+        name, arguments = definition.groups()
+        return _REWRITTEN.format(
+            name=name,
+            symbol=symbol_of(name),
+            placeholder=_FIRST_PLACEHOLDER + list(definitions).index(name),
+            arguments=arguments,
+            flat_arguments=" ".join(arguments.split()),
+        )
+
+    # Only the compiler knows the size of a struct, so it gets a function that returns it.
+    structs = {struct for arguments in definitions.values() for struct in arguments if struct}
+    sizes = [f"int size_of_{name}(void *unused) {{ return sizeof(struct {name}); }}\n" for name in structs]
+    return _DEFINITION.sub(rewrite, source) + "".join(sorted(sizes))
+
+
+def linked(program: str, source: str, code_of: Callable[[str], bytes]) -> tuple[bytes, tuple[Function, ...]]:
+    """Return the code of `program`, followed by that of the global functions that it needs, and their list.
+
+    `code_of` returns the instructions that bcc has made of a function of `rewritten(source)`.
     """
-    code = bytearray(code_of(name.encode()))
-    for function, helper in FUNCTIONS.items():
-        instructions = _INSTRUCTION.iter_unpack(bytes(code))
-        calls = [at for at, each in enumerate(instructions) if each == (_CALL, 0, 0, helper)]
-        start = len(code) // _INSTRUCTION.size
+    code = bytearray(code_of(program))
+    functions = []
+
+    # C defines a function before its callers. So in reverse, all calls of it are in `code` at its turn.
+    numbered = list(enumerate(_definitions(source).items(), _FIRST_PLACEHOLDER))
+    for placeholder, (name, structs) in reversed(numbered):
+        instructions = enumerate(INSTRUCTION.iter_unpack(bytes(code)))
+        calls = [at for at, instruction in instructions if instruction == (_CALL, 0, 0, placeholder)]
+        if not calls:
+            continue
+
+        start = len(code) // INSTRUCTION.size
         for at in calls:
-            _INSTRUCTION.pack_into(code, at * _INSTRUCTION.size, _CALL, _PSEUDO_CALL, 0, start - at - 1)
-        if calls:
-            code += code_of(function)
-    return bytes(code)
-
-
-@contextmanager
-def described(name: str, code: bytes) -> Iterator[tuple[int, bytes]]:
-    """Provide the type information that the kernel needs to load `code`, a result of `linked`.
-
-    Yield the attributes `prog_btf_fd` and `func_info` of BPF_PROG_LOAD, or 0 and b"" if the program calls no
-    global function. Raises OSError if the kernel rejects the BTF.
-    """
-    starts = set(_calls(code).values())
-    if not starts:
-        yield 0, b""
-        return
-    functions = b"".join(INFO.pack(start, _FUNCTION_TYPE) for start in sorted(starts))
-    raw = _btf(name.encode())
-    btf = ctypes.create_string_buffer(raw)
-    fd = bpf(_BTF_LOAD, pack("=Q8xI", ctypes.addressof(btf), len(raw)))
-    try:
-        yield fd, INFO.pack(0, _PROGRAM_TYPE) + functions
-    finally:
-        os.close(fd)
+            INSTRUCTION.pack_into(code, at * INSTRUCTION.size, _CALL, _PSEUDO_CALL, 0, start - at - 1)
+        code += code_of(symbol_of(name))
+        functions.append(Function(name, start, tuple(_argument(struct, code_of) for struct in structs)))
+    return bytes(code), tuple(functions)
 
 
 def deepest_stack(code: bytes, frames: Sequence[int]) -> int:
@@ -86,7 +103,7 @@ def deepest_stack(code: bytes, frames: Sequence[int]) -> int:
 
     `frames` has the stack frame size of the program and of each function, in their order in `code`.
     """
-    calls = _calls(code)
+    calls = call_targets(code)
     starts = sorted({0, *calls.values()})
     depths = list(frames)
     for at in sorted(calls, reverse=True):
@@ -96,28 +113,38 @@ def deepest_stack(code: bytes, frames: Sequence[int]) -> int:
     return depths[0]
 
 
-def _calls(code: bytes) -> dict[int, int]:
+def call_targets(code: bytes) -> dict[int, int]:
     """Return a mapping from the index of each call of a global function to the index of that function's first
     instruction. Calls of kernel helpers are left out.
     """
     return {
         at: at + 1 + distance
-        for at, (opcode, registers, _, distance) in enumerate(_INSTRUCTION.iter_unpack(code))
+        for at, (opcode, registers, _, distance) in enumerate(INSTRUCTION.iter_unpack(code))
         if opcode == _CALL and registers == _PSEUDO_CALL
     }
 
 
-def _btf(program: bytes) -> bytes:
-    """Return BTF that describes `static int PROGRAM()` and `int global_function(int)`. Types count from 1."""
-    names = b"int", b"argument", program, b"global_function"
-    strings = b"\0%b\0" % b"\0".join(names)
-    of_int, of_argument, of_program, of_function = (strings.index(b"\0%b\0" % each) + 1 for each in names)
-    words = (
-        *(of_int, _INT, 4, 32),
-        *(0, _FUNC_PROTO, 1),
-        *(of_program, _FUNC, 2),
-        *(0, _FUNC_PROTO | 1, 1, of_argument, 1),
-        *(of_function, _FUNC | _GLOBAL, 4),
-    )
-    types = pack(f"={len(words)}I", *words)
-    return pack("=HBxIIIII", 0xEB9F, 1, 24, 0, len(types), len(types), len(strings)) + types + strings
+def _definitions(source: str) -> dict[str, list[str]]:
+    """Return, for each GLOBAL function, the struct to which each argument points, or "" for a number."""
+    return {
+        name: [_struct_of(name, argument.strip()) for argument in arguments.split(",")]
+        for name, arguments in _DEFINITION.findall(source)
+    }
+
+
+def _struct_of(function: str, argument: str) -> str:
+    pointer = _POINTER.fullmatch(argument)
+    if pointer:
+        return pointer[1]
+    if not re.fullmatch(r"\w+ \w+", argument):
+        raise PlaneError(f"GLOBAL {function}: `{argument}` is neither a number nor a pointer to a struct")
+    return ""
+
+
+def _argument(struct: str, code_of: Callable[[str], bytes]) -> int:
+    if not struct:
+        return NUMBER
+    if struct == _PACKET_STRUCT:
+        return SKB
+    *_, size = INSTRUCTION.unpack_from(code_of(f"size_of_{struct}"))  # r0 = size
+    return int(size)

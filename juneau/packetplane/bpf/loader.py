@@ -35,6 +35,7 @@ from juneau.packetplane.bpf.compiled_program_format import (
     WORKER,
     CompiledPrograms,
 )
+from juneau.packetplane.bpf.errors import KernelRejected
 from juneau.packetplane.bpf.maps import MapInfo
 from juneau.packetplane.bpf.prog_load import VerifierStats
 from juneau.packetplane.types import PlaneError, PlaneSettings
@@ -103,7 +104,7 @@ def load(
         return _load(settings, switch)
     except PlaneError as err:
         age = kernel_version.too_old()
-        if age:
+        if age and not isinstance(err, KernelRejected):  # whose remedy says it
             raise PlaneError(f"{age}: {err}") from err
         raise
 

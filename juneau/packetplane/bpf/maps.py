@@ -12,7 +12,7 @@ import platform
 from array import array
 from collections.abc import Iterator
 from struct import Struct
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from juneau.linux.libc import checked, libc
 from juneau.packetplane.bpf.abi import MapSpec
@@ -24,6 +24,7 @@ _MAP_DELETE_ELEM = 3
 _MAP_GET_NEXT_KEY = 4
 _OBJ_PIN = 6
 _OBJ_GET = 7
+_OBJ_GET_INFO_BY_FD = 15
 _MAP_LOOKUP_BATCH = 24
 _MAP_LOOKUP_AND_DELETE_BATCH = 25
 _NOEXIST: Final = 1
@@ -42,6 +43,8 @@ _BATCH_COUNT: Final = Struct("=32xI20x")
 _BATCH_ENTRIES: Final = 4_096
 _READ_ONLY: Final = 8  # BPF_F_RDONLY
 _OBJ_ATTR: Final = Struct("=QII")  # pathname, bpf_fd, file_flags
+_INFO_ATTR: Final = Struct("=IIQ")  # bpf_fd, info_len, info
+_MAP_INFO: Final = Struct("=I4x4I")  # the beginning of struct bpf_map_info, without its id
 NAME_BYTES: Final = 15
 """The number of bytes that the kernel keeps of the name of a map or program. `bpftool` shows them."""
 
@@ -93,11 +96,17 @@ def create_map(name: str, info: MapInfo) -> int:
     return bpf(_MAP_CREATE, _CREATE_ATTR.pack(*info, name[:NAME_BYTES].encode()))
 
 
+def object_info(fd: int, layout: Struct) -> tuple[Any, ...]:
+    """Return the first fields of the kernel's struct about a map, a program or a link. Raises OSError."""
+    info = ctypes.create_string_buffer(layout.size)
+    attr = _INFO_ATTR.pack(fd, layout.size, ctypes.addressof(info))
+    bpf(_OBJ_GET_INFO_BY_FD, ctypes.create_string_buffer(attr, len(attr)))
+    return layout.unpack(info.raw)
+
+
 def map_info(fd: int) -> MapInfo:
-    """Return the attributes of an open map. All fields are -1 if `fd` is another kind of object."""
-    with open(f"/proc/self/fdinfo/{fd}", encoding="ascii") as file:
-        pairs = dict(line.split(":", 1) for line in file)
-    return MapInfo._make(int(pairs.get(name, "-1"), 0) for name in MapInfo._fields)
+    """Return the attributes of an open map. Raises OSError."""
+    return MapInfo._make(object_info(fd, _MAP_INFO))
 
 
 def cut(array: memoryview, size: int) -> list[bytes]:

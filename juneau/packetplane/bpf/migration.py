@@ -22,6 +22,12 @@ _PER_CPU: Final = (5, 6, 10)  # enum bpf_map_type: hash, array, LRU hash
 _HASH = 1
 _LRU_HASH = 9
 _NO_PREALLOC: Final = 1
+MERGED_LOAD_MAPS: Final = {
+    "policy_load_map": abi.LoadTable.POLICY,
+    "conntrack_load_map": abi.LoadTable.CONNTRACK,
+    "total_load_map": abi.LoadTable.TOTALS,
+}
+"""The maps of 0.6.0 and earlier releases that are now tables of `endpoint_load_map`."""
 
 
 def is_usable(pinned: MapInfo, wanted: MapInfo) -> bool:
@@ -64,10 +70,21 @@ def new_flows_paused(old: Mapping[str, int], new: Mapping[str, int]) -> Iterator
             config.set(key, _resized(before, config.spec.value_size))
 
 
+def migrations_between(old: Mapping[str, int], new: Mapping[str, int]) -> dict[str, MapMigration]:
+    """Return a migration for each `old` map whose entries belong into a `new` one, by the old map's name."""
+    migrations = {name: MapMigration(name, old[name], new[name]) for name in sorted(old.keys() & new)}
+    loads = new.get(abi.ENDPOINT_LOAD_MAP.name)
+    for name, table in MERGED_LOAD_MAPS.items():
+        if name in old and loads is not None:
+            migrations[name] = MapMigration(name, old[name], loads, key_suffix=abi.u32(table))
+    return migrations
+
+
 class MapMigration:
-    def __init__(self, name: str, old: int, new: int) -> None:
+    def __init__(self, name: str, old: int, new: int, *, key_suffix: bytes = b"") -> None:
         """`old` and `new` are the file descriptors of the two maps. The caller closes them."""
         self._name = name
+        self._key_suffix = key_suffix
         self._old, self._old_cpus = _open(name, old)
         self._new, self._new_cpus = _open(name, new)
         self._copied: dict[bytes, bytes] = {}
@@ -108,7 +125,7 @@ class MapMigration:
         size = self._new.spec.key_size
         if any(old[size:]):
             raise ValueError("their keys use a field that this version does not have")
-        return _resized(old, size)
+        return _resized(old + self._key_suffix, size)
 
     def _value(self, old: bytes) -> bytes:
         if self._old_cpus != self._new_cpus:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ctypes
-import errno
 import os
 import re
 from collections.abc import Mapping
@@ -11,13 +10,15 @@ from contextlib import suppress
 from struct import Struct
 from typing import Final, NamedTuple
 
-from juneau.packetplane.bpf import global_function
+from juneau.packetplane.bpf import btf, global_function
 from juneau.packetplane.bpf.compiled_program_format import PROGRAMS, CompiledPrograms
+from juneau.packetplane.bpf.errors import KernelRejected
 from juneau.packetplane.bpf.maps import NAME_BYTES, bpf
-from juneau.packetplane.types import PlaneError
 
 _PROG_LOAD = 5
 _PROG_TEST_RUN = 10
+_BTF_LOAD = 18
+_BTF_ATTR: Final = Struct("=Q8xI")  # the address and the size of the BTF
 _LOAD_ATTR: Final = Struct("=IIQQIIQ8x16s8xIIQI")
 """The attributes of BPF_PROG_LOAD.
 
@@ -54,15 +55,14 @@ class VerifierStats(NamedTuple):
 def load(compiled: CompiledPrograms, name: str, maps: Mapping[str, int]) -> int:
     """Load the program `name`, and return its file descriptor. `maps` has the maps' descriptors by name.
 
-    Raises PlaneError with the end of the verifier's log.
+    Raises KernelRejected with the end of the verifier's log.
     """
     program = _Loading(compiled, name, maps)
     try:
         return program.load()
     except OSError as err:
-        if err.errno == errno.EPERM:
-            raise PlaneError(f"load program {name}: {err.strerror} (needs root)") from err
-        raise PlaneError(f"load program {name}: {err.strerror}{tail(program.log(_LOG_ALL))}") from err
+        log = program.log(_LOG_ALL).decode(errors="replace")
+        raise KernelRejected(f"load program {name}", err, log) from err
 
 
 def run(fd: int, frame: bytes, ifindex: int = 0, *, repeat: int = 1) -> bytes:
@@ -102,17 +102,11 @@ def stack_frames(log: str) -> list[int]:
     return [int(size) for size in sizes]
 
 
-def tail(log: bytes, lines: int = 30) -> str:
-    """Return the last `lines` lines of a log, each indented and after a newline, to append them to the text
-    of an error.
-    """
-    return "".join(f"\n  {line}" for line in log.decode(errors="replace").splitlines()[-lines:])
-
-
 class _Loading:
     def __init__(self, compiled: CompiledPrograms, name: str, maps: Mapping[str, int]) -> None:
         code = compiled.programs[name].linked(maps)
         self._name = name
+        self._functions = compiled.programs[name].functions
         self._code = ctypes.create_string_buffer(code, len(code))
         self._license = ctypes.create_string_buffer(compiled.license.encode())
 
@@ -128,11 +122,17 @@ class _Loading:
 
         `log` is empty, or it is the level of the verifier's log and the size and address of its buffer.
         """
-        with global_function.described(self._name, self._code.raw) as (btf, functions):
-            return self._load(log, btf, ctypes.create_string_buffer(functions, len(functions)))
+        description = btf.describe(self._name, self._functions, has_kernel_btf=btf.kernel_has_btf())
+        types = ctypes.create_string_buffer(description.btf, len(description.btf))
+        functions = ctypes.create_string_buffer(description.func_info, len(description.func_info))
+        btf_fd = bpf(_BTF_LOAD, _BTF_ATTR.pack(ctypes.addressof(types), len(types)))
+        try:
+            return self._load(log, btf_fd, functions)
+        finally:
+            os.close(btf_fd)
 
-    def _load(self, log: tuple[int, ...], btf: int, functions: ctypes.Array[ctypes.c_char]) -> int:
-        size = global_function.INFO.size
+    def _load(self, log: tuple[int, ...], btf_fd: int, functions: ctypes.Array[ctypes.c_char]) -> int:
+        size = btf.FUNC_INFO.size
         attr = _LOAD_ATTR.pack(
             PROGRAMS[self._name],
             len(self._code) // _INSTRUCTION_BYTES,
@@ -140,7 +140,7 @@ class _Loading:
             ctypes.addressof(self._license),
             *(log or (0, 0, 0)),
             self._name[:NAME_BYTES].encode(),
-            *(btf, size, ctypes.addressof(functions), len(functions) // size),
+            *(btf_fd, size, ctypes.addressof(functions), len(functions) // size),
         )
         for _ in range(_ATTEMPTS - 1):
             with suppress(BlockingIOError):  # a signal interrupted the verifier

@@ -1,6 +1,6 @@
 """The number of flows that each quota account has in a flow map. An account is usually a VPC's id.
 
-BPF maintains these counts in a "load" map, and a periodic scan of the flow map corrects their drift.
+BPF maintains these counts in `endpoint_load_map`, and a periodic scan of the flow map corrects their drift.
 """
 
 from __future__ import annotations
@@ -12,18 +12,26 @@ from juneau.packetplane.bpf import abi
 from juneau.packetplane.bpf.maps import BpfMap
 
 
-def read(loads: BpfMap) -> dict[int, int]:
-    return {abi.from_u32(key): _signed(value) for key, value in loads.items().items()}
+def read(loads: BpfMap, table: abi.LoadTable) -> dict[int, int]:
+    """Return the flow count of each account in `table`."""
+    counts = {}
+    for key, value in loads.items().items():
+        account, its_table = abi.LOAD_KEY.unpack(key)
+        if its_table == table:
+            counts[account] = _signed(value)
+    return counts
 
 
-def correct(loads: BpfMap, before: Mapping[int, int], counted: Mapping[int, int]) -> Iterator[None]:
-    """Correct the flow count of each account in the map `loads`, in short steps. An account without flows is
-    deleted.
+def correct(
+    loads: BpfMap, table: abi.LoadTable, before: Mapping[int, int], counted: Mapping[int, int]
+) -> Iterator[None]:
+    """Correct the flow count of each account in `table`, and then their total, in short steps. An account
+    without flows is deleted.
 
     `before` has the counts at the start of the scan, and `counted` the flows that the scan found.
     """
     for account in before.keys() | counted.keys():
-        key = abi.u32(account)
+        key = table.key(account)
         found = counted.get(account, 0)
         now = _signed(loads.get(key))
         right = _corrected(before.get(account, 0), now, found)
@@ -32,19 +40,20 @@ def correct(loads: BpfMap, before: Mapping[int, int], counted: Mapping[int, int]
         elif right != now:
             loads.set(key, abi.u32(right))
         yield
+    correct_total(loads, table)
 
 
-def correct_total(totals: BpfMap, table: abi.LoadTable, loads: BpfMap) -> None:
-    """Correct the total flow count of `table` in the map `totals` to the sum of its accounts in `loads`,
-    allowing for changes that BPF makes meanwhile.
+def correct_total(loads: BpfMap, table: abi.LoadTable) -> None:
+    """Correct the total flow count of `table` to the sum of its accounts, allowing for changes that BPF makes
+    meanwhile.
     """
-    key = abi.u32(table)
-    before = _signed(totals.get(key))
-    found = sum(max(0, load) for load in read(loads).values())
-    now = _signed(totals.get(key))
+    key = abi.LoadTable.TOTALS.key(table)
+    before = _signed(loads.get(key))
+    found = sum(max(0, load) for load in read(loads, table).values())
+    now = _signed(loads.get(key))
     right = _corrected(before, now, found)
     if right != now:
-        totals.set(key, abi.u32(right))
+        loads.set(key, abi.u32(right))
 
 
 def _corrected(before: int, now: int, found: int) -> int:

@@ -57,17 +57,16 @@ class ConntrackSweep:
         quotas.
         """
         opened = self._maps.opened
-        accounts = opened[abi.CONNTRACK_LOAD_MAP]
+        accounts = opened[abi.ENDPOINT_LOAD_MAP]
         found = Counter[int]()
-        before = flow_counts.read(accounts)
+        before = flow_counts.read(accounts, abi.LoadTable.CONNTRACK)
         if not before:  # an account is deleted only after a scan finds no entry of it
             return
         for keys, values in opened[abi.CONNTRACK_MAP].batches(SWEEP_BATCH):
             found.update(_ACCOUNT(values))
             self._sweep(keys.tobytes())
-        for _ in flow_counts.correct(accounts, before, found):
+        for _ in flow_counts.correct(accounts, abi.LoadTable.CONNTRACK, before, found):
             pass
-        flow_counts.correct_total(opened[abi.TOTAL_LOAD_MAP], abi.LoadTable.CONNTRACK, accounts)
 
     def adopt(self, tuples: Sequence[abi.ConntrackKey]) -> None:
         """Take over existing conntrack entries of the kernel, which may have been made before quotas were

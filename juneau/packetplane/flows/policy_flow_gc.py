@@ -25,12 +25,11 @@ class PolicyFlowCollector(expired_flow_gc.FlowCollector):
         """`removal_fd` is the file descriptor of the BPF program `remove_policy_flows`."""
         self._removal_fd = removal_fd
         self._flows = pinned_map_readers.open_map(settings, abi.POLICY_FLOW_MAP)
-        self._loads = pinned_map_readers.open_map(settings, abi.POLICY_LOAD_MAP)
-        self._total_loads = pinned_map_readers.open_map(settings, abi.TOTAL_LOAD_MAP)
+        self._loads = pinned_map_readers.open_map(settings, abi.ENDPOINT_LOAD_MAP)
         self._isolated = pinned_map_readers.open_map(settings, abi.POLICY_NIC_MAP)
 
     def close(self) -> None:
-        for opened in (self._flows, self._loads, self._total_loads, self._isolated):
+        for opened in (self._flows, self._loads, self._isolated):
             opened.close()
 
     def run(self) -> Iterator[None]:
@@ -38,9 +37,9 @@ class PolicyFlowCollector(expired_flow_gc.FlowCollector):
         isolated, and correct the flow counts of the quotas. Do nothing if the node has neither isolated Pods
         nor counted flows.
         """
-        if next(self._loads.keys(), None) is None and next(self._isolated.keys(), None) is None:
+        before = flow_counts.read(self._loads, abi.LoadTable.POLICY)
+        if not before and next(self._isolated.keys(), None) is None:
             return
-        before = flow_counts.read(self._loads)
         found: Counter[int] = Counter()
         seen: set[int] = set()
         gone: set[int] = set()
@@ -54,5 +53,4 @@ class PolicyFlowCollector(expired_flow_gc.FlowCollector):
             removable = _FIND_REMOVABLE(keys, values, gone)
             for _ in expired_flow_gc.remove(self._removal_fd, self._flows, keys, removable):
                 yield
-        yield from flow_counts.correct(self._loads, before, found)
-        flow_counts.correct_total(self._total_loads, abi.LoadTable.POLICY, self._loads)
+        yield from flow_counts.correct(self._loads, abi.LoadTable.POLICY, before, found)

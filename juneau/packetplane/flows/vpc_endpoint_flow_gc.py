@@ -40,7 +40,6 @@ class EndpointFlowCollector(expired_flow_gc.FlowCollector):
         self._flows = pinned_map_readers.open_map(settings, abi.ENDPOINT_FLOW_MAP)
         self._replies = pinned_map_readers.open_map(settings, abi.ENDPOINT_REPLY_MAP)
         self._loads = pinned_map_readers.open_map(settings, abi.ENDPOINT_LOAD_MAP)
-        self._total_loads = pinned_map_readers.open_map(settings, abi.TOTAL_LOAD_MAP)
         self._nics = pinned_map_readers.open_map(settings, abi.NIC_MAP)
         self._totals = pinned_map_readers.open_map(settings, abi.COUNTER_MAP)
         self._evictions = _Evictions(self._flows.max_entries)
@@ -52,7 +51,7 @@ class EndpointFlowCollector(expired_flow_gc.FlowCollector):
         """
 
     def close(self) -> None:
-        for opened in (self._flows, self._replies, self._loads, self._total_loads, self._nics, self._totals):
+        for opened in (self._flows, self._replies, self._loads, self._nics, self._totals):
             opened.close()
 
     def source_ports(self, vpc_id: int, endpoint: IPv4Address) -> int:
@@ -63,7 +62,7 @@ class EndpointFlowCollector(expired_flow_gc.FlowCollector):
         """Scan all flows once, in short steps. Remove those that have expired or whose client's interface is
         gone, count the source ports in use, and correct the flow counts of the quotas.
         """
-        loaded = flow_counts.read(self._loads)
+        loaded = flow_counts.read(self._loads, abi.LoadTable.ENDPOINT)
         before = self._read_totals()
         found: Counter[_Group] = Counter()
         removed: Counter[_Group] = Counter()
@@ -119,8 +118,7 @@ class EndpointFlowCollector(expired_flow_gc.FlowCollector):
             yield
         self._source_ports = ports
         self._gone = gone
-        yield from flow_counts.correct(self._loads, loaded, flows)
-        flow_counts.correct_total(self._total_loads, abi.LoadTable.ENDPOINT, self._loads)
+        yield from flow_counts.correct(self._loads, abi.LoadTable.ENDPOINT, loaded, flows)
 
 
 def _account(vpc_id: int, backend_vpc_id: int) -> int:

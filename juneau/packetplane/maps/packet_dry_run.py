@@ -246,9 +246,13 @@ class Predictor:
         backend = self._maps[abi.BACKEND_MAP].get(service.pack() + address)
         if backend is None:
             return
-        account = abi.u32(abi.CONNTRACK_INGRESS | abi.BackendValue.unpack(backend).vpc_id)
-        for spec in (abi.ENDPOINT_LOAD_MAP, abi.CONNTRACK_LOAD_MAP):
-            self._copy(spec, account, account)
+        self._copy_flow_counts(abi.CONNTRACK_INGRESS | abi.BackendValue.unpack(backend).vpc_id)
+
+    def _copy_flow_counts(self, account: int) -> None:
+        """Copy the counts on which an account's quotas depend: its own, and those of all VPCs together."""
+        for table in (abi.LoadTable.ENDPOINT, abi.LoadTable.CONNTRACK):
+            for key in (table.key(account), abi.LoadTable.TOTALS.key(table)):
+                self._copy(abi.ENDPOINT_LOAD_MAP, key, key)
 
     def _send(self, probe: TracePacket, nic: abi.NicValue, mac: bytes, number: int) -> Prediction:
         """Dry-run the packet `probe` once, from the interface `nic` to the destination MAC `mac`, and return
@@ -256,27 +260,21 @@ class Predictor:
 
         `number` selects the source port, so that the runs for different backends are different flows.
         """
-        for spec, key in (
-            (abi.ENDPOINT_LOAD_MAP, nic.vpc_id),
-            (abi.CONNTRACK_LOAD_MAP, nic.vpc_id),
-            *((abi.TOTAL_LOAD_MAP, table) for table in abi.LoadTable),
-        ):
-            self._copy(spec, abi.u32(key), abi.u32(key))
+        self._copy_flow_counts(nic.vpc_id)
         counter, _ = self._run(probe.ifindex, _first_packet(probe, nic, mac, _FIRST_PORT + number % _PORTS))
-        raw = self._take(abi.NEW_FLOW_MAP, 0) or bytes(abi.NEW_FLOW_MAP.value_size)
-        flow = abi.EndpointFlowValue.unpack(raw)
+        raw_flow, *raw_verdicts = self._take_scratch("new_flow", "egress_verdict", "ingress_verdict")
+        flow = abi.EndpointFlowValue.unpack(raw_flow)
         records = map(abi.FlowValue.unpack, self._private[abi.FLOW_MAP].items().values())
         is_served = probe.proto == Protocol.ICMP or any(each.service_id != ServiceId.ICMP for each in records)
         source = IPv4Address(flow.nat_ip)
         is_caller = source in caller_addresses.SPACE and flow.vpc_id != flow.backend_vpc_id
-        raw_verdicts = [self._take(abi.POLICY_VERDICT_MAP, index) for index in (1, 0)]  # sender, receiver
         return Prediction(
             counter,
             caller_addresses=(source,) if is_caller else (),
             is_refused=counter is PlaneCounter.PASS_TO_SERVICE and not is_served,
             cluster_ip=None if flow.gateway else _address(flow.cluster_ip),
             backend=_address(flow.backend_ip) if counter.is_drop else None,
-            verdicts=tuple(_verdict(each) for each in raw_verdicts if each),
+            verdicts=tuple(_verdict(raw) for raw in raw_verdicts if any(raw)),
         )
 
     # The copy of the program
@@ -321,14 +319,15 @@ class Predictor:
         else:
             self._private[spec].set(to, value)
 
-    def _take(self, spec: abi.MapSpec, index: int) -> bytes:
-        """Return and erase what the program wrote into a per-CPU array on any CPU, or b"" if it wrote
-        nothing.
-        """
-        array = self._private[spec]
-        values = cut(memoryview(array.get(abi.u32(index)) or b""), spec.value_size)
-        array.set(abi.u32(index), array.zero())
-        return next(filter(any, values), b"")
+    def _take_scratch(self, *fields: str) -> list[bytes]:
+        """Return these fields of struct scratch, from the CPU on which the program ran, and erase it."""
+        array = self._private[abi.SCRATCH_MAP]
+        of_each_cpu = cut(memoryview(array.get(abi.u32(0)) or b""), abi.SCRATCH_MAP.value_size)
+        array.set(abi.u32(0), array.zero())
+
+        scratch = max(of_each_cpu)  # the others have only zeros
+        places = (abi.place("scratch", field) for field in fields)
+        return [scratch[start : start + size] for start, size in places]
 
 
 def _arp_request(nic: abi.NicValue, wanted: IPv4Address) -> bytes:

@@ -2,21 +2,32 @@
 
 from __future__ import annotations
 
+import errno
 import gc
 import logging
 import os
+import platform
 import secrets
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from waiting import WAIT_TIMEOUT_S
 
 from juneau.packetplane import PlaneError, PlaneSettings
-from juneau.packetplane.bpf import bpffs, compiled_program_cache, compiled_program_format, compiler, loader
+from juneau.packetplane.bpf import (
+    bpffs,
+    compiled_program_cache,
+    compiled_program_format,
+    compiler,
+    global_function,
+    loader,
+    maps,
+)
 from juneau.packetplane.bpf.compiled_program_format import CompiledPrograms, Program
 from juneau.packetplane.bpf.maps import MapInfo
 
@@ -253,6 +264,62 @@ def test_errors_name_the_file_and_the_line(
     path.write_text(path.read_text().replace(old, new))
     with pytest.raises(PlaneError, match=message):
         loader.load(settings)
+
+
+WITHOUT_CHECK = """\
+#include "answer.h"
+
+GLOBAL int plus(struct __sk_buff *skb, __u32 number,
+		const struct answer *answer)
+{
+	return answer->value + number;
+}
+
+int pod_egress(struct __sk_buff *skb)
+{
+	return plus(skb, 1, 0);
+}
+"""
+
+
+@pytest.mark.root
+@pytest.mark.slow
+def test_an_error_in_a_global_function_names_its_line(settings: PlaneSettings) -> None:
+    (settings.bpf_source / "pod_egress.c").write_text(WITHOUT_CHECK + OTHERS)
+    with pytest.raises(PlaneError, match=r"@ pod_egress\.c:6\n.*\n.*R3 invalid mem access"):
+        loader.load(settings)
+
+
+def test_a_global_function_cannot_take_a_pointer_to_bytes() -> None:
+    with pytest.raises(PlaneError, match=r"GLOBAL sum: `const __u8 \*mac` is neither a number nor a pointer"):
+        global_function.rewritten("GLOBAL int sum(int first, const __u8 *mac)\n{\n}\n")
+
+
+@pytest.mark.root
+@pytest.mark.parametrize(
+    ("call", "code", "message"),
+    [
+        ("create_map", errno.ENOMEM, "raise the container's memory limit"),
+        ("create_map", errno.EINVAL, f"Invalid argument on Linux {platform.release()} (boot a kernel"),
+        ("create_map", errno.EPERM, "check seccomp"),
+        ("pin", errno.EROFS, "Read-only file system (mount it read-write)"),
+        ("pin", errno.ENOSPC, "No space left on device (try: juneau doctor)"),
+    ],
+)
+def test_errors_of_bpffs_name_their_cause(settings, monkeypatch, call, code, message) -> None:
+    bpffs.ensure_directory(settings.pin_path)
+    monkeypatch.setattr(maps, call, Mock(side_effect=OSError(code, os.strerror(code))))
+    wanted = {"nic_map": MapInfo(map_type=1, key_size=4, value_size=8, max_entries=16, map_flags=0)}
+    with pytest.raises(PlaneError) as raised, bpffs.open_maps(wanted, settings.pin_path):
+        pass
+    assert message in str(raised.value)
+    assert "needs root" not in str(raised.value)
+
+
+@pytest.mark.root
+def test_a_dot_in_the_directory_is_named(settings: PlaneSettings) -> None:
+    with pytest.raises(PlaneError, match="bpffs allows no dot"):
+        bpffs.ensure_directory(f"{settings.pin_path}/node.example")
 
 
 @pytest.mark.root

@@ -109,6 +109,25 @@ def test_a_preallocated_map_is_kept_and_a_rollback_copies_into_one(pins: str, ma
         assert kept.items() == {b"key1": b"value--1", b"key2": b"value--2"}
 
 
+def test_the_flow_counts_of_0_6_0_move_into_one_map(pins: str) -> None:
+    earlier = MapInfo(map_type=1, key_size=4, value_size=4, max_entries=16, map_flags=1)
+    counts = {"endpoint_load_map": 10, "policy_load_map": 20, "conntrack_load_map": 30, "total_load_map": 40}
+    with bpffs.open_maps(dict.fromkeys(counts, earlier), pins) as fds:
+        for name, count in counts.items():
+            BpfMap(fds[name], abi.MapSpec(name, 4, 4, 16), max_entries=16).set(abi.u32(2), abi.u32(count))
+
+    with bpffs.open_maps({"endpoint_load_map": earlier._replace(key_size=8)}, pins):
+        pass
+    assert os.listdir(pins) == ["endpoint_load_map"]
+    with closing(BpfMap.open(pins, abi.ENDPOINT_LOAD_MAP)) as merged:
+        assert merged.items() == {
+            abi.LoadTable.ENDPOINT.key(2): abi.u32(10),
+            abi.LoadTable.POLICY.key(2): abi.u32(20),
+            abi.LoadTable.CONNTRACK.key(2): abi.u32(30),
+            abi.LoadTable.TOTALS.key(2): abi.u32(40),
+        }
+
+
 def test_each_cpu_keeps_its_value(pins: str) -> None:
     values = [b"%8d" % cpu for cpu in range(possible_cpus())]
     with take_over(pins, SHORT._replace(map_type=PER_CPU_HASH)) as old:

@@ -11,13 +11,12 @@ from unittest.mock import Mock
 import pytest
 from measurements import measure
 
+from e2e.kernels import verifier
 from juneau.packetplane import PlaneSettings
-from juneau.packetplane.bpf import bpffs, loader, prog_load
+from juneau.packetplane.bpf import bpffs, btf, loader, prog_load
 
 pytestmark = pytest.mark.root
 
-PROCESSED_LIMIT = 500_000
-"""Half of what the kernel accepts: other versions of the kernel and the compiler need more."""
 STACK_LIMIT = 512 - 150
 """The kernel allows 512 bytes. The rest is headroom for the next feature, and for other compilers."""
 
@@ -29,8 +28,21 @@ def test_programs_stay_within_the_limits_of_the_verifier(
         print(f"\n{name}: {verified}")
         record_property(name, verified._asdict())
         assert 0 < verified.instructions <= verified.processed * 2
-        assert verified.processed < PROCESSED_LIMIT
+        assert verified.processed < verifier.MAX_INSTRUCTIONS
         assert verified.stack_bytes <= STACK_LIMIT
+
+
+@pytest.mark.slow
+def test_a_kernel_without_btf_gets_programs_that_load(monkeypatch: pytest.MonkeyPatch) -> None:
+    with_btf = loader.statistics(PlaneSettings())["pod_egress"]
+    monkeypatch.setattr(btf, "KERNEL_BTF", "/nonexistent")
+    assert loader.statistics(PlaneSettings())["pod_egress"].processed != with_btf.processed
+
+
+def test_each_budget_is_enforced() -> None:
+    result = verifier.Result(instructions=466_000, maps=61, stack_bytes=512, frames=8)
+    exceeded = [problem.partition(", but")[0] for problem in result.problems()]
+    assert exceeded == ["466,000 verified instructions", "61 maps", "512 bytes of stack", "8 nested frames"]
 
 
 @pytest.mark.parametrize(

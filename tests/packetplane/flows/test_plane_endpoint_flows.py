@@ -173,11 +173,11 @@ def test_expired_flows_are_removed_and_the_others_counted(scene: Scene) -> None:
     for key, value in scene.flows.items().items():
         if abi.EndpointFlowKey.unpack(key).client_port >= 20_003:
             scene.flows.set(key, aged(value, 61))
-    assert scene.loads.get(abi.u32(GUEST.vpc_id)) == abi.u32(200)
+    assert scene.loads.get(abi.LoadTable.ENDPOINT.key(GUEST.vpc_id)) == abi.u32(200)
     scene.upkeep()
     assert scene.ports() == {20_000, 20_001, 20_002}
     assert set(scene.replies.items().values()) == set(scene.flows.items())
-    assert scene.loads.get(abi.u32(GUEST.vpc_id)) == abi.u32(3)
+    assert scene.loads.get(abi.LoadTable.ENDPOINT.key(GUEST.vpc_id)) == abi.u32(3)
     assert scene.source_ports() == 3
 
 
@@ -260,11 +260,11 @@ def test_a_flow_that_is_used_again_stays(scene: Scene, monkeypatch: pytest.Monke
 def test_wrong_flow_counts_are_corrected(scene: Scene) -> None:
     """BPF counts below 0 if the node has deleted an entry in between."""
     scene.send(20_000, 20_010)
-    vpc_id = abi.u32(GUEST.vpc_id)
+    account = abi.LoadTable.ENDPOINT.key(GUEST.vpc_id)
     for wrong in (0xFFFF_FFFE, 65_536):
-        scene.loads.set(vpc_id, abi.u32(wrong))
+        scene.loads.set(account, abi.u32(wrong))
         scene.upkeep()
-        assert scene.loads.get(vpc_id) == abi.u32(10)
+        assert scene.loads.get(account) == abi.u32(10)
 
 
 def test_flows_of_a_deleted_pod_are_removed(scene: Scene) -> None:
@@ -277,7 +277,7 @@ def test_flows_of_a_deleted_pod_are_removed(scene: Scene) -> None:
         found.plane.remove_nic(pod.nic.ifindex)
         found.remove_pod(pod)
         scene.upkeep()
-        assert scene.loads.get(abi.u32(GUEST.vpc_id)) == abi.u32(2)
+        assert scene.loads.get(abi.LoadTable.ENDPOINT.key(GUEST.vpc_id)) == abi.u32(2)
         assert len(scene.ports()) == 2
         scene.upkeep()
         assert scene.ports() == {20_000}
@@ -290,7 +290,7 @@ def test_a_flow_that_the_kernel_cannot_add_holds_neither_a_port_nor_quota(scene:
     scene.send(20_000, 20_020)
     assert scene.world.counts()["too_many_flows"] == before + 15
     assert len(scene.replies.items()) == 5
-    assert scene.loads.get(abi.u32(GUEST.vpc_id)) == abi.u32(5)
+    assert scene.loads.get(abi.LoadTable.ENDPOINT.key(GUEST.vpc_id)) == abi.u32(5)
 
 
 @pytest.mark.parametrize("made", ["lru"], indirect=True)

@@ -39,6 +39,7 @@ from juneau.packetplane import (
     PlaneError,
 )
 from juneau.packetplane.bpf import abi, abi_policy
+from juneau.packetplane.flows import flow_counts
 from juneau.packetplane.flows.denials import read_denials
 from juneau.packetplane.maps.packet_dry_run import TracePacket
 
@@ -421,8 +422,8 @@ def test_a_closed_connection_leaves_nothing(scene: Scene, ending: tuple[int, ...
         assert len(scene.tracked()) == 1
         assert side(flags) == "switched"
     assert not scene.tracked()
-    ingress = abi.u32(abi.CONNTRACK_INGRESS | OWN.vpc_id)
-    assert scene.world.plane.maps.opened[abi.POLICY_LOAD_MAP].get(ingress) == bytes(4)
+    ingress = abi.LoadTable.POLICY.key(abi.CONNTRACK_INGRESS | OWN.vpc_id)
+    assert scene.world.plane.maps.opened[abi.ENDPOINT_LOAD_MAP].get(ingress) == bytes(4)
 
 
 def test_idle_flows_admit_nothing_and_are_removed(scene: Scene) -> None:
@@ -438,11 +439,11 @@ def test_idle_flows_admit_nothing_and_are_removed(scene: Scene) -> None:
             key, abi_policy.FLOW.pack(*abi_policy.FLOW.unpack(value)[:-1], earlier)
         )
     assert flows[0].answer() == "policy_ingress"
-    scene.world.plane.maps.opened[abi.POLICY_LOAD_MAP].set(abi.u32(OWN.vpc_id), abi.u32(99))
+    opened[abi.ENDPOINT_LOAD_MAP].set(abi.LoadTable.POLICY.key(OWN.vpc_id), abi.u32(99))
     for _ in range(2):
         list(scene.world.plane._policy_upkeep.run())
     assert [abi_policy.FLOW_KEY.unpack(key)[-1] for key in scene.tracked()] == [TCP]
-    assert opened[abi.POLICY_LOAD_MAP].items() == {abi.u32(OWN.vpc_id): abi.u32(1)}
+    assert flow_counts.read(opened[abi.ENDPOINT_LOAD_MAP], abi.LoadTable.POLICY) == {OWN.vpc_id: 1}
 
 
 def test_a_vpc_above_its_flow_quota_gets_no_more_permissions(scene: Scene) -> None:
