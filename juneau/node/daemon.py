@@ -27,6 +27,7 @@ from juneau.node.linux.conntrack_quota import ConntrackQuota
 from juneau.node.linux.host_link import HostLink
 from juneau.node.node import Node
 from juneau.node.observe.control_socket import ControlSocket
+from juneau.node.sync import ingress_guard
 from juneau.node.sync.reconciler import NodeReconciler
 from juneau.node.workers.daemon.supervisor import Workers
 from juneau.node.workers.settings import WorkerSettings
@@ -93,6 +94,7 @@ class Daemon:
         self._control: ControlSocket | None = None
         self._cni: CniService | None = None
         self._reconciling: asyncio.Task[None] | None = None
+        self._guarding: asyncio.Task[None] | None = None
         self._sweeping: asyncio.Task[None] | None = None
         self._flow_log: asyncio.Task[None] | None = None
 
@@ -141,6 +143,9 @@ class Daemon:
         self.node = Node(self._plane, self._services, host=host, host_netns=self._settings.host_netns)
         self._plane = None  # the node closes it
         settings = self._settings
+        guard = ingress_guard.IngressGuard(self.node, settings.name)
+        await guard.check()
+        self._guarding = asyncio.create_task(guard.run(), name="guard the interfaces")
         quota = ConntrackQuota(self.node.plane, settings.host_netns)
         self._sweeping = asyncio.create_task(quota.run(), name="sweep the conntrack table")
         self._flow_log = asyncio.create_task(write_flow_log(self.node), name="write the flow log")
@@ -215,10 +220,8 @@ class Daemon:
         return await self._cni.server.detach() if self._cni is not None else None
 
     async def wait(self) -> None:
-        """Wait until the reconciler, the conntrack sweep or the flow log fails, which is a defect, and raise
-        its error.
-        """
-        tasks = [task for task in (self._reconciling, self._sweeping, self._flow_log) if task]
+        """Wait until a background task, such as the reconciler, fails. That is a defect: raise its error."""
+        tasks = [task for task in (self._reconciling, self._guarding, self._sweeping, self._flow_log) if task]
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         done.pop().result()
 
@@ -230,7 +233,7 @@ class Daemon:
         """
         if self._cni is not None:
             await attempt("stop the CNI server", self._cni.stop())
-        for task in filter(None, (self._reconciling, self._sweeping, self._flow_log)):
+        for task in filter(None, (self._reconciling, self._guarding, self._sweeping, self._flow_log)):
             task.cancel()
             await asyncio.wait([task])
         if self._control is not None:
@@ -248,6 +251,8 @@ class Daemon:
             name = host_link.ifname(self._settings.plane.tap_name)
             netns = self._settings.host_netns
             await attempt("remove the host link", in_thread(lambda: host_link.remove(name, netns)))
+            table = ingress_guard.rules(self._settings.plane).table
+            await attempt("remove the rule for bypassed packets", in_thread(table.remove))
 
     def _connect_host(self, plane: PacketPlane) -> HostLink:
         settings = plane.settings

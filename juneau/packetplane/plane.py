@@ -24,7 +24,8 @@ from juneau.model.ids import Bound, ServiceSpec, Vip
 from juneau.netstack.observer import Observer
 from juneau.netstack.types import Endpoint, Link, TxPacket
 from juneau.packetplane import ifname_lookup, tc_filters, udp_gso, vxlan
-from juneau.packetplane.bpf import abi, bpffs, loader
+from juneau.packetplane.bpf import abi, bpffs, loader, tcx
+from juneau.packetplane.bpf.compiled_program_format import EGRESS, VXLAN, WORKER
 from juneau.packetplane.bpf.maps import BpfMap
 from juneau.packetplane.flows import expired_flow_gc, removed_backend_reset, wakeup_segment
 from juneau.packetplane.flows.policy_flow_gc import PolicyFlowCollector
@@ -42,6 +43,7 @@ from juneau.packetplane.maps.packet_dry_run import Prediction, Predictor, TraceP
 from juneau.packetplane.maps.reconciler import Reconciler
 from juneau.packetplane.maps.tap_handover import TapHandover
 from juneau.packetplane.periodic_job import BackgroundJob
+from juneau.packetplane.tc_filters import Displacement, Hook
 from juneau.packetplane.types import (
     EndpointFlow,
     EndpointStatus,
@@ -108,6 +110,8 @@ class PacketPlane:
         """
         self._unfiltered: list[Nic] = []
         """Interfaces to which the latest `resync` could not attach the filter."""
+        self._worker_taps: set[int] = set()
+        """The ifindexes of the workers' TAPs, including those that an earlier process has made."""
         self._loop: asyncio.AbstractEventLoop | None = None
         self._sender = Sender(settings, self.counters, self._source_mac)
         self._dispatcher = Dispatcher(
@@ -180,10 +184,13 @@ class PacketPlane:
         try:
             if is_persistent(settings.tap_name):  # from `open`
                 tc_filters.remove_link(settings.tap_name)
-            return cls(settings, program, None)
+            inherited_taps = tc_filters.with_filter(_worker_filter(settings))
+            plane = cls(settings, program, None)
         except BaseException:
             program.close()
             raise
+        plane._worker_taps |= inherited_taps
+        return plane
 
     @property
     def link(self) -> Link:
@@ -216,6 +223,20 @@ class PacketPlane:
         """
         names = (nic.ifname for nic in self._unfiltered if nic.ifindex not in self._filtered)
         return [name for name in names if os.path.exists(f"/sys/class/net/{name}")]
+
+    def keep_first(self) -> list[Displacement]:
+        """Make our programs the first of their interfaces again, and return where others had displaced them.
+
+        Blocking. Raises OSError.
+        """
+        # Other threads change both sets, hence the copies.
+        self._worker_taps -= {tap for tap in list(self._worker_taps) if not ifname_lookup.name_of(tap)}
+        hooks = [self._worker_hook(tap) for tap in list(self._worker_taps)]
+        name = tc_filters.filter_name(self.settings)
+        hooks += [Hook(ifindex, self._program.fd, name) for ifindex in list(self._filtered)]
+        if self.vxlan_ifindex:
+            hooks.append(Hook(self.vxlan_ifindex, self._program.vxlan_fd, vxlan.filter_name(self.settings)))
+        return tc_filters.keep_first(self.settings, hooks)
 
     # Interfaces and virtual services. Everything else is written with `maps.replace`.
 
@@ -255,6 +276,7 @@ class PacketPlane:
             self._attach(missing)
         finally:
             self._unfiltered = [nic for nic in missing if nic.ifindex not in self._filtered]
+            tc_filters.remove_unused_links(self.settings)
 
     def put_nic(self, nic: Nic) -> None:
         """Connect a Pod's interface, and replace any other with the same ifindex or address. Blocking.
@@ -349,11 +371,15 @@ class PacketPlane:
         tap = Tap.open(replace(self.settings, tap_name=name), persistent=False)
         try:
             tap.steer(self._program.steering_fd)
-            tc_filters.attach_program(tap.ifindex, self._program.worker_fd, _worker_filter(self.settings))
+            tc_filters.attach_program(self.settings, self._worker_hook(tap.ifindex))
         except BaseException:
             tap.close()
             raise
+        self._worker_taps.add(tap.ifindex)
         return tap
+
+    def _worker_hook(self, ifindex: int) -> Hook:
+        return Hook(ifindex, self._program.worker_fd, _worker_filter(self.settings))
 
     async def wake_clients(self, services: Collection[ServiceSpec]) -> None:
         """Make the clients of these TCP `services` notice that their earlier connections are gone.
@@ -621,8 +647,8 @@ def _no_stacks(_vpc_id: int) -> None:
 
 
 def _switch(settings: PlaneSettings, program: loader.LoadedProgram) -> None:
-    """Put the newly loaded `program` into the TC filters that an earlier process has attached to the Pods'
-    interfaces, the VXLAN interface and the workers' TAPs. This does not need the API server.
+    """Put the newly loaded `program` into the filters and links that an earlier process has attached to the
+    Pods' interfaces, the VXLAN interface and the workers' TAPs. This does not need the API server.
     """
     tc_filters.replace_all(
         {
@@ -630,6 +656,9 @@ def _switch(settings: PlaneSettings, program: loader.LoadedProgram) -> None:
             vxlan.filter_name(settings): program.vxlan_fd,
             _worker_filter(settings): program.worker_fd,
         }
+    )
+    tcx.replace_all(
+        settings.pin_path, {EGRESS: program.fd, VXLAN: program.vxlan_fd, WORKER: program.worker_fd}
     )
 
 

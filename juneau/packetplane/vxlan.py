@@ -50,7 +50,7 @@ def _open(settings: PlaneSettings, program_fd: int) -> int:
             ipr.link("add", ifname=name, kind="vxlan", **own)
             found = ipr.link_lookup(ifname=name)
         ipr.link("set", index=found[0], mtu=settings.mtu, state="up")
-    tc_filters.attach_program(found[0], program_fd, filter_name(settings))
+    tc_filters.attach_program(settings, tc_filters.Hook(found[0], program_fd, filter_name(settings)))
     return int(found[0])
 
 

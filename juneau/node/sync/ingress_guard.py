@@ -1,0 +1,88 @@
+"""Keeps other BPF programs, such as those of monitoring agents, from switching the packet plane off.
+
+A program that runs before ours can pass a Pod's packet to the node's own network stack. Ours never does that
+on the interface that received the packet. So an nftables rule drops all that arrives there, and a periodic
+check makes our program the first again. See decision 0095.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import Final
+
+from juneau.base.asyncio_helpers import in_thread
+from juneau.control.api.resources import Key
+from juneau.node.linux import host_link, nftables
+from juneau.node.node import Node
+from juneau.node.workers.daemon import egress_rules
+from juneau.packetplane import PlaneError, PlaneSettings, tc_filters
+
+log = logging.getLogger(__name__)
+
+DISPLACED: Final = "ProgramDisplaced"
+"""The reason of the Event."""
+COUNTER: Final = "bypassed"
+_EVERY_S: Final = 2.0
+_CHAIN: Final = nftables.Chain(
+    "bypassed",
+    "filter hook prerouting priority -450",  # before reassembly and conntrack, which a Pod could fill
+    (f"iifgroup {tc_filters.INTERFACE_GROUP} counter name {COUNTER} drop",),
+)
+
+
+def rules(plane: PlaneSettings) -> nftables.Rules:
+    """Return the rule. It shares the table of the workers' rules, which every release's uninstall removes."""
+    table = egress_rules.rules(plane.tap_name, plane.tunnel_port).table
+    return nftables.Rules(table, (_CHAIN,), counters=(COUNTER,))
+
+
+class IngressGuard:
+    def __init__(self, node: Node, name: str) -> None:
+        """`name` is that of the Node, which gets the Events."""
+        self._node = node
+        self._key = Key("Node", name)
+        self._rules = rules(node.plane.settings)
+
+    async def run(self) -> None:
+        """Check periodically, until cancelled."""
+        while True:
+            await asyncio.sleep(_EVERY_S)
+            await self.check()
+
+    async def check(self) -> None:
+        """Restore the rule and the order of programs. While either fails, the daemon is not ready."""
+        problems = self._node.problems
+        for name, step in (("bypass", self._keep_rule), ("order", self._keep_first)):
+            earlier_problem = problems.get(name)
+            try:
+                with problems.recording(name), host_link.failing("guard the packet plane's interfaces"):
+                    await step()
+            except PlaneError as error:
+                if str(error) != earlier_problem:
+                    log.error("%s", error)
+
+    async def _keep_rule(self) -> None:
+        def keep() -> int:
+            if not self._rules.are_there():
+                self._rules.write()
+            return self._rules.table.counters().get(COUNTER, 0)
+
+        self._node.plane.counters[f"nft.{COUNTER}"] = await in_thread(keep)
+
+    async def _keep_first(self) -> None:
+        displacements = await in_thread(self._node.plane.keep_first)
+        if not displacements:
+            return
+
+        # An agent attaches to all interfaces, so one is named, preferably one that is still affected.
+        ifname, cause, failure = max(displacements, key=lambda displacement: displacement.failure)
+        others = f" and {len(displacements) - 1} more" if len(displacements) > 1 else ""
+        outcome = f"it cannot run first: {failure}" if failure else "it runs first again"
+        message = (
+            f"juneau's BPF program was displaced on {ifname}{others}: {cause}; {outcome}"
+            " (make that program skip juneau's interfaces; see docs/reference/cluster.md#other-bpf-programs)"
+        )
+        self._node.events.warn(self._key, DISPLACED, message)
+        if failure:
+            raise PlaneError(message)
