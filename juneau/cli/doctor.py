@@ -1,4 +1,4 @@
-"""`juneau doctor`: checks whether this machine can run labs."""
+"""`juneau doctor`: checks whether this machine can run a lab or be a node."""
 
 from __future__ import annotations
 
@@ -13,7 +13,9 @@ def register(app: typer.Typer) -> None:
 
 @handled
 def doctor(output: OutputOption = Format.table) -> None:
-    """Check whether this machine can run labs.
+    """Check whether this machine can run a lab or be a node.
+
+    It loads the BPF programs, without disturbing a daemon that runs.
 
     Each failed check says what to do. Checks marked "warn" are optional.
     """

@@ -15,5 +15,7 @@ VXLAN_INTERFACE: Final = "juneau-nodes0"
 """The VXLAN interface to the other nodes of a cluster."""
 VXLAN_NOT_ENCRYPTED: Final = "TunnelNotEncrypted"
 """The reason of the Event with which daemons report unencrypted VXLAN, for `kubectl juneau audit`."""
+KERNEL_REJECTED: Final = "KernelRejectsPrograms"
+"""The reason of the Event with which a daemon reports that it cannot load its BPF programs."""
 
 forward(globals())

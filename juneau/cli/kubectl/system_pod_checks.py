@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Final
 
-from juneau.cli.kubectl.cluster_client import DAEMON, SYSTEM, Cluster
+from juneau.cli.kubectl.cluster_client import DAEMON, SYSTEM, Cluster, Forbidden
 from juneau.cli.kubectl.findings_report import Finding
 from juneau.cli.kubectl.pod_status_summary import state
-from juneau.control.api.resources import now
+from juneau.control.api.resources import DEFAULT_NAMESPACE, Pod, now
+from juneau.node import KERNEL_REJECTED
 
 _CONTROLLER: Final = "juneau-controller"
 _UNINSTALL: Final = "juneau-uninstall"
@@ -50,6 +51,8 @@ def daemon(cluster: Cluster, node: str) -> Iterator[Finding]:
         return
     why = state(pod) if pod else "it has no Pod"
     effect = "Pods of VPCs there need it to start, and for DNS and other services"
+    if pod:
+        effect += _kernel_rejection(cluster, pod)
     where = f"pod/{pod.name}, and its log" if pod else f"daemonset/{DAEMON}: does it select this node?"
     yield Finding(
         f"juneau's daemon on node {node} is not ready ({why}): {effect}",
@@ -68,7 +71,30 @@ def stopped_rollout(cluster: Cluster, node: str) -> Iterator[Finding]:
         is_late = now() - (pod.metadata.creation_timestamp or now()) > _START
         if pod.spec.node_name == node and is_late and not (pod.is_ready or pod.is_deleted):
             cause = f"the new daemon on node {node} is not ready ({state(pod)}), so the old one goes on"
+            cause += _kernel_rejection(cluster, pod)
             yield Finding(cause, f"kubectl logs -n {SYSTEM} {pod.name}, or roll back")
+
+
+def _kernel_rejection(cluster: Cluster, pod: Pod) -> str:
+    """Return a clause with a daemon's report that its kernel rejects the BPF programs, or "" without one."""
+    selector = f"--field-selector=reason={KERNEL_REJECTED},involvedObject.name={pod.spec.node_name}"
+    try:
+        events = cluster.items("events", f"--namespace={DEFAULT_NAMESPACE}", selector)
+    except Forbidden:  # the Pod's log has it too
+        return ""
+    reports = [
+        (datetime.fromisoformat(event["eventTime"]), event["message"])
+        for event in events
+        if event.get("reason") == KERNEL_REJECTED and event.get("eventTime")
+    ]
+    if not reports:
+        return ""
+
+    reported_at, message = max(reports)
+    created_at = pod.metadata.creation_timestamp
+    if created_at and reported_at < created_at:  # by an earlier Pod, perhaps of another version
+        return ""
+    return f"; the kernel has rejected its BPF programs: {message}"
 
 
 def uninstaller(cluster: Cluster) -> Iterator[Finding]:

@@ -1,4 +1,4 @@
-"""Checks of `juneau doctor`: whether this machine can run labs, and what to do if not."""
+"""Checks of `juneau doctor`: whether this machine can run a lab or be a node, and what to do if not."""
 
 from __future__ import annotations
 
@@ -128,12 +128,14 @@ def _clsact() -> Check:
 
 
 def _btf() -> Check:
-    path = Path("/sys/kernel/btf/vmlinux")
+    from juneau.packetplane.bpf import btf
+
+    path = Path(btf.KERNEL_BTF)
     return Check(
         "BTF",
         path.exists(),
         str(path) if path.exists() else "none",
-        "use a kernel with CONFIG_DEBUG_INFO_BTF (only for tests)",
+        "use a kernel with CONFIG_DEBUG_INFO_BTF (without it, the verifier has more work)",
         False,
     )
 
@@ -160,6 +162,24 @@ def _headers() -> Check:
         return Check("kernel headers", False, str(error), "apt install linux-headers-amd64")
 
 
+def _programs() -> Check:
+    """Load all BPF programs, with maps of their own. Nothing is pinned or attached, so a daemon may run."""
+    what = "BPF programs"
+    if os.geteuid() != 0:
+        return Check(what, False, "not tested", "run as root")
+    from juneau.packetplane import PlaneError, PlaneSettings
+    from juneau.packetplane.bpf import loader
+    from juneau.packetplane.bpf.errors import KernelRejected
+
+    try:
+        loader.verify(PlaneSettings())
+    except KernelRejected as rejection:
+        return Check(what, False, rejection.cause, rejection.remedy)
+    except PlaneError as error:  # from the compiler
+        return Check(what, False, str(error))
+    return Check(what, True, "the kernel accepts them")
+
+
 def _tools() -> Check:
     absent = [tool for tool in ("ip", "tc", "curl", "dig", "ping", "ethtool") if shutil.which(tool) is None]
     remedy = "apt install iproute2 curl dnsutils iputils-ping ethtool (for the demo and the tests)"
@@ -181,6 +201,7 @@ def _nft() -> Check:
         underlay_firewall,
     )
     from juneau.node.linux.netns import in_new_thread
+    from juneau.node.sync import ingress_guard
     from juneau.node.workers.daemon import egress_rules
     from juneau.packetplane import PlaneError, PlaneSettings
 
@@ -190,6 +211,7 @@ def _nft() -> Check:
         (host_link.RULES + probe_routes.RULES + nat_gateway_rules.rules(())).write()
         underlay_firewall.write(partial(underlay_firewall.rules, plane.tunnel_port, ()), ())
         egress_rules.rules(plane.tap_name, plane.tunnel_port).write()
+        ingress_guard.rules(plane).write()
         node_port_rules.declare()
         node_port_rules.RULES.write()
 
@@ -224,6 +246,7 @@ _CHECKS: Final[tuple[Callable[[], Check], ...]] = (
     _btf,
     _bcc,
     _headers,
+    _programs,
     _nft,
     _seccomp,
     _uvloop,
