@@ -9,7 +9,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # These targets build Kubernetes from source; see e2e/binaries.
 e2e e2e-api e2e-policy e2e-cluster-policy e2e-kind scale: export JUNEAU_KUBERNETES ?= newest
 
-.PHONY: help help-all setup setup-test setup-e2e demo test test-all test-slow test-newest test-newest-sample test-lowest test-packetdrill test-peers coverage fuzz foreign wheels image release test-compiled test-compiled-sample test-wheel check check-workflows docs format bench limits scale e2e e2e-sample e2e-policy e2e-cluster-policy e2e-kind kind-engine kind-up kind-down test-gvisor test-kernels e2e-api e2e-api-sample soak clean
+.PHONY: help help-all setup setup-test setup-e2e demo test test-all test-slow test-newest test-newest-sample test-lowest test-packetdrill test-peers coverage fuzz foreign wheels image release test-compiled test-compiled-sample test-wheel check check-workflows docs format bench limits scale e2e e2e-sample e2e-policy e2e-cluster-policy e2e-kind kind-engine kind-up kind-down test-gvisor check-kernels test-kernels test-arm64 e2e-api e2e-api-sample soak clean
 
 describe = awk '$$1 == "\#\#" && $$2 ~ /^($(1))$$/ { name = $$2; sub(/^.. +[^ ]+ +/, ""); printf "%-$(2)s %s\n", name, $$0 }' Makefile
 
@@ -204,11 +204,21 @@ test-gvisor: setup-test
 	@e2e/gvisor >/dev/null
 	@scripts/pytest-no-skips -v --timeout 600 tests/lab/gvisor_suite.py $(ARGS)
 
+## check-kernels  load the BPF programs on four of Debian's kernels, in software emulation, and check their budgets
+check-kernels:
+	@scripts/setup fast kernels
+	@scripts/pytest-no-skips -q -s tests/packetplane/bpf/kernels_suite.py -k budgets
+
 ## test-kernels  the lab's traffic on the oldest Linux, in software emulation
 test-kernels:
 	@scripts/setup test kernels
-	@$(PY) -m pytest -q tests/packetplane/bpf/test_plane_verifier.py  # compiles the BPF programs, which is slow there
+	@$(PY) -m pytest -q tests/packetplane/bpf/kernels_suite.py  # also compiles the BPF programs, which is slow there
 	@e2e/kernels/run $(PY) -m pytest -q --timeout 1800 $(or $(ARGS),$$(cat e2e/kernels/tests))
+
+## test-arm64  the demo on arm64, in software emulation
+test-arm64:
+	@scripts/setup kernels arm64
+	@e2e/kernels/arm64
 
 ## e2e-api  the control plane on a Kubernetes API server, which is built first: once, 10 to 20 minutes
 e2e-api: setup-test

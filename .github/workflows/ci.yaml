@@ -22,6 +22,7 @@ jobs:
       matrix:
         target:
           - check
+          - check-kernels
           - check-workflows
           - demo
           - docs

@@ -27,6 +27,7 @@ jobs:
           - test-compiled
           - test-gvisor
           - test-kernels
+          - test-arm64
           - e2e
           - e2e-api
           - e2e-policy
