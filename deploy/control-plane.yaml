@@ -40,7 +40,8 @@ spec:
   replicas: 2
   selector: {matchLabels: {app: juneau-controller}}
   template:
-    metadata: {labels: {app: juneau-controller}}
+    metadata:
+      labels: {app: juneau-controller, juneau.loutres.me/node-proofs: "true"}  # releases before 0.7.0 lack the second
     spec:
       serviceAccountName: juneau-controller
       automountServiceAccountToken: true
@@ -87,7 +88,8 @@ spec:
   replicas: 2
   selector: {matchLabels: {app: juneau-webhook}}
   template:
-    metadata: {labels: {app: juneau-webhook}}
+    metadata:
+      labels: {app: juneau-webhook, juneau.loutres.me/node-proofs: "true"}  # releases before 0.7.0 lack the second
     spec:
       serviceAccountName: juneau-webhook
       automountServiceAccountToken: true

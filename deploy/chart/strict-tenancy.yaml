@@ -31,13 +31,18 @@ spec:
     messageExpression: >-
       'Namespace ' + request.namespace + ' may not use Vpc default, the cluster\'s own network, or hostNetwork'
       + ' (with tenancy.strict, only namespaces without the label juneau.loutres.me/subnet may)'
-  - expression: >-  # during an upgrade, webhooks before 0.6.0 add the nodeSelector
+  # The affinity shows that a strict webhook has seen the Pod. An empty term gets none, because it matches no node.
+  # During an upgrade, webhooks of 0.6.0 add the Pod affinity, and earlier ones the nodeSelector.
+  - expression: >-
       request.kind.kind != 'Pod' || oldObject != null
+      || object.spec.?affinity.?nodeAffinity.?requiredDuringSchedulingIgnoredDuringExecution.?nodeSelectorTerms.orValue([])
+      .exists(term, !has(term.matchExpressions) && !has(term.matchFields)
+      || term.?matchExpressions.orValue([]).exists(rule, rule.key == 'juneau.loutres.me/absent' && rule.operator == 'DoesNotExist'))
       || object.spec.?affinity.?podAffinity.?requiredDuringSchedulingIgnoredDuringExecution.orValue([])
       .exists(term, term.topologyKey == 'juneau.loutres.me/ready')
       || object.spec.?nodeSelector[?'juneau.loutres.me/ready'].orValue('') == 'true'
     reason: Forbidden
-    message: the Pod lacks the affinity for nodes with the label juneau.loutres.me/ready, which juneau's webhook adds (does it run with tenancy.strict?)
+    message: the Pod lacks the affinity for nodes without the label juneau.loutres.me/absent, which juneau's webhook adds (does it run with tenancy.strict?)
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding
@@ -74,7 +79,75 @@ kind: ValidatingAdmissionPolicyBinding
 metadata: {name: juneau-tenancy-namespaces}
 spec: {policyName: juneau-tenancy-namespaces, validationActions: [Deny]}
 ---
-# The scheduler may put tenants' Pods on each node that has this label, whatever its value.
+# A Pod of a Subnet is bound only to a Node with its daemon's proof. A Binding does not contain its Pod, so only the
+# namespace can select the requests. Webhook Pods before 0.7.0 answer 404 at this path, and the scheduler tries again.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingWebhookConfiguration
+metadata: {name: juneau-tenancy}
+webhooks:
+- name: bindings.juneau.loutres.me
+  clientConfig: &client {service: {namespace: juneau-system, name: juneau-webhook, path: /bindings}}
+  admissionReviewVersions: [v1]
+  sideEffects: None
+  timeoutSeconds: 5
+  rules: &bindings
+  - {apiGroups: [""], apiVersions: [v1], resources: [pods/binding, bindings], operations: [CREATE]}
+  namespaceSelector:
+    matchExpressions:
+    - {key: juneau.loutres.me/subnet, operator: Exists}
+    - {key: juneau.loutres.me/subnet, operator: NotIn, values: ["", default]}
+    - &not-system {key: kubernetes.io/metadata.name, operator: NotIn, values: [kube-system, juneau-system]}
+# In the other namespaces, single Pods may name a Subnet. These two fail open, because such namespaces may use the
+# cluster network anyway, and their ordinary Pods must not depend on juneau.
+- name: unlabelled-bindings.juneau.loutres.me
+  clientConfig: *client
+  admissionReviewVersions: [v1]
+  sideEffects: None
+  timeoutSeconds: 2
+  failurePolicy: Ignore
+  rules: *bindings
+  namespaceSelector:
+    matchExpressions:
+    - {key: juneau.loutres.me/subnet, operator: DoesNotExist}
+    - *not-system
+- name: default-bindings.juneau.loutres.me
+  clientConfig: *client
+  admissionReviewVersions: [v1]
+  sideEffects: None
+  timeoutSeconds: 2
+  failurePolicy: Ignore
+  rules: *bindings
+  namespaceSelector:
+    matchExpressions:
+    - {key: juneau.loutres.me/subnet, operator: In, values: ["", default]}
+    - *not-system
+---
+# Only a daemon writes a proof, and the policy juneau-node-taint limits it to its own Node. A new Node needs no check,
+# because the API server chooses its uid.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata: {name: juneau-tenancy-proofs}
+spec:
+  matchConstraints:
+    resourceRules:  # a write to the status can change annotations too
+    - {apiGroups: [""], apiVersions: [v1], resources: [nodes, nodes/status], operations: [UPDATE]}
+  matchConditions:
+  - name: is-not-a-daemon
+    expression: request.userInfo.username != 'system:serviceaccount:juneau-system:juneau-node'
+  variables:
+  - name: proofs  # of the new version, and of the old one
+    expression: "[object, oldObject].map(each, each.metadata.?annotations[?'juneau.loutres.me/proof'].orValue(''))"
+  validations:
+  - expression: variables.proofs[0] == variables.proofs[1] || !variables.proofs[0].startsWith(dyn(oldObject.metadata).uid)
+    reason: Forbidden
+    message: only juneau's daemon on a node may write its annotation juneau.loutres.me/proof
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata: {name: juneau-tenancy-proofs}
+spec: {policyName: juneau-tenancy-proofs, validationActions: [Deny]}
+---
+# The Pod affinity of 0.6.0 accepts each node that has this label, whatever its value.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata: {name: juneau-tenancy-nodes}

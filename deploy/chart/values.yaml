@@ -68,6 +68,7 @@ node:
   resources: {requests: {cpu: 250m, memory: 300Mi}}
   nodeSelector: {kubernetes.io/os: linux}  # Pods of Subnets must not run on other nodes
   tolerations: [{operator: Exists}]
+  startupTaint: juneau.loutres.me/not-ready  # the key of a taint of new nodes, which juneau removes; see docs/reference/tenancy.md#autoscalers
   extraVolumes: []  # for files that services read, such as certificates
   extraVolumeMounts: []
 

@@ -149,6 +149,10 @@ def node(
     service_env: ServiceEnv = None,
     service_memory: ServiceMemory = None,
     service_tmp: ServiceTmp = None,
+    startup_taint: Annotated[
+        str,
+        typer.Option(help="Key of a taint to remove from the Node, besides juneau.loutres.me/not-ready."),
+    ] = "",
 ) -> None:
     """Run the node daemon of a cluster or of a lab, which starts it by itself.
 
@@ -195,7 +199,11 @@ def node(
         tunnel_port=tunnel_port,
         mtu=mtu or _mtu(address),
     )
-    cni = CniSettings(cni_conf_dir, cni_bin_dir, cni_plugin) if cni_conf_dir else None
+    cni = None
+    if cni_conf_dir:
+        cni = CniSettings(cni_conf_dir, cni_bin_dir, cni_plugin, startup_taint=startup_taint)
+    elif startup_taint:
+        fail("--startup-taint: has no effect without --cni-conf-dir", USAGE)
     if uninstall:
         from juneau.node.process.uninstall import remove
 

@@ -8,18 +8,17 @@ with juneau's CNI plugin, or runs a node daemon that has not set that label.
 from __future__ import annotations
 
 import logging
-from typing import Any, Final
+from typing import Any
 
+from juneau.control.api.graph.node_proofs import DAEMON
 from juneau.control.api.resources import Node
-from juneau.control.api.resources.core import NODE_READY
+from juneau.control.api.resources.core import NODE_ABSENT, NODE_PROOF, NODE_READY
 from juneau.control.daemonset_wait import is_ready, list_nodes, list_pods, wait_until_ready
 from juneau.control.store import paths
 from juneau.control.store.api_requests import MERGE, Connection
 from juneau.control.store.interface import StoreError
 
 log = logging.getLogger(__name__)
-
-_DAEMON: Final = "juneau-node"
 
 
 async def pre_delete(connection: Connection, namespace: str, name: str, seconds: float) -> None:
@@ -37,24 +36,26 @@ async def pre_delete(connection: Connection, namespace: str, name: str, seconds:
 async def post_delete(connection: Connection, namespace: str, name: str, seconds: float) -> None:
     """Wait up to `seconds` for the cleanup in the DaemonSet `name`, on all nodes that are not down. Then
     remove the label NODE_READY from the nodes where its Pod is ready, and log the nodes that keep the label.
-    Raise StoreError after that if the wait has timed out.
+    All nodes lose their proof and the label NODE_ABSENT. Raise StoreError after that if the wait has timed
+    out.
     """
     async with connection:
         try:
             await wait_until_ready(connection, namespace, name, seconds)
         finally:
             clean = await _ready_pods(connection, namespace, name)
-            labelled = _labelled(await list_nodes(connection))
+            nodes = await list_nodes(connection)
+            labelled = _labelled(nodes)
             left = ", ".join(sorted(labelled - clean.keys()))
             if left:
                 log.warning("uninstall: %s not cleaned (when ready, install and uninstall again)", left)
-            for node in labelled & clean.keys():
-                await _remove_label(connection, node)
+            for node_name, node in nodes.items():
+                await _remove_metadata(connection, node["metadata"], is_clean=node_name in clean)
 
 
 async def _check(connection: Connection, namespace: str, name: str, seconds: float) -> None:
     nodes = await list_nodes(connection)
-    pods = await list_pods(connection, namespace, _DAEMON)
+    pods = await list_pods(connection, namespace, DAEMON)
     daemons = [pod for pod in pods if pod["status"].get("phase") == "Running"]
     used = _labelled(nodes) | {pod["spec"]["nodeName"] for pod in daemons}
     await wait_until_ready(connection, namespace, name, seconds, ignored=nodes.keys() - used)
@@ -77,8 +78,19 @@ async def _ready_pods(connection: Connection, namespace: str, name: str) -> dict
     return {pod["spec"]["nodeName"]: pod for pod in pods if is_ready(pod)}
 
 
-async def _remove_label(connection: Connection, node: str) -> None:
-    patch = {"metadata": {"labels": {NODE_READY: None}}}
+async def _remove_metadata(connection: Connection, metadata: dict[str, Any], *, is_clean: bool) -> None:
+    """Remove juneau's labels and annotation from the Node with this metadata."""
+    labels = {NODE_ABSENT, NODE_READY} if is_clean else {NODE_ABSENT}
+    removed = {}
+    for field, keys in (("labels", labels), ("annotations", {NODE_PROOF})):
+        present = keys.intersection(metadata.get(field, ()))
+        if present:
+            removed[field] = dict.fromkeys(present)
+    if not removed:
+        return
+
+    node = metadata["name"]
+    patch = {"metadata": removed}
     try:
         await connection.request("PATCH", paths.item(Node, node), patch, content_type=MERGE)
     except StoreError as error:

@@ -34,6 +34,7 @@ _WRITES = (
     "apply_status",
     "annotate",
     "label",
+    "remove_label",
     "set_endpoints",
     "delete",
 )

@@ -102,6 +102,8 @@ def _pod(name: str, subnet: str = "", container: Any = None, **spec: Any) -> dic
 
 # juneau's own ServiceAccounts
 
+_ABSENT: Final = {"metadata": {"labels": {f"{J}absent": "true"}}}
+_PROVEN: Final = {"metadata": {"annotations": {f"{J}proof": "uid/boot"}}}
 _OWN_PODS: Final = "/api/v1/namespaces/juneau-system/pods"
 _SLICES: Final = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices"
 _EVENTS: Final = "/apis/events.k8s.io/v1/namespaces/default/events"
@@ -175,6 +177,9 @@ def _of_controller(used: dict[str, Any], deleted: dict[str, Any]) -> Iterator[At
         }
         return {"status": {"conditions": [{"type": type_, **fields}]}}
 
+    yield Attempt(ADMITTED, "PATCH", "/api/v1/nodes/own", _ABSENT)
+    for change in (LABELLED, _PROVEN, {"spec": {"unschedulable": True}}):
+        yield Attempt("juneau-controller-nodes", "PATCH", "/api/v1/nodes/own", change)
     for path in (f"{SERVICES}/plain/status", f"{SERVICES}/waits/status", f"{SERVICES}/waits"):
         yield Attempt(ADMITTED, "PATCH", path, condition(f"{J}Ready"))
         yield from (Attempt("juneau-metadata", "PATCH", path, change) for change in (OWNED, HELD))
@@ -260,6 +265,14 @@ def _of_node() -> Iterator[Attempt]:
     yield Attempt(ADMITTED, "PATCH", path, {"metadata": {"labels": {f"{J}ready": "true"}}})
     yield from (Attempt("juneau-metadata", "PATCH", path, change) for change in (OWNED, HELD))
     yield from (Attempt("juneau-node-taint", "PATCH", path, change) for change in (LABELLED, ANNOTATED))
+    yield Attempt(ADMITTED, "PATCH", path, _PROVEN)
+    yield Attempt("juneau-node-taint", "PATCH", path, _ABSENT)
+    added_taint = {
+        "op": "add",
+        "path": "/spec/taints/-",
+        "value": {"key": f"{J}not-ready", "effect": "NoExecute"},
+    }
+    yield Attempt("juneau-node-taint", "PATCH", path, [added_taint])
     for spec in ({"providerID": "other://1"}, {"podCIDR": "10.9.0.0/24"}, {"unschedulable": True}):
         yield Attempt("juneau-node-taint", "PATCH", path, {"spec": spec})
     yield Attempt(ADMITTED, "POST", _EVENTS, _EVENT)
@@ -312,6 +325,7 @@ async def check_tenants(plane: ControlPlane) -> None:
     places = {"labelled": {f"{J}subnet": "red"}, "selected": {}, "ordinary": {}}
     async with ClusterConnection(plane.admin) as admin, ClusterConnection(plane.kubeconfig("ada")) as ada:
         stored = [("/api/v1/namespaces/selected/pods", _pod("inside", "red"))]
+        stored.append(("/api/v1/nodes", {"metadata": {"name": "own"}}))
         for name, labels in places.items():
             await admin.request("POST", "/api/v1/namespaces", {"metadata": {"name": name, "labels": labels}})
             plane.kubectl("create", "rolebinding", "ada", f"-n={name}", "--clusterrole=edit", "--user=ada")
@@ -330,6 +344,8 @@ async def check_tenants(plane: ControlPlane) -> None:
                 await until(lambda: follows(attempts[-1].expected))
                 await _check(ada, iter(attempts))
                 await _check(admin, _labels())
+                node = await admin.request("GET", "/api/v1/nodes/own")
+                await _check(admin, _proofs(node["metadata"]["uid"]))
             finally:
                 plane.kubectl("delete", "-f", str(STRICT))
                 await until(lambda: follows(ADMITTED))
@@ -350,9 +366,28 @@ def _labels() -> Iterator[Attempt]:
         yield Attempt(expected, "POST", "/api/v1/nodes", node)
     term = {"labelSelector": {}, "topologyKey": f"{J}ready"}
     ours = {"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}
-    for expected, affinity in ((ADMITTED, ours), ("juneau-tenancy", {})):
+    for expected, affinity in (
+        (ADMITTED, ours),
+        (ADMITTED, _node_affinity({"matchExpressions": [{"key": f"{J}absent", "operator": "DoesNotExist"}]})),
+        (ADMITTED, _node_affinity({})),
+        ("juneau-tenancy", _node_affinity({"matchExpressions": [{"key": "disk", "operator": "Exists"}]})),
+        ("juneau-tenancy", {}),
+    ):
         pod = _pod("new", "red", nodeSelector={}, affinity=affinity)
         yield Attempt(expected, "POST", "/api/v1/namespaces/labelled/pods", pod)
+
+
+def _node_affinity(term: dict[str, Any]) -> dict[str, Any]:
+    return {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [term]}}}
+
+
+def _proofs(uid: str) -> Iterator[Attempt]:
+    for path in ("/api/v1/nodes/own", "/api/v1/nodes/own/status"):
+        yield Attempt(ADMITTED, "PATCH", path, ANNOTATED)
+        yield Attempt(ADMITTED, "PATCH", path, _PROVEN)  # of another Node
+        yield Attempt(
+            "juneau-tenancy-proofs", "PATCH", path, {"metadata": {"annotations": {f"{J}proof": f"{uid}/"}}}
+        )
 
 
 def _proxy_requests() -> Iterator[Attempt]:

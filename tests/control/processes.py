@@ -24,10 +24,10 @@ class Processes:
         self.installed, self.plane = installed, installed.plane
         self.running: list[subprocess.Popen[bytes]] = []
 
-    def webhook(self) -> subprocess.Popen[bytes]:
+    def webhook(self, *options: str) -> subprocess.Popen[bytes]:
         port = str(self.installed.webhook_port)
         where = ("--address", "127.0.0.1", "--host", "127.0.0.1", "--port", port)
-        process = self.start("webhook", "--kubeconfig", str(self.installed.webhook), *where)
+        process = self.start("webhook", "--kubeconfig", str(self.installed.webhook), *where, *options)
         wait_until(self._webhook_listens)
         return process
 

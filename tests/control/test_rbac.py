@@ -127,8 +127,8 @@ async def test_a_node_removes_only_our_taint_and_only_its_own(installed: Install
         return plane.kubectl("get", "node", "n1", "-o", "jsonpath={.spec.taints[*].key}").stdout
 
     def is_open() -> bool:
-        labels = plane.kubectl("get", "node", "n1", "--show-labels").stdout
-        return taints() == OTHER and "juneau.loutres.me/ready=true" in labels
+        node = Node.model_validate_json(plane.kubectl("get", "node", "n1", "-o=json").stdout)
+        return taints() == OTHER and node.has_proof and "juneau.loutres.me/absent" not in node.metadata.labels
 
     settings = CniSettings(tmp_path, tmp_path)
     async with ClusterConnection(kubeconfig) as connection:
@@ -143,6 +143,8 @@ async def test_a_node_removes_only_our_taint_and_only_its_own(installed: Install
             "taint node n1 juneau.loutres.me/not-ready:NoSchedule",
             "label node n1 juneau.loutres.me/ready-",
             "label node n1 juneau.loutres.me/ready=false --overwrite",
+            "label node n1 juneau.loutres.me/absent=true",
+            "annotate node n1 juneau.loutres.me/proof-",
         ):
             plane.kubectl(*change.split())
             await until(is_open)

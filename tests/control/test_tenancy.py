@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-import json
-
 import admission_kit as kit
 import node_view
 import pytest
-from cluster import Cluster, node, parse
+from cluster import Cluster, parse
 from manifest_text import endpoint, namespace, plain_service, pod, service, subnet, vpc
 
 from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.resources import (
     NetworkInterface,
-    ObjectMeta,
     OwnerReference,
     Pod,
     Service,
@@ -33,9 +30,6 @@ from juneau.services.syslog.settings import SyslogSettings
 SPEC = "{service: {consume: true}, endpointPool: {cidrs: [10.80.255.0/28]}%s}"
 OPEN, NARROW = vpc("blue", SPEC % ""), vpc("blue", SPEC % ", allowedNamespaces: {matchLabels: {team: blue}}")
 WEB = service("web", "{clusterIP: 10.96.0.80, ports: [{port: 80}]}", "blue")
-READY = "juneau.loutres.me/ready"
-REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
-NEAR_DB = {"labelSelector": {"matchLabels": {"app": "db"}}, "namespaces": ["data"], "topologyKey": "zone"}
 
 
 def state(cluster, name, type_="Ready"):
@@ -106,50 +100,6 @@ async def test_the_next_pod_of_a_stateful_set_does_not_inherit_revoked_access(em
     embedded.admits = False
     await embedded.apply(member)
     assert state(embedded, "db-0").reason == "NamespaceNotAllowed"
-
-
-@pytest.mark.parametrize("embedded", [True], indirect=True)
-@pytest.mark.parametrize("own", [[], [NEAR_DB]])
-async def test_strict_pods_ask_only_the_scheduler_for_a_node_with_the_plugin(embedded: Cluster, own):
-    """A kubelet that starts again would end a Pod whose nodeSelector or node affinity no longer matches."""
-    await embedded.apply(OPEN, subnet("a", "blue"), namespace("default", "a"))
-    affinity = {"podAffinity": {REQUIRED: own}} if own else {}
-    written = pod("p", spec=json.dumps({"nodeSelector": {"disk": "ssd"}, "affinity": affinity}))
-    await embedded.apply(written)
-    live = embedded.get(Pod, "p")
-    ours = (NEAR_DB if own else {"labelSelector": {}}) | {"topologyKey": READY}
-    assert live.spec.model_extra == {
-        "nodeSelector": {"disk": "ssd"},
-        "affinity": {"podAffinity": {REQUIRED: [*own, ours]}},
-    }
-    again = live.model_copy(update={"spec": parse(written)[0].spec})
-    assert (await embedded.store.update(again)).spec == live.spec
-    await embedded.apply(Pod(metadata=ObjectMeta(name="copy"), spec=live.spec))
-    assert embedded.get(Pod, "copy").spec == live.spec
-
-
-@pytest.mark.parametrize("embedded", [True], indirect=True)
-async def test_a_pod_of_0_5_0_keeps_its_node_selector(embedded: Cluster):
-    await embedded.apply(OPEN, subnet("a", "blue"), namespace("default", "a"))
-    embedded.admits = False
-    await embedded.apply(pod("p", "a", spec=f"{{nodeSelector: {{{READY}: 'true'}}}}"))
-    embedded.admits = True
-    live = embedded.get(Pod, "p")
-    again = live.model_copy(update={"spec": parse(pod("p"))[0].spec})
-    assert (await embedded.store.update(again)).spec == live.spec
-
-
-@pytest.mark.parametrize("embedded", [True], indirect=True)
-async def test_a_strict_pod_may_name_only_a_node_with_the_plugin(embedded: Cluster):
-    ready = node("ready", "192.0.2.1").with_metadata(labels={READY: "true"})
-    unready = node("unready", "192.0.2.3").with_metadata(labels={READY: "false"})
-    await embedded.apply(
-        OPEN, subnet("a", "blue"), namespace("default", "a"), ready, unready, node("new", "192.0.2.2")
-    )
-    for name in ("new", "unready", "absent"):
-        with pytest.raises(Refused, match=f"node {name} does not exist, or lacks the label"):
-            await embedded.apply(pod("p", spec=f"{{nodeName: {name}}}"))
-    await embedded.apply(pod("p", spec="{nodeName: ready}"))
 
 
 @pytest.mark.parametrize("embedded", [False, True], indirect=True)

@@ -5,7 +5,7 @@ from contextlib import nullcontext
 import pytest
 
 from juneau.control import daemonset_wait
-from juneau.control.api.resources.core import NODE_READY
+from juneau.control.api.resources.core import NODE_ABSENT, NODE_PROOF, NODE_READY
 from juneau.control.store.interface import StoreError
 from juneau.control.uninstall_hooks import post_delete, pre_delete
 
@@ -67,3 +67,16 @@ async def test_a_node_that_was_not_cleaned_is_named_and_keeps_its_label(is_up, c
         await post_delete(server, "juneau-system", "hook", -1)
     assert server.patches == {"a": {"metadata": {"labels": {NODE_READY: None}}}}
     assert "uninstall: b not cleaned (when ready, install and uninstall again)" in caplog.text
+
+
+async def test_no_node_keeps_its_proof_or_the_label_of_nodes_without_juneau():
+    server = Server(item("b"), [], [])
+    server.nodes[0]["metadata"]["annotations"] = {NODE_PROOF: "uid/boot"}
+    server.nodes[1]["metadata"]["labels"] = {NODE_ABSENT: "true"}
+
+    await post_delete(server, "juneau-system", "hook", -1)
+
+    assert server.patches == {
+        "a": {"metadata": {"labels": {NODE_READY: None}, "annotations": {NODE_PROOF: None}}},
+        "b": {"metadata": {"labels": {NODE_ABSENT: None}}},
+    }

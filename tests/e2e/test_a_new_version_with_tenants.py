@@ -1,9 +1,12 @@
-"""An upgrade from the latest release with Helm, under strict tenancy. By its name, it runs second."""
+"""An upgrade from the latest release and its rollback, under strict tenancy. By its name, it runs second."""
 
 from __future__ import annotations
 
 import json
 import subprocess
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 
 import images
 import node_state
@@ -17,6 +20,7 @@ from waiting import wait_until, wait_until_gone
 pytestmark = pytest.mark.cluster
 
 PAGE = "docs/operate/tenants.md"
+TAINT = "startup-taint.cluster-autoscaler.kubernetes.io/juneau"
 # Neither image has the tests' service packages.
 VALUES = {
     "tenancy": {"strict": True},
@@ -84,17 +88,58 @@ def _is_ours(endpoint_slice):
     return "juneau" in endpoint_slice["metadata"]["labels"]["endpointslice.kubernetes.io/managed-by"]
 
 
+@contextmanager
+def _admitting_all_pods(cluster, say):
+    """Submit Pods all the time, with and without a node. None may be refused or get a warning."""
+    nodes = ["", *(node.name for node in cluster.nodes)]
+    text = json.dumps(
+        {"apiVersion": "v1", "kind": "List", "items": [pod("trial", node, "ada") for node in nodes] * 3}
+    )
+    done = threading.Event()
+
+    def submit():
+        lines = []
+        while not done.wait(0.1):
+            lines += cluster.kubectl(
+                "create", "--dry-run=server", "-f=-", text=text, check=False
+            ).splitlines()
+        return lines
+
+    with ThreadPoolExecutor(1) as pool:
+        answers = pool.submit(submit)
+        try:
+            yield
+        finally:
+            done.set()
+    say(f"{len(answers.result())} Pods were submitted")
+    assert set(answers.result()) == {"pod/trial created (server dry run)"}
+
+
+def _start(cluster, name):
+    """Start a Pod of the tenant, and return its manifest."""
+    manifest = pod(name, "", "ada")
+    del manifest["spec"]["nodeName"]
+    cluster.apply(manifest)
+    cluster.kubectl("wait", "--for=condition=Ready", f"pod/{name}", "-n=ada")
+    return manifest
+
+
+def _wait_for_one_release(cluster):
+    wait_for_rollouts(cluster)
+    deleted = "-o=jsonpath={.items[*].metadata.deletionTimestamp}"
+    wait_until_gone(lambda: cluster.kubectl("get", "pods", "-n=juneau-system", deleted))
+
+
 @pytest.mark.timeout(1500)  # it also builds the earlier image, and purges juneau
-def test_an_upgrade_keeps_the_tenants_pods_and_their_isolation(earlier):
-    old = pod("old", "", "ada")
-    earlier.apply(old)
-    earlier.kubectl("wait", "--for=condition=Ready", "pod/old", "-n=ada")
+def test_an_upgrade_and_its_rollback_keep_the_tenants_pods_and_refuse_no_new_one(earlier, say):
+    old = _start(earlier, "old")
     _expose(earlier)
     before = _tenant_state(earlier)
-    assert "nodeSelector" in before["Pod", "old"]["content"]
+    assert before["Pod", "old"]["content"]["affinity"].keys() == {"podAffinity"}
 
-    follow(earlier, "upgrade", **VALUES)
-    wait_for_rollouts(earlier)
+    with _admitting_all_pods(earlier, say):
+        follow(earlier, "upgrade", node={"startupTaint": TAINT}, **VALUES)
+        _wait_for_one_release(earlier)
     wait_for_new_controllers(earlier)
 
     assert _tenant_state(earlier) == before
@@ -104,12 +149,23 @@ def test_an_upgrade_keeps_the_tenants_pods_and_their_isolation(earlier):
     assert "to revoke access, set it to Revoked" in said
 
     # The manifest of a Pod still applies, whichever release has admitted the Pod.
-    new = pod("new", "", "ada")
-    earlier.apply(new)
-    earlier.kubectl("wait", "--for=condition=Ready", "pod/new", "-n=ada")
+    new = _start(earlier, "new")
     for manifest in (old, new):
-        del manifest["spec"]["nodeName"]  # the scheduler has set it
         earlier.kubectl("apply", "-f=-", text=json.dumps(manifest))
-    spec = _tenant_state(earlier)["Pod", "new"]["content"]
-    assert "nodeSelector" not in spec
-    assert "affinity" in spec
+    before = _tenant_state(earlier)
+    assert before["Pod", "new"]["content"]["affinity"].keys() == {"nodeAffinity"}
+
+    # Node pools can change to the operator's key one by one.
+    earlier.kubectl(
+        "taint", "nodes", "--all", f"{TAINT}:NoSchedule", "juneau.loutres.me/not-ready:NoSchedule"
+    )
+    wait_until(lambda: "juneau" not in earlier.kubectl("get", "nodes", "-o=jsonpath={.items[*].spec.taints}"))
+
+    with _admitting_all_pods(earlier, say):
+        follow(earlier, "rollback")
+        _wait_for_one_release(earlier)
+
+    assert _tenant_state(earlier) == before
+    assert "I am ada" in _call(earlier, "ada", "ada")
+    assert "Could not resolve host" in _call(earlier, "ada", "bob")
+    _start(earlier, "last")

@@ -52,18 +52,18 @@ def _phases(juneau):
 
 
 def test_no_new_pod_starts_on_a_node_without_the_plugin(juneau):
-    """A new node lacks the label, as this one does until its daemon starts again."""
+    """A new node may have the label, but lacks the proof, as this one does until its daemon starts again."""
     first, node = (each.name for each in juneau.nodes[:2])
     near = {"labelSelector": {"matchLabels": {"run": "web"}}, "namespaces": ["bob"]}
     terms = [near | {"topologyKey": "kubernetes.io/os"}]
     affinity = {"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": terms}}
     with faults.daemon_down(juneau):
-        juneau.kubectl("label", "node", node, f"{LABEL}-")
-        with pytest.raises(RuntimeError, match=f"node {node} does not exist, or lacks the label"):
+        juneau.kubectl("annotate", "node", node, "juneau.loutres.me/proof-")
+        with pytest.raises(RuntimeError, match=f"node {node} does not exist, or juneau has not started"):
             juneau.apply(pod("named", node, "ada"))
         juneau.apply(pod("early", "", "ada", nodeSelector={"kubernetes.io/hostname": node}))
-        reason = '{.status.conditions[?(@.type=="PodScheduled")].reason}'
-        juneau.kubectl("wait", "-n=ada", "pod/early", f"--for=jsonpath={reason}=Unschedulable")
+        # The scheduler avoids the node, or is refused if the node already has Pods of tenants.
+        juneau.kubectl("wait", "-n=ada", "pod/early", "--for=condition=PodScheduled=False")
     juneau.apply(pod("near", "", "ada", nodeSelector={"kubernetes.io/hostname": first}, affinity=affinity))
     juneau.kubectl("wait", "-n=ada", "pod/early", "pod/near", "--for=condition=Ready")
     assert juneau.kubectl("get", "-n=ada", "pod/early", "-o=jsonpath={.status.podIP}").startswith("10.80.0.")

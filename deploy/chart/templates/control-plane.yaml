@@ -13,7 +13,8 @@ spec:
   replicas: {{ $values.replicas }}
   selector: {matchLabels: {app: juneau-{{ $part }}}}
   template:
-    metadata: {labels: {app: juneau-{{ $part }}}}
+    metadata:
+      labels: {app: juneau-{{ $part }}, juneau.loutres.me/node-proofs: "true"}  # releases before 0.7.0 lack the second
     spec:
       serviceAccountName: juneau-{{ $part }}
       automountServiceAccountToken: true

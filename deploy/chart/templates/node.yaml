@@ -1,6 +1,7 @@
 {{- $strict := dig "strict" false (.Values.tenancy | default dict) }}
 {{- with .Values.node -}}
 {{- $handover := ne (.updateStrategy | default "Handover") "Recreate" -}}
+{{- $taints := list "juneau.loutres.me/not-ready" .startupTaint | compact | uniq -}}
 apiVersion: v1
 kind: ServiceAccount
 metadata: {name: juneau-node, namespace: juneau-system}
@@ -9,6 +10,41 @@ apiVersion: v1
 kind: ConfigMap
 metadata: {name: juneau-installed, namespace: juneau-system}
 data: {notice: While this ConfigMap exists the DaemonSet juneau-uninstall removes nothing from a node.}
+---
+# What a daemon may change of Nodes. role-policies.yaml has its other limits.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata: {name: juneau-node-taint}
+spec:
+  matchConstraints:
+    resourceRules:
+    - {apiGroups: [""], apiVersions: [v1], resources: [nodes], operations: [UPDATE]}
+  matchConditions:
+  - name: a-node
+    expression: request.userInfo.username == 'system:serviceaccount:juneau-system:juneau-node'
+  variables:
+  - name: startupTaints
+    expression: {{ toJson $taints | squote }}
+  validations:
+  - expression: >-
+      object.metadata.name == request.userInfo.extra[?'authentication.kubernetes.io/node-name'][?0].orValue('')
+      && [object, oldObject].all(each, each.metadata.?labels.orValue({}).all(key, key == 'juneau.loutres.me/ready'
+      || key == 'juneau.loutres.me/absent' && !(key in object.metadata.?labels.orValue({}))
+      || object.metadata.?labels[?key] == oldObject.metadata.?labels[?key])
+      && each.metadata.?annotations.orValue({}).all(key, key == 'juneau.loutres.me/proof'
+      || object.metadata.?annotations[?key] == oldObject.metadata.?annotations[?key])
+      && dyn(each.spec).all(key, key == 'taints' || dyn(object.spec)[?key] == dyn(oldObject.spec)[?key]))
+      && object.spec.?taints.orValue([]).all(taint, taint in oldObject.spec.?taints.orValue([]))
+      && oldObject.spec.?taints.orValue([]).all(taint,
+      taint.key in variables.startupTaints || taint in object.spec.?taints.orValue([]))
+    message: >-
+      a node may only remove the taint {{ join " or " $taints }} of its own Node and the label juneau.loutres.me/absent,
+      and give it the label juneau.loutres.me/ready and the annotation juneau.loutres.me/proof
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata: {name: juneau-node-taint}
+spec: {policyName: juneau-node-taint, validationActions: [Deny]}
 ---
 # The node daemon. docs/operate/upgrade.md says what happens while one is replaced.
 apiVersion: apps/v1
@@ -23,7 +59,9 @@ spec:
   {{- end }}
   minReadySeconds: 5  # a daemon that fails soon after its start stops the upgrade
   template:
-    metadata: {labels: {app: juneau-node}, annotations: {kubectl.kubernetes.io/default-container: node}}
+    metadata:
+      labels: {app: juneau-node, juneau.loutres.me/node-proofs: "true"}  # releases before 0.7.0 lack the second
+      annotations: {kubectl.kubernetes.io/default-container: node}
     spec:
       serviceAccountName: juneau-node
       automountServiceAccountToken: true
@@ -58,6 +96,9 @@ spec:
         - --worker-memory={{ int .workerMemoryMiB }}
         - --drain={{ int .drainSeconds }}
         - --respawn
+        {{- range rest $taints }}
+        - --startup-taint={{ . }}
+        {{- end }}
         {{- if $handover }}
         - --take-over
         - --ready-file=/tmp/ready

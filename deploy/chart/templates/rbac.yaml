@@ -81,6 +81,9 @@ rules:
 - apiGroups: [""]  # only to name the Vpc of a Service that waits, and for its labels and conditions
   resources: [services, services/status]
   verbs: [patch]
+- apiGroups: [""]  # only for the label of nodes without juneau
+  resources: [nodes]
+  verbs: [patch]
 - apiGroups: [""]  # only for spec.ingress of VpcEndpoints
   resources: [services]
   verbs: [create, delete]
@@ -122,7 +125,7 @@ rules:
 - apiGroups: [""]
   resources: [namespaces, pods, services]
   verbs: [get, list, watch]
-- apiGroups: [""]  # to find a Subnet that has the address of one
+- apiGroups: [""]  # for their proofs, and to find a Subnet that has the address of one
   resources: [nodes]
   verbs: [get, list, watch]
 - apiGroups: [""]  # for the size of juneau's init container
@@ -152,7 +155,7 @@ rules:
   verbs: [get, list, watch]
 - apiGroups: [admissionregistration.k8s.io]  # only for caBundle
   resources: [mutatingwebhookconfigurations, validatingwebhookconfigurations]
-  resourceNames: [juneau]
+  resourceNames: [juneau, juneau-tenancy]
   verbs: [get, patch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -210,7 +213,7 @@ rules:
 - apiGroups: [juneau.loutres.me]  # only for their uids, before the first Pod of a Subnet is connected
   resources: [subnets, vpcs]
   verbs: [get]
-- apiGroups: [""]  # only for a taint and a label of its own node
+- apiGroups: [""]  # only for juneau's taint, labels and proof on its own Node
   resources: [nodes]
   verbs: [get, patch]
 - apiGroups: [juneau.loutres.me]  # only those of its own node

@@ -1,5 +1,6 @@
 # RBAC grants whole objects. These policies limit juneau's ServiceAccounts to the fields that they need.
 # Maps are compared key by key, so that fields of later Kubernetes versions are covered too.
+# The policy for a daemon's own Node depends on a value, and so is in node.yaml.
 #
 # With ownerReferences, the garbage collector would delete an object for an account that may only update it.
 # With a finalizer, an account could block the deletion of a Node, a Service or a whole namespace.
@@ -182,6 +183,28 @@ kind: ValidatingAdmissionPolicyBinding
 metadata: {name: juneau-controller-networks}
 spec: {policyName: juneau-controller-networks, validationActions: [Deny]}
 ---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata: {name: juneau-controller-nodes}
+spec:
+  matchConstraints:
+    resourceRules:
+    - {apiGroups: [""], apiVersions: [v1], resources: [nodes], operations: [UPDATE]}
+  matchConditions:
+  - name: a-controller
+    expression: request.userInfo.username == 'system:serviceaccount:juneau-system:juneau-controller'
+  validations:
+  - expression: >-
+      object.spec == oldObject.spec && object.metadata.?annotations == oldObject.metadata.?annotations
+      && [object, oldObject].all(each, each.metadata.?labels.orValue({}).all(key, key == 'juneau.loutres.me/absent'
+      || object.metadata.?labels[?key] == oldObject.metadata.?labels[?key]))
+    message: a controller may only change the label juneau.loutres.me/absent of a Node
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata: {name: juneau-controller-nodes}
+spec: {policyName: juneau-controller-nodes, validationActions: [Deny]}
+---
 # A compromised webhook must not make the API server send it other objects, such as Secrets.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
@@ -193,7 +216,7 @@ spec:
     - apiGroups: [admissionregistration.k8s.io]
       apiVersions: [v1]
       resources: [mutatingwebhookconfigurations, validatingwebhookconfigurations]
-      resourceNames: [juneau]
+      resourceNames: [juneau, juneau-tenancy]
       operations: [UPDATE]
   matchConditions:
   - name: a-webhook
@@ -246,32 +269,6 @@ apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding
 metadata: {name: juneau-node}
 spec: {policyName: juneau-node, validationActions: [Deny]}
----
-apiVersion: admissionregistration.k8s.io/v1
-kind: ValidatingAdmissionPolicy
-metadata: {name: juneau-node-taint}
-spec:
-  matchConstraints:
-    resourceRules:
-    - {apiGroups: [""], apiVersions: [v1], resources: [nodes], operations: [UPDATE]}
-  matchConditions:
-  - name: a-node
-    expression: request.userInfo.username == 'system:serviceaccount:juneau-system:juneau-node'
-  validations:
-  - expression: >-
-      object.metadata.name == request.userInfo.extra[?'authentication.kubernetes.io/node-name'][?0].orValue('')
-      && [object, oldObject].all(each, each.metadata.?labels.orValue({}).all(key, key == 'juneau.loutres.me/ready'
-      || object.metadata.?labels[?key] == oldObject.metadata.?labels[?key])
-      && dyn(each.spec).all(key, key == 'taints' || dyn(object.spec)[?key] == dyn(oldObject.spec)[?key]))
-      && object.metadata.?annotations == oldObject.metadata.?annotations
-      && (object.spec.?taints == oldObject.spec.?taints || object.spec.?taints.orValue([])
-      == oldObject.spec.?taints.orValue([]).filter(taint, taint.key != 'juneau.loutres.me/not-ready'))
-    message: a node may only remove the taint juneau.loutres.me/not-ready of its own Node, and give it the label juneau.loutres.me/ready
----
-apiVersion: admissionregistration.k8s.io/v1
-kind: ValidatingAdmissionPolicyBinding
-metadata: {name: juneau-node-taint}
-spec: {policyName: juneau-node-taint, validationActions: [Deny]}
 ---
 # With a Pod's labels or address, a node could become a backend of the webhooks' Service.
 apiVersion: admissionregistration.k8s.io/v1

@@ -82,6 +82,11 @@ class Installation:
     """
 
     @property
+    def restricts_placement(self) -> bool:
+        """Whether Pods of Subnets are kept off nodes without juneau. A lab has no such nodes."""
+        return self.tenancy.strict and not self.allocate_in_default
+
+    @property
     def pod_cidrs(self) -> list[IPv4Network]:
         """All Pod CIDRs, without duplicates."""
         return list(dict.fromkeys((self.pod_cidr, *self.extra_pod_cidrs)))

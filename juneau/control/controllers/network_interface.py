@@ -27,7 +27,6 @@ from juneau.control.api.resources import (
     PodReference,
     Resource,
     ServiceNATAttachment,
-    ServiceNATAttachmentSpec,
     Subnet,
     Vpc,
 )
@@ -259,44 +258,6 @@ def _allowed(interface: NetworkInterface, refusal: Refusal | None) -> Iterator[C
         yield condition(NAMESPACE_ALLOWED, False, "NamespaceNotAllowed", text)
     elif interface.status.condition(NAMESPACE_ALLOWED):
         yield condition(NAMESPACE_ALLOWED, True, "Allowed")
-
-
-class NodeController(Controller[Node]):
-    """Gives each Node a ServiceNATAttachment for each provider Vpc."""
-
-    kind = Node
-
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
-        self._providers: dict[str, Vpc] = {}
-
-    def related(self, changed: Resource) -> Iterator[Key | Resource]:
-        match changed:
-            case Vpc():
-                known = self._providers.pop(changed.name, None)
-                vpc = self.objects.get(Vpc, changed.name)
-                if vpc is not None and vpc.spec.nat_source_subnet:
-                    self._providers[vpc.name] = vpc
-                    if known is None or known.metadata.uid != vpc.metadata.uid:
-                        yield from self.objects.all(Node)
-            case ServiceNATAttachment() if not self._is_made(changed.name, changed.spec.vpc):
-                yield Key("Node", changed.spec.node_name)
-
-    def _is_made(self, name: str, vpc: str) -> bool:
-        """Return whether the ServiceNATAttachment `name` exists, and is owned by the current provider Vpc
-        called `vpc`.
-        """
-        found = self.objects.get(ServiceNATAttachment, name)
-        provider = self._providers.get(vpc)
-        return found is not None and provider is not None and found.is_owned_by(provider)
-
-    async def reconcile(self, node: Node) -> None:
-        for vpc in list(self._providers.values()):
-            name = generated_names.nat_attachment(node.name, vpc.name)
-            if not self._is_made(name, vpc.name):
-                metadata = ObjectMeta(name=name, labels={VPC_LABEL: label_of(vpc.name)})
-                spec = ServiceNATAttachmentSpec(node_name=node.name, vpc=vpc.name)
-                await self.own(vpc, ServiceNATAttachment(metadata=metadata, spec=spec))
 
 
 class ServiceNATAttachmentController(Controller[ServiceNATAttachment]):

@@ -146,6 +146,9 @@ class ApiStore:
     async def label(self, resource: R) -> R:
         return await self._merge(resource, "labels")
 
+    async def remove_label(self, resource: R, key: str) -> R:
+        return await self._merge(resource, metadata=_identity(resource) | {"labels": {key: None}})
+
     async def set_endpoints(self, resource: EndpointSlice) -> EndpointSlice:
         return await self._merge(resource, endpoints=resource.to_json()["endpoints"])
 

@@ -205,6 +205,11 @@ class EmbeddedStore:
         old = self._current(resource)
         return await self.update(_with(old, {"labels": old.metadata.labels | resource.metadata.labels}))
 
+    async def remove_label(self, resource: R, key: str) -> R:
+        old = self._current(resource)
+        labels = {name: value for name, value in old.metadata.labels.items() if name != key}
+        return await self.update(_with(old, {"labels": labels}))
+
     async def set_endpoints(self, resource: EndpointSlice) -> EndpointSlice:
         return await self.update(self._current(resource).model_copy(update={"endpoints": resource.endpoints}))
 

@@ -153,6 +153,11 @@ class Store(Protocol):
         fails if the object is gone or has changed since it was read.
         """
 
+    async def remove_label(self, resource: R, key: str) -> R:
+        """Remove one label, and change nothing else. Like `update`, this fails if the object is gone or has
+        changed since it was read.
+        """
+
     async def set_endpoints(self, resource: EndpointSlice) -> EndpointSlice:
         """Replace the endpoints of a slice, and change nothing else. Like `update`, this fails if the object
         is gone or has changed since it was read.

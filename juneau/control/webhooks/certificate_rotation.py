@@ -12,6 +12,7 @@ import base64
 import logging
 import ssl
 from collections.abc import Sequence
+from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -26,7 +27,7 @@ from juneau.base.certificates import (
     remaining,
 )
 from juneau.control.store.api_requests import JSON_PATCH, Connection
-from juneau.control.store.interface import Conflict, NotFound, StoreError
+from juneau.control.store.interface import Conflict, NotFound, Refused, StoreError
 
 log = logging.getLogger(__name__)
 
@@ -43,6 +44,10 @@ _CONFIGURATIONS: Final = tuple(
     f"/apis/admissionregistration.k8s.io/v1/{kind}webhookconfigurations/juneau"
     for kind in ("mutating", "validating")
 )
+TENANCY_CONFIGURATION: Final = (
+    "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations/juneau-tenancy"
+)
+"""The path of the webhook configuration for Bindings, which exists only with strict tenancy."""
 
 
 class CertificateRotation:
@@ -142,8 +147,13 @@ class CertificateRotation:
         PEM.
         """
         wanted = base64.b64encode(authorities).decode()
-        for path in _CONFIGURATIONS:
-            configuration = await self._connection.request("GET", path)
+        configurations = {path: await self._connection.request("GET", path) for path in _CONFIGURATIONS}
+        with suppress(NotFound, Refused):  # the role of a release before 0.7.0 may not read it
+            configurations[TENANCY_CONFIGURATION] = await self._connection.request(
+                "GET", TENANCY_CONFIGURATION
+            )
+
+        for path, configuration in configurations.items():
             changes: list[dict[str, Any]] = [
                 {"op": "add", "path": f"/webhooks/{number}/clientConfig/caBundle", "value": wanted}
                 for number, webhook in enumerate(configuration.get("webhooks", ()))

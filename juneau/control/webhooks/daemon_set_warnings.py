@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import Any, Final
 
 from juneau.control.api.admission import Refusal, caller_addresses
 from juneau.control.api.admission.refusal_and_common_rules import first_of
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import ObjectMeta, Pod, PodSpec
+
+_SPEC_FIELDS: Final = ("hostNetwork", "nodeName", "nodeSelector", "affinity", "tolerations")
 
 
 def is_daemon_set(request: Mapping[str, Any]) -> bool:
@@ -16,11 +18,10 @@ def is_daemon_set(request: Mapping[str, Any]) -> bool:
 
 
 def warnings(objects: Objects, request: Mapping[str, Any]) -> list[Refusal]:
-    return first_of(_warnings(objects, str(request.get("namespace", "")), request["object"].get("spec", {})))
+    return first_of(_warnings(objects, pod_of(request), request["object"].get("spec", {})))
 
 
-def _warnings(objects: Objects, namespace: str, spec: Mapping[str, Any]) -> Iterator[Refusal]:
-    pod = _pod_of(namespace, spec.get("template", {}))
+def _warnings(objects: Objects, pod: Pod, spec: Mapping[str, Any]) -> Iterator[Refusal]:
     yield from caller_addresses.of_backend(objects, pod, "its Pods are")
     max_surge = spec.get("updateStrategy", {}).get("rollingUpdate", {}).get("maxSurge", 0)
     if max_surge not in (0, "0%"):
@@ -31,16 +32,19 @@ def _warnings(objects: Objects, namespace: str, spec: Mapping[str, Any]) -> Iter
             yield Refusal(cause, "set updateStrategy.rollingUpdate to {maxSurge: 1, maxUnavailable: 0}")
 
 
-def _pod_of(namespace: str, template: Mapping[str, Any]) -> Pod:
-    """Return a stand-in for the Pods of a DaemonSet's Pod `template`. It has only the namespace, labels,
-    annotations and `hostNetwork`, which decide its Vpc and the Services that select it.
+def pod_of(request: Mapping[str, Any]) -> Pod:
+    """Return a stand-in for the Pods of the request's DaemonSet. It has only the fields that decide its Vpc,
+    its nodes and the Services that select it.
     """
+    template = request["object"].get("spec", {}).get("template", {})
     given = template.get("metadata", {})
     metadata = ObjectMeta.model_construct(
         name="template",
-        namespace=namespace,
+        namespace=str(request.get("namespace", "")),
         labels=given.get("labels", {}),
         annotations=given.get("annotations", {}),
     )
-    spec = PodSpec.model_construct(host_network=template.get("spec", {}).get("hostNetwork", False))
+
+    fields = template.get("spec", {})
+    spec = PodSpec.model_construct(**{name: fields[name] for name in _SPEC_FIELDS if name in fields})
     return Pod.model_construct(metadata=metadata, spec=spec)

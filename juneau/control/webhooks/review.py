@@ -26,7 +26,7 @@ from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.graph.references import PROTECTED
 from juneau.control.api.manifest.allowlists import received_nulls
 from juneau.control.api.manifest.cidr_normalization import corrections
-from juneau.control.api.mutation import copied_pod_probe_ports
+from juneau.control.api.mutation import copied_pod_probe_ports, node_placement
 from juneau.control.api.mutation.pod_config_files import writer_of
 from juneau.control.api.resources import (
     BY_KIND,
@@ -49,6 +49,7 @@ from juneau.control.store.embedded import Admit
 from juneau.control.store.informer import Informer
 from juneau.control.store.interface import StoreError
 from juneau.control.webhooks import (
+    daemon_set_nodes,
     daemon_set_warnings,
     ingress_warnings,
     init_container_size,
@@ -56,6 +57,7 @@ from juneau.control.webhooks import (
     probe_mutation,
 )
 from juneau.control.webhooks.fairness import Scheduler
+from juneau.control.webhooks.placement import Placement, is_binding
 
 TIMEOUT_S: Final = 5
 """The seconds that the API server is assumed to wait for a webhook's answer, if its request states no
@@ -100,6 +102,8 @@ class Reviewer:
         self._admit = admit
         self._connection = connection
         self._scheduler = scheduler or Scheduler()
+        restricts_placement = isinstance(admit, Admission) and admit.restricts_placement
+        self._placement = Placement(informer, connection) if restricts_placement else None
 
     async def review(
         self,
@@ -124,11 +128,15 @@ class Reviewer:
         objects = self._informer.objects
         found = request["object"]
         run = self._scheduler.run
+        if is_binding(request):
+            return await self._review_binding(request)
         if ingress_warnings.is_ingress(request):
             notes = await run(tenant, lambda: ingress_warnings.warnings(objects, request))
             return {"allowed": True, "warnings": list(map(str, notes))}
         if daemon_set_warnings.is_daemon_set(request):
             notes = await run(tenant, lambda: daemon_set_warnings.warnings(objects, request))
+            pod = daemon_set_warnings.pod_of(request)
+            notes += await daemon_set_nodes.warnings(objects, pod, self._connection, self._scheduler, tenant)
             return {"allowed": True, "warnings": list(map(str, notes))}
         if found:
             if found.get("kind") == "NetworkPolicy" and not size_limits.is_limited(objects, found, None):
@@ -152,7 +160,7 @@ class Reviewer:
             admitted, notes = await self._admitted(new, old, deadline, tenant, mutates=mutates)
         except (StoreError, ValueError) as error:
             return _refusal(str(error))
-        if not mutates and isinstance(admitted, Pod) and old is None and admitted is not new:
+        if not mutates and old is None and _lacks_additions(new, admitted):
             notes.append(_CHANGED_AFTER_MUTATION)
         return await run(tenant, lambda: _allowed(found, new, old, admitted if mutates else None, notes))
 
@@ -171,12 +179,21 @@ class Reviewer:
         elif mutates and isinstance(new, Pod):
             restore = partial(copied_pod_probe_ports.with_probe_ports, self._informer.objects, new)
             new = await self._scheduler.run(tenant, restore)
+        elif self._placement and isinstance(new, Pod) and old is None and new.spec.node_name:
+            await self._placement.current_node(new.spec.node_name)
         admitted, notes = await self._decide(new, old, deadline, tenant)
         if mutates and isinstance(admitted, Pod) and old is None:
             admitted = await probe_mutation.choose(self._informer, admitted, deadline)
             if self._connection and isinstance(new, Pod) and writer_of(new.spec) is None:
                 admitted = await init_container_size.lowered(self._connection, admitted, deadline)
+            if self._placement and not admitted.is_in_cluster_network:
+                admitted = await self._placement.with_fallback(admitted, deadline)
         return admitted, notes
+
+    async def _review_binding(self, request: Mapping[str, Any]) -> dict[str, Any]:
+        """Raise StoreError if the Pod or Node cannot be read, so that the webhook's failurePolicy decides."""
+        refusal = await self._placement.review_binding(request) if self._placement else None
+        return _refusal(str(refusal)) if refusal else {"allowed": True}
 
     async def _review_garbage_collection(
         self, dependent: NetworkInterface | NetworkEndpoint
@@ -278,6 +295,16 @@ class Reviewer:
                 return any(await asyncio.gather(*map(self._informer.refresh, first)))
         except TimeoutError:
             return False
+
+
+def _lacks_additions(new: Resource | None, mutated: Resource | None) -> bool:
+    """Return whether `new` is a Pod that has passed the mutating webhooks, and that ours would still change.
+
+    The node affinity does not count: during an upgrade, a replica of 0.6.0 may have mutated the Pod.
+    """
+    if mutated is new or not isinstance(new, Pod):
+        return False
+    return mutated != new.model_copy(update={"spec": node_placement.on_ready_node(new.spec)})
 
 
 def _too_large(objects: Objects, request: Mapping[str, Any]) -> str:

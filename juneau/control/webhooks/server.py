@@ -21,6 +21,7 @@ from juneau.control.store.api_requests import Connection
 from juneau.control.store.client import ApiStore
 from juneau.control.store.embedded import Admit
 from juneau.control.store.informer import Informer
+from juneau.control.store.interface import StoreError
 from juneau.control.webhooks.certificate_rotation import CertificateRotation
 from juneau.control.webhooks.connection_quotas import ClientQuotas
 from juneau.control.webhooks.fairness import Scheduler, tenant_of_review
@@ -92,8 +93,12 @@ async def serving(
         is_pod = quotas.of(request.remote or "") is quotas.pods  # a Pod could forge the namespace
         tenant = quotas.pods if is_pod else tenant_of_review(informer.objects, body)
         review = await scheduler.run(tenant, lambda: _read(body))
-        found = await reviewer.review(review, mutates=mutates, timeout_s=_timeout(request), tenant=tenant)
-        return web.json_response(found)
+        timeout_s = _timeout(request)
+        try:
+            answer = await reviewer.review(review, mutates=mutates, timeout_s=timeout_s, tenant=tenant)
+        except StoreError as error:
+            return web.Response(status=503, text=str(error))
+        return web.json_response(answer)
 
     async def ready(_: web.Request) -> web.Response:
         return web.Response(status=200 if informer.has_synced else 503)
@@ -108,7 +113,7 @@ async def serving(
     app = web.Application(client_max_size=_MAX_BODY, middlewares=[listener.middleware])
     app.add_routes([web.post("/mutate", handle_review), web.post("/validate", handle_review)])
     # Earlier releases lack these paths; see webhooks.yaml.
-    app.add_routes([web.post("/policies", handle_review), web.post("/daemonsets", handle_review)])
+    app.add_routes(web.post(path, handle_review) for path in ("/policies", "/daemonsets", "/bindings"))
     app.add_routes([web.get("/readyz", ready), web.get("/healthz", healthy), web.get("/metrics", metrics)])
     # A handler that outlived its connection would keep a body that no quota counts.
     runner = web.AppRunner(app, access_log=None, handler_cancellation=True, **RUNNER_OPTIONS)

@@ -26,3 +26,5 @@ class CniSettings:
     """How long CNI ADD waits for a Pod to get its address and be connected. Then it fails, and the runtime
     tries again with a new sandbox.
     """
+    startup_taint: str = ""
+    """The key of a taint that the daemon removes from its Node when it is ready, besides juneau's own."""

@@ -1,19 +1,19 @@
-"""Keeps the startup taint off a node while the CNI plugin is installed and the daemon is ready.
+"""Opens a Node for Pods while the CNI plugin is installed and the daemon is ready.
 
 Before that, Pods of VPCs would start on the cluster network, so new nodes can register with a taint. With
-strict tenancy, Pods of VPCs also require a label that only such nodes have. An uninstall finds them by it.
+strict tenancy, Pods of VPCs also wait for the daemon's proof. An uninstall finds the nodes by their label.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Set
 from typing import Final
 
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import Node
-from juneau.control.api.resources.core import NODE_READY, STARTUP_TAINT
+from juneau.control.api.resources.core import NODE_ABSENT, NODE_PROOF, NODE_READY, STARTUP_TAINT
 from juneau.control.store import paths
 from juneau.control.store.api_requests import JSON_PATCH, MERGE, Connection
 from juneau.control.store.interface import StoreError
@@ -33,38 +33,48 @@ async def admit_pods(
     *,
     is_ready: Callable[[], bool] = lambda: True,
 ) -> None:
-    """Until cancelled, give Node `name` the label NODE_READY and remove its startup taint, whenever our CNI
+    """Until cancelled, give Node `name` its proof and remove its startup taints, whenever our CNI
     configuration exists and `is_ready()` holds. Neither is undone. `objects` is the informer cache.
 
     Once is not enough: providers add a node group's taints to running nodes too, and a Node may be registered
     again.
     """
+    taint_keys = {STARTUP_TAINT, settings.startup_taint or STARTUP_TAINT}
     while True:
         await asyncio.sleep(_POLL_S)
         node = objects.get(Node, name)
-        if node is None or _is_open(node):
+        if node is None or _is_open(node, taint_keys):
             continue
+
         if (settings.conf_dir / CONFIGURATION).exists() and is_ready():
             try:
-                label = {"metadata": {"labels": {NODE_READY: "true"}}}
-                await connection.request("PATCH", paths.item(Node, name), label, content_type=MERGE)
-                await _remove_taint(connection, paths.item(Node, name))
+                await _write_proof(connection, node)
+                await _remove_taints(connection, paths.item(Node, name), taint_keys)
             except StoreError as error:
-                log.warning("remove the startup taint of node %s: %s", name, error)
+                log.warning("open node %s for Pods: %s", name, error)
 
 
-def _is_open(node: Node) -> bool:
-    is_tainted = any(taint.key == STARTUP_TAINT for taint in node.spec.taints)
-    return node.metadata.labels.get(NODE_READY) == "true" and not is_tainted
+def _is_open(node: Node, taint_keys: Set[str]) -> bool:
+    is_tainted = any(taint.key in taint_keys for taint in node.spec.taints)
+    return node.has_proof and NODE_ABSENT not in node.metadata.labels and not is_tainted
 
 
-async def _remove_taint(connection: Connection, path: str) -> None:
+async def _write_proof(connection: Connection, node: Node) -> None:
+    # One patch, because the kubelet would reject a Pod that is bound while the Node has NODE_ABSENT.
+    metadata = {
+        "labels": {NODE_READY: "true", NODE_ABSENT: None},
+        "annotations": {NODE_PROOF: node.expected_proof},
+    }
+    await connection.request("PATCH", paths.item(Node, node.name), {"metadata": metadata}, content_type=MERGE)
+
+
+async def _remove_taints(connection: Connection, path: str, keys: Set[str]) -> None:
     taints = (await connection.request("GET", path))["spec"].get("taints", [])
-    kept = [taint for taint in taints if taint["key"] != STARTUP_TAINT]
+    kept = [taint for taint in taints if taint["key"] not in keys]
     if kept != taints:
         changes = [
             {"op": "test", "path": "/spec/taints", "value": taints},
             {"op": "add", "path": "/spec/taints", "value": kept},
         ]
         await connection.request("PATCH", path, changes, content_type=JSON_PATCH)
-        log.info("Pods may start here: taint %s is removed", STARTUP_TAINT)
+        log.info("Pods may start here: the startup taint is removed")

@@ -105,6 +105,10 @@ class Admission:
             warnings += first_of(admission_warnings.find(objects, new, made, old, self._installation))
         return made
 
+    @property
+    def restricts_placement(self) -> bool:
+        return self._installation.restricts_placement
+
     def too_early(self, objects: Objects, new: Resource | None) -> str:
         """Return why the creation of `new` must wait for juneau's controllers, or "" if it need not. Only a
         Pod can have to wait: for an address that its mutation needs from the status of its Subnet.

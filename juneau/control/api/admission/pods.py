@@ -10,6 +10,7 @@ from juneau.control.api.admission import tenancy
 from juneau.control.api.admission.refusal_and_common_rules import Refusal
 from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.deletion_protection import live_root_owner
+from juneau.control.api.graph.node_proofs import has_juneau
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import (
     ANNOTATION,
@@ -22,7 +23,6 @@ from juneau.control.api.resources import (
     Resource,
     Subnet,
 )
-from juneau.control.api.resources.core import NODE_READY
 from juneau.model import addressing, probe_ports
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 
@@ -54,7 +54,7 @@ def pod(objects: Objects, new: Pod, old: Pod | None, installation: Installation)
     subnet = objects.get(Subnet, new.subnet)
     if subnet is not None and subnet.spec.vpc != DEFAULT_VPC:
         yield from _host_ports(new, subnet)
-        if new.spec.node_name and installation.tenancy.strict and not installation.allocate_in_default:
+        if new.spec.node_name and installation.restricts_placement:
             yield from _named_node(objects, new.spec.node_name)
     if subnet is not None and new.pinned_address:
         yield from _address(objects, new, subnet, installation)
@@ -73,11 +73,11 @@ def _changed_annotations(new: Pod, old: Pod) -> Iterator[Refusal]:
 def _named_node(objects: Objects, name: str) -> Iterator[Refusal]:
     """Refuse a Pod that names a node without juneau, which would start it in the cluster network.
 
-    See `mutation.node_placement`.
+    Such a Pod gets no Binding, which `webhooks.placement` would check.
     """
     node = objects.get(Node, name)
-    if node is None or node.metadata.labels.get(NODE_READY) != "true":
-        cause = f"spec.nodeName: node {name} does not exist, or lacks the label {NODE_READY}=true"
+    if node is None or not has_juneau(objects, node):
+        cause = f"spec.nodeName: node {name} does not exist, or juneau has not started there"
         yield Refusal(cause, "wait until juneau runs there, or leave the field out", (Key("Node", name),))
 
 

@@ -66,6 +66,10 @@ class Objects:
         """The Subnets of all Vpcs, by their network address and prefix length."""
         self._inside: dict[tuple[type[Resource], str], dict[Key, None]] = {}
         """The Services, NetworkInterfaces and policies, by kind and namespace."""
+        self._on_node: dict[str, dict[Key, None]] = {}
+        """The Pods that are bound to a node, by its name."""
+        self._components: dict[str, dict[Key, None]] = {}
+        """juneau's own Pods, by `Pod.component`."""
         self.ranges = CidrIndex()
         """The CIDRs of Subnets and endpoint pools. Code outside this class must only read them."""
 
@@ -114,6 +118,12 @@ class Objects:
 
     def with_probe_ports(self, namespace: str) -> list[Pod]:
         return [cast("Pod", self._objects[Pod][key]) for key in self._probed.get(namespace, ())]
+
+    def pods_on(self, node: str) -> list[Pod]:
+        return cast("list[Pod]", [self._objects[Pod][key] for key in self._on_node.get(node, ())])
+
+    def pods_of_component(self, component: str) -> list[Pod]:
+        return cast("list[Pod]", [self._objects[Pod][key] for key in self._components.get(component, ())])
 
     def pinned(self, subnet: str, address: str) -> list[Pod]:
         """Return the Pods of `subnet` that request the fixed IP `address` in their annotation `address`."""
@@ -178,6 +188,10 @@ class Objects:
             self._pinned.setdefault((new.subnet, new.pinned_address), {})[new.key] = None
         if isinstance(new, Pod) and new.metadata.annotation(probe_ports.ANNOTATION):
             self._probed.setdefault(new.namespace, {})[new.key] = None
+        if isinstance(new, Pod) and new.spec.node_name:
+            self._on_node.setdefault(new.spec.node_name, {})[new.key] = None
+        if isinstance(new, Pod) and new.component:
+            self._components.setdefault(new.component, {})[new.key] = None
         if isinstance(new, VpcEndpoint):
             self._endpoints.setdefault(_asked_by(new), {})[new.key] = None
         for place, name in _names(new):
@@ -201,6 +215,8 @@ class Objects:
         if isinstance(old, Pod):
             _discard(self._pinned, (old.subnet, old.pinned_address), old.key)
             _discard(self._probed, old.namespace, old.key)
+            _discard(self._on_node, old.spec.node_name, old.key)
+            _discard(self._components, old.component, old.key)
         if isinstance(old, VpcEndpoint):
             _discard(self._endpoints, _asked_by(old), old.key)
         for place, name in _names(old):

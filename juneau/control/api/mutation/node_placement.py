@@ -1,51 +1,114 @@
-"""Keeps a tenant's new Pod off nodes without juneau, where it would start in the cluster network.
+"""Tells the scheduler to keep a tenant's new Pod off nodes without juneau.
 
-A kubelet that starts again checks each running Pod's `nodeSelector` and node affinity, and ends the Pod if
-its Node lacks a label, as a Node does that has just registered again. It does not check Pod affinity; only
-the scheduler does. So the Pod gets a required Pod affinity whose topology key is the label of ready nodes.
-The scheduler rejects nodes without that label. All others form one topology domain, so the term prefers none
-of them. Admission checks a Pod that names its node, because the scheduler never sees it.
+This is only a hint. Safety rests on `webhooks.placement`, which refuses to bind the Pod to such a node. But
+without a hint, the scheduler would choose the same empty node again and again.
+
+A kubelet that starts again ends each running Pod whose node affinity does not match, and a Node that has
+registered again has lost our labels. So the Pod requires no label, but the absence of NODE_ABSENT.
 """
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 from juneau.control.api.resources import PodSpec
-from juneau.control.api.resources.core import NODE_READY
+from juneau.control.api.resources.core import NODE_ABSENT, NODE_READY
+
+_Term: TypeAlias = dict[str, Any]
 
 _REQUIRED: Final = "requiredDuringSchedulingIgnoredDuringExecution"
-_ANY_POD: Final[dict[str, Any]] = {"labelSelector": {}}
-"""An affinity term that selects all Pods of the namespace. The scheduler also places the first Pod, because
-it matches itself.
+_HINT: Final = {"key": NODE_ABSENT, "operator": "DoesNotExist"}
+_ANY_POD: Final[_Term] = {"labelSelector": {}}
+"""A Pod affinity term that selects all Pods of the namespace. The scheduler also places the first Pod,
+because it matches itself.
 """
 
 
 def on_ready_node(spec: PodSpec) -> PodSpec:
-    """Return the spec with the affinity for nodes that have juneau's CNI plugin."""
-    terms = _terms(spec)
-    if any(map(_is_ours, terms)):
+    """Return the spec with a required node affinity that excludes Nodes with the label NODE_ABSENT."""
+    terms = node_terms(spec)
+    if terms is None:
+        return _with_node_terms(spec, [{"matchExpressions": [_HINT]}])
+
+    # A node need only match one term, so each gets the hint.
+    return _with_node_terms(spec, [_with_hint(term, len(_expressions(term))) for term in terms])
+
+
+def with_earlier_affinity(spec: PodSpec) -> PodSpec:
+    """Return the spec with the Pod affinity that the policy and the webhooks of 0.6.0 expect.
+
+    Its topology key is the label NODE_READY, so the scheduler rejects nodes without that label.
+    """
+    terms = _pod_terms(spec)
+    if any(map(_is_earlier_term, terms)):
         return spec
+
     # The scheduler looks for Pods that match all required terms, so ours must not select fewer than these.
     selection = terms[0] if terms else _ANY_POD
-    return _with_terms(spec, [*terms, selection | {"topologyKey": NODE_READY}])
+    return _with_required(spec, "podAffinity", [*terms, selection | {"topologyKey": NODE_READY}])
 
 
 def kept(spec: PodSpec, old: PodSpec) -> PodSpec:
-    """Return `spec`, which is to replace `old`, with the Pod affinity term that juneau has added to `old`,
-    unless the author has changed the other required terms. The node selector that releases before 0.6.0 added
-    instead is kept too.
-    """
+    """Return `spec`, which is to replace `old`, with what any release has added to `old` for placement."""
     if NODE_READY in old.node_labels:  # from a release before 0.6.0
         spec = spec.on_ready_node()
-    before = _terms(old)
-    theirs = [term for term in before if not _is_ours(term)]
-    if before != theirs and _terms(spec) == theirs:
-        return _with_terms(spec, before)
-    return spec
+
+    old_terms = _pod_terms(old)
+    authors_terms = [term for term in old_terms if not _is_earlier_term(term)]
+    if old_terms != authors_terms and _pod_terms(spec) == authors_terms:
+        spec = _with_required(spec, "podAffinity", old_terms)
+
+    return _with_hints_of(spec, node_terms(old) or [])
 
 
-def _is_ours(term: dict[str, Any]) -> bool:
+def node_terms(spec: PodSpec) -> list[_Term] | None:
+    """Return the terms of the required node affinity, or None if the Pod has none."""
+    required = _required(spec, "nodeAffinity")
+    if required is None:
+        return None
+    return required.get("nodeSelectorTerms") or []
+
+
+def _with_hints_of(spec: PodSpec, old_terms: list[_Term]) -> PodSpec:
+    terms = node_terms(spec)
+    if terms is None and old_terms == [{"matchExpressions": [_HINT]}]:
+        return _with_node_terms(spec, old_terms)
+    if terms is None or len(terms) != len(old_terms):
+        return spec
+
+    # The terms of a Pod with a scheduling gate may grow, but only at their end. So each hint keeps its place.
+    restored = []
+    for term, old_term in zip(terms, old_terms, strict=True):
+        if _HINT in _expressions(old_term):
+            restored.append(_with_hint(term, _expressions(old_term).index(_HINT)))
+        else:
+            restored.append(term)
+    return _with_node_terms(spec, restored)
+
+
+def _with_hint(term: _Term, position: int) -> _Term:
+    expressions = _expressions(term)
+
+    # An empty term matches no node. With the hint, it would match nearly all.
+    is_empty = not expressions and not term.get("matchFields")
+    if is_empty or _HINT in expressions:
+        return term
+    return term | {"matchExpressions": [*expressions[:position], _HINT, *expressions[position:]]}
+
+
+def _expressions(term: _Term) -> list[dict[str, Any]]:
+    return term.get("matchExpressions") or []
+
+
+def _with_node_terms(spec: PodSpec, terms: list[_Term]) -> PodSpec:
+    return _with_required(spec, "nodeAffinity", {"nodeSelectorTerms": terms})
+
+
+def _pod_terms(spec: PodSpec) -> list[_Term]:
+    return _required(spec, "podAffinity") or []
+
+
+def _is_earlier_term(term: _Term) -> bool:
     return term.get("topologyKey") == NODE_READY
 
 
@@ -56,12 +119,11 @@ def _affinity(spec: PodSpec) -> dict[str, Any]:
     return (spec.model_extra or {}).get("affinity") or {}
 
 
-def _terms(spec: PodSpec) -> list[dict[str, Any]]:
-    to_pods = _affinity(spec).get("podAffinity") or {}
-    return to_pods.get(_REQUIRED) or []
+def _required(spec: PodSpec, kind: str) -> Any:
+    return (_affinity(spec).get(kind) or {}).get(_REQUIRED)
 
 
-def _with_terms(spec: PodSpec, terms: list[dict[str, Any]]) -> PodSpec:
+def _with_required(spec: PodSpec, kind: str, required: Any) -> PodSpec:
     affinity = _affinity(spec)
-    to_pods = (affinity.get("podAffinity") or {}) | {_REQUIRED: terms}
-    return spec.model_copy(update={"affinity": affinity | {"podAffinity": to_pods}})
+    rules = (affinity.get(kind) or {}) | {_REQUIRED: required}
+    return spec.model_copy(update={"affinity": affinity | {kind: rules}})

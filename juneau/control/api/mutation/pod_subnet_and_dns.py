@@ -47,7 +47,7 @@ def mutate_pod(objects: Objects, pod: Pod, installation: Installation) -> Pod:
     """
     if pod.spec.host_network or _MIRROR in pod.metadata.annotations:
         return pod
-    pod = _with_subnet(objects, pod)
+    pod = with_subnet(objects, pod)
     subnet = subnet_of(objects, pod)
     if subnet is None:
         return pod
@@ -64,7 +64,7 @@ def mutate_pod(objects: Objects, pod: Pod, installation: Installation) -> Pod:
             )
     spec = _with_env(_with_dns(pod, subnet, installation.domain), env)
     spec = pod_config_files.with_files(spec, files, installation.init_image)
-    if installation.tenancy.strict and not installation.allocate_in_default:
+    if installation.restricts_placement:
         spec = node_placement.on_ready_node(spec)
     return pod if spec == pod.spec else pod.model_copy(update={"spec": spec})
 
@@ -77,7 +77,7 @@ def subnet_of(objects: Objects, pod: Pod) -> Subnet | None:
     return subnet if subnet and subnet.spec.vpc != DEFAULT_VPC else None
 
 
-def _with_subnet(objects: Objects, pod: Pod) -> Pod:
+def with_subnet(objects: Objects, pod: Pod) -> Pod:
     """Copy the namespace's Subnet into the Pod's annotation, so that relabelling does not move the Pod."""
     namespace = objects.get(Namespace, pod.namespace)
     if namespace is None or not namespace.subnet or pod.metadata.annotation("subnet"):
@@ -139,7 +139,7 @@ def missing_address(objects: Objects, pod: Pod, installation: Installation) -> s
     """
     if all(each.offset is not None for each in installation.services) or _MIRROR in pod.metadata.annotations:
         return ""
-    subnet = subnet_of(objects, _with_subnet(objects, pod))
+    subnet = subnet_of(objects, with_subnet(objects, pod))
     if subnet is None:
         return ""
     enabled = _enabled(objects, subnet, installation)

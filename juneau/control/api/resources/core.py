@@ -37,6 +37,11 @@ meant.
 """
 NODE_READY: Final = f"{ANNOTATION}ready"
 """The key of the label that has the value "true" on each Node with juneau's CNI plugin."""
+NODE_PROOF: Final = f"{ANNOTATION}proof"
+"""The key of the annotation by which a daemon shows that it has become ready on its Node."""
+NODE_ABSENT: Final = f"{ANNOTATION}absent"
+"""The key of the label by which the controller keeps the scheduler from choosing a Node without juneau."""
+SYSTEM_NAMESPACE: Final = "juneau-system"
 REVOKED: Final = "Revoked"
 """The value of a namespace's label `subnet` that denies the namespace every Vpc. No Subnet has this name,
 because names are in lower case.
@@ -202,6 +207,16 @@ class Pod(BuiltinResource):
     @property
     def subnet(self) -> str:
         return self.metadata.annotation("subnet") or DEFAULT_SUBNET
+
+    @property
+    def is_in_cluster_network(self) -> bool:
+        """Whether the Pod asks for no network of juneau, so that a node without juneau can run it."""
+        return self.spec.host_network or self.subnet == DEFAULT_SUBNET
+
+    @property
+    def component(self) -> str:
+        """Which of juneau's own workloads the Pod belongs to, such as "juneau-node"; "" for other Pods."""
+        return self.metadata.labels.get("app", "") if self.namespace == SYSTEM_NAMESPACE else ""
 
     @property
     def pinned_address(self) -> str:
@@ -462,14 +477,21 @@ class NodeAddress(LenientModel):
 
 class Taint(LenientModel):
     key: str
+    value: str = ""
+    effect: str = ""
 
 
 class NodeSpec(LenientModel):
     taints: tuple[Taint, ...] = ()
 
 
+class NodeInfo(LenientModel):
+    boot_id: Annotated[str, Field(alias="bootID")] = ""
+
+
 class NodeStatus(LenientModel):
     addresses: list[NodeAddress] = Field(default_factory=list)
+    node_info: NodeInfo | None = None
 
 
 class Node(BuiltinResource):
@@ -480,12 +502,29 @@ class Node(BuiltinResource):
     )
     short_names: ClassVar[tuple[str, ...]] = ("no",)
     registration: ClassVar[Registration] = Registration(
-        controller="juneau.control.controllers.network_interface:NodeController",
+        controller="juneau.control.controllers.node:NodeController",
     )
     kind: Literal["Node"] = "Node"
     metadata: ObjectMeta
     spec: NodeSpec = Field(default_factory=NodeSpec)
     status: NodeStatus = Field(default_factory=NodeStatus)
+
+    @property
+    def expected_proof(self) -> str:
+        """The value of NODE_PROOF that holds for this Node.
+
+        It names the uid, so a copy on another Node proves nothing. It names the boot, because a machine that
+        is reinstalled may keep its Node.
+        """
+        boot_id = self.status.node_info.boot_id if self.status.node_info else ""
+        return f"{self.metadata.uid}/{boot_id}"
+
+    @property
+    def has_proof(self) -> bool:
+        """Whether juneau's daemon has become ready on the node since it booted."""
+        # An uninstall by hand, or by a release before 0.7.0, removes only the label.
+        is_labelled = self.metadata.labels.get(NODE_READY) == "true"
+        return is_labelled and self.metadata.annotations.get(NODE_PROOF) == self.expected_proof
 
     @property
     def internal_ip(self) -> str:

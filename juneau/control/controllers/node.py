@@ -1,0 +1,96 @@
+"""Reconciles Nodes: the label of those without juneau, and a ServiceNATAttachment for each provider Vpc."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from juneau.control.api import generated_names
+from juneau.control.api.graph.node_proofs import has_juneau
+from juneau.control.api.resources import (
+    Key,
+    Node,
+    ObjectMeta,
+    Pod,
+    Resource,
+    ServiceNATAttachment,
+    ServiceNATAttachmentSpec,
+    Vpc,
+)
+from juneau.control.api.resources.core import NODE_ABSENT
+from juneau.control.api.watch_selectors import VPC_LABEL, Selector, label_of
+from juneau.control.controllers.base import Controller
+from juneau.control.store.interface import StoreError
+
+
+class NodeController(Controller[Node]):
+    kind = Node
+
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
+        self._providers: dict[str, Vpc] = {}
+
+    def related(self, changed: Resource) -> Iterator[Key | Resource]:
+        match changed:
+            case Vpc():
+                known = self._providers.pop(changed.name, None)
+                vpc = self.objects.get(Vpc, changed.name)
+                if vpc is not None and vpc.spec.nat_source_subnet:
+                    self._providers[vpc.name] = vpc
+                    if known is None or known.metadata.uid != vpc.metadata.uid:
+                        yield from self.objects.all(Node)
+            case ServiceNATAttachment() if not self._is_made(changed.name, changed.spec.vpc):
+                yield Key("Node", changed.spec.node_name)
+            case Pod() if self.installation.restricts_placement:
+                node = self.objects.get(Node, changed.spec.node_name)
+                if node is not None and not node.has_proof:
+                    yield node
+
+    def _is_made(self, name: str, vpc: str) -> bool:
+        """Return whether the ServiceNATAttachment `name` exists, and is owned by the current provider Vpc
+        called `vpc`.
+        """
+        found = self.objects.get(ServiceNATAttachment, name)
+        provider = self._providers.get(vpc)
+        return found is not None and provider is not None and found.is_owned_by(provider)
+
+    async def reconcile(self, node: Node) -> None:
+        # The label is urgent, but a cluster that refuses it must not leave the node without SNAT addresses.
+        try:
+            await self._label(node)
+        except StoreError:
+            await self._attach_to_providers(node)
+            raise
+        await self._attach_to_providers(node)
+
+    async def _attach_to_providers(self, node: Node) -> None:
+        for vpc in list(self._providers.values()):
+            name = generated_names.nat_attachment(node.name, vpc.name)
+            if not self._is_made(name, vpc.name):
+                metadata = ObjectMeta(name=name, labels={VPC_LABEL: label_of(vpc.name)})
+                spec = ServiceNATAttachmentSpec(node_name=node.name, vpc=vpc.name)
+                await self.own(vpc, ServiceNATAttachment(metadata=metadata, spec=spec))
+
+    async def _label(self, node: Node) -> None:
+        """Give a Node without juneau the label that tenants' Pods avoid, and take it from any other Node.
+
+        A Node that has such Pods never gets it, because its kubelet would end them at its next start.
+        """
+        is_labelled = NODE_ABSENT in node.metadata.labels
+        needs_label = (
+            self.installation.restricts_placement
+            and not has_juneau(self.objects, node)
+            and not _has_subnet_pods(self.objects.pods_on(node.name))
+        )
+
+        if is_labelled and not needs_label:
+            self.learn(await self.store.remove_label(node, NODE_ABSENT))
+        elif needs_label and not is_labelled:
+            # The watch of Pods may be behind that of Nodes.
+            listing = await self.store.list(Pod, Selector(node=node.name))
+            if not _has_subnet_pods(listing.items):
+                self.learn(await self.store.label(node.with_metadata(labels={NODE_ABSENT: "true"})))
+
+
+def _has_subnet_pods(pods: Iterable[Pod]) -> bool:
+    return any(not pod.is_in_cluster_network and not pod.has_ended for pod in pods)

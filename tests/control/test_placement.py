@@ -1,0 +1,294 @@
+"""Where a tenant's Pod may start. test_placement_with_scheduler.py runs Kubernetes' own programs on this."""
+
+from __future__ import annotations
+
+import base64
+import json
+
+import pytest
+from cluster import Cluster, parse
+from json_api import Client, JsonApi
+from manifest_text import namespace, pod, subnet, vpc
+
+from juneau.control.api.admission import Admission
+from juneau.control.api.resources import ALL, Node, ObjectMeta, Pod
+from juneau.control.store.informer import Informer
+from juneau.control.store.interface import Refused
+from juneau.control.webhooks.certificate_rotation import TENANCY_CONFIGURATION
+from juneau.control.webhooks.review import Reviewer
+from juneau.model.tenant_trust import Tenancy
+
+READY = "juneau.loutres.me/ready"
+ABSENT = "juneau.loutres.me/absent"
+PROOF = "juneau.loutres.me/proof"
+REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
+HINT = {"key": ABSENT, "operator": "DoesNotExist"}
+SSD = {"key": "disk", "operator": "In", "values": ["ssd"]}
+NAMED = {"key": "metadata.name", "operator": "In", "values": ["n"]}
+NEAR_DB = {"labelSelector": {"matchLabels": {"app": "db"}}, "namespaces": ["data"], "topologyKey": "zone"}
+AFFINITY_OF_0_6 = {"podAffinity": {REQUIRED: [{"labelSelector": {}, "topologyKey": READY}]}}
+
+
+@pytest.fixture
+async def strict():
+    """Namespace `default` belongs to a tenant. Node `n` was born with the label of ready nodes."""
+    cluster = Cluster(tenancy=Tenancy(strict=True))
+    await cluster.start()
+    await cluster.apply(vpc("blue"), subnet("a", "blue"), namespace("default", "a"), new_node())
+    await cluster.apply(namespace("juneau-system", ""), namespace("ordinary", ""))
+    yield cluster
+    assert await cluster.stop() is None
+
+
+def new_node(**metadata):
+    return Node(metadata=ObjectMeta(name="n", labels={READY: "true"}, **metadata))
+
+
+async def prove(cluster):
+    node = cluster.get(Node, "n")
+    await cluster.store.annotate(node.with_metadata(annotations={PROOF: node.expected_proof}))
+    await cluster.settled()
+
+
+async def set_status(cluster, resource, **status):
+    await cluster.store.update_status(type(resource).model_validate(resource.to_json() | {"status": status}))
+    await cluster.settled()
+
+
+async def start_own_pod(cluster, app, *, is_earlier, phase="Running"):
+    labels = {"app": app} if is_earlier else {"app": app, "juneau.loutres.me/node-proofs": "true"}
+    [manifest] = parse(pod(app, spec="{nodeName: 'n'}"))
+    await cluster.apply(manifest.with_metadata(namespace="juneau-system", labels=labels))
+    await set_status(cluster, cluster.get(Pod, app, "juneau-system"), phase=phase)
+
+
+def is_labelled(cluster):
+    return ABSENT in cluster.get(Node, "n").metadata.labels
+
+
+def node_affinity(*terms):
+    return {"nodeAffinity": {REQUIRED: {"nodeSelectorTerms": list(terms)}}}
+
+
+class Webhook:
+    """Its cache has the objects of the moment at which it was made, and gets no events."""
+
+    def __init__(self, cluster):
+        informer = Informer(cluster.store, ALL, lambda old, new: None)
+        for kind in ALL:
+            for resource in cluster.objects.all(kind):
+                informer.learn(resource)
+        self.api = JsonApi()
+        self.api.objects[TENANCY_CONFIGURATION] = {}
+        self._reviewer = Reviewer(informer, Admission(cluster.installation), connection=Client(self.api))
+
+    async def ask(self, manifest, *, namespace="default", mutates=False):
+        request = {"uid": "7", "namespace": namespace, "object": manifest}
+        review = {"apiVersion": "admission.k8s.io/v1", "request": request}
+        return (await self._reviewer.review(review, mutates=mutates, timeout_s=30))["response"]
+
+    async def binds(self, node="n", namespace="default"):
+        binding = {"kind": "Binding", "metadata": {"name": "p"}, "target": {"name": node}}
+        return (await self.ask(binding, namespace=namespace))["allowed"]
+
+    async def added(self, **spec):
+        """Return what a new Pod gets, by path."""
+        manifest = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "new"}, "spec": spec}
+        response = await self.ask(manifest, mutates=True)
+        return {change["path"]: change["value"] for change in json.loads(base64.b64decode(response["patch"]))}
+
+    async def warnings(self, namespace="default", **spec):
+        daemon_set = {"kind": "DaemonSet", "spec": {"template": {"spec": spec}}}
+        return (await self.ask(daemon_set, namespace=namespace))["warnings"]
+
+
+# The hint
+
+
+@pytest.mark.parametrize(
+    ("written", "stored"),
+    [
+        ({}, node_affinity({"matchExpressions": [HINT]})),
+        (
+            {"podAffinity": {REQUIRED: [NEAR_DB]}},
+            {"podAffinity": {REQUIRED: [NEAR_DB]}} | node_affinity({"matchExpressions": [HINT]}),
+        ),
+        (
+            node_affinity({"matchExpressions": [SSD]}, {"matchFields": [NAMED]}, {}),
+            node_affinity(
+                {"matchExpressions": [SSD, HINT]}, {"matchFields": [NAMED], "matchExpressions": [HINT]}, {}
+            ),
+        ),
+    ],
+)
+async def test_a_pod_requires_no_label_that_its_node_could_lose(strict, written, stored):
+    manifest = pod("p", spec=json.dumps({"nodeSelector": {"disk": "ssd"}, "affinity": written}))
+    await strict.apply(manifest)
+    live = strict.get(Pod, "p")
+    assert live.spec.model_extra == {"nodeSelector": {"disk": "ssd"}, "affinity": stored}
+
+    replaced = await strict.store.update(live.model_copy(update={"spec": parse(manifest)[0].spec}))
+    assert replaced.spec == live.spec
+
+    await strict.apply(Pod(metadata=ObjectMeta(name="copy"), spec=live.spec))
+    assert strict.get(Pod, "copy").spec == live.spec
+
+
+@pytest.mark.parametrize("added", [{"nodeSelector": {READY: "true"}}, {"affinity": AFFINITY_OF_0_6}])
+async def test_a_pod_keeps_what_an_earlier_release_has_added(strict, added):
+    strict.admits = False
+    await strict.apply(pod("p", "a", spec=json.dumps(added)))
+    strict.admits = True
+
+    live = strict.get(Pod, "p")
+    replaced = await strict.store.update(live.model_copy(update={"spec": parse(pod("p"))[0].spec}))
+    assert replaced.spec == live.spec
+
+
+async def test_a_node_has_the_label_until_it_has_a_proof(strict):
+    assert is_labelled(strict)
+    await prove(strict)
+    assert not is_labelled(strict)
+
+
+async def test_a_node_with_a_running_pod_is_not_labelled_when_it_registers_again(strict):
+    await prove(strict)
+    await strict.apply(pod("p", spec="{nodeName: 'n'}"))
+    await strict.delete(Node, "n")
+    await strict.apply(new_node())
+    assert not is_labelled(strict)
+
+    await set_status(strict, strict.get(Pod, "p"), phase="Succeeded")
+    assert is_labelled(strict)
+
+
+async def test_a_pod_that_the_controller_has_not_seen_prevents_the_label_too(strict):
+    await prove(strict)
+    await strict.apply(pod("p", spec="{nodeName: 'n'}"))
+    strict.manager.informer.objects.remove(strict.get(Pod, "p").key)
+
+    await strict.store.remove_label(strict.get(Node, "n"), READY)
+    await strict.settled()
+    assert not is_labelled(strict)
+
+
+async def test_without_strict_tenancy_the_label_is_removed(cluster):
+    await cluster.apply(new_node().with_metadata(labels={ABSENT: "true"}))
+    assert not is_labelled(cluster)
+
+
+# The proof
+
+
+async def test_only_a_node_with_a_proof_gets_pods(strict):
+    await strict.apply(pod("p"))
+    webhook = Webhook(strict)
+    assert not await webhook.binds("../pods")
+    for name in ("n", "missing"):
+        assert not await webhook.binds(name)
+        with pytest.raises(Refused, match=f"node {name} does not exist, or juneau has not started there"):
+            await strict.apply(pod("named", spec=f"{{nodeName: '{name}'}}"))
+
+    await prove(strict)
+    assert await webhook.binds()
+    await strict.apply(pod("named", spec="{nodeName: 'n'}"))
+
+
+@pytest.mark.parametrize("event", ["copy", "reboot", "uninstall"])
+async def test_a_proof_ends_at_once_whatever_the_webhook_has_cached(strict, event):
+    await prove(strict)
+    await strict.apply(pod("p"), pod("named", spec="{nodeName: 'n'}"))
+    for_binding = Webhook(strict)
+    for_pod = Webhook(strict)
+
+    node = strict.get(Node, "n")
+    if event == "copy":
+        await strict.delete(Node, "n")
+        await strict.apply(new_node(annotations=node.metadata.annotations))
+    elif event == "reboot":
+        await set_status(strict, node, nodeInfo={"bootID": "another"})
+    else:
+        await strict.store.remove_label(node, READY)
+
+    assert not await for_binding.binds()
+    response = await for_pod.ask(strict.get(Pod, "named").to_json())
+    assert "juneau has not started there" in response["status"]["message"]
+
+
+async def test_an_ordinary_pod_may_go_to_any_node(strict):
+    webhook = Webhook(strict)
+    await strict.apply(parse(pod("p"))[0].with_metadata(namespace="ordinary"))
+    assert await webhook.binds(namespace="ordinary")
+
+
+# Upgrades and rollbacks
+
+
+@pytest.mark.parametrize(
+    ("is_earlier", "phase", "is_open"),
+    [(True, "Running", True), (True, "Pending", False), (False, "Running", False)],
+)
+async def test_the_label_is_enough_only_while_a_daemon_of_0_6_runs(strict, is_earlier, phase, is_open):
+    await strict.apply(pod("p"))
+    await start_own_pod(strict, "juneau-node", is_earlier=is_earlier, phase=phase)
+    assert await Webhook(strict).binds() == is_open
+    assert is_labelled(strict) != is_open
+
+
+@pytest.mark.parametrize(
+    ("is_earlier", "kinds"), [(True, {"nodeAffinity", "podAffinity"}), (False, {"nodeAffinity"})]
+)
+async def test_a_pod_gets_the_affinity_of_0_6_while_its_webhook_runs(strict, is_earlier, kinds):
+    await start_own_pod(strict, "juneau-webhook", is_earlier=is_earlier)
+    added = await Webhook(strict).added()
+    assert added["/spec/affinity"].keys() == kinds
+
+
+async def test_a_pod_gets_the_affinity_of_0_6_while_bindings_are_not_checked(strict, caplog):
+    webhook = Webhook(strict)
+    del webhook.api.objects[TENANCY_CONFIGURATION]
+
+    added = await webhook.added()
+    assert added["/spec/affinity"] == AFFINITY_OF_0_6 | node_affinity({"matchExpressions": [HINT]})
+
+    added = await webhook.added(affinity={"podAffinity": {REQUIRED: [NEAR_DB]}})
+    assert added[f"/spec/affinity/podAffinity/{REQUIRED}"] == [NEAR_DB, NEAR_DB | {"topologyKey": READY}]
+    assert caplog.text.count("apply strict-tenancy.yaml") == 1
+
+
+async def test_no_other_webhook_is_blamed_for_the_mutation_of_0_6(strict):
+    await strict.apply(pod("p"))
+    manifest = strict.get(Pod, "p").to_json()
+    manifest["spec"]["affinity"] = AFFINITY_OF_0_6
+    assert await Webhook(strict).ask(manifest) == {"allowed": True, "uid": "7"}
+
+    manifest["spec"]["dnsPolicy"] = "ClusterFirst"
+    [warning] = (await Webhook(strict).ask(manifest))["warnings"]
+    assert "another webhook may have changed it" in warning
+
+
+# DaemonSets
+
+
+async def test_a_daemon_set_that_includes_a_node_without_juneau_is_told_the_daemons_selector(strict):
+    await start_own_pod(strict, "juneau-node", is_earlier=False, phase="Pending")
+    assert await Webhook(strict).warnings() == []
+
+    await strict.apply(Node(metadata=ObjectMeta(name="foreign")))
+    webhook = Webhook(strict)
+    selector = {"pool": "tenants"}
+    webhook.api.objects["/api/v1/namespaces/juneau-system/pods/juneau-node"] = {
+        "spec": {"nodeSelector": selector}
+    }
+
+    [warning] = await webhook.warnings()
+    assert "includes a node without juneau" in warning
+    assert '{"pool": "tenants"}' in warning
+    assert READY not in warning
+
+    assert await webhook.warnings(nodeSelector=selector) == []
+    assert await webhook.warnings(hostNetwork=True) == []
+    assert await webhook.warnings("ordinary") == []
+
+    [warning] = await webhook.warnings(nodeSelector={READY: "true"})
+    assert "its Pod is deleted when a Node registers again" in warning
