@@ -222,3 +222,22 @@ async def test_the_controller_answers_the_kubelet_beside_many_connections(number
         assert await status(kubelet) == await status(await port.send(API_SERVER, PROBE)) == 200
         metrics = await (await port.send(API_SERVER, PROBE.replace(b"healthz", b"metrics"))).read()
         assert b"juneau_controller_leader 0" in metrics
+
+
+async def test_a_replica_that_exits_answers_one_more_review_on_each_connection(
+    port: WebhookPort, monkeypatch
+):
+    monkeypatch.setattr(server, "_DRAIN_S", 3600)
+    port.answers.set()
+    reader = await port.send(API_SERVER, post(REVIEW))
+    assert await status(reader) == 200
+
+    draining = asyncio.create_task(server.drain(port.quotas))
+    await asyncio.sleep(0)
+    assert not draining.done()
+
+    port.writers[-1].write(post(REVIEW))
+    response = await reader.read()
+    assert response.startswith(b"HTTP/1.1 200")
+    assert b"Connection: close" in response
+    await draining

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -89,7 +90,7 @@ def _is_ours(endpoint_slice):
 
 
 @contextmanager
-def _admitting_all_pods(cluster, say):
+def _admitting_all_pods(cluster, say, *, cut_connections=0):
     """Submit Pods all the time, with and without a node. None may be refused or get a warning."""
     nodes = ["", *(node.name for node in cluster.nodes)]
     text = json.dumps(
@@ -111,8 +112,13 @@ def _admitting_all_pods(cluster, say):
             yield
         finally:
             done.set()
-    say(f"{len(answers.result())} Pods were submitted")
-    assert set(answers.result()) == {"pod/trial created (server dry run)"}
+
+    lines = answers.result()
+    failures = [line for line in lines if line != "pod/trial created (server dry run)"]
+    say(f"{len(lines)} Pods were submitted, and {len(failures)} failed")
+    assert len(lines) > cut_connections >= len(failures), failures
+    for line in failures:
+        assert re.search("failed to call webhook: .*(closed .*connection|EOF|connection reset)", line)
 
 
 def _start(cluster, name):
@@ -137,7 +143,8 @@ def test_an_upgrade_and_its_rollback_keep_the_tenants_pods_and_refuse_no_new_one
     before = _tenant_state(earlier)
     assert before["Pod", "old"]["content"]["affinity"].keys() == {"podAffinity"}
 
-    with _admitting_all_pods(earlier, say):
+    # The two webhooks of 0.6.0 do not drain, so each may exit under the review that is in flight.
+    with _admitting_all_pods(earlier, say, cut_connections=2):
         follow(earlier, "upgrade", node={"startupTaint": TAINT}, **VALUES)
         _wait_for_one_release(earlier)
     wait_for_new_controllers(earlier)

@@ -7,11 +7,12 @@ import json
 import logging
 import re
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Any, Final
 
 from aiohttp import web
 
+from juneau.base.asyncio_helpers import until
 from juneau.control.api.admission import Admission
 from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.resources import ALWAYS_SERVED, EndpointSlice, ServiceNATAttachment
@@ -38,6 +39,8 @@ _BACKLOG: Final = 1024
 """The listen backlog. API servers open hundreds of connections at once, and each one beyond the backlog would
 wait for a second.
 """
+_DRAIN_S: Final = 3.0
+"""How long a replica that exits waits for its connections. One that is still open then is rarely used."""
 _FILES: Final = 16_384
 """The RLIMIT_NOFILE that the server asks for. It covers the connection quotas of Pods and of all other
 clients, and accepted connections that no quota counts yet. Some container runtimes set 1,024.
@@ -64,6 +67,23 @@ async def run(
         async with served, asyncio.TaskGroup() as group:
             group.create_task(informer.run())
             group.create_task(rotation.run())
+            try:
+                await asyncio.Event().wait()
+            finally:
+                await drain(quotas)
+
+
+async def drain(quotas: ClientQuotas) -> None:
+    """Answer for a little longer, and close each connection after its next response.
+
+    An API server keeps using its connections to a Pod that has left the Service. If we closed one just as a
+    review is sent, the user's request would fail.
+    """
+    quotas.others.keep_alive = False
+    quotas.pods.keep_alive = False
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_DRAIN_S):
+            await until(lambda: len(quotas.others) + len(quotas.pods) == 0)
 
 
 @asynccontextmanager
