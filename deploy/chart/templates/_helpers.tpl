@@ -132,22 +132,3 @@ metadata:
 {{- define "juneau.serviceEnv" -}}
 {name: JUNEAU_SERVICE_ENV, value: {{ toJson .Values.serviceEnv | replace "$" "$$" | toJson }}}
 {{- end }}
-
-{{- /* Prints "true" if the IPv4 address (first argument) is in one of the Service CIDRs in the values (second). */}}
-{{- define "juneau.isClusterIP" }}
-{{- $address := include "juneau.number" (first .) | int64 }}
-{{- $values := last . }}
-{{- $found := false }}
-{{- range prepend ($values.extraServiceCIDRs | default list) $values.serviceCIDR }}
-{{- $size := 1 }}
-{{- range until (sub 32 (splitList "/" . | last | atoi) | int) }}{{ $size = mul $size 2 }}{{ end }}
-{{- $found = or $found (eq (div $address $size) (div (include "juneau.number" (splitList "/" . | first) | int64) $size)) }}
-{{- end }}
-{{- if $found }}true{{ end }}
-{{- end }}
-
-{{- define "juneau.number" }}
-{{- $number := 0 }}
-{{- range splitList "." . }}{{ $number = add (mul $number 256) (atoi .) }}{{ end }}
-{{- $number }}
-{{- end }}

@@ -17,7 +17,19 @@ spec:
       containers:
       - name: preflight
         {{- include "juneau.image" . | nindent 8 }}
-        command: [sh, -ec, juneau explain vpc.spec.virtualServices; touch /tmp/done; exec sleep infinity]
+        command:
+        - sh
+        - -ec
+        - |
+          {{- if dig "strict" false (.Values.tenancy | default dict) }}
+          if juneau --version | grep '^juneau 0\.[1-6]\.'; then
+            echo "with tenancy.strict, this chart needs juneau 0.7.0 or later, or no tenant's Pod is scheduled (change image.tag)"
+            exit 1
+          fi
+          {{- end }}
+          juneau explain vpc.spec.virtualServices
+          touch /tmp/done
+          exec sleep infinity
         {{- if .Values.serviceEnv }}
         env: [{{ include "juneau.serviceEnv" . }}]
         {{- end }}

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from juneau.control.api import generated_names
 from juneau.control.api import resources as res
+from juneau.control.api.admission import Admission
 from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.resources import (
     BOOTSTRAP_VPC,
@@ -22,7 +23,8 @@ from juneau.control.api.resources import (
     SubnetSpec,
 )
 from juneau.control.controllers.base import Controller
-from juneau.control.store.interface import AlreadyExists, Store
+from juneau.control.store.embedded import EmbeddedStore
+from juneau.control.store.interface import AlreadyExists, Refused, Store
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 
 _FIRST: Final[tuple[type[Resource], ...]] = (
@@ -70,6 +72,14 @@ async def bootstrap(store: Store, installation: Installation) -> None:
     for resource in resources(installation):
         with suppress(AlreadyExists):
             await store.create(resource)
+
+
+async def check_settings(installation: Installation) -> None:
+    """Raise Refused if admission would refuse the initial objects, so that no controller could ever run."""
+    try:
+        await bootstrap(EmbeddedStore(Admission(installation)), installation)
+    except Refused as error:
+        raise Refused(f"start with --pod-cidr {installation.pod_cidr}: {error}") from error
 
 
 def _as_subnet(cidr: IPv4Network) -> IPv4Network:

@@ -13,7 +13,7 @@ from uuid import uuid4
 from aiohttp import web
 
 from juneau.control.api.cluster_settings import Installation
-from juneau.control.controllers.bootstrap import CONTROLLERS, bootstrap, resources
+from juneau.control.controllers.bootstrap import CONTROLLERS, bootstrap, check_settings, resources
 from juneau.control.controllers.leader_election import ElectionTimings, LeaderElection
 from juneau.control.controllers.manager import Manager
 from juneau.control.controllers.metrics import ControllerMetrics
@@ -48,6 +48,9 @@ async def run(
 
     `namespace` is that of the Lease. Probes and metrics are served at `health_port`, unless it is 0.
     """
+    # This comes before the first probe, so that a rollout with wrong settings keeps the working replicas.
+    await check_settings(installation)
+
     identity = f"{socket.gethostname()}_{uuid4()}"
     metrics = ControllerMetrics()
     store = ApiStore(connection, trim_pod=cached_objects.for_controller)
