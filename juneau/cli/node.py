@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from juneau.control.store.api_requests import Connection
     from juneau.model.tenant_trust import Tenancy
     from juneau.node.process.allowed_servers_reload import AllowedServersFile
+    from juneau.node.process.announcement import Announcement
     from juneau.node.process.readiness_file import ReadinessFile
 
 
@@ -161,6 +162,8 @@ def node(
     It exits on SIGTERM. Pods of a Subnet still reach each other then, and the next daemon takes over.
     """
     need_root("node")
+    announcement = _announce(control) if take_over and not uninstall else None
+
     address = _ipv4_address(address)
     prometheus = _metrics_address(metrics)
     tenancy_rules = tenancy(strict, servers)
@@ -218,7 +221,9 @@ def node(
     supervisor = os.getpid() if respawn else parent
     is_restart = respawn and _respawn(api, kubeconfig)
     readiness = _readiness(ready_file)
-    lock = start.lock_node(tap, control, take_over=take_over, is_restart=is_restart)
+    lock = start.lock_node(
+        tap, control, take_over=take_over, is_restart=is_restart, announcement=announcement
+    )
     with no_collections(), start.opening(plane, lock) as opening:  # it may compile: import meanwhile
         from juneau.node.daemon import DaemonSettings
         from juneau.node.process.run import run
@@ -252,15 +257,28 @@ def node(
     raise typer.Exit(run(settings, connection, found, lock, opening.result(), readiness, servers_file))
 
 
+def _announce(control: Path) -> Announcement:
+    """Tell a running daemon that this one starts. Call it before any slow import."""
+    from juneau.node.process.announcement import Announcement
+
+    try:
+        return Announcement(control)
+    except OSError as error:
+        fail(f"--control {control}: {error.strerror}", USAGE)
+
+
 def _respawn(api: Path | None, kubeconfig: Path | None) -> bool:
     """Import the daemon's modules once, and then fork a child for each start or restart of the daemon.
 
     Only the children return. The result says whether this child replaces one that has crashed.
     """
-    import juneau.node.process.run  # noqa: F401
+    from juneau.node.base.python_gc_tuning import no_collections
     from juneau.node.process.respawn import continue_in_child
 
-    _connection(api, kubeconfig)
+    with no_collections():
+        import juneau.node.process.run  # noqa: F401
+
+        _connection(api, kubeconfig)
     return continue_in_child()
 
 

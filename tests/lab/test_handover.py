@@ -219,6 +219,19 @@ def test_a_deleted_daemon_serves_until_its_successor_does(node):
     wait_until(node.active.is_ready)
 
 
+def test_a_deleted_daemon_waits_beyond_its_15_seconds_for_a_successor_that_still_imports(node):
+    old = node.active
+    node.active = Container(node, fault="slow imports")
+    wait_until(node.active.is_stopped)
+
+    old.process.terminate()
+    wait_until(lambda: "serving on, because another daemon is starting" in old.log())
+    with no_query_lost(node.lab, DNS, ECHO):
+        node.active.process.send_signal(signal.SIGCONT)
+        assert old.process.wait(120) == 0
+    wait_until(node.active.is_ready)
+
+
 def test_a_new_daemon_that_is_deleted_gives_the_node_back(node):
     pids = node.lab.pids()
     with no_query_lost(node.lab, DNS, ECHO), no_connection_lost(node.lab):

@@ -41,7 +41,7 @@ log = logging.getLogger(__name__)
 _POLL_S: Final = 0.25
 _SUCCESSOR_S: Final = 15.0
 """The most seconds that a daemon which is told to exit waits for a successor; a shorter drain time lowers it.
-Kubernetes replaces a deleted Pod at once, but the new daemon needs some seconds to ask for the node.
+Kubernetes replaces a deleted Pod at once, but the new daemon needs some seconds to announce itself.
 """
 _STARTING_S: Final = 10.0
 """The most seconds beyond the drain time that a daemon waits for a successor that is still starting; a
@@ -159,7 +159,7 @@ class Handovers:
         await self._wait_until_replaced(deadline)  # a successor may have come meanwhile
 
     async def _wait_until_replaced(self, deadline: float) -> None:
-        """Wait until a handover in progress is over, and the successor's services answer. Return at once if
+        """Wait until a daemon that is starting has taken over, and its services answer. Return at once if
         no other daemon runs.
 
         The wait ends at most `_STARTING_S` after `deadline`, which is a `time.monotonic` value.
@@ -167,6 +167,9 @@ class Handovers:
         deadline += min(_STARTING_S, self._drain_s)
         with suppress(TimeoutError):
             async with asyncio.timeout(deadline - time.monotonic()):
+                if self._has_served and self._lock.expects_successor:
+                    log.info("serving on, because another daemon is starting")
+                    await until(lambda: not self._lock.expects_successor)
                 await until(lambda: self._lock.is_settled)
                 if self._lock.replaced_at is not None:
                     await asyncio.sleep(self._lock.replaced_at + IN_FLIGHT_S - time.monotonic())

@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Final
 
 from juneau.node.base import unix_sockets
+from juneau.node.process.announcement import Announcement, is_announced
 from juneau.packetplane import PlaneError
 from juneau.packetplane.io import tap
 
@@ -44,12 +45,22 @@ def socket_path(control: Path) -> Path:
 
 
 class NodeLock:
-    def __init__(self, tap_name: str, control: Path, *, has_handovers: bool = False) -> None:
+    def __init__(
+        self,
+        tap_name: str,
+        control: Path,
+        *,
+        has_handovers: bool = False,
+        announcement: Announcement | None = None,
+    ) -> None:
         """`control` is the path of the control socket.
 
-        `has_handovers` says whether the next daemon will start while this one still runs.
+        `has_handovers` says whether the next daemon will start while this one still runs. `announcement` is
+        that of this daemon, and ends when it gets the lock.
         """
         self._has_handovers = has_handovers
+        self._announcement = announcement
+        self._control = control
         self.cni_listener: socket.socket | None = None
         """The listening socket of the CNI server. It is handed over with the lock, so that the requests of
         the container runtime wait in its backlog.
@@ -86,6 +97,11 @@ class NodeLock:
     def may_get_successor(self) -> bool:
         """Whether another daemon could still ask for the lock, and none has done so yet."""
         return self._has_handovers and self.is_held and self._successor is None and self._path.exists()
+
+    @property
+    def expects_successor(self) -> bool:
+        """Whether another daemon has announced itself, and has yet to ask for the lock."""
+        return self.may_get_successor and is_announced(self._control)
 
     def _error(self, cause: OSError) -> PlaneError:
         return PlaneError(f"open tap {self._tap_name}: {cause.strerror} ({tap.remedy(cause)})")
@@ -142,6 +158,8 @@ class NodeLock:
     def _hold(self, fd: int, listener: socket.socket, cni: socket.socket | None = None) -> None:
         if self._successor is not None:
             self._successor.close()
+        if self._announcement is not None:
+            self._announcement.end()
         self._fd = fd
         self._listener = listener
         self.cni_listener = cni

@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
+from juneau.node.process.announcement import Announcement
 from juneau.node.process.node_lock import RESPAWN_DELAY_S, NodeLock
 from juneau.packetplane.bpf import loader
 from juneau.packetplane.plane import PacketPlane
@@ -23,7 +24,14 @@ container exits. The built-in services that the crashed daemon has left drain me
 """
 
 
-def lock_node(tap_name: str, control: Path, *, take_over: bool, is_restart: bool) -> NodeLock:
+def lock_node(
+    tap_name: str,
+    control: Path,
+    *,
+    take_over: bool,
+    is_restart: bool,
+    announcement: Announcement | None = None,
+) -> NodeLock:
     """Return the node's lock, which lets one daemon write to the node. `control` is the control socket's
     path.
 
@@ -32,7 +40,7 @@ def lock_node(tap_name: str, control: Path, *, take_over: bool, is_restart: bool
     now and cannot be taken.
     """
     control.parent.mkdir(parents=True, exist_ok=True)
-    lock = NodeLock(tap_name, control, has_handovers=take_over)
+    lock = NodeLock(tap_name, control, has_handovers=take_over, announcement=announcement)
     if is_restart:  # a daemon that has crashed must not replace one that works
         if take_over:
             time.sleep(RESPAWN_DELAY_S)

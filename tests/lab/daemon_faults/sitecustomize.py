@@ -21,6 +21,15 @@ def at_step(record):
 
 logging.getLogger("juneau.node.process.handover").addFilter(at_step)
 
+if FAULT == "slow imports" and "--take-over" in sys.orig_argv:
+    slow_modules = {"pydantic", "aiohttp", "juneau.packetplane"}
+
+    def stop_at_the_first(event, arguments):
+        if event == "import" and arguments[0] in slow_modules:
+            slow_modules.clear()
+            signal.raise_signal(signal.SIGSTOP)
+
+    sys.addaudithook(stop_at_the_first)
 if FAULT == "worker" and "juneau.node.workers.services.process" in sys.orig_argv:
     os._exit(9)
 if FAULT == "slow worker" and "juneau.node.workers.services.process" in sys.orig_argv:

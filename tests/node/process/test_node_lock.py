@@ -7,6 +7,7 @@ import socket
 import pytest
 
 from juneau.node.process import node_lock
+from juneau.node.process.announcement import Announcement
 
 
 @pytest.mark.parametrize("is_leaving", [False, True])
@@ -26,5 +27,25 @@ async def test_a_daemon_that_is_about_to_exit_leaves_it_to_the_respawned_one(
     monkeypatch.setattr(node_lock, "_LEAVING_DELAY_S", 0)
     await standing_by
     assert lock.is_held
+    os.close(lock._fd)
+    lock._listener.close()
+
+
+def test_a_daemon_expects_a_successor_only_while_another_one_is_starting(tmp_path, monkeypatch):
+    monkeypatch.setattr(node_lock.tap, "claim_device", lambda name: os.open(os.devnull, os.O_RDONLY))
+    control = tmp_path / "control"
+    own = Announcement(control)
+    of_respawning_parent = os.dup(own._fd)
+    lock = node_lock.NodeLock("tap", control, has_handovers=True, announcement=own)
+    lock.acquire(0)
+    assert not lock.expects_successor
+
+    successor = Announcement(control)
+    assert lock.expects_successor
+
+    os.close(successor._fd)  # as when it is killed
+    assert not lock.expects_successor
+
+    os.close(of_respawning_parent)
     os.close(lock._fd)
     lock._listener.close()
