@@ -20,3 +20,11 @@ class PodIdentity:
     node: str
     labels: Mapping[str, str] = field(default_factory=dict, hash=False)
     """The Pod's labels at the time of the lookup. Ask for the Pod again to get later changes."""
+
+
+@dataclass(frozen=True, slots=True)
+class RevokedPod(PodIdentity):
+    """A Pod that is still connected, although its namespace may no longer use its Subnet.
+
+    The flow log names it. Services and the caller lookup must treat it as unknown.
+    """

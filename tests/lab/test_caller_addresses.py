@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 from labcli import TIMEOUT_S, LabCli
+from manifest_text import namespace
 from waiting import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
@@ -79,6 +80,22 @@ def test_only_the_backend_that_was_called_learns_the_pod(lab):
     assert (found["vpc"], found["namespace"], found["name"], found["uid"]) == ("red", "red", "client", uid)
     assert look_up(lab, "platform/bystander", address)["error"] == "unknown"
     assert lab.in_pod("red/client", "curl", "-sS", f"http://10.80.0.2/v1/callers/{address}").returncode == 7
+
+
+def test_the_lookup_names_no_pod_of_a_revoked_namespace(lab):
+    address = caller_address(lab)
+    subnet = lab.json("get", "namespace", "red")["metadata"]["labels"]["juneau.loutres.me/subnet"]
+
+    def answer():
+        call(lab, "red/client")  # so that the call is always recent
+        return look_up(lab, "platform/whoami", address)
+
+    lab.ok("apply", "-f", lab.write(namespace("red", "Revoked"), "namespace.yaml"))
+    try:
+        wait_until(lambda: answer().get("error") == "unknown")
+    finally:
+        lab.ok("apply", "-f", lab.write(namespace("red", subnet), "namespace.yaml"))
+    wait_until(lambda: answer().get("name") == "client")
 
 
 def test_describe_trace_flows_and_the_flow_log_show_both_addresses(lab):

@@ -18,10 +18,10 @@ from pathlib import Path
 import pytest
 from gateway_lab import egress_manifests
 from labcli import TWO_VPCS, LabCli
-from manifest_text import subnet, vpc
+from manifest_text import namespace, subnet, vpc
 from waiting import wait_until, wait_until_gone
 
-from juneau.control.api.resources import Pod
+from juneau.control.api.resources import Pod, Vpc
 from juneau.control.store.api_requests import SocketConnection
 from juneau.control.store.client import ApiStore
 
@@ -154,6 +154,34 @@ def test_labels_are_current(shared: LabCli):
     before = json.loads(get(shared, "far"))
     asyncio.run(relabel())
     wait_until(lambda: json.loads(get(shared, "far")) == before | {"labels": {"claimed": "far-account"}})
+
+
+def test_no_server_knows_a_caller_while_its_namespace_is_revoked(shared: LabCli):
+    before = get(shared, "blue")
+    shared.ok("apply", "-f", shared.write(namespace("default", "Revoked"), "namespace.yaml"))
+    try:
+        wait_until(lambda: get(shared, "blue") == "null")
+        assert get(shared, "blue", f"{FIXED}:81") == "null"
+        assert shared.ok_in_pod("blue", sys.executable, "-c", UDP).strip() == "null"
+    finally:
+        shared.ok("apply", "-f", shared.write(namespace("default", "default"), "namespace.yaml"))
+    wait_until(lambda: get(shared, "blue") == before)
+
+
+def test_a_narrower_selector_takes_the_identity_only_in_that_vpc(shared: LabCli):
+    async def select(selector) -> None:
+        async with ApiStore(SocketConnection(shared.state.api)) as store:
+            stored = (await store.get(Vpc, "blue")).to_json()
+            stored["spec"]["allowedNamespaces"] = selector
+            await store.update(Vpc.model_validate(stored))
+
+    asyncio.run(select({"matchLabels": {"team": "another"}}))
+    try:
+        wait_until(lambda: get(shared, "blue") == "null")
+        assert json.loads(get(shared, "green"))["name"] == "green"
+    finally:
+        asyncio.run(select(None))
+    wait_until(lambda: get(shared, "blue") != "null")
 
 
 @pytest.mark.parametrize("name", VPCS)

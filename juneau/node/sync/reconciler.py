@@ -31,6 +31,7 @@ from weakref import WeakValueDictionary
 from juneau.base.asyncio_helpers import postponed
 from juneau.base.time_slices import checkpoint
 from juneau.control.api import resources as res
+from juneau.control.api.admission.tenancy import into_subnet, namespace_of
 from juneau.control.api.ipam.address_usage import only_usage_differs
 from juneau.control.api.mutation import probe_finder
 from juneau.control.api.resources import Key, NetworkEndpoint, Resource
@@ -42,7 +43,7 @@ from juneau.model.cluster import CLUSTER_DOMAIN, DEFAULT_SUBNET, ClusterView, Su
 from juneau.model.ids import Mac
 from juneau.model.index import Named
 from juneau.model.netpol.cluster_policy import PolicyAudit
-from juneau.model.pod_identity import PodIdentity
+from juneau.model.pod_identity import PodIdentity, RevokedPod
 from juneau.model.tenant_trust import TRUSTING, Tenancy
 from juneau.node.features.base import is_outdated
 from juneau.node.features.registry import KINDS
@@ -223,9 +224,23 @@ class NodeReconciler:
         self.policy_barrier.on_change(old, new)
         if old is not None and (new is None or new.metadata.uid != old.metadata.uid):
             self._record_deletion(old)
-        if isinstance(new, res.Pod):
-            self._node.identities.update(self._identity(new))
+        for pod in self._pods_to_identify(old, new):
+            self._node.identities.update(self._identity(pod))
         self._queue_affected(old, new)
+
+    def _pods_to_identify(self, old: Resource | None, new: Resource | None) -> list[res.Pod]:
+        """Return the Pods whose labels or access may differ after a change."""
+        if isinstance(new, res.Pod):
+            return [new]
+
+        changed = new or old
+        if isinstance(changed, res.Service) or not self._tenancy_changes.may_change_access(old, new):
+            return []
+
+        pods = self._informer.objects.pods_on(self._name)
+        if isinstance(changed, res.Namespace):
+            return [pod for pod in pods if pod.namespace == changed.name]
+        return pods
 
     def _record_deletion(self, old: Resource) -> None:
         if not isinstance(old, NetworkEndpoint):
@@ -531,9 +546,14 @@ class NodeReconciler:
         self._nics[endpoint.key] = nic
 
     def _identity(self, pod: res.Pod) -> PodIdentity:
+        # The node applies the rule itself, so that a revocation needs no controller.
+        objects = self._informer.objects
+        refusal = into_subnet(objects, namespace_of(objects, pod), pod.subnet, self.tenancy)
+        kind = RevokedPod if refusal else PodIdentity
+
         uid = pod.metadata.uid
         labels = pod.metadata.labels
-        return PodIdentity(pod.namespace, pod.name, uid, pod.spec.service_account, self._name, labels)
+        return kind(pod.namespace, pod.name, uid, pod.spec.service_account, self._name, labels)
 
     def _owner(self, endpoint: NetworkEndpoint) -> res.Pod:
         """Return the Pod for which the NetworkEndpoint was made, matched by uid. Raises _NotYet if the cache

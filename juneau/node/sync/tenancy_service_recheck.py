@@ -28,13 +28,16 @@ class TenancyChanges:
         is queued.
         """
         changed = new or old
-        if changed is None or _tenancy_fields(old, self._tenancy) == _tenancy_fields(new, self._tenancy):
+        if changed is None or not self.may_change_access(old, new):
             return
         if isinstance(changed, res.Service):
             for key in self._with_backends(changed):
                 self._enqueue(key)
         else:
             self._versions.setdefault(changed.key, [old]).append(new)
+
+    def may_change_access(self, old: Resource | None, new: Resource | None) -> bool:
+        return _tenancy_fields(old, self._tenancy) != _tenancy_fields(new, self._tenancy)
 
     async def recheck(self, key: Key) -> None:
         """Queue the Services, with their EndpointSlices, whose permission to use their Vpc may have changed

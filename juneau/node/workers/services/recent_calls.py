@@ -7,7 +7,7 @@ from collections.abc import Callable
 from ipaddress import IPv4Address
 
 from juneau.model.caller_addresses import RECENT_S, Call
-from juneau.model.pod_identity import PodIdentity
+from juneau.model.pod_identity import PodIdentity, RevokedPod
 from juneau.packetplane.maps.callers import CallerMap
 
 
@@ -43,7 +43,11 @@ class RecentCalls:
         if backend_ifindex is None:
             return None
         ifindex = self._callers.recent_caller(address, backend_ifindex)
-        return None if ifindex is None else Call(self._pods.get(ifindex))
+        if ifindex is None:
+            return None
+
+        caller = self._pods.get(ifindex)
+        return None if isinstance(caller, RevokedPod) else Call(caller)
 
     def _forget_deleted(self) -> None:
         for ifindex, deleted_at in list(self._deleted_at.items()):
