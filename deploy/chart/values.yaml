@@ -11,6 +11,7 @@ extraServiceCIDRs: []  # if it has more than one ServiceCIDR
 podCIDR: 10.244.0.0/16
 extraPodCIDRs: []  # if ordinary Pods get addresses from several CIDRs; NAT gateways and the proxy reach none of them
 clusterDomain: cluster.local
+clusterDNS: ""  # the nameserver of ordinary Pods, for third-party services; by default, that of kube-dns or coredns in kube-system
 
 # Each Vpc that calls Services with caller addresses gets a /20 of it. It must be in 240.0.0.0/4; see docs/services/caller-addresses.md.
 callerPool: 240.0.0.0/6

@@ -18,6 +18,7 @@ from juneau.cli.lab import AuditPolicies, NoKernelDnsCache, NoOffload, Readable,
 from juneau.cli.tenancy_options import AllowedServers, Strict, tenancy
 from juneau.cli.terminal_output import USAGE, LogLevel, fail, handled, need_root
 from juneau.cli.third_party_service_flags import (
+    ClusterDns,
     ServiceAddresses,
     ServiceEnv,
     ServiceMemory,
@@ -26,6 +27,7 @@ from juneau.cli.third_party_service_flags import (
     ServiceState,
     ServiceTmp,
     ServiceWorkers,
+    parse_cluster_dns,
     service_options,
 )
 from juneau.model.domain_patterns import CLUSTER_DOMAIN
@@ -154,6 +156,7 @@ def node(
         str,
         typer.Option(help="Key of a taint to remove from the Node, besides juneau.loutres.me/not-ready."),
     ] = "",
+    cluster_dns: ClusterDns = "",
 ) -> None:
     """Run the node daemon of a cluster or of a lab, which starts it by itself.
 
@@ -167,6 +170,7 @@ def node(
     address = _ipv4_address(address)
     prometheus = _metrics_address(metrics)
     tenancy_rules = tenancy(strict, servers)
+    nameserver = parse_cluster_dns(cluster_dns)
     options = service_options(
         service_secret,
         service_workers,
@@ -239,6 +243,7 @@ def node(
         options=options,
         built_in=built_in(inside),
         supervisor=supervisor,
+        cluster_dns=nameserver,
     )
     settings = DaemonSettings(
         name,

@@ -113,6 +113,9 @@ spec:
         {{- if $strict }}
         - --allowed-servers-file=/etc/juneau/tenancy/allowed-servers
         {{- end }}
+        {{- with $.Values.clusterDNS }}
+        - --cluster-dns={{ . }}
+        {{- end }}
         {{- include "juneau.serviceAddresses" $ }}
         {{- range $package, $count := $.Values.serviceWorkers }}
         - --service-workers={{ $package }}={{ int $count }}

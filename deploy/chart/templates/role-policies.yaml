@@ -166,17 +166,18 @@ spec:
   variables:
   - name: records
     expression: >-
-      request.kind.kind in ['Subnet', 'Vpc', 'VpcEndpoint'] && object.spec == oldObject.spec
+      request.kind.kind in ['Subnet', 'Vpc', 'VpcEndpoint'] && object.?spec == oldObject.?spec
       && object.metadata.?labels == oldObject.metadata.?labels && object.metadata.?finalizers == oldObject.metadata.?finalizers
       && [object, oldObject].all(each, each.metadata.?annotations.orValue({}).all(key, key == 'juneau.loutres.me/allocated'
+      || key == 'storage.juneau.loutres.me/key'
       || object.metadata.?annotations[?key] == oldObject.metadata.?annotations[?key]))
   validations:
   - expression: >-
       oldObject == null ? object.metadata.name == 'default' : variables.records || request.kind.kind != 'VpcEndpoint'
       && has(oldObject.metadata.deletionTimestamp) && !('juneau.loutres.me/in-use' in object.metadata.?finalizers.orValue([]))
     message: >-
-      a controller may only create Vpc and Subnet default, write the annotation juneau.loutres.me/allocated,
-      and remove its finalizer from an object that is being deleted
+      a controller may only create Vpc and Subnet default, write the annotations juneau.loutres.me/allocated
+      and storage.juneau.loutres.me/key, and remove its finalizer from an object that is being deleted
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding

@@ -80,6 +80,8 @@ class Installation:
     """The CIDR from which new caller ranges are allocated. A caller range holds the addresses at which the
     backends of other Vpcs see the clients of one Vpc.
     """
+    missing_service_hint: str = ""
+    """How to add a virtual service, for a refusal of settings whose service is not installed."""
 
     @property
     def restricts_placement(self) -> bool:

@@ -21,7 +21,7 @@ from itertools import tee
 from pkgutil import resolve_name
 from typing import Any, Final
 
-from juneau.control.api.admission import isolation_warnings, size_limits, tenancy
+from juneau.control.api.admission import isolation_warnings, size_limits, tenancy, vpc_storage_keys
 from juneau.control.api.admission import warnings as admission_warnings
 from juneau.control.api.admission.cluster_network_policies import cluster_network_policy
 from juneau.control.api.admission.network_policy_limits import network_policy
@@ -61,6 +61,7 @@ from juneau.control.api.resources import (
     Pod,
     Resource,
     Service,
+    Vpc,
     creation_order,
 )
 from juneau.deprecated import forward
@@ -122,6 +123,8 @@ class Admission:
             return mutate_pod(objects, new, self._installation)
         if isinstance(new, Service):
             return mutate_service(objects, new, old, self._installation.tenancy)
+        if isinstance(new, Vpc) and isinstance(old, Vpc):
+            new = vpc_storage_keys.with_key_kept(new, old)
         new = without_earlier_owner(objects, new, old)
         if type(new) not in PROTECTED or FINALIZER in new.metadata.finalizers or (old and old.is_deleted):
             return new
@@ -226,7 +229,7 @@ def _review(
 
 def _is_same(new: Resource, old: Resource) -> bool:
     """Return whether an update needs no validation, because it keeps the spec, the annotations and a
-    Namespace's labels. The annotation that records addresses is not compared.
+    Namespace's labels. The annotations that controllers record for a restore are not compared.
     """
     if isinstance(new, Namespace) and new.metadata.labels != old.metadata.labels:
         return False
