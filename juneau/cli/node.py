@@ -230,6 +230,7 @@ def node(
     )
     with no_collections(), start.opening(plane, lock) as opening:  # it may compile: import meanwhile
         from juneau.node.daemon import DaemonSettings
+        from juneau.node.process import kernel_rejection
         from juneau.node.process.run import run
         from juneau.node.workers.settings import WorkerSettings
         from juneau.services.load import ServiceReference, built_in, packages, placed
@@ -259,7 +260,9 @@ def node(
         tenancy_rules,
     )
     connection = _connection(api, kubeconfig)
-    raise typer.Exit(run(settings, connection, found, lock, opening.result(), readiness, servers_file))
+    with kernel_rejection.reported(connection, name):
+        opened = opening.result()
+    raise typer.Exit(run(settings, connection, found, lock, opened, readiness, servers_file))
 
 
 def _announce(control: Path) -> Announcement:
