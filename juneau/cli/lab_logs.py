@@ -140,7 +140,12 @@ def _worker(settings: LabSettings, log: Path, wanted: str) -> str:
         return found
     files = [name for part, name in workers_of.items() if wanted in (Path(part).name, Path(part).stem)]
     files = list(dict.fromkeys(files))
-    if len(files) != 1:
+    if len(files) == 1:
+        return files[0]
+
+    if any(wanted in (pod.key, pod.name) for pod in StateDir(settings.state_dir).pods()):
+        hint = f"for the output of the Pod, use --pod {wanted}"
+    else:
         names = ", ".join(sorted(known)) or "none; without a name, the log of built-in services is shown"
-        raise LabError(f"no package {wanted} with services in lab {settings.name!r} (packages: {names})")
-    return files[0]
+        hint = f"packages: {names}"
+    raise LabError(f"no package {wanted} with services in lab {settings.name!r} ({hint})")

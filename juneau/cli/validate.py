@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from pathlib import Path
 from typing import Annotated
 
 import typer
@@ -19,7 +20,7 @@ from juneau.cli.cidr_options import (
 )
 from juneau.cli.lab import Services
 from juneau.cli.manifest_files import (
-    Files,
+    FILES_HELP,
     ManifestNamespace,
     MoreFiles,
     read_manifests,
@@ -35,7 +36,7 @@ def register(app: typer.Typer) -> None:
 
 @handled
 def validate(
-    files: Files,
+    files: Annotated[list[Path] | None, typer.Option("--file", "-f", help=FILES_HELP)] = None,
     more: MoreFiles = None,
     cluster: Annotated[
         bool, typer.Option("--cluster", help="Check them for a cluster. Default: as `lab up` does.")
@@ -87,9 +88,13 @@ def validate(
     from juneau.lab.service_process_assignment import of_packages
     from juneau.services.load import ServiceReference, load_services, packages
 
+    paths = [*(files or ()), *(more or ())]
+    if not paths:
+        fail("validate: no manifests (name a file, a directory, or - for stdin)", USAGE)
+
     first, *others = service_cidrs(service_cidr, extra_service_cidr)
     pods = cidr("--pod-cidr", pod_cidr) if pod_cidr else None
-    found = read_manifests([*files, *(more or ())], namespace)
+    found = read_manifests(paths, namespace)
     warn_of_pods_outside_vpcs(found, namespace)
     usual = installation(load_services(services or ()), found)
     wanted = replace(

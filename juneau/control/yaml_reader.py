@@ -51,6 +51,7 @@ _ODD_SPACE: Final = "[\u00a0\u2000-\u200b\u202f\u205f\u3000]"
 _AS_SEPARATOR: Final = re.compile(rf"(?:^|(?<=:)|(?<=^-)|(?<= )){_ODD_SPACE}|{_ODD_SPACE}$")
 _IN_SYNTAX: Final = re.compile(rf"(?:^|(?<=[-: ])){_ODD_SPACE}")
 _LINE_BREAK: Final = re.compile("\r\n|[\r\n\x85\u2028\u2029]")
+_ALIAS_HINT: Final = 'put text that begins with * in quotes, as in "*.example.com"'
 _SURROGATE: Final = re.compile("[\ud800-\udfff]")
 
 Warn: TypeAlias = Callable[[int, str], None]
@@ -141,7 +142,8 @@ def read(text: str, warn: Warn) -> Iterator[Document]:
     except yaml.MarkedYAMLError as error:
         at = line + error.problem_mark.line if error.problem_mark else line
         failure = _wrong_space(text[start:], line, error) or failure
-        raise failure or Unreadable(at, f"not YAML: {error.problem}") from None
+        hint = _ALIAS_HINT if error.context == "while scanning an alias" else ""
+        raise failure or Unreadable(at, f"not YAML: {error.problem}", hint) from None
     except (yaml.YAMLError, UnicodeError) as error:
         hint = "save it as UTF-8" if "\0" in text else ""
         raise Unreadable(0, f"not YAML: {str(error).splitlines()[0]}", hint) from None
@@ -232,7 +234,7 @@ def _yaml(builder: _Builder, text: str, first_line: int, warn: Warn) -> Iterator
                 anchors[anchor] = value, count - before
         elif kind is yaml.AliasEvent:
             if event.anchor not in anchors:
-                raise Unreadable(line, f"not YAML: found undefined alias {event.anchor!r}")
+                raise Unreadable(line, f"not YAML: found undefined alias {event.anchor!r}", _ALIAS_HINT)
             value, weight = anchors[event.anchor]
             count += weight
             repeated += weight

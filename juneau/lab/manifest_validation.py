@@ -40,7 +40,11 @@ def installation(
     cidrs = (subnet.spec.cidr for subnet in subnets if subnet.name == DEFAULT_SUBNET)
     addresses = [claim_of(service, link_local) for service in services]
     return Installation(
-        addresses, allocate_in_default=True, pod_cidr=next(cidrs, POD_CIDR), link_local=link_local or {}
+        addresses,
+        allocate_in_default=True,
+        pod_cidr=next(cidrs, POD_CIDR),
+        link_local=link_local or {},
+        missing_service_hint="load a service from its file with --service FILE.py:NAME",
     )
 
 

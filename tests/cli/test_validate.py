@@ -210,3 +210,24 @@ def test_every_command_names_the_option_with_an_invalid_cidr(validate: Validate,
 def test_a_service_cidr_too_small_for_dns_is_refused(validate: Validate):
     line = "error: --service-cidr 10.96.0.0/29: too small (the prefix is at most /28)"
     assert validate("", "--service-cidr", "10.96.0.0/29") == (2, [line])
+
+
+def test_files_need_no_flag_but_one_must_be_named(validate: Validate):
+    assert CliRunner().invoke(app, ["validate", "blue.yaml"]).stdout == "2 objects are valid\n"
+
+    without_files = CliRunner().invoke(app, ["validate"])
+    assert without_files.exit_code == 2
+    assert "validate: no manifests" in without_files.stderr
+
+
+def test_settings_of_a_service_that_is_not_loaded_name_the_flag(validate: Validate):
+    status, [line] = validate(vpc("red", "{virtualServices: {hello: {enabled: true}}}"))
+    assert status == 2
+    assert "--service FILE.py:NAME" in line
+
+
+@pytest.mark.parametrize("domains", ["[*.example.com]", "\n  - *.example.com", "[*]", "[*example]"])
+def test_a_wildcard_without_quotes_gets_the_advice_to_quote_it(validate: Validate, domains: str):
+    status, [line] = validate(f"allowedDomains: {domains}\n")
+    assert status == 2
+    assert "put text that begins with * in quotes" in line

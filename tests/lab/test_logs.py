@@ -117,6 +117,7 @@ def test_logs_of_a_lab(lab: LabCli):
         in lab.run("lab", "logs", "--pod", "a", "-c", "x").stderr
     )
     assert "(pods: default/a)" in lab.run("lab", "logs", "--pod", "b").stderr
+    assert "use --pod a)" in lab.run("lab", "logs", "a").stderr
     assert f"(packages: {lab.folder}/talker.py)" in lab.run("lab", "logs", "dns").stderr
 
     wait_until(lambda: "again\nunfinished" in printed.read_text())

@@ -124,7 +124,11 @@ def test_a_service_runs_only_where_it_is_enabled(shared: LabCli):
         ("greet: {greating: hi}", "greet.greating: unknown"),
         ("greet: {times: 10}", "greet.times: input should be less than or equal to 9, not 10"),
         ("dns: {upstreams: [nine]}", "dns.upstreams.0: DNS upstream 'nine': allowed ADDRESS"),
-        ("great: {}", "great: no service of this name is installed (did you mean greet?)"),
+        (
+            "great: {}",
+            "great: no service of this name is installed (load a service from its file with --service"
+            " FILE.py:NAME; did you mean greet?)",
+        ),
     ],
 )
 def test_wrong_settings_are_refused_with_the_name_of_the_field(shared: LabCli, settings: str, problem: str):

@@ -67,6 +67,8 @@ def _review(
     services = _by_name(installation)
     if name not in services:
         hint = did_you_mean(name, sorted(services))
+        if installation.missing_service_hint:
+            hint = f"{installation.missing_service_hint}; {hint}"
         yield Refusal(f"{_FIELD}.{name}: no service of this name is installed", hint)
         return
     try:
