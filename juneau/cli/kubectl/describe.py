@@ -23,6 +23,7 @@ from juneau.control.api import generated_names
 from juneau.control.api import resources as res
 from juneau.control.api.admission.tenancy import of_service
 from juneau.control.api.cluster_settings import SERVICE_CIDR_HINT
+from juneau.control.api.conversion import storage_keys
 from juneau.control.api.conversion.network_policies import policy_of, shortfalls
 from juneau.control.api.conversion.vpcs_and_services import service_of, vpc_of
 from juneau.control.api.discovery.table_row_formatter import rows
@@ -296,6 +297,7 @@ def _vpc(cluster: Cluster, vpc: Vpc) -> Iterator[Fact]:
     if spec.caller_addresses:
         yield "provider", "its Services may use caller addresses"
     yield "caller range", ", ".join(map(str, vpc.status.caller_ranges))
+    yield "storage key", storage_keys.recorded_key(vpc)
     for subnet in objects.referring(Subnet, vpc):
         yield "subnet", f"{subnet.name}, {_addresses(cluster, subnet)}"
     yield "endpoint pool", ", ".join(map(str, spec.endpoint_pool.cidrs if spec.endpoint_pool else ()))

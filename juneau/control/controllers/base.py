@@ -255,22 +255,28 @@ class Controller(Generic[R]):
 
     async def record(self, key: Key, addresses: str) -> None:
         """Write the text `addresses` into the annotation `juneau.loutres.me/allocated` of the object `key`,
-        so that it can get the same addresses after a restore from a backup. Do nothing if `addresses` is "",
-        or if the object is gone or being deleted. Call this after reporting the object's status.
+        so that it can get the same addresses after a restore from a backup. Do nothing if `addresses` is "".
+        """
+        if addresses:
+            await self.annotate(key, {ANNOTATION + ALLOCATED: addresses})
+
+    async def annotate(self, key: Key, annotations: dict[str, str]) -> None:
+        """Add annotations to the object `key`, unless it has them, is gone or is being deleted. Call this
+        after reporting the object's status.
 
         The write needs the webhooks. If it fails, the object still works, so no condition changes: an
         exception only requeues the reconcile.
         """
         found = self.objects.at(key)
-        if found is None or found.is_deleted or addresses in ("", found.metadata.annotation(ALLOCATED)):
+        if found is None or found.is_deleted or annotations.items() <= found.metadata.annotations.items():
             return
-        changed = found.with_metadata(annotations={ANNOTATION + ALLOCATED: addresses})
+        changed = found.with_metadata(annotations=annotations)
         try:
             self.learn(await self.store.annotate(changed))
         except (Conflict, NotFound):
             raise
         except StoreError as error:
-            log.warning("%s: record its addresses: %s", key, error)
+            log.warning("%s: write the annotation %s: %s", key, ", ".join(annotations), error)
             raise TryAgain(str(error)) from error
 
     async def own(self, owner: Resource, wanted: C, keepers: tuple[OwnerReference, ...] = ()) -> C | None:

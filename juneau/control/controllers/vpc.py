@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from juneau.control.api import generated_names
 from juneau.control.api.admission import tenancy, vpc_api_server_address
-from juneau.control.api.conversion import caller_ranges
+from juneau.control.api.conversion import caller_ranges, storage_keys
 from juneau.control.api.conversion.recorded_addresses import ADDRESS_KEPT
 from juneau.control.api.graph.deletion_protection import users
 from juneau.control.api.ipam.pool_allocation_order import PoolValues, endpoint_range
@@ -116,6 +116,8 @@ class VpcController(Controller[Vpc]):
         )
         if cidr is not None:
             await self.record(vpc.key, caller_ranges.record(vpc, cidr))
+        if vpc.name != DEFAULT_VPC:  # it has no services, and a restore never creates it
+            await self.annotate(vpc.key, storage_keys.annotation_of(vpc))
 
     def _needs_range(self, vpc: Vpc) -> bool:
         """Return whether the Vpc needs a caller range: it has `spec.service.consume` or an endpoint pool, and

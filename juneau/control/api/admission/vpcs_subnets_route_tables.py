@@ -16,6 +16,7 @@ from juneau.control.api.admission import (
     tenancy,
     virtual_service_settings,
     vpc_api_server_address,
+    vpc_storage_keys,
 )
 from juneau.control.api.admission.refusal_and_common_rules import Refusal
 from juneau.control.api.cluster_settings import Installation
@@ -71,6 +72,7 @@ def vpc(objects: Objects, new: Vpc, old: Vpc | None, installation: Installation)
     yield from vpc_api_server_address.of_vpc(objects, new, old, installation)
     yield from node_port_and_ingress.of_vpc(new)
     yield from caller_addresses.of_vpc(new)
+    yield from vpc_storage_keys.refusals(objects, new, old)
     yield from tenancy.selector(new)
     yield from virtual_service_settings.of_vpc(objects, new, old, installation)
 

@@ -16,6 +16,7 @@ from juneau.control.api.admission import (
     netpol_snat_warnings,
     node_port_and_ingress,
     unserved_service_reasons,
+    vpc_storage_keys,
 )
 from juneau.control.api.admission.refusal_and_common_rules import Refusal, existing
 from juneau.control.api.cluster_settings import Installation
@@ -60,6 +61,8 @@ def find(
     if isinstance(made, Vpc):
         yield from link_local_pools.warnings(made, old)
         yield from caller_addresses.vpc_warnings(objects, made, old)
+    if isinstance(given, Vpc) and isinstance(old, Vpc):
+        yield from vpc_storage_keys.warnings(given, old)
     match given, made:
         case Pod(), Pod() if old is None:
             yield from _label(made, "subnet", made.subnet)
