@@ -2,7 +2,8 @@
 """Make all files of a release in dist/release: `make release REPOSITORY=registry.example/juneau`.
 
 Nothing is published. The chart names the image in REPOSITORY by its digest. With OTHER_IMAGE=FILE, the result
-of `make image` on another architecture, the image is for both.
+of `make image` on another architecture, the image is for both. An image that lacks an update of Debian is
+refused.
 """
 
 from __future__ import annotations
@@ -50,12 +51,73 @@ def main(repository: str, out: Path) -> None:
     shutil.rmtree(out, ignore_errors=True)
     out.mkdir(parents=True)
     os.environ["JUNEAU_REQUIRE_BPF"] = "1"  # for scripts/build_hook.py
-    _run("scripts/wheels", out)
-    image = Path(_run("scripts/image", out))
-    if other:
-        _run("scripts/oci_archive.py", "merge", image, image, other)
+
+    # The image comes first, so that a refusal does not wait for the wheels.
+    with tempfile.TemporaryDirectory() as work:
+        unchecked = Path(_run("scripts/image", work))
+        require_updates(unchecked)
+        if other:
+            require_updates(ROOT / other)
+            _run("scripts/oci_archive.py", "merge", unchecked, unchecked, other)
+        _run("scripts/wheels", out)
+        image = Path(shutil.move(unchecked, out))
+
     describe(image, repository, changes)
     print(*sorted(out.iterdir()), sep="\n")
+
+
+def require_updates(image: Path) -> None:
+    """Exit if Debian has a newer version of a package in the image, or if Debian's archives cannot be read.
+
+    The main archive counts too, because security updates move there at each point release.
+    """
+    with tarfile.open(image) as archive:
+        manifest = json.loads(_read(archive, "manifest.json"))[0]
+        architecture = json.loads(_read(archive, manifest["Config"]))["architecture"]
+        with tarfile.open(fileobj=archive.extractfile(manifest["Layers"][0])) as debian:
+            os_release = _read(debian, "usr/lib/os-release").decode()
+            dpkg_status = _read(debian, "var/lib/dpkg/status")
+
+    [suite] = re.findall(r"^VERSION_CODENAME=(\w+)", os_release, re.M)
+    outdated = _upgradable(dpkg_status, _sources(suite), architecture)
+    if outdated:
+        sys.exit(
+            f"release: the image for {architecture} lacks Debian's updates of {', '.join(outdated)}"
+            " (remove ~/.cache/juneau/image/debian-*, and build it again)"
+        )
+
+
+def _sources(suite: str) -> str:
+    return _run("scripts/debian-sources", suite)
+
+
+def _upgradable(dpkg_status: bytes, sources: str, architecture: str) -> list[str]:
+    """Return the packages that apt would upgrade. It downloads new lists, and leaves this machine's alone."""
+    with tempfile.TemporaryDirectory() as name:
+        work = Path(name)
+        work.chmod(0o755)  # apt downloads as another user
+        (work / "lists/partial").mkdir(parents=True)
+        (work / "empty").mkdir()
+        (work / "status").write_bytes(dpkg_status)
+        (work / "sources.list").write_text(f"{sources}\n")
+
+        options = {
+            "Dir::State": work,
+            "Dir::State::status": work / "status",
+            "Dir::Cache": work,
+            "Dir::Etc::SourceList": work / "sources.list",
+            "Dir::Etc::SourceParts": work / "empty",
+            # This machine's pins could hide an update.
+            "Dir::Etc::Preferences": work / "preferences",
+            "Dir::Etc::PreferencesParts": work / "empty",
+            "APT::Default-Release": "",
+            "APT::Architecture": architecture,
+            "APT::Architectures": architecture,
+        }
+        apt = ["apt-get", *(f"--option={key}={value}" for key, value in options.items())]
+        _run(*apt, "update", "--error-on=any")
+        plan = _run(*apt, "dist-upgrade", "--simulate")
+    return re.findall(r"^Inst (\S+) \[", plan, re.M)
 
 
 def describe(image: Path, repository: str, changes: str) -> None:
