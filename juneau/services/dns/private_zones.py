@@ -35,6 +35,18 @@ _IS_READY: Final = attrgetter("ready")
 _IS_ACCEPTED: Final = attrgetter("accepted")
 
 
+class _Descendants:
+    """A set of names that tells whether one of them is below a domain."""
+
+    def __init__(self, texts: Iterable[str]) -> None:
+        self._backwards = sorted(text[::-1] for text in texts if "." in text)
+
+    def exist_below(self, domain: str) -> bool:
+        prefix = f".{domain}"[::-1]
+        position = bisect_left(self._backwards, prefix)
+        return position < len(self._backwards) and self._backwards[position].startswith(prefix)
+
+
 class _Zone:
     def __init__(self, zone: DnsZone, view: ClusterView) -> None:
         self.name = zone.name
@@ -47,7 +59,7 @@ class _Zone:
         the text.
         """
         self._records: Mapping[str, DnsRecord] | None = None
-        self._backwards: list[str] | None = None
+        self._hosts: _Descendants | None = None
 
     @property
     def records(self) -> Mapping[str, DnsRecord]:
@@ -70,11 +82,9 @@ class _Zone:
         return found
 
     def has_names_below(self, host: str) -> bool:
-        if self._backwards is None:
-            self._backwards = sorted(each[::-1] for each in self.records if "." in each)
-        prefix = f".{host}"[::-1]
-        position = bisect_left(self._backwards, prefix)
-        return position < len(self._backwards) and self._backwards[position].startswith(prefix)
+        if self._hosts is None:
+            self._hosts = _Descendants(self.records)
+        return self._hosts.exist_below(host)
 
 
 class _Endpoints:
@@ -96,6 +106,14 @@ class _Endpoints:
         """The lengths that the exact names have in wire form. Most queries are ruled out by their length
         alone.
         """
+        self._accepted: _Descendants | None = None
+
+    def has_names_below(self, domain: str) -> bool:
+        """Return whether an accepted endpoint has a name or a wildcard below this domain."""
+        if self._accepted is None:
+            by_name = self._by_name | self._by_wildcard
+            self._accepted = _Descendants(text for text, endpoint in by_name.items() if endpoint.accepted)
+        return self._accepted.exist_below(domain)
 
     def get(self, name: bytes) -> VpcEndpoint | None:
         """Return the endpoint that has exactly this name."""
@@ -124,6 +142,12 @@ class _Names:
     def __init__(self, endpoints: _Endpoints, zones: Mapping[str, _Zone]) -> None:
         self.endpoints = endpoints
         self.zones = zones
+        self._domains = _Descendants(zones)
+
+    def has_names_below(self, name: bytes) -> bool:
+        """Return whether the name of an endpoint, or the domain of a zone, is below this name."""
+        domain = ".".join(_labels(name))
+        return self._domains.exist_below(domain) or self.endpoints.has_names_below(domain)
 
     def zone_of(self, name: bytes) -> tuple[_Zone, bytes, str] | None:
         """Return the zone with the longest domain that contains `name`, that domain in wire form, and the
@@ -197,7 +221,8 @@ class PrivateNames:
         """Return the answer of the private zone with the longest domain that contains the name, or None if
         there is no such zone. The answer is SERVFAIL while the zone or the name's record is not ready.
         """
-        found = self._names(caller).zone_of(name)
+        private = self._names(caller)
+        found = private.zone_of(name)
         if found is None:
             return None
         zone, origin, host = found
@@ -205,7 +230,8 @@ class PrivateNames:
         if not zone.ready:
             return Answer(Rcode.SERVFAIL)
         record = zone.records.get(host)
-        if record is None and host and not zone.has_names_below(host):
+        # NXDOMAIN would tell a resolver that no name below this one exists either (RFC 8020).
+        if record is None and host and not (zone.has_names_below(host) or private.has_names_below(name)):
             return Answer(Rcode.NXDOMAIN, True, (), (soa,))
         if record is not None and not record.ready:
             return Answer(Rcode.SERVFAIL)

@@ -31,14 +31,15 @@ def record(zone, hostname, **fields):
 
 OBJECTS = (
     endpoint(WIDE, "*.example.com", "*.corp.internal", "*.local", "*.arpa", "*.broken.internal"),
-    endpoint(NARROW, "*.s3.example.com", "*.s3.corp.internal"),
-    endpoint(EXACT, "logs.s3.example.com"),
+    endpoint(NARROW, "*.s3.example.com", "*.s3.corp.internal", "*.s3.eu.deep.example.com"),
+    endpoint(EXACT, "logs.s3.example.com", "api.us.deep.example.com"),
     DnsZone("corp", "alpha", "corp.internal"),
     record("corp", "db"),
     record("corp", "logs.s3"),
     record("corp", "lost", ready=False),
     DnsZone("deep", "alpha", "deep.example.com"),
     record("deep", "db"),
+    DnsZone("deeper", "alpha", "team.asia.deep.example.com"),
     DnsZone("broken", "alpha", "broken.internal", ready=False),
 )
 
@@ -71,6 +72,12 @@ def outcome(response):
         ("corp.internal", "NOERROR"),
         ("db.deep.example.com", BY_RECORD),
         ("other.deep.example.com", "NXDOMAIN"),
+        ("bucket.s3.eu.deep.example.com", NARROW),
+        ("s3.eu.deep.example.com", "NOERROR"),  # above a wildcard
+        ("eu.deep.example.com", "NOERROR"),
+        ("u.deep.example.com", "NXDOMAIN"),
+        ("us.deep.example.com", "NOERROR"),  # above an endpoint's name
+        ("asia.deep.example.com", "NOERROR"),  # above another zone
         ("a.broken.internal", "SERVFAIL"),
         # The cluster's names
         ("printer.local", WIDE),
