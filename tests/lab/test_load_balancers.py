@@ -10,6 +10,7 @@ import socket
 import struct
 from contextlib import ExitStack, contextmanager
 from functools import partial
+from pathlib import Path
 
 import pytest
 from endpoint_lab import TIMEOUT_S, EndpointLab, pod, received, service
@@ -77,10 +78,10 @@ def settings():
         yield from (tenant(name), web(name), backends(name, (WEB, NODE, READY)))
 
 
-def publish(lab):
+def publish(lab, address=BALANCER):
     for name in PORTS:
         found = lab.get(Service, name)
-        status = BalancerStatus(ingress=(BalancerAddress(ip=BALANCER),))
+        status = BalancerStatus(ingress=(BalancerAddress(ip=address),))
         status = found.status.model_copy(update={"load_balancer": status})
         lab.do(lab.lab.cluster.store.update_status(found.model_copy(update={"status": status})))
     lab.apply()
@@ -181,6 +182,36 @@ def policy(lab, spec):
         yield
     finally:
         lab.delete(NetworkPolicy, "only")
+
+
+def test_a_load_balancer_may_be_a_pod_with_a_host_port_that_forwards_to_the_cluster_ip(lab):
+    """These rules imitate k3s' ServiceLB."""
+    lab.apply(web("blue", "Cluster"))
+    cluster_ip = lab.get(Service, "blue").spec.cluster_ip
+    forwarder = lab.get(Pod, "ordinary").status.pod_ip
+    rules = [
+        ("node", "output", f"ip daddr {HERE} tcp dport 80 dnat to {forwarder}"),
+        ("ordinary", "prerouting", f"tcp dport 80 dnat to {cluster_ip}"),
+        ("ordinary", "postrouting", f"ip daddr {cluster_ip} masquerade"),
+    ]
+    lab.inside("ordinary", lambda: Path("/proc/sys/net/ipv4/ip_forward").write_text("1"))
+
+    with ExitStack() as stack:
+        for where, hook, rule in rules:
+            chain = f"chain svclb {{ type nat hook {hook} priority -100; {rule}; }}"
+            assert lab.run(where, "nft", f"table ip svclb_{hook} {{ {chain}; }}").returncode == 0
+            stack.callback(lab.run, where, "nft", f"delete table ip svclb_{hook}")
+
+        # A load balancer outside the nodes does not open the ClusterIP.
+        assert f"{cluster_ip} " not in lab.run("node", "nft", "list map ip juneau_in balancers").stdout
+        publish(lab, HERE)
+        stack.callback(publish, lab)
+
+        listener = stack.enter_context(lab.listen("blue"))
+        listener.settimeout(TIMEOUT_S)
+        caller = stack.enter_context(dial(lab, OUTSIDE, (HERE, 80)))
+        server = stack.enter_context(listener.accept()[0])
+        assert (lab.send(caller, server), lab.send(server, caller)) == ("x", "x")
 
 
 # The health check

@@ -69,6 +69,8 @@ class NodePortSpec:
     is_local: bool = False
     """Whether the Service has `externalTrafficPolicy: Local`."""
     health_check_port: int = 0
+    cluster_ip: IPv4Address | None = None
+    """The ClusterIP, or None in Vpc `default`, where the cluster network reaches that anyway."""
 
     def served_balancers(self, own: Collection[IPv4Address]) -> list[IPv4Address]:
         """Return as many of the load balancer addresses as fit into BALANCER_PORTS pairs of address and port,
@@ -82,6 +84,11 @@ class NodePortSpec:
 
     def elements(self, own: Collection[IPv4Address]) -> Iterator[tuple[Element, bytes]]:
         balancers = self.served_balancers(own)
+        if self.cluster_ip is not None and any(address in own for address in balancers):
+            # Such a load balancer may be a Pod with a hostPort, as k3s' ServiceLB is. It gets the packets
+            # before our rules do, and forwards them to the ClusterIP.
+            balancers.append(self.cluster_ip)
+
         for port, proto, number in self.ports:
             yield node_port_rules.node_port(proto, number)
             for address in balancers:
@@ -125,6 +132,7 @@ def _exposure(service: res.Service, _: Objects, view: ClusterView) -> NodePortSp
     carried = (each for each in service.spec.ports if each.node_port and policy.is_carried(each.protocol))
     ports = tuple(Port(each.port, Protocol[each.protocol], each.node_port) for each in carried)
     clients = tuple(service.spec.load_balancer_source_ranges)
+    has_private_ip = service.has_cluster_ip and service.vpc != DEFAULT_VPC
     return NodePortSpec(
         service.namespace,
         service.name,
@@ -134,6 +142,7 @@ def _exposure(service: res.Service, _: Objects, view: ClusterView) -> NodePortSp
         vpc=service.vpc,
         is_local=service.has_local_ingress,
         health_check_port=service.spec.health_check_node_port if service.needs_health_check else 0,
+        cluster_ip=IPv4Address(service.spec.cluster_ip) if has_private_ip else None,
     )
 
 
