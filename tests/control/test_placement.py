@@ -292,3 +292,5 @@ async def test_a_daemon_set_that_includes_a_node_without_juneau_is_told_the_daem
 
     [warning] = await webhook.warnings(nodeSelector={READY: "true"})
     assert "its Pod is deleted when a Node registers again" in warning
+    by_affinity = node_affinity({"matchExpressions": [{"key": READY, "operator": "Exists"}]})
+    assert await webhook.warnings(affinity=by_affinity) == [warning]

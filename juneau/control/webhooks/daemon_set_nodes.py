@@ -35,7 +35,7 @@ async def warnings(
     if with_subnet(objects, pod).is_in_cluster_network:
         return []
 
-    if NODE_READY in pod.spec.node_labels:
+    if _selects_ready_label(pod.spec):
         cause = f"it selects the label {NODE_READY}, so its Pod is deleted when a Node registers again"
         return [Refusal(cause, await _remedy(objects, connection))]
 
@@ -64,6 +64,13 @@ def includes(spec: PodSpec, node: Node) -> bool:
         if repels and not any(_tolerates(toleration, taint) for toleration in tolerations):
             return False
     return True
+
+
+def _selects_ready_label(spec: PodSpec) -> bool:
+    keys = set(spec.node_labels)
+    for term in node_terms(spec) or ():
+        keys.update(rule["key"] for rule in term.get("matchExpressions") or ())
+    return NODE_READY in keys
 
 
 def _nodes_without_daemon(objects: Objects) -> list[Node]:
