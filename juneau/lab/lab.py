@@ -158,8 +158,23 @@ class Lab:
         count += sum(len(numbers(m.resource)) for m in self.manifests if isinstance(m.resource, Workload))
         self.report(f"making {count} {'pod' if count == 1 else 'pods'}")
         await self.settled()
+        await self._warn_of_failed_services()
         self._set_phase("ready")
         log.info("lab %s is up: %d pods", self.settings.name, count)
+
+    async def _warn_of_failed_services(self) -> None:
+        """Warn once for each service that does not answer everywhere. The node's log may be only in
+        a file.
+        """
+        if self._process is None:
+            return
+
+        first_errors: dict[str, str] = {}
+        for row in await self._process.service_rows():
+            if row["error"]:
+                first_errors.setdefault(row["service"], row["error"])
+        for service, error in first_errors.items():
+            log.warning("service %s does not answer: %s (see `juneau lab logs`)", service, error)
 
     def _make_node_network(self) -> None:
         from pyroute2.netlink.exceptions import NetlinkError

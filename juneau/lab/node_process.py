@@ -68,7 +68,7 @@ class NodeProcess:
 
         Raise LabError if the daemon has exited, or if the kernel has refused its rules or routes.
         """
-        while not follows(await self._progress(), store):
+        while not follows(await self._get("progress"), store):
             process = self._process
             if process is not None and process.returncode is not None:
                 raise LabError(f"the node daemon exited with {process.returncode}: {self._last_line()}")
@@ -136,9 +136,12 @@ class NodeProcess:
             except OSError as error:  # the next iteration retries
                 log.error("start the node daemon: %s", error)
 
-    async def _progress(self) -> Mapping[str, Any]:
+    async def service_rows(self) -> list[Mapping[str, Any]]:
+        return list((await self._get("status")).get("services", ()))
+
+    async def _get(self, route: str) -> Mapping[str, Any]:
         try:
-            found: Mapping[str, Any] = await asyncio.to_thread(client.get, self._state.control, "progress")
+            found: Mapping[str, Any] = await asyncio.to_thread(client.get, self._state.control, route)
         except (client.NodeError, json.JSONDecodeError):
             return {}
         return found

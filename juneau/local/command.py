@@ -35,7 +35,7 @@ from juneau.model.cluster import CLUSTER_DOMAIN
 from juneau.model.ids import Protocol
 from juneau.netstack.capture import Capture
 from juneau.services import ServiceError
-from juneau.services.limits import STOP_GRACE_S
+from juneau.services.limits import GRACE_S, STOP_GRACE_S
 
 Port: TypeAlias = tuple[Protocol, int]
 
@@ -172,7 +172,7 @@ class _Child:
         with suppress(OSError):
             self._channel.shutdown(socket.SHUT_WR)
         try:
-            await asyncio.wait([self.reading], timeout=STOP_GRACE_S)
+            await asyncio.wait([self.reading], timeout=GRACE_S + STOP_GRACE_S)
         finally:
             self.process.kill()
             self.process.wait()

@@ -41,7 +41,7 @@ from juneau.services.hosting.apps import warning_of
 from juneau.services.hosting.process import prepare
 from juneau.services.hosting.task_exits import contain_exits
 from juneau.services.load import ServiceReference, load_package, packages
-from juneau.services.runtime import per_vpc_serve_tasks, standalone
+from juneau.services.runtime import life_cycle, standalone
 
 log = logging.getLogger(__name__)
 
@@ -229,7 +229,7 @@ class _Worker(standalone.NoMaps):
             await relay.close()
 
     async def _start(self, node: LocalNode, service: VirtualService) -> None:
-        per_vpc_serve_tasks.log.addFilter(_has_traceback)
+        life_cycle.log.addFilter(_has_traceback)
         watchdog = threading.Timer(_START_S, self._give_up)
         watchdog.daemon = True
         watchdog.start()
@@ -237,7 +237,7 @@ class _Worker(standalone.NoMaps):
             await node.start()
         finally:
             watchdog.cancel()
-        per_vpc_serve_tasks.log.removeFilter(_has_traceback)
+        life_cycle.log.removeFilter(_has_traceback)
         addresses = node.addresses()
         if not addresses:
             raise ServiceError(f"{service.name} opens no port in VPC {VPC} (see --setting, and applies_to)")

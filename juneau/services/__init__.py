@@ -37,6 +37,7 @@ from juneau.services.runtime.registry import (
     VipMaps,
 )
 from juneau.services.runtime.service_host import ServiceError, ServiceHost, Status
+from juneau.services.shared_members import shared
 from juneau.services.tcp_handler_runner import StreamHandler
 from juneau.services.udp_handler_runner import PacketHandler, PacketRequest, Responder
 
@@ -76,6 +77,7 @@ __all__ = [
     "get_readiness",
     "load_service",
     "load_services",
+    "shared",
 ]
 
 

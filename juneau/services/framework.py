@@ -19,6 +19,7 @@ import zlib
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import InitVar, dataclass, field
+from functools import wraps
 from ipaddress import IPv4Address
 from pathlib import Path
 from ssl import SSLContext
@@ -36,8 +37,9 @@ from juneau.model.ids import Mac, Protocol, TenantId
 from juneau.model.kernel_dns_cache import KernelDnsCache
 from juneau.model.name_grants import NameGrants
 from juneau.services.limits import TcpLimits, UdpLimits
-from juneau.services.metrics import Metrics
+from juneau.services.metrics import NO_TENANT, Metrics
 from juneau.services.secret_files import missing
+from juneau.services.shared_members import shared_members_of
 from juneau.services.tcp_handler_runner import StreamHandler
 from juneau.services.udp_handler_runner import Answer, BatchHandler, PacketHandler, PacketRequest, Responder
 
@@ -88,7 +90,7 @@ class ServiceContext:
     and Pods. Do not keep the result: it may be replaced.
     """
     metrics: Metrics
-    settings_of: Callable[[TenantId], Any]
+    settings_of: Callable[[Any], Any]
     find_service: Callable[[str], VirtualService | None]
     """A function that returns the service of this name, or None unless it runs in the same process."""
     kernel_dns_cache: KernelDnsCache | None = None
@@ -198,12 +200,31 @@ class _Default(Generic[_T]):
         def __set__(self, service: VirtualService, value: _T) -> None: ...
 
 
+def _assigned_context(service: VirtualService) -> ServiceContext:
+    context: ServiceContext | None = getattr(service, "context", None)
+    if context is None:
+        raise AttributeError(
+            f"service {service.name} is not running yet (use read_secret, settings_of, events_of and view"
+            " from `start` on, not in `__init__`)"
+        )
+    return context
+
+
 class VirtualService:
     """Base class of every service. By default a service has an address of its own in every Subnet.
 
     A subclass may use all names that the manual does not list for its own members, with three exceptions.
     juneau takes a method `address` with one argument, a method `mac` with two, and a number in `service_id`
     for overrides. If such a member does not fit, the error says that its name is reserved.
+
+    A class takes two keywords, which its subclasses inherit:
+
+        class Shop(VpcService, connects_to_pods=False, start_timeout_s=20): ...
+
+    With `connects_to_pods=False`, all that the service connects to is in the node's network, even if a Pod
+    has that address. With True, the sockets of a `VpcService.start` reach clients too. A start that takes
+    longer than `start_timeout_s` is cancelled and tried again. The default is 600, and `math.inf` means no
+    limit.
     """
 
     name: str = ""
@@ -262,7 +283,7 @@ class VirtualService:
     """The service's access to the node. The host sets it before `start`, unless the service has its own
     attribute of this name.
     """
-    _juneau_context: _Default[ServiceContext] = _Default(lambda service: service.context)
+    _juneau_context: _Default[ServiceContext] = _Default(_assigned_context)
     """The service's `ServiceContext`, under a name that the host always sets, even if a subclass uses
     `context` for something else. Without a host it falls back to `context`, which a test may have assigned.
     """
@@ -271,8 +292,26 @@ class VirtualService:
     `pod_file`, `pod_env` and `settings_class`.
     """
 
-    def __init_subclass__(cls, **kwargs: Any) -> None:
+    _juneau_connects_to_pods: bool | None = None
+    _juneau_start_timeout_s: float | None = None
+
+    def __init_subclass__(
+        cls, *, connects_to_pods: bool | None = None, start_timeout_s: float | None = None, **kwargs: Any
+    ) -> None:
         super().__init_subclass__(**kwargs)
+        if connects_to_pods is not None:
+            if not isinstance(connects_to_pods, bool):
+                raise TypeError(f"{cls.__name__}: connects_to_pods is {connects_to_pods!r}, allowed a bool")
+            cls._juneau_connects_to_pods = connects_to_pods
+        if start_timeout_s is not None:
+            if not (isinstance(start_timeout_s, int | float) and start_timeout_s > 0):
+                raise TypeError(
+                    f"{cls.__name__}: start_timeout_s is {start_timeout_s!r}, allowed seconds above 0"
+                )
+            cls._juneau_start_timeout_s = start_timeout_s
+        if shared_members_of(cls) and not issubclass(cls, VpcService):
+            raise TypeError(f"{cls.__name__}: `@shared` is for a VpcService (here, `start` is for all VPCs)")
+
         if "name" not in cls.__dict__:
             cls.name = cls.__name__.lower()
         if "service_id" not in cls.__dict__:
@@ -296,16 +335,19 @@ class VirtualService:
         """
         return self._juneau_context.view()
 
-    def events_of(self, tenant: TenantId) -> Counter[str]:
+    def events_of(self, tenant: TenantId | Vpc) -> Counter[str]:
         """Return the service's counters for a Subnet. Increase them directly: `…["requests"] += 1`.
 
         `juneau drops` shows them, and Prometheus gets them as `juneau_service_events_total`. Names must not
-        depend on what clients send.
+        depend on what clients send. The events of a whole VPC count for its Subnet with the lowest id.
         """
+        if isinstance(tenant, Vpc):
+            tenant = _first_tenant(tenant, self._juneau_context.view())
         return self._juneau_context.metrics.of(tenant, self.name)
 
-    def settings_of(self, tenant: TenantId) -> Any:
-        """Return the settings for Pods of this Subnet, as an instance of `settings_class`.
+    def settings_of(self, tenant: TenantId | Vpc) -> Any:
+        """Return the settings for Pods of this Subnet, as an instance of `settings_class`. For a VPC, such as
+        `self.vpc`, they are its own, without those of its Subnets.
 
         They may change at any time, so do not keep them for long.
         """
@@ -404,33 +446,66 @@ class VirtualService:
         raise NotImplementedError(f"service {self.name}: no handle_udp for its udp_ports")
 
 
+def _first_tenant(vpc: Vpc, view: ClusterView) -> TenantId:
+    current = view.vpcs.get(vpc.name)
+    subnets = view.subnets_by_vpc.get(vpc.name)
+    if current is None or not current.is_same(vpc) or not subnets:  # as in `stop`, after a deletion
+        return NO_TENANT
+    return min(map(view.tenant, subnets.values()))
+
+
+def _record_constructed(cls: type[VpcService]) -> None:
+    """Let the constructor note the attributes that it has set, to tell them from those assigned later.
+
+    This cannot be done when the class is defined, because `@dataclass` adds its constructor afterwards.
+    """
+    own_init = vars(cls).get("__init__")
+    if getattr(own_init, "juneau_records_for", None) is cls:
+        return
+
+    @wraps(cls.__init__)
+    def init(self: VpcService, /, *args: Any, **kwargs: Any) -> None:
+        construct = super(cls, self).__init__ if own_init is None else own_init.__get__(self, cls)
+        construct(*args, **kwargs)
+        self._juneau_constructed = dict(vars(self))
+
+    init.juneau_records_for = cls  # type: ignore[attr-defined]
+    cls.__init__ = init  # type: ignore[method-assign,assignment]
+
+
 def _no_vpc(service: VirtualService) -> Vpc:
-    raise AttributeError(f"{type(service).__name__}.vpc is not set yet (use it from `start` on)")
+    raise AttributeError(
+        f"{type(service).__name__}.vpc is not set yet (use it from `start` on, not in `@shared`)"
+    )
 
 
 class VpcService(VirtualService):
     """A service with one object for each VPC on a node, so that its attributes belong to that VPC alone.
 
-    The object is created when the service gets its first address in the VPC, and `start` runs before its
-    ports are bound. When the last address is gone, its handlers are cancelled, `stop` runs, and then the
-    tasks that it has started are cancelled. If `start` or `serve` raises, a new object is tried later.
+    The object is created when the service gets its first address in the VPC, and clients wait until its
+    `start` has returned. When the last address is gone, its handlers end, `stop` runs, and then its tasks are
+    cancelled. If `start` or `serve` raises, a new object is tried later. `stop` runs only after a complete
+    `start`. What the objects of all VPCs use, such as a connection pool, belongs in a `shared` method.
 
     One further object, which is never started, tells juneau the ports and where the service applies. So open
-    connections and start tasks in `start`, not in `__init__`.
+    connections and start tasks in `start`, not in `__init__`. If you give juneau an instance, each VPC's
+    object gets the same arguments, and a deep copy of each attribute that you have assigned after the
+    constructor.
 
-    If `start` or `serve` raises, the object's tasks are cancelled, and other VPCs are not affected. With
-    several workers, the object of a VPC is in exactly one of them.
+    With several workers, the object of a VPC is in exactly one of them.
     """
 
     state_per_vpc = True
     vpc: _Default[Vpc] = _Default(_no_vpc)
-    """The object's VPC, from `start` on. Its `uid` is a key that no other VPC ever has."""
+    """The object's VPC, from `start` on. Store its data under its `storage_key`."""
     _juneau_arguments: tuple[tuple[Any, ...], dict[str, Any]]
     """The positional and keyword arguments of the constructor. The object of each VPC is created with them
     too.
     """
+    _juneau_constructed: Mapping[str, object] = MappingProxyType({})
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Self:
+        _record_constructed(cls)
         service = super().__new__(cls)
         service._juneau_arguments = args, kwargs
         return service

@@ -46,3 +46,7 @@ STOP_GRACE_S = 5.0
 """The number of seconds that a service's cancelled handlers and tasks get to end, when a port is unbound or
 the service stops.
 """
+GRACE_S = 2
+"""The number of seconds that open requests get to finish when a service stops."""
+WORKER_STOP_S = GRACE_S + STOP_GRACE_S + 2
+"""The number of seconds after which a worker that was told to stop is killed."""

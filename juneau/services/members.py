@@ -9,6 +9,8 @@ same number of arguments. Otherwise juneau uses the default of `VirtualService`.
 from __future__ import annotations
 
 import inspect
+import math
+import os
 from collections.abc import Awaitable, Callable, Mapping
 from ipaddress import IPv4Address
 from types import NoneType
@@ -22,6 +24,8 @@ from juneau.services.hosting.interfaces import is_async, takes
 
 _MISSING: Final = object()
 _MAC_BYTES: Final = 6
+START_TIMEOUT_S: Final = 600.0
+_START_TIMEOUT_VARIABLE: Final = "JUNEAU_START_TIMEOUT_S"
 
 
 def set_context(service: VirtualService, context: ServiceContext) -> None:
@@ -37,6 +41,22 @@ def set_context(service: VirtualService, context: ServiceContext) -> None:
 def id_of(service: VirtualService) -> int:
     found = getattr(service, "service_id", None)
     return found if isinstance(found, int) else foreign_service_id(service.name)
+
+
+def start_timeout_of(service: VirtualService) -> float | None:
+    """Return the seconds after which a start is cancelled, or None for no limit: the class's keyword, or else
+    the variable, which also a program without a class can have. Raise ValueError if that is no such number.
+    """
+    seconds = service._juneau_start_timeout_s
+    if seconds is None:
+        text = os.environ.get(_START_TIMEOUT_VARIABLE) or START_TIMEOUT_S
+        try:
+            seconds = float(text)
+        except ValueError:
+            seconds = math.nan
+        if not seconds > 0:
+            raise ValueError(f"{_START_TIMEOUT_VARIABLE} is {text!r}, allowed seconds above 0, or inf")
+    return None if math.isinf(seconds) else seconds
 
 
 def claim_of(

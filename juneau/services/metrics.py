@@ -6,6 +6,7 @@ No name of a counter comes from a packet, so Pods cannot increase the number of 
 from __future__ import annotations
 
 import sys
+import warnings
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
@@ -27,7 +28,8 @@ class Labels(NamedTuple):
     service: str
 
 
-OVERFLOW: Final = Labels(TenantId(0, 0), "other")
+NO_TENANT: Final = TenantId(0, 0)
+OVERFLOW: Final = Labels(NO_TENANT, "other")
 
 
 class Metrics:
@@ -47,6 +49,10 @@ class Metrics:
         """
         events = self._events.get((tenant, service))
         if events is None:
+            if not _is_tenant(tenant):  # it could not be exported
+                message = "events_of takes a tenant or a Vpc; events under other keys count for no Subnet"
+                warnings.warn(message, RuntimeWarning, stacklevel=3)
+                tenant = NO_TENANT
             labels = Labels(tenant, service) if len(self._events) < MAX_LABELS else OVERFLOW
             events = self._events.setdefault(labels, Counts())
         return events
@@ -57,7 +63,7 @@ class Metrics:
         """
         events = self._events.pop(Labels(tenant, service), None)
         if events:
-            self._events.setdefault(Labels(TenantId(0, 0), service), Counter()).update(events)
+            self._events.setdefault(Labels(NO_TENANT, service), Counter()).update(events)
 
     def snapshot(self) -> dict[Labels, dict[str, int]]:
         return {Labels(*labels): dict(events) for labels, events in self._events.items()}
@@ -67,6 +73,10 @@ class Metrics:
 
     # Names of earlier releases
     export = Old("Metrics.snapshot, or a node's /metrics", "juneau.services.deprecated:export")
+
+
+def _is_tenant(key: object) -> bool:
+    return isinstance(key, tuple) and len(key) == 2 and all(isinstance(number, int) for number in key)
 
 
 class Family(NamedTuple):

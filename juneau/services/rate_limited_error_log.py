@@ -28,7 +28,18 @@ _PART_LINES: Final = 10
 class ErrorReporter:
     """Logs the handler errors of one port of a service in one Subnet, at a limited rate."""
 
-    def __init__(self, logger: logging.Logger, name: str, spec: ServiceSpec) -> None:
+    def __init__(
+        self,
+        logger: logging.Logger,
+        name: str,
+        spec: ServiceSpec,
+        *,
+        vpc: object = None,
+        subnet: object = None,
+    ) -> None:
+        """`vpc` and `subnet` are their names. Without them, entries have their ids."""
+        logger.addFilter(_shorten_traceback)
+        self._tenant = f"vpc={vpc or spec.tenant.vpc_id} subnet={subnet or spec.tenant.subnet_id}"
         self._logger = logger
         self._name = name
         self._spec = spec
@@ -39,18 +50,25 @@ class ErrorReporter:
         if not self._limit.take(time.monotonic()):
             self.suppressed += 1
             return
-        tenant = self._spec.tenant
+
         more = f" ({self.suppressed} more were not logged)" if self.suppressed else ""
         self.suppressed = 0
-        trace = ""
         if error is not None:
-            found = TracebackException.from_exception(error, compact=True)
-            what += f": {type(error).__name__}({_cut(str(found), _PART_CHARS, _PART_LINES)!r})"
-            trace = f"\n{_text(found)}"
+            message = str(TracebackException(type(error), error, None, limit=0, compact=True))
+            what += f": {type(error).__name__}({_cut(message, _PART_CHARS, _PART_LINES)!r})"
+
         self._logger.error(
-            "service %s at %s: %s: vpc=%d subnet=%d client=%s%s%s",
-            *(self._name, self._spec.addr, what, tenant.vpc_id, tenant.subnet_id, client or "-", more, trace),
+            "service %s at %s: %s: %s client=%s%s",
+            *(self._name, self._spec.addr, what, self._tenant, client or "-", more),
+            exc_info=error,
         )
+
+
+def _shorten_traceback(record: logging.LogRecord) -> bool:
+    """Give formatters a limited text of a record's exception. Error trackers still get the exception."""
+    if record.exc_info and record.exc_info[1] is not None:
+        record.exc_text = _text(TracebackException.from_exception(record.exc_info[1], compact=True))
+    return True
 
 
 def _text(trace: TracebackException) -> str:

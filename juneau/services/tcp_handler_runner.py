@@ -10,6 +10,7 @@ import asyncio
 import errno
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from contextvars import Context
 from typing import Any, Final, TypeAlias
 
 from juneau.netstack.aio.streams import StreamProtocol, StreamReader
@@ -79,9 +80,11 @@ class StreamBinding(ConnectionLimiter):
         limits: TcpLimits,
         events: Counter[str],
         reporter: ErrorReporter,
+        context: Context | None = None,
     ) -> None:
         super().__init__(limits, events)
         self.handle = handle
+        self.context = context
         self.limit = limit
         self.reporter = reporter
         self.connections: set[Connection] = set()
@@ -90,6 +93,7 @@ class StreamBinding(ConnectionLimiter):
         """
         self._loop = asyncio.get_running_loop()
         self._sweep: asyncio.TimerHandle | None = None
+        self._aborted: asyncio.Future[None] = self._loop.create_future()
         self._arm()
 
     def protocol(self) -> Connection:
@@ -106,10 +110,19 @@ class StreamBinding(ConnectionLimiter):
         """
         if self._sweep is not None:
             self._sweep.cancel()
-        tasks = {c.task for c in self.connections if c.task is not None}
+        self._aborted.cancel()
+        tasks = self._tasks()
         for connection in list(self.connections):
             connection.abort()
         return tasks
+
+    def _tasks(self) -> set[asyncio.Task[None]]:
+        return {connection.task for connection in self.connections if connection.task is not None}
+
+    async def wait_for_handlers(self) -> None:
+        """Wait until the running handlers have ended, or until `abort`, which one of them may ignore."""
+        for task in self._tasks():
+            await asyncio.wait([task, self._aborted], return_when=asyncio.FIRST_COMPLETED)
 
     async def wait(self, tasks: set[asyncio.Task[None]]) -> None:
         still_running = await cancel_and_wait(tasks)
@@ -180,7 +193,13 @@ class Connection(StreamProtocol):
         return self._idle_checks
 
     def started(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self.task = self._loop.create_task(self._serve(reader, writer), name=_TASK_NAME)
+        serve = self._serve(reader, writer)
+        context = self._binding.context
+        if context is None:
+            self.task = self._loop.create_task(serve, name=_TASK_NAME)
+        else:
+            # Not the argument `context`: the loop chooses the VPC's task factory by the caller's context.
+            self.task = context.copy().run(self._loop.create_task, serve, name=_TASK_NAME)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:

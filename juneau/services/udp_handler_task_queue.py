@@ -67,32 +67,32 @@ class JobQueue:
         task.add_done_callback(self._on_task_done)
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
-        """Forget the task, and start another if jobs wait.
-
-        A job may have come since the task last looked, or a handler may have cancelled the task.
-        """
+        """Forget the task, and start another if jobs wait."""
         self._tasks.remove(task)
         if self._waiting:
             self._add_task()
 
     async def _work(self) -> None:
-        while self._waiting:
-            job = self._waiting.popleft()
-            limit = asyncio.timeout(self._timeout_s)
-            try:
-                async with limit:
-                    result = await job.work
-                job.done(result)
-            except asyncio.CancelledError as error:
-                if _being_cancelled():
-                    raise
-                job.failed(error)  # the handler raised it: this task was not cancelled
-            except TimeoutError as error:
-                job.failed(self._timeout(error) if limit.expired() else error)
-            except BaseException as error:  # noqa: BLE001 - a failing handler must not affect others
-                job.failed(error)
-            finally:
-                self._room += 1
+        """Run one job. In the same task, the next one would see its context variables."""
+        if not self._waiting:
+            return
+
+        job = self._waiting.popleft()
+        limit = asyncio.timeout(self._timeout_s)
+        try:
+            async with limit:
+                result = await job.work
+            job.done(result)
+        except asyncio.CancelledError as error:
+            if _being_cancelled():
+                raise
+            job.failed(error)  # the handler raised it: this task was not cancelled
+        except TimeoutError as error:
+            job.failed(self._timeout(error) if limit.expired() else error)
+        except BaseException as error:  # noqa: BLE001 - a failing handler must not affect others
+            job.failed(error)
+        finally:
+            self._room += 1
 
     def _timeout(self, error: TimeoutError) -> JobTimeout:
         timeout = JobTimeout(f"it was cancelled after {self._timeout_s:g} s")

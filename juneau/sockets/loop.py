@@ -38,7 +38,9 @@ from juneau.sockets.scope import (
     Scope,
     TlsOptions,
     UdpPort,
+    as_start,
     current,
+    in_start,
     on_lookup,
     service_scope,
 )
@@ -368,9 +370,8 @@ class ScopedLoop(SocketCalls):
         In a thread, `func` inherits the caller's scope, so that its data for the stack never goes to the
         kernel.
         """
-        scope = current.get()
-        if scope is not None and (executor is None or has_threads(executor)):
-            func = partial(run_in, scope, func)
+        if executor is None or has_threads(executor):
+            func = in_callers_scope(func)
         return super().run_in_executor(executor, func, *args)
 
 
@@ -385,6 +386,14 @@ def has_threads(executor: Executor) -> bool:
     """
     with_interpreters = getattr(concurrent.futures, "InterpreterPoolExecutor", None) or ()
     return isinstance(executor, ThreadPoolExecutor) and not isinstance(executor, with_interpreters)
+
+
+def in_callers_scope(func: Callable[..., _T]) -> Callable[..., _T]:
+    """Return a function for another thread, whose sockets follow the same rules as the caller's."""
+    scope = current.get()
+    if scope is None:
+        return func
+    return partial(as_start(in_start.get())(run_in), scope, func)
 
 
 def run_in(scope: BaseScope, func: Callable[..., _T], *args: object) -> _T:
@@ -402,6 +411,7 @@ def _serve_backlog(
         sock.setsockopt(*socket_options.KEEPALIVE, 1)
     sock.release()
     context = copy_context()
+    context.run(in_start.set, False)
     secure = tls_options(options)
 
     def serve(stream: Stream) -> None:
@@ -415,7 +425,8 @@ def _serve_backlog(
 def _adopt_port(factory: ProtocolFactory, sock: ScopedSocket, inbox: Inbox) -> DatagramEndpoint:
     """Give the UDP port of a socket to a new transport, with the datagrams that wait in its inbox."""
     assert sock.port is not None
-    transport = PortTransport(factory(), sock.getsockname()[0])
+    with as_start(False):  # its protocol is a handler
+        transport = PortTransport(factory(), sock.getsockname()[0])
     transport.is_ipv6 = sock.family == socket.AF_INET6
     sock.release()
     sock.port.receiver = transport
@@ -447,7 +458,8 @@ async def _on_stack(
         host = str(route.source)
     elif not scope.is_own(host):
         host = ANY
-    transport = PortTransport(factory(), host)
+    with as_start(False):  # its protocol is a handler
+        transport = PortTransport(factory(), host)
     port: UdpPort = scope.udp_server(transport, number) if number else EphemeralPort(scope, transport)
     port.only_stack = True
     port.is_wildcard = host == ANY

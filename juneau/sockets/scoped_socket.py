@@ -38,7 +38,17 @@ from juneau.netstack.wire.udp import MAX_PAYLOAD
 from juneau.sockets import patches, receiving
 from juneau.sockets.buffers import Backlog, Buffer, Inbox, Stream
 from juneau.sockets.receiving import ERRQUEUE, OOB, Received, Receiving, readable
-from juneau.sockets.scope import ANY, Address, Route, Scope, ScopedServer, UdpPort, current, service_scope
+from juneau.sockets.scope import (
+    ANY,
+    Address,
+    Route,
+    Scope,
+    ScopedServer,
+    UdpPort,
+    current,
+    in_start,
+    service_scope,
+)
 from juneau.sockets.scope import on_lookup as on_lookup
 from juneau.sockets.udp import EphemeralPort, for_ipv6
 
@@ -145,7 +155,7 @@ class _SharedState:
     """The state that a socket shares with its duplicates, like an open file description of the kernel."""
 
     buffer = server = port = local = problem = None
-    takes_any_port = wants_packet_info = False
+    takes_any_port = wants_packet_info = of_start = False
     is_taken_over = False
     """Whether a transport or server has taken the connection or port, which a duplicate must not close."""
 
@@ -183,6 +193,7 @@ class ScopedSocket(socket.socket):
     """
     _problem: Exception | None = _shared("problem")
     _wants_packet_info: bool = _shared("wants_packet_info")
+    _of_start: bool = _shared("of_start")
     was_only_on_stack = False
     """Whether the socket had a TCP connection or listener on the stack, and has closed it or passed it on.
     The event loop then does not hand calls such as `remove_reader` for it to the kernel, which has never
@@ -191,6 +202,7 @@ class ScopedSocket(socket.socket):
 
     def __init__(self, family: int = -1, type: int = -1, proto: int = -1, fileno: int | None = None) -> None:
         super().__init__(family, type, proto, fileno)
+        self._of_start = in_start.get()
         if self.type == socket.SOCK_DGRAM:
             self._join()
 
@@ -307,6 +319,7 @@ class ScopedSocket(socket.socket):
         if number:
             self._check_thread()
             port = scope.udp_server(inbox, number)
+            self._of_start = False  # a server answers Pods, whoever has opened it
             port.is_wildcard = not scope.is_own(host)
             bound = port.listen(is_ipv6=self.family == socket.AF_INET6)
             if bound is not None:
@@ -334,6 +347,7 @@ class ScopedSocket(socket.socket):
         if self.port is None:
             assert isinstance(self.buffer, Inbox)
             self.port = EphemeralPort(scope, self.buffer, super().getsockname()[1])
+            self.port.of_start = self._of_start
         return self.port
 
     def getsockname(self) -> Any:
@@ -486,7 +500,7 @@ class ScopedSocket(socket.socket):
             if isinstance(running, Scope):  # inside `through`, its guard refuses the kernel's call
                 running.check_foreign_socket(host)
             return None
-        return scope.route(host, only_stack=self._is_at_own_address)
+        return scope.route(host, only_stack=self._is_at_own_address, of_start=self._of_start)
 
     def leave_stack(self) -> None:
         """Close the socket's UDP port on the stack, if any, before it connects to a host in the kernel's

@@ -68,7 +68,8 @@ class EphemeralPort(UdpPort):
 
     def _accepts(self, datagram: Datagram) -> bool:
         try:
-            route = self.scope.route(address(datagram.remote)[0], only_stack=self.only_stack)
+            sender = address(datagram.remote)[0]
+            route = self.scope.route(sender, only_stack=self.only_stack, of_start=self.of_start)
         except OSError:  # the scope has counted it
             return False
         return route is not None and self.scope.is_own(address(datagram.local)[0])

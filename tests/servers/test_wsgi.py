@@ -20,7 +20,7 @@ from server_table import HERE
 from waiting import wait_until
 
 from juneau.services import load_service
-from juneau.services.hosting import wsgi, wsgi_threads
+from juneau.services.hosting import vpc_threads, wsgi
 from juneau.testing.services import ServiceNetwork
 
 OURS = """
@@ -246,13 +246,13 @@ async def duration(count, seconds):
 
 
 def threads(net):
-    return wsgi_threads._TOTALS.get(net.loop, 0)
+    return vpc_threads._TOTALS.get(net.loop, 0)
 
 
 async def test_a_thread_runs_each_call_in_the_context_of_its_request():
     """The context has the service's scope, without which the application's sockets would leave its VPC."""
     request = ContextVar("request", default="none")
-    with closing(wsgi_threads.Threads()) as pool:
+    with closing(vpc_threads.Threads()) as pool:
         for name in ("first", "second"):
             request.set(name)
             assert await pool.run(request.get) == name
@@ -262,14 +262,14 @@ def test_a_vpc_has_ten_threads_which_end_when_they_are_idle():
     with ServiceNetwork(load_service(sleeper, name="web")) as net:
         pod = net.pod("blue")
         assert (net.run(duration(25, 2), on=pod), threads(net)) == (6, 10)
-        net.run(asyncio.sleep(wsgi_threads.IDLE_S + 1), on=pod)
+        net.run(asyncio.sleep(vpc_threads.IDLE_S + 1), on=pod)
         assert threads(net) == 0
         assert net.run(duration(1, 2), on=pod) == 2
 
 
 @pytest.mark.slow
 def test_slow_requests_of_some_vpcs_leave_threads_for_the_others(monkeypatch):
-    monkeypatch.setattr(wsgi_threads, "SHARED", 32)
+    monkeypatch.setattr(vpc_threads, "SHARED", 32)
     with ServiceNetwork(load_service(sleeper, name="web")) as net:
         slow = [net.pod(f"slow{number}").create_task(duration(10, 20)) for number in range(20)]
         pod = net.pod("blue")
@@ -283,14 +283,14 @@ def test_slow_requests_of_some_vpcs_leave_threads_for_the_others(monkeypatch):
 
 @pytest.mark.parametrize(("refusals", "status"), [(3, b" 200 "), (1000, b" 500 ")])
 def test_a_request_waits_some_seconds_if_no_thread_can_start(refusals, status, monkeypatch):
-    start, left = wsgi_threads.Threads._start, iter(range(refusals))
+    start, left = vpc_threads.Threads._start, iter(range(refusals))
 
     def refuse(self):
         if next(left, None) is not None:
             raise RuntimeError("can't start new thread")
         return start(self)
 
-    monkeypatch.setattr(wsgi_threads.Threads, "_start", refuse)
+    monkeypatch.setattr(vpc_threads.Threads, "_start", refuse)
     with ServiceNetwork(load_service(sleeper, name="web")) as net:
         assert status in net.run(get(0), on=net.pod("blue"))
 

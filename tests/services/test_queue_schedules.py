@@ -16,7 +16,7 @@ from juneau.services.dns import forwarder, names
 from juneau.services.dns.message import Type, build_query, parse_query
 from juneau.services.dns.settings import ResolverSettings, Upstream
 from juneau.services.dns.upstream_cache import UpstreamConfig
-from juneau.services.hosting import wsgi_threads
+from juneau.services.hosting import vpc_threads
 from juneau.services.proxy import quotas
 from juneau.services.syslog import forwarder as syslog_forwarder
 from juneau.services.syslog.settings import SyslogSettings
@@ -122,7 +122,7 @@ def test_the_threads_of_wsgi(calls):
         return number
 
     async def main():
-        threads, tasks = wsgi_threads.Threads(), {}
+        threads, tasks = vpc_threads.Threads(limit=1), {}
         for number, (gap, leaves) in enumerate(calls):
             task = asyncio.create_task(threads.run(lambda number=number: call(number)))
             await pause(gap)
@@ -135,9 +135,7 @@ def test_the_threads_of_wsgi(calls):
         threads.close()
         assert [task.result() for task in tasks.values()] == list(tasks)
 
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(wsgi_threads, "MOST_PER_VPC", 1)
-        asyncio.run(main())
+    asyncio.run(main())
     assert begun == sorted(begun)
 
 

@@ -73,6 +73,8 @@ def test_handlers_end_before_stop_and_tasks_after_it(how):
             net.delete_vpc("blue")
         else:
             net.put(replace(net.view.vpcs["blue"], settings={"recorder": {"enabled": False}}))
+            net.run(asyncio.sleep(1.9), on=green)  # the handler has 2 s to finish
+            assert log == ["start blue", "start green"]
         net.run(asyncio.sleep(1), on=green)
         assert log == [
             "start blue",

@@ -85,6 +85,7 @@ bpf.gateway_domain     drop: no DNS answer for the NATGateway's spec.allowedDoma
 bpf.gateway_expired    drop: the DNS answer that opened the address has expired; the client must ask again
 bpf.gateway_protocol   drop: a NATGateway carries only TCP, UDP and ping
 bpf.gateway_not_ready  drop: the node has not synced the cluster's addresses or the NATGateway yet
+nft.bypassed           drop: another BPF program has passed it to the node, before juneau's could run
 nft.gateway_to_node    drop: from a NATGateway to an address of the node itself
 nft.gateway_rewritten  drop: from a NATGateway to an address that the node DNATs, as kube-proxy does
 nft.gateway_never      drop: from a NATGateway into the cluster, although BPF let it pass
@@ -226,6 +227,8 @@ SERVICE: Final = _table(
 tcp.handler_errors     handlers that failed; the log has the reason
 tcp.refused_connections connections reset: the service has too many already
 tcp.refused_per_client connections reset: the service has too many from this Pod already
+client_address_on_node  the service has sent to the node's network at an address that a client has too
+pod_from_start         refused: a socket of the service's start and the address of a Pod
 not_a_client           refused: a socket of the service and a Pod that is not its client
 udp.dropped_queue_full drop: too many requests wait for a handler
 udp.handler_errors     handlers that raised an exception; the log has the traceback

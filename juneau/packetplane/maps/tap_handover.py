@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import sys
 from collections.abc import Callable, Container, Iterator
+from functools import cache
 from typing import Final
 
 from juneau.model.ids import Vip
@@ -64,15 +65,18 @@ class TapHandover:
                 mac = abi.ArpValue(0, abi.VirtualServiceValue.unpack(raw).service_mac).pack()
                 self.inherited.append(MapEntry(abi.ARP_TABLE, arp, mac, _BELOW_ALL))
 
-    @property
-    def inherited_services(self) -> set[int]:
-        """The ids of the services whose ports an earlier daemon has left in the maps. A service is left out
-        if its ports lead only to TAPs of worker processes that have exited.
+    def inherited_ports(self) -> Iterator[tuple[int, abi.VirtualServiceKey]]:
+        """Yield the service id and the key of each port that an earlier daemon has left in the maps. A port
+        is left out if it leads to the TAP of a worker process that has exited.
         """
-        bindings = (each for each in self.inherited if each.spec == abi.VIRTUAL_SERVICE_MAP)
-        values = (abi.VirtualServiceValue.unpack(each.value) for each in bindings)
-        places = {(each.service_id, each.tap_ifindex) for each in values}
-        return {service for service, tap in places if not tap or name_of(tap)}
+        tap_name = cache(name_of)
+        for entry in self.inherited:
+            if entry.spec != abi.VIRTUAL_SERVICE_MAP:
+                continue
+            key = abi.VirtualServiceKey.unpack(entry.key)
+            value = abi.VirtualServiceValue.unpack(entry.value)
+            if key.proto and (not value.tap_ifindex or tap_name(value.tap_ifindex)):
+                yield value.service_id, key
 
     def drop_inherited(self, keep: Container[int] = ()) -> None:
         """Remove the virtual addresses and service ports that were taken over from an earlier daemon's map

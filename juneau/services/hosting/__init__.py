@@ -6,13 +6,16 @@ Start reading at `apps`, which makes a service of such a server, and then `open_
     loop              the event loop of such a process
     complete_uvloop   adds to uvloop what only asyncio's loop has
     open_servers      what the code of one service has opened in one VPC: its scope, see `juneau.sockets`
+    open_transports   its connections and processes
+    unscoped_sockets  watches the sockets of code that has no scope
     routing           decides whether bytes go to a Pod, to the node's network, or nowhere
     udp_ports         the UDP ports that a service chooses
     node_udp_sockets  their sockets in the node's network
     apps              services made of a web application, a factory, or a function that runs a server
     blocking_main     runs `def main(): asyncio.run(…)` as a task
     interfaces        tells ASGI, WSGI and aiohttp applications from handlers
-    wsgi, wsgi_threads   run WSGI applications
+    wsgi              runs WSGI applications
+    vpc_threads       shares the worker's threads out among VPCs
     lifespans         when the hooks of an application run that VPCs may share
     server_shutdown, web_servers   adapt uvicorn, hypercorn and aiohttp
     native_servers, endless_imports   refuse what cannot run

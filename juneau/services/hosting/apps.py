@@ -26,9 +26,10 @@ from juneau.services.hosting import blocking_main, web_servers
 from juneau.services.hosting.interfaces import HINT, Interface, as_application, takes_any_number
 from juneau.services.hosting.interfaces import interface_of as interface_of
 from juneau.services.hosting.interfaces import required_arguments as required_arguments
-from juneau.services.hosting.server_shutdown import GRACE_S, serve_uvicorn
+from juneau.services.hosting.server_shutdown import serve_uvicorn
 from juneau.services.hosting.wsgi import UVICORN_OPTIONS, Wsgi
 from juneau.services.hosting.wsgi_protocol import protocol_class
+from juneau.services.limits import GRACE_S
 
 if TYPE_CHECKING:
     import socket

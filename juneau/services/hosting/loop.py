@@ -9,17 +9,18 @@ All VPCs share this loop, but a program may tidy up as if it had its own. So the
 in which the code runs. A thread that the service starts itself belongs to no VPC, and must not make them.
 
 - `asyncio.all_tasks` has the service's tasks in that VPC.
-- `set_default_executor` and `shutdown_default_executor` set and end an executor for that VPC. One that
-  `start` sets is for all VPCs.
+- The default executor has threads of that VPC: see `vpc_threads`. `set_default_executor` and
+  `shutdown_default_executor` set and end another. One that a `VirtualService.start` sets is for all VPCs.
 - `stop` ends `run_forever` of a `def main()`. Elsewhere it is ignored, with a warning.
 - `shutdown_asyncgens` does nothing.
 - `set_exception_handler` and `set_task_factory` concern only this VPC's tasks and callbacks, and other errors
-  are logged. A factory that does not call the former one lets `sys.exit` in a task end the worker. What
-  `start` sets is for the whole worker. On the loop that a `def main()` makes, both are ignored.
+  are logged. A factory that does not call the former one lets `sys.exit` in a task end the worker. What a
+  `VirtualService.start` or a `@shared` method sets is for the whole worker. On the loop that a `def main()`
+  makes, both are ignored.
 
 When a `def main()` is cancelled, `run_forever` returns as after `stop`, and `asyncio.run` raises
-CancelledError. Its other tasks and timers go on, also after `main` has failed and started again. When the
-worker stops, it cancels the remaining tasks after all hooks, and gives them 1 s.
+CancelledError. Its other tasks and timers go on. When the worker stops, it cancels the remaining tasks after
+all hooks, and gives them 1 s.
 """
 
 from __future__ import annotations
@@ -29,19 +30,22 @@ import logging
 import signal
 from collections.abc import Callable
 from concurrent.futures import Executor, ThreadPoolExecutor
+from functools import partial
 from importlib.util import find_spec
 from typing import Any, TypeVar
 
-from juneau.services.hosting import own_tasks
+from juneau.netstack.aio.server import ProtocolFactory
+from juneau.services.hosting import own_tasks, unscoped_sockets
 from juneau.services.hosting.blocking_main import PROGRAM_LOOP
 from juneau.services.hosting.complete_uvloop import CompleteUvloop
 from juneau.services.hosting.open_servers import OpenServers
-from juneau.sockets.loop import ScopedLoop, run_in
-from juneau.sockets.scope import current
+from juneau.sockets.loop import DatagramEndpoint, ScopedLoop, in_callers_scope, run_in
+from juneau.sockets.scope import Connection, current, in_start
 
 log = logging.getLogger(__name__)
 
 _T = TypeVar("_T")
+_Opened = TypeVar("_Opened", bound=tuple[asyncio.BaseTransport, object])
 
 
 class ServiceLoop(ScopedLoop):
@@ -49,6 +53,32 @@ class ServiceLoop(ScopedLoop):
 
     Code that belongs to no service uses the loop unchanged.
     """
+
+    _has_executor_for_all = False
+
+    # A scope knows its transports, so that they can be closed if its code fails.
+
+    async def create_connection(  # type: ignore[override]
+        self, protocol_factory: ProtocolFactory, host: Any = None, port: Any = None, **options: Any
+    ) -> Connection:
+        servers = _servers()
+        if servers is None:  # as in a coroutine that a service's own thread has scheduled
+            unscoped_sockets.report(host)
+        transport, protocol = _noted(await super().create_connection(protocol_factory, host, port, **options))
+
+        # A pool that `start` has opened reconnects in a handler's task, and must reach the same server.
+        if servers is not None and in_start.get() and transport.get_extra_info("tenant") is None:
+            servers.binder.upstreams.add_peer(transport.get_extra_info("peername"))
+        return transport, protocol
+
+    async def create_datagram_endpoint(self, *args: Any, **options: Any) -> DatagramEndpoint:  # type: ignore[override]
+        return _noted(await super().create_datagram_endpoint(*args, **options))
+
+    async def subprocess_exec(self, *args: Any, **options: Any) -> Any:
+        return _noted(await super().subprocess_exec(*args, **options))
+
+    async def subprocess_shell(self, *args: Any, **options: Any) -> Any:
+        return _noted(await super().subprocess_shell(*args, **options))
 
     def add_signal_handler(self, sig: int, callback: Callable[..., object], *args: object) -> None:
         """Add the handler, but silently do nothing if a service's code asks for SIGINT or SIGTERM: the node
@@ -85,6 +115,7 @@ class ServiceLoop(ScopedLoop):
             servers.executor = executor
         else:
             super().set_default_executor(executor)  # type: ignore[arg-type]
+            self._has_executor_for_all |= _servers() is not None
 
     async def shutdown_default_executor(self, *args: float | None, **options: float | None) -> None:
         servers = _servers()
@@ -98,10 +129,11 @@ class ServiceLoop(ScopedLoop):
     def run_in_executor(
         self, executor: Executor | None, func: Callable[..., _T], *args: object
     ) -> asyncio.Future[_T]:
-        if executor is None:
-            servers = _servers()
-            if servers is not None:
-                executor = servers.executor
+        servers = _servers()
+        if executor is None and servers is not None:
+            executor = servers.executor
+            if executor is None and servers.router is not None and not self._has_executor_for_all:
+                return servers.threads.submit(partial(in_callers_scope(func), *args))
         return super().run_in_executor(executor, func, *args)
 
     # The loop has one exception handler and one task factory. If a VPC could set these, it would get the
@@ -170,6 +202,13 @@ class _FactoryOfVpc:
         if factory is None:
             return asyncio.Task(coro, loop=loop, **options)
         return factory(loop, coro, **options)
+
+
+def _noted(opened: _Opened) -> _Opened:
+    servers = _servers()
+    if servers is not None:
+        servers.transports.add(opened[0])
+    return opened
 
 
 def _servers_of_vpc() -> OpenServers | None:

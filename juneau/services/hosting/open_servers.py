@@ -13,6 +13,7 @@ import socket
 import typing
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from concurrent.futures import Executor
+from contextvars import Context
 from dataclasses import replace
 from ssl import SSLContext
 from typing import Final, TypeAlias, cast
@@ -24,11 +25,12 @@ from juneau.netstack.aio.socket_options import OptionValues
 from juneau.netstack.aio.transport_socket import StackSocket
 from juneau.services.framework import USE_ASYNCIO, CannotRun, Listener
 from juneau.services.hosting.node_udp_sockets import NodeSockets
+from juneau.services.hosting.open_transports import OpenTransports
 from juneau.services.hosting.routing import Router, Upstreams
 from juneau.services.hosting.server_shutdown import Shutdowns
 from juneau.services.hosting.udp_ports import ServerPort, UpstreamPort
+from juneau.services.hosting.vpc_threads import MAX_FOR_EXECUTOR, Threads
 from juneau.services.hosting.web_servers import with_pod_state
-from juneau.services.tcp_handler_runner import StreamHandler
 from juneau.sockets.scope import (
     ANY,
     Address,
@@ -38,7 +40,7 @@ from juneau.sockets.scope import (
     Scope,
     ScopedServer,
     UdpPort,
-    current,
+    in_start,
 )
 
 _EPHEMERAL: Final = range(49_152, 65_536)
@@ -75,6 +77,9 @@ class Binder(typing.Protocol):
     async def reset(self) -> None:
         """Unbind all that the service's code has opened, and reset its connections."""
 
+    async def wait_unbound(self, *, only_handlers: bool = False) -> None:
+        """Wait for the open requests of the ports that are being unbound, or only for those of handlers."""
+
     def serves(self, factory: ProtocolFactory) -> None:
         """Record which web application the TCP server with this protocol factory runs, to warn if several
         VPCs share one application object.
@@ -93,8 +98,14 @@ class OpenServers(Scope):
     def __init__(self, binder: Binder, router: Router | None = None) -> None:
         super().__init__(None if router is None else router.stack)
         self.listeners: dict[Port, Listener] = {}
-        self.opened: Callable[[], None] = lambda: None
+        self.opened: Callable[[], object] = lambda: None
         """A callback that is called whenever the port of a new server has been bound."""
+        self.on_sent_to_node: Callable[[object], None] = lambda host: None
+        """In a scope without a VPC, a callback that gets the destination of each connection and datagram."""
+        self.handler_context: Context | None = None
+        """The context variables that `start` has set. Handlers begin with them."""
+        self.transports = OpenTransports()
+        self.threads = Threads("asyncio", MAX_FOR_EXECUTOR)
         self.binder = binder
         self.router = router
         self.shutdowns = Shutdowns()
@@ -109,27 +120,23 @@ class OpenServers(Scope):
 
     def inside(self, listener: Listener) -> Listener:
         """Return a copy of the listener whose handlers run in this scope, and so open their sockets here."""
+        context = self.context(listener.options.get("context", self.handler_context))
+        context.run(in_start.set, False)  # also if `start` has opened the server
         if listener.proto == Protocol.UDP:
-            return replace(listener, options={"context": self.context()})
+            return replace(listener, options={"context": context})
         if listener.protocol_factory is not None:
-            context = self.context(listener.options.get("context"))
             return replace(listener, options={**listener.options, "context": context})
-        if not callable(listener.handle):  # the registry refuses it
-            return listener
-        handle = cast(StreamHandler, listener.handle)
-
-        def in_own_task(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> Awaitable[None]:
-            current.set(self)
-            return handle(reader, writer)
-
-        return replace(listener, handle=in_own_task)
+        return replace(listener, options={"task_context": context})
 
     # The methods of `Scope`, which sockets and the event loop call
 
-    def route(self, host: object, *, only_stack: bool = False) -> Route | None:
+    def route(self, host: object, *, only_stack: bool = False, of_start: bool | None = None) -> Route | None:
         if self.router is None:
+            self.on_sent_to_node(host)
             return None
-        return self.router.to(host, only_vpc=only_stack)
+        if of_start is None:
+            of_start = in_start.get()
+        return self.router.to(host, only_vpc=only_stack, of_start=of_start)
 
     def is_own(self, host: object) -> bool:
         return self.router is not None and self.router.is_own(host)
@@ -271,6 +278,7 @@ class OpenServers(Scope):
         Another VPC may get the same name, so tasks that remain can open nothing.
         """
         self.is_closed = True
+        self.threads.close()
         self.clear()
 
     async def reset(self) -> None:

@@ -6,7 +6,7 @@ Many programs cancel all tasks when they end. That must not reach other VPCs, or
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
@@ -53,7 +53,11 @@ async def cancel_rest(is_ended: Callable[[BaseScope | None], bool]) -> None:
     `END_S` for them. A scope is one service in one VPC; it is None for a task of no service.
     """
     others = asyncio.tasks.all_tasks() - {asyncio.current_task()}
-    tasks = [task for task in others if is_ended(scope_of(task))]
+    await cancel([task for task in others if is_ended(scope_of(task))])
+
+
+async def cancel(tasks: Collection[asyncio.Task[Any]]) -> None:
+    """Cancel the tasks, and wait up to `END_S` for them."""
     if tasks:
         for task in tasks:
             task.cancel()
@@ -81,3 +85,20 @@ def scope_of(source: object) -> BaseScope | None:
     """
     context = context_of(source)
     return context.get(current) if context is not None else None
+
+
+def of_scope(scope: BaseScope) -> list[asyncio.Task[Any]]:
+    return [task for task in asyncio.tasks.all_tasks() if scope_of(task) is scope]
+
+
+def move(task: asyncio.Task[Any], scope: BaseScope) -> None:
+    """Make another task than the current one belong to `scope`."""
+    context = context_of(task)
+    if context is not None:
+        context.run(current.set, scope)
+
+
+def function_name(task: asyncio.Task[Any]) -> str:
+    """Return the qualified name of what a task runs. Task factories that wrap it keep that name."""
+    coroutine = task.get_coro()
+    return str(getattr(coroutine, "__qualname__", type(coroutine).__qualname__))

@@ -7,7 +7,9 @@ docs/decisions/0018-servers-open-virtual-addresses.md for the order of the rules
 from __future__ import annotations
 
 import errno
+import logging
 import re
+from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from ipaddress import IPv4Address
@@ -20,6 +22,8 @@ from juneau.services import members
 from juneau.services.framework import VirtualService
 from juneau.sockets.scope import AddressInfo, Route
 from juneau.sockets.udp import MAPPED
+
+log = logging.getLogger(__name__)
 
 _MOST: Final = 4096
 """The most client Pods that are remembered for one VPC, and the most addresses from name lookups that are
@@ -72,7 +76,8 @@ def _is_alive(path: Path) -> bool:
 
 class Upstreams:
     """The addresses that one service knows as those of servers in the node's network: the IPv4 addresses that
-    appear in its environment variables or in Secrets that it has read, and the results of its name lookups.
+    appear in its environment variables or in Secrets that it has read, the results of its name lookups, and
+    the servers to which its `start` has connected.
     """
 
     def __init__(self, configuration: Iterable[str]) -> None:
@@ -94,8 +99,13 @@ class Upstreams:
         if not name or parse(name) is not None:
             return
         for *_, address in found:
-            self._resolved.pop(address[0], None)
-            self._resolved[address[0]] = None
+            self.add_peer(address)
+
+    def add_peer(self, address: object) -> None:
+        if not isinstance(address, tuple):  # a Unix socket, or a connection that is lost already
+            return
+        self._resolved.pop(address[0], None)
+        self._resolved[address[0]] = None
         if len(self._resolved) > _MOST:
             for oldest in list(self._resolved)[:-_MOST]:
                 self._resolved.pop(oldest, None)  # other threads may look up names too
@@ -119,41 +129,94 @@ class Router:
         self._clients = clients
         self._upstreams = upstreams
         self._link_local = link_local
+        self._has_warned = False
 
     def is_own(self, host: object) -> bool:
         """Return whether `host` is an address of the service in this VPC."""
         ip = parse(host)
         return ip is not None and ip in self._addresses(self._service.view.subnet_at(self.vpc.name, ip))
 
-    def to(self, host: object, *, only_vpc: bool = False) -> Route | None:
+    def to(self, host: object, *, only_vpc: bool = False, of_start: bool = False) -> Route | None:
         """Return the route to `host` if it is a client of the service: a Pod that has sent to it. Return None
         if `host` counts as being in the node's network, as a known upstream server does even if a Pod has its
         address.
 
         Raise OSError if `host` is a Pod of the VPC that is not a client. `only_vpc` tells that the socket has
         an address of the service, and so cannot send to the node's network. Upstream servers are then not
-        considered, and OSError is raised in place of returning None.
+        considered, and OSError is raised in place of returning None. `of_start` tells that `start`, or one of
+        its tasks, has opened the socket.
         """
         ip = parse(host)
-        view = self._service.view
-        if ip is not None and (only_vpc or str(ip) not in self._upstreams):
-            subnet = view.subnet_at(self.vpc.name, ip)
-            paths = self._clients.paths.get(int(ip), {})
-            for source in self._addresses(subnet):
-                path = paths.get(int(source))
-                if subnet is not None and _is_alive(path):
-                    return Route(str(ip), source, path)
-            if paths or (self.vpc.name, ip) in view.pods_by_vpc_ip:
-                if subnet is not None:
-                    self._service.events_of(view.tenant(subnet))["not_a_client"] += 1
-                raise OSError(
-                    errno.EHOSTUNREACH,
-                    f"reach {ip}: this Pod of VPC {self.vpc.name} is no client of {self._service.name}"
-                    " (for a server in the node's network that has the same address, use its name)",
-                )
         if only_vpc:
-            raise OSError(errno.EHOSTUNREACH, f"reach {host}: it is no client of {self._service.name}")
+            route = None if ip is None else self._to_pod(ip)
+            if route is None:
+                raise OSError(errno.EHOSTUNREACH, f"reach {host}: it is no client of {self._service.name}")
+            return route
+
+        if ip is None:
+            return None
+        connects_to_pods = self._service._juneau_connects_to_pods
+        if str(ip) in self._upstreams:
+            self.report_if_client(ip, "an upstream server has that address too")
+            return None
+        if connects_to_pods is False:
+            self.report_if_client(ip, "the class has connects_to_pods=False")
+            return None
+
+        route = self._to_pod(ip)
+        if route is not None and of_start and not connects_to_pods:
+            # It may be meant for either, and the wrong one would get a password or a tenant's data.
+            problem = (
+                f"reach {ip}: a Pod of VPC {self.vpc.name} has this address, but a socket of `start` reaches"
+                " no Pod (declare the class with connects_to_pods=False for a server, or True for the Pod)"
+            )
+            self._events_of(ip)["pod_from_start"] += 1
+            self._warn_once(problem)
+            raise OSError(errno.EHOSTUNREACH, problem)
+        return route
+
+    def report_if_client(self, ip: IPv4Address, why: str) -> None:
+        """Count and log that data for `ip` goes to the node's network, if it may be meant for a client."""
+        if self._to_client(ip) is not None:
+            problem = f"data for {ip} goes to the node's network, not to that client in VPC {self.vpc.name}"
+            self._events_of(ip)["client_address_on_node"] += 1
+            self._warn_once(f"{problem}: {why}")
+
+    def _to_client(self, ip: IPv4Address) -> Route | None:
+        paths = self._clients.paths.get(int(ip))
+        subnet = self._service.view.subnet_at(self.vpc.name, ip) if paths else None
+        if not paths or subnet is None:
+            return None
+        for source in self._addresses(subnet):
+            path = paths.get(int(source))
+            if _is_alive(path):
+                return Route(str(ip), source, path)
         return None
+
+    def _to_pod(self, ip: IPv4Address) -> Route | None:
+        """Return the route to a client, or None if no Pod has the address. Raise OSError for other Pods."""
+        route = self._to_client(ip)
+        is_pod = int(ip) in self._clients.paths or (self.vpc.name, ip) in self._service.view.pods_by_vpc_ip
+        if route is None and is_pod:
+            self._events_of(ip)["not_a_client"] += 1
+            raise OSError(
+                errno.EHOSTUNREACH,
+                f"reach {ip}: this Pod of VPC {self.vpc.name} is no client of {self._service.name}"
+                " (for a server in the node's network that has the same address, use its name)",
+            )
+        return route
+
+    def _events_of(self, ip: IPv4Address) -> Counter[str]:
+        view = self._service.view
+        subnet = view.subnet_at(self.vpc.name, ip)
+        if subnet is None or subnet.vpc not in view.vpcs:
+            return Counter()
+        return self._service.events_of(view.tenant(subnet))
+
+    def _warn_once(self, problem: str) -> None:
+        if not self._has_warned:  # a tenant can cause it at any rate
+            self._has_warned = True
+            log.warning("service %s: %s", self._service.name, problem)
 
     def extra(self, route: Route) -> dict[str, object]:
         """Return the `tenant`, `service`, `vpc` and `subnet` that `get_extra_info` reports for a connection

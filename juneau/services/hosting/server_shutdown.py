@@ -14,11 +14,12 @@ from contextlib import suppress
 from functools import partial, wraps
 from importlib.machinery import ModuleSpec
 from types import ModuleType
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from juneau.services.framework import CannotRun
 from juneau.services.hosting import web_servers
 from juneau.services.hosting.lifespans import Hook, Lifespan, run_logged
+from juneau.services.limits import GRACE_S
 from juneau.sockets.scope import current
 
 if TYPE_CHECKING:
@@ -30,9 +31,6 @@ if TYPE_CHECKING:
     from uvicorn.lifespan.on import LifespanOn
 
 _Method: TypeAlias = Callable[..., Awaitable[None]]
-
-GRACE_S: Final = 2
-"""The number of seconds that open requests get to finish when a service stops."""
 
 
 class Shutdowns:
@@ -101,7 +99,12 @@ async def _uvicorn_serve(
 
     async def stop() -> None:
         server.should_exit = True
-        await serving
+        if not server.started:
+            await asyncio.wait([serving], timeout=GRACE_S)
+        if not server.started and serving.cancel():  # its startup hangs, and does not look at the flag
+            await asyncio.wait([serving])
+        else:
+            await serving
 
     serving = asyncio.ensure_future(run())
     pending = _pending()
@@ -114,12 +117,32 @@ async def _uvicorn_serve(
     finally:
         pending.pop(server, None)
     if not server.started:
-        raise CannotRun("the application failed to start (see the lines above)")
+        cause = vars(getattr(server, "lifespan", server)).pop("juneau_error", None)
+        why = "" if cause is None else f": {type(cause).__name__}: {cause}"
+        raise CannotRun(f"the application failed to start (see the lines above){why}") from cause
 
 
 async def _uvicorn_startup(real: _Method, lifespan: LifespanOn) -> None:
+    hooks: asyncio.Task[object] | None = None
+
+    async def main() -> None:
+        nonlocal hooks
+        hooks = asyncio.current_task()
+        await type(lifespan).main(lifespan)
+
+    async def send(message: Any) -> None:
+        if message["type"] == "lifespan.startup.failed":  # frameworks send it while they handle the error
+            vars(lifespan)["juneau_error"] = sys.exception()
+        await type(lifespan).send(lifespan, message)
+
     async def startup() -> None:
-        await real(lifespan)
+        vars(lifespan).update(main=main, send=send)
+        try:
+            await real(lifespan)
+        except asyncio.CancelledError:
+            if hooks is not None:  # uvicorn would leave it running
+                hooks.cancel()
+            raise
         if lifespan.should_exit:
             raise _StartupFailed
 

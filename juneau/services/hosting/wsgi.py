@@ -37,8 +37,8 @@ from urllib.parse import unquote_to_bytes
 from wsgiref.types import WSGIApplication
 
 from juneau.services.framework import CannotRun
+from juneau.services.hosting.vpc_threads import Threads
 from juneau.services.hosting.web_servers import has_client_left
-from juneau.services.hosting.wsgi_threads import Threads
 
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
 from ipaddress import IPv4Address
+from types import MappingProxyType
 from typing import NamedTuple, TypeAlias
 
 from juneau.model.cluster import ClusterView, Subnet
-from juneau.model.ids import Protocol, ServiceSpec, VirtualAddr
+from juneau.model.ids import Protocol, ServiceSpec, Vip, VirtualAddr
 from juneau.services import members
 from juneau.services.framework import Listener, VirtualService
 
@@ -56,6 +57,8 @@ class DesiredBindings(NamedTuple):
     refused: Mapping[ListenerId, str]
     vpcs: Mapping[str, str]
     """The VPC name of each Subnet where the service has an address, by Subnet name."""
+    addresses: Mapping[str, tuple[Vip, ...]] = MappingProxyType({})
+    """The service's addresses in each of these Subnets."""
 
 
 def desired_bindings(
@@ -78,6 +81,7 @@ def desired_bindings(
     specs: dict[ListenerId, ServiceSpec] = {}
     refused: dict[ListenerId, str] = {}
     vpcs: dict[str, str] = {}
+    addresses: dict[str, tuple[Vip, ...]] = {}
     fixed = service.listeners() if listeners is None else ()
     if subnets is None:
         subnets = view.subnets.values()
@@ -95,8 +99,13 @@ def desired_bindings(
         except ValueError as error:
             refused |= dict.fromkeys(names or [without_port(service.name, subnet.name)], str(error))
             continue
+
         vpcs[subnet.name] = vpc.name
         tenant = view.tenant(subnet)
+        addresses[subnet.name] = (Vip(tenant, ip, mac),)
+        if link_local is not None and link_local not in subnet.cidr:
+            addresses[subnet.name] += (Vip(tenant, link_local, mac),)
+
         for name in names:
             addr = VirtualAddr(ip, name.port, name.proto)
             specs[name] = ServiceSpec(members.id_of(service), tenant, addr, mac)
@@ -107,7 +116,7 @@ def desired_bindings(
                 refused[second] = f"the link-local address {link_local} is inside subnet {subnet.name}"
             else:
                 specs[second] = specs[name]._replace(addr=addr._replace(ip=link_local))
-    return DesiredBindings(specs, refused, vpcs)
+    return DesiredBindings(specs, refused, vpcs, addresses)
 
 
 def without_port(service: str, subnet: str) -> ListenerId:

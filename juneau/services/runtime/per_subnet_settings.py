@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from operator import is_
 from typing import TYPE_CHECKING, Any, Final
 
-from juneau.model.cluster import ClusterView, Subnet
+from juneau.model.cluster import ClusterView, Subnet, Vpc
 from juneau.model.ids import TenantId
 
 if TYPE_CHECKING:
@@ -42,12 +42,24 @@ class SettingsReader:
         if len(self._parsed) > 2 * len(subnets):
             self._parsed = {vni: each for vni, each in self._parsed.items() if vni in subnets}
 
-    def of(self, tenant: TenantId) -> ServiceSettings:
+    def of(self, tenant: TenantId | Vpc) -> ServiceSettings:
         """Return the settings for the tenant's Subnet, combined from those of its VPC and its own. Raise
         InvalidSettings if they are invalid, and KeyError if the Subnet was deleted.
         """
+        if isinstance(tenant, Vpc):
+            return self._of_vpc(tenant)
         found = self._known.get(tenant.subnet_id)
         return self._at(self._view().subnet_by_vni[tenant.subnet_id]) if found is None else found
+
+    def _of_vpc(self, vpc: Vpc) -> ServiceSettings:
+        from juneau.model.virtual_service_settings import ServiceSettings, read
+
+        view = self._view()
+        current = view.vpcs.get(vpc.name)
+        if current is not None and current.is_same(vpc):  # a deleted VPC keeps its last settings
+            vpc = current
+        fields = vpc.settings.get(self._service, _NONE)
+        return read(self._model or ServiceSettings, fields, _NONE, ignore_unknown=True, tenancy=view.tenancy)
 
     def _at(self, subnet: Subnet) -> ServiceSettings:
         from juneau.model.virtual_service_settings import ServiceSettings, read

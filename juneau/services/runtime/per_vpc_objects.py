@@ -1,22 +1,30 @@
-"""The objects of a `VpcService`, a service that has a separate instance of its class for each VPC.
-
-An object is created and started when the service gets its first address in a VPC, and stopped when it loses
-its last.
-"""
+"""What the life cycles of a `VpcService` run: its `@shared` members, and an object in each VPC."""
 
 from __future__ import annotations
 
 import asyncio
+import copy
+import inspect
 import logging
-from collections.abc import Collection
-from typing import Final
+import sys
+from collections.abc import Callable, Collection
+from contextlib import AsyncExitStack
+from contextvars import copy_context
+from functools import cached_property
+from typing import Any, Final
 
 from juneau.model.cluster import Vpc
 from juneau.services import members
-from juneau.services.framework import VpcService
+from juneau.services.framework import ServiceContext, VpcService
 from juneau.services.hosting import own_tasks
 from juneau.services.hosting.open_servers import OpenServers
 from juneau.services.limits import STOP_GRACE_S
+from juneau.services.runtime import life_cycle
+from juneau.services.runtime.leftovers import Leftovers, held_by
+from juneau.services.runtime.life_cycle import Program
+from juneau.services.runtime.programs import NO_SERVER_YET, ForWorker, keep_servers_open
+from juneau.services.shared_members import shared_members_of
+from juneau.sockets.scope import as_start
 
 log = logging.getLogger(__name__)
 
@@ -24,91 +32,247 @@ _STOP_S: Final = STOP_GRACE_S - own_tasks.END_S
 """The number of seconds that an object's `stop` may take before it is cancelled. It is the time for stopping
 a service (`STOP_GRACE_S`), less the wait for the object's cancelled tasks.
 """
+_ENDLESS_START_S: Final = 5.0
+"""A `start` that has had an open server for this long counts as started: it may never return."""
 
 
 class VpcObjects:
+    """Creates the objects of one service, and knows what they share."""
+
     def __init__(self, template: VpcService) -> None:
-        """Manage the objects of one service. `template` is the object that was loaded; it describes the
-        service, and serves no VPC.
-        """
-        self._template = template
-        self._started: dict[str, VpcService] = {}
-        """The running object of each VPC, by VPC name."""
+        """`template` is the object that was loaded. It describes the service, and serves no VPC."""
+        self.template = template
+        self.shared_members = shared_members_of(type(template))
+        self.shared_values: dict[str, object] = {}
+        self.shared_scope: OpenServers | None = None
+        self.running: dict[str, VpcService] = {}
+        """The object of each VPC that gets `view_changed`, by VPC name."""
+        self._assigned = _assigned_attributes(template)
+        self._reported_tasks: set[str] = set()
 
-    async def serve(self, servers: OpenServers, vpc: Vpc) -> None:
-        """Create, start and serve a new object of the service for `vpc`. `servers` records the ports that it
-        opens.
+    def create(self, vpc: Vpc | None) -> VpcService:
+        """Return a new object for `vpc`. The one for None opens the shared members."""
+        template = self.template
+        args, kwargs = template._juneau_arguments
+        service = type(template)(*args, **kwargs)
+        service._juneau_constructed = {}  # it would keep the first values alive
 
-        This ends when it is cancelled, the object raises, or the object's `serve` returns without an open
-        port. Then the object is stopped, if it had started, and its remaining tasks are cancelled.
-        """
-        try:
-            service = self._create(vpc)
-            await service.start()
-            await self._run(service, servers, vpc)
-        finally:
-            await own_tasks.cancel_rest(lambda scope: scope is servers)
+        # Copies, because a mutable value must not become state that VPCs share.
+        vars(service).update(copy.deepcopy(self._assigned, {id(template): service}))
+        service.name = template.name  # a command's options may have changed these two
+        service.offset = template.offset
 
-    def forget(self, vpc: str) -> None:
-        """Stop calling `view_changed` of the object of the VPC named `vpc`. Another VPC may get that name
-        before the object has stopped.
-        """
-        self._started.pop(vpc, None)
+        vars(service).update(self.shared_values)
+        members.set_context(service, template._juneau_context)
+        if vpc is not None:
+            service.vpc = vpc
+            self.refresh(service)
+        return service
 
     def view_changed(self, vpcs: Collection[Vpc]) -> None:
-        for name in {vpc.name for vpc in vpcs} & self._started.keys():
-            service = self._started[name]
-            if self._refresh(service):
+        for name in {vpc.name for vpc in vpcs} & self.running.keys():
+            service = self.running[name]
+            if self.refresh(service):
                 try:
                     service.view_changed({service.vpc})
                 except Exception:
                     log.exception("service %s in VPC %s: view_changed failed", service.name, name)
 
-    def _refresh(self, service: VpcService) -> bool:
+    def refresh(self, service: VpcService) -> bool:
         """Set `service.vpc` to the current version of that VPC. Return False, and change nothing, if the VPC
         was deleted.
         """
-        current = self._template.view.vpcs.get(service.vpc.name)
+        current = self.template.view.vpcs.get(service.vpc.name)
         if current is None or not current.is_same(service.vpc):
             return False
         service.vpc = current
         return True
 
-    def _create(self, vpc: Vpc) -> VpcService:
-        template = self._template
-        args, kwargs = template._juneau_arguments
-        service = type(template)(*args, **kwargs)
-        service.name = template.name  # a command's options may have changed these two
-        service.offset = template.offset
-        service.vpc = vpc
-        members.set_context(service, template._juneau_context)
-        self._refresh(service)
+    def adopt_shared_tasks(self, servers: OpenServers) -> None:
+        """Take the tasks of shared members out of an object's scope, so that they outlive the object.
+
+        A library may start its tasks only at its first use, and so in the handler of some VPC.
+        """
+        if self.shared_scope is not None:
+            for task in held_by(self.shared_values.values(), self._library_tasks(servers)):
+                own_tasks.move(task, self.shared_scope)
+
+    def report_library_tasks(self, servers: OpenServers, step: str) -> None:
+        """Warn, once for each kind, of the tasks of libraries that end with an object."""
+        names = set(map(own_tasks.function_name, self._library_tasks(servers)))
+        for name in sorted(names - self._reported_tasks):
+            log.warning(
+                "%s has left the task %s running, which is cancelled (close its owner in `stop`; if other"
+                " VPCs use that, open it in a `@shared` method)",
+                *(step, name),
+            )
+        self._reported_tasks |= names
+
+    def _library_tasks(self, servers: OpenServers) -> list[asyncio.Task[Any]]:
+        return [task for task in own_tasks.of_scope(servers) if not self._is_own(task)]
+
+    def _is_own(self, task: asyncio.Task[Any]) -> bool:
+        """Return whether a task runs a method of the service, or a function of its module or of asyncio."""
+        service_class = type(self.template)
+        path = own_tasks.function_name(task).split(".")
+        if any(base.__name__ in path for base in service_class.__mro__):
+            return True
+        outermost = getattr(sys.modules.get(service_class.__module__), path[0], None)
+        return inspect.isfunction(outermost) or hasattr(asyncio, path[0])
+
+
+def _assigned_attributes(template: VpcService) -> dict[str, object]:
+    """Return the attributes that were assigned to an instance after its constructor, and can be copied."""
+    constructed = template._juneau_constructed
+    assigned = {}
+    for name, value in vars(template).items():
+        is_ours = name.startswith("_juneau_") or isinstance(value, ServiceContext)
+        is_cached = isinstance(inspect.getattr_static(type(template), name, None), cached_property)
+        if is_ours or is_cached or (name in constructed and constructed[name] is value):
+            continue
+
+        try:
+            assigned[name] = copy.deepcopy(value, {id(template): template})
+        except Exception as error:  # noqa: BLE001 - whatever its `__deepcopy__` raises
+            log.warning(
+                "service %s: no VPC gets the instance's attribute %s, which cannot be copied: %s (pass it to"
+                " the constructor, or open it in a `@shared` method)",
+                *(template.name, name, error),
+            )
+    return assigned
+
+
+class SharedMembers(ForWorker):
+    """Keeps the `@shared` members open."""
+
+    stop_timeout_s = _STOP_S
+
+    def __init__(self, objects: VpcObjects, leftovers: Leftovers) -> None:
+        super().__init__(objects.template, leftovers)
+        self._objects = objects
+
+    async def run(self, started: Callable[[], None]) -> None:
+        objects = self._objects
+        with self.servers.entered():
+            owner = objects.create(None)
+            async with AsyncExitStack() as opened:
+                for name, member in objects.shared_members.items():
+                    self.step = f"open {owner.name}.{name}"
+                    with as_start():
+                        vars(owner)[name] = await opened.enter_async_context(member.open(owner))
+
+                objects.shared_values = {name: vars(owner)[name] for name in objects.shared_members}
+                objects.shared_scope = self.servers
+                await self._run_until_stop(started)
+
+                self.step = f"close the shared members of {owner.name}"
+                try:
+                    await opened.aclose()
+                except Exception:  # noqa: BLE001 - the worker goes on
+                    life_cycle.log.exception("%s", self.step)
+
+    async def release(self, *, has_failed: bool) -> None:
+        self._objects.shared_values = {}
+        self._objects.shared_scope = None
+        await self._leftovers.free_all(has_failed=has_failed)
+
+    def why_slow(self) -> str:
+        return f"it has not yielded after {life_cycle.SLOW_S:.0f} s"
+
+
+class ObjectInVpc(Program):
+    """Each attempt is a new object. It has started when its `start` has returned and a port is open."""
+
+    def __init__(self, objects: VpcObjects, vpc: Vpc, leftovers: Leftovers) -> None:
+        self._name = f"{objects.template.name} in VPC {vpc.name}"
+        self.servers = leftovers.servers
+        self.step = f"start {self._name}"
+        self.start_timeout_s = members.start_timeout_of(objects.template)
+        self._objects = objects
+        self._vpc = vpc
+        self._leftovers = leftovers
+        self._service: VpcService | None = None
+        self._is_in_start = True
+        self._is_ending = False
+        self._has_stopped_cleanly = False
+
+    async def run(self, started: Callable[[], None]) -> None:
+        self.step = f"start {self._name}"
+        self._is_in_start = True
+        self._is_ending = False
+        self._has_stopped_cleanly = False
+        with self.servers.entered():
+            service = await self._start(started)
+
+            # `stop` may rely on all that `start` does, so it runs only from here on.
+            self.step = f"serve {self._name}"
+            self._is_in_start = False
+            try:
+                await self._serve(service, started)
+            finally:
+                self._is_ending = True
+                await self._stop(service)
+
+    def interrupt(self, attempt: asyncio.Task[None]) -> None:
+        if not self._is_ending:  # or an object that has just failed would lose its `stop`
+            attempt.cancel()
+
+    async def _start(self, started: Callable[[], None]) -> VpcService:
+        servers = self.servers
+        servers.opened = lambda: servers.loop.call_later(_ENDLESS_START_S, started)
+        with as_start():
+            self._service = service = self._objects.create(self._vpc)
+            await service.start()
+
+        servers.handler_context = copy_context()
         return service
 
-    async def _run(self, service: VpcService, servers: OpenServers, vpc: Vpc) -> None:
+    async def _serve(self, service: VpcService, started: Callable[[], None]) -> None:
+        servers = self.servers
+        if not servers.is_closed and self._objects.refresh(service):
+            self._objects.running[self._vpc.name] = service
+
+        servers.opened = started
+        await asyncio.gather(*map(servers.add, service.listeners()))
+        if servers.listeners:
+            started()
+
+        await service.serve(service.vpc)
+        await keep_servers_open(servers)
+
+    async def _stop(self, service: VpcService) -> None:
+        if self._objects.running.get(self._vpc.name) is service:
+            del self._objects.running[self._vpc.name]
+
+        # No handler may run after `stop` has closed what it uses.
+        if self.servers.is_closed:
+            await self.servers.shutdowns.run()
+            await self.servers.binder.wait_unbound()
+        else:
+            await self.servers.reset()
+
+        # In a task of its own: this one is cancelled, which would confuse the timeouts that `stop` uses.
+        _, late = await asyncio.wait([asyncio.create_task(self._call_stop(service))], timeout=_STOP_S)
+        if late:
+            log.error("stop %s: cancelled after %g s", self._name, _STOP_S)
+
+    async def _call_stop(self, service: VpcService) -> None:
         try:
-            if not servers.is_closed and self._refresh(service):
-                self._started[vpc.name] = service
-            await asyncio.gather(*map(servers.add, service.listeners()))
-            await service.serve(service.vpc)
-            if servers.listeners:
-                await asyncio.Event().wait()
-        except Exception:
-            if not servers.is_closed:
-                await servers.reset()  # no handler may begin after `stop`
-            raise
-        finally:
-            if self._started.get(vpc.name) is service:
-                del self._started[vpc.name]
-            await servers.shutdowns.run()
-            # In a task of its own: this one is cancelled, which would confuse the timeouts that `stop` uses.
-            _, late = await asyncio.wait([asyncio.create_task(_stop(service))], timeout=_STOP_S)
-            if late:
-                log.error("stop %s in VPC %s: cancelled after %g s", service.name, vpc.name, _STOP_S)
+            await service.stop()
+        except Exception:  # noqa: BLE001 - other VPCs go on
+            life_cycle.log.exception("stop %s", self._name)
+        else:
+            self._has_stopped_cleanly = True
 
+    async def release(self, *, has_failed: bool) -> None:
+        await self.servers.shutdowns.run()  # of the web servers of a `start` that has not returned
+        self._objects.adopt_shared_tasks(self.servers)
+        if self._has_stopped_cleanly:
+            self._objects.report_library_tasks(self.servers, f"stop {self._name}")
 
-async def _stop(service: VpcService) -> None:
-    try:
-        await service.stop()
-    except Exception:
-        log.exception("stop %s in VPC %s", service.name, service.vpc.name)
+        self._leftovers.discard(self._service)
+        self._service = None
+        await self._leftovers.free_all(has_failed=has_failed)
+
+    def why_slow(self) -> str:
+        return super().why_slow() if self._is_in_start else NO_SERVER_YET

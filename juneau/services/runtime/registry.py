@@ -19,6 +19,7 @@ import logging
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import ExitStack, asynccontextmanager
+from contextvars import Context
 from dataclasses import dataclass, field
 from ipaddress import IPv4Address
 from types import TracebackType
@@ -172,6 +173,17 @@ class ServerBinding(Binding):
 
     async def wait_closed(self) -> None:
         await self.server.wait_closed()
+
+
+class HandlerBinding(ServerBinding):
+    """The binding that `listen_tcp` returns."""
+
+    _streams: StreamBinding
+
+    async def wait_closed(self) -> None:
+        """Wait for the connections, and for handlers that go on after their client has left."""
+        await super().wait_closed()
+        await self._streams.wait_for_handlers()
 
 
 class EndpointBinding(Binding):
@@ -332,21 +344,29 @@ class Registry:
         limits: TcpLimits = TcpLimits(),  # noqa: B008 - frozen
         name: str = "",
         extra: Mapping[str, object] | None = None,
+        task_context: Context | None = None,
         **options: Any,
     ) -> Binding:
         """Run `handle(reader, writer)` for every connection, each in its own task.
 
         `limit` is the StreamReader's, in bytes. The writer's `get_extra_info` also returns the values in
-        `extra`. `options`, such as `ssl`, are passed to the stack's `create_server`. Raises BindError.
+        `extra`. Each task is created in a copy of `task_context`. `options`, such as `ssl`, are passed to the
+        stack's `create_server`. Raises BindError.
         """
         _check(spec, IpProtocol.TCP, handle)
-        async with self._reserved(Binding(self, spec, _name(spec, name)), extra) as (binding, stack, info):
-            streams = StreamBinding(
-                handle, limit=limit, limits=limits, events=self._events(binding), reporter=_reporter(binding)
+        new = HandlerBinding(self, spec, _name(spec, name))
+        async with self._reserved(new, extra) as (binding, stack, info):
+            binding._streams = streams = StreamBinding(
+                handle,
+                limit=limit,
+                limits=limits,
+                events=self._events(binding),
+                reporter=_reporter(binding, info),
+                context=task_context,
             )
             tasks: set[asyncio.Task[None]] = set()
             binding._undo.callback(lambda: tasks.update(streams.abort()))
-            await self._listen(
+            binding.server = await self._listen(
                 binding, stack, streams.protocol, backlog=limits.backlog, gate=streams, extra=info, **options
             )
             binding._wait = lambda: streams.wait(tasks)
@@ -404,7 +424,7 @@ class Registry:
                 handle,
                 limits=limits,
                 events=self._events(binding),
-                reporter=_reporter(binding),
+                reporter=_reporter(binding, info),
                 handle_batch=handle_batch,
             )
             await self._open_udp(binding, stack, lambda: endpoint, unordered=unordered, extra=info, **options)
@@ -636,8 +656,8 @@ def _what(binding: Binding) -> str:
     return f"{binding.name} at {binding.spec.addr} (vpc {tenant.vpc_id}, subnet {tenant.subnet_id})"
 
 
-def _reporter(binding: Binding) -> ErrorReporter:
-    return ErrorReporter(log, binding.name, binding.spec)
+def _reporter(binding: Binding, info: Mapping[str, object]) -> ErrorReporter:
+    return ErrorReporter(log, binding.name, binding.spec, vpc=info.get("vpc"), subnet=info.get("subnet"))
 
 
 def _close_server(server: Any) -> None:

@@ -3,12 +3,13 @@
 Two things change what must be bound: Subnets and VPCs come and go, and the code of a service opens and closes
 ports at any time. Binding and unbinding take several iterations of the event loop, so the two interleave.
 
-A service's `start` runs once, and its `serve` once for each VPC. A binding is one of its listeners at its
-address in one Subnet. The view (`ClusterView`) is this node's copy of the cluster's VPCs, Subnets and Pods.
+A binding is one of a service's listeners at its address in one Subnet. The view (`ClusterView`) is this
+node's copy of the cluster's VPCs, Subnets and Pods. `hosted_service` starts and stops the code of each
+service.
 
 For the cluster, `update` compares the desired bindings of some Subnets with the running ones, under a lock.
-A port that a service opens is bound at once by `bind_now`, without that lock, because its `start` runs under
-it. `_start_binding` therefore checks again, once it has bound, whether its binding is still wanted. A closed
+A port that a service opens is bound at once by `bind_now`, without that lock, as a socket listens at once.
+`_start_binding` therefore checks again, once it has bound, whether its binding is still wanted. A closed
 listener *drains*: it keeps its connections, and gives way if the port is opened again.
 
 A change must keep this: a service that fails, or a tenant with many failures, does not affect the others.
@@ -20,7 +21,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 from collections.abc import (
     Awaitable,
     Callable,
@@ -40,7 +40,6 @@ from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 from weakref import WeakKeyDictionary
 
-from juneau.base.backoff import RESTARTS
 from juneau.model.cluster import ClusterView, Subnet, Vpc
 from juneau.model.ids import Protocol, ServiceId, ServiceSpec, TenantId
 from juneau.netstack.aio import AsyncStack
@@ -53,12 +52,11 @@ from juneau.services.framework import (
     QuestionError,
     ServiceContext,
     VirtualService,
-    VpcService,
 )
-from juneau.services.hosting import native_servers, own_tasks, web_servers
+from juneau.services.hosting import own_tasks, web_servers
 from juneau.services.hosting.open_servers import OpenServers, random_port
-from juneau.services.hosting.routing import Clients, Router, Upstreams
-from juneau.services.hosting.server_shutdown import GRACE_S
+from juneau.services.hosting.routing import Clients
+from juneau.services.limits import GRACE_S
 from juneau.services.runtime.desired_bindings import (
     DesiredBindings,
     ListenerId,
@@ -68,10 +66,9 @@ from juneau.services.runtime.desired_bindings import (
     reconcile,
     without_port,
 )
-from juneau.services.runtime.per_subnet_settings import SettingsReader
-from juneau.services.runtime.per_vpc_objects import VpcObjects
-from juneau.services.runtime.per_vpc_serve_tasks import ServeTask
-from juneau.services.runtime.registry import Binding, Registry, ServerBinding
+from juneau.services.runtime.hosted_service import ALL_VPCS, HostedService, NotRunning
+from juneau.services.runtime.leftovers import Sweeper
+from juneau.services.runtime.registry import Binding, HandlerBinding, Registry, ServerBinding
 from juneau.services.secret_files import missing as no_secret
 from juneau.services.udp_handler_task_queue import begun
 
@@ -80,10 +77,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-_START_S: Final = 30.0
-_RETRIES: Final = RESTARTS._replace(first_s=1.0)
-"""The delays between the attempts to start a service whose `start` fails: 1 s at first, doubling up to 30 s.
-"""
 _RETRIED_AT_ONCE: Final = 4
 """The most Subnets with failed bindings that an update retries in addition to its own Subnets, oldest first.
 A tenant with thousands of failed bindings must not slow down the changes of other tenants.
@@ -117,94 +110,16 @@ class _Owner(NamedTuple):
     vpc_uid: str
 
 
-class _Hosted:
-    """A service, with its settings and the servers that its code opens."""
-
-    def __init__(self, service: VirtualService, host: ServiceHost) -> None:
-        self.service = service
-        self.service_id = members.id_of(service)
-        self.objects = VpcObjects(service) if isinstance(service, VpcService) else None
-        """For a `VpcService`, which has a separate instance for each VPC, the manager of these instances. It
-        is None if `service` itself serves all VPCs.
-        """
-        self.settings = SettingsReader(service.name, service.settings_class, lambda: host.view)
-        # PYTEST_CURRENT_TEST has a test's name and parameters, which may contain the address of a Pod.
-        self.upstreams = Upstreams(text for name, text in os.environ.items() if name != "PYTEST_CURRENT_TEST")
-        self.servers: dict[str, OpenServers] = {}
-        """The servers that the service's code has opened, by VPC name. Those that `start` has opened are
-        under "".
-        """
-        self.apps: dict[str, object] = {}
-        """The web application, such as an ASGI app, for which the service has last opened a server in each
-        VPC, by VPC name. It is kept to warn if two VPCs share one application.
-        """
-        self.shares_app = False
-        self.serve_tasks: dict[str, ServeTask] = {}
-        """The task that runs the service's `serve` in each VPC, by VPC name."""
-        self.subnets: dict[str, set[str]] = {}
-        """The names of the Subnets where the service has an address, by VPC name."""
-        self.vpcs: dict[str, str] = {}
-        """The VPC name of each Subnet where the service has an address, by Subnet name."""
-
-    def listeners(self, vpc: str) -> Collection[Listener]:
-        """Return the listeners that the service declares, and those that its code has opened for this VPC."""
-        found: list[Listener] = []
-        if self.objects is None:  # otherwise the object of each VPC opens the declared ones
-            found += self.service.listeners()
-        if "" in self.servers:
-            found += self.servers[""].listeners.values()
-        if vpc and vpc in self.servers:
-            found += self.servers[vpc].listeners.values()
-        return found
-
-    def renew_readiness(self, vpc: str) -> None:
-        if vpc:
-            readiness.renew(self.servers[vpc], f"{self.service.name} in VPC {vpc}")
-        else:
-            readiness.renew(self.servers[""], self.service.name)
-
-    def has_opened(self, listener: Listener) -> bool:
-        port = listener.proto, listener.port
-        return any(each.listeners.get(port) is listener for each in self.servers.values())
-
-    def read_secret(self, read: Callable[[str], bytes], key: str) -> bytes:
-        value = read(key)
-        self.upstreams.add_secret(value)
-        return value
-
-    def listener(self, vpc: str, proto: Protocol, port: int) -> Listener | None:
-        return next((li for li in self.listeners(vpc) if (li.proto, li.port) == (proto, port)), None)
-
-    def move(self, subnet: str, vpc: str) -> str:
-        """Record that the service has an address in `subnet` of `vpc`, or none there if `vpc` is "". Return
-        the Subnet's previous VPC, or "".
-        """
-        before = self.vpcs.pop(subnet, "")
-        if before:
-            self.subnets[before].discard(subnet)
-            if not self.subnets[before]:
-                del self.subnets[before]
-        if vpc:
-            self.vpcs[subnet] = vpc
-            self.subnets.setdefault(vpc, set()).add(subnet)
-        return before
-
-    def subnets_of(self, vpc: str) -> list[str]:
-        """Return the sorted names of the VPC's Subnets where the service has an address. If `vpc` is "",
-        return those of all VPCs.
-        """
-        return sorted(self.subnets.get(vpc, ()) if vpc else self.vpcs)
-
-
 class _Binder:
-    """Binds the servers that the code of a service opens in one VPC, or in all VPCs if `vpc` is ""."""
+    """Binds the servers that the code of a service opens in one VPC, or in all VPCs if `vpc` is None."""
 
-    def __init__(self, host: ServiceHost, hosted: _Hosted, vpc: str) -> None:
+    def __init__(self, host: ServiceHost, hosted: HostedService, vpc: Vpc | None) -> None:
         self.upstreams = hosted.upstreams
         self.offer_port = host.offer_port
         self._host = host
         self._hosted = hosted
-        self._vpc = vpc
+        self._vpc = ALL_VPCS if vpc is None else vpc.name
+        self._vpc_id = 0 if vpc is None else vpc.vpc_id
 
     def is_taken(self, proto: Protocol, port: int) -> bool:
         return self._hosted.listener(self._vpc, proto, port) is not None
@@ -218,14 +133,16 @@ class _Binder:
         """Bind the listener in those Subnets of this binder's VPC, or of all VPCs, where the service has an
         address. The awaitable returns an error message if that fails in all of them, and otherwise "".
 
-        During the service's first `start` there are no such Subnets yet. The `ServiceHost` binds its servers
-        afterwards.
+        The servers of a start for all VPCs are bound only after it has succeeded.
         """
-        bound = self._host.bind_now(self._hosted, self._hosted.subnets_of(self._vpc), listener)
+        subnets = self._hosted.subnets_of(self._vpc) if self._hosted.is_running else []
+        bound = self._host.bind_now(self._hosted, subnets, listener)
         return self._problem(bound, listener)
 
     async def _problem(self, bound: Awaitable[object], listener: Listener) -> str:
         await bound
+        if not self._hosted.is_running:
+            return ""
         errors = [*map(self._host.error, self._names(listener))]
         return errors[0] if errors and all(errors) else ""
 
@@ -235,9 +152,20 @@ class _Binder:
     async def reset(self) -> None:
         if self._vpc in self._hosted.servers:
             self._hosted.renew_readiness(self._vpc)
+        if self._vpc == ALL_VPCS:  # an update follows each outcome of that life cycle
+            return
+
         subnets = self._hosted.subnets_of(self._vpc)
         await self._host.update_soon(subnets)
         await self._host.end_drained(self._hosted.service.name, subnets)
+        await self.wait_unbound()
+
+    async def wait_unbound(self, *, only_handlers: bool = False) -> None:
+        async with self._host._lock:  # its holder, which has closed the scope, unbinds the ports
+            ending = self._host._unbinding.get((self._hosted.service.name, self._vpc_id), {})
+            tasks = [task for binding, task in ending.items() if not (only_handlers and _is_server(binding))]
+        if tasks:
+            await asyncio.wait(tasks)
 
     def serves(self, factory: ProtocolFactory) -> None:
         hosted = self._hosted
@@ -288,24 +216,24 @@ class ServiceHost:
         back to each.
         """
         self._view = view or ClusterView(synced=False)
-        self._services = {service.name: _Hosted(service, self) for service in services}
+        self._services = {service.name: HostedService(service, self) for service in services}
         self._running: dict[str, dict[ListenerId, Binding]] = {}
         """The active bindings, by Subnet name."""
         self._errors: dict[str, dict[ListenerId, str]] = {}
         """The reasons why listeners are not bound, by Subnet name."""
         self._retry: dict[str, None] = {}
         """Subnets where a binding failed that may succeed later, for example because a map was full."""
-        self._started: set[str] = set()
-        self._failed: dict[str, str] = {}
-        """The error message of each service whose last `start` has failed, by service name."""
+        self._sweeper = Sweeper(services, self._in_background)
+        self._awaited: set[HostedService] = set()
+        """The services for whose start an `update` waits."""
         self._lock = asyncio.Lock()
         self._background: set[asyncio.Task[None]] = set()
         self._being_bound: set[ListenerId] = set()
         self._draining: dict[ListenerId, list[Binding]] = {}
         """The bindings of closed listeners that still have connections."""
-        self._unbinding: dict[Binding, asyncio.Task[None]] = {}
-        """The bindings whose handlers were cancelled but may not have ended, each with the task that waits
-        for them.
+        self._unbinding: dict[tuple[str, int], dict[Binding, asyncio.Task[None]]] = {}
+        """The bindings that are ending, each with the task that waits for its handlers, by service name and
+        VPC id.
         """
         self._owners: dict[str, _Owner] = {}
         """The ids and UIDs of each Subnet and its VPC at the last update, by Subnet name. A difference shows
@@ -316,8 +244,6 @@ class ServiceHost:
         """A copy of the `contextvars` context of the first `update`. The host's tasks run in copies of it, so
         that they do not inherit the context of a service whose code has caused them.
         """
-        self._again: asyncio.TimerHandle | None = None
-        self._delay = _RETRIES.first_s
         self._of_package = readiness.outside_scopes.get()
         self.on_settled: Callable[[], None] = lambda: None
         """A callback that is called when `is_starting` or `failed` may have changed."""
@@ -336,7 +262,12 @@ class ServiceHost:
             members.set_context(hosted.service, context)
 
     def _find(self, name: str) -> VirtualService | None:
-        return self._services[name].service if name in self._started else None
+        hosted = self._services.get(name)
+        return hosted.service if hosted is not None and hosted.is_running else None
+
+    @property
+    def _started(self) -> dict[str, HostedService]:
+        return {name: hosted for name, hosted in self._services.items() if hosted.is_running}
 
     @property
     def view(self) -> ClusterView:
@@ -351,17 +282,57 @@ class ServiceHost:
 
     @property
     def failed(self) -> dict[int, str]:
-        """The error message of each service whose `start` has raised or timed out, and has not succeeded
-        since, by service id. A failure of `serve` does not count.
+        """The error message of each service whose start for all VPCs has failed or is slow, and has not
+        succeeded since, by service id. A failure in one VPC does not count.
         """
-        return {self._services[name].service_id: why for name, why in self._failed.items()}
+        errors = {hosted.service_id: hosted.error(ALL_VPCS) for hosted in self._services.values()}
+        return {service_id: why for service_id, why in errors.items() if why}
 
     @property
     def is_starting(self) -> bool:
-        """Whether the `serve` of some service in some VPC has neither opened its first server nor failed yet.
-        After 30 s without either, it no longer counts.
+        """Whether some service has neither started nor failed yet, for all VPCs or in one. After 30 s
+        without either, it no longer counts.
         """
-        return any(p.is_starting for hosted in self._services.values() for p in hosted.serve_tasks.values())
+        return any(not entry.error for entry in self._not_running())
+
+    def _not_running(self) -> Iterator[NotRunning]:
+        for hosted in self._services.values():
+            yield from hosted.not_running()
+
+    def _errors_of(self, classes: type[Exception] | tuple[type[Exception], ...]) -> set[str]:
+        """Return the current errors of life cycles that an exception of these classes has caused."""
+        cycles = (cycle for hosted in self._services.values() for cycle in hosted.cycles.values())
+        return {cycle.error for cycle in cycles if issubclass(cycle.error_class, classes)}
+
+    # What hosted services call
+
+    def _binder(self, hosted: HostedService, vpc: Vpc | None) -> _Binder:
+        return _Binder(self, hosted, vpc)
+
+    def _clients_of(self, stack: AsyncStack) -> Clients:
+        if stack not in self._clients:
+            self._clients[stack] = Clients(stack)
+        return self._clients[stack]
+
+    def _is_starting_at(self, vpc: str, ip: int) -> bool:
+        return any(hosted.is_starting_at(vpc, ip) for hosted in self._services.values())
+
+    def _on_outcome(self, hosted: HostedService, vpc: str) -> None:
+        if vpc != ALL_VPCS:
+            self.on_settled()
+            return
+
+        hosted.outcomes += 1
+        if hosted not in self._awaited:
+            self.update_soon(()).add_done_callback(lambda _: self.on_settled())
+        if not hosted.is_running:
+            hosted.leave_all_vpcs()
+
+    def _on_sent_to_node(self, host: object) -> None:
+        for hosted in self._services.values():
+            hosted.on_sent_to_node(host)
+
+    # Changes of the cluster
 
     def view_changed(self, vpcs: Collection[Vpc]) -> None:
         """Drop the cached settings of all services, and call `view_changed` of the running ones at once.
@@ -369,8 +340,7 @@ class ServiceHost:
         """
         for hosted in self._services.values():
             hosted.settings.forget()
-        for name in self._started:
-            hosted = self._services[name]
+        for name, hosted in self._started.items():
             try:
                 (hosted.objects or hosted.service).view_changed(vpcs)
             except Exception:
@@ -389,70 +359,74 @@ class ServiceHost:
             old = self._view
             self._view = view
             self.view_changed({*old.vpcs.values(), *view.vpcs.values()})
+
+        await self._start_services()
+        await self._update_bindings(subnets)
+
+    async def _start_services(self) -> None:
+        """Start the services that are not running, in turn, because one may use an earlier one."""
+        for _, hosted in sorted(self._services.items()):
+            if hosted.is_running or self._closed:
+                continue
+            self._awaited.add(hosted)
+            try:
+                await hosted.start()
+            finally:
+                self._awaited.discard(hosted)
+
+    async def _update_bindings(self, subnets: Collection[str] | None) -> None:
         async with self._lock:
-            if not self._closed:
-                has_new_service = await self._start_services()
-                if subnets is None or has_new_service:
-                    subnets = self.subnets
-                subnets = {*subnets, *islice(self._retry, _RETRIED_AT_ONCE)}
-                for subnet in subnets:
-                    self._retry.pop(subnet, None)
-                await self._reconcile(subnets)
-                self._plan_retry()
+            if self._closed:
+                return
+
+            changed = {hosted: hosted.outcomes for hosted in self._services.values() if hosted.needs_update}
+            if subnets is None or changed:
+                subnets = self.subnets
+            subnets = {*subnets, *islice(self._retry, _RETRIED_AT_ONCE)}
+            for subnet in subnets:
+                self._retry.pop(subnet, None)
+
+            await self._reconcile(subnets)
+            for hosted, outcomes in changed.items():
+                hosted.applied_outcomes = outcomes
 
     def update_soon(self, subnets: Collection[str]) -> asyncio.Future[None]:
-        """Run `update` in a task of the host, which continues if the caller is cancelled."""
-
-        async def update() -> None:
-            await self.update(self._view, subnets)  # not an earlier view: it may be replaced until this runs
-
-        return asyncio.shield(self._in_background(update()))
-
-    def _plan_retry(self) -> None:
-        """Schedule another attempt for the services that failed to start."""
-        if not self._failed:
-            self._delay = _RETRIES.first_s
-        elif self._again is None:
-            self._again = asyncio.get_running_loop().call_later(self._delay, self._try_again)
-            self._delay = _RETRIES.after(self._delay)
-
-    def _try_again(self) -> None:
-        """Run an update for the services that have failed to start. The retry timer calls this.
-
-        It sets the timer's handle, `_again`, to None, because the clock cannot tell whether the timer has
-        run: uvloop's clock counts whole milliseconds.
-        """
-        self._again = None
-        self.update_soon(()).add_done_callback(lambda _: self.on_settled())
+        """Reconcile these Subnets in a task of the host, which continues if the caller is cancelled."""
+        is_first = self._context is None
+        update = self.update(self._view, subnets) if is_first else self._update_bindings(subnets)
+        return asyncio.shield(self._in_background(update))
 
     async def close(self, *, has_grace: bool = False) -> None:
         """Unbind and stop all services. A second call does nothing.
 
-        With `has_grace`, TCP servers with a protocol factory, such as web servers, get `GRACE_S` seconds to
-        finish their open requests. Handlers are cancelled at once in any case.
+        With `has_grace`, the TCP handlers and servers of third-party services get `GRACE_S` seconds to finish
+        their open requests.
         """
         async with self._lock:
             self._closed = True
-            if self._again is not None:
-                self._again.cancel()
+            self._sweeper.is_closed = True  # the end of the process frees the rest
             for hosted in self._services.values():
-                for vpc in list(filter(None, hosted.servers)):
-                    self._leave(hosted, vpc)
+                hosted.leave_all_vpcs()
             await self._stop_bindings(self._bindings(self._running), has_grace=has_grace)
+
         end = _end_after_grace if has_grace else Binding.unregister
         await asyncio.gather(*map(end, list(chain.from_iterable(self._draining.values()))))
-        await asyncio.gather(*self._background, return_exceptions=True)  # some may wait for the lock
-        async with self._lock:
-            for name in sorted(self._started):
-                await self._stop_service(name)
-        # The services' remaining tasks are cancelled only now, and not when their VPC is deleted: other VPCs
+        await asyncio.gather(*self._background, return_exceptions=True)
+
+        # A VPC's code may use any service of this process, so all of it ends before the first `stop`.
+        for hosted in self._services.values():
+            await hosted.wait_stopped()
+        for _, hosted in sorted(self._services.items()):
+            await hosted.stop()
+
+        # The remaining tasks of `serve` are cancelled only now, and not when their VPC is deleted: other VPCs
         # may depend on them through a global, such as a pool.
         await own_tasks.cancel_rest(self._is_foreign_code)
 
     def _is_foreign_code(self, scope: object) -> bool:
         if not isinstance(scope, OpenServers) or not isinstance(scope.binder, _Binder):
             return False
-        return scope.binder._host is self and scope.binder._hosted.service_id >= FIRST_FOREIGN_ID
+        return scope.binder._host is self and scope.binder._hosted.is_foreign
 
     def status(self, subnets: Iterable[str] | None = None) -> list[Status]:
         """Return the status of every listener that should be bound in `subnets`, or in all Subnets if that is
@@ -465,9 +439,9 @@ class ServiceHost:
             rows |= {name: (str(b.spec.addr), "") for name, b in self._running.get(subnet, {}).items()}
             rows |= {name: (_port(name), why) for name, why in self._errors.get(subnet, {}).items()}
             for service, hosted in self._services.items():
-                task = hosted.serve_tasks.get(hosted.vpcs.get(subnet, ""))
-                if task and task.error:
-                    rows[without_port(service, subnet)] = "", task.error
+                error = hosted.error(hosted.vpcs[subnet]) if subnet in hosted.vpcs else ""
+                if error:
+                    rows[without_port(service, subnet)] = "", error
         return [
             Status(name.service, self._vpc_of(name.subnet), name.subnet, address, error)
             for name, (address, error) in sorted(rows.items())
@@ -482,10 +456,10 @@ class ServiceHost:
         found = {}
         vpc = self._vpc_of(subnet)
         for name, hosted in self._services.items():
-            if name not in self._started or (subnet and subnet not in hosted.vpcs):
+            if not hosted.is_running or (subnet and subnet not in hosted.vpcs):
                 continue
-            reasons = [readiness.reason_of(hosted.servers.get(each)) for each in ("", vpc)]
-            if hosted.service_id >= FIRST_FOREIGN_ID:
+            reasons = [readiness.reason_of(hosted.servers.get(each)) for each in (ALL_VPCS, vpc)]
+            if hosted.is_foreign:
                 reasons = [readiness.OF_PROCESS.reason, self._of_package.reason, *reasons]
             if any(reasons):
                 found[name] = "; ".join(dict.fromkeys(filter(None, reasons)))
@@ -545,22 +519,23 @@ class ServiceHost:
         present = self._served_subnets(subnets)
         running = self._bindings(subnets)  # first, because services may open and close ports meanwhile
         specs: dict[ListenerId, ServiceSpec] = {}
-        for service in sorted(self._started | self._failed.keys()):
-            hosted = self._services[service]
+        for service, hosted in sorted(self._services.items()):
             try:
                 desired = self._desired(hosted, present, hosted.listeners)
             except Exception as error:  # of the service's own code
                 log.exception("service %s: determine its Subnets", service)
                 self._add_errors({without_port(service, each.name): repr(error) for each in present})
                 continue
-            if service in self._failed:
-                names = desired.specs or [without_port(service, subnet) for subnet in desired.vpcs]
-                self._add_errors(dict.fromkeys(names, self._failed[service]))
-            else:
-                self._add_errors(desired.refused)
+
+            hosted.place(subnets, desired)
+            self._add_errors(desired.refused)
+            if hosted.is_running:
                 specs.update(desired.specs)
-                self._place(hosted, subnets, desired.vpcs)
+            elif hosted.error(ALL_VPCS):
+                names = desired.specs or [without_port(service, subnet) for subnet in desired.vpcs]
+                self._add_errors(dict.fromkeys(names, hosted.error(ALL_VPCS)))
             await asyncio.sleep(0)  # a thousand Subnets take milliseconds, so let other tasks run
+
         plan = reconcile(specs, {name: binding.spec for name, binding in running.items()})
         await self._stop_bindings({s.name: running[s.name] for s in plan if isinstance(s, StopBinding)})
         for step in plan:
@@ -602,7 +577,7 @@ class ServiceHost:
         if not deleted:
             return
         for hosted in self._services.values():
-            self._place(hosted, deleted, {})
+            hosted.place(deleted, DesiredBindings({}, {}, {}))
         for listener, bindings in self._draining.items():
             if listener.subnet in deleted:
                 for binding in bindings:
@@ -616,7 +591,10 @@ class ServiceHost:
         return {name: each for subnet in subnets for name, each in self._running.get(subnet, {}).items()}
 
     def _desired(
-        self, hosted: _Hosted, subnets: Iterable[Subnet], listeners: Callable[[str], Collection[Listener]]
+        self,
+        hosted: HostedService,
+        subnets: Iterable[Subnet],
+        listeners: Callable[[str], Collection[Listener]],
     ) -> DesiredBindings:
         return desired_bindings(
             hosted.service,
@@ -627,7 +605,9 @@ class ServiceHost:
             link_local=self._link_local.get(hosted.service.name),
         )
 
-    def bind_now(self, hosted: _Hosted, subnets: Iterable[str], listener: Listener) -> Awaitable[object]:
+    def bind_now(
+        self, hosted: HostedService, subnets: Iterable[str], listener: Listener
+    ) -> Awaitable[object]:
         """Bind `listener` of the service in these Subnets. The VPCs' stacks listen before this method
         returns, as a socket does after `listen`. Return an awaitable that is done when each binding is
         complete or has failed.
@@ -640,74 +620,6 @@ class ServiceHost:
     def _add_errors(self, errors: Mapping[ListenerId, str]) -> None:
         for name, why in errors.items():
             self._errors.setdefault(name.subnet, {})[name] = why
-
-    def _place(self, hosted: _Hosted, subnets: Iterable[str], vpcs: Mapping[str, str]) -> None:
-        """Record in which of `subnets` a service has an address. Start its `serve` in their VPCs, unless it
-        runs there already, and stop the service in each VPC where it has lost its last address.
-
-        `vpcs` has the VPC name for each of `subnets` in which the service has an address, by Subnet name.
-        """
-        before: set[str] = set()
-        for subnet in subnets:
-            previous_vpc = hosted.move(subnet, vpcs.get(subnet, ""))
-            if previous_vpc:
-                before.add(previous_vpc)
-        for name in (before - hosted.subnets.keys()) & hosted.servers.keys():
-            self._leave(hosted, name)
-        if hosted.objects is None and type(hosted.service).serve is VirtualService.serve:
-            return
-        for name in sorted(set(vpcs.values())):
-            vpc = self._view.vpcs[name]
-            servers = self._servers_in(hosted, vpc)
-            if name not in hosted.serve_tasks:
-                assert self._context is not None  # since the first update
-                context = self._context.copy()
-                serve = None if hosted.objects is None else partial(hosted.objects.serve, servers)
-                hosted.serve_tasks[name] = ServeTask(
-                    hosted.service, vpc, servers, lambda: self.on_settled(), context, serve
-                )
-
-    def _servers_in(self, hosted: _Hosted, vpc: Vpc) -> OpenServers:
-        known = hosted.servers.get(vpc.name)
-        if known is not None and known.router is not None and not known.router.vpc.is_same(vpc):
-            self._leave(hosted, vpc.name)  # another VPC has the name now
-        if vpc.name not in hosted.servers:
-            service = hosted.service
-            stack = cast(AsyncStack, self._registry.stack(vpc.vpc_id))
-            if stack not in self._clients:
-                self._clients[stack] = Clients(stack)
-            link_local = self._link_local.get(service.name)
-            router = Router(service, vpc, stack, self._clients[stack], hosted.upstreams, link_local)
-            hosted.servers[vpc.name] = OpenServers(_Binder(self, hosted, vpc.name), router)
-            hosted.renew_readiness(vpc.name)
-        return hosted.servers[vpc.name]
-
-    def _leave(self, hosted: _Hosted, vpc: str) -> None:
-        """Close the service's `OpenServers` for the VPC named `vpc` at once, so that its code can open
-        nothing more there, and stop its `serve` there. The caller must unbind its listeners.
-        """
-        hosted.servers.pop(vpc).close()
-        hosted.apps.pop(vpc, None)
-        task = hosted.serve_tasks.pop(vpc, None)
-        if task is None:
-            return
-        if hosted.objects is None:
-            self._in_background(task.stop())
-        else:
-            hosted.objects.forget(vpc)
-            self._in_background(self._stop_after_handlers(hosted.service.name, task))
-
-    async def _stop_after_handlers(self, service: str, task: ServeTask) -> None:
-        """Stop `task`, which runs the object of a `VpcService` in one VPC, after the service's handlers in
-        that VPC have ended. The object's `stop` closes what the handlers use, such as a connection pool.
-        """
-        assert task.servers.router is not None
-        owner = service, task.servers.router.vpc.vpc_id
-        stopping = task.stop()
-        async with self._lock:  # its holder, which has called `_leave`, unbinds the ports
-            ending = [end for b, end in self._unbinding.items() if (b.name, b.spec.tenant.vpc_id) == owner]
-        await asyncio.gather(*ending, return_exceptions=True)
-        await stopping
 
     def _in_background(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run work that may take seconds in a task of the host. `close` waits for it."""
@@ -733,8 +645,8 @@ class ServiceHost:
         self._being_bound.add(step.name)
         try:
             inside = listener
-            if hosted.service_id >= FIRST_FOREIGN_ID:  # built-in ones have rules of their own
-                inside = self._servers_in(hosted, view.vpcs[subnet.vpc]).inside(listener)
+            if hosted.is_foreign:  # built-in ones have rules of their own
+                inside = hosted.servers_in(view.vpcs[subnet.vpc]).inside(listener)
             binding = await self._bind(hosted.service, inside, step.spec, extra)
         except Exception as error:  # noqa: BLE001 - one failing service must not stop the others
             why = str(error) or repr(error)
@@ -791,35 +703,45 @@ class ServiceHost:
             limits=service.tcp_limits,
             name=name,
             extra=extra,
+            task_context=listener.options.get("task_context"),
             **tls,
         )
 
     async def _stop_bindings(self, bindings: Mapping[ListenerId, Binding], *, has_grace: bool = True) -> None:
-        """Begin to end these bindings, and cancel their handlers. With `has_grace`, a TCP server that has a
-        protocol factory gets `GRACE_S` seconds to finish its open requests.
+        """Begin to end these bindings, and cancel their handlers. With `has_grace`, TCP connections first get
+        `GRACE_S` seconds to finish.
         """
         for number, (name, binding) in enumerate(bindings.items(), 1):
             if not number % 16:  # we yield by count, and not by time, because the work happens in the tasks
                 await asyncio.sleep(0)
             if self._running.get(name.subnet, {}).get(name) is not binding:
                 continue
-            if has_grace and isinstance(binding, ServerBinding):
+
+            # The handlers of built-in services keep idle connections, which would take the full time.
+            may_finish = _is_server(binding) or self._services[name.service].is_foreign
+            if has_grace and may_finish and isinstance(binding, ServerBinding):
                 self.drain([name])
-                self._in_background(_end_after_grace(binding))
+                self._unbind(binding, _end_after_grace(binding))
             else:
                 self._pop(name)
-                self._unbinding[binding] = self._in_background(self._unbind(binding))
+                self._unbind(binding, binding.unregister())
         await asyncio.sleep(0)  # now the handlers' addresses are free; they may take seconds to end
 
-    async def _unbind(self, binding: Binding) -> None:
-        try:
-            await binding.unregister()
-        finally:
-            self._unbinding.pop(binding, None)
+    def _unbind(self, binding: Binding, end: Coroutine[Any, Any, None]) -> None:
+        owner = binding.name, binding.spec.tenant.vpc_id
+
+        def forget(_: object) -> None:
+            del self._unbinding[owner][binding]
+            if not self._unbinding[owner]:
+                del self._unbinding[owner]
+
+        task = self._in_background(end)
+        task.add_done_callback(forget)
+        self._unbinding.setdefault(owner, {})[binding] = task
 
     def drain(self, names: Iterable[ListenerId]) -> None:
-        """Let these listeners accept no more connections. A TCP server with a protocol factory stays bound
-        until its last connection ends. Any other binding ends at once.
+        """Let these listeners accept no more connections. A TCP port stays bound until its last connection
+        ends. A UDP port ends at once.
         """
         for name in names:
             binding = self._pop(name)
@@ -848,43 +770,13 @@ class ServiceHost:
             del self._running[name.subnet]
         return binding
 
-    async def _start_services(self) -> bool:
-        """Start the services that are not running. Return whether at least one started."""
-        before = len(self._started)
-        for name in sorted(self._services.keys() - self._started):
-            hosted = self._services[name]
-            servers = hosted.servers.setdefault("", OpenServers(_Binder(self, hosted, "")))
-            hosted.renew_readiness("")
-            native_servers.refuse()
-            try:
-                with servers.entered():
-                    async with asyncio.timeout(_START_S) as limit:
-                        if hosted.objects is None:
-                            await hosted.service.start()
-            except Exception as error:  # noqa: BLE001 - one failing service must not stop the others
-                if limit.expired():
-                    why = f"it has not returned after {_START_S:.0f} s (run a server in `serve`)"
-                else:
-                    why = str(error) or repr(error)
-                self._failed[name] = f"start {name}: {why}"
-                servers.clear()
-                log.error("%s (tried again soon)", self._failed[name])
-            else:
-                self._failed.pop(name, None)
-                self._started.add(name)
-        return len(self._started) > before
-
-    async def _stop_service(self, name: str) -> None:
-        self._started.discard(name)
-        if self._services[name].objects is not None:
-            return
-        try:
-            await self._services[name].service.stop()
-        except Exception:
-            log.exception("stop %s", name)
-
     def _vpc_of(self, subnet: str) -> str:
         return self._view.subnets[subnet].vpc if subnet in self._view.subnets else ""
+
+
+def _is_server(binding: Binding) -> bool:
+    """Return whether a binding is of a TCP server with a protocol factory, and not of a handler."""
+    return isinstance(binding, ServerBinding) and not isinstance(binding, HandlerBinding)
 
 
 async def _end_after_grace(binding: Binding) -> None:
@@ -923,6 +815,10 @@ def check(services: Sequence[VirtualService]) -> None:
         )
         if not may_open_servers and not service.listeners():
             raise ServiceError(f"service {service.name!r} has no ports (set tcp_ports or udp_ports)")
+        try:
+            members.start_timeout_of(service)
+        except ValueError as error:
+            raise ServiceError(str(error)) from None
         if service.settings_class is not None:
             _check_settings(service.name, service.settings_class)
 

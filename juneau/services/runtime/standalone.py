@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from ipaddress import IPv4Address, IPv4Network
 
 from juneau.model import addressing
@@ -37,16 +37,39 @@ def subnet(name: str, vpc: str, vni: int, cidr: IPv4Network, claims: Sequence[In
     return Subnet(name, vpc, vni, cidr, gateway, addressing.gateway_mac(name), dns, tuple(services.items()))
 
 
-async def bind(host: ServiceHost, view: ClusterView) -> str:
-    """Bind the services of `host` in the Subnets of `view`, and wait until each service's `serve` has opened
-    a server, has failed, or has run for 30 s. Return the errors of all services, joined with semicolons, or
-    "" if there are none.
+async def bind(
+    host: ServiceHost,
+    view: ClusterView,
+    *,
+    may_raise: type[Exception] | tuple[type[Exception], ...] = (),
+    on_placed: Callable[[], None] = lambda: None,
+) -> str:
+    """Bind the services of `host` in the Subnets of `view`, and wait until each has started, has failed, or
+    has taken 30 s. `on_placed` is called before that wait.
+
+    Return the errors of all services, except those of `may_raise`, joined with semicolons, or "".
     """
     host.view_changed(set(view.vpcs.values()))
     await host.update(view)
+    on_placed()
+
+    host.on_settled()  # an earlier call may wait for a VPC that has just been deleted
     while host.is_starting:
-        changed = asyncio.Event()
-        host.on_settled = changed.set
-        await changed.wait()
-    errors = (f"{row.service} in {row.subnet}: {row.error}" for row in host.status() if row.error)
-    return "; ".join(dict.fromkeys(errors))
+        await _next_outcome(host)
+
+    allowed = {"", *host._errors_of(may_raise)}
+    rows = [row for row in host.status() if row.error not in allowed]
+    return "; ".join(dict.fromkeys(f"{row.service} in {row.subnet}: {row.error}" for row in rows))
+
+
+async def _next_outcome(host: ServiceHost) -> None:
+    changed = asyncio.Event()
+    wake_others = host.on_settled
+
+    def wake() -> None:
+        host.on_settled = wake_others
+        changed.set()
+        wake_others()
+
+    host.on_settled = wake
+    await changed.wait()

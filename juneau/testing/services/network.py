@@ -33,10 +33,11 @@ from juneau.services import (
     readiness,
     secret_files,
 )
+from juneau.services.framework import CannotRun
 from juneau.services.hosting.apps import ProgramService
 from juneau.services.hosting.loop import ServiceLoop
 from juneau.services.hosting.process import prepare
-from juneau.services.runtime import per_vpc_serve_tasks, registry, service_host, standalone
+from juneau.services.runtime import life_cycle, registry, service_host, standalone
 from juneau.sockets import scoped_socket
 from juneau.testing.handler_checks import OUTLIVED_S, ServiceDefect, defect
 from juneau.testing.network import Host, Network
@@ -55,7 +56,7 @@ FIRST_POD: Final = 10
 """The offset within a Subnet from which Pods get their addresses by default: 10.80.0.10 in 10.80.0.0/24."""
 FIRST_VNI: Final = 100
 _FIRST_NODE: Final = "node"
-LOGS: Final = service_host.log, per_vpc_serve_tasks.log, registry.log
+LOGS: Final = service_host.log, life_cycle.log, registry.log
 """The loggers to which a node reports errors of services."""
 
 
@@ -68,8 +69,8 @@ class _Loop(ServiceLoop, NetworkLoop):  # type: ignore[misc]
 class ServiceNetwork(Network):
     """A network with nodes on which services run, and with Pods in VPCs.
 
-    `run` raises the error of a handler at once, except for those in `may_raise`. `options` are the arguments
-    of `Network`.
+    `run` raises the error of a handler, a start or a `stop` at once, except for those in `may_raise`. There,
+    `TimeoutError` allows a start that hangs. `options` are the arguments of `Network`.
 
     Pods reach a service by its name. For a program without a class, that is the name of its function or file,
     or `app` for an application object. Only services reach the hosts that `host` adds.
@@ -278,8 +279,29 @@ class ServiceNetwork(Network):
         self._paths[pod.name] = path
         mac = addressing.pod_mac(ip)
         self._pods[pod] = Pod(namespace, name, vpc, subnet.name, ip, mac, labels, node=node.name)
+        node._emptied_vpcs.discard(self.view.vpcs[vpc].vpc_id)
         self.put(self._pods[pod])
         return pod
+
+    def delete_pod(self, pod: Host) -> None:
+        """Delete a Pod, which is powered off for good.
+
+        If its node has no other Pod of that VPC, the services stop there for the VPC, as on a cluster. The
+        next such Pod gets new objects and applications.
+        """
+        if pod not in self._pods:
+            raise Misuse(f"delete pod {pod.name}: it is no Pod, or was deleted already")
+        deleted = self._pods[pod]
+        self._retire(pod)
+
+        neighbours = {
+            key
+            for key, other in self.view.pods.items()
+            if (other.vpc, other.node) == (deleted.vpc, deleted.node)
+        }
+        if deleted.vpc in self.view.vpcs and neighbours <= {(deleted.namespace, deleted.name)}:
+            self.nodes[deleted.node]._emptied_vpcs.add(self.view.vpcs[deleted.vpc].vpc_id)
+        self.remove(deleted)
 
     def _free_pod_name(self, vpc: str) -> str:
         pod_count = sum(pod.vpc == vpc for pod in self.view.pods.values())
@@ -442,19 +464,22 @@ class ServiceNetwork(Network):
             self.raise_failure()
 
     async def _bind(self, node: Node) -> None:
-        errors = await node._bind()
-        for subnet in self.view.subnets.values():
-            bound = {
-                b.name: b.spec
-                for b in node._registry.bindings()
-                if b.spec.tenant.subnet_id == subnet.vni and b.spec.addr.ip != self._link_local.get(b.name)
-            }
-            for claim in self._claims:
-                spec = bound.get(claim.name)
-                for name in (claim.name, f"{claim.name}.{addressing.SERVICES_LABEL}.{self.view.domain}"):
-                    self._names_of[subnet.name].put(name, (int(spec.addr.ip),) if spec else ())
+        errors = await node._bind(may_raise=self._may_raise, on_placed=partial(self._name_services, node))
         if errors and self._failure is None:
             raise ServiceError(errors)
+
+    def _name_services(self, node: Node) -> None:
+        """Let the name of each service resolve where it has an address, also while it starts or has
+        failed.
+        """
+        for subnet in self.view.subnets.values():
+            vpc = self.view.vpcs.get(subnet.vpc)
+            if vpc is not None and vpc.vpc_id in node._emptied_vpcs:  # other nodes may have Pods there
+                continue
+            for service, hosted in node._services._services.items():
+                ip = members.address_of(hosted.service, subnet) if subnet.name in hosted.vpcs else None
+                for name in (service, f"{service}.{addressing.SERVICES_LABEL}.{self.view.domain}"):
+                    self._names_of[subnet.name].put(name, () if ip is None else (int(ip),))
 
     def _stack(self, vpc_id: int) -> AsyncStack:
         """Return the first node's stack for a VPC."""
@@ -463,12 +488,13 @@ class ServiceNetwork(Network):
     def on_error(self, error: BaseException | None, text: str, *, of_handler: bool) -> bool:
         """Fail the run with a service's error, which a real node would only log. `text` is the log message.
 
-        Return False without failing if the error is a handler's (`of_handler`) and an instance of
-        `may_raise`. Otherwise return True. An error on a crashed node is ignored.
+        Return False without failing if the error is of a handler, a start or a `stop` (`of_handler`), and an
+        instance of `may_raise`. Otherwise return True. An error on a crashed node is ignored.
         """
         if is_on_crashed_host():  # a real node would not have run this code
             return True
-        if of_handler and isinstance(error, self._may_raise):
+        cause = error.__cause__ if isinstance(error, CannotRun) and error.__cause__ else error
+        if of_handler and isinstance(cause, self._may_raise):
             return False
         if isinstance(error, Exception):
             error.add_note(text)
@@ -566,7 +592,7 @@ class _PodHost(Host):
 
 
 class _ErrorFilter(logging.Filter):
-    """Removes the errors of services from the log, so that the run raises them instead. A handler's error of
+    """Removes the errors of services from the log, so that the run raises them instead. An error of
     a class in `may_raise` stays in the log.
     """
 
@@ -579,5 +605,5 @@ class _ErrorFilter(logging.Filter):
             return True
         text = record.getMessage().partition("\n")[0]
         return not self._network.on_error(
-            sys.exc_info()[1], text, of_handler=record.name == registry.log.name
+            sys.exc_info()[1], text, of_handler=record.name != service_host.log.name
         )

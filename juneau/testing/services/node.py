@@ -75,6 +75,8 @@ class Node(Host):
         self._sources = sources
         self._stacks: dict[str, _VpcStack] = {}
         """The node's stack for each VPC, by the name of the VPC."""
+        self._emptied_vpcs: set[int] = set()
+        """The ids of the VPCs whose last Pod on this node `delete_pod` has deleted."""
         self._is_running = False
         """Whether the node has instances of the services. A crash ends them."""
 
@@ -108,6 +110,7 @@ class Node(Host):
             services,
             self._view,
             link_local=self._cluster.link_local,
+            serves_vpc=lambda vpc_id: vpc_id not in self._emptied_vpcs,
             read_secret=self._cluster.read_secret,
         )
         self._is_running = True
@@ -118,7 +121,7 @@ class Node(Host):
         with new_worker():
             self._host_services([source.again() for source in self._sources])
 
-    async def _bind(self) -> str:
+    async def _bind(self, **options: Any) -> str:
         """Let the services listen in the Subnets in which the node's view of the cluster enables them. After
         a crash, create new instances first. Return their errors as one text, or "".
         """
@@ -127,7 +130,7 @@ class Node(Host):
                 await asyncio.sleep(0)
         if not self._is_running:
             self._host_new_services()
-        return await standalone.bind(self._services, self._view)
+        return await standalone.bind(self._services, self._view, **options)
 
     async def _stop(self) -> None:
         await self._services.close()
@@ -156,7 +159,10 @@ class Node(Host):
         are next updated.
         """
         removed = self._view.remove(item)
-        if isinstance(removed, Vpc) and self._is_running and self.network.loop.is_running():
+        if not isinstance(removed, Vpc):
+            return
+        self._emptied_vpcs.discard(removed.vpc_id)
+        if self._is_running and self.network.loop.is_running():
             self.boot.run(self._services.view_changed, {removed})
 
 

@@ -10,6 +10,7 @@ import pytest
 
 from juneau.node.linux import nat_gateway_rules, probe_routes
 from juneau.node.observe.counter_help import PLANE, SERVICE, STACK, explain, meaning
+from juneau.node.sync import ingress_guard
 from juneau.packetplane.bpf.abi import PlaneCounter
 
 ROOT = Path(__file__).parents[3] / "juneau"
@@ -38,7 +39,10 @@ USED = {
     "stack": {*names("netstack", STACK_USE, STACK_CHOICE)},
     "plane": {*names("packetplane", PLANE_NAME)}
     | {f"bpf.{which.label}" for which in PlaneCounter}
-    | {f"nft.{name}" for name in (*nat_gateway_rules.COUNTERS, *probe_routes.RULES.counters)},
+    | {
+        f"nft.{name}"
+        for name in (*nat_gateway_rules.COUNTERS, *probe_routes.RULES.counters, ingress_guard.COUNTER)
+    },
     "service": {name for name in names("services", SERVICE_NAME, PROXY_NAME) if not NO_COUNTERS.match(name)}
     | {f"caller-lookup.{name}" for name in names("services/caller_lookup", LOOKUP_EVENT)},
 }

@@ -19,12 +19,13 @@ from juneau.model.pod_identity import PodIdentity
 from juneau.node.workers import heartbeat, messages, nameservers
 from juneau.node.workers.daemon.channel_to_worker import Session
 from juneau.node.workers.daemon.child_process import AdoptedProcess, ChildProcess
+from juneau.node.workers.daemon.service_starts import ServiceStarts
 from juneau.node.workers.worker_metrics import Counters
 from juneau.packetplane import ReturnPath
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.io.tap import Tap
+from juneau.services.limits import WORKER_STOP_S
 
-_STOP_S: Final = 7.0
 _EXIT_S: Final = 0.3
 _MOST_NAMES: Final = 256
 
@@ -93,6 +94,7 @@ class ProcessHandle:
         """
         self.failed: dict[int, str] = {}
         """Why services could not start, by service id."""
+        self.starts = ServiceStarts()
         self.problem = ""
         """Why the package could not be loaded, or ""."""
         self.is_outdated = False
@@ -123,9 +125,9 @@ class ProcessHandle:
     async def stop(self) -> None:
         """Tell the process to reset its connections and exit, and kill it if that takes too long."""
         self.session.write(("stop",))
-        await asyncio.wait([self.ended], timeout=_STOP_S)
+        await asyncio.wait([self.ended], timeout=WORKER_STOP_S)
         self.child.kill()
-        await asyncio.wait([self.ended], timeout=_STOP_S)
+        await asyncio.wait([self.ended], timeout=WORKER_STOP_S)
 
     async def _run(self, beat: int) -> int | None:
         """Handle the process's messages until it ends, clean up, and return its exit status.
@@ -178,6 +180,8 @@ class ProcessHandle:
                 self.problem = text[: messages.LONGEST_PROBLEM]
             case ("outdated",):
                 self.is_outdated = True
+            case "start", int(service_id), int(vpc_id), str() | None as error, list(other_ports):
+                self.starts.update(service_id, vpc_id, error, other_ports)
             case "followed", int(), list(failed):
                 self.failed = {int(number): str(why) for number, why in failed}
             case _:

@@ -368,7 +368,7 @@ class Workers:
         if self.built_in is not None:  # the process of an earlier daemon has no socket for the Pod
             with suppress(TimeoutError):
                 await asyncio.wait_for(self.built_in.wait_started(), _FIRST_START_S)
-        await asyncio.gather(*(each.wait_applied() for each in self._workers if each.shard.has(vpc_id)))
+        await asyncio.gather(*(each.wait_applied(vpc_id) for each in self._workers if each.shard.has(vpc_id)))
 
     def path_removed(self, ifindex: int) -> None:
         for worker in self._workers:

@@ -11,6 +11,7 @@ The process that it replaces, of this daemon or of another, keeps only its open 
 A change here must keep these rules:
 
 - A new process gets no packet before it has applied the whole view.
+- It replaces a serving process only when its services have started wherever they work in that one.
 - Only the serving process's requests reach the maps, and none do after `release`, when another daemon owns
   the maps.
 - A worker that is slow or keeps failing delays a new Pod only briefly, and its clients are refused rather
@@ -24,7 +25,7 @@ import logging
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable, Coroutine, Iterable, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import asdict
 from typing import Any, Final, NamedTuple
@@ -33,7 +34,7 @@ from juneau.base import package_env
 from juneau.base.asyncio_helpers import in_thread
 from juneau.base.backoff import HEALTHY_S, RESTARTS
 from juneau.model.cluster import ClusterView, Subnet
-from juneau.model.ids import Protocol
+from juneau.model.ids import Protocol, ServiceSpec
 from juneau.model.pod_identity import PodIdentity
 from juneau.node.workers import memory_limit
 from juneau.node.workers.daemon import egress_rules, kernel_object_names
@@ -42,6 +43,7 @@ from juneau.node.workers.daemon.channel_to_worker import CaptureSink, NoAnswer
 from juneau.node.workers.daemon.child_process import ChildProcess
 from juneau.node.workers.daemon.metrics_reader import MetricsReader
 from juneau.node.workers.daemon.service_process_handle import Connection, ProcessHandle, Request
+from juneau.node.workers.daemon.service_starts import ServedPort
 from juneau.node.workers.daemon.service_vip_ownership import AddressAssignments
 from juneau.node.workers.daemon.worker_state import WorkerState, version_of
 from juneau.node.workers.messages import WorkerConfig
@@ -68,6 +70,11 @@ refused. It is also the pause between two checks of whether this worker may repl
 """
 _NEW_POD_S: Final = 2.0
 """The most seconds that a new Pod waits for the worker to bind its services. Then the Pod starts anyway."""
+_TRIAL_S: Final = 1.0
+"""A new version must run this long before it replaces another. A `main` may fail after it has
+opened a port.
+"""
+_MAX_NAMED_ERRORS: Final = 3
 _MOST_LOGGED: Final = 10
 
 
@@ -121,6 +128,8 @@ class Worker:
         self._spare_tap: Tap | None = None
         """The TAP for the next process. If it is from a process that has exited, it queues packets meanwhile.
         """
+        self._on_trial: ProcessHandle | None = None
+        """The latest process that has waited to replace the serving one."""
         self._is_supervising = True
         self._may_serve = False
         self._is_late = False
@@ -155,7 +164,9 @@ class Worker:
         """Whether the serving process has applied all changes of the cluster, or the latest process has
         failed to start.
         """
-        return bool(self.problem) or (self.serving is not None and self.serving.session.is_idle)
+        if self.problem or self.serving is None:
+            return bool(self.problem)
+        return self.serving.session.is_idle and not self.serving.starts.is_starting()
 
     # The cluster
 
@@ -196,9 +207,10 @@ class Worker:
         for process in self._processes:
             process.session.write(("gone", ifindex))
 
-    async def wait_applied(self) -> None:
-        """Wait until the services have applied the changes sent so far, but at most `_NEW_POD_S`. Return at
-        once if the worker has failed, or has made no progress since an earlier wait timed out.
+    async def wait_applied(self, vpc_id: int) -> None:
+        """Wait until the services have applied the changes sent so far and have started in this VPC, but at
+        most `_NEW_POD_S`. Return at once if the worker has failed, or has made no progress since an earlier
+        wait timed out.
         """
         sent = {each: each.session.sent for each in self._processes}
 
@@ -207,11 +219,14 @@ class Worker:
                 return bool(self.problem)
             return self.serving.session.has_applied(sent.get(self.serving, 0))
 
+        def is_starting() -> bool:
+            return self.serving is not None and self.serving.starts.is_starting(vpc_id)
+
         try:
             async with asyncio.timeout(_NEW_POD_S):
-                await self._until(lambda: self._is_late or is_done())
+                await self._until(lambda: self._is_late or (is_done() and not is_starting()))
         except TimeoutError:
-            self._is_late = True
+            self._is_late = not is_done()  # one VPC's slow start says nothing about the Pods of others
 
     async def _until(self, condition: Callable[[], object]) -> None:
         while not condition():
@@ -291,19 +306,78 @@ class Worker:
         """Wait until the latest process is ready to serve, or has failed. Return why it must not replace the
         running daemon's worker in a takeover, or "" if it may.
         """
-        await self._until(lambda: self.problem or (self._latest and self._latest.session.is_ready))
+        await self._until(lambda: self.problem or (self._latest and self._has_outcome(self._latest)))
         return self.regression
 
     @property
     def regression(self) -> str:
         """Why this worker must not replace the running daemon's worker in a takeover, or "" if it may.
 
-        It must not if it has failed as a whole, or if one of its services has failed that works in the
+        It must not if it has failed as a whole, or if one of its services has failed where it works in the
         running daemon.
         """
-        failed = self._latest.failed if self._latest else {}
-        regressed = failed.keys() & self._plane.handover.inherited_services if failed else ()
-        return self.problem or "; ".join(failed[each] for each in sorted(regressed))
+        return self.problem or (self._regression_of(self._latest) if self._latest else "")
+
+    def _regression_of(self, process: ProcessHandle) -> str:
+        errors = process.starts.needed_for(self._served_ports())
+        if process.failed:
+            errors.update(process.failed.get(port.service_id, "") for port in self._served_ports())
+
+        causes = sorted(errors - {""})
+        more = len(causes) - _MAX_NAMED_ERRORS
+        return "; ".join(causes[:_MAX_NAMED_ERRORS]) + (f"; and {more} more" if more > 0 else "")
+
+    def _has_outcome(self, process: ProcessHandle) -> bool:
+        """Return whether the process has started or failed wherever its predecessor serves."""
+        return process.session.is_ready and "" not in process.starts.needed_for(self._served_ports())
+
+    def _served_ports(self) -> Iterator[ServedPort]:
+        """Yield the ports of the serving process, or else those of the running daemon's processes."""
+        if self.serving is not None:
+            for spec in self.serving.requests:
+                if isinstance(spec, ServiceSpec):
+                    yield ServedPort(spec.service_id, spec.tenant.vpc_id, spec.addr.proto, spec.addr.port)
+            return
+
+        view = self._context.view()
+        for service_id, key in self._plane.handover.inherited_ports():
+            subnet = view.subnet_by_vni.get(key.subnet_id)
+            if subnet is not None and subnet.vpc in view.vpcs:
+                yield ServedPort(service_id, view.tenant(subnet).vpc_id, key.proto, key.dst_port)
+
+    async def _fails_trial(self) -> bool:
+        """Watch the latest process for `_TRIAL_S`, and return whether it fails where its
+        predecessor serves.
+        """
+        process = self._latest
+        if process is None:
+            return True
+        if process.has_served or not self.profile.has_limits:  # built-in services have a self-test
+            return False
+
+        def has_failed() -> bool:
+            return process is not self._latest or bool(self._regression_of(process))
+
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self._until(has_failed), _TRIAL_S)
+        return has_failed() or not self._has_outcome(process)
+
+    async def _replace_serving(self, process: ProcessHandle) -> None:
+        """Promote a process that `--reload` has started, as soon as it works wherever the serving
+        one does.
+        """
+        logged = ""
+        while process is self._latest and process is not self.serving:
+            problem = self._regression_of(process)
+            if problem and problem != logged:
+                log.error("worker %s: %s (the previous version still serves)", self.name, problem)
+                logged = problem
+
+            if problem or not self._has_outcome(process) or await self._fails_trial():
+                await asyncio.sleep(_POLL_S)
+            elif process is not self.serving:
+                self._promote(process)
+                self._progress.set()
 
     @property
     def why_not_serving(self) -> str:
@@ -315,7 +389,7 @@ class Worker:
         """Wait until this worker may replace the running daemon's worker, as `verify` decides, and then
         `serve`. Meanwhile, the addresses stay with that daemon's process.
         """
-        while await self.verify():  # noqa: ASYNC110 - also the exit of that process ends it
+        while await self.verify() or await self._fails_trial():  # noqa: ASYNC110 - that process may exit
             await asyncio.sleep(_OUTAGE_S)
         await self.serve()
 
@@ -428,9 +502,17 @@ class Worker:
             if process.problem:
                 self.problem = f"worker {self.name}: {process.problem}"
             elif self._may_serve and process.session.is_ready:
-                self._promote(process)
+                self._on_ready(process)
         self._is_late = False
         self._progress.set()
+
+    def _on_ready(self, process: ProcessHandle) -> None:
+        if self.serving is None or not self.profile.has_limits:
+            # Clients wait for the services that still start, so one VPC's slow start holds back no other.
+            self._promote(process)
+        elif process is not self._on_trial:
+            self._on_trial = process
+            self._in_background(self._replace_serving(process))
 
     def on_exit(self, process: ProcessHandle) -> None:
         self._processes.remove(process)

@@ -37,7 +37,7 @@ from juneau.packetplane.io.dispatcher import Dispatcher
 from juneau.packetplane.io.sender import Sender, TapSender
 from juneau.services import isolation
 from juneau.services.framework import VirtualService
-from juneau.services.hosting import own_log
+from juneau.services.hosting import own_log, unscoped_sockets, vpc_threads
 from juneau.services.hosting.loop import new_loop
 from juneau.services.hosting.process import prepare
 from juneau.services.load import LoadError, load_package
@@ -281,11 +281,13 @@ def main(config: WorkerConfig, channel: socket.socket, beat: Heartbeat) -> int:
     async def serve() -> None:
         reader, writer = await asyncio.open_unix_connection(sock=channel)
         process = WorkerProcess(config, services, writer)
+        unscoped_sockets.watch(process.host._on_sent_to_node)
         if config.reload:
             process.watch_sources(sources.changed)
         await process.run(beat, first_of(process.follow(reader), memory.follow_threads()))
         if not writer.is_closing():
             os.dup(channel.fileno())  # open until the exit: at EOF, the daemon would not wait for `atexit`
+        await vpc_threads.wait_until_ended()  # as asyncio waits for its default executor
 
     with asyncio.Runner(loop_factory=new_loop) as runner:
         runner.run(serve())

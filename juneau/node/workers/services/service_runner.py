@@ -5,6 +5,7 @@ them, and the channel to the node daemon.
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
 import logging
 import os
@@ -37,9 +38,10 @@ from juneau.packetplane.io.reader import WorkerTapReader
 from juneau.packetplane.io.sender import Sender
 from juneau.packetplane.io.tap import ReceivedTap
 from juneau.services import secret_files
-from juneau.services.framework import VirtualService
+from juneau.services.framework import FIRST_FOREIGN_ID, VirtualService
 from juneau.services.hosting import process_exit
 from juneau.services.hosting.task_exits import contain_exits
+from juneau.services.runtime.hosted_service import NotRunning
 from juneau.services.runtime.registry import Registry
 from juneau.services.runtime.service_host import ServiceHost
 
@@ -128,6 +130,7 @@ class ServiceRunner:
             read_secret=secret_files.read,
         )
         self.host.on_settled = self._report
+        self.host._sweeper.collect_garbage = gc.collect
         self.replica = ViewReplica(self.host, self.stacks, self._followed)
         self._dispatcher = Dispatcher(
             self.stacks.find,
@@ -159,6 +162,7 @@ class ServiceRunner:
         """
         self._channel = channel
         self._count = 0
+        self._reported_starts: dict[tuple[int, int], NotRunning] = {}
         self.replica.restart_count()
         for task in self._answering:
             task.cancel()
@@ -184,11 +188,24 @@ class ServiceRunner:
 
     def _report(self) -> None:
         """Report to the daemon how many changes the services have applied, and up to 16 services that have
-        failed. Do nothing while a service is still starting.
+        failed.
         """
-        if not self.host.is_starting:
-            failed = [(number, why[:200]) for number, why in self.host.failed.items()][:_MOST_FAILED]
-            self._tell(("followed", self._count, failed))
+        self._report_starts()
+        failed = [(number, why[:200]) for number, why in self.host.failed.items()][:_MOST_FAILED]
+        self._tell(("followed", self._count, failed))
+
+    def _report_starts(self) -> None:
+        """Report in which VPCs a third-party service has begun to start, has failed, or runs by now."""
+        foreign = (start for start in self.host._not_running() if start.service_id >= FIRST_FOREIGN_ID)
+        starts = {(start.service_id, start.vpc_id): start for start in foreign}
+
+        # New ones first, or the daemon could take the moment between two starts for the end of all.
+        for key, start in starts.items():
+            if self._reported_starts.get(key) != start:
+                self._tell(("start", *key, start.error[:200], list(start.other_ports)))
+        for key in self._reported_starts.keys() - starts.keys():
+            self._tell(("start", *key, None, []))
+        self._reported_starts = starts
 
     def _tell(self, report: Report) -> None:
         self._send(messages.packed_json(report))

@@ -1,0 +1,347 @@
+"""One service in a worker: where it has addresses, and its life cycles.
+
+The service has one life cycle for the whole worker. While that one runs, a service with a `serve` or with
+objects has a further one in each VPC where it has an address.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
+from contextlib import ExitStack, suppress
+from contextvars import Context
+from functools import partial
+from ipaddress import IPv4Address
+from typing import Final, NamedTuple, cast
+from typing import Protocol as Interface
+
+from juneau.model.cluster import ClusterView, Vpc
+from juneau.model.ids import Protocol, Vip
+from juneau.netstack.aio import AsyncStack
+from juneau.netstack.aio.deferred_clients import defer_clients
+from juneau.services import members, readiness
+from juneau.services.framework import FIRST_FOREIGN_ID, Listener, VirtualService, VpcService
+from juneau.services.hosting.open_servers import Binder, OpenServers, Port
+from juneau.services.hosting.routing import Clients, Router, Upstreams, parse
+from juneau.services.runtime.desired_bindings import DesiredBindings
+from juneau.services.runtime.leftovers import Leftovers, Sweeper
+from juneau.services.runtime.life_cycle import LifeCycle, Program, State
+from juneau.services.runtime.per_subnet_settings import SettingsReader
+from juneau.services.runtime.per_vpc_objects import ObjectInVpc, SharedMembers, VpcObjects
+from juneau.services.runtime.programs import Serve, StartAndStop
+from juneau.services.runtime.registry import Registry
+from juneau.sockets.scope import current
+
+ALL_VPCS: Final = ""
+"""In place of a VPC's name, the key of the scope and the life cycle for the whole worker."""
+
+
+class NotRunning(NamedTuple):
+    """A life cycle that is starting or has failed."""
+
+    service_id: int
+    vpc_id: int
+    """It is 0 for the life cycle of the whole worker."""
+    error: str
+    """It is "" during the first attempt."""
+    other_ports: tuple[Port, ...]
+    """The service's ports that are open without this life cycle."""
+
+
+class Host(Interface):
+    """What a hosted service needs from its `ServiceHost`."""
+
+    _registry: Registry
+    _sweeper: Sweeper
+    _link_local: Mapping[str, IPv4Address]
+    _context: Context | None
+
+    @property
+    def view(self) -> ClusterView: ...
+    def _binder(self, hosted: HostedService, vpc: Vpc | None) -> Binder: ...
+    def _clients_of(self, stack: AsyncStack) -> Clients: ...
+    def _on_outcome(self, hosted: HostedService, vpc: str) -> None: ...
+    def _is_starting_at(self, vpc: str, ip: int) -> bool: ...
+
+
+class HostedService:
+    def __init__(self, service: VirtualService, host: Host) -> None:
+        self.service = service
+        self.service_id = members.id_of(service)
+        self.is_foreign = self.service_id >= FIRST_FOREIGN_ID
+        self.objects = VpcObjects(service) if isinstance(service, VpcService) else None
+        """It is None if `service` itself serves all VPCs."""
+        self.settings = SettingsReader(service.name, service.settings_class, lambda: host.view)
+        # PYTEST_CURRENT_TEST has a test's name and parameters, which may contain the address of a Pod.
+        self.upstreams = Upstreams(text for name, text in os.environ.items() if name != "PYTEST_CURRENT_TEST")
+        self.servers: dict[str, OpenServers] = {}
+        """The scopes of the service's code, by VPC name or `ALL_VPCS`."""
+        self.cycles: dict[str, LifeCycle] = {}
+        """The life cycles that are not stopping, by VPC name or `ALL_VPCS`."""
+        self.apps: dict[str, object] = {}
+        """The web application, such as an ASGI app, for which the service has last opened a server in each
+        VPC, by VPC name. It is kept to warn if two VPCs share one application.
+        """
+        self.shares_app = False
+        self.subnets: dict[str, set[str]] = {}
+        """The names of the Subnets where the service has an address, by VPC name."""
+        self.vpcs: dict[str, str] = {}
+        """The VPC name of each Subnet where the service has an address, by Subnet name."""
+        self.outcomes = 0
+        """How often the life cycle for all VPCs has started or failed. Each time, all Subnets need
+        an update.
+        """
+        self.applied_outcomes = 0
+        self._host = host
+        self._has_vpc_cycles = self.objects is not None or type(service).serve is not VirtualService.serve
+        self._stopping: dict[str, asyncio.Task[None]] = {}
+        self._held: dict[str, tuple[tuple[Vip, ...], ExitStack]] = {}
+        """The addresses that answer without a bound port, with their undoing, by Subnet name."""
+
+    # State
+
+    @property
+    def is_running(self) -> bool:
+        """Whether what all VPCs need has started."""
+        if ALL_VPCS in self.cycles:
+            return self.cycles[ALL_VPCS].state is State.RUNNING
+        return self.objects is not None and not (self.objects.shared_members and self.subnets)
+
+    @property
+    def needs_update(self) -> bool:
+        return self.outcomes != self.applied_outcomes
+
+    def error(self, vpc: str) -> str:
+        return self.cycles[vpc].error if vpc in self.cycles else ""
+
+    def not_running(self) -> Iterator[NotRunning]:
+        if self.needs_update:  # its ports or errors are not in place yet
+            yield NotRunning(self.service_id, 0, "", ())
+        for vpc, cycle in self.cycles.items():
+            if cycle.state is State.RUNNING:
+                continue
+            router = self.servers[vpc].router
+            if router is None:
+                yield NotRunning(self.service_id, 0, cycle.error, ())
+            else:
+                other_ports = tuple((listener.proto, listener.port) for listener in self.listeners(ALL_VPCS))
+                yield NotRunning(self.service_id, router.vpc.vpc_id, cycle.error, other_ports)
+
+    def is_starting_at(self, vpc: str, ip: int) -> bool:
+        """Return whether a client of this address should wait for its port to open."""
+        cycle = self.cycles.get(vpc if self.is_running else ALL_VPCS)
+        is_starting = self.needs_update if cycle is None else cycle.state in (State.WAITING, State.STARTING)
+        if not is_starting:
+            return False
+
+        held = (self._held[subnet][0] for subnet in self.subnets.get(vpc, ()) if subnet in self._held)
+        return any(int(vip.ip) == ip for vips in held for vip in vips)
+
+    # Listeners and scopes
+
+    def listeners(self, vpc: str) -> Collection[Listener]:
+        """Return the listeners that the service declares, and those that its code has opened for this VPC."""
+        listeners: list[Listener] = []
+        if self.objects is None:  # otherwise the object of each VPC opens the declared ones
+            listeners += self.service.listeners()
+        for name in dict.fromkeys((ALL_VPCS, vpc)):
+            if name in self.servers:
+                listeners += self.servers[name].listeners.values()
+        return listeners
+
+    def listener(self, vpc: str, proto: Protocol, port: int) -> Listener | None:
+        return next((li for li in self.listeners(vpc) if (li.proto, li.port) == (proto, port)), None)
+
+    def has_opened(self, listener: Listener) -> bool:
+        port = listener.proto, listener.port
+        return any(servers.listeners.get(port) is listener for servers in self.servers.values())
+
+    def subnets_of(self, vpc: str) -> list[str]:
+        """Return the sorted names of the Subnets of a VPC, or of `ALL_VPCS`, where the service has an
+        address.
+        """
+        return sorted(self.vpcs if vpc == ALL_VPCS else self.subnets.get(vpc, ()))
+
+    def servers_in(self, vpc: Vpc) -> OpenServers:
+        """Return the scope of the service's code in a VPC. It is made when it is first needed."""
+        known = self.servers.get(vpc.name)
+        if known is not None and known.router is not None and not known.router.vpc.is_same(vpc):
+            self._leave(vpc.name)  # another VPC has the name now
+
+        if vpc.name not in self.servers:
+            host = self._host
+            stack = cast(AsyncStack, host._registry.stack(vpc.vpc_id))
+            link_local = host._link_local.get(self.service.name)
+            router = Router(self.service, vpc, stack, host._clients_of(stack), self.upstreams, link_local)
+            self.servers[vpc.name] = OpenServers(host._binder(self, vpc), router)
+            self.servers[vpc.name].handler_context = self._context_of_vpcs()
+            self.renew_readiness(vpc.name)
+        return self.servers[vpc.name]
+
+    def renew_readiness(self, vpc: str) -> None:
+        name = self.service.name
+        readiness.renew(self.servers[vpc], name if vpc == ALL_VPCS else f"{name} in VPC {vpc}")
+
+    def read_secret(self, read: Callable[[str], bytes], key: str) -> bytes:
+        value = read(key)
+        self.upstreams.add_secret(value)
+        return value
+
+    def on_sent_to_node(self, host: object) -> None:
+        """Report it if code outside all VPCs sends to the address of a client. Any thread may call this."""
+        ip = parse(host)
+        if ip is None or not self.is_foreign:
+            return
+        for servers in list(self.servers.values()):
+            if servers.router is not None:
+                servers.router.report_if_client(ip, "its socket belongs to no VPC")
+
+    # Life cycles
+
+    async def start(self) -> None:
+        """Start a `VirtualService`, or try again if it has failed, and wait for the outcome."""
+        if self.objects is not None:  # its shared members are opened for its first VPC
+            return
+        if ALL_VPCS not in self.cycles:
+            self._start_for_worker(partial(StartAndStop, self.service))
+        await self.cycles[ALL_VPCS].wait_for_outcome()
+
+    def place(self, subnets: Collection[str], desired: DesiredBindings) -> None:
+        """Record in which of `subnets` the service has an address, and start and stop life cycles to match.
+
+        The caller must unbind the listeners that the service has lost.
+        """
+        former_vpcs = [self._move(subnet, desired.vpcs.get(subnet, "")) for subnet in subnets]
+        for subnet in subnets:
+            self._hold_addresses(subnet, desired.addresses.get(subnet, ()))
+        for vpc in sorted(set(filter(None, former_vpcs)) - self.subnets.keys()):
+            self._leave(vpc)
+
+        if self.objects is not None and self.objects.shared_members:
+            if not self.subnets:
+                self._leave(ALL_VPCS)
+            elif ALL_VPCS not in self.cycles:
+                self._start_for_worker(partial(SharedMembers, self.objects))
+
+        if self.is_running and self._has_vpc_cycles:
+            for vpc in sorted(set(desired.vpcs.values())):
+                self._start_in(self._host.view.vpcs[vpc])
+
+    def leave_all_vpcs(self) -> None:
+        """Stop the service in each VPC. The caller must unbind its listeners."""
+        for vpc in sorted(self.servers.keys() - {ALL_VPCS}):
+            self._leave(vpc)
+
+    async def wait_stopped(self) -> None:
+        if self._stopping:
+            await asyncio.wait(list(self._stopping.values()))
+
+    async def stop(self) -> None:
+        """Stop what all VPCs have needed, after `leave_all_vpcs`."""
+        for subnet in list(self._held):
+            self._hold_addresses(subnet, ())
+        self._leave(ALL_VPCS)
+        await self.wait_stopped()
+
+    def _start_for_worker(self, make_program: Callable[[Leftovers], Program]) -> None:
+        servers = OpenServers(self._host._binder(self, None))
+        servers.on_sent_to_node = self.on_sent_to_node
+        self.servers[ALL_VPCS] = servers
+        self.renew_readiness(ALL_VPCS)
+
+        assert self._host._context is not None  # since the first update
+        self._add_cycle(ALL_VPCS, make_program(Leftovers(servers, self._host._sweeper)), self._host._context)
+
+    def _start_in(self, vpc: Vpc) -> None:
+        servers = self.servers_in(vpc)
+        if vpc.name in self.cycles:
+            return
+
+        leftovers = Leftovers(servers, self._host._sweeper)
+        program: Program
+        if self.objects is not None:
+            program = ObjectInVpc(self.objects, vpc, leftovers)
+        else:
+            program = Serve(self.service, vpc, leftovers, has_other_ports=bool(self.listeners(ALL_VPCS)))
+        self._add_cycle(vpc.name, program, self._context_of_vpcs())
+
+    def _add_cycle(self, vpc: str, program: Program, context: Context) -> None:
+        on_change = partial(self._host._on_outcome, self, vpc)
+        self.cycles[vpc] = LifeCycle(program, context, on_change, predecessor=self._stopping.get(vpc))
+
+    def _context_of_vpcs(self) -> Context:
+        """Return a context without a scope, but with the variables that the start for all VPCs has set."""
+        of_start = self.servers[ALL_VPCS].handler_context if ALL_VPCS in self.servers else None
+        base = self._host._context if of_start is None else of_start
+        assert base is not None  # since the first update
+        context = base.copy()
+        context.run(current.set, None)
+        return context
+
+    def _leave(self, vpc: str) -> None:
+        """Stop the life cycle of a VPC, or of `ALL_VPCS`, if there is one."""
+        servers = self.servers.pop(vpc, None)
+        if servers is None:
+            return
+        # At once, because another VPC may get the name before the code has stopped.
+        servers.close()
+        self.apps.pop(vpc, None)
+        if self.objects is not None:
+            self.objects.running.pop(vpc, None)
+
+        cycle = self.cycles.pop(vpc, None)
+        if cycle is not None:
+            stopping = cycle.stop(self._users_of(vpc, servers))
+            stopping.add_done_callback(partial(self._on_stopped, vpc))
+            self._stopping[vpc] = stopping
+
+    def _users_of(self, vpc: str, servers: OpenServers) -> Callable[[], Awaitable[object]]:
+        """Return a function that waits for the code that must end before this life cycle does."""
+        if vpc == ALL_VPCS:
+            return partial(asyncio.gather, *self._stopping.values(), return_exceptions=True)
+        # Not for a server's requests: cancelling `serve` is what tells a web server to finish them.
+        return partial(servers.binder.wait_unbound, only_handlers=True)
+
+    def _on_stopped(self, vpc: str, stopping: asyncio.Task[None]) -> None:
+        if self._stopping.get(vpc) is stopping:
+            del self._stopping[vpc]
+
+    # Addresses
+
+    def _move(self, subnet: str, vpc: str) -> str:
+        """Record that the service has an address in `subnet` of `vpc`, or none there if `vpc` is "". Return
+        the Subnet's previous VPC, or "".
+        """
+        before = self.vpcs.pop(subnet, "")
+        if before:
+            self.subnets[before].discard(subnet)
+            if not self.subnets[before]:
+                del self.subnets[before]
+        if vpc:
+            self.vpcs[subnet] = vpc
+            self.subnets.setdefault(vpc, set()).add(subnet)
+        return before
+
+    def _hold_addresses(self, subnet: str, vips: tuple[Vip, ...]) -> None:
+        """Let the service's addresses in a Subnet answer while none of its ports is bound.
+
+        Otherwise ARP would fail during a start, and a client would get "No route to host".
+        """
+        if subnet in self._held and self._held[subnet][0] != vips:
+            self._held.pop(subnet)[1].close()
+
+        may_lack_ports = self._has_vpc_cycles or not self.is_running
+        if not vips or subnet in self._held or not (self.is_foreign and may_lack_ports):
+            return
+
+        registry = self._host._registry
+        with suppress(Exception), ExitStack() as undo:  # binding a port there fails too, and reports why
+            for vip in vips:
+                registry._hold_vip(vip)
+                undo.callback(registry._drop_vip, vip)
+            self._held[subnet] = vips, undo.pop_all()
+
+        stack = registry.stack(vips[0].tenant.vpc_id)
+        if isinstance(stack, AsyncStack):
+            defer_clients(stack, partial(self._host._is_starting_at, self.vpcs[subnet]))

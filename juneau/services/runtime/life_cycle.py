@@ -1,0 +1,255 @@
+"""The one state machine that starts, restarts and stops the code of a service.
+
+    WAITING ──► STARTING ──► RUNNING ──► STOPPING ──► STOPPED
+                  ▲   │        │
+                  │   ▼        │         (`stop` leads to STOPPING from each state before it)
+                  FAILED ◄─────┘
+
+A service has one life cycle for the whole worker, and may have one more in each VPC. What runs in it is a
+`Program`: see `programs` and `per_vpc_objects`. docs/reference/services.md#the-life-cycle has the rules.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from contextvars import Context
+from enum import Enum, auto
+from typing import Final
+
+from juneau.base.backoff import RESTARTS
+from juneau.services.framework import CannotRun
+from juneau.services.hosting import native_servers
+from juneau.services.hosting.open_servers import OpenServers
+from juneau.services.limits import GRACE_S, STOP_GRACE_S
+
+log = logging.getLogger(__name__)
+
+SLOW_S: Final = 30.0
+"""A start that takes longer is reported as an error, but goes on."""
+_NO_SERVER: Final = "it has ended without an open server (open one with asyncio, or return an application)"
+
+
+class State(Enum):
+    WAITING = auto()
+    """The predecessor, such as the VPC's former object, has not stopped yet."""
+    STARTING = auto()
+    RUNNING = auto()
+    FAILED = auto()
+    """An attempt has ended, and the next one follows after a backoff."""
+    STOPPING = auto()
+    STOPPED = auto()
+
+
+class Program(ABC):
+    """One form of a service's code, as a life cycle runs it."""
+
+    servers: OpenServers
+    """The scope in which the code runs."""
+    step: str
+    """What runs now, for messages: "start shop in VPC blue"."""
+    start_timeout_s: float | None
+    backoff = RESTARTS
+    stop_timeout_s: float | None = GRACE_S + STOP_GRACE_S
+
+    @abstractmethod
+    async def run(self, started: Callable[[], None]) -> None:
+        """Make one attempt: call `started` once clients can be served, and go on until `interrupt`."""
+
+    @abstractmethod
+    async def release(self, *, has_failed: bool) -> None:
+        """Free what an attempt has left behind."""
+
+    def interrupt(self, attempt: asyncio.Task[None]) -> None:
+        attempt.cancel()
+
+    def why_slow(self) -> str:
+        return f"it has not returned after {SLOW_S:.0f} s (run a server in `serve`)"
+
+    def describe(self, error: BaseException) -> str:
+        return f"{type(error).__name__}: {error}"
+
+    def log_line(self, error: BaseException) -> str:
+        return f"{self.step} failed: {self.describe(error)} (tried again soon)"
+
+
+class LifeCycle:
+    """Keeps a program running until `stop`."""
+
+    def __init__(
+        self,
+        program: Program,
+        context: Context,
+        on_change: Callable[[], None],
+        predecessor: asyncio.Future[None] | None = None,
+    ) -> None:
+        """Start the program, once `predecessor` is done. Each attempt gets a copy of `context`."""
+        self.state = State.WAITING
+        self.error = ""
+        """Why the last attempt has failed, or that this one is slow. It stays until an attempt has
+        started.
+        """
+        self.error_class: type[BaseException] = Exception
+        self._program = program
+        self._context = context
+        self._on_change = on_change
+        self._loop = asyncio.get_running_loop()
+        self._attempt: asyncio.Task[None] | None = None
+        self._failure = ""
+        """The error of the current attempt."""
+        self._timers: list[asyncio.TimerHandle] = []
+        self._must_end = asyncio.Event()
+        self._skips_backoff = asyncio.Event()
+        self._has_outcome = asyncio.Event()
+        self._task = asyncio.create_task(self._run(predecessor), name="life cycle", context=context.copy())
+
+    async def wait_for_outcome(self) -> None:
+        """Wait until the attempt has started, has failed or is slow. After a failure, try again at once."""
+        if self.state is State.FAILED:
+            self._has_outcome.clear()
+            self._skips_backoff.set()
+        await self._has_outcome.wait()
+
+    def stop(self, users: Callable[[], Awaitable[object]]) -> asyncio.Task[None]:
+        """Make no further attempt, and end the current one after `users`, which waits for the code that
+        still needs the program. Return a task that is done when the program has stopped.
+        """
+        self.state = State.STOPPING
+        self._cancel_timers()
+        self._has_outcome.set()
+        self._skips_backoff.set()
+
+        async def finish() -> None:
+            await users()
+            self._must_end.set()
+            await self._task
+            self.state = State.STOPPED
+
+        return asyncio.create_task(finish(), context=self._context.copy())
+
+    def _is_stopping(self) -> bool:
+        return self.state in (State.STOPPING, State.STOPPED)
+
+    async def _run(self, predecessor: asyncio.Future[None] | None) -> None:
+        if predecessor is not None:
+            await asyncio.wait([predecessor])
+
+        delay_s = 0.0
+        while not self._is_stopping():
+            began = self._loop.time()
+            await self._make_attempt()
+            if self._is_stopping():
+                await self._program.release(has_failed=bool(self._failure))
+                return
+
+            await self._program.servers.reset()
+            self._report(State.FAILED, self._failure)
+            await self._program.release(has_failed=True)
+
+            delay_s = self._program.backoff.after(delay_s, self._loop.time() - began)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(delay_s):
+                    await self._skips_backoff.wait()
+
+    async def _make_attempt(self) -> None:
+        """Run the program once, until it fails, exceeds its time to start, or is stopped."""
+        program = self._program
+        self.state = State.STARTING
+        self._failure = f"{program.step}: it was cancelled"  # unless it starts, or has another error
+        self._skips_backoff.clear()
+        self._must_end = must_end = asyncio.Event()
+
+        self._timers = [self._loop.call_later(SLOW_S, self._on_slow)]
+        if program.start_timeout_s is not None:
+            self._timers.append(self._loop.call_later(program.start_timeout_s, self._on_timeout))
+
+        # In a task of its own, so that its cancellation and its context variables end with it.
+        attempt = asyncio.create_task(self._call_program(), name=program.step, context=self._context.copy())
+        attempt.add_done_callback(lambda _: must_end.set())
+        self._attempt = attempt
+        try:
+            await must_end.wait()
+        finally:
+            self._cancel_timers()
+            self._attempt = None
+
+        if not attempt.done():
+            program.interrupt(attempt)
+            await asyncio.wait([attempt], timeout=program.stop_timeout_s)
+        if not attempt.done():
+            log.error("%s: it does not end although it was cancelled", program.step)
+
+    async def _call_program(self) -> None:
+        attempt = asyncio.current_task()
+        assert attempt is not None
+
+        def is_current() -> bool:
+            # An attempt that we have ended may fail only because its servers are gone.
+            return attempt is self._attempt and not self._must_end.is_set() and not self._is_stopping()
+
+        def started() -> None:
+            if is_current() and self.state is State.STARTING:
+                self._cancel_timers()
+                self._failure = ""
+                self._report(State.RUNNING, "")
+
+        native_servers.refuse()
+        try:
+            await self._program.run(started)
+        except GeneratorExit:
+            raise
+        except BaseException as error:  # noqa: BLE001 - one failing service must not stop the others
+            if is_current():
+                self._record(error, is_cancelled=attempt.cancelling() > 0)
+        else:
+            if is_current():
+                self._record(None, is_cancelled=attempt.cancelling() > 0)
+
+    def _record(self, error: BaseException | None, *, is_cancelled: bool = False) -> None:
+        """Note and log why the attempt has ended. Call it while `error` is being handled."""
+        step = self._program.step
+        self.error_class = Exception if error is None else type(error)
+
+        # Not `is_cancelled` alone: a TaskGroup that has failed leaves it set in Python 3.11.
+        if is_cancelled and isinstance(error, asyncio.CancelledError | None):
+            self._failure = f"{step}: its own code has cancelled it"
+            log.info("%s (started again soon)", self._failure)
+        elif error is None:
+            self._failure = f"{step}: {_NO_SERVER}"
+            log.error("%s", self._failure)
+        elif isinstance(error, CannotRun):  # its message says all
+            self.error_class = type(error.__cause__ or error)
+            self._failure = f"{step}: {error}"
+            log.error("%s", self._failure)
+        else:
+            self._failure = f"{step}: {self._program.describe(error)}"
+            log.error("%s", self._program.log_line(error), exc_info=error)
+
+    def _on_slow(self) -> None:
+        problem = f"{self._program.step}: {self._program.why_slow()}"
+        log.warning("%s", problem)
+        self.error_class = TimeoutError
+        self._report(State.STARTING, problem)
+
+    def _on_timeout(self) -> None:
+        limit_s = self._program.start_timeout_s
+        try:
+            raise CannotRun(f"cancelled after {limit_s:g} s (see start_timeout_s)") from TimeoutError()
+        except CannotRun as error:
+            self._record(error)
+        self._must_end.set()
+
+    def _report(self, state: State, error: str) -> None:
+        if self._is_stopping():
+            return
+        self.state = state
+        self.error = error
+        self._has_outcome.set()
+        self._on_change()
+
+    def _cancel_timers(self) -> None:
+        for timer in self._timers:
+            timer.cancel()

@@ -1,0 +1,123 @@
+"""What the life cycles of a `VirtualService` run. An application and a `main` run as its `serve`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextvars import copy_context
+from typing import Final
+
+from juneau.base.backoff import RESTARTS
+from juneau.model.cluster import Vpc
+from juneau.services import members
+from juneau.services.framework import USE_DAEMONSET, VirtualService
+from juneau.services.hosting import own_tasks
+from juneau.services.hosting.open_servers import OpenServers
+from juneau.services.runtime.leftovers import Leftovers
+from juneau.services.runtime.life_cycle import Program, log
+from juneau.sockets.scope import as_start
+
+NO_SERVER_YET: Final = (
+    "it has not opened a server yet (its startup still waits, or a thread or C code listens, which no Pod can"
+    f" reach; if so, {USE_DAEMONSET})"
+)
+
+
+class ForWorker(Program):
+    """Code that runs once for all VPCs of a worker."""
+
+    backoff = RESTARTS._replace(first_s=1.0)
+
+    def __init__(self, service: VirtualService, leftovers: Leftovers) -> None:
+        self.servers = leftovers.servers
+        self.step = f"start {service.name}"
+        self.start_timeout_s = members.start_timeout_of(service)
+        self._service = service
+        self._leftovers = leftovers
+        self._told_to_stop: asyncio.Event | None = None
+
+    async def _run_until_stop(self, started: Callable[[], None]) -> None:
+        self.servers.handler_context = copy_context()
+        self._told_to_stop = asyncio.Event()
+        started()
+        try:
+            with own_tasks.hidden():
+                await self._told_to_stop.wait()
+        finally:
+            self._told_to_stop = None
+
+    def interrupt(self, attempt: asyncio.Task[None]) -> None:
+        """Let a program that has started end normally, so that its clean-up is not cancelled."""
+        if self._told_to_stop is None:
+            attempt.cancel()
+        else:
+            self._told_to_stop.set()
+
+
+class StartAndStop(ForWorker):
+    async def run(self, started: Callable[[], None]) -> None:
+        with self.servers.entered(), as_start():
+            await self._service.start()
+
+        self._leftovers.on_started()
+        self.stop_timeout_s = None  # only the end of the process limits `stop`
+        await self._run_until_stop(started)
+
+        try:
+            await self._service.stop()
+        except Exception:  # noqa: BLE001 - the other services must stop too
+            log.exception("stop %s", self._service.name)
+
+    async def release(self, *, has_failed: bool) -> None:
+        if has_failed:
+            await self._leftovers.free_unused()
+
+    def describe(self, error: BaseException) -> str:
+        return str(error) or repr(error)
+
+    def log_line(self, error: BaseException) -> str:
+        return f"{self.step}: {self.describe(error)} (tried again soon)"
+
+
+class Serve(Program):
+    """A service's `serve` in one VPC. It has started when its first server is open."""
+
+    def __init__(
+        self, service: VirtualService, vpc: Vpc, leftovers: Leftovers, *, has_other_ports: bool
+    ) -> None:
+        self.servers = leftovers.servers
+        self.step = f"serve {service.name} in VPC {vpc.name}"
+        # Beside other ports, a `serve` without a server may be background work that is meant to go on.
+        self.start_timeout_s = None if has_other_ports else members.start_timeout_of(service)
+        self._service = service
+        self._vpc = vpc
+        self._leftovers = leftovers
+
+    async def run(self, started: Callable[[], None]) -> None:
+        def on_server() -> None:
+            self._leftovers.on_started()
+            started()
+
+        self.servers.opened = on_server
+        try:
+            with self.servers.entered():
+                await self._service.serve(self._vpc)
+            await keep_servers_open(self.servers)
+        finally:
+            if self.servers.is_closed:  # after a failure, `reset` runs them
+                with self.servers.entered():
+                    await self.servers.shutdowns.run()
+
+    async def release(self, *, has_failed: bool) -> None:
+        if has_failed:
+            await self._leftovers.free_unused()
+
+    def why_slow(self) -> str:
+        return NO_SERVER_YET
+
+
+async def keep_servers_open(servers: OpenServers) -> None:
+    """If `serve` has returned with an open server, wait to be cancelled, as `loop.run_forever()` would."""
+    if servers.listeners:
+        with own_tasks.hidden():
+            await asyncio.Event().wait()
