@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import re
 import shutil
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
@@ -25,15 +27,34 @@ pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200)]
 
 _EXAMPLE: Final = ROOT / "examples" / "notes"
 _REDIS_IMAGE: Final = "localhost/redis:1"
+_BROKEN_START: Final = """
+async def start(self):
+    raise KeyError("REDIS_URL")
+Notes.start = start
+"""
+_CLIENT: Final = """
+import collections, os, socket, time
+answers = collections.Counter()
+while not os.path.exists("/tmp/enough"):
+    try:
+        with socket.create_connection(("notes.juneau.cluster.local", 7000), 60) as link:
+            link.sendall(b"set c 1\\n\\n")
+            answers[link.recv(99).decode().strip()] += 1
+    except OSError as error:
+        answers[repr(error)] += 1
+    time.sleep(0.02)
+os.unlink("/tmp/enough")
+print(*answers, answers.total())
+"""
 
 
-def _install(site: Path) -> None:
+def _install(site: Path, more_code: str) -> None:
     for name in ("redis", "async_timeout"):  # redis needs the latter before Python 3.11.3, as in the image
         library = find_spec(name)
         assert library is not None, f"{name} is not installed"
         assert library.origin is not None
         shutil.copytree(Path(library.origin).parent, site / name)
-    shutil.copy(_EXAMPLE / "notes.py", site)
+    (site / "notes.py").write_text((_EXAMPLE / "notes.py").read_text() + more_code)
     (info := site / "notes-0.1.0.dist-info").mkdir()
     (info / "METADATA").write_text("Name: notes\nVersion: 0.1.0\n")
     (info / "entry_points.txt").write_text("[juneau.services]\nnotes = notes:Notes\n")
@@ -57,10 +78,13 @@ def notes(vpcs: Client, image: Path, tmp_path_factory: pytest.TempPathFactory) -
     pod["spec"]["containers"][0]["image"] = _REDIS_IMAGE
     vpcs.make_namespace("data")
     vpcs.apply(pod, service)
-    _install(work / "layer/opt/juneau/services/notes")
     if not greeting_service.is_mounted(vpcs):
         image = greeting_service.on_top_of(image, tmp_path_factory.mktemp("greeting"))
-    vpcs.load(images.pack("juneau:notes", work / "layer", *images.layers(image, work)))
+
+    below = images.layers(image, work)
+    for tag, more_code in ("notes", ""), ("broken-notes", _BROKEN_START):
+        _install(work / tag / "opt/juneau/services/notes", more_code)
+        vpcs.load(images.pack(f"juneau:{tag}", work / tag, *below))
     follow(vpcs, "upgrade", image={"repository": "juneau", "tag": "notes"})
     vpcs.kubectl("wait", "--for=condition=Ready", "pod/redis", "-n=data")
     yield vpcs
@@ -84,3 +108,45 @@ def test_each_vpc_has_its_own_keys_on_all_nodes(notes: Client) -> None:
 
 def test_the_built_in_dns_does_not_show_the_name_to_a_vpc_that_may_not_call_it(notes: Client) -> None:
     assert run(notes, f"{BLUE}1", "dig", "+short", "redis.data.svc.cluster.local") == ""
+
+
+def test_a_release_whose_start_fails_stops_at_the_first_node_and_loses_no_request(
+    notes: Client, say: Callable[[str], None]
+) -> None:
+    system = "-n=juneau-system"
+    working = json.loads(
+        notes.kubectl("get", system, "daemonset/juneau-node", "--show-managed-fields", "-o=json")
+    )
+    pods = f"{BLUE}1", f"{GREEN}2"
+
+    def daemons() -> set[str]:
+        return set(notes.kubectl("get", system, "pod", "-l=app=juneau-node", "-o=name").split())
+
+    def replace(path: str, value: object) -> None:
+        patch = json.dumps([{"op": "replace", "path": path, "value": value}])
+        notes.kubectl("patch", system, "daemonset/juneau-node", "--type=json", "--patch", patch)
+
+    wait_until(lambda: len(daemons()) == len(notes.nodes))
+    wait_until(lambda: all(_send(notes, pod, "set c 1") == "ok" for pod in pods))
+    old = daemons()
+
+    with ThreadPoolExecutor() as threads:
+        clients = [threads.submit(run, notes, pod, "python3", "-c", _CLIENT) for pod in pods]
+        try:
+            replace("/spec/template/spec/containers/0/image", "juneau:broken-notes")
+            [new] = wait_until(lambda: daemons() - old)
+            cause = r"(take over the node|not ready): start notes in VPC \S+: KeyError: 'REDIS_URL'"
+            wait_until(lambda: re.search(cause, notes.kubectl("logs", system, new, check=False)))
+            assert daemons() == {*old, new}
+        finally:
+            replace("/spec/template", working["spec"]["template"])
+            replace("/metadata/managedFields", working["metadata"]["managedFields"])  # Helm's again
+            wait_until(lambda: len(daemons()) == len(old))
+            for pod in pods:
+                run(notes, pod, "touch", "/tmp/enough")
+
+    assert daemons() == old
+    for client in clients:
+        answers, _, count = client.result().rpartition(" ")
+        say(f"requests during a broken release: {count}")
+        assert answers == "ok"
