@@ -22,7 +22,7 @@ async def read_name(reader):
         return ""
 
 
-class Tally(VpcService):  # each VPC gets an object of its own
+class Tally(VpcService, connects_to_pods=False):  # each VPC gets an object of its own
     name = "tally"
     offset = 5  # 10.80.0.5 in the Subnet 10.80.0.0/24
     tcp_ports = (7000,)
