@@ -1,4 +1,4 @@
-"""Middleware that gives an ASGI or WSGI application in a Pod the calling Pod, as a worker does.
+"""Middleware that gives an application or a TCP handler in a Pod the calling Pod and VPC, as a worker does.
 
 A backend sees a caller only as a source address, and the built-in service `caller-lookup` tells the Pod
 behind it. Servers and other middleware replace the client's address with one from a request header, and a
@@ -13,17 +13,20 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import socket
+import struct
 import threading
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Iterable, MutableMapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, MutableMapping
 from concurrent.futures import Future
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
+from functools import wraps
 from http import HTTPStatus
 from http.client import HTTPConnection
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from time import monotonic
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 from urllib.parse import urlsplit
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
@@ -31,13 +34,14 @@ from juneau.base.rate_limit import RateLimit
 from juneau.model.caller_addresses import LOOKUP, SPACE, is_of_pod
 from juneau.model.pod_identity import PodIdentity
 
-__all__ = ["AsgiCallerMiddleware", "WsgiCallerMiddleware"]
+__all__ = ["AsgiCallerMiddleware", "WsgiCallerMiddleware", "with_caller"]
 
 log = logging.getLogger(__name__)
 
 _Message: TypeAlias = MutableMapping[str, Any]
 _Receive: TypeAlias = Callable[[], Awaitable[_Message]]
 _Send: TypeAlias = Callable[[_Message], Awaitable[None]]
+_Handler: TypeAlias = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Coroutine[Any, Any, None]]
 
 LOOKUP_URL: Final = f"http://{LOOKUP}.juneau"
 TIMEOUT_S: Final = 5.0
@@ -57,8 +61,22 @@ _FAILURE_HEADERS: Final = (
 )
 
 
+class _Caller(NamedTuple):
+    """What the lookup says about an address. Both fields are None for an unknown caller."""
+
+    pod: PodIdentity | None = None
+    vpc: str | None = None
+
+    def added_to(self, state: _Message) -> _Message:
+        """Return a copy, because a server may give all requests the same dictionary. An application that has
+        its own "vpc" there keeps it.
+        """
+        return {**self._asdict(), **state}
+
+
 class AsgiCallerMiddleware:
-    """Sets `scope["state"]["pod"]` of each HTTP request and WebSocket to a `PodIdentity`, or to None.
+    """Sets `scope["state"]["pod"]` of each HTTP request and WebSocket to a `PodIdentity`, and
+    `scope["state"]["vpc"]` to the name of its VPC. Both are None for an unknown caller.
 
     If the lookup fails, the client gets 503, and `app` is not called. Under a worker, it changes nothing.
     `lookup` is the URL of the caller lookup. The server must run on asyncio.
@@ -82,11 +100,11 @@ class AsgiCallerMiddleware:
         state = scope.get("state", {})
         if scope["type"] in ("http", "websocket") and "pod" not in state:
             try:
-                pod = await self._lookup.find_async(self._address(scope, receive))
+                caller = await self._lookup.find_async(self._address(scope, receive))
             except _LookupFailed:
                 await _send_failure(scope, receive, send)
                 return
-            scope["state"] = {**state, "pod": pod}  # a server may give all requests the same dictionary
+            scope["state"] = caller.added_to(state)
         await self.juneau_wraps(scope, receive, send)
 
     def _address(self, scope: _Message, receive: _Receive) -> IPv4Address | None:
@@ -99,7 +117,8 @@ class AsgiCallerMiddleware:
 
 
 class WsgiCallerMiddleware:
-    """Sets `environ["asgi.scope"]["state"]["pod"]` of each request to a `PodIdentity`, or to None.
+    """Sets `environ["asgi.scope"]["state"]["pod"]` of each request to a `PodIdentity`, and `"vpc"` beside it
+    to the name of its VPC. Both are None for an unknown caller.
 
     If the lookup fails, the client gets 503, and `app` is not called. Under a worker, it changes nothing.
     `lookup` is the URL of the caller lookup.
@@ -117,11 +136,11 @@ class WsgiCallerMiddleware:
         state = scope.get("state", {})
         if "pod" not in state:
             try:
-                pod = self._lookup.find(self._address(environ))
+                caller = self._lookup.find(self._address(environ))
             except _LookupFailed:
                 start_response("503 Service Unavailable", list(_FAILURE_HEADERS))
                 return [] if environ["REQUEST_METHOD"] == "HEAD" else [_FAILURE_BODY]
-            environ["asgi.scope"] = {**scope, "state": {**state, "pod": pod}}
+            environ["asgi.scope"] = {**scope, "state": caller.added_to(state)}
         return self.juneau_wraps(environ, start_response)
 
     def _address(self, environ: WSGIEnvironment) -> IPv4Address | None:
@@ -138,6 +157,57 @@ class WsgiCallerMiddleware:
         )
         client = (environ.get("REMOTE_ADDR", ""), 0)
         return _unless_from_header(client, headers, self._lookup.log)
+
+
+def with_caller(handle: _Handler, *, lookup: str = LOOKUP_URL) -> _Handler:
+    """Wrap an `async def handle(reader, writer)` for `asyncio.start_server`.
+
+    `writer.get_extra_info("pod")` then returns a `PodIdentity`, and `writer.get_extra_info("vpc")` the name
+    of its VPC. Both are None for an unknown caller. As under a worker, the connection is closed when `handle`
+    returns, and reset when it raises. If the lookup fails, it is reset, and `handle` is not called.
+
+    Under a worker, it changes nothing. `lookup` and the cache are those of `AsgiCallerMiddleware`.
+    """
+    callers = _Lookup(lookup)
+
+    @wraps(handle)
+    async def identified(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        is_under_worker = writer.get_extra_info("vpc") is not None
+        if is_under_worker:
+            await handle(reader, writer)
+            return
+
+        try:
+            caller = await callers.find_async(_caller_address(writer.get_extra_info("peername")))
+            _add_extra_info(writer, caller._asdict())
+            await handle(reader, writer)
+        except _LookupFailed:
+            _reset(writer)
+        except BaseException:
+            _reset(writer)
+            raise
+        else:
+            writer.close()
+
+    return identified
+
+
+def _add_extra_info(writer: asyncio.StreamWriter, extra: dict[str, Any]) -> None:
+    """Extend the writer and not its transport: uvloop's is immutable, and `start_tls` replaces it."""
+
+    def get_extra_info(name: str, default: Any = None) -> Any:
+        return extra[name] if name in extra else writer.transport.get_extra_info(name, default)
+
+    writer.get_extra_info = get_extra_info  # type: ignore[method-assign]
+
+
+def _reset(writer: asyncio.StreamWriter) -> None:
+    """Send a RST. After the FIN of a plain `abort`, a client would take part of an answer for the whole."""
+    if not writer.is_closing():
+        no_linger = struct.pack("ii", 1, 0)
+        with suppress(OSError):  # the client has reset it already
+            writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, no_linger)
+    writer.transport.abort()
 
 
 async def _send_failure(scope: _Message, receive: _Receive, send: _Send) -> None:
@@ -221,7 +291,7 @@ class _LookupFailed(Exception):
 class _Entry:
     """A lookup that is running, or its cached answer."""
 
-    answer: Future[PodIdentity | None]
+    answer: Future[_Caller]
     began: float
     lifetime_s: float
 
@@ -244,23 +314,21 @@ class _Lookup:
         self._lock = threading.Lock()
         self._entries: OrderedDict[IPv4Address, _Entry] = OrderedDict()
 
-    def find(self, address: IPv4Address | None) -> PodIdentity | None:
-        """Return the Pod behind a caller address, or None if the address is None or unknown. Raises
-        _LookupFailed if `caller-lookup` gives no valid answer in time.
+    def find(self, address: IPv4Address | None) -> _Caller:
+        """Return who is behind a caller address. Raises _LookupFailed if `caller-lookup` gives no valid
+        answer in time.
         """
         if address is None:
-            return None
+            return _Caller()
         try:
             return self._answer(address).result(TIMEOUT_S)
         except Exception as error:
             raise self._failed(address, error) from error
 
-    async def find_async(self, address: IPv4Address | None) -> PodIdentity | None:
-        """Return the Pod behind a caller address, or None if the address is None or unknown, without blocking
-        the event loop. Raises _LookupFailed if `caller-lookup` gives no valid answer in time.
-        """
+    async def find_async(self, address: IPv4Address | None) -> _Caller:
+        """Like `find`, without blocking the event loop."""
         if address is None:
-            return None
+            return _Caller()
         try:
             answer = self._answer(address)
             if answer.done():
@@ -283,7 +351,7 @@ class _Lookup:
         )
         return _LookupFailed(cause)
 
-    def _answer(self, address: IPv4Address) -> Future[PodIdentity | None]:
+    def _answer(self, address: IPv4Address) -> Future[_Caller]:
         """Return a future for the answer: a cached one, that of a running lookup, or that of a new lookup."""
         with self._lock:
             now = monotonic()
@@ -309,25 +377,23 @@ class _Lookup:
 
     def _run(self, address: IPv4Address, entry: _Entry) -> None:
         try:
-            pod, max_age_s = self._request(address)
+            caller, max_age_s = self._request(address)
         except Exception as error:  # noqa: BLE001 (the waiting requests get it)
             entry.lifetime_s = 0
             entry.answer.set_exception(error)
         else:
             entry.lifetime_s = max_age_s
-            entry.answer.set_result(pod)
+            entry.answer.set_result(caller)
 
-    def _request(self, address: IPv4Address) -> tuple[PodIdentity | None, float]:
-        """Ask `caller-lookup` over HTTP. Return the Pod, or None if the address is unknown, and for how many
-        seconds that result may be cached.
-        """
+    def _request(self, address: IPv4Address) -> tuple[_Caller, float]:
+        """Ask `caller-lookup` over HTTP. Return the caller, and for how many seconds it may be cached."""
         # Unlike urllib, http.client ignores HTTP_PROXY and follows no redirect.
         with closing(HTTPConnection(self._host, self._port, timeout=TIMEOUT_S)) as connection:
             connection.request("GET", f"/v1/callers/{address}", headers={"Connection": "close"})
             with connection.getresponse() as response:
                 body = response.read(_MAX_ANSWER_BYTES)
         if response.status == HTTPStatus.FORBIDDEN:
-            return None, 0
+            return _Caller(), 0
         if response.status != HTTPStatus.OK:
             raise _LookupFailed(f"it has answered {response.status} {response.reason[:80]}")
         try:
@@ -336,13 +402,13 @@ class _Lookup:
             raise _LookupFailed(f"its answer is invalid: {type(error).__name__}: {error}") from error
 
 
-def _parse(body: bytes, address: IPv4Address) -> tuple[PodIdentity, float]:
+def _parse(body: bytes, address: IPv4Address) -> tuple[_Caller, float]:
     found = json.loads(body)
     if found["address"] != str(address):
         raise ValueError("it is about another address")
-    names = [found[key] for key in ("namespace", "name", "uid", "serviceAccount", "node")]
+    names = [found[key] for key in ("vpc", "namespace", "name", "uid", "serviceAccount", "node")]
     if not all(isinstance(each, str) for each in names):
         raise TypeError("a name is not a string")
-    namespace, name, uid, service_account, node = names
+    vpc, namespace, name, uid, service_account, node = names
     pod = PodIdentity(namespace, name, uid, service_account, node, dict(found["labels"]))
-    return pod, float(found["maxAge"])
+    return _Caller(pod, vpc), float(found["maxAge"])

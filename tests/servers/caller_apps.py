@@ -26,7 +26,8 @@ async def plain_asgi(scope, receive, send):
             await send({"type": f"{event}.complete"})
         await send({"type": f"{event}.complete"})
         return
-    assert scope["state"].keys() == {"pod", "pool"}
+    assert scope["state"].keys() == {"pod", "vpc", "pool"}
+    assert scope["state"]["pod"] is None or scope["state"]["vpc"] == "blue"
     body = body_of(scope["state"]["pod"])
     if scope["type"] == "websocket":
         await receive()
@@ -40,7 +41,9 @@ async def plain_asgi(scope, receive, send):
 
 def plain_wsgi(environ, start_response):
     start_response("200 OK", [])
-    return [body_of(environ["asgi.scope"]["state"]["pod"])]
+    state = environ["asgi.scope"]["state"]
+    assert state["pod"] is None or state["vpc"] == "blue"
+    return [body_of(state["pod"])]
 
 
 def asgi():

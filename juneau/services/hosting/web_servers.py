@@ -83,7 +83,7 @@ def with_pod_state(factory: ProtocolFactory) -> ProtocolFactory:
 
 class _ConnectionState(dict[str, object]):
     """The lifespan state for one connection. uvicorn calls `copy` for each request and WebSocket, and that
-    copy also has the calling Pod under "pod".
+    copy also has the calling Pod under "pod", and the name of its VPC under "vpc".
     """
 
     def __init__(self, protocol: H11Protocol) -> None:
@@ -92,4 +92,5 @@ class _ConnectionState(dict[str, object]):
         self._lifespan = protocol.app_state
 
     def copy(self) -> dict[str, object]:
-        return {"pod": self._protocol.transport.get_extra_info("pod"), **self._lifespan}
+        info = self._protocol.transport.get_extra_info
+        return {"pod": info("pod"), "vpc": info("vpc"), **self._lifespan}
