@@ -42,6 +42,7 @@ NEEDS_FULL_SETUP = {
     "servers",
     "services/test_fuzz_services.py",
     "soak",
+    "sockets/test_beside_other_libraries.py",
     "testing/network/test_native_libraries.py",
     "testing/network/test_patches.py",
     "testing/network/test_real_servers.py",

@@ -11,6 +11,8 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any, TypeAlias
 
+from juneau.base.attribute_patch import AttributePatch
+
 Patch: TypeAlias = tuple[Any, str, Callable[[Any], Any]]
 """One patch: a module or class, an attribute's name, and a function from the old value to the new one."""
 Patcher: TypeAlias = Callable[[Any], Iterable[Patch]]
@@ -28,6 +30,7 @@ class ImportPatches:
         self._lock = _thread.allocate_lock()
         self._users = 0
         self._undo = contextlib.ExitStack()
+        self._patches: dict[tuple[Any, str], AttributePatch] = {}
 
     def __enter__(self) -> None:
         with self._lock:
@@ -50,11 +53,15 @@ class ImportPatches:
         if not self._users:
             return
         # Another version of the library may lack an attribute.
-        with contextlib.suppress(AttributeError, KeyError):
+        with contextlib.suppress(AttributeError):
             for owner, attribute, replace in self._patchers[name](module):
-                real = vars(owner)[attribute]
-                setattr(owner, attribute, replace(real))
-                self._undo.callback(setattr, owner, attribute, real)
+                if attribute not in vars(owner):
+                    return
+                patch = self._patches.setdefault(
+                    (owner, attribute), AttributePatch(owner, attribute, replace)
+                )
+                patch.apply()
+                self._undo.callback(patch.undo)
 
     def find_spec(
         self, name: str, path: Sequence[str] | None, target: ModuleType | None = None

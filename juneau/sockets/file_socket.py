@@ -30,6 +30,7 @@ from juneau.sockets.kernel.base_socket import INADDR_BROADCAST, SocketFile
 from juneau.sockets.kernel.file import READABLE, WRITABLE
 from juneau.sockets.kernel.tcp_socket import TcpSocketFile
 from juneau.sockets.kernel.udp_socket import UdpSocketFile
+from juneau.sockets.patches import Socket, WithoutKernel
 from juneau.sockets.receiving import Received, Receiving, c_int, readable
 
 T = TypeVar("T")
@@ -47,7 +48,7 @@ OverflowError.
 """
 
 
-class FileSocket(Receiving, socket.socket):
+class FileSocket(Receiving, WithoutKernel, Socket):
     """A TCP or UDP socket, for IPv4 or IPv6.
 
     Its own attributes are private, because a program's subclasses of `socket.socket` may derive from it too.
@@ -72,6 +73,8 @@ class FileSocket(Receiving, socket.socket):
         timeout = 0.0 if type != -1 and type & _NONBLOCK else socket.getdefaulttimeout()
         if timeout is not None:
             FileSocket.settimeout(self, timeout)
+
+    _init_without_kernel = __init__
 
     def _find_file(self, family: int, type: int, proto: int, fileno: int | None) -> SocketFile:
         """Return the file of the descriptor `fileno`, or a new file if `fileno` is None."""

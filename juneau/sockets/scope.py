@@ -6,8 +6,8 @@ The context variable `current` holds the scope. The code of a service has one, a
 
 from __future__ import annotations
 
+import _thread
 import asyncio
-import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -16,12 +16,14 @@ from ipaddress import IPv4Address, IPv6Address
 from ssl import SSLContext
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias, TypedDict, TypeVar
 
+from juneau.base.stdlib_originals import original
 from juneau.netstack.aio import AsyncStack
 from juneau.netstack.aio.server import ProtocolFactory
 from juneau.netstack.aio.socket_options import OptionValues
 from juneau.netstack.types import Path
 
 ANY: Final = "0.0.0.0"
+_get_ident: Final[Callable[[], int]] = original(_thread, "get_ident")  # gevent's identifies a greenlet
 
 Address: TypeAlias = tuple[Any, ...]
 """A socket address as in the module `socket`: the host and the port, and for IPv6 two more numbers."""
@@ -129,11 +131,11 @@ class LoopThread:
 
     def __init__(self) -> None:
         self.loop = asyncio.get_running_loop()
-        self._thread = threading.get_ident()
+        self._thread = _get_ident()
 
     @property
     def is_loop_thread(self) -> bool:
-        return threading.get_ident() == self._thread
+        return _get_ident() == self._thread
 
     def in_loop(self, call: Callable[[], object]) -> None:
         """Run `call` in the loop's thread: at once if that is the caller's, and otherwise soon. A

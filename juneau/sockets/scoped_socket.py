@@ -19,7 +19,6 @@ import asyncio
 import errno
 import socket
 import socketserver
-import ssl
 import sys
 import warnings
 from collections.abc import Callable, Iterable, Iterator
@@ -30,6 +29,8 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, Self
 from weakref import WeakSet, WeakValueDictionary
 
+from juneau.base.attribute_patch import bound
+from juneau.base.stdlib_originals import library_of
 from juneau.deprecated import forward
 from juneau.netstack.aio import asyncio_internals, socket_options
 from juneau.netstack.aio.errors import os_error
@@ -60,12 +61,19 @@ BY_DESCRIPTOR: Final[WeakValueDictionary[tuple[int, int], ScopedSocket]] = WeakV
 """The sockets that have joined a scope, by the `id` of its event loop and their descriptor, for `add_reader`.
 """
 _is_loading: Final = ContextVar("is_loading", default=False)
-_real_server_bind: Final = socketserver.TCPServer.server_bind
 
 
 def install() -> None:
     """Make `socket.socket` create a `ScopedSocket` in the code of services, for the rest of the process."""
     patches.install(class_for)
+
+
+def renew() -> None:
+    """Make an earlier `install` hold again, after a service's libraries have made their own patches."""
+    if patches.is_installed(class_for):
+        install()
+        if socket.socket is not patches.Socket:
+            _guard_kernel_calls()
 
 
 @contextmanager
@@ -79,6 +87,7 @@ def loading() -> Iterator[None]:
         yield
     finally:
         _is_loading.reset(token)
+        renew()
 
 
 def class_for(cls: type, arguments: patches.Arguments = patches.DEFAULTS) -> type:
@@ -86,7 +95,8 @@ def class_for(cls: type, arguments: patches.Arguments = patches.DEFAULTS) -> typ
 
     Raise OSError if an `ssl.SSLSocket` is to wrap the descriptor of a socket that is on the stack.
     """
-    if issubclass(cls, ssl.SSLSocket):  # it takes the descriptor before `detach` could refuse, and closes it
+    if issubclass(cls, patches.TlsSocket):
+        # It takes the descriptor before `detach` could refuse, and closes it.
         for (_, number), sock in list(BY_DESCRIPTOR.items()):
             if number == arguments.fileno == sock.fileno():
                 sock._check_descriptor("wrap_socket")
@@ -104,31 +114,40 @@ def class_for(cls: type, arguments: patches.Arguments = patches.DEFAULTS) -> typ
 def _guard_kernel_calls() -> None:
     """Refuse a subclass's `socket.socket.connect(self, …)` to a Pod, which would go to the node's network.
 
-    The same holds for `sendto` and `sendmsg`. An audit hook slows down the whole process, so only a process
-    with a subclass of `socket.socket` gets one.
+    The same holds for `sendto` and `sendmsg`, and for a class that is unrelated to Python's, as gevent's.
+    An audit hook slows down the whole process, so only a process with such classes gets one.
     """
 
     def on_event(event: str, args: tuple[Any, ...]) -> None:
         is_sending = event in ("socket.connect", "socket.sendto", "socket.sendmsg")
-        if is_sending and isinstance(args[0], ScopedSocket) and isinstance(args[1], tuple):  # noqa: SIM102
-            if args[0].route_to(args[1][0]) is not None:
-                raise os_error(errno.EOPNOTSUPP, f"{event} {args[1][0]}: to reach a Pod, call it by super()")
+        if not is_sending or not isinstance(args[1], tuple):
+            return
+
+        sock = args[0]
+        host = args[1][0]
+        if isinstance(sock, ScopedSocket) and sock.route_to(host) is not None:
+            raise os_error(errno.EOPNOTSUPP, f"{event} {host}: to reach a Pod, call it by super()")
+
+        scope = service_scope()
+        if scope is not None and not isinstance(sock, patches.Socket) and scope.route(host) is not None:
+            library = library_of(sock if socket.socket is patches.Socket else socket.socket)
+            raise os_error(errno.EOPNOTSUPP, f"{event} {host}: a socket of {library} cannot reach a Pod")
 
     sys.addaudithook(on_event)
 
 
-def server_bind(server: socketserver.TCPServer) -> None:
-    """Bind a `socketserver.TCPServer`, in place of its own `server_bind`, and warn if it runs in a service.
+def server_bind(server: socketserver.TCPServer, real: Any = socketserver.TCPServer.server_bind) -> None:
+    """Bind a `socketserver.TCPServer`, with `real`, its own `server_bind`, and warn if it runs in a service.
 
     The threads of such a server cannot wait for a socket on a stack.
     """
     sock = server.socket
     scope = sock._join() if isinstance(sock, ScopedSocket) else None
-    if isinstance(sock, ScopedSocket) and scope is not None:
+    if isinstance(sock, ScopedSocket) and scope is not None and sock._problem is None:
         sock._problem = scope.blocking_error(type(server).__name__)
         # No error: in a thread of its own, it does not keep the rest of the program from working.
         warnings.warn(str(sock._problem), RuntimeWarning, stacklevel=2)
-    _real_server_bind(server)
+    bound(real, server)()
 
 
 class _BufferReader(Receiving):
@@ -171,7 +190,7 @@ def _shared(name: str) -> Any:
     )
 
 
-class ScopedSocket(socket.socket):
+class ScopedSocket(patches.Socket):
     """A socket of a service, in its VPC or in the node's network.
 
     Once it is on the stack, no call can block, and only the event loop's thread can use it. The exception is

@@ -10,12 +10,12 @@ import socket
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache
-from ssl import SSLContext
 from typing import Any, Final, cast
 
 from juneau.netstack.aio import socket_options
 from juneau.netstack.aio.connect import grouped_errors, start_protocol
 from juneau.netstack.aio.server import ProtocolFactory, ServerOptions, resolve
+from juneau.netstack.aio.tls import is_context
 from juneau.netstack.types import ANY_IPV6, Endpoint, Misuse, is_ipv6, is_loopback
 from juneau.sockets import patches, transports
 from juneau.sockets.buffers import Buffer
@@ -158,7 +158,7 @@ class TunnelLoop(ScopedLoop):
             return await super().create_server(
                 protocol_factory, host, port, sock=sock, start_serving=start_serving, **options
             )
-        if not isinstance(options.get("ssl"), SSLContext | None):
+        if options.get("ssl") is not None and not is_context(options.get("ssl")):
             raise TypeError("ssl argument must be an SSLContext or None")
         transports.check_address_or_socket(host, port, sock, "pass either host and port, or sock")
         endpoints = await _server_endpoints(scope, host, port, sock, options)

@@ -6,6 +6,7 @@ that gives it that stack and looks up names for it.
 
 from __future__ import annotations
 
+import _socket
 import asyncio
 import errno
 import socket
@@ -13,6 +14,8 @@ from collections.abc import Callable, Sequence
 from contextvars import Context
 from typing import cast
 
+from juneau.base.stdlib_originals import is_foreign, library_of
+from juneau.sockets.file_socket import member
 from juneau.sockets.scope import AddressInfo, BaseScope, current
 from juneau.tunnel.machine import blocking_lookup, machine_of
 from juneau.tunnel.resolver import Resolver
@@ -88,6 +91,8 @@ def text_of(host: object) -> str:
 
 
 def foreign_socket(what: str) -> OSError:
+    if is_foreign(socket.socket):
+        what += f", while {library_of(socket.socket)} has replaced socket.socket"
     return OSError(
         errno.EOPNOTSUPP,
         f"{what}: inside `through`, this socket would use the machine's network"
@@ -110,7 +115,12 @@ def _address_infos(
     flags = (flags | socket.AI_NUMERICHOST) & ~socket.AI_ADDRCONFIG  # that is about the machine's addresses
     found: list[AddressInfo] = []
     for host in hosts:
-        found += cast(list[AddressInfo], outside(socket.getaddrinfo, host, port, family, kind, proto, flags))
+        # A patch of `socket.getaddrinfo` would replace or refuse the addresses that the tunnel has found.
+        rows = cast(list[AddressInfo], outside(_socket.getaddrinfo, host, port, family, kind, proto, flags))
+        found += [
+            (member(socket.AddressFamily, row[0]), member(socket.SocketKind, row[1]), *row[2:])
+            for row in rows
+        ]
     if flags & socket.AI_CANONNAME:
         found = [(*row[:3], "" if at else text_of(name), row[4]) for at, row in enumerate(found)]
     return found

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import errno
 import socket
-import ssl
 import warnings
 from collections.abc import Iterable
 from contextlib import suppress
@@ -16,7 +15,7 @@ from typing import Any, Final, Self
 from juneau.netstack.aio.errors import os_error
 from juneau.sockets.file_socket import FileSocket, file_class, option_bytes
 from juneau.sockets.kernel.base_socket import SocketFile
-from juneau.sockets.patches import Arguments
+from juneau.sockets.patches import Arguments, TlsSocket, derived
 from juneau.sockets.receiving import DONTWAIT, c_int, readable
 from juneau.sockets.scoped_socket import ScopedSocket
 from juneau.tunnel.machine import DESCRIPTORS, TunnelMachine
@@ -36,8 +35,9 @@ MCAST_JOIN_SOURCE_GROUP.
 def class_for(cls: type, arguments: Arguments) -> type:
     """Return the class for a new socket: `TunnelSocket` for a TCP or UDP socket of a tunnel, else `cls`.
 
-    A program's own subclass of `socket.socket` is not replaced; an audit hook refuses its network calls
-    inside `through`. Raise OSError if an `ssl.SSLSocket` is to wrap a tunnel's descriptor.
+    A subclass is replaced only while it has the name `socket.socket`, as that of a spy; an audit hook refuses
+    the network calls of others inside `through`. Raise OSError if an `ssl.SSLSocket` is to wrap a tunnel's
+    descriptor.
     """
     if arguments.fileno is None:
         is_internet = arguments.family in (-1, socket.AF_INET, socket.AF_INET6)
@@ -45,13 +45,18 @@ def class_for(cls: type, arguments: Arguments) -> type:
         is_ours = is_tcp_or_udp and tunnel_scope() is not None
     else:
         is_ours = DESCRIPTORS.claim(arguments.fileno)
-        if is_ours and issubclass(cls, ssl.SSLSocket):
+        if is_ours and issubclass(cls, TlsSocket):
             raise OSError(
                 errno.EOPNOTSUPP,
                 "wrap_socket: inside `through`, a socket's descriptor carries no data"
                 " (for TLS, use asyncio's `ssl=` or `ssl.MemoryBIO`)",
             )
-    return TunnelSocket if is_ours and issubclass(ScopedSocket, cls) else cls
+
+    if is_ours and issubclass(ScopedSocket, cls):
+        return TunnelSocket
+    if is_ours and cls is socket.socket:
+        return derived(cls, TunnelSocket)
+    return cls
 
 
 class TunnelSocket(FileSocket):

@@ -26,7 +26,7 @@ def files_with(pattern, *folders):
 
 
 def test_one_module_patches_how_sockets_are_made():
-    pattern = r"""socket\.socket(\.__new__)? = |socket\.socket, "__new__"|socket, "socket\""""
+    pattern = r"""socket\.socket = |ocket\.__new__ = |ocket, "__new__"|(?<!original\()socket, "socket\""""
     assert files_with(pattern, ".") == ["sockets/patches.py"]
 
 

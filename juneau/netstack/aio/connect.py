@@ -16,7 +16,7 @@ from juneau.netstack.aio.asyncio_internals import tls_transport_of
 from juneau.netstack.aio.errors import close_error, os_error
 from juneau.netstack.aio.server import ProtocolFactory
 from juneau.netstack.aio.socket_options import OptionValues
-from juneau.netstack.aio.tls import TlsTimeouts, ssl_protocol
+from juneau.netstack.aio.tls import TlsTimeouts, is_context, ssl_protocol
 from juneau.netstack.aio.transport import TcpTransport
 from juneau.netstack.tcp import State
 from juneau.netstack.types import CloseReason, Endpoint, Misuse, Path, Refused, is_multicast_or_broadcast
@@ -146,7 +146,7 @@ async def start_protocol(
         made: asyncio.Future[None] | None = waiter
         if ssl:
             made = None
-            context = ssl if isinstance(ssl, SSLContext) else None
+            context = ssl if is_context(ssl) else None
             outer = ssl_protocol(
                 loop,
                 protocol,

@@ -11,6 +11,7 @@ import sys
 from contextlib import ExitStack
 from typing import Final
 
+from juneau.base.stdlib_originals import original
 from juneau.netstack import tun
 from juneau.netstack.types import Buffer, Malformed, Misuse, TxPacket
 from juneau.netstack.wire import ip, vnet
@@ -73,7 +74,7 @@ def framing_of(fd: int, undo: ExitStack) -> Framing:
         return Framing(vnet_bytes)
     if not stat.S_ISSOCK(mode):
         return Framing()
-    with socket.socket(fileno=os.dup(fd)) as sock:
+    with original(socket, "socket")(fileno=os.dup(fd)) as sock:
         if sock.type == socket.SOCK_STREAM:
             raise Misuse(
                 "open_stack: fd is a stream, which does not keep packets apart (pass read and write)"

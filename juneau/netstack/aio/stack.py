@@ -32,7 +32,7 @@ from juneau.netstack.aio.server import (
 )
 from juneau.netstack.aio.socket_options import INT, KEEPALIVE, OptionValues
 from juneau.netstack.aio.streams import LIMIT, StreamHandler, StreamProtocol, StreamReader, StreamWriter
-from juneau.netstack.aio.tls import TlsTimeouts
+from juneau.netstack.aio.tls import TlsTimeouts, is_context
 from juneau.netstack.aio.transport import TcpTransport
 from juneau.netstack.tcp import TcpConnection
 from juneau.netstack.types import ANY_IPV6, Endpoint, Misuse, Path, Refused, is_ipv6, is_loopback, is_wildcard
@@ -97,7 +97,7 @@ class AsyncStack(Driver):
         _check_no_socket(sock)
         if keep_alive:
             socket_options = {**(socket_options or {}), KEEPALIVE: INT.pack(1)}
-        if ssl is not None and not isinstance(ssl, SSLContext):
+        if ssl is not None and not is_context(ssl):
             raise TypeError("ssl argument must be an SSLContext or None")
         timeouts = TlsTimeouts(ssl_handshake_timeout, ssl_shutdown_timeout)
         options = ServerOptions(

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from ssl import SSLContext
-from typing import NamedTuple
+from typing import NamedTuple, TypeGuard
 
 from juneau.netstack.aio.asyncio_internals import SSLProtocol, feed_buffered_protocol, tls_transport_of
 from juneau.netstack.aio.tls_protocol import TlsProtocol
@@ -21,6 +21,13 @@ class TlsTimeouts(NamedTuple):
 
     handshake: float | None = None
     shutdown: float | None = None
+
+
+def is_context(value: object) -> TypeGuard[SSLContext]:
+    """Return whether `value` is a TLS context. Libraries such as truststore replace `ssl.SSLContext`, so no
+    one class covers those that were made before and after.
+    """
+    return hasattr(value, "wrap_bio") and not isinstance(value, type)
 
 
 def server_protocol(
@@ -75,7 +82,7 @@ async def start_tls(
     `received` has the first bytes of the peer's handshake, if `protocol` has already read them from
     `transport`.
     """
-    if not isinstance(context, SSLContext):
+    if not is_context(context):
         raise TypeError(f"sslcontext is expected to be an instance of ssl.SSLContext, got {context!r}")
     loop = asyncio.get_running_loop()
     waiter: asyncio.Future[None] = loop.create_future()

@@ -25,7 +25,7 @@ Start reading at `apps`, which makes a service of such a server, and then `open_
 
 What is patched, and when:
 
-- For the whole process, by `process.prepare`, before a service is imported: `socket.socket.__new__` and
+- For the whole process, by `process.prepare`, before a service is imported: the constructor of sockets,
   lookups (`juneau.sockets.patches`), `socketserver.TCPServer.server_bind`, `asyncio.all_tasks` (but not for
   anyio), `sys.argv`, the variable that names the state directory, and juneau's own loggers, which nothing can
   disable then. The test kit patches `socket` itself, and only while a network runs.

@@ -25,6 +25,7 @@ from typing import Any, Final, NoReturn, TypeAlias, TypeVar, cast
 
 from greenlet import getcurrent, greenlet
 
+from juneau.base.attribute_patch import AttributePatch
 from juneau.netstack.aio import asyncio_internals
 from juneau.services.framework import USE_ASYNCIO, USE_DAEMONSET, CannotRun
 from juneau.services.hosting import own_tasks
@@ -245,10 +246,9 @@ def _replaced(replacements: Replacements) -> Iterator[None]:
         for place, new in replacements.items():
             found = find(place)
             if found is not None:
-                owner, name = found
-                real = vars(owner)[name]
-                undo.callback(setattr, owner, name, real)
-                setattr(owner, name, _only_for_programs(real, new))
+                patch = AttributePatch(*found, partial(_only_for_programs, new=new))
+                patch.apply()
+                undo.callback(patch.undo)
         yield
 
 

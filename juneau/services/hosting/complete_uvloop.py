@@ -25,6 +25,7 @@ from typing import IO, TYPE_CHECKING, Any, Final, cast
 from juneau.netstack.aio import asyncio_internals
 from juneau.netstack.aio.server import ProtocolFactory
 from juneau.sockets.loop import when_ready
+from juneau.sockets.patches import TlsSocket
 from juneau.sockets.scope import Address, Connection
 
 if TYPE_CHECKING:
@@ -123,7 +124,7 @@ class CompleteUvloop(asyncio_internals.SubprocessesAndPipes, _Uvloop):
         *,
         fallback: bool | None = True,
     ) -> int:
-        if isinstance(sock, ssl.SSLSocket):
+        if isinstance(sock, TlsSocket):
             raise TypeError("Socket cannot be of type SSLSocket")
         if sock.type != socket.SOCK_STREAM:
             raise ValueError("only SOCK_STREAM type sockets are supported")

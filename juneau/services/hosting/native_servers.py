@@ -9,6 +9,7 @@ from typing import Final
 from juneau.services.framework import USE_DAEMONSET, CannotRun
 from juneau.services.hosting.apps import GRPC
 from juneau.services.hosting.blocking_main import find
+from juneau.sockets import scoped_socket
 from juneau.sockets.scope import current
 
 _BINDS: Final = {
@@ -25,7 +26,11 @@ _BINDS: Final = {
 def refuse() -> None:
     """Patch the methods by which grpcio and ZeroMQ listen, if these libraries were imported, so that they
     raise CannotRun in a service's code. Other code and ZeroMQ's `inproc:` addresses are not affected.
+
+    The sockets of a library that has replaced `socket.socket`, such as gevent, are refused for Pods.
     """
+    scoped_socket.renew()
+
     for place, why in _BINDS.items():
         found = find(place)
         if found is None:

@@ -5,14 +5,15 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
-from socketserver import TCPServer
 from typing import Any, Final, Generic, TypeVar
 
+from juneau.base.import_patches import ImportPatches, Patch
 from juneau.services.framework import STATE_VARIABLE
 from juneau.services.hosting import own_log, own_tasks
 from juneau.sockets import scoped_socket
+from juneau.sockets.scope import current
 
 _T = TypeVar("_T")
 
@@ -29,9 +30,8 @@ def prepare(
     """
     undo = ExitStack()
     undo.callback(_STATE.override(None if state is None else os.fspath(state)))
-    undo.callback(_ALL_TASKS.override(own_tasks.all_tasks))
+    undo.enter_context(_STANDARD_LIBRARY)
     undo.enter_context(own_tasks.ANYIO_SEES_ALL)
-    undo.callback(_SERVER_BIND.override(scoped_socket.server_bind))
     if hides_arguments:
         undo.callback(_ARGUMENTS.override(sys.argv[:1]))
     if patches_sockets:
@@ -74,9 +74,24 @@ def _set_state(directory: str | None) -> None:
         os.environ[STATE_VARIABLE] = directory
 
 
+def _patch_asyncio(module: Any) -> Iterator[Patch]:
+    def replace(replaced: Any) -> Any:
+        if replaced is asyncio.tasks.all_tasks:
+            return own_tasks.all_tasks
+
+        # Another library's patch goes on working, but must not show a service the tasks of other VPCs.
+        def all_tasks(loop: asyncio.AbstractEventLoop | None = None) -> Any:
+            return replaced(loop) if current.get() is None else own_tasks.all_tasks(loop)
+
+        return all_tasks
+
+    yield module, "all_tasks", replace
+
+
+def _patch_socketserver(module: Any) -> Iterator[Patch]:
+    yield module.TCPServer, "server_bind", lambda real: lambda server: scoped_socket.server_bind(server, real)
+
+
+_STANDARD_LIBRARY: Final = ImportPatches({"asyncio": _patch_asyncio, "socketserver": _patch_socketserver})
 _STATE: Final = _Setting(lambda: os.environ.get(STATE_VARIABLE), _set_state)
 _ARGUMENTS: Final = _Setting(lambda: sys.argv, lambda value: setattr(sys, "argv", value))
-_ALL_TASKS: Final = _Setting(lambda: asyncio.all_tasks, lambda value: setattr(asyncio, "all_tasks", value))
-_SERVER_BIND: Final = _Setting[Any](
-    lambda: TCPServer.server_bind, lambda value: setattr(TCPServer, "server_bind", value)
-)

@@ -7,7 +7,6 @@ taking its address, so it is only reported.
 
 from __future__ import annotations
 
-import socket
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -30,7 +29,7 @@ def report(host: object) -> None:
 
 
 def _choose(cls: type, arguments: patches.Arguments) -> type:
-    is_plain = cls is _WatchedSocket.__base__ and class_for(cls, arguments) is cls
+    is_plain = cls is patches.Socket and class_for(cls, arguments) is cls
     return _WatchedSocket if is_plain and current.get() is None else cls
 
 
@@ -43,7 +42,7 @@ def _watched(name: str) -> Any:
     return method
 
 
-class _WatchedSocket(socket.socket):
+class _WatchedSocket(patches.Socket):
     connect = _watched("connect")
     connect_ex = _watched("connect_ex")
     sendto = _watched("sendto")

@@ -15,25 +15,28 @@ if sys.platform == "win32":
     raise ImportError("the simulated network needs Linux or macOS (on Windows, use WSL 2)")
 
 from juneau.deprecated import forward
-from juneau.testing.network.errors import Deadlock, Livelock, OutOfTime, Stuck
-from juneau.testing.network.faults import (
-    ClockStep,
-    Crash,
-    Delay,
-    LookupChange,
-    LookupDelay,
-    LookupFailure,
-    Loss,
-    Partition,
-    Schedule,
-    Split,
-)
-from juneau.testing.network.hosts.host import Host
-from juneau.testing.network.hypothesis_fault_schedules import fault_schedules
-from juneau.testing.network.native.real_socket_detector import KernelSocketError, KernelSocketWarning
-from juneau.testing.network.network import Network
-from juneau.testing.network.real_servers.kernel_tcp_connections import RealServerError
-from juneau.testing.network.scheduler.uncaught import UncaughtExceptionWarning
+from juneau.testing.network.patching.unpatched_import import without_other_patches
+
+with without_other_patches():
+    from juneau.testing.network.errors import Deadlock, Livelock, OutOfTime, Stuck
+    from juneau.testing.network.faults import (
+        ClockStep,
+        Crash,
+        Delay,
+        LookupChange,
+        LookupDelay,
+        LookupFailure,
+        Loss,
+        Partition,
+        Schedule,
+        Split,
+    )
+    from juneau.testing.network.hosts.host import Host
+    from juneau.testing.network.hypothesis_fault_schedules import fault_schedules
+    from juneau.testing.network.native.real_socket_detector import KernelSocketError, KernelSocketWarning
+    from juneau.testing.network.network import Network
+    from juneau.testing.network.real_servers.kernel_tcp_connections import RealServerError
+    from juneau.testing.network.scheduler.uncaught import UncaughtExceptionWarning
 
 __all__ = [
     "ClockStep",

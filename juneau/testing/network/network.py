@@ -17,6 +17,7 @@ from juneau.testing.network.aio.loop_methods import NetworkLoop
 from juneau.testing.network.errors import Stuck
 from juneau.testing.network.hosts.capture import RECORDER
 from juneau.testing.network.hosts.host import Host
+from juneau.testing.network.native import bypass_guard
 from juneau.testing.network.native.library_shims import LIBRARY_PATCHES
 from juneau.testing.network.native.real_socket_detector import Policy
 from juneau.testing.network.patching.python_versions import warn_if_untested
@@ -83,6 +84,7 @@ class Network(Topology):
         self.loop.uncaught.policy = uncaught
         self.environment = Environment(self, patch=not real)
         if not real:
+            bypass_guard.install()
             self.threads.enter_network = self._simulated
         self.loop.before_jump = self._before_jump
         if RECORDER.on_network is not None:

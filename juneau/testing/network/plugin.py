@@ -262,6 +262,9 @@ def pytest_runtest_makereport(
     if _lacks_host(item):
         advice = f"to run it on the network and its clock, give it the fixture {HOST}"
         report.sections.append(("async test outside the simulated network", advice))
+    network = item.funcargs.get("juneau_network") if isinstance(item, pytest.Function) else None
+    if isinstance(network, Network) and network.certificate_note:
+        report.sections.append(("certificates in virtual time", network.certificate_note))
     if RECORDER.latest is not None:
         name = re.sub(r"[^a-zA-Z0-9.]+", "-", item.nodeid).strip("-")[-_NAME_CHARS:]
         path = _directory(item.config) / f"{name}.pcapng"

@@ -406,9 +406,11 @@ class Topology(Simulation):
     def explain(self, error: BaseException) -> None:
         """Add notes to `error`. If faults were injected, one has the seed, code that reproduces the faults,
         and the path of the capture file. Others name each real server for whose reply virtual time has
-        stopped waiting.
+        stopped waiting, or explain a certificate that was refused for its dates.
         """
         self._explain_faults(error)
+        if self.certificate_note:
+            error.add_note(self.certificate_note)
         for host in self._real_servers():
             note = host.pacing_note()
             if note:

@@ -1,21 +1,29 @@
-"""Another library's patch of a clock or a lookup holds on a host, or gets a warning."""
+"""Another library's patch of a clock, a lookup or a socket holds on a host, or gets a warning."""
 
+import _socket
 import asyncio
 import contextlib
 import datetime
+import errno
+import inspect
 import pkgutil
 import socket
+import ssl
 import sys
+import threading
 import time
 import types
+from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
 import anyio
 import freezegun
+import gevent.resolver.thread
+import psycopg2
 import pytest
 import time_machine
 
-from juneau.testing.network import Network
+from juneau.testing.network import KernelSocketError, Network
 
 Y2020, Y2026 = 1_577_836_800, 1_767_225_600
 
@@ -89,6 +97,95 @@ def test_asyncio_calls_a_lookup_that_is_patched_on_a_host(has_executor):
 
     with Network() as net:
         assert net.run(main(), on=net.host("here")) == ("10.0.0.1", 7)
+
+
+def test_a_patch_from_outside_may_end_on_a_host(monkeypatch):
+    real = [time.time]
+    monkeypatch.setattr(time, "time", lambda: 5)
+    with pytest.warns(match="time.time"), on_a_host():  # noqa: PT031
+        monkeypatch.undo()
+        assert time.time() == Y2026
+    assert [time.time] == real
+    assert type(time) is types.ModuleType
+
+
+def test_other_threads_keep_a_patch_from_outside_during_a_run():
+    def in_other_thread():
+        theirs.recv(1)
+        theirs.send(socket.gethostname().encode())
+
+    ours, theirs = socket.socketpair()
+    with ThreadPoolExecutor() as pool, ours, theirs, mock.patch("socket.gethostname", return_value="mock"):
+        pool.submit(in_other_thread)
+        with pytest.warns(match="gethostname"), on_a_host():  # noqa: PT031
+            ours.send(b"x")
+            assert (socket.gethostname(), ours.recv(99)) == ("here", b"mock")
+
+
+@pytest.mark.parametrize(
+    ("owner", "name"),
+    [
+        (socket.socket, "__new__"),
+        (socket.socket, "__init__"),
+        (_socket, "getaddrinfo"),
+        (ssl.SSLObject, "do_handshake"),
+        (threading.Thread, "start"),
+        (psycopg2, "_connect"),
+    ],
+)
+@pytest.mark.parametrize("start_in", [contextlib.nullcontext, on_a_host])
+def test_a_run_leaves_another_patch_in_place(owner, name, start_in):
+    with contextlib.ExitStack() as undo:
+        with start_in():
+            real = getattr(owner, name)
+            patch = undo.enter_context(mock.patch.object(owner, name, lambda *a, **k: real(*a, **k)))
+
+        with on_a_host(), socket.socket() as sock:
+            assert "SimSocket on here" in repr(sock)
+        assert vars(owner)[name] is patch
+
+
+def test_a_mock_of_the_socket_class_from_outside_is_used_on_a_host():
+    class Exhausted(socket.socket):
+        def __new__(cls):
+            raise OSError(errno.EMFILE, "no descriptor")
+
+    with mock.patch("socket.socket") as fake, on_a_host():
+        assert socket.socket() is fake.return_value
+    with mock.patch("socket.socket", Exhausted), on_a_host(), pytest.raises(OSError, match="no descriptor"):
+        socket.socket()
+
+
+def test_a_stored_lookup_is_simulated_or_refused():
+    getaddrinfo, getnameinfo = inspect.unwrap(socket.getaddrinfo), _socket.getnameinfo
+    with on_a_host():
+        assert getaddrinfo("here", 7)[0][4] == ("10.0.0.1", 7)
+        with pytest.raises(NotImplementedError, match=r"real lookup of 127\.0\.0\.2, which test_patches"):
+            getnameinfo(("127.0.0.2", 7), socket.NI_NUMERICHOST)
+        with pytest.raises(NotImplementedError, match="lookups of gevent"):
+            gevent.resolver.thread.Resolver(mock.MagicMock()).getaddrinfo("here", 7)
+
+
+def test_a_thread_is_refused_if_a_patch_has_removed_the_shim(monkeypatch):
+    monkeypatch.setattr(threading.Thread, "start", mock.Mock())
+    with on_a_host():
+        monkeypatch.undo()
+        with pytest.raises(NotImplementedError, match="a real thread"):
+            threading.Thread().start()
+
+
+def test_a_bare_socket_of_the_kernel_is_reported_before_it_connects():
+    async def connect():
+        with contextlib.closing(_socket.socket()) as sock:
+            sock.connect(server.getsockname())
+
+    with socket.create_server(("127.0.0.1", 0)) as server, Network(kernel_sockets="error") as net:
+        with pytest.raises(KernelSocketError):
+            net.run(connect(), on=net.host("here"))
+
+        server.setblocking(False)
+        with pytest.raises(BlockingIOError):
+            server.accept()
 
 
 def test_a_patched_alias_holds_and_is_virtual_afterwards(library):

@@ -12,6 +12,7 @@ import socket
 import subprocess
 import time
 from datetime import UTC, datetime
+from unittest import mock
 
 import anyio
 import pytest
@@ -486,3 +487,14 @@ def test_the_server_must_listen_in_another_process():
         sock.listen()
         with pytest.raises(Misuse, match="is in the test's process"):
             net.real_server("cache", sock.getsockname())
+
+
+def test_the_relay_does_not_use_a_mock_of_sockets(server):
+    async def ping():
+        reader, writer = await asyncio.open_connection("cache", 6379)
+        with contextlib.closing(writer):
+            writer.write(b"PING\r\n")
+            return await reader.readline()
+
+    with mock.patch("socket.socket"), network(server) as net:
+        assert net.run(ping(), on=net.hosts["app"]) == b"+PONG\r\n"

@@ -14,13 +14,12 @@ from asyncio import base_events, unix_events
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextvars import copy_context
 from functools import partial
-from ssl import SSLContext
 from typing import Any, NoReturn
 
 from juneau.netstack.aio import Server, start_tls
 from juneau.netstack.aio.connect import start_protocol
 from juneau.netstack.aio.server import ProtocolFactory, ServerOptions, endpoint_of, resolve
-from juneau.netstack.aio.tls import TlsTimeouts
+from juneau.netstack.aio.tls import TlsTimeouts, is_context
 from juneau.netstack.aio.transport_socket import StackSocket, address
 from juneau.netstack.tcp import TcpConnection
 from juneau.netstack.types import LOOPBACK_IPV6, format_ip, parse_ip
@@ -73,7 +72,7 @@ class NetworkLoop(ExecutorLoop):
         ssl_shutdown_timeout: float | None = None,
         start_serving: bool = True,
     ) -> Server:
-        if not isinstance(ssl, SSLContext | None):
+        if ssl is not None and not is_context(ssl):
             raise TypeError("ssl argument must be an SSLContext or None")
         tls = transports.tls_arguments(
             server_side=True,
@@ -172,7 +171,7 @@ class NetworkLoop(ExecutorLoop):
         ssl_shutdown_timeout: float | None = None,
     ) -> Any:
         is_supported = getattr(transport, "_start_tls_compatible", False)
-        if isinstance(sslcontext, SSLContext) and not is_supported:  # `start_tls` refuses another context
+        if is_context(sslcontext) and not is_supported:  # `start_tls` refuses another context
             raise TypeError(f"transport {transport!r} is not supported by start_tls()")
         return await start_tls(
             transport,

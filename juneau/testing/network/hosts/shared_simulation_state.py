@@ -92,6 +92,10 @@ class Simulation:
         """The kernels of the hosts that are up."""
         self._starts: Counter[str] = Counter()
         """How often each host has started, by its name. Each start has other ports and sequence numbers."""
+        self.certificate_note = ""
+        """The note for a failed test if a host has refused a certificate for its dates, or "". A server does
+        not raise that error, and its client sees only a closed connection.
+        """
         self.stalled = False
         """True while a call blocks the event loop."""
         self._names = Resolver()

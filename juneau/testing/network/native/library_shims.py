@@ -2,7 +2,7 @@
 
 uvloop and aiohttp's aiodns resolver have equivalents in asyncio, which take their place. psycopg, psycopg2
 and pyzmq have none: their destination is reported before they connect. `LIBRARY_PATCHES` also installs the
-shims for anyio, freezegun and time-machine.
+shims for anyio, freezegun, gevent and time-machine.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
 from juneau.base.import_patches import ImportPatches, Patch
+from juneau.sockets.patches import LOOKUPS
 from juneau.testing.network.errors import refuse, warn
 from juneau.testing.network.patching.shims import SHIMS, THIS_THREAD, Shim, method_shim
 from juneau.testing.network.stdlib.clocks import INSTEAD_OF_PATCHES
@@ -115,6 +116,14 @@ def _pycares(pycares: Any) -> Iterator[Patch]:
     yield pycares.Channel, "__init__", lambda real: method_shim(real, init)
 
 
+def _gevent_resolver(module: Any) -> Iterator[Patch]:
+    def look_up(*args: Any, **kwargs: Any) -> None:
+        refuse("the lookups of gevent, which query the real name servers", "run this test without gevent")
+
+    for name in LOOKUPS:
+        yield module.Resolver, name, lambda real: method_shim(real, look_up)
+
+
 class _OrderedSet(dict[Any, None]):
     def add(self, item: Any) -> None:
         self[item] = None
@@ -169,6 +178,7 @@ LIBRARY_PATCHES: Final = ImportPatches(
         "anyio._backends._asyncio": _anyio_scopes,
         "anyio.lowlevel": patch_anyio,
         "freezegun.api": _freezegun,
+        "gevent.resolver.thread": _gevent_resolver,
         "psycopg": _psycopg,
         "psycopg2": _psycopg2,
         "pycares": _pycares,

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 from typing import Final, Literal, TypeAlias
 
 from juneau.netstack.types import Misuse
+from juneau.sockets.patches import Socket
 from juneau.testing.network.patching.shims import outside_simulation
 
 Policy: TypeAlias = Literal["warn", "error"]
@@ -150,6 +151,14 @@ class KernelSocketMonitor:
             self._fail(error)  # the program may catch it, and retry
             raise
 
+    def before_send(self, number: int, host: str, port: int) -> None:
+        """Report the kernel socket with this descriptor, unless it is older or was reported before."""
+        with outside_simulation():
+            inode = _inode(number)
+        if inode is not None and inode not in self._known:
+            self.report("", host, port)
+            self._known.add(inode)
+
     def _find_lowest_free(self) -> int:
         assert self._probe is not None
         try:
@@ -263,8 +272,7 @@ def _belongs_to_another_thread(number: int) -> bool:
     On a host, that class is simulated. So a real one was created outside the network.
     """
     return any(
-        issubclass(type(each), socket.socket) and _socket.socket.fileno(each) == number
-        for each in gc.get_objects()
+        issubclass(type(each), Socket) and _socket.socket.fileno(each) == number for each in gc.get_objects()
     )
 
 

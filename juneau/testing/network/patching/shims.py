@@ -13,12 +13,16 @@ from collections.abc import Callable, Iterator
 from types import BuiltinFunctionType, FunctionType
 from typing import Any, Final
 
+from juneau.base.attribute_patch import bound
+
 
 class _ThreadState(threading.local):
     simulation: Any = None
     """The `Simulation` whose program this thread runs, or None if the thread is outside any simulation."""
     boot: Any = None
     """The `Boot` (one start of a simulated host) whose code this thread was last given to run, or None."""
+    runs_kit = False
+    """Whether this thread has left its simulation for the kit's own work, which needs the real functions."""
 
 
 THIS_THREAD: Final = _ThreadState()
@@ -38,8 +42,15 @@ def in_simulation(simulation: Any) -> Iterator[None]:
         THIS_THREAD.simulation = before
 
 
-def outside_simulation() -> contextlib.AbstractContextManager[None]:
-    return in_simulation(None)
+@contextlib.contextmanager
+def outside_simulation() -> Iterator[None]:
+    before = THIS_THREAD.simulation, THIS_THREAD.runs_kit
+    THIS_THREAD.simulation = None
+    THIS_THREAD.runs_kit = True
+    try:
+        yield
+    finally:
+        THIS_THREAD.simulation, THIS_THREAD.runs_kit = before
 
 
 class Shim:
@@ -88,6 +99,34 @@ class Shim:
         return (self.real,)
 
 
+class _ShimOverPatch(Shim):
+    def __init__(self, shim: Shim, patch: Any) -> None:
+        super().__init__(shim.real, shim._simulated)
+        self._patch = patch
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        call = self._patch if _is_other_thread() else super().__call__
+        return call(*args, **kwargs)
+
+
+def over_patch(shim: Any, patch: Any) -> Any:
+    """Return a variant of `shim` with which the threads outside the network still call `patch`."""
+    if isinstance(shim, Shim):
+        return _ShimOverPatch(shim, patch)
+    if not isinstance(shim, FunctionType):
+        return shim
+
+    @functools.wraps(shim)
+    def method(self: object, /, *args: Any, **kwargs: Any) -> Any:
+        return bound(patch if _is_other_thread() else shim, self)(*args, **kwargs)
+
+    return method
+
+
+def _is_other_thread() -> bool:
+    return THIS_THREAD.simulation is None and not THIS_THREAD.runs_kit
+
+
 class AttributeShim:
     """A descriptor for an attribute that instances store. Reading it gives `read(instance, stored)`."""
 
@@ -112,7 +151,7 @@ def is_patched(function: object) -> bool:
 
     `function` is the current value of an attribute that should hold a shim, such as `socket.getaddrinfo`.
     """
-    return THIS_THREAD.simulation is not None and type(_shim_of(function)) is not Shim
+    return THIS_THREAD.simulation is not None and not issubclass(type(_shim_of(function)), Shim)
 
 
 def with_shims(value: Any) -> Any:

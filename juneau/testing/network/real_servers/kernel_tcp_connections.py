@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from juneau.netstack.types import Misuse
+from juneau.sockets.patches import Socket
 from juneau.testing.network.real_servers import idle_detection
 from juneau.testing.network.real_servers.idle_detection import ProcessTree
 from juneau.testing.network.real_servers.sock_diag import (
@@ -200,13 +201,24 @@ class Upstream:
         """Return a new connection; None if the server refuses it."""
         self._find_processes()
         try:
-            connection = UpstreamConnection(socket.create_connection(self._address, self._timeout_s))
+            connection = UpstreamConnection(self._connect_socket())
         except ConnectionError:
             return None
         except OSError as error:
             raise RealServerError(f"{self._what}: connect: {error}") from error
         self._connections.append(connection)
         return connection
+
+    def _connect_socket(self) -> Socket:
+        """Connect without `socket.create_connection`, which would use a mock that is meant for the hosts."""
+        sock = Socket(socket.AF_INET6 if ":" in self._address[0] else socket.AF_INET)
+        try:
+            sock.settimeout(self._timeout_s)
+            sock.connect(self._address)
+        except BaseException:
+            sock.close()
+            raise
+        return sock
 
     def close(self) -> None:
         for connection in self._connections:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import _socket
 import errno
 import os
 import socket
 import struct
 from typing import Final, NamedTuple, TypeAlias
+
+from juneau.sockets.patches import Socket
 
 Address: TypeAlias = tuple[str, int]
 
@@ -52,7 +55,7 @@ class SockDiag:
     def __init__(self) -> None:
         if not hasattr(socket, "AF_NETLINK"):
             raise OSError(errno.EAFNOSUPPORT, "no netlink")
-        self._socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG)
+        self._socket = Socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG)
 
     def close(self) -> None:
         self._socket.close()
@@ -69,8 +72,8 @@ class SockDiag:
 
     def _lookup(self, local: Address, remote: Address) -> SocketState | None:
         family = socket.AF_INET6 if ":" in local[0] else socket.AF_INET
-        source = socket.inet_pton(family, local[0])
-        destination = socket.inet_pton(family, remote[0])
+        source = _socket.inet_pton(family, local[0])
+        destination = _socket.inet_pton(family, remote[0])
         body = _REQUEST.pack(family, socket.IPPROTO_TCP, 1 << (_INET_DIAG_INFO - 1), 0xFFFF_FFFF)
         body += _SOCKET_ID.pack(local[1], remote[1], source, destination, _NO_COOKIE)
         header = _HEADER.pack(_HEADER.size + len(body), _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST, 0, 0)

@@ -26,7 +26,9 @@ from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any, Final, TypeAlias
 
+from juneau.base.stdlib_originals import library_of
 from juneau.netstack.types import MILLISECOND, SECOND, Micros
+from juneau.testing.network.errors import refuse
 from juneau.testing.network.patching.shims import THIS_THREAD, outside_simulation
 from juneau.testing.network.scheduler.executors import ExecutorTable
 from juneau.testing.network.scheduler.host_crash_cleanup import Killed, discard_loop
@@ -63,10 +65,17 @@ it was busy waiting.
 
 REAL_START: Final = threading.Thread.start
 REAL_JOIN: Final = threading.Thread.join
-_real_acquire: Final = _thread.LockType.acquire
+LOCK_TYPE: Final = type(_thread.allocate_lock())  # gevent replaces the name `_thread.LockType`
+_real_acquire: Final = LOCK_TYPE.acquire
 _real_start_new_thread: Final = _thread.start_new_thread
 
 Stall: TypeAlias = Callable[[], AbstractContextManager[Callable[[Micros | None], bool]]]
+
+
+def _refuse_green_threads() -> None:
+    library = library_of(_thread.allocate_lock)
+    if library in ("gevent", "eventlet"):
+        refuse(f"the green threads of {library}", "run this test without its monkey-patching")
 
 
 class _SimulatedThread:
@@ -75,6 +84,7 @@ class _SimulatedThread:
     """
 
     def __init__(self, thread: threading.Thread | None) -> None:
+        _refuse_green_threads()
         self.name = "of _thread" if thread is None else thread.name
         self.thread: Callable[[], threading.Thread | None] = (
             (lambda: None) if thread is None else weakref.ref(thread)

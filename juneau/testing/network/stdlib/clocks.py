@@ -50,6 +50,11 @@ def _wall(simulation: Simulation) -> float:
     return _since_1970(simulation) / SECOND
 
 
+def virtual_date(simulation: Simulation) -> datetime.datetime:
+    """Return the wall clock of the running host."""
+    return _now(simulation, datetime.datetime, datetime.UTC)
+
+
 def _clock_ns(simulation: Simulation, clock: int) -> int:
     """Return the nanoseconds of the clock with this id. Clocks of CPU time stay real."""
     if clock in _WALL:

@@ -4,15 +4,15 @@ A program must run unchanged, whenever it has imported a function and whichever 
 replaces a function in its module, in each module that has copied it, and in immutable C types. A shim calls
 the original function in a thread that is outside the simulation, so other threads do not notice it.
 
-Tests patch the same functions. A patch that began outside the network is set aside during a run, with a
-warning, because it may call the real function. A patch that began on a host stays, also between two runs. A
-change here must leave the standard library as it was found, in whichever order runs and patches end.
+Tests patch the same functions. Hosts do not see a patch that began outside the network, because it may call
+the real function; other threads still do. A patch that began on a host stays, also between two runs. A change
+here must leave the standard library as it was found, in whichever order runs and patches end.
 """
 
 from __future__ import annotations
 
 import _random
-import _ssl
+import _socket
 import _thread
 import asyncio
 import contextlib
@@ -33,8 +33,11 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from multiprocessing.pool import Pool
+from types import ModuleType
 from typing import Any, Final
 
+from juneau.base.attribute_patch import AttributePatch
+from juneau.base.stdlib_originals import library_of
 from juneau.sockets import patches
 from juneau.testing.network.errors import refuse, warn
 from juneau.testing.network.hosts.host import current_boot
@@ -47,7 +50,9 @@ from juneau.testing.network.patching.shims import (
     Shim,
     in_simulation,
     method_shim,
+    over_patch,
 )
+from juneau.testing.network.patching.unpatched_import import PATCHES_AT_IMPORT
 from juneau.testing.network.scheduler import host_crash_cleanup
 from juneau.testing.network.scheduler.loop import CURRENT_BOOT, is_on_crashed_host
 from juneau.testing.network.scheduler.uncaught import UNCAUGHT_SHIMS
@@ -60,8 +65,8 @@ from juneau.testing.network.stdlib import (
     polling,
     processes,
     sockets,
+    tls,
 )
-from juneau.testing.network.stdlib.tls import TlsOnSocket
 
 _MISSING: Final = object()
 
@@ -111,23 +116,6 @@ def _socket_class(cls: type, arguments: patches.Arguments) -> type:
     return cls if simulation is None else sockets.simulated(simulation.socket_class(cls, arguments))
 
 
-def _init_socket(sock: socket.socket, *args: Any, **kwargs: Any) -> None:
-    """Initialize `sock` as a simulated socket if it is a `SimSocket`, and otherwise as a real one.
-
-    This replaces `socket.socket.__init__`, which subclasses may call by that name instead of by `super()`.
-    """
-    if isinstance(sock, sockets.SimSocket):
-        sockets.SimSocket.__init__(sock, *args, **kwargs)
-    else:
-        _real_init(sock, *args, **kwargs)
-
-
-def _wrap_socket(context: ssl.SSLContext, sock: socket.socket, *args: Any, **kwargs: Any) -> Any:
-    if isinstance(sock, sockets.SimSocket):
-        return TlsOnSocket(context, sock, *args, **kwargs)
-    return _ssl._SSLContext._wrap_socket(context, sock, *args, **kwargs)  # type: ignore[attr-defined]
-
-
 def _of_executors(real: Callable[..., Any], name: str) -> Callable[..., Any]:
     """Return a shim for `real`, a method of a `concurrent.futures` executor. In a simulation, it calls the
     method `name` of the network's `ExecutorTable`, which runs each job on the host that submits it.
@@ -169,6 +157,13 @@ def _check_pool(simulation: Simulation, pool: Any) -> None:
         )
 
 
+def _start_real_thread(simulation: Simulation, *args: Any, **kwargs: Any) -> Any:
+    """Refuse the real `Thread.start` on a host, if another library's patch has put it in the shim's place."""
+    if library_of(threading.Thread.start) != "juneau":
+        refuse("a real thread, after a patch of Thread.start", "start and end that patch on a host")
+    return _real_start_thread(*args, **kwargs)
+
+
 def _handle_record(simulation: Simulation, logger: logging.Logger, record: logging.LogRecord) -> None:
     host_crash_cleanup.handle_record(logger, record, on_crashed_host=is_on_crashed_host())
 
@@ -179,7 +174,8 @@ class _RealSelector(selectors.PollSelector):
     _selector_cls = select.poll
 
 
-_real_init: Final = socket.socket.__init__
+_START_THREAD: Final = "_start_joinable_thread" if sys.version_info >= (3, 13) else "_start_new_thread"
+_real_start_thread: Final = getattr(threading, _START_THREAD)
 _real_init_process_pool: Final = ProcessPoolExecutor.__init__
 _real_check_pool: Final = Pool._check_running  # type: ignore[attr-defined]
 _FUNCTIONS: Final = {
@@ -191,12 +187,11 @@ _FUNCTIONS: Final = {
 _REPLACED: Final[dict[tuple[Any, str], Any]] = {
     **_FUNCTIONS,
     **UNCAUGHT_SHIMS,
-    (socket.socket, "__init__"): _init_socket,
-    (ssl.SSLContext, "_wrap_socket"): _wrap_socket,
     (subprocess, "_PopenSelector"): _RealSelector,
     (subprocess.Popen, "wait"): method_shim(subprocess.Popen.wait, processes.wait),
     (subprocess.Popen, "poll"): method_shim(subprocess.Popen.poll, processes.poll),
     (threading, "_time"): _FUNCTIONS[time, "monotonic"],
+    (threading, _START_THREAD): Shim(_real_start_thread, _start_real_thread),
     (threading.Thread, "start"): method_shim(
         threading.Thread.start, lambda simulation, thread: simulation.threads.start(thread)
     ),
@@ -238,6 +233,22 @@ SHIMS.update(
     | {getattr(cls, name): new.__get__(None, cls) for (cls, name), new in _OF_DATETIME.items()}
 )
 _ALIASES: Final = AliasFinder(SHIMS)
+_LOOKUP_IN_C: Final = AttributePatch(
+    _socket, "getaddrinfo", lambda real: Shim(real, _SIMULATED[socket]["getaddrinfo"])
+)
+"""The patch that simulates the real `socket.getaddrinfo` too, wherever a library has stored that."""
+
+
+class _ModuleWithOutsidePatch(ModuleType):
+    """The class of a module during a run, if a patch from outside is set aside in it.
+
+    That patch may end on a host, as by `monkeypatch.undo()`, and would put the real function in the shim's
+    place.
+    """
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        shim = _FUNCTIONS.get((self, name))
+        super().__setattr__(name, shim if shim is not None and value is shim.real else value)
 
 
 def _set_in_c_type(cls: type, name: str, value: Any) -> None:
@@ -266,7 +277,8 @@ class _Installation:
         self._users = 0
         self._undo = contextlib.ExitStack()
         self._unpatched = {key: vars(key[0]).get(key[1], _MISSING) for key in _REPLACED}
-        self._originals: dict[tuple[Any, str], Any] = {}
+        self._set_aside: dict[tuple[Any, str], tuple[Any, Any]] = {}
+        """The last patch from outside of each attribute, and the variant of the shim that took its place."""
         self._patched_on_host: dict[tuple[Any, str], Any] = {}
         """The mocks that code on a host has put in place of a shim, and that were still active when the run
         ended, as those of async fixtures are. The key is the patched object and the attribute's name.
@@ -284,15 +296,20 @@ class _Installation:
         if self._users:
             return found
         for key, shim in _FUNCTIONS.items():
-            value = getattr(*key, shim)
-            if value is not shim.real and value is not shim and value is not self._patched_on_host.get(key):
+            value = self._without_shim(key)
+            is_patched = value is not shim.real and value is not _MISSING
+            if is_patched and value is not self._patched_on_host.get(key):
                 found[key] = value
         return found
 
     def __enter__(self) -> None:
         with self._lock:
             if not self._users:
-                self._install()
+                try:
+                    self._install()
+                except BaseException:
+                    self._undo.close()
+                    raise
             self._users += 1
 
     def __exit__(self, *_: object) -> None:
@@ -303,18 +320,19 @@ class _Installation:
                 locks.forget_released()
 
     def _install(self) -> None:
+        for attribute_patch in (*sockets.patches_of_guards(), *tls.PATCHES, _LOOKUP_IN_C):
+            attribute_patch.apply()
+            self._undo.callback(attribute_patch.undo)
         self._undo.enter_context(patches.temporarily(_socket_class))
+
         outside = self.outside_patches().items()
         places = list(_ALIASES.places({id(patch): _FUNCTIONS[key].real for key, patch in outside}))
         for place in places:  # undone last: a place may be one of `_REPLACED`, with a patch to put back
             self._undo.callback(place.restore)
-        for key, shim in _REPLACED.items():
-            value = vars(key[0]).get(key[1], _MISSING)
-            if key not in self._patched_on_host or value is not self._patched_on_host[key]:
-                # The shim is there if a patch that began on a host has ended outside.
-                self._originals[key] = self._unpatched[key] if value is shim else value
-                setattr(*key, shim)
-            self._undo.callback(self._uninstall, key, shim)
+
+        for key in _REPLACED:
+            self._install_shim(key)
+            self._undo.callback(self._uninstall_shim, key)
         for (cls, name), shim in _OF_C_TYPES.items():
             self._undo.callback(_set_in_c_type, cls, name, vars(cls)[name])
             _set_in_c_type(cls, name, shim)
@@ -322,13 +340,45 @@ class _Installation:
             if place.read() is place.real:
                 place.write(place.shim)
 
-    def _uninstall(self, key: tuple[Any, str], shim: Any) -> None:
-        value = vars(key[0]).get(key[1], _MISSING)
+        for (module, _), _ in outside:
+            if type(module) is ModuleType:
+                module.__class__ = _ModuleWithOutsidePatch
+                self._undo.callback(setattr, module, "__class__", ModuleType)
+
+    def _install_shim(self, key: tuple[Any, str]) -> None:
+        value = self._without_shim(key)
+        if key in self._patched_on_host and value is self._patched_on_host[key]:
+            return
+
+        shim = _REPLACED[key]
+        if value is self._unpatched[key]:
+            self._set_aside.pop(key, None)
+        else:
+            if value is not _MISSING:
+                shim = over_patch(shim, value)
+            self._set_aside[key] = value, shim
+        setattr(*key, shim)
+
+    def _uninstall_shim(self, key: tuple[Any, str]) -> None:
         self._patched_on_host.pop(key, None)
-        if value is shim:
-            _restore(*key, self._originals[key])
-        elif value is not self._originals[key] and value is not self._unpatched[key]:
+        value = vars(key[0]).get(key[1], _MISSING)
+        replaced = self._without_shim(key)
+        if replaced is not value:
+            _restore(*key, replaced)
+        elif value is not self._unpatched[key]:
             self._patched_on_host[key] = value
+
+    def _without_shim(self, key: tuple[Any, str]) -> Any:
+        """Return the attribute's value, or if that is a shim, the value that the shim has replaced.
+
+        Between runs, a shim is there if a patch that began on a host has ended outside.
+        """
+        value = vars(key[0]).get(key[1], _MISSING)
+        if key in self._set_aside:
+            patch, shim = self._set_aside[key]
+            if value is shim:
+                return patch
+        return self._unpatched[key] if value is _REPLACED[key] else value
 
 
 _INSTALLATION: Final = _Installation()
@@ -355,7 +405,9 @@ class Environment:
         if not self._patch:
             return
         topics = {
-            f"{owner.__name__}.{name}": owner.__name__ for owner, name in _INSTALLATION.outside_patches()
+            f"{owner.__name__}.{name}": owner.__name__
+            for (owner, name), patch in _INSTALLATION.outside_patches().items()
+            if patch is not PATCHES_AT_IMPORT.get((owner, name))  # such as instrumentation, which is no mock
         }
         for name, real in _OF_LOOP.items():
             if getattr(asyncio.BaseEventLoop, name) is not real:

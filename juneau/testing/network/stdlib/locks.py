@@ -20,7 +20,7 @@ from weakref import ref
 
 from juneau.testing.network.hosts.shared_simulation_state import Simulation
 from juneau.testing.network.patching.shims import THIS_THREAD, outside_simulation
-from juneau.testing.network.scheduler.threads import REAL_JOIN
+from juneau.testing.network.scheduler.threads import LOCK_TYPE, REAL_JOIN
 
 REAL_WAIT: Final = 2.0
 """The most real seconds to wait for a plain lock that was acquired outside the network, before waiting in
@@ -32,7 +32,8 @@ therefore wait for a lock in real time.
 """
 
 _RLock: Final[Any] = _thread.RLock
-_real_acquire: Final = _thread.LockType.acquire
+_real_new_lock: Final = _thread.allocate_lock
+_real_acquire: Final = LOCK_TYPE.acquire
 _real_reentrant_acquire: Final = _RLock.acquire
 _real_acquire_restore: Final = _RLock._acquire_restore
 _real_get: Final = queue.SimpleQueue.get
@@ -90,7 +91,7 @@ def _acquire(lock: Any, /, *args: Any, **kwargs: Any) -> bool:
         return acquired
     timeout = None
     if args or kwargs:
-        timeout = _virtual_timeout(_real_acquire, _thread.allocate_lock(), *args, **kwargs)
+        timeout = _virtual_timeout(_real_acquire, _real_new_lock(), *args, **kwargs)
     while not _real_acquire(lock, False):
         if timeout == 0:
             simulation.threads.spin_on_threads()
@@ -157,9 +158,9 @@ def _get(items: Any, /, block: bool = True, timeout: float | None = None) -> Any
 
 OF_C_TYPES: Final[dict[tuple[type, str], Callable[..., Any]]] = {
     **{
-        (_thread.LockType, name): _acquire
+        (LOCK_TYPE, name): _acquire
         for name in ("acquire", "acquire_lock", "__enter__")
-        if hasattr(_thread.LockType, name)
+        if hasattr(LOCK_TYPE, name)
     },
     (_RLock, "acquire"): _acquire_reentrant,
     (_RLock, "__enter__"): _acquire_reentrant,
@@ -173,7 +174,7 @@ def rebound(method: Any) -> Any:
     """If `method` is a built-in bound method of a lock, such as a `lock.acquire` that was saved before the
     shims were installed, look it up on the lock again, which gives the shim. Return any other value as it is.
     """
-    if isinstance(method, BuiltinMethodType) and isinstance(method.__self__, _thread.LockType | _RLock):
+    if isinstance(method, BuiltinMethodType) and isinstance(method.__self__, LOCK_TYPE | _RLock):
         return getattr(method.__self__, method.__name__)
     return method
 

@@ -6,14 +6,18 @@ import _socket
 import contextlib
 import errno
 import socket
+import warnings
+from collections.abc import Callable, Iterator
 from typing import Any
 
+from juneau.base.attribute_patch import AttributePatch
+from juneau.base.stdlib_originals import library_of
 from juneau.netstack.aio.errors import os_error
 from juneau.netstack.types import Endpoint
 from juneau.sockets.file_socket import FileSocket, file_class, member
 from juneau.sockets.kernel.base_socket import LOOPBACK_IP, SocketFile
 from juneau.sockets.kernel.tcp_socket import TcpSocketFile
-from juneau.sockets.patches import derived
+from juneau.sockets.patches import Socket, derived, new_socket
 from juneau.testing.network.errors import unsupported
 from juneau.testing.network.hosts.descriptors import FIRST_DESCRIPTOR, STALE
 from juneau.testing.network.hosts.host import current_boot
@@ -57,6 +61,33 @@ def simulated(cls: type) -> type:
     methods.
     """
     return cls if issubclass(cls, FileSocket) else derived(cls, SimSocket)
+
+
+def patches_of_guards() -> Iterator[AttributePatch]:
+    """Yield a patch for each `__new__` that another library has given to `socket.socket`, or to a subclass
+    that has this name now. pytest-socket forbids real sockets in that way, but a host's are not real.
+    """
+    named: object = socket.socket
+    classes = named.__mro__ if issubclass(type(named), type) else ()  # type: ignore[attr-defined]
+    for cls in dict.fromkeys((*classes, Socket)):
+        if issubclass(cls, Socket) and "__new__" in vars(cls) and library_of(cls.__new__) != "juneau":
+            yield AttributePatch(cls, "__new__", _allowing_simulated)
+
+
+def _allowing_simulated(guard: Callable[..., Any]) -> Callable[..., Any]:
+    def new(cls: type, /, *args: Any, **kwargs: Any) -> Any:
+        if THIS_THREAD.simulation is None:
+            return guard(cls, *args, **kwargs)
+
+        try:
+            with warnings.catch_warnings(action="ignore"):  # pytest-socket also warns when it refuses
+                return guard(cls, *args, **kwargs)
+        except OSError:  # a mock imitates a failure of the kernel
+            raise
+        except Exception:  # noqa: BLE001 (each guard has its own error)
+            return new_socket(cls, *args, **kwargs)
+
+    return new
 
 
 def socketpair(family: int | None = None, type: int = socket.SOCK_STREAM, proto: int = 0) -> tuple[Any, Any]:

@@ -1,6 +1,7 @@
-"""TLS on simulated sockets, for `SSLContext.wrap_socket`. The TLS of asyncio does not need this.
+"""TLS on simulated sockets, for `SSLContext.wrap_socket`.
 
 `ssl.SSLSocket` is CPython's own. Only its connection to OpenSSL, which needs a kernel socket, is replaced.
+Also for asyncio, an error about a certificate's dates is explained, because OpenSSL reads the real clock.
 """
 
 from __future__ import annotations
@@ -9,11 +10,15 @@ import contextlib
 import ssl
 import weakref
 from collections.abc import Callable
+from functools import wraps
 from typing import Any, Final, TypeVar
 
+from juneau.base.attribute_patch import AttributePatch, bound
 from juneau.sockets.kernel.base_socket import SocketFile
 from juneau.sockets.kernel.file import READABLE, WRITABLE
 from juneau.sockets.receiving import DONTWAIT, readable
+from juneau.testing.network.patching.shims import THIS_THREAD
+from juneau.testing.network.stdlib import clocks
 from juneau.testing.network.stdlib.sockets import SimSocket
 
 T = TypeVar("T")
@@ -23,6 +28,8 @@ HEADER: Final = 5
 RECORD: Final = 16 * 1024
 """The largest plaintext of one record, in bytes."""
 _INCOMPLETE: Final = "The operation did not complete (%s)"
+_DATE_ERRORS: Final = 9, 10
+"""OpenSSL's X509_V_ERR_CERT_NOT_YET_VALID and X509_V_ERR_CERT_HAS_EXPIRED."""
 
 
 class TlsOnSocket:
@@ -94,7 +101,8 @@ class TlsOnSocket:
                 if self._outgoing.pending or what != "read":
                     self._flush(what, deadline)
                 self._fill(what, deadline)
-            except ssl.SSLError:
+            except ssl.SSLError as error:
+                _explain_dates(error)
                 with contextlib.suppress(OSError):
                     self._flush(what, deadline)  # the alert
                 raise
@@ -154,3 +162,50 @@ class TlsOnSocket:
                 raise ssl.SSLWantWriteError(ssl.SSL_ERROR_WANT_WRITE, _INCOMPLETE % "write") from None
             if not file.call(lambda: file.wait(lambda: file.events() & events, deadline, f"TLS {what}")):
                 raise TimeoutError(f"The {what} operation timed out") from None
+
+
+def _explain_dates(error: ssl.SSLError) -> None:
+    """If a certificate's dates have caused `error` on a host, add the virtual date and the remedy to it.
+
+    They go into the message, because clients such as httpx copy only that into their own exception.
+    """
+    simulation = THIS_THREAD.simulation
+    if simulation is None or getattr(error, "verify_code", None) not in _DATE_ERRORS:
+        return
+
+    note = (
+        "OpenSSL checks certificates against the real clock, and the host's virtual date is"
+        f" {clocks.virtual_date(simulation):%Y-%m-%d %H:%M:%S} UTC (make the certificate outside the network,"
+        " as in a plain fixture; or set the fixture juneau_date, or Network(date=…), to datetime.now(UTC))"
+    )
+    simulation.certificate_note = f"A host has refused a certificate for its dates. {note}"
+    if note not in str(error):
+        error.strerror = f"{error.strerror}; {note}"
+        error.args = error.errno, error.strerror
+
+
+def _explaining_dates(real: Any) -> Callable[..., Any]:
+    @wraps(real)
+    def do_handshake(tls: ssl.SSLObject) -> Any:
+        try:
+            return bound(real, tls)()
+        except ssl.SSLCertVerificationError as error:
+            _explain_dates(error)
+            raise
+
+    return do_handshake
+
+
+def _wrapping_simulated(real: Any) -> Callable[..., Any]:
+    def wrap_socket(context: ssl.SSLContext, sock: object, *args: Any, **kwargs: Any) -> Any:
+        if isinstance(sock, SimSocket):
+            return TlsOnSocket(context, sock, *args, **kwargs)
+        return bound(real, context)(sock, *args, **kwargs)
+
+    return wrap_socket
+
+
+PATCHES: Final = (
+    AttributePatch(ssl.SSLContext, "_wrap_socket", _wrapping_simulated),
+    AttributePatch(ssl.SSLObject, "do_handshake", _explaining_dates),
+)
