@@ -221,7 +221,7 @@ class Stack:
                 and not flags_offset & FRAGMENT_MASK
                 and HEADER_BYTES <= total_length <= size
                 and not (words + src + dst) % 0xFFFF  # the header checksum
-                and 0x0100_0000 <= src < 0xE000_0000  # not is_martian(src)
+                and 0x0100_0000 <= src < 0xE000_0000  # no martian; 240.0.0.0/4 takes the general path
                 and src >> 24 != 127
                 and src not in self.addresses
             ):
@@ -554,8 +554,9 @@ def _may_answer_at(ip: int) -> bool:
 def is_martian(ip: int) -> bool:
     """Return whether `ip` cannot be the address of a host (RFC 1122 3.2.1.3, RFC 4291).
 
-    That is: 0.0.0.0/8, `::`, loopback, multicast, reserved, broadcast and IPv4-mapped addresses.
+    That is: 0.0.0.0/8, `::`, loopback, multicast, broadcast and IPv4-mapped addresses. As on Linux, the rest
+    of 240.0.0.0/4 is unicast: some clusters have their Pods there.
     """
     if ip > MAX_IPV4:
         return not LOOPBACK_IPV6 < ip < _IPV6_MULTICAST or unmap_ipv4(ip) != ip
-    return not 0x0100_0000 <= ip < 0xE000_0000 or ip >> 24 == 127
+    return ip < 0x0100_0000 or ip >> 24 == 127 or ip >> 28 == 0xE or ip == MAX_IPV4

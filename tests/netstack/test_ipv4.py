@@ -167,7 +167,8 @@ def test_only_unicast_addresses_can_be_added(ip: str):
     [
         ("0.255.255.255", True), ("1.0.0.0", False), ("126.255.255.255", False), ("127.0.0.0", True),
         ("127.255.255.255", True), ("128.0.0.0", False), ("223.255.255.255", False), ("224.0.0.0", True),
-        ("240.0.0.0", True), ("255.255.255.255", True),
+        ("239.255.255.255", True), ("240.0.0.0", False), ("255.255.255.254", False),
+        ("255.255.255.255", True),
     ],
 )  # fmt: skip
 def test_martians(ip: str, martian: bool):
