@@ -7,16 +7,23 @@ from juneau.services import VpcService, get_readiness
 URL = "redis://redis.data.svc.cluster.local"
 MOST_KEYS = 1000  # of one VPC, so that it cannot fill the memory of Redis
 LONGEST_LINE = 1024
+# Redis runs a script as one step. A lock would not do, because the VPC's Pods write on several nodes.
+SET_UNLESS_FULL = """
+local is_full = redis.call('HLEN', KEYS[1]) >= tonumber(ARGV[3])
+if is_full and redis.call('HEXISTS', KEYS[1], ARGV[1]) == 0 then return 0 end
+redis.call('HSET', KEYS[1], ARGV[1], ARGV[2])
+return 1
+"""
 
 
-class Notes(VpcService):
+class Notes(VpcService, connects_to_pods=False):
     offset = 6
     tcp_ports = (7000,)
     stream_limit = LONGEST_LINE
     pod_env = {"NOTES": "{address}:7000"}
 
     async def start(self):
-        self.hash = f"notes:{self.vpc.uid}"  # a later VPC may get the name and the id, but never the uid
+        self.hash = f"notes:{self.vpc.storage_key}"  # a later VPC may get the name and the id, but not this
         pool = redis.BlockingConnectionPool.from_url(URL, max_connections=4, timeout=5, socket_timeout=5)
         self.redis = redis.Redis.from_pool(pool)
 
@@ -39,11 +46,8 @@ class Notes(VpcService):
             case b"get", key:
                 return await self.redis.hget(self.hash, key) or b""
             case b"set", key, value:
-                is_full = await self.redis.hlen(self.hash) >= MOST_KEYS
-                if is_full and not await self.redis.hexists(self.hash, key):
-                    return b"error: too many keys"
-                await self.redis.hset(self.hash, key, value)
-                return b"ok"
+                is_stored = await self.redis.eval(SET_UNLESS_FULL, 1, self.hash, key, value, MOST_KEYS)
+                return b"ok" if is_stored else b"error: too many keys"
         return b"error: send `set KEY VALUE` or `get KEY`"
 
 

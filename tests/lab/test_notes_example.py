@@ -13,6 +13,7 @@ from contextlib import closing, contextmanager
 from datetime import UTC, datetime
 
 import pytest
+import redis
 from doc_blocks import ROOT
 from isolated_host import isolated_host
 from labcli import TWO_VPCS, pod
@@ -80,6 +81,27 @@ def test_in_the_test_kit(tmp_path):
         net.partition(cache, net.node)
         assert net.run(send("get a"), on=green) == ["error: try again later"]
         assert "TimeoutError" in net.not_ready(green)["notes"]
+
+
+def test_pods_that_write_at_once_on_two_nodes_keep_the_limit(tmp_path):
+    async def write_at_once(pods):
+        writes = [pod.run(send("get a", f"set key{number} 1")) for number, pod in enumerate(pods)]
+        return [answers[1] for answers in await asyncio.gather(*writes)]
+
+    address = own_loopback_address()
+    with (
+        redis_at(address, 6379, tmp_path),
+        redis.Redis(address) as database,
+        ServiceNetwork(load_service(SERVICE), date=datetime.now(UTC)) as net,
+    ):
+        net.real_server(NAME, (address, 6379))
+        notes = f"notes:{net.vpc('blue', original_uid='restored').storage_key}"
+        database.hset(notes, mapping=dict.fromkeys(range(999), "old"))  # one key is left
+        pods = [net.pod("blue", node=node) for node in ("node", "two") * 3]
+
+        assert sorted(net.run(write_at_once(pods))) == ["error: too many keys"] * 5 + ["ok"]
+        assert database.hlen(notes) == 1000
+        assert net.run(send("set 7 new", "get 7"), on=pods[0]) == ["ok", "new"]
 
 
 def test_with_local(tmp_path):
