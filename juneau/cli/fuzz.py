@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import codecs
+import contextlib
 import io
 import os
 import sys
 import time
 import traceback
 import warnings
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -24,6 +26,22 @@ def register(app: typer.Typer) -> None:
     app.command()(fuzz)
 
 
+@contextlib.contextmanager
+def _crash_is_no_finding() -> Iterator[None]:
+    """Exit with 2 after any exception. Python and Typer would exit with 1, which stands for findings."""
+    try:
+        yield
+    except typer.Exit:
+        raise
+    except KeyboardInterrupt:
+        raise typer.Exit(130) from None
+    except BaseException as error:  # also `sys.exit(1)` in the user's code
+        with contextlib.suppress(OSError):  # the error may be that nobody reads the output
+            traceback.print_exc()
+        raise typer.Exit(USAGE) from error
+
+
+@_crash_is_no_finding()
 def fuzz(
     server: Annotated[
         str,
@@ -74,12 +92,22 @@ def fuzz(
         typer.Option(
             metavar="CHECK",
             help="Turn off a check: segmentation, pipelining, exceptions, buffers, truncation, leaks, hangs,"
-            " next-client, no-reply, results, idle, latency, duplicates or reconnects. May be repeated.",
+            " next-client, next-request, no-reply, short-send, tenants, races, results, idle, latency,"
+            " duplicates or reconnects. May be repeated.",
         ),
     ] = None,
+    tenants: Annotated[
+        bool,
+        typer.Option(
+            "--tenants",
+            help="Check that a handler or an application keeps VPCs apart, as is the default for a class.",
+        ),
+    ] = False,
     strict: Annotated[
         bool,
-        typer.Option("--strict", help="Also count logged refusals of bad input, and what may be meant so."),
+        typer.Option(
+            "--strict", help="Also count races, logged refusals of bad input, and what may be meant so."
+        ),
     ] = False,
     accept: Annotated[
         Path | None,
@@ -151,6 +179,7 @@ def fuzz(
                 check=check,
                 setup=setup,
                 skip=[name for names in skip or () for name in names.split(",")],
+                tenants=tenants or None,
                 strict=strict,
                 accept=accept,
                 run_scripts=run_scripts,
@@ -172,11 +201,10 @@ def fuzz(
         save(error.report or fuzzer.Report(error=str(error), subject=subject))
         print(f"error: {error}", file=sys.stderr)
         raise typer.Exit(USAGE) from error
-    except Exception as error:  # Python's own exit status would mean findings
-        traceback.print_exc()
+    except BaseException as error:
         so_far.error = "".join(traceback.format_exception_only(error)).rstrip()
         save(so_far)
-        raise typer.Exit(USAGE) from error
+        raise
     print(report.summary)
     save(report)
     raise typer.Exit(FAILED if report.findings else 0)

@@ -69,7 +69,8 @@ class Client:
     With `udp`, each `Send` is a datagram. With `udp` and `follows`, each datagram goes to the source of the
     latest reply, as in TFTP; `host` must then be an IPv4 address. The client keeps at most `limit` received
     bytes, over all its connections, and then stops reading from TCP. `tls` is the context for a `StartTls`
-    step; the default accepts any certificate.
+    step; the default accepts any certificate. With `local_port`, the first connection has that port of IPv4,
+    and each further one the next.
     """
 
     def __init__(
@@ -81,6 +82,7 @@ class Client:
         tls: ssl.SSLContext | None = None,
         limit: int = sys.maxsize,
         follows: bool = False,
+        local_port: int = 0,
     ) -> None:
         self.sent = bytearray()
         self.received = bytearray()
@@ -96,6 +98,7 @@ class Client:
         self._context = tls
         self._limit = limit
         self._follows = follows
+        self._local_port = local_port
         self._destination: Any = None
         self._loop = asyncio.get_running_loop()
         self._changed = asyncio.Event()
@@ -113,13 +116,21 @@ class Client:
         self.ended_at = None
         self._is_shut = False
         self._reply_start = len(self.received)
+
+        local = None
+        if self._local_port:
+            local = "0.0.0.0", self._local_port
+            self._local_port += 1
+
         if self._udp and self._follows:
             self._destination = self._address
-            await self._loop.create_datagram_endpoint(lambda: _Protocol(self), local_addr=("0.0.0.0", 0))
+            await self._loop.create_datagram_endpoint(
+                lambda: _Protocol(self), local_addr=local or ("0.0.0.0", 0)
+            )
         elif self._udp:
-            await self._loop.create_datagram_endpoint(lambda: _Protocol(self), remote_addr=self._address)
+            await self._loop.create_datagram_endpoint(lambda: _Protocol(self), local, self._address)
         else:
-            await self._loop.create_connection(lambda: _Protocol(self), *self._address)
+            await self._loop.create_connection(lambda: _Protocol(self), *self._address, local_addr=local)
 
     def close(self) -> None:
         if self._transport is not None:

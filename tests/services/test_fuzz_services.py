@@ -9,7 +9,7 @@ from hypothesis import Phase, settings
 
 from juneau.services.dns.message import build_query
 from juneau.services.dns.service import DnsService
-from juneau.testing.fuzz import fuzz, replay
+from juneau.testing.fuzz import check_tenants, fuzz, replay
 from juneau.testing.strategies import Receive, Send
 
 WEB = "93.184.216.34"
@@ -78,6 +78,13 @@ def test_nothing_is_found(name, budget_s):
     drawn = settings() if budget_s > 1 else settings(phases=[Phase.explicit])
     report = fuzz(server, session=session, budget_s=budget_s, seed=0, settings=drawn, **options)
     assert ("has no reply" in str(report)) == name.startswith("syslog")
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("name", [name for name in TARGETS if not name.startswith("syslog")])  # no replies
+def test_vpcs_are_kept_apart(name):
+    server, session, options = TARGETS[name]
+    assert not check_tenants(server, session=session, **options).is_sampled
 
 
 @pytest.mark.slow

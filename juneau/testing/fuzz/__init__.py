@@ -34,6 +34,7 @@ from juneau.testing.fuzz.checks import CHECKS
 from juneau.testing.fuzz.clients.checks import KINDS
 from juneau.testing.fuzz.clients.driver import CallFault
 from juneau.testing.fuzz.clients.search import ClientSearch
+from juneau.testing.fuzz.interference.others import OtherVpc, RacingClient
 from juneau.testing.fuzz.machine import Connection, ServerMachine
 from juneau.testing.fuzz.options import (
     accepted_in,
@@ -48,14 +49,16 @@ from juneau.testing.fuzz.run import Case
 from juneau.testing.fuzz.script import Function
 from juneau.testing.fuzz.search import Reporting
 from juneau.testing.fuzz.server_search import ServerSearch
-from juneau.testing.fuzz.session import is_valid
+from juneau.testing.fuzz.session import Steps, is_valid, messages
 from juneau.testing.fuzz.strategy_search import StrategySearch, errors_of_strategy
 from juneau.testing.fuzz.target import (
     FuzzError,
     RealAddress,
     Target,
+    has_own_class,
     is_handler,
     load,
+    load_for_tenants,
     load_function,
     load_server,
 )
@@ -69,8 +72,11 @@ __all__ = [
     "Finding",
     "FuzzError",
     "Options",
+    "OtherVpc",
+    "RacingClient",
     "Report",
     "ServerMachine",
+    "check_tenants",
     "fuzz",
     "replay",
 ]
@@ -102,9 +108,12 @@ class Options(TypedDict, total=False):
     """A function that gets each `Network` before the server starts, to add hosts that the server needs."""
     skip: Collection[str]
     """The names of the checks to turn off, from `CHECKS`, such as "leaks"."""
+    tenants: bool | None
+    """Whether to check that the server keeps VPCs apart. That is the default for a class of a service. With
+    True, a handler, an application or a function runs as a service, as with `juneau serve`."""
     strict: bool
-    """Whether to also report exceptions that are logged while bad input is refused, and behaviour that may be
-    intended."""
+    """Whether to also report races, exceptions that are logged while bad input is refused, and behaviour that
+    may be intended."""
     accept: str | os.PathLike[str] | None
     """The path of a file of known findings, which then raise no BugsFound. Each line has an id and the
     reason.
@@ -159,8 +168,8 @@ def fuzz(
     the deadline and the health checks. With a strategy, it gets up to 70 % of the budget. The rest is for the
     systematic cases of the drawn session that has the most kinds of messages.
 
-    `tcp`, `udp`, `skip`, `strict`, `accept`, `max_findings`, `output` and `run_scripts` are like the options
-    of `juneau fuzz`. Without findings, return the `Report`.
+    `tcp`, `udp`, `skip`, `tenants`, `strict`, `accept`, `max_findings`, `output` and `run_scripts` are like
+    the options of `juneau fuzz`. Without findings, return the `Report`.
     """
     __tracebackhide__ = True
     if not budget_s > 0 or (max_findings is not None and max_findings < 1):
@@ -196,6 +205,29 @@ def fuzz(
     return report
 
 
+def check_tenants(server: Any, **options: Unpack[Options]) -> Report:
+    """Check only that `server` keeps VPCs apart, with all cases that `fuzz` has for that, and no budget.
+
+    Pass `session` or `client`. The session should store something, and read it in a later message. Raise
+    BugsFound at the first finding, and FuzzError if a case cannot run.
+    """
+    __tracebackhide__ = True
+    if options.get("tenants") is False or "tenants" in checks_to_skip(options.get("skip", ())):
+        raise FuzzError("check_tenants: its only check is turned off (omit `tenants` and `skip`)")
+    options["tenants"] = True
+    search = _prepare(server, options)
+    if type(search) is not ServerSearch:
+        raise FuzzError("check_tenants: it needs one session (pass a strategy to fuzz instead)")
+
+    search.report.subject = subject_of(server, options)
+    search.max_findings = 1
+    search.check_tenants()
+    report = search.finish()
+    if report.findings:
+        raise BugsFound(report)
+    return report
+
+
 def replay(
     server: Any,
     *,
@@ -203,6 +235,10 @@ def replay(
     clients: int = 1,
     split: int = 0,
     reset_after: int = 0,
+    short_sends: bool = False,
+    counts_objects: bool = False,
+    other: OtherVpc | RacingClient | None = None,
+    other_steps: Iterable[Step] | None = None,
     faults: Iterable[CallFault] = (),
     **options: Unpack[Options],
 ) -> None:
@@ -210,21 +246,23 @@ def replay(
 
     `clients` is the number of clients that perform `steps` at once; the default steps are the session. The
     link cuts their segments to `split` bytes, and resets the connection after `reset_after` of their packets.
-    0 turns either off. With the option `calls`, the case is `faults` instead.
+    0 turns either off. With `short_sends`, the server's `send` takes only a part of its data. With
+    `counts_objects`, further clients repeat the steps, to show objects that accumulate.
+
+    `other` is a second client, which performs `other_steps`, by default the session. Only "tenants" or
+    "races" is then checked. With the option `calls`, the case is `faults` instead.
     """
     __tracebackhide__ = True
-    given = None if steps is None else tuple(steps)
-    if given is not None and not (all(isinstance(step, Step) for step in given) and is_valid(given)):
-        raise FuzzError(
-            "replay: steps must be those of juneau.testing.strategies, with no Send after Shutdown"
-        )
+    case = Case(_checked_steps(steps), clients, split, reset_after, short_sends, counts_objects, other)
+    other_steps = _checked_steps(other_steps)
+    if not isinstance(other, OtherVpc | RacingClient) and (other, other_steps) != (None, None):
+        raise FuzzError(f"replay: {other=} (a second client is an OtherVpc or a RacingClient)")
+    if isinstance(other, OtherVpc):
+        options["tenants"] = True
     if clients < 1 or split < 0 or reset_after < 0:
         raise FuzzError(f"replay: {clients=}, {split=}, {reset_after=} (allowed: at least 1, 0 and 0)")
     faults = tuple(faults)
-    if options.get("calls") is None:
-        has_wrong_arguments = bool(faults)
-    else:
-        has_wrong_arguments = Case(given, clients, split, reset_after) != Case(None)
+    has_wrong_arguments = bool(faults) if options.get("calls") is None else case != Case(None)
     if has_wrong_arguments:
         raise FuzzError("replay: `faults` go with `calls`, and the other parts of a case with a session")
     for fault in faults:
@@ -233,10 +271,39 @@ def replay(
     search.report.subject = subject_of(server, options)
     if isinstance(search, ClientSearch):
         search.replay(faults)
+    elif other is not None:
+        search.replay(_with_second_client(case, other_steps, search.session.steps))
     else:
-        search.replay(Case(search.plain.steps if given is None else given, clients, split, reset_after))
+        search.replay(case._replace(steps=search.plain.steps) if steps is None else case)
     if search.report.findings:
         raise BugsFound(search.finish())
+
+
+def _checked_steps(given: Iterable[Step] | None) -> Steps | None:
+    steps = None if given is None else tuple(given)
+    if steps is not None and not (all(isinstance(step, Step) for step in steps) and is_valid(steps)):
+        raise FuzzError(
+            "replay: steps must be those of juneau.testing.strategies, with no Send after Shutdown"
+        )
+    return steps
+
+
+def _with_second_client(case: Case, other_steps: Steps | None, session: Steps) -> Case:
+    """Return `case` with the steps of both clients, which default to `session`, or raise FuzzError."""
+    other = case.other
+    assert other is not None
+    if case != Case(case.steps, other=other):
+        raise FuzzError("replay: `other` goes only with `steps` and `other_steps`")
+
+    steps = session if case.steps is None else case.steps
+    other_steps = session if other_steps is None else other_steps
+    is_race = isinstance(other, RacingClient)
+    needs_message = isinstance(other, RacingClient) or other.when in ("between", "deleted")
+    if needs_message and not 0 <= other.at < len(messages(steps)):
+        raise FuzzError(f"replay {other}: the steps have no message {other.at} (they count from 0)")
+    if is_race and not messages(other_steps):
+        raise FuzzError(f"replay {other}: `other_steps` has no message")
+    return Case(steps, other=other, other_steps=other_steps)
 
 
 def _check_fault(fault: CallFault) -> None:
@@ -305,6 +372,8 @@ def _check_session_source(server: Any, options: Options) -> None:
         raise FuzzError(
             "fuzz: --calls goes with none of --udp, --tls and --check (the client may use TLS itself)"
         )
+    if options.get("calls") is not None and options.get("tenants"):
+        raise FuzzError("fuzz: --tenants checks a server, and --calls a client (pass a session instead)")
 
 
 def _target(server: Any, options: Options) -> Target:
@@ -315,8 +384,10 @@ def _target(server: Any, options: Options) -> Target:
     udp = options.get("udp")
     tls = options.get("tls")
     real = _real_address(server, tcp)
+    tenants = options.get("tenants")
+    loaded = load_for_tenants(server, tcp, udp) if tenants else real or load_server(server, tcp, udp)
     target = Target(
-        real or load_server(server, tcp, udp),
+        loaded,
         real.port if real else tcp or udp,
         udp is not None,
         load_function(options.get("client"), "client", "host", "port"),
@@ -324,6 +395,7 @@ def _target(server: Any, options: Options) -> Target:
         load_function(options.get("setup"), "setup", "network"),
         tls if isinstance(tls, ssl.SSLContext) else None,
         load_function(options.get("calls"), "calls", "host", "port"),
+        has_tenants=has_own_class(loaded) if tenants is None else tenants,
     )
     check_call_runs("setup", target.setup)
     check_call_runs("client", target.client, is_awaited=True)
@@ -336,7 +408,7 @@ def _arguments_as_code(server: Any, target: Target, options: Options) -> dict[st
     name. Each is Python source text, or a `Function` that the test imports.
     """
     given = {"server": server, "tls": target.tls}
-    given |= {key: options.get(key) for key in ("client", "calls", "check", "setup", "strict")}
+    given |= {key: options.get(key) for key in ("client", "calls", "check", "setup", "strict", "tenants")}
     arguments = {key: _code(key, value) for key, value in given.items() if value}
     function = arguments["server"]
     if isinstance(function, Function) and options.get("tcp") and is_handler(server):

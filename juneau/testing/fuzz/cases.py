@@ -224,6 +224,7 @@ class Cases:
     def _whole(self, pairs: dict[int, int]) -> Iterator[Case]:
         bytewise = self._all_cut(edges)
         yield Case(bytewise)
+        yield Case(self._steps, short_sends=True)
         runs: dict[int, int] = {}  # for each message, the first one with which it can be pipelined
         for index in self._messages:
             runs[index] = runs[pairs[index]] if index in pairs else index

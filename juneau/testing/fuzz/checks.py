@@ -20,8 +20,9 @@ only the first problem counts, and each control run costs a new process.
 from __future__ import annotations
 
 import copy
+import functools
 from collections import Counter
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from itertools import takewhile
 from pathlib import Path
 from typing import Any, Final
@@ -29,15 +30,28 @@ from typing import Any, Final
 from juneau.netstack.limits import MIB
 from juneau.netstack.types import MILLISECOND, SECOND
 from juneau.testing.fuzz import ids
+from juneau.testing.fuzz.accumulation import AccumulationJudge, files_of
+from juneau.testing.fuzz.after_refusal import RefusalJudge
 from juneau.testing.fuzz.exceptions import Raised
+from juneau.testing.fuzz.interference.checks import InterferenceJudge
+from juneau.testing.fuzz.interference.tokens import Token, tokens_of
 from juneau.testing.fuzz.mutations import LONG, unknown_word
 from juneau.testing.fuzz.outcome import Observations, Outcome, Reply
 from juneau.testing.fuzz.places import COMBINED, Trace
-from juneau.testing.fuzz.problems import VALID, Problem, fatal_problems, problem_of, problem_of_leak
+from juneau.testing.fuzz.problems import (
+    SHOWN_BYTES,
+    VALID,
+    Problem,
+    excerpt,
+    fatal_problems,
+    problem_of,
+    problem_of_leak,
+    problem_of_send,
+)
 from juneau.testing.fuzz.replies import Pattern, common_prefix
 from juneau.testing.fuzz.report import OWN_CHECK
 from juneau.testing.fuzz.reproducers.verdicts import LINGER_S
-from juneau.testing.fuzz.run import NEXT_BYTES, REPORTED, Case, Conditions, run
+from juneau.testing.fuzz.run import NEXT_BYTES, REPORTED, Case, Conditions, Run, in_process
 from juneau.testing.fuzz.search import first_of, is_new
 from juneau.testing.fuzz.session import CUT, Session, Shape, Steps, cut, duration, messages, positioned
 from juneau.testing.fuzz.sources import Program
@@ -69,6 +83,10 @@ CHECKS: Final = (
     "duplicates",
     "reconnects",
     "truncation",
+    "tenants",
+    "races",
+    "short-send",
+    "next-request",
 )
 HANG_S: Final = 4.0
 """The CPU seconds at one virtual instant that confirm an endless loop. Long input gets up to five times as
@@ -88,7 +106,6 @@ ONE_OF_TWO: Final = "one of two clients gets no reply"
 _DEPENDS_ON_CUT: Final = Problem("segmentation", "", "the reply depends on where the request is cut", "")
 _CUT_SHORT: Final = "the server's own close cuts its reply short"
 _SAMPLES: Final = 4
-_SHOWN: Final = 400
 
 
 class Judge:
@@ -136,6 +153,13 @@ class Judge:
         self._learned: set[tuple[Case, int]] = set()
         self._traces: dict[Steps, Trace] = {}
         self.rejects_replays = False
+        self.interference = InterferenceJudge(self._run_as, self.known)
+        self._after_refusal = RefusalJudge(self._reply)
+
+    @functools.cached_property
+    def accumulation(self) -> AccumulationJudge:
+        files = files_of(self.program(Case(self.session.steps)))
+        return AccumulationJudge(self._run_as, files, strict=self.strict)
 
     def use(self, session: Session, *, is_refused: bool) -> None:
         """Make `session` the ordinary session, with which further cases are compared.
@@ -147,14 +171,20 @@ class Judge:
         self.next_client = Case(session.steps)
         self._is_refused = is_refused
         self._later: Pattern | None = None
+        self._session_tokens: tuple[Token, ...] | None = None
 
     # Runs
 
-    def _run(self, case: Case, **changes: Any) -> Outcome:
+    def _run_as(self, kind: Callable[..., Run], plan: object, **changes: Any) -> Outcome:
+        """Perform a run of the class `kind`, which takes `plan` in the place of a case."""
         self.runs += 1
         usual = Conditions(hang_s=HANG_S + 3 * self._cpu_s, reply_limit=2 * self.session.reply_size + MIB)
-        outcome = run(self.target, case, usual._replace(**changes))
+        outcome = in_process(functools.partial(kind, self.target, plan, usual._replace(**changes)), None)
         self.work += outcome.work
+        return outcome
+
+    def _run(self, case: Case, **changes: Any) -> Outcome:
+        outcome = self._run_as(Run, case, **changes)
         if outcome.failure:
             raise FuzzError(f"in run {self.runs}, {outcome.failure}")
         return outcome
@@ -191,8 +221,15 @@ class Judge:
         Without `outcome`, the case is run first. Without `compare`, its replies are not compared with the
         control's.
         """
-        problems = self._problems(case, outcome or self.observe(case), compare)
-        return first_of((each for each in problems if not each.is_among(self.usual)), self)
+        if case.other is not None:
+            return first_of(self.interference.problems(case, self._tokens()), self)
+
+        outcome = outcome or self.observe(case)
+        problems = self._problems(case, outcome, compare)
+        problem = first_of((each for each in problems if not each.is_among(self.usual)), self)
+        if problem is None or problem.check == "exceptions":
+            return problem
+        return problem.with_tracebacks(outcome.observed.raised, "The server")
 
     def screen(self, cases: Sequence[Case]) -> dict[Case, bool]:
         """Run these cases on one server, which is much faster, and return for each whether it is suspicious.
@@ -249,6 +286,9 @@ class Judge:
 
         Return the first problem of that run, or None. `capture` is the file for its packets.
         """
+        if case.other is not None:
+            return first_of(self.interference.problems(case, self._tokens(), capture), self)
+
         outcome = self.observe(case, is_patient=True, capture=capture)
         control = self.session.shape(case.steps or ()).control
         # Files outlast a run, so earlier cases may have changed the right reply.
@@ -295,7 +335,24 @@ class Judge:
         shape = self.session.shape(steps)
         if len(shape.cuts) != 1 or shape.is_pipelined or case != Case(steps):
             return COMBINED
-        return self._trace(steps[: shape.cuts[0] + 1]).of_parser(self._trace(self.session.steps))
+        return self.trace_to_cut(case).of_parser(self._trace(self.session.steps))
+
+    def trace_to_cut(self, case: Case) -> Trace:
+        steps = case.steps or ()
+        return self._trace(steps[: self.session.shape(steps).cuts[0] + 1])
+
+    def symptom_of_cut(self, case: Case) -> ids.Key | None:
+        """Return the key of the exception or wrong reply that the session has with one cut, known or not."""
+        observed = self._run(case, hang_s=self._suspicious_s + 3 * self._cpu_s).observed
+        if not observed.replies:
+            return None
+
+        for problem in self._exceptions(case, self._shape_of(case), observed):
+            if not problem.is_among(self.usual):
+                return problem.key
+        if self.fits(self.session.steps, observed.replies[0].data):
+            return None
+        return ids.at_place(_DEPENDS_ON_CUT.key, self.place(case, _DEPENDS_ON_CUT))
 
     def _trace(self, steps: Steps) -> Trace:
         if steps not in self._traces:
@@ -329,6 +386,14 @@ class Judge:
                 if not seed or _has_similar_size(other, pattern.example):
                     pattern.learn(other)
         return pattern.matches(reply)
+
+    def _tokens(self) -> tuple[Token, ...]:
+        if self._session_tokens is None:
+            steps = self.session.steps
+            self._session_tokens = tokens_of(
+                steps, self._reply(Case(steps)), self._reply(Case(steps), seed=1)
+            )
+        return self._session_tokens
 
     def is_replayable(self, recorded: bytes) -> bool:
         """Return whether a replay of the session gets the reply `recorded`, or a reply that begins with it.
@@ -391,6 +456,10 @@ class Judge:
         shape = self._shape_of(case)
         first = observed.replies[0]
         is_one_tcp_client = case.clients == 1 and not self.session.udp
+        if observed.unfinished_sends and shape.control and not self.fits(shape.control, first.data):
+            effect = _both(self._pattern(shape.control).example, first)
+            yield from (problem_of_send(send, effect) for send in observed.unfinished_sends)
+            return
         yield from self._exceptions(case, shape, observed)
         yield from _failed_check(observed)
         yield from self._overflow(shape, observed)
@@ -408,6 +477,15 @@ class Judge:
         yield from self._exceptions_for_next_client(observed)
         if case.steps is not None and is_one_tcp_client and self.repeats:
             yield from self._no_reply(case.steps, first)
+            if compare and not self._is_refused:
+                yield from self._after_refusal.problems(self.session, case.steps, first)
+        yield from self._accumulated(case, observed)
+
+    def _accumulated(self, case: Case, observed: Observations) -> Iterator[Problem]:
+        # A task or a connection that is left behind keeps its objects too, which is no further bug.
+        has_other_leak = bool(observed.leaked) or any(count >= REPORTED for count in self._kept.values())
+        if case.counts_objects and not has_other_leak:
+            yield from self.accumulation.problems(case.steps or (), self.session)
 
     def _shape_of(self, case: Case) -> Shape:
         if case.steps is None:
@@ -512,7 +590,7 @@ class Judge:
         else:
             origin = new = edit.new.decode()
         old = data[edit.start : edit.end].decode()
-        details = f"sent: {_excerpt(messages(steps)[-1])}"
+        details = f"sent: {excerpt(messages(steps)[-1])}"
         summary = f"the server neither replies nor closes if {old} becomes {new}"
         yield Problem("no-reply", origin, summary, details, may_be_meant=True)
 
@@ -711,7 +789,7 @@ class Judge:
 def _failed_check(observed: Observations) -> Iterator[Problem]:
     if observed.failed_check:
         failed = observed.failed_check.at_users_statement()
-        details = f"{failed.trace}\nreceived: {_excerpt(observed.replies[0].data)}"
+        details = f"{failed.trace}\nreceived: {excerpt(observed.replies[0].data)}"
         yield Problem(OWN_CHECK, failed.origin, f"your check fails with {failed.summary}", details)
 
 
@@ -800,12 +878,6 @@ def _waiting(case: Case, steps: Steps) -> Case:
 
 
 def _both(expected: bytes, reply: Reply) -> str:
-    start = max(0, common_prefix(expected, reply.data) - _SHOWN // 2)
+    start = max(0, common_prefix(expected, reply.data) - SHOWN_BYTES // 2)
     end = ", then the server closes" if reply.is_closed else ""
-    return f"expected: {_excerpt(expected, start)}\nreceived: {_excerpt(reply.data, start)}{end}"
-
-
-def _excerpt(data: bytes, start: int = 0) -> str:
-    if len(data) <= _SHOWN:
-        return repr(data)
-    return f"{data[start : start + _SHOWN]!r} (from byte {start:,} of {len(data):,})"
+    return f"expected: {excerpt(expected, start)}\nreceived: {excerpt(reply.data, start)}{end}"

@@ -261,9 +261,9 @@ def place_of(frames: Iterable[tuple[FrameType, int]]) -> tuple[str, int] | None:
     return next((place for place in places if not is_stdlib(place[0])), None)
 
 
-def watch_exceptions(bed: Testbed, raised: list[Raised]) -> None:
-    """Append to `raised` each exception that the server does not catch, logs as a warning or error, or
-    formats, while the list has fewer than `_MAX_RAISED`.
+def watch_exceptions(bed: Testbed, raised: list[Raised], is_watched: Callable[[object], bool]) -> None:
+    """Append to `raised` each exception that the program does not catch, logs as a warning or error, or
+    formats, while the list has fewer than `_MAX_RAISED`. `is_watched` gets the `Boot` of its host.
 
     This permanently patches logging libraries and `traceback`, so call it only in a forked process. The
     patches act before handlers, filters and levels, so that no logging configuration hides an exception.
@@ -271,7 +271,7 @@ def watch_exceptions(bed: Testbed, raised: list[Raised]) -> None:
     seen: dict[tuple[type, int, float], Raised] = {}
 
     def add(error: object, boot: Any, is_uncaught: bool = True) -> None:
-        if isinstance(error, BaseException) and boot is bed.host.boot and len(raised) < _MAX_RAISED:
+        if isinstance(error, BaseException) and is_watched(boot) and len(raised) < _MAX_RAISED:
             key = type(error), id(error), bed.net.now  # a reference would keep the frames' sockets open
             if is_uncaught and raised and seen.get(key) is raised[-1] and not raised[-1].is_uncaught:
                 raised.pop()  # a log has formatted it first

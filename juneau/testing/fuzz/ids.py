@@ -39,7 +39,7 @@ def at_place(key: Key, place: str) -> Key:
     return (check, f"{origin}@{place}") if place else key
 
 
-def _symptom(key: Key) -> Key:
+def without_place(key: Key) -> Key:
     check, origin = key
     return check, origin.partition("@")[0]
 
@@ -123,6 +123,7 @@ class Accepted:
         """Read the file, unless `path` is None. Raise ValueError if it is missing or unreadable, or if an
         entry has no reason, or an id that begins with none of `checks`.
         """
+        self.path = path
         self.reasons: dict[str, str] = {}
         """The reason for each accepted finding, by its id."""
         self._occurred: set[Key] = set()
@@ -144,14 +145,14 @@ class Accepted:
                 raise ValueError(f"accept {path}, line {number}: no reason (write it after the id)")
             self.reasons[name] = reason
         self._keys = {part for name in self.reasons for part in _parts(name)}
-        self._symptoms = set(map(_symptom, self._keys))
+        self._symptoms = set(map(without_place, self._keys))
 
     def covers(self, key: Key, same_cause: tuple[Key, ...] = ()) -> bool:
         """Return whether an entry accepts the finding `key`, or one of the findings in `same_cause`.
 
         An entry without `@PLACE` accepts its check and origin at every place in the code.
         """
-        if self._keys.issuperset(_parts(id_of(key))) or _symptom(key) in self._keys:
+        if self._keys.issuperset(_parts(id_of(key))) or without_place(key) in self._keys:
             return True
         return any(map(self.has_symptom, same_cause))
 
@@ -163,7 +164,7 @@ class Accepted:
         """Note that the finding `key` has occurred, so that `has_occurred` is true for the entries that name
         it.
         """
-        self._occurred.update([*_parts(id_of(key)), _symptom(key)])
+        self._occurred.update([*_parts(id_of(key)), without_place(key)])
 
     def has_occurred(self, name: str) -> bool:
         return not self._occurred.isdisjoint(_parts(name))

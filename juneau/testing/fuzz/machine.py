@@ -36,7 +36,7 @@ from juneau.testing.fuzz.recording import start_server
 from juneau.testing.fuzz.report import shown
 from juneau.testing.fuzz.run import Case, Conditions, outcome_of
 from juneau.testing.fuzz.sources import without_directories
-from juneau.testing.fuzz.target import FuzzError, Target, load_server
+from juneau.testing.fuzz.target import FuzzError, Target, load_for_tenants, load_server
 from juneau.testing.network import Network
 from juneau.testing.strategies import Abort, Close, Receive, Send, Shutdown, StartTls, Step
 
@@ -59,7 +59,9 @@ class Connection:
     A read that the end of the connection or its `timeout` (virtual seconds) interrupts returns what has come.
     """
 
-    def __init__(self, machine: ServerMachine) -> None:
+    def __init__(self, machine: ServerMachine, vpc: str = "") -> None:
+        self.vpc = vpc
+        """The name that was passed to `ServerMachine.connect`; "" for the first VPC."""
         self._machine = machine
         self._number = -1
         self._is_closed = True
@@ -117,7 +119,7 @@ class Connection:
         """Close the connection and open a new one, for which the machine's `on_connect` is called."""
         if self._number >= 0:
             self.close()
-        self._number = self._machine._open()
+        self._number = self._machine._open(self.vpc)
         self._is_closed = False
         if type(self._machine).tls:
             self.start_tls()
@@ -189,6 +191,8 @@ class ServerMachine(RuleBasedStateMachine, metaclass=_ClosedIfInitFails):
     """The server's port; by default, its only one."""
     tls: ClassVar[bool | ssl.SSLContext] = False
     """Whether each connection begins with a TLS handshake, or the SSLContext for that handshake."""
+    as_service: ClassVar[bool] = False
+    """Whether a function without arguments runs as a service, as with `juneau serve`, and so in VPCs."""
     faults: ClassVar[Collection[str]] = FAULTS
     """The names of the built-in rules to use: "cut", "loss" and "reset"."""
     skip: ClassVar[Collection[str]] = ()
@@ -246,9 +250,18 @@ class ServerMachine(RuleBasedStateMachine, metaclass=_ClosedIfInitFails):
         """The default connection to the server, which is opened at its first use."""
         return self.connect()
 
-    def connect(self) -> Connection:
-        """Open a further connection, from a new host."""
-        connection = Connection(self)
+    def connect(self, vpc: str = "") -> Connection:
+        """Open a further connection, from a new host.
+
+        For a service, that is a Pod of the VPC named `vpc`, or else of the first. A VPC that does not exist
+        is created with the addresses and settings of the first.
+        """
+        if not isinstance(vpc, str):
+            raise TypeError(f"connect from VPC {vpc!r}: not a name")
+        if vpc and callable(self._target().server):
+            raise FuzzError(f"connect from VPC {vpc}: the server is no service (set `as_service = True`)")
+
+        connection = Connection(self, vpc)
         self.connections.append(connection)
         connection.reconnect()
         return connection
@@ -334,7 +347,8 @@ class ServerMachine(RuleBasedStateMachine, metaclass=_ClosedIfInitFails):
         kind = type(self)
         if kind not in self._targets:
             context = kind.tls if isinstance(kind.tls, ssl.SSLContext) else None
-            server = load_server(kind.server, kind.tcp, None)
+            load = load_for_tenants if kind.as_service else load_server
+            server = load(kind.server, kind.tcp, None)
             target = Target(server, kind.tcp, False, None, None, self.setup_network, context)
             self._targets[kind] = start_server(target, tls=bool(kind.tls))[0]
         if self._targets[kind].udp:
@@ -397,8 +411,8 @@ class ServerMachine(RuleBasedStateMachine, metaclass=_ClosedIfInitFails):
             raise answer.error
         return answer.value
 
-    def _open(self) -> int:
-        self._command("connect", self._opened)
+    def _open(self, vpc: str) -> int:
+        self._command("connect", self._opened, vpc)
         self._opened += 1
         return self._opened - 1
 

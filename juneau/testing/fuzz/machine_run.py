@@ -115,11 +115,16 @@ class MachineRun(Run):
 
     # Commands
 
-    async def connect(self, number: int) -> None:
+    async def connect(self, number: int, vpc: str) -> None:
         async def create() -> Client:
-            return Client(self.bed.address, self.bed.port, tls=self.target.tls)
+            return Client(address, self.bed.port, tls=self.target.tls)
 
-        host = self.bed.add_client()
+        address = self.bed.address
+        if vpc and self.bed.vpcs is not None:
+            await self.bed.vpcs.add(vpc)
+            address = self.bed.vpcs.address_in(vpc)
+
+        host = self.bed.add_client(vpc)
         peer = _Peer(host, await host.run(create()))
         self._peers[number] = peer
         await host.run(peer.client.connect())

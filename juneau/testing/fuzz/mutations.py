@@ -161,6 +161,12 @@ def unknown_word(data: bytes, start: int, end: int) -> Edit:
     return Edit(start, end, _cased((b"qz" * (end - start))[: end - start], data[start:end]))
 
 
+def unknown_words(data: bytes) -> Iterator[Edit]:
+    """Yield an `unknown_word` for each of the first `_NEAREST` words in the first 1,000 bytes."""
+    for word in islice(_NAME.finditer(data, 0, 2 * EDGE), _NEAREST):
+        yield unknown_word(data, *word.span())
+
+
 def _line_end(data: bytes, at: int) -> re.Match[bytes]:
     return next(_LINE_END.finditer(data, at))
 
@@ -238,10 +244,11 @@ class Mutator:
         """Yield edits that each replace one word of `data` by an unknown word, or by a related one from the
         server's code. Only the first `_NEAREST` words in the first 1,000 bytes are replaced.
         """
-        for word in islice(_NAME.finditer(data, 0, 2 * EDGE), _NEAREST):
-            yield unknown_word(data, *word.span())
-            known = filter(_NAME.fullmatch, self._siblings(word[0])[:_NEAREST])
-            yield from (Edit(*word.span(), _cased(new, word[0])) for new in known)
+        for edit in unknown_words(data):
+            yield edit
+            word = data[edit.start : edit.end]
+            known = filter(_NAME.fullmatch, self._siblings(word)[:_NEAREST])
+            yield from (Edit(edit.start, edit.end, _cased(new, word)) for new in known)
 
     # Random edits
 

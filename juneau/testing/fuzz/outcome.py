@@ -10,13 +10,15 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 
 from juneau.testing.fuzz.clients.driver import Result
+from juneau.testing.fuzz.containers import Growth
 from juneau.testing.fuzz.exceptions import Raised
 from juneau.testing.fuzz.places import Trace
 from juneau.testing.fuzz.probes import Discarded, Overflow, Resource
 from juneau.testing.fuzz.session import Steps
+from juneau.testing.fuzz.short_sends import ShortSend
 from juneau.testing.fuzz.sources import Program
 
 _START_ITERATIONS: Final = 300
@@ -44,6 +46,12 @@ class Reply:
     error: str = ""
 
 
+class Transcript(NamedTuple):
+    messages: list[bytes]
+    replies: list[bytes]
+    """What the client has received before its first message, and after each."""
+
+
 @dataclass
 class Observations:
     """What a server has done during one case and after it."""
@@ -59,6 +67,7 @@ class Observations:
     """The exception of the user's own check, or None if that check has passed or has not run."""
     overflow: Overflow = field(default_factory=Overflow)
     discarded: list[Discarded] = field(default_factory=list)
+    unfinished_sends: list[ShortSend] = field(default_factory=list)
     leaked: list[Resource] = field(default_factory=list)
     kept: Counter[str] = field(default_factory=Counter)
     """The number of resources of each kind, beyond those already allowed, that stay but do not grow with
@@ -115,6 +124,9 @@ class Outcome:
     recording: Recording = field(default_factory=Recording)
     results: list[Result] = field(default_factory=list)
     """The results of the calls, if a client is fuzzed."""
+    transcripts: list[Transcript] = field(default_factory=list)
+    """One for each client of a case with `other`."""
+    growing: list[Growth] = field(default_factory=list)
     program: Program = field(default_factory=Program)
     trace: Trace = field(default_factory=Trace)
     batch: list[Outcome] = field(default_factory=list)

@@ -119,7 +119,8 @@ def resources(bed: Testbed) -> Iterator[Resource]:
     net = bed.net
     boot = bed.host.boot
     yield from running(bed, boot)
-    connections = {conn for aio in (bed.aio, boot.aio) for conn in aio.stack.tcp.connections()}
+    stacks = boot.aio, *bed.stacks_of_vpcs().values()
+    connections = {conn for aio in stacks for conn in aio.stack.tcp.connections()}
     for file in net.descriptors._files.values():  # after a reset, only the descriptor is left
         if isinstance(file, TcpSocketFile) and file.machine is boot and file._conn is not None:
             connections.add(file._conn)

@@ -6,7 +6,9 @@ exceptions, crashes, hangs and leaks. A problem that is confirmed and reported i
 
 from __future__ import annotations
 
+import traceback
 from collections.abc import Iterator
+from itertools import takewhile
 from typing import Any, Final, NamedTuple
 
 from juneau.testing.fuzz import ids
@@ -14,11 +16,14 @@ from juneau.testing.fuzz.exceptions import Raised
 from juneau.testing.fuzz.ids import Key
 from juneau.testing.fuzz.outcome import Outcome
 from juneau.testing.fuzz.probes import CONNECTION, Resource
+from juneau.testing.fuzz.short_sends import ShortSend
+from juneau.testing.fuzz.sources import RUNTIME, is_stdlib
 
 VALID: Final = ":valid"
 """The suffix of the origin of an exception for valid input. That is a worse bug than the same exception for
 bad input.
 """
+SHOWN_BYTES: Final = 400
 
 
 class Problem(NamedTuple):
@@ -47,6 +52,8 @@ class Problem(NamedTuple):
     """Whether the run was stopped at its limit of CPU time, before any other check. With more time, it may
     end.
     """
+    symptom: Problem | None = None
+    """The same problem without its cause. Earlier releases reported that, so its id accepts this one too."""
 
     @property
     def key(self) -> Key:
@@ -55,6 +62,12 @@ class Problem(NamedTuple):
     @property
     def key_with_causes(self) -> Key:
         return self.check, " ".join([self.origin, *map(ids.id_of, self.same_cause)])
+
+    def with_tracebacks(self, raised: list[Raised], who: str) -> Problem:
+        """Return the problem with the first two exceptions of its run, which may explain it."""
+        traces = dict.fromkeys(error.trace for error in raised if error.trace not in self.details)
+        paragraphs = [f"{who} has raised:\n{trace}" for trace in list(traces)[:2]]
+        return self._replace(details="\n".join([self.details, *paragraphs]))
 
     def is_among(self, keys: set[Key]) -> bool:
         return not keys.isdisjoint((self.key, self.key_with_causes, *self.same_cause))
@@ -76,6 +89,26 @@ def problem_of(raised: Raised, *, is_valid: bool) -> Problem:
     if is_valid:
         return problem._replace(origin=raised.origin + VALID, summary=f"{summary}, for valid input")
     return problem._replace(same_cause=(("exceptions", raised.origin + VALID),))
+
+
+def problem_of_send(send: ShortSend, effect: str) -> Problem:
+    """Return the problem of a `send` whose rest the program has not sent. `effect` shows what follows."""
+    calls = list(takewhile(lambda call: not call[0].startswith(RUNTIME), send.calls)) or send.calls[:1]
+    file, line, _ = next((call for call in calls if not is_stdlib(call[0])), calls[0])
+    stack = "".join(traceback.format_list([(*call, None) for call in reversed(calls[:6])]))
+    details = (
+        f"{stack}taken: {excerpt(send.taken)}\nlost:  {excerpt(send.rest)}\n"
+        "With a timeout, or without blocking, `send` takes only what fits into the socket's buffer.\n"
+        f"Use `sendall`, or send the rest later.\n{effect}"
+    )
+    summary = "data is lost if `send` takes only a part"
+    return Problem("short-send", ids.statement_at(file, line), summary, details)
+
+
+def excerpt(data: bytes, start: int = 0) -> str:
+    if len(data) <= SHOWN_BYTES:
+        return repr(data)
+    return f"{data[start : start + SHOWN_BYTES]!r} (from byte {start:,} of {len(data):,})"
 
 
 def problem_of_leak(leaked: list[Resource]) -> Problem:

@@ -115,7 +115,11 @@ def _child(work: Callable[..., object], results: IO[bytes], output: IO[bytes] | 
         signal.setitimer(signal.ITIMER_REAL, 0)
         signal.setitimer(signal.ITIMER_PROF, 0)
         try:
-            pickle.dump((is_done, result), results)
+            try:
+                data = pickle.dumps((is_done, result))
+            except Exception:  # noqa: BLE001 (without a result, the parent would blame the server)
+                data = pickle.dumps((False, traceback.format_exc()))
+            results.write(data)
             results.flush()
         finally:
             os._exit(0)

@@ -12,6 +12,8 @@ from xml.etree import ElementTree
 from juneau.testing.strategies import Step
 
 OWN_CHECK: Final = "check"
+SIMULATED_CHECKS: Final = "tenants", "races"
+"""The checks whose scripts run on the simulated network."""
 _SHOWN_LINES: Final = 60
 _SHOWN_CHARS: Final = 2_000
 
@@ -34,7 +36,7 @@ class Finding:
     script: Path | None = None
     """The path of a program on kernel sockets that needs no juneau, or None if none could be made. It exits
     with 1 while the bug exists, with 0 if it does not, and with 2 if it cannot tell. It is untried if
-    `script_problem` is set.
+    `script_problem` is set. For the checks "tenants" and "races", it needs juneau's simulated network.
     """
     versions: str = ""
     """The versions of Python and of the installed packages whose code has run."""
@@ -50,7 +52,8 @@ class Finding:
     def __str__(self) -> str:
         files = [f"{self.capture.stem}.py (a test)", f"{self.capture.name} (packets)"]
         if self.script:
-            files.append(f"{self.script.name} (needs no juneau)")
+            kind = "a script" if self.check in SIMULATED_CHECKS else "needs no juneau"
+            files.append(f"{self.script.name} ({kind})")
         lines = [shown(self.details), "", shown(self.case), "", f"Versions: {self.versions}"]
         lines.append(f"Files: {', '.join(files)}")
         if self.script_problem:
@@ -91,6 +94,8 @@ class Report:
     """
     subject: str = ""
     """A name for the server and the client or session, so that the JUnit reports of two searches differ."""
+    no_time_for: list[str] = field(default_factory=list)
+    """The families of which the budget has allowed no case."""
 
     @property
     def is_sampled(self) -> bool:
@@ -101,7 +106,7 @@ class Report:
 
     @property
     def summary(self) -> str:
-        """The text that follows the findings: what was tried, the notes and the totals."""
+        """The text after the findings: what was tried, the notes, a list of the findings, and totals."""
         lines = []
         if self.findings:
             if self.session:
@@ -137,7 +142,13 @@ class Report:
         ]
         if self.not_seen and self.is_sampled:
             lines.append("Not all cases were tried, so another seed may still find these.")
-        return "\n".join([*lines, f"{result} and {self.cpu_s:.1f} s of CPU time."])
+        for number, finding in enumerate(self.findings, 1):
+            lines.append(f"Finding {number}: {shown(finding.summary)} ({finding.id})")
+
+        last_line = f"{result} and {self.cpu_s:.1f} s of CPU time."
+        if self.no_time_for:
+            last_line += f" There was no time for any case of: {', '.join(self.no_time_for)}."
+        return "\n".join([*lines, last_line])
 
     def to_json(self) -> str:
         """Return the report as JSON, with these keys:

@@ -13,6 +13,7 @@ import functools
 import gc
 import inspect
 import signal
+import socket
 import sys
 import time
 from collections import Counter
@@ -28,10 +29,12 @@ from juneau.netstack.types import MILLISECOND
 from juneau.testing.conversation import Client, Conversation
 from juneau.testing.fuzz import probes, process, sources, unobservable
 from juneau.testing.fuzz.exceptions import Raised, own_frames, place_of, stack_of, summarize, watch_exceptions
+from juneau.testing.fuzz.interference.others import OtherVpc, RacingClient
 from juneau.testing.fuzz.outcome import Outcome, Reply
 from juneau.testing.fuzz.places import Tracer
 from juneau.testing.fuzz.probes import CONNECTION, Overflow, Resource
 from juneau.testing.fuzz.session import Recorder, Steps
+from juneau.testing.fuzz.short_sends import shortened_sends
 from juneau.testing.fuzz.sources import Profiler
 from juneau.testing.fuzz.target import FuzzError, Target, Testbed, call
 from juneau.testing.network import Host, Livelock, Schedule, Split
@@ -82,6 +85,13 @@ class Case(NamedTuple):
     """The size to which the link cuts the client's segments, or 0 to leave them whole."""
     reset_after: int = 0
     """The number of sent packets after which the client's host resets its connections, or 0 for never."""
+    short_sends: bool = False
+    """Whether the server's calls of `send` take only a part of their data."""
+    counts_objects: bool = False
+    """Whether further clients repeat the steps one after another, to show objects that accumulate."""
+    other: OtherVpc | RacingClient | None = None
+    """A second client, which performs `other_steps`."""
+    other_steps: Steps = ()
 
 
 class Conditions(NamedTuple):
@@ -89,6 +99,8 @@ class Conditions(NamedTuple):
 
     seed: int = 0
     other_date: bool = False
+    renames_vpc: bool = False
+    """Whether the VPC that the fuzzer creates for a service has another name, id and uid than usual."""
     hang_s: float = 20.0
     """The CPU seconds without progress after which the run counts as hanging; see `Watchdog`."""
     reply_limit: int = 64 * MIB
@@ -161,9 +173,15 @@ class Run:
         process.preload(given.preload)
         self.watchdog = process.Watchdog(given.hang_s, self._on_hang)
         try:
-            self.bed = Testbed(self.target, given.seed, other_date=given.other_date, capture=given.capture)
+            self.bed = Testbed(
+                self.target,
+                given.seed,
+                other_date=given.other_date,
+                capture=given.capture,
+                renames_vpc=given.renames_vpc,
+            )
             self.watchdog.network = self.bed.net
-            watch_exceptions(self.bed, self._raised)
+            watch_exceptions(self.bed, self._raised, self._is_watched)
             if given.records:
                 probes.watch_handshakes(outcome.recording.handshake_errors)
             if StopReading() in (self.case.steps or ()):
@@ -184,6 +202,10 @@ class Run:
             else:
                 outcome.failure = f"the simulated network has failed:\n{trace}"
         self._finish()
+
+    def _is_watched(self, boot: object) -> bool:
+        """Return whether the exceptions of the host with this `Boot` are recorded."""
+        return boot is self.bed.host.boot
 
     def _finish(self) -> NoReturn:
         self._first.cpu_s = time.process_time()
@@ -290,11 +312,18 @@ class Run:
     async def _observe(self) -> None:
         observed = self.outcome.observed
         given = self.conditions
-        observed.replies = await self._perform(self.case, given.reply_limit, is_first=True)
+        with contextlib.ExitStack() as faults:
+            if self.case.short_sends:
+                faults.enter_context(shortened_sends(self._is_servers, observed.unfinished_sends))
+            observed.replies = await self._perform(self.case, given.reply_limit, is_first=True)
+
         observed.overflow = replace(self._overflow)
         left = await self._settle() if given.next_client is not None else []
         observed.raised = self._take_raised()
         observed.leaked = await self._growing(left)
+
+    def _is_servers(self, sock: socket.socket) -> bool:
+        return running_boot() is self.bed.host.boot
 
     async def _let_next_client_come(self, group: list[Outcome]) -> None:
         case = self.conditions.next_client

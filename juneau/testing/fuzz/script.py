@@ -40,8 +40,8 @@ class Function(NamedTuple):
         return f"load({path!r}, {module!r}, {self.name.removesuffix('()')!r})"
 
 
-Arguments = Mapping[str, str | Function]
-"""The arguments of `replay` by name, each as code or as a function to import."""
+Arguments = Mapping[str, str | Function | Path]
+"""The arguments of `replay` by name, each as code, as a function to import, or as a file."""
 
 
 def code_of_test(
@@ -55,6 +55,8 @@ def code_of_test(
     kinds = sorted({type(each).__name__ for items in lists.values() for each in items or ()})
     module = "fuzz" if "faults" in lists else "strategies"
     imports = {"fuzz": ["replay"]}
+    if "other" in arguments:
+        imports["fuzz"].insert(0, str(arguments["other"]).partition("(")[0])
     imports[module] = kinds + imports.get(module, [])
     lines = [
         f"from juneau.testing.{each} import {', '.join(names)}" for each, names in imports.items() if names
@@ -63,7 +65,7 @@ def code_of_test(
         lines[:0] = ["from hypothesis.strategies import just", ""]
     lines += ["", "", f"def {name}():"]
     given = {key: _argument(value, saved_in) for key, value in arguments.items()}
-    undefined = [code for code in given.values() if code.isidentifier() and code != "True"]
+    undefined = undefined_names(arguments)
     if undefined:
         lines.append(f"    # Define or import first: {', '.join(undefined)}")
     if lists.get("steps") == ():
@@ -76,13 +78,22 @@ def code_of_test(
     return "\n".join([*lines, f"    replay({call})", ""])
 
 
+def undefined_names(arguments: Arguments) -> list[str]:
+    """Return the variables that stand for arguments which cannot be imported."""
+    names = [code for code in arguments.values() if isinstance(code, str) and code.isidentifier()]
+    return [name for name in names if name not in ("True", "False")]
+
+
 def code_of_list(name: str, items: Sequence[Any]) -> str:
     return "\n".join([f"{name} = [", *(f"    {code_of(each)}," for each in items), "]"])
 
 
-def _argument(value: str | Function, saved_in: Path | None) -> str:
+def _argument(value: str | Function | Path, saved_in: Path | None) -> str:
     if isinstance(value, str):
         return value
+    if isinstance(value, Path):
+        code = repr(os.path.relpath(value, saved_in or Path.cwd()))
+        return f"os.path.join(HERE, {code})" if saved_in else code
     code = repr(value.reference(saved_in or Path.cwd()))
     return f"os.path.join(HERE, {code})" if saved_in and isinstance(value.where, Path) else code
 
@@ -102,7 +113,7 @@ def code_of(value: Any) -> str:
         parts = [f"{unit!r} * {n:_}" if n > 1 else repr(unit) for unit, n in repetitions(value)]
         return " + ".join(parts) or "b''"
     if not dataclasses.is_dataclass(value):
-        return f"{value:_}" if isinstance(value, int) else repr(value)
+        return f"{value:_}" if type(value) is int else repr(value)
     arguments = []
     is_by_name = False
     for index, field in enumerate(dataclasses.fields(value)):

@@ -32,8 +32,9 @@ from juneau.testing.fuzz import process, script
 from juneau.testing.fuzz.ids import Accepted, Key, at_place, id_of
 from juneau.testing.fuzz.places import COMBINED
 from juneau.testing.fuzz.problems import Problem
-from juneau.testing.fuzz.report import Finding, Report, shown
+from juneau.testing.fuzz.report import SIMULATED_CHECKS, Finding, Report, shown
 from juneau.testing.fuzz.reproducers.assembly import Draft, NoScript, write_script
+from juneau.testing.fuzz.run import Case
 from juneau.testing.fuzz.sources import Program, without_directories
 from juneau.testing.fuzz.target import RealAddress, Target
 
@@ -212,6 +213,7 @@ class Search(ABC, Generic[C]):
             self._check_findings()
             self._has_stopped_early = False
         if self.report.is_sampled and self._deadline <= budget_s < self._spent():
+            self.report.no_time_for = [name for name, (count, _) in self.report.tried.items() if not count]
             self.report.notes.append(
                 f"A budget of more than {budget_s:g} s (--budget, budget_s) tries more cases."
             )
@@ -232,7 +234,7 @@ class Search(ABC, Generic[C]):
         for key, problem in sorted(self.judge.doubts.items()):
             if self._accepted.covers(key):
                 self._accepted.count(key)
-            else:
+            elif key not in self.judge.known:
                 report.may_be_meant[id_of(key)] = problem.summary
         for name, reason in self._accepted.reasons.items():
             if self._accepted.has_occurred(name):
@@ -363,6 +365,11 @@ class Search(ABC, Generic[C]):
         if problem.check in self.judge.skip:  # a hang, which only a longer run could tell from slow code
             self.judge.on_reported(case, problem)
             return True
+        if problem.symptom is not None and self._is_accepted(case, problem.symptom):
+            self._accepted.count(problem.key)
+            self.judge.known.add(problem.key)
+            return True
+
         place = self.judge.place(case, problem)
         key = at_place(problem.key, place)
         if self._accepted.covers(key) or (place == COMBINED and self._accepted.has_symptom(problem.key)):
@@ -465,12 +472,10 @@ class Search(ABC, Generic[C]):
 
     def _code_of_case(self, arguments: script.Arguments, lists: dict[str, Any]) -> str:
         """Return the case as Python assignments, for `Finding.case`: its steps or faults from `lists`, and
-        `clients`, `split` and `reset_after` if `arguments` has them.
+        its other fields, such as `clients`, if `arguments` has them.
         """
         lines = [script.code_of_list(k, v) for k, v in lists.items() if k != "session" and v is not None]
-        lines += [
-            f"{key} = {arguments[key]}" for key in ("clients", "split", "reset_after") if key in arguments
-        ]
+        lines += [f"{key} = {arguments[key]}" for key in Case._field_defaults if key in arguments]
         return "\n".join(lines)
 
     def _announce(self) -> None:
@@ -486,12 +491,13 @@ class Search(ABC, Generic[C]):
         """
         server = self._server_function()
         target = self.judge.target
+        needs_server = not isinstance(target.server, RealAddress) and problem.check not in SIMULATED_CHECKS
         obstacle = ""
         if not self._run_scripts:
             obstacle = "you have turned that off"
-        elif server is None and not isinstance(target.server, RealAddress):
+        elif server is None and needs_server:
             obstacle = "it cannot start this server, and needs a running one"
-        self.progress(f"trying on kernel sockets: {problem.summary}")
+        self.progress(f"trying the script: {problem.summary}")
         path.unlink(missing_ok=True)
         # These come last, so that PYTHONPATH can choose another version. pytest adds such directories.
         given = {os.path.abspath(each) for each in os.environ.get("PYTHONPATH", "").split(os.pathsep)}

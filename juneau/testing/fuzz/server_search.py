@@ -7,8 +7,11 @@ cases are enumerated rather than drawn. The budget is the CPU time for trying ca
 from __future__ import annotations
 
 import contextlib
+import math
+import os
 import unittest
 from collections.abc import Callable, Collection, Iterator
+from pathlib import Path
 from typing import Any, Final, TypeAlias
 
 import hypothesis
@@ -20,16 +23,22 @@ from hypothesis.internal.reflection import function_digest
 from hypothesis.reporting import current_reporter, with_reporter
 
 from juneau.testing.fuzz import process, script, stored_examples
+from juneau.testing.fuzz.accumulation import one_after_another
+from juneau.testing.fuzz.after_refusal import after_a_refusal
 from juneau.testing.fuzz.cases import Cases, on_the_link
 from juneau.testing.fuzz.checks import Judge
+from juneau.testing.fuzz.ids import Key, at_place, id_of, without_place
+from juneau.testing.fuzz.interference.cases import beside_another_vpc, simultaneous
 from juneau.testing.fuzz.outcome import Outcome
-from juneau.testing.fuzz.problems import Problem, problem_of
+from juneau.testing.fuzz.places import Line
+from juneau.testing.fuzz.problems import VALID, Problem, problem_of
 from juneau.testing.fuzz.report import OWN_CHECK, Report
-from juneau.testing.fuzz.reproducers import of_servers
+from juneau.testing.fuzz.reproducers import of_servers, simulated
 from juneau.testing.fuzz.reproducers.assembly import Draft, NoScript
 from juneau.testing.fuzz.run import NEXT_BYTES, Case
-from juneau.testing.fuzz.search import SHRINK_S, Reporting, Search, Stop
+from juneau.testing.fuzz.search import SHRINK_S, Family, Reporting, Search, Stop
 from juneau.testing.fuzz.session import Session
+from juneau.testing.fuzz.short_reads import symptoms_by_read
 from juneau.testing.fuzz.shrinking import shrink
 from juneau.testing.fuzz.target import FuzzError, Target
 from juneau.testing.strategies import StartTls
@@ -76,6 +85,7 @@ class ServerSearch(Search[Case]):
         self.session = Session(recording.steps or (), udp=target.udp)
         self.judge = judge = Judge(target, self.session, plain.cpu_s, skip, strict=strict)
         self._packets = recording.packets
+        self._short_reads: dict[Session, dict[Line, set[Key]]] = {}
         if target.client is not None:
             judge.repeats = recording.is_sequential and judge.is_replayable(plain.observed.replies[0].data)
             if not judge.repeats:
@@ -90,6 +100,11 @@ class ServerSearch(Search[Case]):
         self.plain = Case(self.session.steps if judge.repeats else None)
 
     def finish(self) -> Report:
+        obstacle = self.judge.interference.obstacle
+        if obstacle:
+            warning = f"Some cases with a second VPC or client were not judged, because {obstacle}"
+            self.warning = f"{self.warning}\n{warning}".lstrip()
+
         report = super().finish()
         if self.plain.steps is not None:
             report.session = script.code_of_list("session", self.plain.steps)
@@ -98,6 +113,34 @@ class ServerSearch(Search[Case]):
         if self.judge.refusals:
             report.notes.append("To report these refusals as findings, pass --strict or strict=True.")
         return report
+
+    def check_tenants(self) -> None:
+        """Try all cases with another VPC, and no others."""
+        if not self.session.reply_size:
+            raise FuzzError("check_tenants: the session has no reply to compare (add a request that reads)")
+
+        self._add([beside_another_vpc(self.session)])
+        with process.shims_installed():
+            self._take_turns(math.inf, also_endless=False)
+        self._require_verdict()
+
+    def replay(self, case: Case) -> None:
+        if case.other is None:
+            super().replay(case)
+            return
+
+        with process.shims_installed():
+            problem = self._verdict(case)
+            while problem is not None and self._is_accepted(case, problem):
+                problem = self._verdict(case)
+            if problem is not None:
+                self._report([case], problem)
+        self._require_verdict()
+
+    def _require_verdict(self) -> None:
+        obstacle = self.judge.interference.obstacle
+        if obstacle and not self.report.findings:
+            raise FuzzError(f"with a second VPC or client, {obstacle}")
 
     def _explore(self, settings: hypothesis.settings, seed: int | None) -> None:
         self._check_plain()
@@ -114,6 +157,7 @@ class ServerSearch(Search[Case]):
         session = self.session
         cases = Cases(session, seed or 0, self.program, pipelines=self.judge.accepts_pipelining())
         families = cases.families()
+        families[1:1] = self._families_of_checks()
         if session.messages:
             families.append(cases.endless())
         has_tls = any(isinstance(step, StartTls) for step in session.steps)
@@ -123,6 +167,19 @@ class ServerSearch(Search[Case]):
             families = [family._replace(may_batch=False) for family in families]
         self._add(families)
         return cases
+
+    def _families_of_checks(self) -> Iterator[Family[Case]]:
+        """Yield the families that serve one check each, if that is on."""
+        session = self.session
+        judge = self.judge
+        if session.reply_size and judge.target.has_tenants and "tenants" not in judge.skip:
+            yield beside_another_vpc(session)
+        if session.reply_size and judge.strict and "races" not in judge.skip:
+            yield simultaneous(session)
+        if not session.udp and judge.repeats and "next-request" not in judge.skip:
+            yield after_a_refusal(session)
+        if not session.udp and "leaks" not in judge.skip:
+            yield one_after_another(session)
 
     def _take_systematic_turns(self, until_s: float) -> None:
         self._awaits_valid_input = True
@@ -250,6 +307,69 @@ class ServerSearch(Search[Case]):
     def _examine_drawn(self, context: Any, case: Case, problem: Problem) -> bool:
         return self._examine(case, problem)
 
+    # One cause, one finding
+
+    def _examine(self, case: Case, problem: Problem, *, shrinks: bool = True) -> bool:
+        if problem.check != "tenants":
+            return super()._examine(case, problem, shrinks=shrinks)
+
+        # A case may have several differences, and an accepted one must not hide the others.
+        difference: Problem | None = problem
+        while difference is not None:
+            if not any(finding.check == "tenants" for finding in self.report.findings):
+                if not super()._examine(case, difference, shrinks=shrinks):
+                    return False
+            elif not self._is_accepted(case, difference):
+                # One shared object changes many replies, and the replies do not show which object it is.
+                name = id_of(difference.key)
+                self.report.notes.append(f"Also depends on another VPC, perhaps for the same cause: {name}")
+                self.judge.on_reported(case, difference)
+            difference = self.judge.verdict(case)
+        return True
+
+    def _is_accepted(self, case: Case, problem: Problem) -> bool:
+        is_accepted = super()._is_accepted(case, problem)
+        if self._accepted.reasons:
+            for read, symptoms in self._short_reads_with(case, problem):
+                if any(map(self._accepted.covers, symptoms)):
+                    self._merge(read, symptoms)
+                    is_accepted = True
+        return is_accepted
+
+    def _report(self, cases: list[Case], suspected: Problem) -> bool:
+        is_reported = super()._report(cases, suspected)
+        goes_on = bool(self.report.tried) and len(self.report.findings) != self.max_findings
+        if is_reported and goes_on:
+            for read, symptoms in self._short_reads_with(cases[0], suspected):
+                self._merge(read, symptoms)
+        return is_reported
+
+    def _short_reads_with(self, case: Case, problem: Problem) -> list[tuple[Line, set[Key]]]:
+        """Return the short reads that have `problem` among several symptoms, each with those symptoms."""
+        may_be_symptom = problem.check == "segmentation" or problem.origin.endswith(VALID)
+        if not may_be_symptom or self.session.udp or not self.session.shape(case.steps or ()).cuts:
+            return []
+
+        if self.session not in self._short_reads:
+            self._short_reads[self.session] = symptoms_by_read(self.judge)
+        key = at_place(problem.key, self.judge.place(case, problem))
+        reads = self._short_reads[self.session].items()
+        return [(read, symptoms) for read, symptoms in reads if key in symptoms and len(symptoms) > 1]
+
+    def _merge(self, read: Line, symptoms: set[Key]) -> None:
+        """List the symptoms of a short read in a note, and report none of them from now on."""
+        for key in symptoms:
+            self.judge.known.update([key, without_place(key)])
+            self._accepted.count(key)
+
+        file, line = read
+        names = ", ".join(sorted(map(id_of, symptoms)))
+        note = f"One cause, the short read at {os.path.basename(file)}:{line}: {names}"
+        if note not in self.report.notes:
+            self.report.notes.append(note)
+
+    # The files of a finding
+
     def _shrink(self, case: Case, fails: Callable[[Case], bool]) -> None:
         shrink(case, self.session, fails)
 
@@ -263,9 +383,15 @@ class ServerSearch(Search[Case]):
         if skip:
             arguments["skip"] = repr(sorted(skip))
         for key, usual in Case._field_defaults.items():
-            if getattr(case, key) != usual:
-                arguments[key] = repr(getattr(case, key))
-        return arguments, {"steps": case.steps, "session": self.plain.steps}
+            if getattr(case, key) != usual and key != "other_steps":
+                arguments[key] = script.code_of(getattr(case, key))
+
+        lists = {"steps": case.steps, "session": self.plain.steps}
+        if case.other is not None:
+            lists["other_steps"] = case.other_steps
+            if self._accepted.path is not None:  # or the test would go on failing for intended sharing
+                arguments["accept"] = Path(self._accepted.path).resolve()
+        return arguments, lists
 
     def _is_effect(self, shortest: Case, problem: Problem) -> bool:
         if problem.check != "exceptions" or problem.evidence is None:
@@ -279,6 +405,9 @@ class ServerSearch(Search[Case]):
         return False
 
     def _drafts(self, cases: list[Case], problem: Problem) -> Iterator[Draft]:
+        if cases[0].other is not None:
+            return iter([simulated.draft(*self._replay_arguments(cases[0], problem))])
+
         check = self._arguments.get("check")
         if any(case.steps is None or case.split or case.reset_after for case in cases):
             raise NoScript("the case needs the simulated link, or your own client")

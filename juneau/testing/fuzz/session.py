@@ -93,6 +93,25 @@ def messages(steps: Iterable[Step]) -> list[bytes]:
     return [step.data for step in steps if isinstance(step, Send)]
 
 
+def exchanges(steps: Steps) -> list[Steps]:
+    """Split the steps before each message. The first part has no message, and may be empty."""
+    starts = [index for index, step in enumerate(steps) if isinstance(step, Send)]
+    return [steps[start:end] for start, end in pairwise([0, *starts, len(steps)])]
+
+
+def without_messages(steps: Steps, start: int, end: int) -> Steps:
+    """Return the steps without the messages from number `start` up to `end`, and without their waits.
+
+    A message that leads to a TLS handshake on its connection stays, because the later ones need it.
+    """
+    kept, *parts = exchanges(steps)
+    for number, part in enumerate(parts):
+        starts_tls = any(isinstance(step, StartTls) for step in part) and Reconnect() not in part
+        if starts_tls or not start <= number < end:
+            kept += part
+    return kept
+
+
 def positioned(steps: Iterable[Step]) -> Iterator[tuple[int, Step]]:
     """Yield each step with the number of bytes that are sent before it."""
     offset = 0

@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from typing import Final, TypeVar
 
 from juneau.netstack.types import SECOND
+from juneau.testing.fuzz.interference.others import OtherVpc
 from juneau.testing.fuzz.run import Case
 from juneau.testing.fuzz.session import (
     CUT,
@@ -34,6 +35,12 @@ def shrink(case: Case, session: Session, fails: Callable[[Case], bool]) -> None:
     `fails` returns whether a form still shows the bug, and has to remember the result. Bytes are removed from
     messages only if the case already sends invalid input.
     """
+    if case.other is not None:
+        _shrink_both_clients(case, fails)
+        return
+    if case.counts_objects:  # these cases are short, and each attempt takes many clients
+        return
+
     for clients in (1, 2, 3, 5, 10):
         if clients < case.clients and fails(case._replace(clients=clients)):
             case = case._replace(clients=clients)
@@ -44,6 +51,23 @@ def shrink(case: Case, session: Session, fails: Callable[[Case], bool]) -> None:
     shrinker.drop_steps()
     shrinker.drop_earlier_exchanges()
     shrinker.shorten_steps()
+
+
+def _shrink_both_clients(case: Case, fails: Callable[[Case], bool]) -> None:
+    """Drop the last messages of each client. The others stay, because `case.other` counts them."""
+    assert case.other is not None
+    shorter = (case._replace(steps=steps) for steps in _beginnings(case.steps or ())[case.other.at :])
+    shortest = next(filter(fails, shorter), case)
+
+    if isinstance(case.other, OtherVpc):  # a racing client needs its last message
+        for steps in _beginnings(case.other_steps):
+            if fails(shortest._replace(other_steps=steps)):
+                return
+
+
+def _beginnings(steps: Steps) -> list[Steps]:
+    """Return the steps before the second message, those before the third, and so on."""
+    return [steps[:index] for index, step in enumerate(steps) if isinstance(step, Send)][1:]
 
 
 class _Shrinker:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import inspect
 import os
 import signal
@@ -14,15 +15,17 @@ from pathlib import Path
 from random import Random
 from typing import Any, Final, NamedTuple
 
+from juneau.netstack.aio import AsyncStack
 from juneau.netstack.limits import KIB, Limits
 from juneau.netstack.types import LOOPBACK_IPV6, Link, Misuse, format_ip, is_ipv6, is_loopback
-from juneau.services import VirtualService, members
+from juneau.services import FunctionService, VirtualService, members
 from juneau.services.framework import STATE_VARIABLE
-from juneau.services.hosting.apps import interface_of, required_arguments, serve_app
+from juneau.services.hosting.apps import interface_of, may_return, required_arguments, serve_app
 from juneau.services.hosting.process import prepare
 from juneau.services.load import LoadError, is_program, resolve, service_of
 from juneau.testing.conversation import Conversation
 from juneau.testing.fuzz.report import Report
+from juneau.testing.fuzz.vpcs import Vpcs
 from juneau.testing.network import Host, Network
 from juneau.testing.network.hosts.address_selection import LOOPBACK_IP
 from juneau.testing.network.scheduler.loop import running_boot
@@ -73,6 +76,8 @@ class Target:
     calls: Callable[[str, int], Any] | None = None
     has_other_port: bool = False
     """Whether the server answers a datagram from another port, to which the client then sends."""
+    has_tenants: bool = False
+    """Whether the server is a service that must keep VPCs apart."""
 
 
 def load(what: Any) -> Any:
@@ -109,11 +114,29 @@ def load_server(what: Any, tcp: int | None, udp: int | None, *, as_service: bool
         return server
     elif len(required_arguments(server) or ()) == 2 and not (tcp or udp or interface_of(server)):
         raise FuzzError(f"load {what}: a handler needs a port (pass --tcp PORT or --udp PORT)")
+    return _service(what, server, tcp, udp)
+
+
+def _service(what: Any, server: Any, tcp: int | None, udp: int | None) -> VirtualService:
     reference = what if isinstance(what, str) else f"server:{getattr(what, '__name__', 'server')}"
     try:
         return service_of(server, reference, tcp_ports=(tcp,) if tcp else (), udp_ports=(udp,) if udp else ())
     except LoadError as error:
         raise FuzzError(str(error)) from error
+
+
+def load_for_tenants(what: Any, tcp: int | None, udp: int | None) -> Any:
+    """Return the server that `what` is or names as a VirtualService, which can run in several VPCs."""
+    server = load_server(what, tcp, udp)
+    if isinstance(server, VirtualService):
+        return server
+    return _service(what, server, tcp if may_return(server) else None, None)
+
+
+def has_own_class(server: Any) -> bool:
+    """Return whether a loaded server was written as a service, and so with several VPCs in mind."""
+    is_wrapper = isinstance(server, FunctionService) and type(server).__module__.startswith("juneau.")
+    return isinstance(server, VirtualService) and not is_wrapper
 
 
 def is_handler(what: Any) -> bool:
@@ -170,8 +193,12 @@ class Testbed:
     """A network with the server. It changes the process for good, so create it only in a forked one."""
 
     host: Host
+    vpcs: Vpcs | None = None
+    """The VPCs, if the server is a service."""
 
-    def __init__(self, target: Target, seed: int, *, other_date: bool, capture: Path | None) -> None:
+    def __init__(
+        self, target: Target, seed: int, *, other_date: bool, capture: Path | None, renames_vpc: bool = False
+    ) -> None:
         self.port = target.port or 0
         self.udp = target.udp
         self._target = target
@@ -201,13 +228,12 @@ class Testbed:
             target.setup(net)
         if isinstance(net, ServiceNetwork):
             service = target.server
-            if not net.view.vpcs:
-                net.vpc("fuzz", settings={service.name: {"enabled": True}} if service.settings_class else {})
-            self._vpc = next(iter(net.view.vpcs.values()))
+            settings = {service.name: {"enabled": True}} if service.settings_class else {}
+            address_of = functools.partial(members.address_of, service)
+            self.vpcs = Vpcs(net, settings, address_of, self._listens_in, START_S, renames_first=renames_vpc)
             self.host = net.node
-            self.aio = net._stack(self._vpc.vpc_id)
-            subnet = next(iter(net.view.subnets_by_vpc[self._vpc.name].values()))
-            self.address = str(members.address_of(service, subnet))
+            self.aio = net._stack(self.vpcs.first.vpc_id)
+            self.address = self.vpcs.address_in(self.vpcs.first.name)
         else:
             self.address = "127.0.0.1"
             self.host = self._on_loopback("server", self.address, f"10.0.0.{len(net.hosts) + 1}")
@@ -234,12 +260,15 @@ class Testbed:
         boot.source = source
         return host
 
-    def add_client(self) -> Host:
-        """Add a client's host with a new address, because a server may ban one that has sent bad input."""
+    def add_client(self, vpc: str = "") -> Host:
+        """Add a client's host with a new address, because a server may ban one that has sent bad input.
+
+        For a service, it is a Pod of `vpc`, or else of the first VPC.
+        """
         self._clients += 1
         name = f"client-{self._clients}"
-        if isinstance(self.net, ServiceNetwork):
-            return self.net.pod(self._vpc.name, name=name)
+        if self.vpcs is not None:
+            return self.vpcs.net.pod(vpc or self.vpcs.first.name, name=name)
         return self._on_loopback(name, format_ip(LOOPBACK_IP + self._clients))
 
     def beside_server(self) -> tuple[Host, str]:
@@ -302,8 +331,23 @@ class Testbed:
             return asyncio.run(serve_app(result, self.port or None))
         return result
 
+    def stacks_of_vpcs(self) -> dict[str, AsyncStack]:
+        """Return the server's stack in each VPC, by the VPC's name."""
+        if not isinstance(self.net, ServiceNetwork):
+            return {}
+        return {name: self.net._stack(vpc.vpc_id) for name, vpc in self.net.view.vpcs.items()}
+
+    def _listens_in(self, vpc: str) -> bool:
+        assert self.vpcs is not None
+        return (self.port, self.udp) in _ports_at(self.stacks_of_vpcs()[vpc], self.vpcs.address_in(vpc))
+
     def _ports(self) -> set[tuple[int, bool]]:
-        bound = [(listener.local, False) for listener in self.aio.stack.tcp.listeners()]
-        bound += [(sock.local, True) for sock in self.aio.stack._udp._sockets.values()]
         hosts = (self.address,) if isinstance(self.net, ServiceNetwork) else ("0.0.0.0", self.address)
-        return {(local.port, udp) for local, udp in bound if format_ip(local.ip) in hosts}
+        return _ports_at(self.aio, *hosts)
+
+
+def _ports_at(aio: AsyncStack, *hosts: str) -> set[tuple[int, bool]]:
+    """Return each port that is open at one of the addresses `hosts`, and whether it is for UDP."""
+    bound = [(listener.local, False) for listener in aio.stack.tcp.listeners()]
+    bound += [(sock.local, True) for sock in aio.stack._udp._sockets.values()]
+    return {(local.port, udp) for local, udp in bound if format_ip(local.ip) in hosts}

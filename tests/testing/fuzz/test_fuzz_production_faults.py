@@ -27,8 +27,8 @@ BUGS = {
     "retries_a_dead_connection": (CallFault(2, "idle-end", 100), "idle:idle-close@"),
     "gives_up_when_refused": (CallFault(0, "restart", 1_300), "leaks:restart@"),
     "keeps_a_damaged_connection": (CallFault(2, "mutate", data=b"qz\r\n"), "results:later-call:damage@"),
-    "hangs_without_its_reader": (CallFault(2, "repeat"), "hangs:damage@"),
-    "loses_its_reader": (CallFault(2, "repeat"), "hangs:reader:damage@"),
+    "hangs_without_its_reader": (CallFault(2, "repeat"), "hangs:ended:InvalidStateError:"),
+    "loses_its_reader": (CallFault(2, "repeat"), "hangs:ended:InvalidStateError:"),
 }
 
 

@@ -34,7 +34,7 @@ from juneau.testing.fuzz.exceptions import Raised
 from juneau.testing.fuzz.ids import Key, function_at
 from juneau.testing.fuzz.outcome import Outcome
 from juneau.testing.fuzz.places import COMBINED, Trace
-from juneau.testing.fuzz.problems import Problem
+from juneau.testing.fuzz.problems import Problem, problem_of_send
 from juneau.testing.fuzz.replies import Pattern
 from juneau.testing.fuzz.run import PATIENCE_S, Conditions
 from juneau.testing.fuzz.search import first_of, is_new
@@ -70,6 +70,7 @@ _PACKET_S: Final = 0.002
 time for each byte before it counts as hanging.
 """
 _SHOWN: Final = 400
+_AROUND_OFFSET: Final = 40
 _IF_AN_ERROR: Final = (
     "\nIf the client reports an error with this value, let your function raise an exception for it."
 )
@@ -90,6 +91,7 @@ _WHAT_HAPPENS: Final = {
     "mutate": "{length} bytes at offset {at} of its replies are replaced by {data}",
     "insert": "the reply {data} is inserted at offset {at} of its replies",
     "repeat": "its replies arrive twice",
+    "short-send": "each `send` takes only half of its data",
 }
 KINDS: Final = tuple(_WHAT_HAPPENS)
 
@@ -178,11 +180,34 @@ class CallsJudge:
         return {case: bool(problem and is_new(self, case, problem)) for case, problem in problems.items()}
 
     def verdict(self, case: Faults, outcome: Outcome | None = None) -> Problem | None:
-        problems = self._problems(case, outcome or self._run(case, self._suspicious_s))
-        problem = first_of(problems, self)
+        outcome = outcome or self._run(case, self._suspicious_s)
+        problem = first_of(self._problems(case, outcome), self)
         if problem is None:
             return None
-        return problem._replace(details=f"{self._story(case)}\n{problem.details}")
+
+        problem = problem._replace(details=f"{self._story(case, outcome.results)}\n{problem.details}")
+        return self._with_cause(problem, outcome.results)
+
+    def _with_cause(self, problem: Problem, results: list[Result]) -> Problem:
+        """Add the exceptions of the client's tasks and threads. A hang is named after the one that has ended
+        its reader, so that two bugs in one reader are two findings.
+        """
+        if problem.evidence is None:
+            return problem
+
+        usual = {error.root for result in self.plain.values() for error in result.raised_in_background}
+        so_far = [result for result in results if result.call <= problem.evidence.call]
+        raised = [error for each in so_far for error in each.raised_in_background if error.root not in usual]
+        causes = [error for error in raised if error.is_uncaught]
+        if problem.origin.startswith("reader"):  # it may have logged the exception, and then returned
+            causes += reversed(raised)
+
+        problem = problem.with_tracebacks(causes + raised, "In the background, the client")
+        if problem.check != "hangs" or not causes:
+            return problem
+        origin = f"ended:{causes[0].origin}"
+        summary = f"{problem.summary}, because of {causes[0].summary}"
+        return problem._replace(origin=origin, summary=summary, same_cause=(), symptom=problem)
 
     def rerun(self, case: Faults, problem: Problem, capture: Path | None = None) -> Problem | None:
         outcome = self._run(case, self._certain_s, capture=capture)
@@ -195,9 +220,15 @@ class CallsJudge:
 
     def on_reported(self, case: Faults, problem: Problem) -> None:
         self.known.add(problem.key)
+        if problem.symptom is not None:  # other problems name it as their cause
+            self.known.add(problem.symptom.key)
 
     def place(self, case: Faults, problem: Problem) -> str:
-        if problem.evidence is None or problem.check in ("exceptions", "reconnects"):
+        if (
+            problem.evidence is None
+            or problem.symptom
+            or problem.check in ("exceptions", "reconnects", "short-send")
+        ):
             return ""
         if len(case) != 1 or case[0].kind == "trickle":
             return COMBINED
@@ -249,6 +280,9 @@ class CallsJudge:
         if outcome.hang or outcome.crash:
             return
         results = outcome.results
+        if any(fault.kind == "short-send" for fault in case):
+            yield from self._after_short_sends(case, results)
+            return
         if all(fault.kind == "idle" for fault in case):
             yield from self._after_idle_time(case, results)
             return
@@ -265,6 +299,17 @@ class CallsJudge:
             yield from self._after_drop(case[0], results)
         yield from self._waits_for_timeout(case, results)
         yield from self._of_later_calls(case, results)
+
+    def _after_short_sends(self, case: Faults, results: list[Result]) -> Iterator[Problem]:
+        """Yield a problem if a call goes wrong, and the client has dropped the rest of a `send`.
+
+        If it has sent all, the server has failed to cope with a request in pieces.
+        """
+        last_call = max(fault.call for fault in case) + self.count
+        wrong = [result for result in results if result.call <= last_call and not self._is_plain(result)]
+        unfinished = [send for result in results for send in result.unfinished_sends]
+        if wrong and unfinished:
+            yield problem_of_send(unfinished[0], self._both(wrong[0]))._replace(evidence=wrong[0])
 
     def _after_idle_time(self, case: Faults, results: list[Result]) -> Iterator[Problem]:
         for result in results:
@@ -592,7 +637,7 @@ class CallsJudge:
         got = f"returned: {result.value[:_SHOWN]}" if result.value is not None else f"raised:   {error}"
         return f"Then, from {name_of(result)}:\nexpected: {expected[:_SHOWN]}\n{got}"
 
-    def _story(self, case: Faults) -> str:
+    def _story(self, case: Faults, results: list[Result]) -> str:
         lines = []
         for fault in case:
             name = name_of(Result(fault.call, fault.call % self.count))
@@ -606,7 +651,20 @@ class CallsJudge:
             if fault.times > 1:
                 what += f", {fault.times} times"
             lines.append(f"In {name}, {what}.")
+
+            if "offset" in _WHAT_HAPPENS[fault.kind]:
+                replies = (result.received for result in results if result.call == fault.call and result.size)
+                usual = self._usual(Result(fault.call, fault.call % self.count))
+                lines += _bytes_at(next(replies, usual.received), fault.at)
         return "\n".join(lines)
+
+
+def _bytes_at(replies: bytes, offset: int) -> list[str]:
+    """Return the line that shows the server's bytes around `offset`, unless they were not kept."""
+    if offset > len(replies):
+        return []
+    before = replies[max(0, offset - _AROUND_OFFSET) : offset]
+    return [f"Offset {offset} is between {before!r} and {replies[offset : offset + _AROUND_OFFSET]!r}."]
 
 
 def _causes(case: Faults) -> list[str]:

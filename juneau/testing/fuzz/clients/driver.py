@@ -3,7 +3,7 @@
 The user gives a list of functions that each use the client library under test. A call runs one of them, and a
 round runs each once. A suspension is a point at which an async call yields to the event loop.
 
-It imports only the standard library, because the script of a finding contains it.
+It imports only the standard library and `short_sends`, because the script of a finding contains it.
 """
 
 import asyncio
@@ -22,6 +22,8 @@ import traceback
 import types
 from collections.abc import Awaitable, Callable, Generator, Sequence
 from typing import Any, NamedTuple
+
+from juneau.testing.fuzz.short_sends import ShortSend, shortened_sends
 
 DELAYS_S = {"delay": 1.3, "stall": 61.0}
 TRICKLED = 2_000
@@ -53,6 +55,8 @@ class CallFault:
 
     "mutate" replaces `length` bytes at offset `at` of the replies by `data`. "insert" adds `data` there,
     which is a whole reply. "repeat" sends the replies twice, `at` milliseconds apart.
+
+    With "short-send", each `send` of the call takes half of its data, unless it blocks without a timeout.
 
     The call is made `times` times in a row, each time with the fault.
     """
@@ -123,6 +127,9 @@ class Result:
     """The client's tasks and threads at the call's end, each as "task FUNCTION" or "thread FUNCTION". Only
     the fuzzer fills this in, in runs without faults or with a damaged reply.
     """
+    raised_in_background: list[Any] = dataclasses.field(default_factory=list)
+    """What the client has logged or not caught since the previous call. Only the fuzzer fills this in."""
+    unfinished_sends: list[ShortSend] = dataclasses.field(default_factory=list)
 
 
 class Relay:
@@ -194,6 +201,9 @@ class Relay:
             reset(writer)
         writer.close()
         self._writers.discard(writer)
+
+    def is_peer_of(self, sock: socket.socket) -> bool:
+        return bool(sock.getpeername()[1] == self.address[1])
 
     def elapsed(self) -> float:
         return asyncio.get_running_loop().time() - self.began
@@ -369,7 +379,10 @@ class Caller:
         if relay.is_damaged or fault.kind in DAMAGES:
             await self._close_if_it_waits(tasks, own)
         pause_s = fault.at / 1000 if restarting else DELAYS_S.get(fault.kind, 0)
-        _, pending = await asyncio.wait(tasks, timeout=relay.timing.hang_s + pause_s)
+        with contextlib.ExitStack() as patches:
+            if fault.kind == "short-send":
+                patches.enter_context(shortened_sends(relay.is_peer_of, own.unfinished_sends))
+            _, pending = await asyncio.wait(tasks, timeout=relay.timing.hang_s + pause_s)
         relay.result = relay.idle
         relay.fault = None
         for result, task in zip(results, tasks, strict=True):
@@ -413,7 +426,10 @@ class Caller:
 
         def in_thread() -> Any:
             self._running[id(result)] = threading.get_ident()
-            return function()
+            try:
+                return function()
+            except TimeoutError as error:  # asyncio would replace it by one without the traceback
+                return error
 
         def on_suspension(future: Any) -> None:
             if fault and task and result.suspensions == fault.at and kind.startswith("cancel-"):

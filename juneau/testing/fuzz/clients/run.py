@@ -49,6 +49,10 @@ class _CallsRun(Run):
         super().__init__(target, Case(None), given, end)
         self._cases = cases
         self._rest_s = rest_s
+        self._client_boot: object = None
+
+    def _is_watched(self, boot: object) -> bool:
+        return super()._is_watched(boot) if self._client_boot is None else boot is self._client_boot
 
     async def main(self) -> None:
         profiler = Profiler(lambda: True, self.conditions.profiles)
@@ -67,11 +71,15 @@ class _CallsRun(Run):
     async def _use_a_client(self, faults: Faults, results: list[Result]) -> None:
         def describe(error: BaseException) -> Raised | str:
             is_needed = not faults or is_damaged or isinstance(error, PROGRAMMING_ERRORS)
-            return summarize(error) if is_needed else repr(error)
+            if is_needed:
+                return summarize(error)
+            # A traceback takes time, so only the run that is reported has one.
+            return summarize(error).trace if self.conditions.capture else repr(error)
 
         def on_result(result: Result) -> None:
             if is_damaged or not faults:
                 result.background = frozenset(each.kind for each in probes.running(self.bed, client.boot))
+            result.raised_in_background = self._take_raised()
             results.append(result)
             if self.conditions.traces and faults and result.call == faults[0].call:
                 self._finish()
@@ -93,6 +101,8 @@ class _CallsRun(Run):
         host, address = self.bed.beside_server()
         await host.run(relay.start(address))
         client = self.bed.add_client()
+        self._client_boot = client.boot
+        self._take_raised()
         if self.conditions.traces:
             Tracer(self.outcome.trace, is_traced)
         await client.run(Caller(relay, on_result, describe).run(self.target.calls, faults))

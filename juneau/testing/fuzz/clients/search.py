@@ -59,7 +59,7 @@ _DROPPED_MS: Final = {
 For "idle-reset" and "idle-end", it is the time from the end of the connections to the next call; with 0, the
 client learns of the end only during that call. For "restart", it is how long the server refuses connections.
 """
-_NOT_COMBINED: Final = "idle", "restart", *driver.DAMAGES
+_NOT_COMBINED: Final = "idle", "restart", "short-send", *driver.DAMAGES
 
 
 class ClientSearch(Search[Faults]):
@@ -191,6 +191,7 @@ class ClientSearch(Search[Faults]):
         mixed = cancels + at_bytes(["cancel", "end", "reset", "stall"], few)
         trickles = [CallFault(result.call, "trickle") for result in results if result.size > 1]
         yield "cut", trickles + at_bytes(["cut"], [point for point in points if point[1]])
+        yield "short sends", [CallFault(result.call, "short-send") for result in results if result.sent]
         yield "delayed", at_bytes(driver.DELAYS_S, points)
         yield "ended", at_bytes(["end"], points)
         yield "reset", at_bytes(["reset"], points)
@@ -279,7 +280,7 @@ class ClientSearch(Search[Faults]):
         calls = self._arguments["calls"]
         if not isinstance(calls, script.Function):
             raise NoScript("it cannot import your calls (define the function at the top level of a module)")
-        return of_clients.drafts(self.judge, cases[0], problem, calls)
+        return of_clients.drafts(self.judge, cases[0], problem.symptom or problem, calls)
 
 
 def _points(results: list[Result], random: Random) -> tuple[list[tuple[int, int]], list[tuple[int, int]]]:

@@ -27,20 +27,31 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from juneau.testing.fuzz import except_clauses, replies
+from juneau.testing.fuzz import containers, except_clauses, replies, short_sends
 from juneau.testing.fuzz.clients import driver
 from juneau.testing.fuzz.reproducers import calls, connection, hosting, verdicts
 from juneau.testing.fuzz.script import Function, comment
 
 LONGEST_S: Final = 40
 """The most seconds of pauses that a script may have if the fuzzer is to try it."""
-_MODULES: Final = hosting, connection, replies, except_clauses, verdicts, driver, calls
+_MODULES: Final = (
+    hosting,
+    connection,
+    replies,
+    except_clauses,
+    containers,
+    short_sends,
+    verdicts,
+    driver,
+    calls,
+)
 _USAGE: Final = """\
-Usage: python {name} [HOST [PORT]]
+Usage: python {command}
 {server}
 Exit status: 1 if the bug occurs, 0 if it does not, 2 if this script cannot tell."""
 _STARTS_SERVER: Final = "Without HOST, it starts the server in its own process, on a free port of 127.0.0.1."
 _NEEDS_SERVER: Final = "Start the server first."
+_NEEDS_JUNEAU: Final = "It runs the server on juneau's simulated network."
 _LOAD: Final = """
 
 def load(directory, module, name):
@@ -62,6 +73,8 @@ class Draft(NamedTuple):
     """The approximate number of seconds that the script's pauses take."""
     settings: tuple[str, ...] = ()
     """The statements that run before `main()`."""
+    is_simulated: bool = False
+    """Whether `main()` starts the server itself, on the simulated network."""
 
 
 def write_script(
@@ -74,10 +87,13 @@ def write_script(
     or gives no verdict.
     """
     tried = []
+    where = "on kernel sockets"
     for draft in drafts:
         if draft in tried:
             continue
         tried.append(draft)
+        if draft.is_simulated:
+            where = "in a new interpreter"
         path.write_text(header + assemble(path.name, draft, port, server), encoding="utf-8")
         if obstacle or draft.seconds > LONGEST_S:
             reason = obstacle or f"it takes {draft.seconds:.0f} s"
@@ -88,8 +104,8 @@ def write_script(
         if status is None:
             raise NoScript("it does not end")
         if status != 0:
-            raise NoScript(f"on kernel sockets, it ends with: {said}")
-    raise NoScript("on kernel sockets, the case does not show the bug")
+            raise NoScript(f"{where}, it ends with: {said}")
+    raise NoScript(f"{where}, the case does not show the bug")
 
 
 def assemble(name: str, draft: Draft, port: int, server: Function | None) -> str:
@@ -99,12 +115,20 @@ def assemble(name: str, draft: Draft, port: int, server: Function | None) -> str
         starts = f"lambda: serving({server.loaded()}, {port})"
     else:
         starts = f"lambda: {server.loaded()}()"
-    end = "".join(f"{line}\n" for line in (*draft.settings, f"start(main, {port}, {starts})"))
+
+    if draft.is_simulated:
+        last_line = "conclude(main)"
+        usage = _USAGE.format(command=name, server=_NEEDS_JUNEAU)
+    else:
+        last_line = f"start(main, {port}, {starts})"
+        hosting_note = _NEEDS_SERVER if server is None else _STARTS_SERVER
+        usage = _USAGE.format(command=f"{name} [HOST [PORT]]", server=hosting_note)
+
+    end = "".join(f"{line}\n" for line in (*draft.settings, last_line))
     own = draft.code
     if "load(" in draft.code + end:
         own += _LOAD
     imports, definitions = _needed(own + end)
-    usage = _USAGE.format(name=name, server=_NEEDS_SERVER if server is None else _STARTS_SERVER)
     parts = [
         "\n".join(imports),
         own.strip(),

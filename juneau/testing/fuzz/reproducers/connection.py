@@ -24,6 +24,7 @@ class Connection:
     def __init__(self) -> None:
         self.sent = bytearray()
         self.received = bytearray()
+        self.last_reply_start = 0
         self.end = ""
         """A description of how the server has ended the connection, or "" while it is open."""
         self.is_reading = True
@@ -65,6 +66,7 @@ class Connection:
             self._has_waited = False
             self._awaited = len(self.received)
         self.sent += data
+        self.last_reply_start = len(self.received)
         if State.kind == socket.SOCK_DGRAM:
             self._try(lambda: self._sock.sendto(data, self._peer))
         else:

@@ -86,6 +86,9 @@ def _statements(judge: CallsJudge, case: Faults, problem: Problem) -> Iterator[s
             is_wrong += " and result.value is not None" if result.value else " and result.size"
         case "hangs":
             is_wrong = "result.waits_at"
+        case "short-send":
+            hang_s = round(5 + 2 * max(usual.seconds for usual in judge.plain.values()))
+            is_wrong = "any(each.unfinished_sends for each in results) and not calls.is_plain(result)"
         case "segmentation":
             is_wrong = "not calls.is_plain(result)"
         case "idle":

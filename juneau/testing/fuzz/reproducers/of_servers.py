@@ -6,7 +6,9 @@ from collections.abc import Iterator
 from typing import Final
 
 from juneau.netstack.types import SECOND
+from juneau.testing.fuzz.after_refusal import without_refused
 from juneau.testing.fuzz.checks import LARGEST_CAP, NOT_SERVED, ONE_OF_TWO, Judge
+from juneau.testing.fuzz.containers import Growth
 from juneau.testing.fuzz.exceptions import Raised
 from juneau.testing.fuzz.problems import Problem
 from juneau.testing.fuzz.report import OWN_CHECK
@@ -104,6 +106,12 @@ def _verdict(
             return f"ends_process(clients, {wait_s=})", None
         case "hangs":
             return f"spins(clients, {wait_s=})", None
+        case "short-send":
+            return "loses_rest_of_send(clients, ORDINARY)", control
+        case "next-request":
+            return "last_reply_differs(clients, ORDINARY)", without_refused(steps)
+        case "leaks" if isinstance(evidence, Growth):
+            return f"accumulates(clients, {judge.accumulation.files!r}, {evidence.name!r})", None
         case "leaks":
             kind = evidence.origin.partition(":")[0]
             function = evidence.kind.partition(" ")[2] if kind in ("task", "thread") else ""

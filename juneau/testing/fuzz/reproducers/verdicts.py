@@ -24,10 +24,12 @@ from asyncio import selector_events, sslproto
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple, TypeAlias
 
+from juneau.testing.fuzz.containers import GrowthWatch
 from juneau.testing.fuzz.except_clauses import caught_by_name, parsed
 from juneau.testing.fuzz.replies import Pattern
 from juneau.testing.fuzz.reproducers.connection import Connection
 from juneau.testing.fuzz.reproducers.hosting import State, finish, pause, require_hosting, skip
+from juneau.testing.fuzz.short_sends import ShortSend, shortened_sends
 
 Clients: TypeAlias = Callable[[], list[Connection]]
 
@@ -244,6 +246,21 @@ def leaks(clients: Clients, kind: str, function: str = "") -> str:
     return f"each such client leaves one more {kind} {function}".rstrip()
 
 
+def accumulates(clients: Clients, files: tuple[str, ...], name: str) -> str:
+    """Return a verdict if the container `name`, of the code in `files`, grows with each client."""
+    clients()
+    require_hosting()
+    skip(CLEANUP_S)
+    watch = GrowthWatch(files, State.server)
+
+    for _ in range(2):
+        count = len(clients())
+        skip(CLEANUP_S)
+        if name not in [growth.name for growth in watch.after(count)]:
+            return ""
+    return f"each such client leaves one more item in {name}"
+
+
 def watch_writes(is_watched: Callable[[], bool], on_overflow: Callable[[int], object], *kinds: Any) -> None:
     """Patch asyncio's socket and TLS transports, and the transport classes `kinds`, to detect overflows while
     `is_watched()` is true.
@@ -408,6 +425,34 @@ def reply_differs(clients: Clients, ordinary: Clients, is_pipelined: bool) -> st
         if not is_excused:
             return f"expected {pattern.example[:400]!r}, received {reply[:400]!r}"
     return ""
+
+
+def loses_rest_of_send(clients: Clients, ordinary: Clients) -> str:
+    def with_short_sends() -> list[Connection]:
+        with shortened_sends(lambda sock: True, unfinished):  # the clients call only `sendall`
+            return clients()
+
+    require_hosting()
+    unfinished: list[ShortSend] = []
+    verdict = reply_differs(with_short_sends, ordinary, is_pipelined=False)
+    return verdict if unfinished else ""
+
+
+def last_reply_differs(clients: Clients, ordinary: Clients) -> str:
+    """Return a verdict if the last request gets another reply than usual. The server may close instead."""
+
+    def last_reply(client: Connection) -> bytes:
+        return bytes(client.received[client.last_reply_start :])
+
+    pattern = Pattern(last_reply(ordinary()[0]))
+    pattern.ignore_numbers()
+    [client] = clients()
+    pattern.learn(last_reply(ordinary()[0]))
+
+    reply = last_reply(client)
+    if pattern.matches(reply) or (client.end and not reply):
+        return ""
+    return f"expected {pattern.example[:400]!r}, received {reply[:400]!r}"
 
 
 def reply_is_missing(clients: Clients, ordinary: Clients) -> str:
