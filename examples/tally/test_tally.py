@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 from tally import Tally
 
 from juneau.testing.conversation import converse
+from juneau.testing.fuzz import check_tenants
 from juneau.testing.services import ServiceNetwork
 from juneau.testing.strategies import conversations
 
@@ -33,6 +34,11 @@ def test_a_new_vpc_gets_nothing_of_a_deleted_one():
         old = net.delete_vpc("blue")
         net.vpc("blue", vpc_id=old.vpc_id)  # names and ids are reused
         assert net.run(send("ann"), on=net.pod("blue")) == ["ann 1"]
+
+
+def test_no_vpc_changes_the_answers_of_another():
+    """When you add a command, add it to this session. It should store something, and then read it."""
+    check_tenants(Tally, session=[b"ann\n", b"ann\n"])
 
 
 def test_settings():

@@ -27,7 +27,7 @@ def test_the_package_passes_its_tests_whatever_the_name(tmp_path: Path, monkeypa
         text=True,
         timeout=200,
     )
-    assert "4 passed" in done.stdout, done.stdout
+    assert "5 passed" in done.stdout, done.stdout
 
 
 @pytest.mark.parametrize(

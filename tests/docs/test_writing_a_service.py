@@ -64,7 +64,7 @@ def test_the_first_service_answers_in_a_lab(run, tmp_path: Path):
 @pytest.mark.root
 def test_from_an_empty_folder_to_two_vpcs(run, tmp_path: Path):
     output = run(f"set -e\n{block(PAGE, 'new', 'sh')}", tmp_path, CI="1")  # the same examples each time
-    for expected in ("4 passed", "ann 1\nann 2\n", "ann 10\n", "removed lab"):
+    for expected in ("5 passed", "ann 1\nann 2\n", "ann 10\n", "removed lab"):
         assert expected in output
     counted = [line.split() for line in output.splitlines() if line.startswith("tally ")]
     assert ["tally", "blue", "lines", "2"] in [line[:4] for line in counted]
