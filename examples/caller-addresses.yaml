@@ -102,9 +102,23 @@ data:
         location / {
           auth_request /caller;
           auth_request_set $vpc $upstream_http_juneau_vpc;
-          auth_request_set $pod $upstream_http_juneau_namespace/$upstream_http_juneau_pod;
+          auth_request_set $namespace $upstream_http_juneau_namespace;
+          auth_request_set $pod $upstream_http_juneau_pod;
+          auth_request_set $pod_uid $upstream_http_juneau_pod_uid;
+          auth_request_set $service_account $upstream_http_juneau_service_account;
+          auth_request_set $node $upstream_http_juneau_node;
+          auth_request_set $labels $upstream_http_juneau_labels;
+          auth_request_set $labels_omitted $upstream_http_juneau_labels_omitted;
+          # Set them all: nginx passes on a client's own header of any other name.
           proxy_set_header Juneau-Vpc $vpc;
+          proxy_set_header Juneau-Namespace $namespace;
           proxy_set_header Juneau-Pod $pod;
+          proxy_set_header Juneau-Pod-Uid $pod_uid;
+          proxy_set_header Juneau-Service-Account $service_account;
+          proxy_set_header Juneau-Node $node;
+          proxy_set_header Juneau-Labels $labels;
+          proxy_set_header Juneau-Labels-Omitted $labels_omitted;
+          proxy_set_header Juneau-Caller-Address "";
           proxy_pass http://127.0.0.1:8081;
         }
         location = /caller {
@@ -121,11 +135,11 @@ data:
       }
       server {  # It stands for your application.
         listen 127.0.0.1:8081;
-        return 200 "hello $http_juneau_pod of Vpc $http_juneau_vpc\n";
+        return 200 "hello $http_juneau_namespace/$http_juneau_pod of Vpc $http_juneau_vpc\n";
       }
     }
 ---
-# One Pod is enough for a lab's one node. On a cluster, use a DaemonSet.
+# One Pod is enough for a lab's one node. On a cluster, use the DaemonSet in docs/services/caller-addresses.md.
 apiVersion: v1
 kind: Pod
 metadata:

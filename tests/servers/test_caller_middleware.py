@@ -17,14 +17,17 @@ from itertools import count
 from pathlib import Path
 
 import pytest
-from caller_apps import plain_asgi, plain_wsgi
+import uvloop
+from caller_apps import LOOPBACK_SPACE, plain_asgi, plain_wsgi
+from doc_blocks import block
 from ports import reserved_port
 from waiting import WAIT_TIMEOUT_S, until, wait_until
 from websockets.exceptions import InvalidStatus
 from websockets.sync.client import connect
 
 from juneau.services import PodIdentity, caller_middleware
-from juneau.services.caller_middleware import AsgiCallerMiddleware, WsgiCallerMiddleware
+from juneau.services.caller_middleware import AsgiCallerMiddleware, WsgiCallerMiddleware, with_caller
+from juneau.services.load import load_service
 from juneau.testing.services import ServiceNetwork
 
 pytestmark = pytest.mark.slow
@@ -410,7 +413,68 @@ def test_a_bad_url_is_refused_at_once(make, url):
         make(url)
 
 
+async def test_an_application_keeps_its_own_state_named_vpc(lookup):
+    states = []
+
+    async def app(scope, receive, send):
+        states.append(scope["state"])
+
+    scope = {"type": "http", "client": (ANN, 1), "headers": [], "state": {"vpc": "own"}}
+    await AsgiCallerMiddleware(app, lookup=lookup.url)(scope, None, None)
+    assert states == [{"pod": pod_at(ANN), "vpc": "own"}]
+
+
+# TCP handlers
+
+
+def handler_of_the_guide():
+    names = {"__name__": "guide"}
+    exec(block("docs/services/caller-addresses.md", "handler", "python"), names)
+    return names["handle"]
+
+
+def read_from(address, source=None):
+    with socket.create_connection(address, WAIT_TIMEOUT_S, source) as sock, sock.makefile() as file:
+        return file.read()
+
+
+@pytest.fixture(params=[asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
+def call_handler(request, lookup, monkeypatch):
+    monkeypatch.setattr(caller_middleware, "SPACE", LOOPBACK_SPACE)
+
+    async def call(handle, source):
+        async with await asyncio.start_server(with_caller(handle, lookup=lookup.url), "127.0.0.1") as server:
+            return await asyncio.to_thread(read_from, server.sockets[0].getsockname(), (source, 0))
+
+    return lambda handle, source: request.param(call(handle, source))
+
+
+def test_a_handler_gets_the_pod_and_its_vpc_or_is_not_called(call_handler, lookup):
+    handle = handler_of_the_guide().__wrapped__
+    assert call_handler(handle, "127.64.8.1") == "hello pod-127.64.8.1 of Vpc blue\n"
+    assert call_handler(handle, "127.0.0.1") == ""
+
+    lookup.answers["127.64.8.2"] = (500, b"")
+    with pytest.raises(ConnectionResetError):
+        call_handler(handle, "127.64.8.2")
+
+
+def test_a_handler_that_raises_resets_its_connection(call_handler):
+    async def handle(reader, writer):
+        writer.write(b"half an answer")
+        raise RuntimeError("broken")
+
+    with pytest.raises(ConnectionResetError):
+        call_handler(handle, "127.64.8.1")
+
+
 # Under a worker
+
+
+def test_a_wrapped_handler_runs_as_a_service():
+    with ServiceNetwork(load_service(handler_of_the_guide(), tcp_ports=(7000,))) as net:
+        pod = net.pod("green", name="till")
+        assert net.run(asyncio.to_thread(read_from, ("handle", 7000)), on=pod) == "hello till of Vpc green\n"
 
 
 @pytest.mark.parametrize(
