@@ -13,7 +13,8 @@ from juneau.model.pod_identity import PodIdentity
 
 SPACE: Final = IPv4Network("240.0.0.0/4")
 """The CIDR that must contain the pool from which the VPCs' ranges of caller addresses are allocated.
-Admission keeps Subnets and the addresses of VpcEndpoints out of it, and BPF lets no other sender use it.
+Admission keeps tenants' Subnets and the addresses of VpcEndpoints out of it, and BPF lets no other sender use
+it inside a VPC.
 """
 DEFAULT_POOL: Final = IPv4Network("240.0.0.0/6")
 RANGE_PREFIX: Final = 20

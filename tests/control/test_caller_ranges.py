@@ -11,6 +11,7 @@ from manifest_text import subnet, vpc
 from juneau.control.api.admission import Denied
 from juneau.control.api.conversion import caller_ranges
 from juneau.control.api.conversion.vpcs_and_services import vpc_of
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import AllocationLease, Condition, Service, Status, Subnet, Vpc, now
 from juneau.control.api.resources.core import CALLER_ADDRESSES
 from juneau.control.controllers import vpc as vpc_controller
@@ -371,3 +372,20 @@ def test_nodes_never_allow_them_in_the_cluster_network(name, is_allowed):
     [stored] = kit.parse(vpc(name, PROVIDER % "true"))
     stored = stored.model_copy(update={"status": stored.status.model_copy(update={"vpc_id": 1})})
     assert vpc_of(stored).caller_addresses is is_allowed
+
+
+@pytest.mark.parametrize(
+    ("name", "cidr", "is_admitted"),
+    [
+        ("default", "240.16.0.0/16", True),
+        ("default", "255.255.0.0/16", False),
+        ("default", "224.16.0.0/16", False),
+        ("red", "240.16.0.0/16", False),
+    ],
+)
+def test_only_the_cluster_network_may_be_where_caller_ranges_are(name, cidr, is_admitted):
+    refusal = kit.refusal(Objects(), subnet(name, name, cidr))
+    if is_admitted:
+        assert refusal == ""
+    else:
+        assert "no unicast addresses" in refusal

@@ -17,6 +17,7 @@ from juneau.control.api.resources import Key
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC, ClusterView, Pod
 from juneau.model.ids import Mac
 from juneau.model.ids import Protocol as IpProtocol
+from juneau.netstack.types import is_multicast_or_broadcast
 from juneau.node.features.base import Feature
 from juneau.node.features.causes import BY_SERVICE, Cause, Reason
 from juneau.node.features.causes.destination_pods import receivers_of
@@ -211,7 +212,7 @@ def _host_client(view: ClusterView, text: str) -> Pod:
         address = IPv4Address(text)
     except AddressValueError as error:
         raise Untraceable(f"not an address: {error}") from None
-    if address.is_loopback or address.is_multicast or address.is_reserved or address.is_unspecified:
+    if address.is_loopback or address.is_unspecified or is_multicast_or_broadcast(int(address)):
         raise Untraceable(f"{address} cannot be the source address of a client")
     if DEFAULT_VPC not in view.vpcs or DEFAULT_SUBNET not in view.subnets:
         raise Untraceable(f"Subnet {DEFAULT_SUBNET} is not ready, so no client can enter a Vpc")

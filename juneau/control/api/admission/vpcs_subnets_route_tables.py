@@ -35,6 +35,7 @@ from juneau.control.api.resources import (
     VpcEndpoint,
 )
 from juneau.model import policy
+from juneau.model.caller_addresses import SPACE as CALLER_SPACE
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 
 MAX_SUBNETS: Final = 3500
@@ -153,7 +154,11 @@ def _cidr(objects: Objects, new: Subnet, installation: Installation) -> Iterator
         hint = "gateway, DNS and a service need addresses too" if small else "use several Subnets"
         yield Refusal(f"spec.cidr {cidr}: prefix /{cidr.prefixlen}, allowed /16 to /28", hint)
         return
-    yield from cidr_overlaps.unicast("spec.cidr", cidr)
+    # Some clusters, such as GKE's, have their Pods in 240.0.0.0/4. Those cannot pass for callers, because BPF
+    # SNATs every client of the cluster network that has such an address.
+    is_class_e = cidr.subnet_of(CALLER_SPACE) and CALLER_SPACE.broadcast_address not in cidr
+    if not (new.name == DEFAULT_SUBNET and is_class_e):
+        yield from cidr_overlaps.unicast("spec.cidr", cidr)
     found = OwnedCidr(new.key, new.spec.vpc, cidr)
     yield from cidr_overlaps.with_others(objects, "spec.cidr", found)
     # Both checks can report an overlap with the Service CIDR. The first takes precedence, because the
