@@ -1,9 +1,14 @@
 """A service sees only its own tasks, but anyio must find the task that runs the event loop."""
 
+import asyncio
 import subprocess
 import sys
+import time
 
 import pytest
+
+from juneau.services import VpcService
+from juneau.testing.services import ServiceNetwork
 
 PROGRAM = """
 import asyncio, sys, threading
@@ -35,3 +40,31 @@ def test_requests_share_a_worker_thread_of_anyio(imported):
         [sys.executable, "-c", PROGRAM, imported], capture_output=True, text=True, check=False
     )
     assert done.stdout == "1\n", done.stderr
+
+
+@pytest.mark.slow
+def test_slow_calls_of_one_vpc_delay_no_other():
+    import anyio.to_thread
+
+    took_s = {}
+
+    class Shop(VpcService):
+        tcp_ports = (7000,)
+
+        async def serve(self, vpc):
+            began = time.monotonic()
+            calls = {"blue": 80, "green": 30}[vpc.name]
+            await asyncio.gather(*(anyio.to_thread.run_sync(time.sleep, 5) for _ in range(calls)))
+            took_s[vpc.name] = round(time.monotonic() - began)
+
+    async def both():
+        net.vpc("blue")
+        await asyncio.sleep(1)
+        net.vpc("green")
+        await asyncio.sleep(20)
+
+    with ServiceNetwork(Shop) as net:
+        net.run(both())
+
+    # Blue has anyio's usual 40 threads, and green a quarter of the other 120.
+    assert took_s == {"blue": 10, "green": 5}

@@ -15,7 +15,7 @@ Start reading at `apps`, which makes a service of such a server, and then `open_
     blocking_main     runs `def main(): asyncio.run(…)` as a task
     interfaces        tells ASGI, WSGI and aiohttp applications from handlers
     wsgi              runs WSGI applications
-    vpc_threads       shares the worker's threads out among VPCs
+    vpc_threads, anyio_threads   share the worker's threads out among VPCs
     lifespans         when the hooks of an application run that VPCs may share
     server_shutdown, web_servers   adapt uvicorn, hypercorn and aiohttp
     native_servers, endless_imports   refuse what cannot run

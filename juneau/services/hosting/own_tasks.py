@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from juneau.base.import_patches import ImportPatches, Patch
 from juneau.netstack.aio.asyncio_internals import context_of, running_loop
+from juneau.services.hosting.anyio_threads import with_limiter_of_vpc
 from juneau.sockets.scope import BaseScope, current
 
 END_S: Final = 1.0
@@ -40,11 +41,13 @@ def all_tasks(loop: asyncio.AbstractEventLoop | None = None) -> set[asyncio.Task
 
 def _patch_anyio(backend: Any) -> Iterator[Patch]:
     yield backend, "all_tasks", lambda _: lambda loop=None: asyncio.tasks.all_tasks(loop)
+    yield backend.AsyncIOBackend, "run_sync_in_worker_thread", with_limiter_of_vpc
 
 
 ANYIO_SEES_ALL: Final = ImportPatches({"anyio._backends._asyncio": _patch_anyio})
 """A patch that lets anyio see all tasks of the event loop. anyio ties its worker threads to the loop's main
-task. If it could not find that task, it would start a thread for each request.
+task. If it could not find that task, it would start a thread for each request. It also installs
+`anyio_threads`.
 """
 
 
