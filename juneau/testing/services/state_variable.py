@@ -8,8 +8,8 @@ import subprocess
 from collections.abc import Iterator
 from functools import wraps
 from typing import Any, Final
-from unittest.mock import patch
 
+from juneau.base.attribute_patch import AttributePatch
 from juneau.services.framework import STATE_VARIABLE
 from juneau.testing.network.scheduler.loop import running_boot
 from juneau.testing.services.node import Node
@@ -64,5 +64,9 @@ def _patch() -> None:
             kwargs["env"] = dict(os.environ)
         init(process, *args, **kwargs)
 
-    _patches.enter_context(patch.object(mapping, "__getitem__", read_on_node))
-    _patches.enter_context(patch.object(subprocess.Popen, "__init__", init_on_node))
+    for patch in (
+        AttributePatch(mapping, "__getitem__", lambda _: read_on_node),
+        AttributePatch(subprocess.Popen, "__init__", lambda _: init_on_node),
+    ):
+        patch.apply()
+        _patches.callback(patch.undo)
