@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 from typing import Final
@@ -81,7 +82,7 @@ def test_an_upgrade_interrupts_no_traffic_and_keeps_what_was_stored(
     if folder := os.environ.get("JUNEAU_KEEP_STORED"):
         _keep(earlier, Path(folder))
 
-    with traffic.undisturbed(earlier, say, new_pods=True):
+    with _all_programs_replaced(earlier), traffic.undisturbed(earlier, say, new_pods=True):
         follow(earlier, "kustomize install")
         wait_for_rollouts(earlier)
         traffic.wait_for_daemons(earlier)
@@ -99,7 +100,7 @@ def test_an_upgrade_interrupts_no_traffic_and_keeps_what_was_stored(
         assert "juneau0" in node.run("ip", "route", "show", "169.254.77.4").stdout
         assert "169.254.77.4" in node.run("nft", "list", "chain", "ip", "juneau", "gateway_source").stdout
 
-    with traffic.undisturbed(earlier, say, new_pods=True):  # the rollback
+    with _all_programs_replaced(earlier), traffic.undisturbed(earlier, say, new_pods=True):  # the rollback
         _install(earlier, tmp_path / "source", "earlier")
         traffic.wait_for_daemons(earlier)
     assert _records(earlier) == records
@@ -107,6 +108,25 @@ def test_an_upgrade_interrupts_no_traffic_and_keeps_what_was_stored(
     assert _caller_record(earlier) == record
     lease = f"caller-range--{record.partition('=')[2].partition('/')[0]}"
     assert earlier.kubectl("get", "allocationlease", lease, "-o=name").strip().endswith(lease)
+
+
+@contextmanager
+def _all_programs_replaced(cluster: Client) -> Iterator[None]:
+    """Check that no BPF program that was attached before this block is attached after it."""
+    before = _attached_programs(cluster)
+    yield
+    after = _attached_programs(cluster)
+    assert before.isdisjoint(after)
+    assert len(before) == len(after) == 3 * len(cluster.nodes)  # for Pods, the overlay and workers
+
+
+def _attached_programs(cluster: Client) -> set[int]:
+    script = Path(__file__).with_name("attached_programs.py").read_text()
+    ids: set[int] = set()
+    for daemon in cluster.kubectl("get", "pods", "-n=juneau-system", "-l=app=juneau-node", "-o=name").split():
+        printed = cluster.kubectl("exec", "-q", "-n=juneau-system", daemon, "--", "python3", "-c", script)
+        ids.update(map(int, printed.split()))
+    return ids
 
 
 def _use_caller_addresses(cluster: Client) -> str:
