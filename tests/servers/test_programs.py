@@ -173,10 +173,8 @@ def serve(*arguments, cwd=HERE, **variables):
 
 
 def test_a_server_that_is_known_to_block_is_refused_although_the_function_imports_it(tmp_path):
-    (tmp_path / "gevent").mkdir()
-    (tmp_path / "gevent/baseserver.py").write_text("class BaseServer:\n def start(self): input()")
     (tmp_path / "a.py").write_text(
-        "def main():\n from gevent.baseserver import BaseServer as B\n B().start()"
+        "def main():\n from gevent.server import StreamServer as S\n S(('127.0.0.1', 0), print).start()"
     )
     done = serve("a.py:main", cwd=tmp_path, XDG_STATE_HOME=str(tmp_path))
     assert (done.returncode, "gevent has an event loop of its own" in done.stderr) == (2, True), done.stderr

@@ -32,7 +32,8 @@ def without_other_patches() -> Iterator[None]:
 
     for module in filter(None, map(sys.modules.get, _MODULES)):
         for name, value in vars(module).copy().items():
-            if not name.startswith("_") and is_foreign(value):
+            # The running import holds its lock under the patched `get_ident`, and would wait for itself.
+            if name != "get_ident" and not name.startswith("_") and is_foreign(value):
                 PATCHES_AT_IMPORT[module, name] = value
 
     try:
