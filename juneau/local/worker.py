@@ -223,7 +223,13 @@ class _Worker(standalone.NoMaps):
         self._service = service
         self._relay = relay
         try:
-            await first_of(self._start(node, service), self._follow(relay), self._warnings.watch_loop())
+            # The sources are watched from the beginning, as an edit may correct a start that hangs.
+            await first_of(
+                self._start(node, service),
+                self._watch_sources(),
+                self._follow(relay),
+                self._warnings.watch_loop(),
+            )
         finally:
             await node.close()  # first, or handlers would log resets by their clients
             await relay.close()
@@ -245,7 +251,7 @@ class _Worker(standalone.NoMaps):
         while not self._reported:
             await asyncio.sleep(_POLL_S)  # a program may open several servers, one after the other
             self._report_ports()
-        await self._watch_sources()
+        await asyncio.Event().wait()
 
     def _give_up(self) -> None:
         """Tell the parent process that the service has not started within 40 seconds. A timer's thread calls

@@ -10,6 +10,7 @@ import types
 from contextlib import closing, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
+from functools import lru_cache
 from itertools import count
 
 import pytest
@@ -77,18 +78,21 @@ def disable(net, vpc):
 def test_a_failed_start_closes_its_own_connection_but_not_a_global_one(monkeypatch):
     library = types.ModuleType("library_with_a_global")
     monkeypatch.setitem(sys.modules, library.__name__, library)
+    library.inspect = lru_cache(callable)  # as FastAPI does with each endpoint
+    library.connections = lru_cache(list)
     stopped = []
 
     class Shop(Base):
         async def start(self):
-            if not hasattr(library, "db"):
-                library.db = await asyncio.open_connection("db", 5432)
+            if not library.connections():
+                library.connections().extend(await asyncio.open_connection("db", 5432))
             if self.vpc.name == "blue":
                 self.db = await asyncio.get_running_loop().create_connection(asyncio.Protocol, "db", 5432)
+                library.inspect(self.db)
                 raise LookupError
 
         async def answer(self):
-            reader, writer = library.db
+            reader, writer = library.connections()
             writer.write(b"echo\n")
             return (await reader.readline()).decode()
 
@@ -103,8 +107,42 @@ def test_a_failed_start_closes_its_own_connection_but_not_a_global_one(monkeypat
 
         assert len(connections) == 1
         assert net.run(ask(), on=net.pod("green")) == "echo\n"
-        library.db[1].close()
+        library.connections()[1].close()
     assert stopped == ["green"], "`stop` may assume that `start` has completed"
+
+
+@pytest.mark.slow
+def test_the_log_warns_if_a_failing_start_keeps_its_connections(caplog):
+    class Shop(VirtualService):
+        transports = ()
+
+        async def start(self):
+            transport, _ = await asyncio.get_running_loop().create_connection(asyncio.Protocol, "db", 5432)
+            self.transports += (transport,)
+            raise LookupError
+
+    with ServiceNetwork(Shop, may_raise=(LookupError, OSError)) as net:
+        database(net)
+        net.run(asyncio.sleep(20))  # attempts after 1, 3, 7 and 15 s
+    assert caplog.text.count("start shop: 4 connections of failed attempts stay open") == 1
+
+
+def test_stop_runs_in_the_task_of_start_and_can_use_timeouts():
+    seen = []
+
+    class Shop(Base):
+        async def start(self):
+            self.task = asyncio.current_task()
+
+        async def stop(self):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(1):
+                    await asyncio.Event().wait()
+            seen.append(asyncio.current_task() is self.task)
+
+    with ServiceNetwork(Shop) as net:
+        net.vpc("blue")
+    assert seen == [True]
 
 
 def test_a_task_that_only_the_first_attempt_of_a_main_starts_goes_on():
@@ -388,6 +426,35 @@ def test_the_log_names_a_cancelled_task_of_a_library_once(caplog):
     [message] = caplog.messages
     assert "the task LazyPool.work" in message
     assert "`@shared`" in message
+
+
+def test_a_shared_pool_cannot_use_its_connection_to_a_pod_for_another_vpc():
+    received = []
+
+    class Shop(Base):
+        @shared
+        async def idle(self):
+            yield []
+
+        async def answer(self):
+            if not self.idle:
+                self.idle += await asyncio.open_connection("10.80.0.10", 9000)
+            writer = self.idle[1]
+            looks_closed = writer.is_closing()
+            with suppress(ConnectionResetError):
+                writer.write(self.vpc.name.encode())
+            return looks_closed
+
+    class Receiver(asyncio.Protocol):
+        def data_received(self, data):
+            received.append(data)
+
+    with ServiceNetwork(Shop) as net:
+        blue, green = net.pod("blue"), net.pod("green")
+        net.complete(net.loop.create_server(Receiver, port=9000), on=blue)
+        assert [net.complete(ask(), on=pod) for pod in (blue, green)] == ["False", "True"]
+        net.run(asyncio.sleep(1))
+    assert received == [b"blue"]
 
 
 def test_shared_is_refused_where_it_would_do_nothing():

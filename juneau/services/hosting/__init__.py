@@ -9,6 +9,7 @@ Start reading at `apps`, which makes a service of such a server, and then `open_
     open_transports   its connections and processes
     unscoped_sockets  watches the sockets of code that has no scope
     routing           decides whether bytes go to a Pod, to the node's network, or nowhere
+    pod_connections   keeps a connection to a Pod from the code of other VPCs
     udp_ports         the UDP ports that a service chooses
     node_udp_sockets  their sockets in the node's network
     apps              services made of a web application, a factory, or a function that runs a server

@@ -26,6 +26,7 @@ from juneau.netstack.aio.transport_socket import StackSocket
 from juneau.services.framework import USE_ASYNCIO, CannotRun, Listener
 from juneau.services.hosting.node_udp_sockets import NodeSockets
 from juneau.services.hosting.open_transports import OpenTransports
+from juneau.services.hosting.pod_connections import reserve_for_its_vpc
 from juneau.services.hosting.routing import Router, Upstreams
 from juneau.services.hosting.server_shutdown import Shutdowns
 from juneau.services.hosting.udp_ports import ServerPort, UpstreamPort
@@ -35,10 +36,12 @@ from juneau.sockets.scope import (
     ANY,
     Address,
     AddressInfo,
+    Connection,
     Receiver,
     Route,
     Scope,
     ScopedServer,
+    TlsOptions,
     UdpPort,
     in_start,
 )
@@ -164,6 +167,13 @@ class OpenServers(Scope):
     def extra_info(self, route: Route) -> Mapping[str, object]:
         assert self.router is not None
         return self.router.extra(route)
+
+    async def connect(
+        self, factory: ProtocolFactory, route: Route, port: int, tls: TlsOptions | None = None
+    ) -> Connection:
+        transport, protocol = await super().connect(factory, route, port, tls)
+        reserve_for_its_vpc(transport)
+        return transport, protocol
 
     def tcp_server(
         self, factory: ProtocolFactory, host: object, port: int, options: Mapping[str, object]

@@ -10,8 +10,10 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import logging
 import sys
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator
+from functools import lru_cache
 from types import FrameType, FunctionType, ModuleType, TracebackType
 from typing import Any, Final, TypeAlias, TypeVar
 
@@ -19,11 +21,15 @@ from juneau.services.hosting import own_tasks
 from juneau.services.hosting.open_servers import OpenServers
 from juneau.sockets.scope import BaseScope
 
+log = logging.getLogger(__name__)
+
 _T = TypeVar("_T")
 _Resource: TypeAlias = asyncio.BaseTransport | asyncio.Task[Any]
 
 _SWEEP_INTERVAL_S: Final = 1.0
 """A sweep blocks the event loop, so all that fail within this time share one."""
+_CACHED_FUNCTION: Final = type(lru_cache(len))
+_GROWTHS_UNTIL_WARNING: Final = 4
 _NO_USERS: Final = (asyncio.AbstractEventLoop, BaseScope, BaseException, FrameType, TracebackType)
 """References from these do not count as use. A log or an error tracker may keep the failed start's frames."""
 _OUR_PACKAGES: Final = ("local", "model", "netstack", "node", "packetplane", "services.runtime", "testing")
@@ -92,6 +98,20 @@ class Leftovers:
         self._of_failures: list[_Resource] = []
         self._repeated: set[Hashable] = set()
         """The kinds of tasks and processes that more than one attempt has started."""
+        self._kept = 0
+        self._growths = 0
+
+    def warn_if_piling_up(self, step: str) -> None:
+        """After a failure, warn once if each attempt adds to the transports that are still in use."""
+        kept = len(list(self.servers.transports))
+        self._growths = self._growths + 1 if kept > self._kept else 0
+        self._kept = kept
+        if self._growths == _GROWTHS_UNTIL_WARNING:
+            log.warning(
+                "%s: %d connections of failed attempts stay open, because a global or a task refers to them"
+                " (close them yourself when the start fails)",
+                *(step, kept),
+            )
 
     def discard(self, service: object) -> None:
         """Let the next `free_all` ignore the references of this object."""
@@ -166,6 +186,8 @@ def _reachable(roots: Iterable[object], ends: tuple[type, ...], excluded: Iterab
             seen.add(id(item))
 
             cls = type(item)
+            if cls is _CACHED_FUNCTION:
+                seen.update(map(id, _cache_keys(item)))
             if id(cls) not in is_followed:
                 is_ours = str(getattr(cls, "__module__", "")).startswith(our_modules)
                 is_transparent = issubclass(cls, asyncio.Future | asyncio.StreamWriter | asyncio.StreamReader)
@@ -174,6 +196,15 @@ def _reachable(roots: Iterable[object], ends: tuple[type, ...], excluded: Iterab
                 followed.append(item)
         frontier = gc.get_referents(*followed)
     return seen
+
+
+def _cache_keys(function: object) -> list[object]:
+    """Return the arguments that an `lru_cache` has stored. Unlike its results, nobody can get them back.
+
+    FastAPI keeps the endpoints of each application in this way, and with them all that they refer to.
+    """
+    tables = [part for part in gc.get_referents(function) if type(part) is dict]
+    return [key for table in tables for key in list(table) if type(key) is tuple]
 
 
 def _handles(resource: _Resource) -> Iterator[object]:

@@ -25,6 +25,7 @@ from juneau.services.framework import CannotRun
 from juneau.services.hosting import native_servers
 from juneau.services.hosting.open_servers import OpenServers
 from juneau.services.limits import GRACE_S, STOP_GRACE_S
+from juneau.services.runtime.leftovers import Leftovers
 
 log = logging.getLogger(__name__)
 
@@ -49,6 +50,7 @@ class Program(ABC):
 
     servers: OpenServers
     """The scope in which the code runs."""
+    leftovers: Leftovers
     step: str
     """What runs now, for messages: "start shop in VPC blue"."""
     start_timeout_s: float | None
@@ -148,6 +150,7 @@ class LifeCycle:
             await self._program.servers.reset()
             self._report(State.FAILED, self._failure)
             await self._program.release(has_failed=True)
+            self._program.leftovers.warn_if_piling_up(self._program.step)
 
             delay_s = self._program.backoff.after(delay_s, self._loop.time() - began)
             with suppress(TimeoutError):
@@ -215,8 +218,8 @@ class LifeCycle:
 
         # Not `is_cancelled` alone: a TaskGroup that has failed leaves it set in Python 3.11.
         if is_cancelled and isinstance(error, asyncio.CancelledError | None):
-            self._failure = f"{step}: its own code has cancelled it"
-            log.info("%s (started again soon)", self._failure)
+            self._failure = f"{step}: its own code or one of its task groups has cancelled it"
+            log.warning("%s (started again soon)", self._failure)
         elif error is None:
             self._failure = f"{step}: {_NO_SERVER}"
             log.error("%s", self._failure)
@@ -225,8 +228,11 @@ class LifeCycle:
             self._failure = f"{step}: {error}"
             log.error("%s", self._failure)
         else:
-            self._failure = f"{step}: {self._program.describe(error)}"
-            log.error("%s", self._program.log_line(error), exc_info=error)
+            cause = error
+            while isinstance(cause, BaseExceptionGroup):  # its own text only counts its members
+                cause = cause.exceptions[0]
+            self._failure = f"{step}: {self._program.describe(cause)}"
+            log.error("%s", self._program.log_line(cause), exc_info=error)
 
     def _on_slow(self) -> None:
         problem = f"{self._program.step}: {self._program.why_slow()}"

@@ -174,7 +174,7 @@ class SharedMembers(ForWorker):
     async def release(self, *, has_failed: bool) -> None:
         self._objects.shared_values = {}
         self._objects.shared_scope = None
-        await self._leftovers.free_all(has_failed=has_failed)
+        await self.leftovers.free_all(has_failed=has_failed)
 
     def why_slow(self) -> str:
         return f"it has not yielded after {life_cycle.SLOW_S:.0f} s"
@@ -190,7 +190,7 @@ class ObjectInVpc(Program):
         self.start_timeout_s = members.start_timeout_of(objects.template)
         self._objects = objects
         self._vpc = vpc
-        self._leftovers = leftovers
+        self.leftovers = leftovers
         self._service: VpcService | None = None
         self._is_in_start = True
         self._is_ending = False
@@ -245,22 +245,30 @@ class ObjectInVpc(Program):
             del self._objects.running[self._vpc.name]
 
         # No handler may run after `stop` has closed what it uses.
-        if self.servers.is_closed:
-            await self.servers.shutdowns.run()
-            await self.servers.binder.wait_unbound()
-        else:
-            await self.servers.reset()
-
-        # In a task of its own: this one is cancelled, which would confuse the timeouts that `stop` uses.
-        _, late = await asyncio.wait([asyncio.create_task(self._call_stop(service))], timeout=_STOP_S)
-        if late:
-            log.error("stop %s: cancelled after %g s", self._name, _STOP_S)
+        try:
+            if self.servers.is_closed:
+                await self.servers.shutdowns.run()
+                await self.servers.binder.wait_unbound()
+            else:
+                await self.servers.reset()
+        finally:  # a failed task group of anyio cancels each wait, until `stop` has left that group
+            await self._call_stop(service)
 
     async def _call_stop(self, service: VpcService) -> None:
+        """Run `stop` in the task of `start`, so that it can leave a task group that `start` has entered."""
+        task = asyncio.current_task()
+        assert task is not None
+        while task.uncancel():  # a past cancellation would confuse the timeouts that `stop` uses
+            pass
+
         try:
-            await service.stop()
+            async with asyncio.timeout(_STOP_S) as limit:
+                await service.stop()
         except Exception:  # noqa: BLE001 - other VPCs go on
-            life_cycle.log.exception("stop %s", self._name)
+            if limit.expired():
+                log.error("stop %s: cancelled after %g s", self._name, _STOP_S)
+            else:
+                life_cycle.log.exception("stop %s", self._name)
         else:
             self._has_stopped_cleanly = True
 
@@ -270,9 +278,9 @@ class ObjectInVpc(Program):
         if self._has_stopped_cleanly:
             self._objects.report_library_tasks(self.servers, f"stop {self._name}")
 
-        self._leftovers.discard(self._service)
+        self.leftovers.discard(self._service)
         self._service = None
-        await self._leftovers.free_all(has_failed=has_failed)
+        await self.leftovers.free_all(has_failed=has_failed)
 
     def why_slow(self) -> str:
         return super().why_slow() if self._is_in_start else NO_SERVER_YET

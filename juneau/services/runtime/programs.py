@@ -33,7 +33,7 @@ class ForWorker(Program):
         self.step = f"start {service.name}"
         self.start_timeout_s = members.start_timeout_of(service)
         self._service = service
-        self._leftovers = leftovers
+        self.leftovers = leftovers
         self._told_to_stop: asyncio.Event | None = None
 
     async def _run_until_stop(self, started: Callable[[], None]) -> None:
@@ -59,7 +59,7 @@ class StartAndStop(ForWorker):
         with self.servers.entered(), as_start():
             await self._service.start()
 
-        self._leftovers.on_started()
+        self.leftovers.on_started()
         self.stop_timeout_s = None  # only the end of the process limits `stop`
         await self._run_until_stop(started)
 
@@ -70,7 +70,7 @@ class StartAndStop(ForWorker):
 
     async def release(self, *, has_failed: bool) -> None:
         if has_failed:
-            await self._leftovers.free_unused()
+            await self.leftovers.free_unused()
 
     def describe(self, error: BaseException) -> str:
         return str(error) or repr(error)
@@ -91,11 +91,11 @@ class Serve(Program):
         self.start_timeout_s = None if has_other_ports else members.start_timeout_of(service)
         self._service = service
         self._vpc = vpc
-        self._leftovers = leftovers
+        self.leftovers = leftovers
 
     async def run(self, started: Callable[[], None]) -> None:
         def on_server() -> None:
-            self._leftovers.on_started()
+            self.leftovers.on_started()
             started()
 
         self.servers.opened = on_server
@@ -110,7 +110,7 @@ class Serve(Program):
 
     async def release(self, *, has_failed: bool) -> None:
         if has_failed:
-            await self._leftovers.free_unused()
+            await self.leftovers.free_unused()
 
     def why_slow(self) -> str:
         return NO_SERVER_YET
