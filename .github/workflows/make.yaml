@@ -37,6 +37,10 @@ jobs:
           persist-credentials: false
       - name: Let root use the runner's clone
         run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - name: Allow user namespaces, which tests/run creates as an ordinary user
+        run: |
+          restriction=/proc/sys/kernel/apparmor_restrict_unprivileged_userns  # the runner's kernel is Ubuntu's
+          if [ -e "$restriction" ]; then echo 0 >"$restriction"; fi
       - uses: mamba-org/setup-micromamba@v2  # for Helm, the other Pythons and other programs that Debian lacks
         with:
           init-shell: none
