@@ -302,5 +302,5 @@ def _quick_failures(monkeypatch):
 
 TestLifeCycles = LifeCycles.TestCase
 TestLifeCycles.settings = settings(
-    max_examples=settings().max_examples // 8, stateful_step_count=10, deadline=None
+    max_examples=settings().max_examples // 4, stateful_step_count=10, deadline=None
 )
