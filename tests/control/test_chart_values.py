@@ -73,6 +73,8 @@ def drawn_values():
         yield {"podCIDR": cidr(address)}
         yield {"serviceCIDR": cidr(address), "podCIDR": draw.choice(["10.0.0.0/8", "10.244.0.8/30"])}
         yield {draw.choice(["extraServiceCIDRs", "extraPodCIDRs"]): [cidr(address)]}
+    for class_e in ("240.0.0.0/4", "240.16.0.0/14", "255.255.0.0/16"):
+        yield {"podCIDR": class_e}
     for host in HOSTS:
         yield servers(host + draw.choice(["", ":53", ":65535"]))
 
