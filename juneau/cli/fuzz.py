@@ -19,6 +19,9 @@ import typer
 from juneau.cli.terminal_output import FAILED, USAGE, fail, seconds
 
 _FUNCTION: Final = "MODULE_OR_FILE:CALLABLE"
+_ONE_VPC_HINT: Final = (
+    "juneau: not checked for leaks between VPCs (for a handler or an application, pass --tenants)"
+)
 Port = Annotated[int | None, typer.Option(min=1, max=65535, help="The server's port; default: its only one.")]
 
 
@@ -146,6 +149,7 @@ def fuzz(
     from hypothesis import settings
 
     from juneau.testing import fuzz as fuzzer
+    from juneau.testing.fuzz.interference.cases import BESIDE_ANOTHER_VPC
     from juneau.testing.fuzz.options import subject_of
 
     def save(report: fuzzer.Report) -> None:
@@ -165,6 +169,7 @@ def fuzz(
     if isinstance(sys.stdout, io.TextIOWrapper):  # a finding may quote any character
         sys.stdout.reconfigure(errors="backslashreplace")
     sys.path.append(os.getcwd())
+    skipped = [name for names in skip or () for name in names.split(",")]
     drawing = settings(max_examples=examples)
     try:
         with _ProgressLine() as progress:
@@ -178,7 +183,7 @@ def fuzz(
                 tls=tls,
                 check=check,
                 setup=setup,
-                skip=[name for names in skip or () for name in names.split(",")],
+                skip=skipped,
                 tenants=tenants or None,
                 strict=strict,
                 accept=accept,
@@ -205,6 +210,9 @@ def fuzz(
         so_far.error = "".join(traceback.format_exception_only(error)).rstrip()
         save(so_far)
         raise
+
+    if not (calls or tenants or "tenants" in skipped or BESIDE_ANOTHER_VPC in report.tried):
+        print(_ONE_VPC_HINT, file=sys.stderr)
     print(report.summary)
     save(report)
     raise typer.Exit(FAILED if report.findings else 0)

@@ -84,6 +84,14 @@ class CachesValues(Store):
         return await super().answer(words, info)
 
 
+class ReusesBuffer(Lines, VpcService):
+    buffer = bytearray(b"." * 10)
+
+    async def answer(self, words, info):
+        self.buffer[: len(words[0])] = words[0].encode()
+        return self.buffer.decode()
+
+
 class KeepsFirstVpc(Lines, VpcService):
     async def start(self):
         SHARED.setdefault("owner", self.vpc.name)

@@ -7,7 +7,9 @@ import pytest
 from doc_blocks import block
 from fuzzed_servers import PORT
 from fuzzed_tenants import SET_AND_GET
+from typer.testing import CliRunner
 
+from juneau.cli.main import only
 from juneau.testing.fuzz import (
     BugsFound,
     FuzzError,
@@ -49,6 +51,7 @@ def only_finding(function, *args, **options):
         (services.KeyedByPod, "before", "b'1' in place of b'none'"),
         (services.ClearsAllAtStop, "deleted", "b'none' in place of b'1'"),
         (services.CachesValues, "before", "b'2' in place of b'1'"),
+        (services.ReusesBuffer, "before", "askqzqz..."),
         (services.KeepsFirstVpc, "before", "b'fuzz' in place of b'unused'"),
         (services.KeepsCallerInSelf, "together", "b'fuzz' in place of b'second'"),
         (services.SharesToken, "before", "which both receive"),
@@ -126,6 +129,15 @@ def test_an_accepted_counter_hides_no_leak_in_the_same_reply(tmp_path, usual):
 def test_which_servers_get_a_second_client(server, options, families):
     report = fuzz(server, tcp=PORT, session=SET_AND_GET, budget_s=1e-6, **options)
     assert report.tried.keys() & {"beside another VPC", "simultaneous"} == families
+
+
+@slow
+@pytest.mark.parametrize(("flags", "has_hint"), [([], True), (["--tenants"], False)])
+def test_the_command_says_that_it_has_not_checked_a_handler(flags, has_hint):
+    command = ["fuzz", "fuzzed_tenants:shared_handler", f"--tcp={PORT}", r"--send=get a\n", "--budget=1ms"]
+    result = CliRunner().invoke(only("fuzz"), command + flags)
+    assert result.exit_code == 0
+    assert ("pass --tenants" in result.output) == has_hint
 
 
 @slow

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import combinations, islice, permutations, zip_longest
 from typing import Final
 
 from juneau.testing.fuzz.cases import PAUSES
 from juneau.testing.fuzz.interference.others import OtherVpc, RacingClient
+from juneau.testing.fuzz.mutations import Edit, apply
 from juneau.testing.fuzz.run import NEXT_BYTES, Case
 from juneau.testing.fuzz.search import Family
 from juneau.testing.fuzz.session import Session, Steps, is_valid, without_messages
 from juneau.testing.strategies import Reconnect, Send
 
+BESIDE_ANOTHER_VPC: Final = "beside another VPC"
 _MAX_OF_A_KIND: Final = 60
 """The most cases of one kind. Some kinds grow with the square of the session's length."""
 _REPEATS: Final = 25
@@ -23,8 +25,8 @@ _END_OF_VALUE: Final = re.compile(rb"[0-9A-Za-z](?![0-9A-Za-z])|[^\t\r\n -~]\Z")
 
 
 def beside_another_vpc(session: Session) -> Family[Case]:
-    kinds = _whole, _tails, _unfinished, _with_gaps, _interrupted, _with_other_data
-    return _family("beside another VPC", (kind(session) for kind in kinds), weight=16)
+    kinds = _whole, _tails, _unfinished, _with_gaps, _interrupted, _with_other_data, _with_longer_data
+    return _family(BESIDE_ANOTHER_VPC, (kind(session) for kind in kinds), weight=16)
 
 
 def simultaneous(session: Session) -> Family[Case]:
@@ -120,17 +122,29 @@ def _with_other_data(session: Session) -> Iterator[Case]:
             yield _case(session.steps, OtherVpc("replaced"), steps)
 
 
-def _with_one_value_changed(session: Session) -> Iterator[tuple[int, Steps]]:
+def _with_longer_data(session: Session) -> Iterator[Case]:
+    """Yield cases in which the other VPC sends a longer value, whose end stays in a buffer that is reused."""
+    for _, steps in _with_one_value_changed(session, lambda last: last + b"qzqz"):
+        yield _case(session.steps, OtherVpc("before"), steps)
+
+
+def _neighbour(byte: bytes) -> bytes:
+    step = -1 if byte in b"9fFzZ\xff" else 1  # a digit stays one, also in hexadecimal
+    return bytes([byte[0] + step])
+
+
+def _with_one_value_changed(
+    session: Session, change: Callable[[bytes], bytes] = _neighbour
+) -> Iterator[tuple[int, Steps]]:
     """Yield a message's number, and the session with one word or number of that message changed.
 
-    Sizes stay the same. The last words come first, because values usually follow commands and keys.
+    `change` replaces its last byte. The last words come first, as values usually follow commands and keys.
     """
 
     def of_message(number: int, index: int) -> Iterator[tuple[int, Steps]]:
         data = session.messages[index]
         for last in reversed(list(_END_OF_VALUE.finditer(data))):
-            step = -1 if last[0] in b"9fFzZ\xff" else 1  # a digit stays one, also in hexadecimal
-            changed = data[: last.start()] + bytes([last[0][0] + step]) + data[last.end() :]
+            changed = apply(data, Edit(*last.span(), change(last[0])), with_lengths=True)
             yield number, (*session.steps[:index], Send(changed), *session.steps[index + 1 :])
 
     for changes in zip_longest(*(of_message(*message) for message in enumerate(session.messages))):
