@@ -35,7 +35,7 @@ from juneau.model.cluster import CLUSTER_DOMAIN
 from juneau.model.ids import Protocol
 from juneau.netstack.capture import Capture
 from juneau.services import ServiceError
-from juneau.services.limits import GRACE_S, STOP_GRACE_S
+from juneau.services.limits import GRACE_S, STOP_GRACE_S, TRIAL_S
 
 Port: TypeAlias = tuple[Protocol, int]
 
@@ -230,7 +230,7 @@ class _Supervisor:
                         raise ServiceError(text)
                     print(f"error: {text} (the previous version still serves)", file=sys.stderr)
                 case ["outdated"]:
-                    self._children.append(_Child(self._config, self._inbox))
+                    self._children.append(_Child(self._config._replace(trial_s=TRIAL_S), self._inbox))
                     if child is not self._serving:
                         child.drain()
                 case "exit", status:

@@ -122,9 +122,13 @@ class LocalNode:
         stack.add_address(int(ip))
         return stack
 
-    async def start(self) -> None:
-        """Start the services in all VPCs. Raise ServiceError if one cannot be bound."""
+    async def start(self, trial_s: float = 0) -> None:
+        """Start the services in all VPCs. Raise ServiceError if one cannot be bound, or fails within
+        `trial_s`.
+        """
         errors = await standalone.bind(self._host, self.view)
+        if trial_s and not errors:
+            errors = await standalone.errors_within(self._host, trial_s)
         if errors:
             raise ServiceError(errors)
 

@@ -77,6 +77,8 @@ class Config(NamedTuple):
     """The directory with the service's Secret, or "" if it has none."""
     hosts: tuple[tuple[str, str], ...] = ()
     """Pairs of a host name and the address that lookups return for it."""
+    trial_s: float = 0
+    """How long the service must run without a failure before it gets the ports."""
 
 
 class _Worker(standalone.NoMaps):
@@ -240,7 +242,7 @@ class _Worker(standalone.NoMaps):
         watchdog.daemon = True
         watchdog.start()
         try:
-            await node.start()
+            await node.start(self._config.trial_s)
         finally:
             watchdog.cancel()
         life_cycle.log.removeFilter(_has_traceback)

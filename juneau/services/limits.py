@@ -50,3 +50,5 @@ GRACE_S = 2
 """The number of seconds that open requests get to finish when a service stops."""
 WORKER_STOP_S = GRACE_S + STOP_GRACE_S + 2
 """The number of seconds after which a worker that was told to stop is killed."""
+TRIAL_S = 1.0
+"""A new version must run this long before it replaces another: a `main` may fail after opening its port."""

@@ -199,7 +199,7 @@ class Connection(StreamProtocol):
             self.task = self._loop.create_task(serve, name=_TASK_NAME)
         else:
             # Not the argument `context`: the loop chooses the VPC's task factory by the caller's context.
-            self.task = context.copy().run(self._loop.create_task, serve, name=_TASK_NAME)
+            self.task = context.run(self._loop.create_task, serve, name=_TASK_NAME)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:

@@ -39,7 +39,9 @@ def test_targets_of_make_exist():
 
 
 def test_variables_exist():
-    assert {each for each in named(r"\bJUNEAU_[A-Z_]+") if f'"{each[1]}"' not in source()} == set()
+    scripts = "".join(path.read_text() for path in (ROOT / "scripts").iterdir() if path.is_file())
+    known = {*re.findall(r'"(JUNEAU_[A-Z_]+)"', source()), *re.findall(r"\$\{(JUNEAU_[A-Z_]+)", scripts)}
+    assert {(page, name) for page, name in named(r"\bJUNEAU_[A-Z_]+") if name not in known} == set()
 
 
 def test_counters_exist():

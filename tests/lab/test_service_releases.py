@@ -5,17 +5,17 @@ import signal
 import sys
 
 import pytest
+from daemon_containers import SERVING, Container, Node
 from isolated_host import isolated_host
 from labcli import TWO_VPCS, pod
 from manifest_text import subnet, vpc
 from services_lab import no_query_lost
-from test_handover import SERVING, Container, Node
 from waiting import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 
 SHOP = """
-import asyncio, os, socket, threading
+import asyncio, os, socket, subprocess, threading
 from juneau.services import VpcService
 
 class Shop(VpcService):
@@ -27,6 +27,8 @@ class Shop(VpcService):
             await asyncio.sleep(0.1)
         if self.vpc.name in {broken}:
             ours, database = socket.socketpair()
+            subprocess.Popen("sleep 200; true", shell=True, stdout=ours)  # they too keep it open
+            self.child = await asyncio.create_subprocess_exec("sleep", "200", stdout=ours)
             self.db = await asyncio.get_running_loop().create_connection(asyncio.Protocol, sock=ours)
             threading.Thread(target=print_at_eof, args=[database], daemon=True).start()
             raise KeyError("DATABASE_URL")

@@ -215,8 +215,7 @@ def test_faulty_handlers_do_not_disturb_others(shared: LabCli):
         for client in faulty:
             client.communicate(timeout=60)
     assert service_events(shared, "blue")["tcp.handler_errors"] - before.get("tcp.handler_errors", 0) == 3
-    vpc_id, vni = shared.tenant("blue", "blue").split("/")
-    assert f"vpc={vpc_id} subnet={vni} client=10.80.0.10" in shared.log()
+    assert "vpc=blue subnet=blue client=10.80.0.10" in shared.log()
     assert "RuntimeError: on purpose" in shared.log()
 
 

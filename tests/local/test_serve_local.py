@@ -98,6 +98,18 @@ def test_no_request_fails_during_reloads(tmp_path):
 
 
 @pytest.mark.slow
+def test_a_version_that_fails_soon_after_opening_its_port_does_not_serve(tmp_path):
+    broken = SERVICES.replace("port=80)", "port=80)\n    await asyncio.sleep(0.3)\n    raise KeyError('URL')")
+    with serving("--reload") as (process, connect):
+        (tmp_path / "new").write_text(broken)
+        (tmp_path / "new").replace(tmp_path / "app.py")
+        outcome = next(line for line in process.stdout if line.startswith("error:") or "answers at" in line)
+        assert outcome.endswith("KeyError: 'URL' (the previous version still serves)\n")
+        with connect() as sock:
+            assert ask(sock) == b"one"
+
+
+@pytest.mark.slow
 def test_signals_end_a_handler_that_blocks():
     with serving() as (process, connect), connect() as sock:
         sock.sendall(b"block\n")

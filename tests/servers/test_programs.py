@@ -405,3 +405,36 @@ def test_a_library_can_list_the_members_of_a_service_without_a_state_directory(m
         pass
 
     assert "state_dir" not in dict(inspect.getmembers(Mail()))
+
+
+DJANGO_WITH_AN_OUTAGE = """
+import asyncio
+from urllib.request import urlopen
+from django.apps import AppConfig
+from django.conf import settings
+from django.core.wsgi import get_wsgi_application
+from django.http import HttpResponse
+from django.urls import path
+from juneau.services import load_service
+from juneau.testing.services import ServiceNetwork
+
+outages = [ConnectionError()]
+urlpatterns = [path("", lambda request: HttpResponse("ok"))]
+settings.configure(INSTALLED_APPS=["__main__.Shop"], ROOT_URLCONF="__main__", ALLOWED_HOSTS=["*"])
+
+class Shop(AppConfig):
+    name = "json"
+    def ready(self):
+        if outages:
+            raise outages.pop()
+
+with ServiceNetwork(load_service(get_wsgi_application, name="shop"), may_raise=ConnectionError) as net:
+    pod = net.pod("blue")
+    net.run(asyncio.sleep(1))
+    print(net.run(asyncio.to_thread(lambda: urlopen("http://shop:8000").read()), on=pod), outages)
+"""
+
+
+def test_django_starts_after_its_setup_has_failed_once():
+    done = subprocess.run([sys.executable, "-c", DJANGO_WITH_AN_OUTAGE], capture_output=True, text=True)
+    assert done.stdout == "b'ok' []\n", done.stderr

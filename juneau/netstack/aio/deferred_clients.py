@@ -55,8 +55,7 @@ class _DeferredClients:
 
         syn.forget()
         syn.finish()
-        self._driver.stack.counters.add("tcp.no_connection")
-        self._driver.stack.tcp._reset_for(syn.flow, syn.segment)
+        syn.treat_as_closed_port()
 
     def __call__(self, flow: Flow, payload: bytes) -> bool:
         """Take a datagram, or return False if its port counts as closed."""
@@ -90,14 +89,10 @@ class _DeferredClients:
             self._driver.wake()
 
     def _release_syn(self, syn: PendingSyn) -> None:
-        tcp = self._driver.stack.tcp
         is_pending = syn.forget()
         syn.finish()
-
-        # A retransmission may have reached the new listener already.
-        is_new = syn.flow not in tcp._table
-        if is_pending and is_new and self._still_exist(syn.flow.local_ip, syn.segment.path):
-            tcp._receive_new(syn.flow, syn.segment, self._driver.clock(), syn._after)
+        if is_pending and self._still_exist(syn.flow.local_ip, syn.segment.path):
+            syn.deliver(self._driver.clock())
 
     def _release_datagram(self, flow: Flow, payload: bytes, arrived: Micros) -> None:
         path, local_ip, remote_ip, local_port, remote_port = flow

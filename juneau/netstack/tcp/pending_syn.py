@@ -107,6 +107,18 @@ class PendingSyn:
         builder = layer._new_builder(self.flow, NO_TIMESTAMPS)
         layer._queue(builder.packet(seg.path, 0, seg.seq + seg.length, RST | ACK, 0, now))
 
+    def treat_as_closed_port(self) -> None:
+        """Reply as without a forwarder. Unlike `reset`, this is subject to the rate limit of resets."""
+        layer = self._owner._layer
+        layer.counters.add("tcp.no_connection")
+        layer._reset_for(self.flow, self.segment)
+
+    def deliver(self, now: Micros) -> None:
+        """Process the SYN again, as if it had just arrived: its port may have a listener by now."""
+        layer = self._owner._layer
+        if self.flow not in layer._table:  # or a retransmission has reached that listener already
+            layer._receive_new(self.flow, self.segment, now, self._after)
+
     def accept(self, now: Micros, user: object) -> TcpConnection:
         """Create the connection and queue its SYN-ACK. `user` gets its events: first Connected or Closed, as
         for an active open.

@@ -6,7 +6,7 @@ Start reading at `apps`, which makes a service of such a server, and then `open_
     loop              the event loop of such a process
     complete_uvloop   adds to uvloop what only asyncio's loop has
     open_servers      what the code of one service has opened in one VPC: its scope, see `juneau.sockets`
-    open_transports   its connections and processes
+    open_transports, child_processes   its connections and processes
     unscoped_sockets  watches the sockets of code that has no scope
     routing           decides whether bytes go to a Pod, to the node's network, or nowhere
     pod_connections   keeps a connection to a Pod from the code of other VPCs

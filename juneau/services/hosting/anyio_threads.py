@@ -34,7 +34,7 @@ _shares: Final[dict[Scope, _Share]] = {}
 def with_limiter_of_vpc(real: Any) -> Any:
     """Return a replacement for the class method `run_sync_in_worker_thread` of anyio's backend."""
 
-    async def run(backend: Any, *args: Any, limiter: Any = None, **options: Any) -> Any:
+    async def run(backend: Any, /, *args: Any, limiter: Any = None, **options: Any) -> Any:
         scope = service_scope()
         # A program that has chosen a limit may rely on it for all its calls.
         has_own_limit = limiter or backend.current_default_thread_limiter().total_tokens != _ANYIO_DEFAULT

@@ -74,12 +74,6 @@ class ServiceLoop(ScopedLoop):
     async def create_datagram_endpoint(self, *args: Any, **options: Any) -> DatagramEndpoint:  # type: ignore[override]
         return _noted(await super().create_datagram_endpoint(*args, **options))
 
-    async def subprocess_exec(self, *args: Any, **options: Any) -> Any:
-        return _noted(await super().subprocess_exec(*args, **options))
-
-    async def subprocess_shell(self, *args: Any, **options: Any) -> Any:
-        return _noted(await super().subprocess_shell(*args, **options))
-
     def add_signal_handler(self, sig: int, callback: Callable[..., object], *args: object) -> None:
         """Add the handler, but silently do nothing if a service's code asks for SIGINT or SIGTERM: the node
         decides when a service stops.

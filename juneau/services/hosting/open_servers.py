@@ -16,7 +16,9 @@ from concurrent.futures import Executor
 from contextvars import Context
 from dataclasses import replace
 from ssl import SSLContext
+from subprocess import Popen
 from typing import Final, TypeAlias, cast
+from weakref import WeakSet
 
 from juneau.model.ids import Protocol
 from juneau.netstack.aio import asyncio_internals
@@ -31,7 +33,7 @@ from juneau.services.hosting.routing import Router, Upstreams
 from juneau.services.hosting.server_shutdown import Shutdowns
 from juneau.services.hosting.udp_ports import ServerPort, UpstreamPort
 from juneau.services.hosting.vpc_threads import MAX_FOR_EXECUTOR, Threads
-from juneau.services.hosting.web_servers import with_pod_state
+from juneau.services.hosting.web_servers import reset_failed_django_setup, with_pod_state
 from juneau.sockets.scope import (
     ANY,
     Address,
@@ -108,6 +110,7 @@ class OpenServers(Scope):
         self.handler_context: Context | None = None
         """The context variables that `start` has set. Handlers begin with them."""
         self.transports = OpenTransports()
+        self.children: WeakSet[Popen[bytes]] = WeakSet()
         self.threads = Threads("asyncio", MAX_FOR_EXECUTOR)
         self.binder = binder
         self.router = router
@@ -297,6 +300,7 @@ class OpenServers(Scope):
         The scope can then be used again.
         """
         self.clear()
+        reset_failed_django_setup()
         await self.binder.reset()
         await self.shutdowns.run()
         # The next run sets its own.

@@ -1,4 +1,4 @@
-"""The connections, UDP endpoints and processes that the code of one scope has opened with asyncio."""
+"""The connections and UDP endpoints that the code of one scope has opened with asyncio."""
 
 from __future__ import annotations
 

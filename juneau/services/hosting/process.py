@@ -11,7 +11,7 @@ from typing import Any, Final, Generic, TypeVar
 
 from juneau.base.import_patches import ImportPatches, Patch
 from juneau.services.framework import STATE_VARIABLE
-from juneau.services.hosting import own_log, own_tasks
+from juneau.services.hosting import child_processes, own_log, own_tasks
 from juneau.sockets import scoped_socket
 from juneau.sockets.scope import current
 
@@ -92,6 +92,12 @@ def _patch_socketserver(module: Any) -> Iterator[Patch]:
     yield module.TCPServer, "server_bind", lambda real: lambda server: scoped_socket.server_bind(server, real)
 
 
-_STANDARD_LIBRARY: Final = ImportPatches({"asyncio": _patch_asyncio, "socketserver": _patch_socketserver})
+_STANDARD_LIBRARY: Final = ImportPatches(
+    {
+        "subprocess": child_processes.patch_subprocess,
+        "asyncio": _patch_asyncio,
+        "socketserver": _patch_socketserver,
+    }
+)
 _STATE: Final = _Setting(lambda: os.environ.get(STATE_VARIABLE), _set_state)
 _ARGUMENTS: Final = _Setting(lambda: sys.argv, lambda value: setattr(sys, "argv", value))

@@ -1,4 +1,5 @@
-"""The private parts of uvicorn and aiohttp that juneau reads. `server_shutdown` replaces further ones.
+"""The private parts of uvicorn, aiohttp and Django that juneau reads. `server_shutdown` replaces further
+ones.
 
 tests/services/test_web_server_internals.py checks each against the installed versions.
 """
@@ -6,6 +7,7 @@ tests/services/test_web_server_internals.py checks each against the installed ve
 from __future__ import annotations
 
 import inspect
+import sys
 from contextlib import nullcontext
 from typing import TYPE_CHECKING, cast
 
@@ -21,6 +23,18 @@ def ignore_signals(server: uvicorn.Server) -> None:
     stops.
     """
     server.capture_signals = nullcontext  # type: ignore[method-assign,assignment]
+
+
+def reset_failed_django_setup() -> None:
+    """Let `django.setup()` run again after it has raised. Django would refuse that for the rest of the
+    process.
+    """
+    registry = getattr(sys.modules.get("django.apps"), "apps", None)
+    if registry is None or registry.ready or not registry._lock.acquire(blocking=False):
+        return
+    registry.app_configs = {}
+    registry.apps_ready = registry.models_ready = registry.loading = False
+    registry._lock.release()
 
 
 def has_client_left(send: object) -> bool:

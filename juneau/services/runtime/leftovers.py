@@ -11,20 +11,22 @@ from __future__ import annotations
 import asyncio
 import gc
 import logging
+import subprocess
 import sys
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator
 from functools import lru_cache
+from subprocess import Popen
 from types import FrameType, FunctionType, ModuleType, TracebackType
 from typing import Any, Final, TypeAlias, TypeVar
 
-from juneau.services.hosting import own_tasks
+from juneau.services.hosting import child_processes, own_tasks
 from juneau.services.hosting.open_servers import OpenServers
 from juneau.sockets.scope import BaseScope
 
 log = logging.getLogger(__name__)
 
 _T = TypeVar("_T")
-_Resource: TypeAlias = asyncio.BaseTransport | asyncio.Task[Any]
+_Resource: TypeAlias = asyncio.BaseTransport | asyncio.Task[Any] | Popen[bytes]
 
 _SWEEP_INTERVAL_S: Final = 1.0
 """A sweep blocks the event loop, so all that fail within this time share one."""
@@ -84,6 +86,7 @@ class Sweeper:
         roots = [*_modules(), *map(vars, self._services), *other_tasks]
         # The frames of this module, and of those that wait for it, refer to the candidates too.
         excluded = [*discarded, *(task for task in other_tasks if own_tasks.scope_of(task) is None)]
+        excluded.append(vars(subprocess).get("_active"))  # the children that nobody waits for
         in_use = _reachable(roots, _NO_USERS, excluded)
         return [resource for resource in candidates if in_use.isdisjoint(map(id, _handles(resource)))]
 
@@ -118,14 +121,19 @@ class Leftovers:
         self._discarded = service
 
     async def free_all(self, *, has_failed: bool) -> None:
-        """Cancel the scope's tasks, and close its transports that are not in use."""
+        """Cancel the scope's tasks, and close its transports that are not in use. After a failure, also end
+        its processes as `free_unused` does.
+        """
         await own_tasks.cancel(own_tasks.of_scope(self.servers))
 
         transports: list[_Resource] = [*self.servers.transports]
         if transports:
             self._sweeper.discarded.append(self._discarded)
         self._discarded = None
-        await self._sweeper.free(transports, has_failed=has_failed)
+        if has_failed:
+            await self.free_unused()
+        else:
+            await self._sweeper.free(transports, has_failed=False)
 
         if transports:  # a library may reconnect when it loses its connection
             await own_tasks.cancel(own_tasks.of_scope(self.servers))
@@ -145,6 +153,7 @@ class Leftovers:
     def _note_repeated(self) -> list[_Resource]:
         """Record which kinds the latest attempt has started again, and return all resources of the scope."""
         resources: list[_Resource] = [*own_tasks.of_scope(self.servers), *self.servers.transports]
+        resources += filter(_is_open, self.servers.children)
         new_kinds = set(map(_kind, set(resources).difference(self._of_failures)))
         self._repeated |= new_kinds.intersection(map(_kind, self._of_failures))
         return resources
@@ -210,7 +219,7 @@ def _cache_keys(function: object) -> list[object]:
 def _handles(resource: _Resource) -> Iterator[object]:
     """Yield the objects through which code can use a resource."""
     yield resource
-    if not isinstance(resource, asyncio.Task):
+    if not isinstance(resource, asyncio.Task | Popen):
         yield resource.get_protocol()
 
 
@@ -218,12 +227,14 @@ def _kind(resource: _Resource) -> Hashable:
     """Return the function of a task, the command of a process, or None for a connection."""
     if isinstance(resource, asyncio.Task):
         return own_tasks.function_name(resource)
-    if isinstance(resource, asyncio.SubprocessTransport):
-        return repr(getattr(resource.get_extra_info("subprocess"), "args", ""))
+    if isinstance(resource, Popen):
+        return repr(resource.args)
     return None
 
 
 def _is_open(resource: _Resource) -> bool:
+    if isinstance(resource, Popen):
+        return resource.returncode is None
     return not (resource.done() if isinstance(resource, asyncio.Task) else resource.is_closing())
 
 
@@ -231,6 +242,8 @@ async def _end(resources: list[_Resource]) -> None:
     # Tasks first, so that they do not take a closed connection for an outage.
     await own_tasks.cancel([resource for resource in resources if isinstance(resource, asyncio.Task)])
     for resource in resources:
-        if not isinstance(resource, asyncio.Task) and _is_open(resource):
+        if isinstance(resource, Popen):
+            child_processes.kill(resource)
+        elif not isinstance(resource, asyncio.Task) and _is_open(resource):
             resource.close()
     await asyncio.sleep(0)  # for `connection_lost`

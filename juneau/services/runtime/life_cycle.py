@@ -197,6 +197,7 @@ class LifeCycle:
             if is_current() and self.state is State.STARTING:
                 self._cancel_timers()
                 self._failure = ""
+                self._program.leftovers.on_started()
                 self._report(State.RUNNING, "")
 
         native_servers.refuse()

@@ -59,7 +59,6 @@ class StartAndStop(ForWorker):
         with self.servers.entered(), as_start():
             await self._service.start()
 
-        self.leftovers.on_started()
         self.stop_timeout_s = None  # only the end of the process limits `stop`
         await self._run_until_stop(started)
 
@@ -94,11 +93,7 @@ class Serve(Program):
         self.leftovers = leftovers
 
     async def run(self, started: Callable[[], None]) -> None:
-        def on_server() -> None:
-            self.leftovers.on_started()
-            started()
-
-        self.servers.opened = on_server
+        self.servers.opened = started
         try:
             with self.servers.entered():
                 await self._service.serve(self._vpc)

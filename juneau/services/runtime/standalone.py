@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from ipaddress import IPv4Address, IPv4Network
 
 from juneau.model import addressing
@@ -56,7 +57,19 @@ async def bind(
     host.on_settled()  # an earlier call may wait for a VPC that has just been deleted
     while host.is_starting:
         await _next_outcome(host)
+    return _errors(host, may_raise)
 
+
+async def errors_within(host: ServiceHost, seconds: float) -> str:
+    """Return the errors of the services as soon as one fails, or "" after `seconds`."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            while not _errors(host):
+                await _next_outcome(host)
+    return _errors(host)
+
+
+def _errors(host: ServiceHost, may_raise: type[Exception] | tuple[type[Exception], ...] = ()) -> str:
     allowed = {"", *host._errors_of(may_raise)}
     rows = [row for row in host.status() if row.error not in allowed]
     return "; ".join(dict.fromkeys(f"{row.service} in {row.subnet}: {row.error}" for row in rows))

@@ -54,7 +54,7 @@ from juneau.packetplane import ReturnPath
 from juneau.packetplane.ifname_lookup import name_of
 from juneau.packetplane.io.tap import Tap, kernel_drops
 from juneau.packetplane.plane import PacketPlane
-from juneau.services.limits import STOP_GRACE_S
+from juneau.services.limits import STOP_GRACE_S, TRIAL_S
 from juneau.services.load import ServicePackage
 from juneau.services.runtime.registry import BindError, Registry
 from juneau.services.runtime.service_host import NOT_READY
@@ -70,10 +70,6 @@ refused. It is also the pause between two checks of whether this worker may repl
 """
 _NEW_POD_S: Final = 2.0
 """The most seconds that a new Pod waits for the worker to bind its services. Then the Pod starts anyway."""
-_TRIAL_S: Final = 1.0
-"""A new version must run this long before it replaces another. A `main` may fail after it has
-opened a port.
-"""
 _MAX_NAMED_ERRORS: Final = 3
 _MOST_LOGGED: Final = 10
 
@@ -346,7 +342,7 @@ class Worker:
                 yield ServedPort(service_id, view.tenant(subnet).vpc_id, key.proto, key.dst_port)
 
     async def _fails_trial(self) -> bool:
-        """Watch the latest process for `_TRIAL_S`, and return whether it fails where its
+        """Watch the latest process for `TRIAL_S`, and return whether it fails where its
         predecessor serves.
         """
         process = self._latest
@@ -359,7 +355,7 @@ class Worker:
             return process is not self._latest or bool(self._regression_of(process))
 
         with suppress(TimeoutError):
-            await asyncio.wait_for(self._until(has_failed), _TRIAL_S)
+            await asyncio.wait_for(self._until(has_failed), TRIAL_S)
         return has_failed() or not self._has_outcome(process)
 
     async def _replace_serving(self, process: ProcessHandle) -> None:
