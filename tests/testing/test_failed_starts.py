@@ -5,6 +5,7 @@ import logging
 import math
 import socket
 import sys
+import threading
 import time
 import types
 from contextlib import closing, suppress
@@ -156,14 +157,16 @@ def test_a_task_that_only_the_first_attempt_of_a_main_starts_goes_on():
         attempt = next(attempts)
         if attempt == 0:
             asyncio.create_task(refresh())  # noqa: RUF006
+        own = asyncio.create_task(refresh())
         if attempt < 3:
+            own.cancel()
             raise LookupError
         await asyncio.start_server(print, port=7000)
 
     with ServiceNetwork(load_service(main, name="shop"), may_raise=LookupError) as net:
         net.vpc("blue")
-        net.run(asyncio.sleep(61))
-    assert ticks == ["refreshed"]
+        net.run(asyncio.sleep(70))
+    assert ticks == ["refreshed", "refreshed"], "that of the first attempt, and the last one's own"
 
 
 @pytest.mark.parametrize("base", [VirtualService, VpcService])
@@ -488,6 +491,39 @@ def test_slow_threads_of_one_vpc_delay_no_other():
         net.complete(asyncio.sleep(5))
 
 
+def test_calls_that_do_not_overlap_have_one_thread_as_in_asyncio():
+    threads = set()
+
+    class Shop(Base):
+        async def answer(self):
+            threads.add(await asyncio.to_thread(threading.current_thread))
+
+    with ServiceNetwork(Shop) as net:
+        for vpc in ("blue", "green", "blue"):
+            net.run(ask(), on=net.pod(vpc))
+            net.run(asyncio.sleep(60))
+    assert len(threads) == 1
+
+
+def test_one_object_for_all_vpcs_may_write_to_the_pods_of_each(caplog):
+    class Shop(VirtualService):
+        tcp_ports = (7000,)
+        subscribers = ()
+
+        async def handle_tcp(self, reader, writer):
+            connecting = asyncio.get_running_loop().create_connection(asyncio.Protocol, "10.80.0.10", 9000)
+            self.subscribers += ((await connecting)[0],)
+            for subscriber in self.subscribers:
+                subscriber.write(b"news")
+                writer.write(b"closed " if subscriber.is_closing() else b"open ")
+
+    with ServiceNetwork(Shop) as net:
+        for pod, expected in (net.pod("blue"), "open "), (net.pod("green"), "open open "):
+            net.complete(net.loop.create_server(asyncio.Protocol, port=9000), on=pod)
+            assert net.complete(ask(), on=pod) == expected
+    assert "code of VPC green writes to a connection to a Pod of another VPC" in caplog.text
+
+
 # The object
 
 
@@ -559,7 +595,7 @@ def test_a_counter_under_a_key_that_is_no_tenant_can_still_be_exported():
     assert net.metrics.snapshot()[(0, 0), "shop"]["starts"] == 1
 
 
-def test_each_vpc_gets_a_copy_of_what_was_assigned_to_the_instance():
+def test_each_vpc_gets_a_copy_of_what_was_assigned_to_the_instance(caplog):
     @dataclass
     class Shop(Base):
         token: int = field(default_factory=count().__next__)
@@ -571,9 +607,11 @@ def test_each_vpc_gets_a_copy_of_what_was_assigned_to_the_instance():
 
     shop = Shop()
     shop.callers = ["test"]
+    shop.answer = lambda answer=shop.answer: answer()  # it would serve all VPCs from this instance
     with ServiceNetwork(shop) as net:
         assert net.run(ask(), on=net.pod("blue")) == "(1, 'test', 'blue')"
         assert net.run(ask(), on=net.pod("green")) == "(2, 'test', 'green')"
+    assert "no VPC gets the instance's attribute answer" in caplog.text
 
 
 def test_a_constructor_is_told_where_to_read_its_secret():

@@ -9,8 +9,9 @@ All VPCs share this loop, but a program may tidy up as if it had its own. So the
 in which the code runs. A thread that the service starts itself belongs to no VPC, and must not make them.
 
 - `asyncio.all_tasks` has the service's tasks in that VPC.
-- The default executor has threads of that VPC: see `vpc_threads`. `set_default_executor` and
-  `shutdown_default_executor` set and end another. One that a `VirtualService.start` sets is for all VPCs.
+- While the default executor is busy, a call gets a thread of its VPC (`vpc_threads`).
+- `set_default_executor` and `shutdown_default_executor` set and end an executor for that VPC. One that a
+  `VirtualService.start` sets is for all VPCs.
 - `stop` ends `run_forever` of a `def main()`. Elsewhere it is ignored, with a warning.
 - `shutdown_asyncgens` does nothing.
 - `set_exception_handler` and `set_task_factory` concern only this VPC's tasks and callbacks, and other errors
@@ -39,6 +40,7 @@ from juneau.services.hosting import own_tasks, unscoped_sockets
 from juneau.services.hosting.blocking_main import PROGRAM_LOOP
 from juneau.services.hosting.complete_uvloop import CompleteUvloop
 from juneau.services.hosting.open_servers import OpenServers
+from juneau.services.hosting.vpc_threads import copy_outcome
 from juneau.sockets.loop import DatagramEndpoint, ScopedLoop, in_callers_scope, run_in
 from juneau.sockets.scope import Connection, current, in_start
 
@@ -55,6 +57,8 @@ class ServiceLoop(ScopedLoop):
     """
 
     _has_executor_for_all = False
+    _default_calls = 0
+    """The unfinished calls of services in the loop's own default executor."""
 
     # A scope knows its transports, so that they can be closed if its code fails.
 
@@ -126,9 +130,25 @@ class ServiceLoop(ScopedLoop):
         servers = _servers()
         if executor is None and servers is not None:
             executor = servers.executor
-            if executor is None and servers.router is not None and not self._has_executor_for_all:
-                return servers.threads.submit(partial(in_callers_scope(func), *args))
-        return super().run_in_executor(executor, func, *args)
+        if executor is not None or servers is None or self._has_executor_for_all:
+            return super().run_in_executor(executor, func, *args)
+        if self._default_calls and servers.router is not None:
+            return servers.threads.submit(partial(in_callers_scope(func), *args))
+
+        # Calls that do not overlap get one thread, as in asyncio. A connection of sqlite3 relies on that.
+        call = super().run_in_executor(None, func, *args)
+        self._default_calls += 1
+        call.add_done_callback(self._on_default_call_done)
+        if servers.router is None:
+            return call
+
+        # The thread stays busy if the caller is cancelled, so the call must go on counting.
+        result: asyncio.Future[_T] = self.create_future()
+        call.add_done_callback(partial(copy_outcome, result=result))
+        return result
+
+    def _on_default_call_done(self, _: object) -> None:
+        self._default_calls -= 1
 
     # The loop has one exception handler and one task factory. If a VPC could set these, it would get the
     # errors and make the tasks of all other VPCs. So each VPC has its own.

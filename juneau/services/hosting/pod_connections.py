@@ -1,7 +1,8 @@
 """Keeps a connection that a service has opened to a Pod from the code of other VPCs.
 
 A client library keeps idle connections by address. If VPCs share it, it would take the connection to one
-VPC's Pod for another's with the same address.
+VPC's Pod for another's with the same address. But a service with one object for all VPCs may write to any of
+them on purpose, so it is only warned.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import errno
 from collections.abc import Iterable
+from typing import Any
 
 from juneau.netstack.aio import TcpTransport
 from juneau.netstack.aio.connection_data_pump import BytesLike
@@ -28,7 +30,8 @@ class _ToPod(TcpTransport):
     __slots__ = ()
 
     def is_closing(self) -> bool:
-        return super().is_closing() or self._is_foreign_caller()
+        router = self._foreign_router()
+        return super().is_closing() or (router is not None and router.state_per_vpc)
 
     def write(self, data: BytesLike) -> None:
         self._check_caller()
@@ -38,14 +41,22 @@ class _ToPod(TcpTransport):
         self._check_caller()
         super().writelines(list_of_data)
 
-    def _is_foreign_caller(self) -> bool:
+    def _foreign_router(self) -> Any:
+        """Return the `Router` of the running code if that is of another VPC, and otherwise None."""
         router = getattr(current.get(), "router", None)
-        return router is not None and router.vpc.vpc_id != self.get_extra_info("tenant").vpc_id
+        is_foreign = router is not None and router.vpc.vpc_id != self.get_extra_info("tenant").vpc_id
+        return router if is_foreign else None
 
     def _check_caller(self) -> None:
-        if self._is_foreign_caller():
+        router = self._foreign_router()
+        if router is None:
+            return
+
+        problem = (
+            f"code of VPC {router.vpc.name} writes to a connection to a Pod of another VPC"
+            " (if a pool has reused it, give each VPC its own client)"
+        )
+        router.warn_once(problem)
+        if router.state_per_vpc:
             self.abort()
-            raise ConnectionResetError(
-                errno.ECONNRESET,
-                "this connection leads to a Pod of another VPC (give each VPC its own client)",
-            )
+            raise ConnectionResetError(errno.ECONNRESET, problem)

@@ -125,6 +125,7 @@ class Router:
     ) -> None:
         self.stack = stack
         self.vpc = vpc
+        self.state_per_vpc = service.state_per_vpc
         self._service = service
         self._clients = clients
         self._upstreams = upstreams
@@ -171,7 +172,7 @@ class Router:
                 " no Pod (declare the class with connects_to_pods=False for a server, or True for the Pod)"
             )
             self._events_of(ip)["pod_from_start"] += 1
-            self._warn_once(problem)
+            self.warn_once(problem)
             raise OSError(errno.EHOSTUNREACH, problem)
         return route
 
@@ -180,7 +181,7 @@ class Router:
         if self._to_client(ip) is not None:
             problem = f"data for {ip} goes to the node's network, not to that client in VPC {self.vpc.name}"
             self._events_of(ip)["client_address_on_node"] += 1
-            self._warn_once(f"{problem}: {why}")
+            self.warn_once(f"{problem}: {why}")
 
     def _to_client(self, ip: IPv4Address) -> Route | None:
         paths = self._clients.paths.get(int(ip))
@@ -213,7 +214,7 @@ class Router:
             return Counter()
         return self._service.events_of(view.tenant(subnet))
 
-    def _warn_once(self, problem: str) -> None:
+    def warn_once(self, problem: str) -> None:
         if not self._has_warned:  # a tenant can cause it at any rate
             self._has_warned = True
             log.warning("service %s: %s", self._service.name, problem)

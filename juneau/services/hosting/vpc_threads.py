@@ -120,7 +120,7 @@ class Threads:
     def _on_call_done(
         self, thread: ThreadPoolExecutor, result: asyncio.Future[Any], call: asyncio.Future[Any]
     ) -> None:
-        _copy_outcome(call, result)
+        copy_outcome(call, result)
 
         self._idle[thread] = self._loop.call_later(IDLE_S, self._end, thread)
         self._dispatch()
@@ -138,7 +138,7 @@ class Threads:
         _TOTALS[self._loop] = _TOTALS.get(self._loop, 0) + number
 
 
-def _copy_outcome(call: asyncio.Future[_T], result: asyncio.Future[_T]) -> None:
+def copy_outcome(call: asyncio.Future[_T], result: asyncio.Future[_T]) -> None:
     if call.cancelled():
         result.cancel()
         return

@@ -13,6 +13,7 @@ import gc
 import logging
 import subprocess
 import sys
+from collections import Counter
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator
 from functools import lru_cache
 from subprocess import Popen
@@ -100,7 +101,7 @@ class Leftovers:
         self._discarded: object = None
         self._of_failures: list[_Resource] = []
         self._repeated: set[Hashable] = set()
-        """The kinds of tasks and processes that more than one attempt has started."""
+        """The kinds of tasks and processes that each failed attempt leaves behind."""
         self._kept = 0
         self._growths = 0
 
@@ -146,16 +147,19 @@ class Leftovers:
     def on_started(self) -> None:
         """Free what the successful attempt has replaced."""
         if self._of_failures:
-            self._note_repeated()
             self._sweeper.run_soon(self._sweeper.free(self._candidates(), has_failed=True))
             self._of_failures = []
 
     def _note_repeated(self) -> list[_Resource]:
-        """Record which kinds the latest attempt has started again, and return all resources of the scope."""
+        """Record which kinds the latest attempt has left behind again, and return all resources of
+        the scope.
+        """
         resources: list[_Resource] = [*own_tasks.of_scope(self.servers), *self.servers.transports]
         resources += filter(_is_open, self.servers.children)
-        new_kinds = set(map(_kind, set(resources).difference(self._of_failures)))
-        self._repeated |= new_kinds.intersection(map(_kind, self._of_failures))
+
+        earlier = Counter(map(_kind, self._of_failures))
+        latest = Counter(map(_kind, set(resources).difference(self._of_failures)))
+        self._repeated.update(kind for kind, count in earlier.items() if latest[kind] >= count)
         return resources
 
     def _candidates(self) -> list[_Resource]:
@@ -172,6 +176,12 @@ def held_by(owners: Iterable[object], tasks: list[_T]) -> list[_T]:
     # Not through futures: a task that only waits for an owner is not one of its parts.
     parts = _reachable(owners, (*_NO_USERS, asyncio.Future, type, ModuleType, FunctionType))
     return [task for task in tasks if id(task) in parts]
+
+
+def refers_to(value: object, target: object) -> bool:
+    """Return whether `value` leads to `target`, for example by a closure, but not by globals."""
+    globals_of_modules = [vars(module) for module in _modules() if type(module) is ModuleType]
+    return id(target) in _reachable([value], (*_NO_USERS, type, ModuleType), globals_of_modules)
 
 
 def _modules() -> list[object]:

@@ -20,7 +20,7 @@ from juneau.services.hosting import own_tasks
 from juneau.services.hosting.open_servers import OpenServers
 from juneau.services.limits import STOP_GRACE_S
 from juneau.services.runtime import life_cycle
-from juneau.services.runtime.leftovers import Leftovers, held_by
+from juneau.services.runtime.leftovers import Leftovers, held_by, refers_to
 from juneau.services.runtime.life_cycle import Program
 from juneau.services.runtime.programs import NO_SERVER_YET, ForWorker, keep_servers_open
 from juneau.services.shared_members import shared_members_of
@@ -132,6 +132,7 @@ def _assigned_attributes(template: VpcService) -> dict[str, object]:
             continue
 
         try:
+            _check_copy(value, template)
             assigned[name] = copy.deepcopy(value, {id(template): template})
         except Exception as error:  # noqa: BLE001 - whatever its `__deepcopy__` raises
             log.warning(
@@ -140,6 +141,13 @@ def _assigned_attributes(template: VpcService) -> dict[str, object]:
                 *(template.name, name, error),
             )
     return assigned
+
+
+def _check_copy(value: object, template: VpcService) -> None:
+    """Raise ValueError if a copy would still use the template, as a wrapper of one of its methods does."""
+    other = object()
+    if refers_to(copy.deepcopy(value, {id(template): other}), template):
+        raise ValueError("it refers to that instance, whose state all VPCs would share")
 
 
 class SharedMembers(ForWorker):
