@@ -148,6 +148,14 @@ async def test_a_node_removes_only_our_taint_and_only_its_own(installed: Install
         ):
             plane.kubectl(*change.split())
             await until(is_open)
+
+        # The container runtime would use this configuration, so the proof must go.
+        earlier = tmp_path / "00-a.conflist"
+        earlier.write_text(json.dumps({"cniVersion": "1.0.0", "name": "a", "plugins": [{"type": "bridge"}]}))
+        await until(lambda: not is_open())
+        earlier.unlink()
+        await until(is_open)
+
         for task in tasks:
             task.cancel()
         await asyncio.wait(tasks)

@@ -52,6 +52,16 @@ async def keep_installed(settings: CniSettings, report: Callable[[str], object] 
         await asyncio.sleep(_POLL_S)
 
 
+def is_in_use(settings: CniSettings) -> bool:
+    """Return whether our configuration exists, and no other one sorts before it."""
+    try:
+        path, _ = next(_others(settings.conf_dir), (None, None))
+        is_preceded = path is not None and path.name < CONFIGURATION
+        return (settings.conf_dir / CONFIGURATION).exists() and not is_preceded
+    except OSError:  # `keep_installed` reports it
+        return False
+
+
 def configure(settings: CniSettings) -> str:
     """Write our CNI configuration, and return why the container runtime does not use it, or "" if it does.
 

@@ -17,7 +17,7 @@ from juneau.control.api.resources.core import NODE_ABSENT, NODE_PROOF, NODE_READ
 from juneau.control.store import paths
 from juneau.control.store.api_requests import JSON_PATCH, MERGE, Connection
 from juneau.control.store.interface import StoreError
-from juneau.node.cni.install import CONFIGURATION
+from juneau.node.cni.install import is_in_use
 from juneau.node.cni.settings import CniSettings
 
 log = logging.getLogger(__name__)
@@ -34,7 +34,8 @@ async def admit_pods(
     is_ready: Callable[[], bool] = lambda: True,
 ) -> None:
     """Until cancelled, give Node `name` its proof and remove its startup taints, whenever our CNI
-    configuration exists and `is_ready()` holds. Neither is undone. `objects` is the informer cache.
+    configuration is in use and `is_ready()` holds. Withdraw the proof while the container runtime would start
+    Pods without our plugin. `objects` is the informer cache.
 
     Once is not enough: providers add a node group's taints to running nodes too, and a Node may be registered
     again.
@@ -43,15 +44,17 @@ async def admit_pods(
     while True:
         await asyncio.sleep(_POLL_S)
         node = objects.get(Node, name)
-        if node is None or _is_open(node, taint_keys):
+        if node is None:
             continue
 
-        if (settings.conf_dir / CONFIGURATION).exists() and is_ready():
-            try:
+        try:
+            if not await asyncio.to_thread(is_in_use, settings):
+                await _withdraw_proof(connection, node)
+            elif not _is_open(node, taint_keys) and is_ready():
                 await _write_proof(connection, node)
                 await _remove_taints(connection, paths.item(Node, name), taint_keys)
-            except StoreError as error:
-                log.warning("open node %s for Pods: %s", name, error)
+        except StoreError as error:
+            log.warning("update the proof and the startup taint of node %s: %s", name, error)
 
 
 def _is_open(node: Node, taint_keys: Set[str]) -> bool:
@@ -66,6 +69,15 @@ async def _write_proof(connection: Connection, node: Node) -> None:
         "annotations": {NODE_PROOF: node.expected_proof},
     }
     await connection.request("PATCH", paths.item(Node, node.name), {"metadata": metadata}, content_type=MERGE)
+
+
+async def _withdraw_proof(connection: Connection, node: Node) -> None:
+    if NODE_PROOF not in node.metadata.annotations:
+        return
+
+    patch = {"metadata": {"annotations": {NODE_PROOF: None}}}
+    await connection.request("PATCH", paths.item(Node, node.name), patch, content_type=MERGE)
+    log.warning("the node's proof is withdrawn: juneau's CNI configuration is missing, or is not the first")
 
 
 async def _remove_taints(connection: Connection, path: str, keys: Set[str]) -> None:
