@@ -28,6 +28,7 @@ NEEDS_FULL_SETUP = {
     "foreign",
     "lab/test_dns_forwarding.py",
     "lab/test_doc_examples.py",
+    "lab/test_notes_example.py",
     "lab/test_pod_resolver.py",
     "lab/test_printed_manifests.py",
     "netstack/wire/test_pcapng.py::test_tshark_reads_it",
