@@ -15,6 +15,7 @@ from labcli import LabCli
 
 from juneau.lab.network import namespaces
 from juneau.node.linux.netns import run_inside
+from juneau.node.sync import ingress_guard
 
 T = TypeVar("T")
 
@@ -31,6 +32,19 @@ class IsolatedHost(LabCli):
 
     def shell(self, script: str) -> str:
         return self.inside(lambda: subprocess.check_output(["sh", "-ec", script], text=True, timeout=60))
+
+    def without_its_guard(self, ruleset: str) -> str:
+        """Remove the lab's one table from a text of nft. Its only rule concerns only juneau's interfaces."""
+        guard = (
+            f"table inet {ingress_guard.rules(self.settings.plane).table.name} {{\n"
+            "\tcounter bypassed {\n\t\tpackets 0 bytes 0\n\t}\n\n"
+            "\tchain bypassed {\n"
+            "\t\ttype filter hook prerouting priority -450; policy accept;\n"
+            '\t\tiifgroup 6976878 counter name "bypassed" drop\n'
+            "\t}\n}\n"
+        )
+        assert guard in ruleset
+        return ruleset.replace(guard, "")
 
     def run(self, *args: str, **kwargs: Any) -> subprocess.CompletedProcess[str]:
         return self.inside(lambda: LabCli.run(self, *args, **kwargs))

@@ -42,9 +42,9 @@ print(*{socket.inet_ntoa(each.recv(512)[-4:]) for each in sockets})
 """
 
 
-def use_nameservers(lab, *servers):
+def use_nameservers(lab, *servers, more=""):
     """Replace the file, as a network manager does."""
-    Path(lab.write("".join(f"nameserver {each}\n" for each in servers), "new")).replace(
+    Path(lab.write("".join(f"nameserver {each}\n" for each in servers) + more, "new")).replace(
         lab.folder / "resolv.conf"
     )
 
@@ -89,9 +89,9 @@ def test_a_new_pod_leaves_the_search_list_of_an_outside_name_in_the_kernel_cache
 def test_dns_and_workers_follow_a_replaced_resolv_conf(shared):
     of_worker = Path(f"/proc/{shared.pids()[-1]}/root/etc/resolv.conf")
     wait_until(lambda: is_cached(shared, lambda: dig(shared, "moved.example")))
-    use_nameservers(shared, SECOND, "192.0.2.53")
+    use_nameservers(shared, SECOND, "192.0.2.53", more="search new.example\n")
     wait_until(lambda: dig(shared, "moved.example") == ANSWERS[SECOND])
-    expected = "nameserver 10.96.0.10\nnameserver 192.0.2.53\nsearch svc.cluster.local cluster.local\n"
+    expected = "nameserver 10.96.0.10\nsearch svc.cluster.local cluster.local new.example\n"
     wait_until(lambda: of_worker.read_text() == expected)
     use_nameservers(shared, FIRST)
     wait_until(lambda: dig(shared, "moved.example") == ANSWERS[FIRST])

@@ -212,6 +212,11 @@ def test_the_network_of_the_machine_stays_as_it_is(tmp_path: Path):
     with isolated_host(tmp_path) as lab:
         before = lab.inside(machine)
         lab.up(PODS)
+        during = lab.inside(machine)
+        during["nft list ruleset"] = lab.without_its_guard(during["nft list ruleset"])
+        assert during == before
+
+        lab.ok("lab", "down")
         assert lab.inside(machine) == before
 
 

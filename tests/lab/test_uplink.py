@@ -56,7 +56,7 @@ def test_pods_reach_what_the_machine_reaches_and_the_machine_stays_as_it_is(tmp_
         ):
             called.sendall(b"outside")
             assert caller.recv(7) == b"outside"
-        assert lab.shell(look) == before
+        assert lab.without_its_guard(lab.shell(look)) == before
         helper = slirp_of(pid)
     assert not helper.exists()
 
