@@ -42,6 +42,7 @@ from juneau.services.hosting.process import prepare
 from juneau.services.hosting.task_exits import contain_exits
 from juneau.services.load import ServiceReference, load_package, packages
 from juneau.services.runtime import life_cycle, standalone
+from juneau.services.runtime.programs import StartAndStop
 
 log = logging.getLogger(__name__)
 
@@ -283,11 +284,12 @@ class _Worker(standalone.NoMaps):
 
 
 def _has_traceback(record: logging.LogRecord) -> bool:
-    """Return whether a log record has a traceback.
+    """Return whether a log record has a traceback to show.
 
     While the service starts, this filters out other error records, because the parent reports a failed start.
+    For a `VirtualService.start`, that report is the command's whole output.
     """
-    return bool(record.exc_info)
+    return bool(record.exc_info) and getattr(record, "juneau_program", "") != StartAndStop.__name__
 
 
 def _capture(fd: int) -> Observer:

@@ -62,7 +62,7 @@ def python(*args, status=0, cwd=ROOT, env=MACOS):
 def test_the_tutorials_of_the_test_kit(tmp_path):
     (tmp_path / "test_fetch.py").write_text(block("docs/tools/test-a-program.md", "test_fetch.py", "python"))
     python(*JUNEAU, "new-service", "guests", cwd=tmp_path)
-    assert "6 passed" in python("-m", "pytest", "-q", "-p", "juneau.testing.network.plugin", cwd=tmp_path)
+    assert "7 passed" in python("-m", "pytest", "-q", "-p", "juneau.testing.network.plugin", cwd=tmp_path)
 
 
 def test_everything_imports_and_the_default_selector_waits_in_virtual_time():

@@ -9,6 +9,7 @@ import logging
 from collections import Counter, defaultdict
 from contextlib import closing, suppress
 from dataclasses import replace
+from types import FunctionType, ModuleType
 
 import pytest
 from hypothesis import settings
@@ -295,7 +296,9 @@ def _quick_failures(monkeypatch):
     monkeypatch.setenv("JUNEAU_START_TIMEOUT_S", str(START_TIMEOUT_S))
     # These services have no globals, and pytest's own would take most of the time. See test_failed_starts.py.
     monkeypatch.setattr(leftovers, "_modules", list)
-    monkeypatch.setattr(leftovers, "_NO_USERS", (*leftovers._NO_USERS, type(asyncio), type))
+    monkeypatch.setattr(
+        leftovers, "_NO_USERS", (*leftovers._NO_USERS, ModuleType, FunctionType, type, logging.Logger)
+    )
     monkeypatch.setattr(logging.getLogger("juneau"), "propagate", False)
     monkeypatch.setattr(logging, "lastResort", logging.NullHandler())
 

@@ -37,6 +37,10 @@ _NO_USERS: Final = (asyncio.AbstractEventLoop, BaseScope, BaseException, FrameTy
 """References from these do not count as use. A log or an error tracker may keep the failed start's frames."""
 _OUR_PACKAGES: Final = ("local", "model", "netstack", "node", "packetplane", "services.runtime", "testing")
 """Nor do references from juneau's own objects, which know every connection."""
+_TEST_RUNNER: Final = ("_pytest.", "pluggy.")
+"""In the test kit, its objects would take most of the time."""
+_identity: Final = object.__hash__
+"""Like `id`, which would run the process's audit hooks at each call."""
 
 
 class Sweeper:
@@ -89,7 +93,7 @@ class Sweeper:
         excluded = [*discarded, *(task for task in other_tasks if own_tasks.scope_of(task) is None)]
         excluded.append(vars(subprocess).get("_active"))  # the children that nobody waits for
         in_use = _reachable(roots, _NO_USERS, excluded)
-        return [resource for resource in candidates if in_use.isdisjoint(map(id, _handles(resource)))]
+        return [resource for resource in candidates if in_use.isdisjoint(map(_identity, _handles(resource)))]
 
 
 class Leftovers:
@@ -175,13 +179,13 @@ def held_by(owners: Iterable[object], tasks: list[_T]) -> list[_T]:
         return []
     # Not through futures: a task that only waits for an owner is not one of its parts.
     parts = _reachable(owners, (*_NO_USERS, asyncio.Future, type, ModuleType, FunctionType))
-    return [task for task in tasks if id(task) in parts]
+    return [task for task in tasks if _identity(task) in parts]
 
 
 def refers_to(value: object, target: object) -> bool:
     """Return whether `value` leads to `target`, for example by a closure, but not by globals."""
     globals_of_modules = [vars(module) for module in _modules() if type(module) is ModuleType]
-    return id(target) in _reachable([value], (*_NO_USERS, type, ModuleType), globals_of_modules)
+    return _identity(target) in _reachable([value], (*_NO_USERS, type, ModuleType), globals_of_modules)
 
 
 def _modules() -> list[object]:
@@ -189,29 +193,29 @@ def _modules() -> list[object]:
 
 
 def _reachable(roots: Iterable[object], ends: tuple[type, ...], excluded: Iterable[object] = ()) -> set[int]:
-    """Return the ids of all objects that `roots` refer to, but not through `excluded` or instances
+    """Return the identities of all objects that `roots` refer to, but not through `excluded` or instances
     of `ends`.
     """
-    our_modules = tuple(f"juneau.{package}." for package in _OUR_PACKAGES)
-    is_followed: dict[int, bool] = {}  # by the id of a class, which need not be hashable
+    our_modules = (*(f"juneau.{package}." for package in _OUR_PACKAGES), *_TEST_RUNNER)
+    is_followed: dict[int, bool] = {}  # by the identity of a class, which need not be hashable
 
-    seen = set(map(id, excluded))
+    seen = set(map(_identity, excluded))
     frontier = list(roots)
     while frontier:
         followed = []
         for item in filter(gc.is_tracked, frontier):
-            if id(item) in seen:
+            if _identity(item) in seen:
                 continue
-            seen.add(id(item))
+            seen.add(_identity(item))
 
             cls = type(item)
             if cls is _CACHED_FUNCTION:
-                seen.update(map(id, _cache_keys(item)))
-            if id(cls) not in is_followed:
+                seen.update(map(_identity, _cache_keys(item)))
+            if _identity(cls) not in is_followed:
                 is_ours = str(getattr(cls, "__module__", "")).startswith(our_modules)
                 is_transparent = issubclass(cls, asyncio.Future | asyncio.StreamWriter | asyncio.StreamReader)
-                is_followed[id(cls)] = not issubclass(cls, ends) and (is_transparent or not is_ours)
-            if is_followed[id(cls)]:
+                is_followed[_identity(cls)] = not issubclass(cls, ends) and (is_transparent or not is_ours)
+            if is_followed[_identity(cls)]:
                 followed.append(item)
         frontier = gc.get_referents(*followed)
     return seen

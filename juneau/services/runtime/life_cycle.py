@@ -233,7 +233,12 @@ class LifeCycle:
             while isinstance(cause, BaseExceptionGroup):  # its own text only counts its members
                 cause = cause.exceptions[0]
             self._failure = f"{step}: {self._program.describe(cause)}"
-            log.error("%s", self._program.log_line(cause), exc_info=error)
+            log.error(
+                "%s",
+                self._program.log_line(cause),
+                exc_info=error,
+                extra={"juneau_program": type(self._program).__name__},
+            )
 
     def _on_slow(self) -> None:
         problem = f"{self._program.step}: {self._program.why_slow()}"
